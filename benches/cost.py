@@ -16,7 +16,7 @@ from benches.likes import COMMON, WIDTH, Turns, database, warm
 from benches.runner import Case, Row, Scale, compare, server
 from fencepost import AsyncClient
 from fencepost.likes import AsyncLikes, LikeOptions
-from fencepost.likes.protocol import put_alone
+from fencepost.likes.protocol.state import put_alone
 
 PEER: Final = "set + count + list"
 AIM: Final = 0.5  # our `set` costs at most twice the common script

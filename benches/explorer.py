@@ -15,7 +15,7 @@ from typing import Final
 
 from benches.runner import Case, Row, Scale
 from fencepost.testing import Report, Scenario, ScratchServer, explore, reexecute
-from fencepost.testing.files import load
+from fencepost.testing.explorer.files import load
 
 SCHEDULES: Final = 1_500.0  # a second
 TRANSITIONS: Final = 50_000.0

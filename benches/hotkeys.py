@@ -11,7 +11,7 @@ from typing import Any
 from benches.runner import Case, Row, Scale, Threaded, duel, server
 from fencepost import Client
 from fencepost._core.port import run_sync
-from fencepost._core.taps import Tap
+from fencepost._core.sampling import Tap
 from fencepost.cache import NearOptions
 from fencepost.hotkeys import HotKeysOptions
 from fencepost.hotkeys.meter import Meter, Report

@@ -32,7 +32,7 @@ from fencepost import AsyncClient
 from fencepost._core.keys import shard_number
 from fencepost.likes import AsyncLikes, LikeOptions, SqlLikes
 from fencepost.likes.options import milliseconds
-from fencepost.likes.protocol import put_alone
+from fencepost.likes.protocol.state import put_alone
 from fencepost.likes.scripts import SCRIPTS
 
 PEER: Final = "redis-py, common script"

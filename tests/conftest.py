@@ -10,20 +10,20 @@ from hypothesis import HealthCheck, settings
 
 # Before anything imports them: their asserts say what they saw, like those of a test.
 pytest.register_assert_rewrite(
-    "support.likes",
-    "support.faces",
-    "support.cache",
-    "support.cachefaces",
-    "support.behind",
+    "support.worlds.likes",
+    "support.adapters.likes",
+    "support.worlds.cache",
+    "support.adapters.cache",
+    "support.worlds.behind",
     "likes.schedules",
 )
 
 from fencepost import Client
-from support.cluster import ClusterProcess
 from support.loops import ASYNCIO, UVLOOP, Backend, has_uvloop
-from support.postgres import PostgresProcess, has_postgres
 from support.require import require, required
-from support.servers import ServerProcess, find_binary
+from support.servers.cluster import ClusterProcess
+from support.servers.postgres import PostgresProcess, has_postgres
+from support.servers.valkey import ServerProcess, find_binary
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

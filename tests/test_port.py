@@ -11,7 +11,7 @@ import pytest
 from fencepost import AsyncClient, Client
 from fencepost.port import Port, command, run_sync, script
 from fencepost.testing import Scenario, explore, replay
-from fencepost.testing.files import load
+from fencepost.testing.explorer.files import load
 
 if TYPE_CHECKING:
     from fencepost.testing import View

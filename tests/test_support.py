@@ -13,7 +13,7 @@ import pytest
 
 from support import loops
 from support.require import require, required
-from support.servers import ServerProcess, find_binary
+from support.servers.valkey import ServerProcess, find_binary
 
 
 def ask(server: ServerProcess, line: str) -> bytes:
@@ -95,7 +95,7 @@ def test_server_that_cannot_start_says_why() -> None:
 def test_killed_test_run_leaves_no_server() -> None:
     require("valkey", find_binary("valkey") is not None)
     program = (
-        "import os, signal; from support.servers import ServerProcess; s = ServerProcess().start();"
+        "import os, signal; from support.servers.valkey import ServerProcess; s = ServerProcess().start();"
         "print(s.pid, s.home, flush=True); os.kill(os.getpid(), signal.SIGKILL)"
     )
     run = subprocess.run(

@@ -1,5 +1,6 @@
 """fencepost: caching and coordination that stays correct when processes pause, crash and race."""
 
+from fencepost import _moved
 from fencepost.client import AsyncClient, Client
 from fencepost.errors import (
     ClientClosed,
@@ -44,3 +45,5 @@ __all__ = [
     "WaitTimeout",
 ]
 __version__ = "0.1.0"
+
+_moved.install()

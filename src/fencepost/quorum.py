@@ -10,18 +10,18 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from fencepost._core.observe import Event, Hook
 from fencepost._core.port import run_sync
 from fencepost.client import AsyncClient, Client
 from fencepost.errors import ClientClosed, Refused
+from fencepost.observe import Event, Hook
 from fencepost.wire.address import Address
-from fencepost.wire.slots import Slots
+from fencepost.wire.cluster.slots import Slots
 
 if TYPE_CHECKING:
     from fencepost.election import AsyncElection, Election
     from fencepost.lock import AsyncLock, AsyncLocks, Lock, LockOptions, Locks
     from fencepost.lock.quorum.admission import Standing
-    from fencepost.lock.quorum.hub import QuorumHub
+    from fencepost.lock.quorum.services import QuorumHub
 
 LEAST: Final = 3
 """Servers that a quorum has at least: with two, one that is gone takes both with it."""
@@ -136,8 +136,8 @@ class _Quorum(ABC):
         hub = self._hub
         if hub is not None:
             return hub
-        from fencepost.lock.quorum.hub import QuorumHub
-        from fencepost.wire.listener import Listener
+        from fencepost.lock.quorum.services import QuorumHub
+        from fencepost.wire.push.subscriber import Listener
 
         with self._starting:
             if self._closed:
@@ -163,7 +163,7 @@ class _Quorum(ABC):
         self._starting = threading.Lock()
 
     def _place(self, name: str) -> Any:
-        from fencepost.lock.quorum.guarded import place_of
+        from fencepost.lock.quorum.single import place_of
 
         return place_of(self.namespace, name, len(self._clients), self.max_ttl)
 
@@ -195,7 +195,7 @@ class AsyncQuorum(_Quorum):
     """
 
     def __init__(self, urls: Iterable[str], **options: Any) -> None:
-        from fencepost.wire.fan import AsyncFan
+        from fencepost.wire.fanout import AsyncFan
 
         super().__init__(urls, **options)
         self.port = AsyncFan([client._server for client in self._clients])  # noqa: SLF001
@@ -239,7 +239,7 @@ class AsyncQuorum(_Quorum):
     ) -> AsyncLocks:
         """Several locks in one acquire: all, or none; see ``AsyncClient.lock_all``."""
         from fencepost.lock import AsyncLocks
-        from fencepost.lock.several import ordered
+        from fencepost.lock.multi import ordered
 
         options: dict[str, Any] = {
             "ttl": ttl,
@@ -296,7 +296,7 @@ class Quorum(_Quorum):
     """Locks on a majority of independent servers, for threads; see ``AsyncQuorum``."""
 
     def __init__(self, urls: Iterable[str], **options: Any) -> None:
-        from fencepost.wire.fan import SyncFan
+        from fencepost.wire.fanout import SyncFan
 
         super().__init__(urls, **options)
         servers = [client._server for client in self._clients]  # noqa: SLF001
@@ -337,7 +337,7 @@ class Quorum(_Quorum):
     ) -> Locks:
         """Several locks in one acquire; see ``AsyncQuorum.lock_all``."""
         from fencepost.lock import Locks
-        from fencepost.lock.several import ordered
+        from fencepost.lock.multi import ordered
 
         options: dict[str, Any] = {
             "ttl": ttl,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from fencepost import Client
-from support.cachefaces import CacheFace
+from support.adapters.cache import CacheFace
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator

@@ -25,10 +25,10 @@ from fencepost.cache import (
     NotModified,
 )
 from fencepost.errors import ClientClosed, FencepostError, RefreshRejected, Refused, WaitTimeout
-from support.cache import packed
-from support.cachefaces import CacheFace, Loader, put
-from support.faces import every_face
+from support.adapters.cache import CacheFace, Loader, put
+from support.adapters.likes import every_face
 from support.until import until
+from support.worlds.cache import packed
 
 Make = Callable[..., CacheFace]
 

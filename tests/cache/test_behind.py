@@ -13,8 +13,9 @@ import pytest
 
 from fencepost import Client
 from fencepost._core.keys import shard_number
-from fencepost.cache import Batch, Loaded, SaveReport, Unsaveable, base
-from fencepost.cache.saving import BehindBase
+from fencepost.cache import Batch, Loaded, SaveReport, Unsaveable
+from fencepost.cache.engine import base
+from fencepost.cache.write_behind import BehindBase
 from fencepost.errors import (
     ConfigMismatch,
     FenceRefused,
@@ -24,15 +25,15 @@ from fencepost.errors import (
     Superseded,
     Unavailable,
 )
-from fencepost.journal.beside import in_a_task
+from fencepost.journal.background import in_a_task
 from fencepost.testing import Play
-from support.behind import BehindWorld
-from support.cache import KEY, make_region
-from support.cachefaces import CacheFace, Loader
-from support.faces import every_face
+from support.adapters.cache import CacheFace, Loader
+from support.adapters.likes import every_face
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
+from support.worlds.behind import BehindWorld
+from support.worlds.cache import KEY, make_region
 
 Make = Callable[..., CacheFace]
 LATER = {"flush_delay": 3600.0}

@@ -26,10 +26,10 @@ from fencepost.testing import (
     failover,
     flush_all,
 )
-from support.behind import BehindWorld
-from support.cache import altered
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
+from support.worlds.behind import BehindWorld
+from support.worlds.cache import altered
 
 
 @pytest.fixture(scope="module")

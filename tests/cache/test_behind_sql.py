@@ -18,8 +18,8 @@ from fencepost.cache import Batch, Unsaved
 from fencepost.errors import ConfigMismatch, Superseded
 from fencepost.journal.protocol import Place
 from fencepost.sql.gate import AsyncSqlGate, SqlGate
-from support.behind_sql import OPTIONS, metadata, rows_of, save_in, save_rows
 from support.process import Told, pause
+from support.worlds.behind_sql import OPTIONS, metadata, rows_of, save_in, save_rows
 
 
 @pytest.fixture(params=["sqlite", "postgres"])

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from fencepost._core.codec import Codec, Undecodable
 from fencepost.cache.entry import Known, Unreadable, decode
 from fencepost.errors import Refused
-from support.cache import packed
 from support.require import require
+from support.worlds.cache import packed
 
 plain = st.recursive(
     st.none()

@@ -11,18 +11,18 @@ import pytest
 
 from fencepost import Client
 from fencepost._core import commands
-from fencepost._core.observe import HotRead
 from fencepost._core.port import Port, run_sync
 from fencepost._core.script import Call
 from fencepost.cache import HotOptions
-from fencepost.cache.copies import lay
+from fencepost.cache.hot.copies import lay
 from fencepost.errors import Refused
+from fencepost.observe import HotRead
 from fencepost.testing import Cell, Scenario, ScratchServer, explore
-from support.cluster import ClusterProcess
-from support.hot import COUNT, merge
 from support.require import require
-from support.servers import find_binary
+from support.servers.cluster import ClusterProcess
+from support.servers.valkey import find_binary
 from support.until import until_sync
+from support.worlds.hot import COUNT, merge
 
 COPIES = 4
 LONG = HotOptions(near=None, copies=COPIES, copies_ttl=3600.0)

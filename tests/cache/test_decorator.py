@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 from fencepost import AsyncClient, Client
 from fencepost.cache.decorator import key_maker, part
 from fencepost.errors import Refused
-from support.cachefaces import CacheFace
-from support.faces import every_face
+from support.adapters.cache import CacheFace
+from support.adapters.likes import every_face
 
 Make = Callable[..., CacheFace]
 

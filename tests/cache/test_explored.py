@@ -11,9 +11,11 @@ from typing import Any
 
 import pytest
 
-from fencepost.cache import loading, protocol, write
-from fencepost.cache.judge import judge
-from fencepost.cache.region import Ask
+from fencepost.cache.protocol import publish as loading
+from fencepost.cache.protocol import refresh as protocol
+from fencepost.cache.protocol import write
+from fencepost.cache.protocol.context import Ask
+from fencepost.cache.protocol.freshness import judge
 from fencepost.cache.scripts import SCRIPTS, Scripts
 from fencepost.testing import (
     Faults,
@@ -25,9 +27,9 @@ from fencepost.testing import (
     explore,
     restart_empty,
 )
-from support.cache import KEY, CacheWorld, altered, make_region, packed
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
+from support.worlds.cache import KEY, CacheWorld, altered, make_region, packed
 
 TAGGED = Ask(tags=("g",))
 
@@ -374,7 +376,7 @@ def test_tags_named_by_the_load_need_the_epoch(
 
 def _loader_tags(world: CacheWorld) -> Any:
     from fencepost.cache import Loaded
-    from support.cache import read_through
+    from support.worlds.cache import read_through
 
     source, truth = world.source, world.truth
 

@@ -17,10 +17,10 @@ import pytest
 from fencepost import Client
 from fencepost.errors import Overloaded, Refused, Unavailable, WaitTimeout
 from fencepost.lock import Lease
-from support.cachefaces import CacheFace, Loader
-from support.faces import every_face
-from support.proxy import Proxy
-from support.servers import ServerProcess
+from support.adapters.cache import CacheFace, Loader
+from support.adapters.likes import every_face
+from support.servers.proxy import Proxy
+from support.servers.valkey import ServerProcess
 from support.until import until
 
 Make = Callable[..., CacheFace]

@@ -15,19 +15,22 @@ from typing import Any
 import pytest
 
 from fencepost import AsyncClient, Client
-from fencepost.cache import Loaded, Missing, flight, protocol, this_load, write
+from fencepost.cache import Loaded, Missing, this_load
+from fencepost.cache.engine import singleflight as flight
+from fencepost.cache.engine.singleflight import AsyncGate, SyncGate
 from fencepost.cache.entry import TOKEN_CHARS
-from fencepost.cache.flight import AsyncGate, SyncGate
-from fencepost.cache.under_way import UnderWay
+from fencepost.cache.protocol import refresh as protocol
+from fencepost.cache.protocol import write
+from fencepost.cache.protocol.current_load import UnderWay
 from fencepost.errors import Overloaded, Unavailable, WaitTimeout
 from fencepost.testing.proxy import Proxy
-from support.cache import altered
-from support.cachefaces import CacheFace, Loader, joined, put
-from support.faces import every_face
+from support.adapters.cache import CacheFace, Loader, joined, put
+from support.adapters.likes import every_face
 from support.forks import in_child
 from support.loops import ASYNCIO
 from support.process import Told
 from support.until import PATIENCE, until, until_sync
+from support.worlds.cache import altered
 
 Make = Callable[..., CacheFace]
 only_async = pytest.mark.parametrize(("anyio_backend", "kind"), [(ASYNCIO, "async")])

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from fencepost import Client
-from fencepost._core.observe import HotHeld
 from fencepost.cache import HotOptions, NearOptions
-from fencepost.cache.hot import HotNear
+from fencepost.cache.hot.near import HotNear
 from fencepost.errors import Refused
-from support.hot import COUNT, merge
+from fencepost.observe import HotHeld
 from support.until import until_sync
+from support.worlds.hot import COUNT, merge
 
 LONG = HotOptions(near=NearOptions(ttl=3600.0, values="shared"))
 

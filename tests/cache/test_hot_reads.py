@@ -8,10 +8,10 @@ import pytest
 
 from fencepost._core import commands
 from fencepost.cache import HotOptions
-from fencepost.cache.copies import Copied
 from fencepost.cache.entry import Known
-from fencepost.cache.hot_reads import HotReads
-from fencepost.cache.replicas import Followed, Replicas
+from fencepost.cache.hot.copies import Copied
+from fencepost.cache.hot.replicas import Followed, Replicas
+from fencepost.cache.hot.router import HotReads
 
 HOT = {"k": (100, 0)}
 

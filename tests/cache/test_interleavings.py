@@ -12,12 +12,14 @@ from typing import Any
 import pytest
 
 from fencepost import Client
-from fencepost.cache import Loaded, protocol, write
-from fencepost.cache.protocol import Look
-from fencepost.cache.region import PLAIN, Ask, Region
+from fencepost.cache import Loaded
+from fencepost.cache.protocol import refresh as protocol
+from fencepost.cache.protocol import write
+from fencepost.cache.protocol.context import PLAIN, Ask, Region
+from fencepost.cache.protocol.refresh import Look
 from fencepost.errors import WaitTimeout
 from fencepost.testing import Play, SimPort
-from support.cache import KEY, Actor, altered, make_region, packed, read_through, unpacked
+from support.worlds.cache import KEY, Actor, altered, make_region, packed, read_through, unpacked
 
 TAGGED = Ask(tags=("g",))
 LOAD = "{0}.get {0}.claim {0}.load {0}.publish"

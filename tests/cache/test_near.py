@@ -20,12 +20,12 @@ from fencepost.cache.reader import Ticks
 from fencepost.errors import Refused, Unavailable
 from fencepost.local.s3fifo import SATURATION
 from fencepost.wire.address import parse_url
+from fencepost.wire.cluster.slots import slot_of
 from fencepost.wire.options import WireOptions
-from fencepost.wire.slots import slot_of
-from fencepost.wire.tracker import Tracker
-from support.cluster import ClusterProcess
-from support.proxy import Proxy
-from support.servers import ServerProcess
+from fencepost.wire.push.tracking import Tracker
+from support.servers.cluster import ClusterProcess
+from support.servers.proxy import Proxy
+from support.servers.valkey import ServerProcess
 from support.until import until, until_sync
 
 LONG = NearOptions(ttl=3600.0, values="shared")

@@ -18,7 +18,7 @@ from hiredis import pack_command
 from fencepost import Client
 from fencepost.cache.near import Near, NearOptions
 from fencepost.wire.address import parse_url
-from fencepost.wire.sock import Connection, open_connection
+from fencepost.wire.sync.connection import Connection, open_connection
 
 OPTIONS = NearOptions(ttl=3600.0)
 

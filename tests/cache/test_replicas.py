@@ -10,17 +10,17 @@ from typing import Any
 import pytest
 
 from fencepost._core.aio import clock
-from fencepost._core.observe import HotRead
 from fencepost._core.port import run_sync
 from fencepost.cache import HotOptions
 from fencepost.errors import Refused
-from support.cachefaces import CacheFace
-from support.cluster import ClusterProcess
-from support.hot import COUNT
-from support.replicas import Pair
+from fencepost.observe import HotRead
+from support.adapters.cache import CacheFace
 from support.require import require
-from support.sentinels import Watched
-from support.servers import find_binary
+from support.servers.cluster import ClusterProcess
+from support.servers.replicas import Pair
+from support.servers.sentinels import Watched
+from support.servers.valkey import find_binary
+from support.worlds.hot import COUNT
 
 LONG = 3600.0
 

@@ -15,11 +15,11 @@ import pytest
 
 from fencepost.cache import CacheOptions
 from fencepost.errors import Refused
-from support.cache import packed
-from support.cachefaces import CacheFace, Loader
-from support.faces import every_face
+from support.adapters.cache import CacheFace, Loader
+from support.adapters.likes import every_face
 from support.loops import ASYNCIO
 from support.until import until
+from support.worlds.cache import packed
 
 Make = Callable[..., CacheFace]
 only_async = pytest.mark.parametrize(("anyio_backend", "kind"), [(ASYNCIO, "async")])

@@ -16,12 +16,12 @@ from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost._core.script import Call
 from fencepost.cache import scripts as s
-from fencepost.cache.region import Region
+from fencepost.cache.protocol.context import Region
 from fencepost.cache.scripts import SCRIPTS, Scripts
 from fencepost.errors import ServerError
-from support.cache import altered, make_region, packed, unpacked
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.valkey import ServerProcess, find_binary
+from support.worlds.cache import altered, make_region, packed, unpacked
 
 OLD, CURRENT, OTHER = "OLD".ljust(22, "_"), "CURRENT".ljust(22, "_"), "OTHER".ljust(22, "_")
 NONE = "-" * 19

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from fencepost.cache import CacheBypassed, Loaded
-from fencepost.cache.breaker import FAILURES, Breaker
+from fencepost.cache.engine.breaker import FAILURES, Breaker
 from fencepost.errors import ClientClosed, OutcomeUnknown, Overloaded, Unavailable
-from support.cachefaces import CacheFace, Loader, joined, put
-from support.faces import every_face
+from support.adapters.cache import CacheFace, Loader, joined, put
+from support.adapters.likes import every_face
 from support.loops import ASYNCIO
-from support.proxy import Proxy
-from support.servers import ServerProcess
+from support.servers.proxy import Proxy
+from support.servers.valkey import ServerProcess
 
 Make = Callable[..., CacheFace]
 

@@ -11,10 +11,10 @@ import pytest
 from fencepost import AsyncClient
 from fencepost.cache import Batch, Loaded
 from fencepost.errors import OutcomeUnknown, Unavailable
-from support.cachefaces import CacheFace, Loader
-from support.faces import every_face
-from support.proxy import Proxy
-from support.servers import ServerProcess
+from support.adapters.cache import CacheFace, Loader
+from support.adapters.likes import every_face
+from support.servers.proxy import Proxy
+from support.servers.valkey import ServerProcess
 
 Make = Callable[..., CacheFace]
 

@@ -11,7 +11,7 @@ import pytest
 from campus.running import Serve, open_app
 from fencepost.campus.settings import Settings
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator

@@ -18,7 +18,7 @@ import httpx
 
 from fencepost.campus.app import create_app
 from support.process import bytecode
-from support.servers import ended, ends_with_us
+from support.servers.valkey import ended, ends_with_us
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable

@@ -16,11 +16,11 @@ from sqlalchemy import create_engine, select, update
 from sqlalchemy.exc import OperationalError
 
 from campus.running import BASE, eventually, in_sql, open_app
-from fencepost.campus.middleware import BODY_MAX
+from fencepost.campus.domain.tables import activities, activities_likes
 from fencepost.campus.settings import Settings
-from fencepost.campus.tables import activities, activities_likes
+from fencepost.campus.web.middleware import BODY_MAX
 from fencepost.errors import OutcomeUnknown, Overloaded, Refused, Unavailable
-from support.servers import ServerProcess
+from support.servers.valkey import ServerProcess
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -17,11 +17,11 @@ from sqlalchemy import event, update
 
 from campus.running import BASE, Forms, eventually, open_app
 from fencepost.campus.app import create_app
-from fencepost.campus.catalogue import Catalogue
+from fencepost.campus.domain.catalogue import Catalogue
+from fencepost.campus.domain.tables import activities
 from fencepost.campus.serve import _Server
 from fencepost.campus.settings import Settings
-from fencepost.campus.tables import activities
-from support.servers import ServerProcess
+from support.servers.valkey import ServerProcess
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator

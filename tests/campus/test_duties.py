@@ -17,9 +17,9 @@ from sqlalchemy import insert, select
 
 from campus.running import Serve, eventually, open_app
 from fencepost._core.aio import to_its_end
-from fencepost.campus import duties
-from fencepost.campus.duties import Duty
-from fencepost.campus.tables import runs
+from fencepost.campus.domain import periodic as duties
+from fencepost.campus.domain.periodic import Duty
+from fencepost.campus.domain.tables import runs
 from fencepost.errors import FenceRefused
 from fencepost.sql import guards
 from support.process import pause

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from fencepost.campus.api.openapi import document
 from fencepost.campus.app import create_app
-from fencepost.campus.openapi import document
 from fencepost.campus.settings import Settings
 
 if TYPE_CHECKING:

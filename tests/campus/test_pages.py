@@ -14,10 +14,10 @@ import pytest
 
 from campus.running import BASE, Forms, heart, open_app
 from campus.test_api import Broken, campus, flushed
-from fencepost.campus import html
-from fencepost.campus.html import STATIC
+from fencepost.campus.web import render as html
+from fencepost.campus.web.render import STATIC
 from fencepost.errors import OutcomeUnknown, Unavailable
-from support.servers import ServerProcess
+from support.servers.valkey import ServerProcess
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -11,9 +11,9 @@ import pytest
 from sqlalchemy import func, select
 
 from campus.running import Forms, eventually, open_app
-from fencepost.campus import seats as module
-from fencepost.campus.seats import Rule
-from fencepost.campus.tables import notices, seats
+from fencepost.campus.domain import seats as module
+from fencepost.campus.domain.seats import Rule
+from fencepost.campus.domain.tables import notices, seats
 from fencepost.jobs import outbox
 from fencepost.jobs.inspect import listed
 

@@ -19,12 +19,12 @@ from sqlalchemy import select, text
 from fencepost import Client
 from fencepost.cli import main
 from fencepost.likes import Likes, SqlLikes
-from support.likes import TABLES, activities, open_database
+from support.worlds.likes import TABLES, activities, open_database
 
 APP = """
 from fencepost import AsyncClient
 from fencepost.likes import SqlLikes
-from support.likes import TABLES, open_database
+from support.worlds.likes import TABLES, open_database
 import contextlib
 
 @contextlib.asynccontextmanager

@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 from fencepost import Quorum
 from fencepost.cli import main
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.valkey import ServerProcess, find_binary
 
 
 @pytest.fixture(scope="module")

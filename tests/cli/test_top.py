@@ -18,7 +18,7 @@ from fencepost.cli.top import table
 from fencepost.hotkeys import HotKeysOptions
 from fencepost.hotkeys.meter import Report, Row
 from fencepost.hotkeys.protocol import place_of
-from support.servers import ServerProcess
+from support.servers.valkey import ServerProcess
 
 
 @pytest.fixture

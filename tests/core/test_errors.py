@@ -11,7 +11,7 @@ import pytest
 import fencepost
 from fencepost import errors
 from fencepost._core.script import Call
-from fencepost.cache.under_way import Stopped
+from fencepost.cache.protocol.current_load import Stopped
 from fencepost.errors import (
     ClientClosed,
     Denied,
@@ -29,7 +29,7 @@ from fencepost.errors import (
 from fencepost.jobs.job import JobFailed
 from fencepost.wire import resp
 from fencepost.wire.resp import NotPrimary, NotReady, error_of
-from fencepost.wire.verdict import Next, Trouble
+from fencepost.wire.retry import Next, Trouble
 
 
 def test_tree_is_the_one_that_is_drawn() -> None:

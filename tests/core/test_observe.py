@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from fencepost._core.observe import Connected, Disconnected, Event, Hook
+from fencepost.observe import Connected, Disconnected, Event, Hook
 
 if TYPE_CHECKING:
     import pytest

@@ -122,6 +122,8 @@ def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     (home / "__init__.py").touch()
     monkeypatch.syspath_prepend(tmp_path)
     scripts._text.cache_clear()
+    home /= "lua"
+    home.mkdir()
     (home / "add.lua").write_text(
         "-- add: one.\n-- needs: now, help\nlocal key = KEYS\nreturn now()\n"
     )

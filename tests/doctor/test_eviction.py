@@ -16,7 +16,7 @@ from fencepost._core.port import run_sync
 from fencepost.cli.main import main
 from fencepost.doctor.eviction import Finding, hits_to, judge
 from fencepost.doctor.server import Facts, Seen, group_of, look
-from support.servers import ServerProcess
+from support.servers.valkey import ServerProcess
 
 MEGA = 1 << 20
 

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from support.election import ElectionFace
-from support.proxy import Proxy
+from support.servers.proxy import Proxy
+from support.worlds.election import ElectionFace
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
 
-    from support.servers import ServerProcess
+    from support.servers.valkey import ServerProcess
 
 
 @pytest.fixture

@@ -13,10 +13,10 @@ import pytest
 from fencepost.election import ElectionOptions, Leader
 from fencepost.election.term import AsyncTerm
 from fencepost.errors import LeaseLost, LockTimeout, Refused
-from support.election import Diary, ElectionFace, Failure, ended, overrun, rob
-from support.faces import every_face
+from support.adapters.likes import every_face
 from support.loops import eager_too
 from support.until import PATIENCE, until
+from support.worlds.election import Diary, ElectionFace, Failure, ended, overrun, rob
 
 OpenFace = Callable[..., ElectionFace]
 LONG = {"ttl": 600.0, "renew_deadline": 400.0, "retry": 100.0}

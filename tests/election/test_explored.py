@@ -24,10 +24,10 @@ from fencepost.testing import (
     restart_empty,
     tick,
 )
-from support.election_world import ElectionWorld, SimSeat
-from support.lock import altered, empty_restart_a_moment_later
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
+from support.worlds.election_world import ElectionWorld, SimSeat
+from support.worlds.lock import altered, empty_restart_a_moment_later
 
 LOST = Faults(times=2, on=frozenset({"acquire", "release"}), kinds=("lost", "dropped", "cut"))
 Run = Callable[..., Report]

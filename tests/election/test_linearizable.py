@@ -17,8 +17,8 @@ from fencepost.errors import LockTimeout
 from fencepost.lock.protocol import Place
 from fencepost.lock.scripts import SCRIPTS, Scripts
 from fencepost.testing.linearizability import History, Model, check
-from support.election import ElectionFace
-from support.lock import altered
+from support.worlds.election import ElectionFace
+from support.worlds.lock import altered
 
 OpenFace = Callable[..., ElectionFace]
 State = tuple[str, int]

@@ -20,7 +20,7 @@ Start = Callable[..., "Candidate"]
 
 
 class Candidate(Told):
-    """A process of ``support.election_worker``."""
+    """A process of ``support.programs.election_worker``."""
 
     def tell(self, number: signal.Signals) -> None:
         os.kill(self.process.pid, number)

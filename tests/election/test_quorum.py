@@ -11,11 +11,11 @@ import pytest
 
 from fencepost._core.aio import clock
 from fencepost.errors import LeaseLost, LockTimeout, Refused
-from support.election import Diary, ElectionFace, ended
-from support.lockfaces import QuorumFace
+from support.adapters.lock import QuorumFace
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
+from support.worlds.election import Diary, ElectionFace, ended
 
 every_face = pytest.mark.parametrize("kind", ["async", "threads"])
 LONG = {"ttl": 30.0, "renew_deadline": 20.0, "retry": 10.0}

@@ -23,12 +23,12 @@ from fencepost.errors import (
     Unavailable,
 )
 from fencepost.testing import SimPort
-from support.election import Diary, ElectionFace, ended, overrun, rob
-from support.faces import every_face
-from support.lock import Deaf
-from support.lockfaces import hurry
-from support.proxy import Proxy
+from support.adapters.likes import every_face
+from support.adapters.lock import hurry
+from support.servers.proxy import Proxy
 from support.until import until
+from support.worlds.election import Diary, ElectionFace, ended, overrun, rob
+from support.worlds.lock import Deaf
 
 OpenFace = Callable[..., ElectionFace]
 LONG = {"ttl": 600.0, "renew_deadline": 400.0, "retry": 100.0}

@@ -13,14 +13,14 @@ from typing import Any
 import pytest
 
 from fencepost import AsyncClient, Client
-from fencepost._core.observe import KeyCooled, KeyHot
 from fencepost.cache import NearOptions
 from fencepost.errors import ClientClosed, Refused, Unavailable
 from fencepost.hotkeys import HotKeysOptions
 from fencepost.hotkeys.base import HotKeysBase
+from fencepost.observe import KeyCooled, KeyHot
 from support.require import require
 from support.scripted import ScriptedServer, bulk
-from support.servers import ServerProcess, find_binary
+from support.servers.valkey import ServerProcess, find_binary
 from support.until import until, until_sync
 
 # Thresholds are low and all calls are counted: what is tested is who is hot, not how quick a machine is.

@@ -18,7 +18,7 @@ from fencepost.hotkeys.protocol import Place, place_of
 from fencepost.hotkeys.scripts import MERGE
 from fencepost.testing import Faults, Scenario, ScratchServer, explore
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
 
 OPTIONS = HotKeysOptions(interval=60.0, enter=10.0, leave=5.0)
 PLACE = place_of("fp")

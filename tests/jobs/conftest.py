@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from fencepost import AsyncClient, Client
-from support.jobs import Bench
+from support.worlds.jobs import Bench
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

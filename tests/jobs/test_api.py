@@ -27,11 +27,11 @@ from fencepost.jobs import (
     protocol,
     record,
     this_job,
-    worker,
 )
 from fencepost.jobs.api import _batches
 from fencepost.jobs.record import new_id
 from fencepost.jobs.scripts import Counts
+from fencepost.jobs.worker import loop as worker
 from support.until import until
 
 LONG = 60.0  # seconds: what never ends within a test

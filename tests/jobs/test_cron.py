@@ -18,9 +18,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from fencepost.errors import Refused
-from fencepost.jobs import cron as module
-from fencepost.jobs.cron import Cron
-from fencepost.jobs.cron_fields import read
+from fencepost.jobs.cron import expression as module
+from fencepost.jobs.cron.expression import Cron
+from fencepost.jobs.cron.fields import read
 
 MINUTE = timedelta(minutes=1)
 DAY = timedelta(days=1)

@@ -16,10 +16,10 @@ import pytest
 from fencepost.jobs.protocol import Ack, New
 from fencepost.jobs.scripts import SCRIPTS, Scripts
 from fencepost.testing import Faults, Report, Scenario, ScratchServer, explore, tick
-from support.jobs import a_job, altered
-from support.jobs_world import JobsWorld
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
+from support.worlds.jobs import a_job, altered
+from support.worlds.jobs_world import JobsWorld
 
 LEASE_ENDS = tick(30_000, 2)
 

@@ -12,7 +12,7 @@ from fencepost.errors import Refused
 from fencepost.jobs import Retry
 from fencepost.jobs.inspect import history, listed, queues, schedules, workers
 from fencepost.jobs.protocol import Me
-from support.jobs import Bench, a_job, done, says
+from support.worlds.jobs import Bench, a_job, done, says
 
 A, B = "a:1", "b:2"
 

@@ -28,7 +28,7 @@ from fencepost._core.port import run_sync
 from fencepost.jobs import protocol
 from fencepost.jobs.protocol import Ack, Me
 from fencepost.jobs.scripts import SCRIPTS, Claim, Scripts, Turned
-from support.jobs import Bench, a_job, altered, keys_of
+from support.worlds.jobs import Bench, a_job, altered, keys_of
 
 MINUTE = 60_000
 TIME, KEY = "redis.call('TIME')", "KEYS[1]:match('^.*}') .. ':clock'"  # in the queue's slot

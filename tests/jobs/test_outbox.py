@@ -44,7 +44,7 @@ from fencepost.jobs.outbox import AsyncRelay, Relay, add, backlog, create_tables
 from fencepost.jobs.scripts import Claim, Counts
 from fencepost.sql.guards import Once, pass_gate
 from fencepost.sql.transactions import transact
-from support.proxy import Proxy
+from support.servers.proxy import Proxy
 from support.until import until, until_sync
 
 orders = Table("orders", MetaData(), Column("id", Integer, primary_key=True), Column("who", String))

@@ -16,8 +16,8 @@ import pytest
 
 from fencepost import AsyncClient
 from fencepost.jobs import JobFailed
-from support.jobs_worker import tasks
 from support.process import pause
+from support.programs.jobs_worker import tasks
 from support.until import PATIENCE
 
 TESTS = Path(__file__).parent.parent
@@ -31,7 +31,7 @@ class Working:
     ) -> None:
         words = (url, namespace, str(lease), str(concurrency), str(grace))
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "support.jobs_worker", *words],
+            [sys.executable, "-m", "support.programs.jobs_worker", *words],
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             text=True,

@@ -17,9 +17,9 @@ from fencepost._core.aio import clock
 from fencepost.jobs import AsyncJobs, JobFailed, this_job
 from support.keys import keys_like
 from support.loops import eager_too, on_both_loops
-from support.proxy import Proxy
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.proxy import Proxy
+from support.servers.valkey import ServerProcess, find_binary
 from support.until import PATIENCE, until, until_sync
 
 LONG = PATIENCE * 2
@@ -548,7 +548,7 @@ async def test_a_worker_stops_though_its_server_is_away(
     own: ServerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It can't say its last words, and does not wait for ever to say them."""
-    monkeypatch.setattr("fencepost.jobs.worker._LAST_WORDS", 0.2)
+    monkeypatch.setattr("fencepost.jobs.worker.loop._LAST_WORDS", 0.2)
     async with AsyncClient.from_url(own.url) as client:
         mail = client.jobs("x")
         told: list[bool] = []
@@ -572,7 +572,7 @@ async def test_a_worker_stops_though_its_server_is_away(
 async def test_a_worker_with_nothing_to_say_does_not_wait_for_its_server(
     own: ServerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fencepost.jobs.worker._LAST_WORDS", 0.2)
+    monkeypatch.setattr("fencepost.jobs.worker.loop._LAST_WORDS", 0.2)
     async with AsyncClient.from_url(own.url) as client, working(client.jobs("x"), grace=3600):
         own.kill()
 

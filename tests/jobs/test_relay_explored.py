@@ -29,7 +29,7 @@ from fencepost.testing import (
     tick,
 )
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
 
 PLACE = Place("mail", job_keys("t", "mail"))
 RECORD = b"1 20000 5 3 - - 0\n\x92\xa7welcome\x91\x07"

@@ -16,10 +16,10 @@ import pytest
 from fencepost import AsyncClient, Client
 from fencepost._core.port import run_sync
 from fencepost.errors import ClientClosed, Refused, ServerError, Unavailable
-from fencepost.jobs.cron import Cron
-from fencepost.jobs.schedule import LATE, MOST, OCCUR, Early, Schedule, Seen, Watch, keep, look
-from support.jobs import Bench, a_record
+from fencepost.jobs.cron.expression import Cron
+from fencepost.jobs.cron.schedule import LATE, MOST, OCCUR, Early, Schedule, Seen, Watch, keep, look
 from support.until import until
+from support.worlds.jobs import Bench, a_record
 
 HOUR = 3_600_000
 

@@ -17,8 +17,8 @@ import pytest
 from fencepost._core import commands
 from fencepost._core.script import Script, read_contract
 from fencepost.errors import FencepostError
-from fencepost.jobs.cron import Cron
-from fencepost.jobs.schedule import OCCUR, Schedule, Watch, look
+from fencepost.jobs.cron.expression import Cron
+from fencepost.jobs.cron.schedule import OCCUR, Schedule, Watch, look
 from fencepost.testing import (
     Cell,
     Faults,
@@ -32,9 +32,9 @@ from fencepost.testing import (
     explore,
     tick,
 )
-from support.jobs import a_record, make_place
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
+from support.worlds.jobs import a_record, make_place
 
 PLACE = make_place("t", "mail")
 NIGHT = datetime(2026, 3, 8, 7, tzinfo=UTC)  # 02:30 is jumped over in New York: it comes at 03:00

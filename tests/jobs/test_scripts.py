@@ -13,9 +13,9 @@ from fencepost.errors import ServerError
 from fencepost.jobs import protocol
 from fencepost.jobs.protocol import Ack, Me
 from fencepost.jobs.scripts import NONE, Late
-from support.jobs import Bench, a_job, done, keys_of, says
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.valkey import ServerProcess, find_binary
+from support.worlds.jobs import Bench, a_job, done, keys_of, says
 
 A, B = "a", "b"
 

@@ -10,7 +10,7 @@ import pytest
 
 from fencepost.testing import Report, ScratchServer, explore
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
 
 FILE = Path(__file__).parents[2] / "examples" / "seat_hold.py"
 

@@ -10,16 +10,16 @@ import pytest
 from fencepost import AsyncClient
 from fencepost.errors import LeaseLost
 from fencepost.jobs import this_job
-from fencepost.wire.slots import slot_of
-from support.replicas import Pair
+from fencepost.wire.cluster.slots import slot_of
 from support.require import require
-from support.servers import find_binary
+from support.servers.replicas import Pair
+from support.servers.valkey import find_binary
 from support.until import PATIENCE, until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from support.cluster import ClusterProcess
+    from support.servers.cluster import ClusterProcess
 
 JOBS = 20
 

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import delete, insert, select, update
 
 from fencepost._core.script import Contract, Script
-from support.likes import activities, count_of, likes_table, rows_of
+from support.worlds.likes import activities, count_of, likes_table, rows_of
 
 if TYPE_CHECKING:
     from fencepost.testing import SimPort
-    from support.likes import Actor, Lab
+    from support.worlds.likes import Actor, Lab
 
 SENTINEL = "~"
 Row = tuple[set[str], int]  # who likes an item, and its like_count

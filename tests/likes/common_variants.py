@@ -15,7 +15,7 @@ from likes.common_design import SENTINEL, CommonDesign, script
 if TYPE_CHECKING:
     from fencepost._core.script import Call
     from fencepost.testing import SimPort
-    from support.likes import Actor
+    from support.worlds.likes import Actor
 
 _CHUNK = script(
     "chunk",

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 # their asserts say what they saw
-from support.likes import Lab, LabMaker, add_item, lab_maker, open_database
+from support.worlds.likes import Lab, LabMaker, add_item, lab_maker, open_database
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -10,13 +10,13 @@ from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError, ServerError
 from fencepost.journal.scripts import Opened
-from fencepost.likes import protocol
-from fencepost.likes.protocol import Known, Put, Shard, put_alone
+from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.state import Known, Put, Shard, put_alone
 from fencepost.likes.scripts import Acked, Dirty, Done, Filled, Gone, SetAnswer, Token
 from fencepost.likes.store import Snapshot
 from fencepost.testing import Cell, Move, Scenario, SimPort, View, delete, failover, flush_all, tick
-from fencepost.testing.model_likes import ItemRow, ModelLikes
-from fencepost.testing.scenario import Check, Observer
+from fencepost.testing.models.likes import ItemRow, ModelLikes
+from fencepost.testing.sim.scenario import Check, Observer
 from likes.explored import IDENTITY, LikesWorld, Protocol
 
 LIKE, UNLIKE = True, False

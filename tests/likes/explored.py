@@ -13,13 +13,15 @@ from typing import Any, NamedTuple
 
 from fencepost._core.keys import field_of, like_shard
 from fencepost.errors import OutcomeUnknown, Unavailable
-from fencepost.likes import audit, durable, lives, protocol
 from fencepost.likes.options import LikeOptions
-from fencepost.likes.protocol import Known, Shard
+from fencepost.likes.protocol import audit, durable
+from fencepost.likes.protocol import lifecycle as lives
+from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.state import Known, Shard
 from fencepost.likes.scripts import SCRIPTS, Done, Same, Scripts
 from fencepost.likes.store import Committed, ItemBatch, Place
 from fencepost.testing import Cell, Faults, Move, Scenario, SimPort, View
-from fencepost.testing.model_likes import ItemRow, ModelLikes, ShardRow
+from fencepost.testing.models.likes import ItemRow, ModelLikes, ShardRow
 
 Protocol = Callable[[SimPort], Coroutine[Any, Any, Any]]
 SCOPE = "likes:n:000"

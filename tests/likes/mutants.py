@@ -13,7 +13,7 @@ from importlib import resources
 
 from fencepost.likes.store import Change, Id, ItemBatch, Place
 from fencepost.testing import Scenario
-from fencepost.testing.model_likes import ItemRow, ModelLikes, ShardRow, Version
+from fencepost.testing.models.likes import ItemRow, ModelLikes, ShardRow, Version
 from likes.explored import SCRIPTS, without
 from likes.scenarios import SCENARIOS
 
@@ -549,7 +549,7 @@ def branches() -> list[tuple[str, str]]:
     found = []
     for field in fields(SCRIPTS):
         places = [resources.files(f"fencepost.{part}") for part in ("likes", "journal")]
-        files = [place.joinpath(f"{field.name}.lua") for place in places]
+        files = [place.joinpath("lua", f"{field.name}.lua") for place in places]
         (text,) = [file.read_text("utf-8") for file in files if file.is_file()]
         lines = [line.strip() for line in text.splitlines()]
         decides = [line for line in lines if re.search(r"\b(if|and|or)\b", line.split("--")[0])]

@@ -10,10 +10,10 @@ from sqlalchemy import Engine
 
 from fencepost.likes import SqlLikes
 from fencepost.likes.store import Committed, ItemBatch, LikeStore, Place
-from support.likes import TABLES, field
+from support.worlds.likes import TABLES, field
 
 if TYPE_CHECKING:
-    from support.likes import Lab
+    from support.worlds.likes import Lab
 
 COLD_SET = "{0}.set {0}.begin {0}.snapshot {0}.fill {0}.set"
 COLD_STATUS = "{0}.hmget {0}.begin {0}.snapshot {0}.fill {0}.hmget"

@@ -23,9 +23,11 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from fencepost import AsyncClient, Client
 from fencepost.errors import FencepostError, Refused, Unavailable, UnknownItem
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
-from fencepost.likes.protocol import LikeResult, LikeStatus
+from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from support.keys import keys_like
-from support.likes import (
+from support.programs.likes_worker import NAME, OPTIONS, flushing
+from support.until import PATIENCE, until
+from support.worlds.likes import (
     NEVER,
     TABLES,
     add_item,
@@ -35,8 +37,6 @@ from support.likes import (
     open_database,
     rows_of,
 )
-from support.likes_worker import NAME, OPTIONS, flushing
-from support.until import PATIENCE, until
 
 TESTS = Path(__file__).parent.parent
 
@@ -503,7 +503,7 @@ def click(
 ) -> subprocess.Popen[str]:
     words = [url, namespace, database, who, str(count), *map(str, items)]
     return subprocess.Popen(
-        [sys.executable, "-m", "support.likes_clicks", *words],
+        [sys.executable, "-m", "support.programs.likes_clicks", *words],
         cwd=TESTS,
         stdout=subprocess.PIPE,
         text=True,

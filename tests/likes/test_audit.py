@@ -12,10 +12,11 @@ from sqlalchemy import Engine, delete, insert, update
 from fencepost import Client
 from fencepost._core.keys import field_of
 from fencepost.errors import Refused
-from fencepost.likes import LikeOptions, SqlLikes, lives
-from fencepost.likes.audit import Difference, audit_item
+from fencepost.likes import LikeOptions, SqlLikes
+from fencepost.likes.protocol import lifecycle as lives
+from fencepost.likes.protocol.audit import Difference, audit_item
 from fencepost.likes.store import Id, Inspected, Place
-from support.likes import (
+from support.worlds.likes import (
     NEVER,
     TABLES,
     Actor,

@@ -21,7 +21,7 @@ import pytest
 from sqlalchemy import event, text
 
 from fencepost import AsyncClient, Client
-from fencepost._core.group import AsyncGroup, Group, NotBegun, _Last
+from fencepost._core.group_commit import AsyncGroup, Group, NotBegun, _Last
 from fencepost._core.keys import field_of
 from fencepost._core.port import Port, run_sync
 from fencepost.errors import (
@@ -32,8 +32,10 @@ from fencepost.errors import (
     ServerError,
     Unavailable,
 )
-from fencepost.likes import LikeOptions, SqlLikes, durable, protocol
-from fencepost.likes.durable import (
+from fencepost.likes import LikeOptions, SqlLikes
+from fencepost.likes.protocol import durable
+from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.durable import (
     DONE,
     Fate,
     Verdict,
@@ -42,17 +44,17 @@ from fencepost.likes.durable import (
     set_all,
     set_committed,
 )
-from fencepost.likes.protocol import LikeResult
+from fencepost.likes.protocol.state import LikeResult
 from fencepost.likes.store import Committed, ItemBatch, Place
-from fencepost.wire.barrier import Barrier, Copies
-from fencepost.wire.hello import ServerInfo
+from fencepost.wire.handshake import ServerInfo
 from fencepost.wire.options import WireOptions
-from support.likes import NEVER, TABLES, Actor, Lab, LabMaker, add_item, rows_of
+from fencepost.wire.replication import Barrier, Copies
 from support.loops import eager_too
-from support.replicas import Pair
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.replicas import Pair
+from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
+from support.worlds.likes import NEVER, TABLES, Actor, Lab, LabMaker, add_item, rows_of
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -19,8 +19,8 @@ from fencepost.errors import Unavailable
 from fencepost.journal import flusher
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
 from fencepost.sql.transactions import transact_async
-from support.likes import NEVER, TABLES, add_item, metadata, rows_of
 from support.until import PATIENCE, until_sync
+from support.worlds.likes import NEVER, TABLES, add_item, metadata, rows_of
 
 if TYPE_CHECKING:
     from pathlib import Path

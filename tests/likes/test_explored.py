@@ -15,11 +15,12 @@ from typing import Any
 import pytest
 
 from fencepost._core.keys import field_of
-from fencepost.likes import durable, protocol
-from fencepost.likes import flush as flushing
-from fencepost.likes.durable import DONE, Wanted, judge
-from fencepost.likes.flush import Flush
-from fencepost.likes.protocol import what_to_fill
+from fencepost.likes.protocol import durable
+from fencepost.likes.protocol import flush as flushing
+from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.durable import DONE, Wanted, judge
+from fencepost.likes.protocol.flush import Flush
+from fencepost.likes.protocol.state import what_to_fill
 from fencepost.likes.scripts import HEADER_FIELD
 from fencepost.testing import PlayError, ScratchServer, explore, replay
 from likes import proof

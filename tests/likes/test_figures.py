@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from fencepost import AsyncClient
-from fencepost._core.observe import DirtyDrain, Event, Flushed, FlushRefused, Hook
 from fencepost.likes import LikeOptions, SqlLikes
-from fencepost.likes.figures import FLUSH_BUCKETS, Figures
-from support.likes import NEVER, TABLES, add_item, open_database
+from fencepost.likes.stats import FLUSH_BUCKETS, Figures
+from fencepost.observe import DirtyDrain, Event, Flushed, FlushRefused, Hook
+from support.worlds.likes import NEVER, TABLES, add_item, open_database
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

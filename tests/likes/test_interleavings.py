@@ -15,8 +15,9 @@ import pytest
 
 from fencepost._core.port import run_sync
 from fencepost.errors import ConfigMismatch, Overloaded, Refused, UnknownItem
-from fencepost.likes import LikeOptions, SqlLikes, protocol
-from fencepost.likes.protocol import Known, LikeStatus
+from fencepost.likes import LikeOptions, SqlLikes
+from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.state import Known, LikeStatus
 from fencepost.likes.store import Id, Place, Snapshot
 from likes.common_design import CommonDesign
 from likes.schedules import (
@@ -25,7 +26,9 @@ from likes.schedules import (
     told,
     warmed,
 )
-from support.likes import (
+from support.require import require
+from support.servers.valkey import ServerProcess, find_binary
+from support.worlds.likes import (
     TABLES,
     Lab,
     LabMaker,
@@ -38,8 +41,6 @@ from support.likes import (
     lab_maker,
     without,
 )
-from support.require import require
-from support.servers import ServerProcess, find_binary
 
 if TYPE_CHECKING:
     from pathlib import Path

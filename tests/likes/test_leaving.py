@@ -9,9 +9,11 @@ from sqlalchemy import insert
 
 from fencepost import Client
 from fencepost.errors import Refused
-from fencepost.likes import LikeOptions, SqlLikes, lives, sql_poison
+from fencepost.likes import LikeOptions, SqlLikes
+from fencepost.likes.protocol import lifecycle as lives
+from fencepost.likes.sql import poison as sql_poison
 from likes.test_protocol import dirty_item, play_every_order
-from support.likes import (
+from support.worlds.likes import (
     NEVER,
     TABLES,
     Actor,

@@ -18,7 +18,7 @@ from fencepost import AsyncClient
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.scripts import SCRIPTS, Scripts
 from fencepost.testing.linearizability import UNKNOWN, History, Model, check
-from support.likes import TABLES, add_item, altered, open_database
+from support.worlds.likes import TABLES, add_item, altered, open_database
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from fencepost.likes import lists
+from fencepost.likes.protocol import lists
 from likes.test_protocol import every_order
-from support.likes import Lab, goes_wrong
+from support.worlds.likes import Lab, goes_wrong
 
 if TYPE_CHECKING:
     from fencepost.likes import Page

@@ -15,8 +15,8 @@ from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable, UnknownItem
 from fencepost.likes import LikeOptions, Likes, Page, SqlLikes
-from fencepost.likes.lists import hint
-from support.likes import NEVER, TABLES, activities, likes_table, metadata, open_database
+from fencepost.likes.protocol.lists import hint
+from support.worlds.likes import NEVER, TABLES, activities, likes_table, metadata, open_database
 
 ITEMS = range(1, 13)
 

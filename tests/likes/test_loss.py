@@ -10,11 +10,11 @@ import pytest
 from sqlalchemy import Engine
 
 from fencepost import AsyncClient, Client
-from fencepost._core.observe import Event, LikesLost
 from fencepost.likes import LikeOptions, SqlLikes
-from support.likes import NEVER, TABLES, activities, open_database
-from support.servers import ServerProcess
+from fencepost.observe import Event, LikesLost
+from support.servers.valkey import ServerProcess
 from support.until import until, until_sync
+from support.worlds.likes import NEVER, TABLES, activities, open_database
 
 SLOW = LikeOptions(flush_delay=NEVER, shards=1)
 

@@ -27,9 +27,9 @@ from sqlalchemy import create_engine
 
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.likes import SqlLikes
-from fencepost.likes.protocol import LikeStatus
+from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.scripts import SCRIPTS, Scripts
-from support.likes import TABLES, Lab, count_of, drifted, metadata, without
+from support.worlds.likes import TABLES, Lab, count_of, drifted, metadata, without
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from fencepost.likes.store import Committed, Place
     from fencepost.testing import Play
-    from support.likes import Actor
+    from support.worlds.likes import Actor
 
 USERS = ["u1", "u2"]
 VARIANTS: list[dict[str, Any]] = [{}, {"full_max": 0}, {"batch_changes": 1}]

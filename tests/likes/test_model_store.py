@@ -14,7 +14,7 @@ from sqlalchemy.pool import StaticPool
 
 from fencepost.likes import SqlLikes
 from fencepost.likes.store import Change, Committed, Inspected, ItemBatch, Place, Poisoned
-from fencepost.testing.model_likes import ModelLikes
+from fencepost.testing.models.likes import ModelLikes
 from likes.explored import Objecting
 
 metadata = MetaData()

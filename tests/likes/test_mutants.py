@@ -16,11 +16,11 @@ import pytest
 
 from fencepost._core.port import run_sync
 from fencepost.likes import SqlLikes
-from fencepost.likes.protocol import LikeStatus
+from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.scripts import SCRIPTS, Scripts
 from likes import schedules
 from likes.schedules import warmed
-from support.likes import TABLES, Lab, LabMaker, altered, drifted, field, goes_wrong
+from support.worlds.likes import TABLES, Lab, LabMaker, altered, drifted, field, goes_wrong
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

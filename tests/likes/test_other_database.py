@@ -11,7 +11,7 @@ from fencepost import Client
 from fencepost.errors import ConfigMismatch
 from fencepost.journal import protocol
 from fencepost.likes import LikeOptions, SqlLikes
-from support.likes import NEVER, TABLES, Lab, add_item, open_database, rows_of
+from support.worlds.likes import NEVER, TABLES, Lab, add_item, open_database, rows_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

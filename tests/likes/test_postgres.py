@@ -47,7 +47,10 @@ from fencepost.likes.store import Change, Committed, ItemBatch, Place, Snapshot
 from fencepost.sql import dialects, transactions
 from fencepost.sql.transactions import transact
 from support.forks import in_child
-from support.likes import (
+from support.programs.likes_worker import NAME, OPTIONS, flushing
+from support.require import require
+from support.servers.postgres import CommitCutter, PostgresProcess, has_postgres
+from support.worlds.likes import (
     TABLES,
     Lab,
     LabMaker,
@@ -59,9 +62,6 @@ from support.likes import (
     metadata,
     rows_of,
 )
-from support.likes_worker import NAME, OPTIONS, flushing
-from support.postgres import CommitCutter, PostgresProcess, has_postgres
-from support.require import require
 
 if TYPE_CHECKING:
     from fencepost.likes import Likes

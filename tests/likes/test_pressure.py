@@ -30,20 +30,30 @@ from sqlalchemy import (
 )
 
 from fencepost import AsyncClient, Client
-from fencepost._core.observe import Event, SetAside
 from fencepost.errors import OutcomeUnknown, Overloaded, Refused, Unavailable
-from fencepost.journal import pressure
-from fencepost.journal.pressure import Level, Pressure
-from fencepost.likes import LikeOptions, LikeResult, SqlLikes, sql_poison
-from fencepost.likes.audit import audit_item
+from fencepost.journal import backpressure as pressure
+from fencepost.journal.backpressure import Level, Pressure
+from fencepost.likes import LikeOptions, LikeResult, SqlLikes
+from fencepost.likes.protocol.audit import audit_item
 from fencepost.likes.scripts import SCRIPTS
+from fencepost.likes.sql import poison as sql_poison
 from fencepost.likes.store import Change, Committed, ItemBatch, Place
+from fencepost.observe import Event, SetAside
 from fencepost.sql import dialects
-from support.likes import NEVER, TABLES, Lab, LabMaker, add_item, metadata, open_database, rows_of
-from support.postgres import PostgresProcess, has_postgres
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.postgres import PostgresProcess, has_postgres
+from support.servers.valkey import ServerProcess, find_binary
 from support.until import PATIENCE, until
+from support.worlds.likes import (
+    NEVER,
+    TABLES,
+    Lab,
+    LabMaker,
+    add_item,
+    metadata,
+    open_database,
+    rows_of,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -15,10 +15,10 @@ import pytest
 
 from fencepost._core import commands
 from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
-from fencepost.likes import protocol
-from fencepost.likes.protocol import LikeStatus
+from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.state import LikeStatus
 from fencepost.testing import Play, SimPort
-from support.likes import Actor, Lab, LabMaker, drifted, field, goes_wrong, without
+from support.worlds.likes import Actor, Lab, LabMaker, drifted, field, goes_wrong, without
 
 FAULTS = ("lost", "cut", "crash")
 Scene = Callable[[Lab], tuple[int, Actor]]

@@ -20,7 +20,10 @@ from fencepost.likes import SqlLikes
 from likes.common_design import CommonDesign
 from likes.common_variants import CommonVariant
 from likes.schedules import r24, unfenced, warmed
-from support.likes import (
+from support.programs.likes_worker import NAME, OPTIONS, flushing
+from support.servers.valkey import ServerProcess
+from support.until import until_sync
+from support.worlds.likes import (
     TABLES,
     Lab,
     LabMaker,
@@ -33,9 +36,6 @@ from support.likes import (
     open_database,
     rows_of,
 )
-from support.likes_worker import NAME, OPTIONS, flushing
-from support.servers import ServerProcess
-from support.until import until_sync
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -12,11 +12,11 @@ import pytest
 from sqlalchemy import delete, update
 
 from fencepost.errors import OutcomeUnknown, UnknownItem
-from fencepost.likes import lives
-from fencepost.likes.protocol import LikeStatus, set_like, status
+from fencepost.likes.protocol import lifecycle as lives
+from fencepost.likes.protocol.state import LikeStatus, set_like, status
 from likes.common_design import CommonDesign
 from likes.schedules import r41, r42, warmed
-from support.likes import (
+from support.worlds.likes import (
     Actor,
     Lab,
     LabMaker,

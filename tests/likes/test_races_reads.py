@@ -16,12 +16,12 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from fencepost import AsyncClient, Client
 from fencepost.errors import UnknownItem
 from fencepost.likes import AsyncSqlLikes, LikeOptions
-from fencepost.likes.protocol import LikeStatus
+from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.store import Id, Place, Snapshot
 from likes.common_design import SENTINEL, CommonDesign
 from likes.common_variants import CommonVariant
 from likes.schedules import r36, warmed
-from support.likes import NEVER, TABLES, Lab, LabMaker, goes_wrong, without
+from support.worlds.likes import NEVER, TABLES, Lab, LabMaker, goes_wrong, without
 
 
 def test_r33_cold_is_not_no(lab: Lab) -> None:

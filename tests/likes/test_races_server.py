@@ -16,13 +16,19 @@ import pytest
 
 from fencepost import AsyncClient, Client, Refused, Unavailable
 from fencepost._core.keys import like_shard
-from fencepost._core.observe import Event, LikesLost, ShardOpened
 from fencepost._core.port import run_sync
-from fencepost.likes import LikeOptions, SqlLikes, flush, protocol
-from fencepost.likes.protocol import LikeStatus
+from fencepost.likes import LikeOptions, SqlLikes
+from fencepost.likes.protocol import flush
+from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.state import LikeStatus
+from fencepost.observe import Event, LikesLost, ShardOpened
 from likes.common_design import CommonDesign
 from likes.schedules import AnyEpoch, OneTimeline, r31, r32, warmed
-from support.likes import (
+from support.require import require
+from support.servers.replicas import Pair
+from support.servers.valkey import ServerProcess, find_binary, free_port
+from support.until import until_sync
+from support.worlds.likes import (
     NEVER,
     TABLES,
     Lab,
@@ -36,10 +42,6 @@ from support.likes import (
     rows_of,
     without,
 )
-from support.replicas import Pair
-from support.require import require
-from support.servers import ServerProcess, find_binary, free_port
-from support.until import until_sync
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -16,16 +16,17 @@ from sqlalchemy.pool import StaticPool
 
 from fencepost._core.keys import like_shard
 from fencepost._core.port import run_sync
-from fencepost.likes import LikeOptions, SqlLikes, protocol
-from fencepost.likes.protocol import Known, Shard
+from fencepost.likes import LikeOptions, SqlLikes
+from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.state import Known, Shard
 from fencepost.likes.scripts import Done, Scripts
 from fencepost.likes.store import Place
 from fencepost.testing import Cell, Scenario, ScratchServer, SimPort, View, explore, reexecute
-from fencepost.testing.model_likes import ModelLikes
+from fencepost.testing.models.likes import ModelLikes
 from likes.explored import SCRIPTS, without
-from support.likes import TABLES, activities, likes_table, metadata
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
+from support.worlds.likes import TABLES, activities, likes_table, metadata
 
 KEYS = like_shard("t", "n", 0)
 SCOPE = "likes:n:000"

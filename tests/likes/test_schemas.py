@@ -44,8 +44,8 @@ from sqlalchemy.pool import StaticPool
 from fencepost import AsyncClient, Client
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.likes import AsyncSqlLikes, LikeOptions, LikeStatus, SqlLikes
-from fencepost.likes.sql_ids import IdColumn
-from fencepost.likes.sql_statements import Statements
+from fencepost.likes.sql.ids import IdColumn
+from fencepost.likes.sql.statements import Statements
 from fencepost.likes.store import Like, Place
 from fencepost.sql import dialects
 from fencepost.sql.transactions import at_once_async

@@ -16,9 +16,9 @@ from fencepost.journal.scripts import Journal
 from fencepost.likes import scripts as s
 from fencepost.likes.scripts import SCRIPTS
 from fencepost.wire import resp
-from support.likes import Lab, LabMaker, altered, delete_item, field, lab_maker
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.valkey import ServerProcess, find_binary
+from support.worlds.likes import Lab, LabMaker, altered, delete_item, field, lab_maker
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -34,7 +34,7 @@ from fencepost.likes import AsyncSqlLikes, SqlLikes
 from fencepost.likes.store import Change, Committed, ItemBatch, Place, Snapshot
 from fencepost.sql import fence as fencing
 from fencepost.sql.transactions import transact, transact_async
-from support.likes import (
+from support.worlds.likes import (
     TABLES,
     activities,
     add_item,

@@ -11,9 +11,9 @@ import pytest
 from fencepost import AsyncClient
 from fencepost.errors import OutcomeUnknown, UnknownItem
 from fencepost.likes import LikeOptions, SqlLikes
-from fencepost.likes.protocol import put_alone
-from fencepost.likes.together import MOST
-from support.likes import NEVER, TABLES, add_item, open_database, rows_of
+from fencepost.likes.batching import MOST
+from fencepost.likes.protocol.state import put_alone
+from support.worlds.likes import NEVER, TABLES, add_item, open_database, rows_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

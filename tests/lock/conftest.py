@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from fencepost.lock import protocol
-from support.lockfaces import LockFace
-from support.proxy import Proxy
+from support.adapters.lock import LockFace
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.proxy import Proxy
+from support.servers.valkey import ServerProcess, find_binary
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator

@@ -14,9 +14,9 @@ from fencepost import AsyncClient, Client
 from fencepost._core.aio import clock
 from fencepost.errors import ClientClosed, LeaseLost, LockTimeout, Refused, WaitTimeout
 from fencepost.lock import Holder
-from support.faces import every_face
-from support.lockfaces import LockFace, renewed
-from support.proxy import Proxy
+from support.adapters.likes import every_face
+from support.adapters.lock import LockFace, renewed
+from support.servers.proxy import Proxy
 from support.until import until
 
 OpenFace = Callable[..., LockFace]
@@ -201,9 +201,9 @@ async def test_held_for_longer_than_max_hold_it_runs_out(
 
 async def test_max_hold_is_reached_by_renewals_that_grow_shorter() -> None:
     """Nothing is prolonged beyond it, and nothing is ever asked to end sooner than it would."""
-    from fencepost.lock.lease import Held
+    from fencepost.lock.lease.state import Held
     from fencepost.lock.protocol import Grant, Tried, drift
-    from support.lock import make_place
+    from support.worlds.lock import make_place
 
     class Keeps:
         def keep(self, lease: Any) -> None: ...

@@ -12,11 +12,11 @@ import anyio
 import pytest
 
 from fencepost.errors import LeaseLost, LockTimeout
-from fencepost.lock.api import AsyncLock
-from fencepost.lock.guard import Guard
-from support.lockfaces import LockFace, renewed
+from fencepost.lock.lease.cancel import Guard
+from fencepost.lock.mutex import AsyncLock
+from support.adapters.lock import LockFace, renewed
 from support.loops import on_both_loops
-from support.proxy import Proxy
+from support.servers.proxy import Proxy
 from support.until import until
 
 OpenFace = Callable[..., LockFace]

@@ -28,9 +28,9 @@ from fencepost.testing import (
     restart_empty,
     tick,
 )
-from support.lock import LockWorld, altered, empty_restart_a_moment_later, take_step
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
+from support.worlds.lock import LockWorld, altered, empty_restart_a_moment_later, take_step
 
 FAIR = {"overtakes": 0, "wait": 5.0}
 

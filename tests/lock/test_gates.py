@@ -28,7 +28,7 @@ from sqlalchemy.orm import Session
 
 from fencepost._core.keys import gate_of
 from fencepost.errors import FenceRefused, Refused, ServerError
-from fencepost.lock.gates import FENCED_SET, Gated
+from fencepost.lock.fenced import FENCED_SET, Gated
 from fencepost.sql.guards import (
     create_tables,
     create_tables_async,
@@ -40,10 +40,10 @@ from fencepost.sql.guards import (
     pass_gate,
 )
 from fencepost.sql.transactions import transact
-from support.faces import every_face
-from support.lockfaces import LockFace, renewed
+from support.adapters.likes import every_face
+from support.adapters.lock import LockFace, renewed
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.valkey import ServerProcess, find_binary
 
 OpenFace = Callable[..., LockFace]
 

@@ -16,8 +16,8 @@ import pytest
 from fencepost.lock.protocol import Place
 from fencepost.lock.scripts import SCRIPTS, Scripts
 from fencepost.testing.linearizability import UNKNOWN, History, Model, check
-from support.lock import altered
-from support.lockfaces import LockFace
+from support.adapters.lock import LockFace
+from support.worlds.lock import altered
 
 OpenFace = Callable[..., LockFace]
 State = tuple[str, int]

@@ -15,7 +15,7 @@ import pytest
 from fencepost import Client
 from support.process import pause
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
 from support.until import until_sync
 
 TESTS = Path(__file__).parent.parent
@@ -26,7 +26,7 @@ class Holder:
 
     def __init__(self, url: str, namespace: str, ttl: float) -> None:
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "support.lock_holder", url, namespace, "x", str(ttl)],
+            [sys.executable, "-m", "support.programs.lock_holder", url, namespace, "x", str(ttl)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

@@ -26,10 +26,10 @@ from fencepost.errors import (
     Refused,
     Unavailable,
 )
-from fencepost.lock.taker import Taker
-from support.lockfaces import LockFace, QuorumFace, hurry, renewed
+from fencepost.lock.base import Taker
+from support.adapters.lock import LockFace, QuorumFace, hurry, renewed
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
 
 every_face = pytest.mark.parametrize("kind", ["async", "threads"])

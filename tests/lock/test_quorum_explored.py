@@ -17,13 +17,13 @@ from fencepost._core.port import run_sync
 from fencepost._core.script import SERVER
 from fencepost.lock.protocol import Grant, drift
 from fencepost.lock.quorum import protocol, tally
-from fencepost.lock.quorum.place import Votes
+from fencepost.lock.quorum.requests import Votes
 from fencepost.lock.quorum.scripts import VOTE_SCRIPTS, Joined, Kept, Vote, VoteScripts
 from fencepost.testing import Faults, Move, Play, Report, Scenario, ScratchServer, explore
-from support.lock import Seen
-from support.quorum import QuorumWorld, altered
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
+from support.worlds.lock import Seen
+from support.worlds.quorum import QuorumWorld, altered
 
 ORDERS = list(itertools.permutations(range(3)))
 DEEP = pytest.mark.explore

@@ -14,10 +14,10 @@ import pytest
 from fencepost.errors import Unavailable
 from fencepost.lock.quorum.scripts import VOTE_SCRIPTS, VoteScripts
 from fencepost.testing.linearizability import UNKNOWN, History, Model, check
-from support.lockfaces import QuorumFace
-from support.quorum import altered
+from support.adapters.lock import QuorumFace
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.valkey import ServerProcess, find_binary
+from support.worlds.quorum import altered
 
 State = tuple[str, int]
 """Who holds the lock, and the last fence."""

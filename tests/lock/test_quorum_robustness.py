@@ -18,10 +18,10 @@ import pytest
 from fencepost._core.aio import clock
 from fencepost.errors import LeaseLost, LockTimeout, Unavailable
 from fencepost.lock.quorum.scripts import VOTE_SCRIPTS, VoteScripts
-from support.lockfaces import QuorumFace
-from support.quorum import altered
+from support.adapters.lock import QuorumFace
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.valkey import ServerProcess, find_binary
+from support.worlds.quorum import altered
 
 TRUSTS_EMPTY = altered(
     "vote", "if open and known[1] == me", "if not known[1] or open and known[1] == me"

@@ -10,7 +10,6 @@ from fencepost._core.port import run_sync
 from fencepost.errors import LockTimeout, OutcomeUnknown, Refused, Unavailable
 from fencepost.lock.protocol import STAY, Ask, Grant, drift
 from fencepost.lock.quorum import protocol
-from fencepost.lock.quorum.guarded import place_of
 from fencepost.lock.quorum.scripts import (
     Agreed,
     Denial,
@@ -20,9 +19,10 @@ from fencepost.lock.quorum.scripts import (
     Open,
     Vote,
 )
+from fencepost.lock.quorum.single import place_of
 from fencepost.lock.quorum.tally import decided, pause, prolonged
 from fencepost.lock.scripts import Held, Lost, Released, Renewed
-from support.lock import Deaf
+from support.worlds.lock import Deaf
 
 SILENT = Unavailable("silent")
 MAYBE = OutcomeUnknown("maybe")

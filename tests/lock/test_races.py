@@ -18,7 +18,6 @@ import pytest
 from fencepost import AsyncClient
 from fencepost._core import aio
 from fencepost._core.aio import clock
-from fencepost._core.observe import Hook
 from fencepost.errors import (
     LeaseLost,
     LockTimeout,
@@ -27,18 +26,20 @@ from fencepost.errors import (
     ServerError,
     Unavailable,
 )
-from fencepost.lock import LeaseEnded, RenewalLate, keeper, protocol
+from fencepost.lock import LeaseEnded, RenewalLate, protocol
+from fencepost.lock.lease import renewer as keeper
 from fencepost.lock.protocol import STAY, Ask, Ending, Grant, Tried, drift, pause
 from fencepost.lock.scripts import Held, Taken
+from fencepost.observe import Hook
 from fencepost.testing import SimPort
-from fencepost.wire.listener import Listener
-from support.faces import every_face
-from support.lock import Deaf, altered, make_place
-from support.lockfaces import LockFace, hurry, renewed, renewed_sync
-from support.proxy import Proxy
+from fencepost.wire.push.subscriber import Listener
+from support.adapters.likes import every_face
+from support.adapters.lock import LockFace, hurry, renewed, renewed_sync
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.proxy import Proxy
+from support.servers.valkey import ServerProcess, find_binary
 from support.until import until, until_sync
+from support.worlds.lock import Deaf, altered, make_place
 
 OpenFace = Callable[..., LockFace]
 
@@ -485,7 +486,7 @@ async def test_a_machine_that_had_no_thread_left_listens_when_it_has(
 
     listener, rung = face.client._lock_hub().listener, threading.Event()
     with monkeypatch.context() as patch:
-        patch.setattr("fencepost.wire.listener.threading.Thread", Refused)
+        patch.setattr("fencepost.wire.push.subscriber.threading.Thread", Refused)
         with pytest.raises(RuntimeError, match="can't start"):
             listener.add("c", "word", rung.set, rung.set)
         listener.remove("c", "word")
@@ -695,7 +696,7 @@ async def test_an_interrupt_where_a_waiter_begins_to_listen_is_told_as_it_is(
 
     client = open_face("threads").client
     with client.lock("x"):
-        monkeypatch.setattr("fencepost.lock.taker.SyncBell", interrupted)
+        monkeypatch.setattr("fencepost.lock.base.SyncBell", interrupted)
         with pytest.raises(KeyboardInterrupt):
             client.lock("x").acquire()
 

@@ -13,8 +13,8 @@ import pytest
 from fencepost import Client
 from fencepost.errors import LockTimeout, Refused
 from fencepost.lock.protocol import Ask
-from support.faces import every_face
-from support.lockfaces import LockFace
+from support.adapters.likes import every_face
+from support.adapters.lock import LockFace
 from support.loops import on_both_loops
 
 OpenFace = Callable[..., LockFace]

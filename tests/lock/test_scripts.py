@@ -27,9 +27,9 @@ from fencepost.lock.scripts import (
     Undone,
 )
 from fencepost.testing import Sandbox, ScratchServer, ServerState
-from support.lock import altered, make_place
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.valkey import ServerProcess, find_binary
+from support.worlds.lock import altered, make_place
 
 
 class Bench:

@@ -23,12 +23,12 @@ from fencepost.errors import (
 from fencepost.lock import AsyncLease, Lease
 from fencepost.lock.protocol import Ask
 from fencepost.lock.scripts import Renewed
-from support.faces import every_face
-from support.lockfaces import LockFace, renewed
+from support.adapters.likes import every_face
+from support.adapters.lock import LockFace, renewed
 from support.loops import on_both_loops
-from support.proxy import Proxy
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.proxy import Proxy
+from support.servers.valkey import ServerProcess, find_binary
 
 OpenFace = Callable[..., LockFace]
 

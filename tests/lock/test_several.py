@@ -11,8 +11,8 @@ import pytest
 
 from fencepost import Client
 from fencepost.errors import LeaseLost, LockTimeout, Refused
-from support.faces import every_face
-from support.lockfaces import LockFace, renewed
+from support.adapters.likes import every_face
+from support.adapters.lock import LockFace, renewed
 
 OpenFace = Callable[..., LockFace]
 

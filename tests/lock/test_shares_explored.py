@@ -27,10 +27,10 @@ from fencepost.testing import (
     explore,
     tick,
 )
-from support.lock import empty_restart_a_moment_later, take_step
 from support.require import require
-from support.servers import find_binary
-from support.shares import ShareWorld, without
+from support.servers.valkey import find_binary
+from support.worlds.lock import empty_restart_a_moment_later, take_step
+from support.worlds.shares import ShareWorld, without
 
 TTL_ENDS = tick(11_000)
 """The server's clock goes beyond every lease that was taken before."""

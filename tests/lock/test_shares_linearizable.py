@@ -14,8 +14,8 @@ import pytest
 
 from fencepost.lock.scripts import SHARES, Scripts
 from fencepost.testing.linearizability import UNKNOWN, History, Model, check
-from support.lock import altered
-from support.lockfaces import LockFace
+from support.adapters.lock import LockFace
+from support.worlds.lock import altered
 
 OpenFace = Callable[..., LockFace]
 PERMITS = 4

@@ -19,12 +19,12 @@ TESTS = Path(__file__).parent.parent
 
 
 class Process:
-    """One that takes shares; see ``support.share_holder``."""
+    """One that takes shares; see ``support.programs.share_holder``."""
 
     def __init__(self, url: str, namespace: str, kind: str, permits: int, ttl: float) -> None:
         words = [url, namespace, kind, str(permits), str(ttl)]
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "support.share_holder", *words],
+            [sys.executable, "-m", "support.programs.share_holder", *words],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

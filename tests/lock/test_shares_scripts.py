@@ -11,8 +11,8 @@ from fencepost.lock.protocol import Ask
 from fencepost.lock.scripts import SHARES, Scripts
 from fencepost.testing import Sandbox, ScratchServer, ServerState
 from support.require import require
-from support.servers import ServerProcess, find_binary
-from support.shares import ShareWorld, without
+from support.servers.valkey import ServerProcess, find_binary
+from support.worlds.shares import ShareWorld, without
 
 
 @pytest.fixture(scope="module", params=["valkey", "redis"])

@@ -27,16 +27,16 @@ import trustme
 from sqlalchemy import make_url, text
 
 from campus.running import bytecode
+from fencepost.campus.domain.tables import open_engine
 from fencepost.campus.service import open_client, open_likes, open_store
 from fencepost.campus.settings import Settings
-from fencepost.campus.tables import open_engine
 from fencepost.errors import FencepostError
 from robustness.machine import Clock, small_disk
 from robustness.validate import Ending, Pair
-from support.postgres import CommitCutter, PostgresProcess
 from support.process import pause
-from support.proxy import Proxy
-from support.servers import ServerProcess, ended, ends_with_us
+from support.servers.postgres import CommitCutter, PostgresProcess
+from support.servers.proxy import Proxy
+from support.servers.valkey import ServerProcess, ended, ends_with_us
 
 SOON = 60.0
 _PATIENCE: Final = {"deadlock_timeout": "100ms"}

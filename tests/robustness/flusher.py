@@ -14,10 +14,10 @@ import signal
 import sys
 from pathlib import Path
 
+from fencepost.campus.domain.tables import open_engine
 from fencepost.campus.service import open_client, open_likes, open_store
 from fencepost.campus.settings import Settings
-from fencepost.campus.tables import open_engine
-from support.likes import without
+from support.worlds.likes import without
 
 
 async def main(data: str, url: str, namespace: str, database: str, careless: str = "") -> None:

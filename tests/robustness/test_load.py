@@ -16,7 +16,7 @@ from robustness.test_robustness import SEED, judgement
 from robustness.traffic import Client, Traffic
 from robustness.validate import Judgement
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
 
 SERVICES = 3
 BETWEEN_KILLS = 2.5

@@ -40,9 +40,9 @@ from robustness.machine import (
 from robustness.postgres import POSTGRES
 from robustness.traffic import Client, Traffic
 from robustness.validate import Judgement, judge
-from support.postgres import has_postgres
 from support.require import require
-from support.servers import find_binary
+from support.servers.postgres import has_postgres
+from support.servers.valkey import find_binary
 
 SEED = int(os.environ.get("ROBUSTNESS_SEED", "1"))
 LOSSY = (*OF_SERVER, EmptyServer)

@@ -21,7 +21,7 @@ import pytest
 from campus.running import SOON, Serve, eventually
 from robustness.test_robustness import SEED
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.valkey import ServerProcess, find_binary
 
 CAPACITY = 7
 BETWEEN = 20

@@ -10,7 +10,7 @@ import pytest
 
 from server.processes import eventually, processes_in
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -9,7 +9,7 @@ import pytest
 from fencepost.errors import Unavailable
 from fencepost.server import binary, find_binary
 from support.require import require
-from support.servers import find_binary as wheel_binary
+from support.servers.valkey import find_binary as wheel_binary
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -18,7 +18,7 @@ from redis.retry import Retry
 from fencepost.server import launcher, start, supervisor
 from server.processes import Starter, empty, eventually, servers_in, supervisors_in
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.valkey import ServerProcess, find_binary
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from fencepost import AsyncClient
 from fencepost.likes import LikeOptions, SqlLikes
-from support.likes import TABLES, add_item, open_database, rows_of
+from support.worlds.likes import TABLES, add_item, open_database, rows_of
 
 if TYPE_CHECKING:
     from pathlib import Path

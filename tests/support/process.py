@@ -49,7 +49,7 @@ class Told:
     def __init__(self, module: str, *words: str) -> None:
         path = os.pathsep.join([str(TESTS), os.environ.get("PYTHONPATH", "")])
         self.process = subprocess.Popen(
-            [sys.executable, "-m", f"support.{module}", *words],
+            [sys.executable, "-m", f"support.programs.{module}", *words],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from support.proxy import LoopThread, split, words_of
+from support.servers.proxy import LoopThread, split, words_of
 
 if TYPE_CHECKING:
     import asyncio

@@ -11,7 +11,7 @@ from click.testing import CliRunner, Result
 
 from fencepost.cli import main
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
 
 if TYPE_CHECKING:
     from collections.abc import Callable

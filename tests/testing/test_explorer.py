@@ -36,9 +36,9 @@ from fencepost.testing import (
     script_flush,
     tick,
 )
-from fencepost.testing.files import load
+from fencepost.testing.explorer.files import load
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.valkey import ServerProcess, find_binary
 
 EXAMPLES = load(Path(__file__).parents[2] / "examples" / "explored.py")
 RIGHT = ("cache_aside", "counter", "lock")

@@ -14,7 +14,7 @@ from fencepost.testing import PlayError, ScratchServer
 from fencepost.testing.lab import STORIES, Column, Performed, Story, peers, run
 from fencepost.testing.lab.page import as_data, render
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

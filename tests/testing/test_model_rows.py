@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from fencepost.testing import Rows, Scenario, ScratchServer, SimPort, explore, reexecute
-from fencepost.testing.model_rows import (
+from fencepost.testing.models.rows import (
     READ_COMMITTED,
     REPEATABLE_READ,
     NotSerializable,
     RowLocked,
 )
-from support.postgres import PostgresProcess, has_postgres
 from support.require import require
-from support.servers import find_binary
+from support.servers.postgres import PostgresProcess, has_postgres
+from support.servers.valkey import find_binary
 
 if TYPE_CHECKING:
     import psycopg

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
 from support.until import until_sync
 
 if TYPE_CHECKING:

@@ -22,10 +22,10 @@ from fencepost.testing import (
     reexecute,
     script_flush,
 )
-from fencepost.testing.files import load
-from fencepost.testing.reexecute import Reexecution
+from fencepost.testing.explorer.files import load
+from fencepost.testing.explorer.reexecute import Reexecution
 from support.require import require
-from support.servers import find_binary
+from support.servers.valkey import find_binary
 
 EXAMPLES = load(Path(__file__).parents[2] / "examples" / "explored.py")
 

@@ -12,7 +12,7 @@ import pytest
 from fencepost import Client, Refused
 from fencepost.testing import ScratchServer
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.valkey import ServerProcess, find_binary
 from support.until import until_sync
 
 HOLDS_ONE = """

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from support.faces import Face
-from support.proxy import Proxy
+from support.adapters.likes import Face
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.proxy import Proxy
+from support.servers.valkey import ServerProcess, find_binary
 
 
 @pytest.fixture

@@ -15,15 +15,15 @@ import trustme
 
 from fencepost import Client, Denied, Refused, Unavailable
 from fencepost.wire.address import Address, parse_url
-from support.faces import every_face
-from support.proxy import Proxy
+from support.adapters.likes import every_face
+from support.servers.proxy import Proxy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from support.faces import Face
-    from support.servers import ServerProcess
+    from support.adapters.likes import Face
+    from support.servers.valkey import ServerProcess
 
 
 @pytest.mark.parametrize(

@@ -25,24 +25,24 @@ from fencepost import (
 )
 from fencepost._core import commands
 from fencepost._core.keys import lock_keys
-from fencepost._core.observe import Disconnected, Hook
 from fencepost._core.port import OtherServer
 from fencepost._core.script import SERVER, Call
 from fencepost.cache import NearOptions
-from fencepost.cache.breaker import FAILURES
-from fencepost.wire import hello
+from fencepost.cache.engine.breaker import FAILURES
+from fencepost.observe import Disconnected, Hook
+from fencepost.wire import handshake as hello
 from fencepost.wire.address import parse_url
-from fencepost.wire.cluster import Cluster
-from fencepost.wire.cluster_pool import SyncCluster
+from fencepost.wire.cluster.aio import Cluster
+from fencepost.wire.cluster.slots import Slots, slot_of, tag_within
+from fencepost.wire.cluster.sync import SyncCluster
+from fencepost.wire.endpoint import read_place
 from fencepost.wire.options import WireOptions
-from fencepost.wire.place import read_place
-from fencepost.wire.pool import SyncServer
-from fencepost.wire.slots import Slots, slot_of, tag_within
-from support.cluster import ClusterProcess
+from fencepost.wire.sync.server import SyncServer
 from support.keys import keys_like
 from support.parts import LONG, Parts
 from support.require import require
-from support.servers import ServerProcess, find_binary
+from support.servers.cluster import ClusterProcess
+from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
 
 from .test_scripts import script
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from support.faces import Face
+    from support.adapters.likes import Face
 
 WHO = script("""-- who: who the caller greeted, and who answers.
 -- KEYS   key…

@@ -16,12 +16,12 @@ import uvloop
 
 from fencepost import AsyncClient, Client, ClientClosed, OutcomeUnknown, Refused
 from fencepost._core import commands
-from fencepost._core.observe import Connected, Event, Hook
+from fencepost.observe import Connected, Event, Hook
 from fencepost.wire.address import parse_url
-from fencepost.wire.barrier import Copies
+from fencepost.wire.aio.server import Server
 from fencepost.wire.options import WireOptions
-from fencepost.wire.single import Server
-from support.faces import every_face
+from fencepost.wire.replication import Copies
+from support.adapters.likes import every_face
 from support.forks import in_child
 from support.loops import has_uvloop, on_both_loops
 from support.require import require
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator
     from pathlib import Path
 
-    from support.faces import Face
-    from support.proxy import Proxy
+    from support.adapters.likes import Face
+    from support.servers.proxy import Proxy
 
 
 @contextlib.contextmanager

@@ -13,17 +13,19 @@ import redis.asyncio
 from fencepost import OutcomeUnknown, Unavailable
 from fencepost._core import commands
 from fencepost._core.backoff import Backoff
-from fencepost._core.observe import Connected, Disconnected, Event
 from fencepost._core.script import Call
-from fencepost.wire import lane, pool, verdict
-from support.faces import every_face
-from support.proxy import Proxy
+from fencepost.observe import Connected, Disconnected, Event
+from fencepost.wire import retry as verdict
+from fencepost.wire.aio import reconnect as lane
+from fencepost.wire.sync import server as pool
+from support.adapters.likes import every_face
+from support.servers.proxy import Proxy
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from support.faces import Face
-    from support.servers import ServerProcess
+    from support.adapters.likes import Face
+    from support.servers.valkey import ServerProcess
 
 pytestmark = every_face
 

@@ -16,17 +16,17 @@ import pytest
 
 from fencepost import Client, OutcomeUnknown, Overloaded, Unavailable
 from fencepost._core import commands
-from fencepost._core.observe import Hook
-from fencepost.wire import pool
+from fencepost.observe import Hook
 from fencepost.wire.address import Address, parse_url
 from fencepost.wire.options import WireOptions
-from fencepost.wire.pool import SyncServer
-from fencepost.wire.sock import Connection, open_connection
+from fencepost.wire.sync import server as pool
+from fencepost.wire.sync.connection import Connection, open_connection
+from fencepost.wire.sync.server import SyncServer
 from support.scripted import ScriptedServer
 from support.until import until_sync
 
 if TYPE_CHECKING:
-    from support.proxy import Proxy
+    from support.servers.proxy import Proxy
 
 
 class Worker(threading.Thread):
@@ -290,7 +290,7 @@ def test_place_is_given_back_when_an_argument_is_wrong(server_url: str) -> None:
         assert client.command("PING") == b"PONG"
 
 
-@pytest.mark.parametrize("pack", ["fencepost.wire.pool.pack", "hiredis.pack_command"])
+@pytest.mark.parametrize("pack", ["fencepost.wire.sync.server.pack", "hiredis.pack_command"])
 def test_a_signal_that_raises_while_a_command_is_packed_is_no_crash(pack: str) -> None:
     """Ctrl-C, or a worker that is told to end; the second one is the control."""
     module, _, name = pack.rpartition(".")

@@ -13,9 +13,9 @@ import pytest
 
 from fencepost import AsyncClient, OutcomeUnknown, Overloaded
 from fencepost._core import commands
-from fencepost.wire import single
-from fencepost.wire.lane import Lane
-from fencepost.wire.link import _EARLY, Link
+from fencepost.wire.aio import server as single
+from fencepost.wire.aio.connection import _EARLY, Link
+from fencepost.wire.aio.reconnect import Lane
 from support.loops import on_both_loops
 from support.scripted import ScriptedServer, bulk
 from support.until import until
@@ -23,7 +23,7 @@ from support.until import until
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from support.proxy import Proxy
+    from support.servers.proxy import Proxy
 
 pytestmark = on_both_loops
 

@@ -10,12 +10,12 @@ import pytest
 
 from fencepost import AsyncClient
 from support.parts import Parts
-from support.servers import ServerProcess
+from support.servers.valkey import ServerProcess
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from support.faces import Face
+    from support.adapters.likes import Face
 
 PAGE = Path(__file__).parents[2] / "docs" / "topologies.md"
 TAKEN = ("CONFIG", "DEBUG", "WAITAOF", "REPLICAOF", "SAVE", "BGSAVE", "MIGRATE", "KEYS", "MONITOR")

@@ -10,14 +10,14 @@ import pytest
 
 from fencepost import Denied, Overloaded, ServerError, Unavailable
 from fencepost._core import commands
-from fencepost._core.observe import Connected, Event, Hook
 from fencepost._core.script import SERVER
+from fencepost.observe import Connected, Event, Hook
 from fencepost.wire.address import Address, parse_url
+from fencepost.wire.factory import open_async, open_sync
 from fencepost.wire.options import WireOptions
-from fencepost.wire.ways import open_async, open_sync
-from support.faces import every_face
+from support.adapters.likes import every_face
 from support.scripted import HANG_UP, HELLO, ScriptedServer, bulk, info
-from support.servers import ServerProcess
+from support.servers.valkey import ServerProcess
 from support.until import until
 
 from .test_scripts import ADD, FLAGGED, WHO
@@ -25,7 +25,7 @@ from .test_scripts import ADD, FLAGGED, WHO
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from support.faces import Face
+    from support.adapters.likes import Face
 
 pytestmark = every_face
 

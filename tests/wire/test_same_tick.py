@@ -9,14 +9,14 @@ import pytest
 
 from fencepost import AsyncClient, Client, ServerError
 from fencepost._core import commands
-from fencepost.wire.link import Link
+from fencepost.wire.aio.connection import Link
 from support.until import PATIENCE
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
 
     from fencepost.cache import AsyncCache
-    from support.proxy import Proxy
+    from support.servers.proxy import Proxy
 
 CROWD = 50
 

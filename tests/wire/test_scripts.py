@@ -12,14 +12,14 @@ from fencepost._core import commands
 from fencepost._core.port import OtherServer
 from fencepost._core.script import SERVER, Script, read_contract
 from fencepost.errors import ScriptMissing
-from support.faces import every_face
-from support.proxy import Proxy
+from support.adapters.likes import every_face
+from support.servers.proxy import Proxy
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from support.faces import Face
-    from support.servers import ServerProcess
+    from support.adapters.likes import Face
+    from support.servers.valkey import ServerProcess
 
 pytestmark = every_face
 

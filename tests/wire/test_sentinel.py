@@ -13,20 +13,20 @@ import redis
 from fencepost import AsyncClient, Client, Denied, OutcomeUnknown, Quorum, Refused, Unavailable
 from fencepost._core import commands
 from fencepost.wire.address import Address
-from fencepost.wire.place import read_place
+from fencepost.wire.endpoint import read_place
 from fencepost.wire.sentinel import Sentinels
-from support.faces import every_face
+from support.adapters.likes import every_face
 from support.parts import LONG, Parts
 from support.require import require
-from support.sentinels import SERVICE, Watched
-from support.servers import ServerProcess, find_binary
+from support.servers.sentinels import SERVICE, Watched
+from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from support.faces import Face
+    from support.adapters.likes import Face
 
 
 @pytest.fixture

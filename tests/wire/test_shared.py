@@ -19,15 +19,15 @@ import pytest
 from fencepost import Client, ClientClosed, OutcomeUnknown, ServerError, Unavailable
 from fencepost._core import commands
 from fencepost._core.script import Script, read_contract
-from fencepost.wire import shared
-from fencepost.wire.shared import ALONE, BATCH, Batch, Carrier
-from support.faces import every_face
-from support.servers import ServerProcess
+from fencepost.wire.sync import combining as shared
+from fencepost.wire.sync.combining import ALONE, BATCH, Batch, Carrier
+from support.adapters.likes import every_face
+from support.servers.valkey import ServerProcess
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from support.proxy import Proxy
+    from support.servers.proxy import Proxy
 
 SOON = 60.0
 

@@ -12,7 +12,7 @@ import pytest
 from fencepost import AsyncClient, OutcomeUnknown
 from fencepost.wire import shortcut
 from support.loops import UVLOOP
-from support.proxy import Proxy
+from support.servers.proxy import Proxy
 
 
 class Waits:

@@ -6,9 +6,10 @@ import time
 
 import pytest
 
-from fencepost.wire import link, pool
-from fencepost.wire.hello import read_time
-from support.faces import Face, every_face
+from fencepost.wire.aio import connection as link
+from fencepost.wire.handshake import read_time
+from fencepost.wire.sync import server as pool
+from support.adapters.likes import Face, every_face
 from support.scripted import ScriptedServer, bulk
 from support.until import until
 

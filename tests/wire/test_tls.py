@@ -13,19 +13,19 @@ from redis import Redis
 
 from fencepost import Denied
 from fencepost._core import commands
-from fencepost.wire.slots import slot_of
-from support.cluster import ClusterProcess
-from support.faces import every_face
+from fencepost.wire.cluster.slots import slot_of
+from support.adapters.likes import every_face
 from support.keys import keys_like
 from support.parts import LONG
 from support.require import require
-from support.servers import ServerProcess, find_binary, free_port
+from support.servers.cluster import ClusterProcess
+from support.servers.valkey import ServerProcess, find_binary, free_port
 from support.until import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from support.faces import Face
+    from support.adapters.likes import Face
 
 
 @pytest.fixture(scope="module")

@@ -234,12 +234,12 @@ class Script(Generic[T]):
 
 @cache
 def _text(package: str, file: str) -> str:
-    return resources.files(package).joinpath(file).read_text(encoding="utf-8")
+    return resources.files(package).joinpath("lua", file).read_text(encoding="utf-8")
 
 
 def _snippet(name: str, packages: Sequence[str]) -> str:
     for package in packages:
-        if resources.files(package).joinpath(f"_{name}.lua").is_file():
+        if resources.files(package).joinpath("lua", f"_{name}.lua").is_file():
             return _spliced(_text(package, f"_{name}.lua"), packages)
     raise FileNotFoundError(f"there is no _{name}.lua in {', '.join(packages)}")
 

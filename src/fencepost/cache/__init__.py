@@ -1,26 +1,26 @@
 """A read-through cache whose refresh is fenced: late writers are rejected, waiting is bounded."""
 
 from fencepost._core.codec import Codec
-from fencepost._core.observe import (
+from fencepost.cache.aio import AsyncCache
+from fencepost.cache.decorator import AsyncCached, Cached
+from fencepost.cache.entry import Entry, Loaded, Missing, NotModified
+from fencepost.cache.hot.near import HotOptions
+from fencepost.cache.near import NearOptions
+from fencepost.cache.options import BehindOptions, CacheOptions
+from fencepost.cache.protocol.behind import Batch, Unsaveable, Unsaved
+from fencepost.cache.protocol.current_load import UnderWay, this_load
+from fencepost.cache.protocol.explain import Explained
+from fencepost.cache.protocol.flush import SaveReport
+from fencepost.cache.protocol.write import Written
+from fencepost.cache.sync import Cache
+from fencepost.cache.write_behind import AsyncBehind, Behind, SetAside, Waiting
+from fencepost.observe import (
     CacheBypassed,
     EntryDiscarded,
     Refresh,
     WriteSetAside,
     WritesSaved,
 )
-from fencepost.cache.aio import AsyncCache
-from fencepost.cache.behind import Batch, Unsaveable, Unsaved
-from fencepost.cache.decorator import AsyncCached, Cached
-from fencepost.cache.entry import Entry, Loaded, Missing, NotModified
-from fencepost.cache.explain import Explained
-from fencepost.cache.flush import SaveReport
-from fencepost.cache.hot import HotOptions
-from fencepost.cache.near import NearOptions
-from fencepost.cache.options import BehindOptions, CacheOptions
-from fencepost.cache.saving import AsyncBehind, Behind, SetAside, Waiting
-from fencepost.cache.threads import Cache
-from fencepost.cache.under_way import UnderWay, this_load
-from fencepost.cache.write import Written
 
 __all__ = [
     "AsyncBehind",

@@ -8,27 +8,27 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from fencepost._core.aio import clock
 from fencepost._core.codec import BROKEN, Codec
-from fencepost.cache.changes import Changes
 from fencepost.cache.decorator import KeyOf, decorate_async
+from fencepost.cache.engine.bulk import ManyReads
+from fencepost.cache.engine.limiter import AsyncFleetGate, permits
+from fencepost.cache.engine.singleflight import AsyncFlights, AsyncGate
+from fencepost.cache.engine.timeout import Limits
+from fencepost.cache.engine.writes import Changes
 from fencepost.cache.entry import Entry
-from fencepost.cache.explain import Explained
-from fencepost.cache.fleet import AsyncFleetGate, permits
-from fencepost.cache.flight import AsyncFlights, AsyncGate
-from fencepost.cache.held import UNREACHABLE
-from fencepost.cache.limits import Limits
-from fencepost.cache.many_reads import ManyReads
 from fencepost.cache.options import Asking, BehindOptions, CacheOptions, Consistency, asks
+from fencepost.cache.protocol.context import PLAIN, Load
+from fencepost.cache.protocol.current_load import UnderWay
+from fencepost.cache.protocol.explain import Explained
+from fencepost.cache.protocol.lease import UNREACHABLE
+from fencepost.cache.protocol.write import Written
 from fencepost.cache.reader import read_async
-from fencepost.cache.region import PLAIN, Load
-from fencepost.cache.saving import AsyncBehind
-from fencepost.cache.under_way import UnderWay
-from fencepost.cache.write import Written
+from fencepost.cache.write_behind import AsyncBehind
 from fencepost.errors import FencepostError, Overloaded, ServerError
 from fencepost.local.s3fifo import SATURATION
-from fencepost.wire.bells import AsyncBell
+from fencepost.wire.push.waiter import AsyncBell
 
 if TYPE_CHECKING:
-    from fencepost.cache.behind import Batch
+    from fencepost.cache.protocol.behind import Batch
     from fencepost.client import AsyncClient
     from fencepost.journal.protocol import Epochs
 

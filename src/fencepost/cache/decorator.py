@@ -22,16 +22,16 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
 
-from fencepost.cache.judge import tag_names
+from fencepost.cache.protocol.freshness import tag_names
 from fencepost.errors import Refused
 from fencepost.local.decorator import object_first
 
 if TYPE_CHECKING:
     from fencepost.cache.aio import AsyncCache
-    from fencepost.cache.base import CacheBase
+    from fencepost.cache.engine.base import CacheBase
     from fencepost.cache.entry import Entry
     from fencepost.cache.options import Asking
-    from fencepost.cache.threads import Cache
+    from fencepost.cache.sync import Cache
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -1,6 +1,6 @@
 """A near cache: a ``LocalCache`` in front of the server's, kept right by what the server says of changes.
 
-A tracker (``fencepost.wire.tracker``) hears of every change under the cache's prefix. Five rules make what
+A tracker (``fencepost.wire.push.tracking``) hears of every change under the cache's prefix. Five rules make what
 is held here right, or soon gone:
 
 - **Marks.** Who asks the server first leaves a mark, and its answer is held only while that mark stands. A

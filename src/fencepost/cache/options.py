@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal, TypedDict
 
-from fencepost.cache.hot import HotOptions
+from fencepost.cache.hot.near import HotOptions
 from fencepost.cache.near import NearOptions
 from fencepost.errors import Refused
 

@@ -19,15 +19,15 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fencepost._core.aio import clock
 from fencepost._core.forks import PerProcess
-from fencepost.cache.judge import tag_names
 from fencepost.cache.options import near_will_do
+from fencepost.cache.protocol.freshness import tag_names
 from fencepost.local.s3fifo import SATURATION
 
 if TYPE_CHECKING:
     from fencepost.cache.aio import AsyncCache
     from fencepost.cache.near import Copy, Near
     from fencepost.cache.options import Asking
-    from fencepost.cache.threads import Cache
+    from fencepost.cache.sync import Cache
 
 T = TypeVar("T")
 TICK: Final = 0.05

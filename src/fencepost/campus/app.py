@@ -11,12 +11,12 @@ from starlette.middleware import Middleware
 from starlette.routing import Mount
 from starlette.staticfiles import StaticFiles
 
-from fencepost.campus import pages
-from fencepost.campus.api import OPERATIONS
-from fencepost.campus.html import STATIC
-from fencepost.campus.middleware import FrontDoor
-from fencepost.campus.operations import routes
+from fencepost.campus.api.activities import OPERATIONS
+from fencepost.campus.pages import board as pages
 from fencepost.campus.service import open_campus
+from fencepost.campus.web.middleware import FrontDoor
+from fencepost.campus.web.operations import routes
+from fencepost.campus.web.render import STATIC
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -15,17 +15,17 @@ from sqlalchemy.exc import SQLAlchemyError
 from starlette.concurrency import run_in_threadpool
 
 from fencepost import AsyncClient
-from fencepost.cache.breaker import Breaker
-from fencepost.campus import hot
-from fencepost.campus.activities import Activities, Activity, NewActivity
-from fencepost.campus.catalogue import MISSING_TTL, Catalogue
-from fencepost.campus.desk import Desk
-from fencepost.campus.duties import Duties
+from fencepost.cache.engine.breaker import Breaker
+from fencepost.campus.domain.activities import Activities, Activity, NewActivity
+from fencepost.campus.domain.catalogue import MISSING_TTL, Catalogue
+from fencepost.campus.domain.periodic import Duties
+from fencepost.campus.domain.reservations import Desk
+from fencepost.campus.domain.samples import samples
+from fencepost.campus.domain.tables import activities, activities_likes, create_tables, open_engine
 from fencepost.campus.metrics import Metrics
 from fencepost.campus.problems import log, not_durable, unchanged
-from fencepost.campus.samples import samples
 from fencepost.campus.security import Sessions, load_secret
-from fencepost.campus.tables import activities, activities_likes, create_tables, open_engine
+from fencepost.campus.web import hot
 from fencepost.errors import (
     FencepostError,
     OutcomeUnknown,

@@ -12,7 +12,7 @@ from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.cli.server import asked, server_options
 from fencepost.errors import Refused
-from fencepost.wire.slots import Slots
+from fencepost.wire.cluster.slots import Slots
 
 _COLOURS = {"danger": "red", "warning": "yellow", "ok": "green", "note": None}
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from fencepost.testing import Progress, Report, Scenario, ScratchServer
-    from fencepost.testing.files import Maker
+    from fencepost.testing.explorer.files import Maker
 
 _LINE_EVERY = 5.0  # seconds: for logs
 
@@ -101,7 +101,7 @@ def explore(
 
 
 def _choose(file: Path, names: tuple[str, ...]) -> dict[str, Maker]:
-    from fencepost.testing.files import load
+    from fencepost.testing.explorer.files import load
 
     try:
         there = load(file)

@@ -17,7 +17,7 @@ from fencepost.election.leader import LOCK, read_card
 from fencepost.lock import Holder
 from fencepost.lock.options import MAX_FENCE, MAX_PERMITS
 from fencepost.lock.protocol import Place
-from fencepost.lock.shares import ALL, SharePlace
+from fencepost.lock.shared import ALL, SharePlace
 
 _PAGE = 1000
 _KINDS = ("lock", "semaphore", "rwlock")

@@ -15,9 +15,9 @@ from fencepost._core.aio import AsyncPort
 from fencepost._core.script import Call
 from fencepost.client.base import Base, raw
 from fencepost.errors import ClientClosed
-from fencepost.wire.barrier import AsyncBarrier, Copies
-from fencepost.wire.place import Place, place_of, replica_of
-from fencepost.wire.ways import open_async
+from fencepost.wire.endpoint import Place, place_of, replica_of
+from fencepost.wire.factory import open_async
+from fencepost.wire.replication import AsyncBarrier, Copies
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
         AsyncSemaphore,
         Fenced,
     )
-    from fencepost.wire.way import AsyncWay
+    from fencepost.wire.transport import AsyncWay
 
 T = TypeVar("T")
 _NOBODY: Final = (object(), None)
@@ -250,7 +250,7 @@ class AsyncClient(Base):
             Refused: There is no name, one comes twice, or an option can't work.
         """
         from fencepost.lock import AsyncLocks
-        from fencepost.lock.several import ordered
+        from fencepost.lock.multi import ordered
 
         options: dict[str, Any] = {
             "ttl": ttl,
@@ -329,7 +329,7 @@ class AsyncClient(Base):
             OutcomeUnknown: The reply was lost; to do it again is harmless while nothing else is
                 written under this lease.
         """
-        from fencepost.lock.gates import fenced_set
+        from fencepost.lock.fenced import fenced_set
 
         await self.port.run(fenced_set(key, value, lease, ttl, remember))
 

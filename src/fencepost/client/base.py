@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from fencepost._core import commands
 from fencepost._core.keys import escape
-from fencepost._core.observe import Event, Hook
+from fencepost._core.sampling import Taps
 from fencepost._core.script import Call
-from fencepost._core.taps import Taps
 from fencepost.errors import ClientClosed, Refused
 
 # Not where it is used: threads that import a package and a module of it at once fail both.
-from fencepost.lock.hub import Hub
+from fencepost.lock.services import Hub
+from fencepost.observe import Event, Hook
 from fencepost.wire.address import Address
+from fencepost.wire.endpoint import Place, read_place
 from fencepost.wire.options import WireOptions
-from fencepost.wire.place import Place, read_place
 from fencepost.wire.resp import SHARED, why_not_shared
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ class Base(ABC):
             url: ``redis://``, ``rediss://``, ``valkey://``, ``valkeys://`` or ``unix://``; see
                 ``fencepost.wire.address.parse_url`` for its parts. ``redis+sentinel://host,host/service``
                 is the primary that sentinels know; see ``fencepost.wire.sentinel``.
-                ``redis+cluster://host,host`` is a cluster; see ``fencepost.wire.slots``.
+                ``redis+cluster://host,host`` is a cluster; see ``fencepost.wire.cluster.slots``.
             **options: ``namespace`` (the first part of every key), ``budget`` (seconds a call may
                 take, waiting included), ``observe`` (a listener for events), ``health`` (seconds of
                 silence before a probe), ``max_requests`` and ``max_bytes`` (bounds of what is

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 from fencepost._core.sync import SyncPort
 from fencepost.client.base import Base, raw
 from fencepost.errors import ClientClosed
-from fencepost.wire.barrier import Barrier, Copies
-from fencepost.wire.place import Place, place_of, replica_of
-from fencepost.wire.ways import open_sync
+from fencepost.wire.endpoint import Place, place_of, replica_of
+from fencepost.wire.factory import open_sync
+from fencepost.wire.replication import Barrier, Copies
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from fencepost.jobs import Jobs
     from fencepost.likes import LikeOptions, Likes, LikeStore
     from fencepost.lock import Fenced, FencedScript, Lock, Locks, RWLock, Semaphore
-    from fencepost.wire.way import Way
+    from fencepost.wire.transport import Way
 
 T = TypeVar("T")
 
@@ -134,7 +134,7 @@ class Client(Base):
     ) -> Locks:
         """Several locks in one acquire; see ``AsyncClient.lock_all``."""
         from fencepost.lock import Locks
-        from fencepost.lock.several import ordered
+        from fencepost.lock.multi import ordered
 
         options: dict[str, Any] = {
             "ttl": ttl,
@@ -173,7 +173,7 @@ class Client(Base):
         remember: float | None = None,
     ) -> None:
         """Write a value, unless a newer holder has; see ``AsyncClient.fenced_set``."""
-        from fencepost.lock.gates import fenced_set
+        from fencepost.lock.fenced import fenced_set
 
         self._server.run(fenced_set(key, value, lease, ttl, remember))
 

@@ -20,16 +20,16 @@ from fencepost._core.aio import clock, token
 from fencepost._core.keys import escape
 from fencepost._core.port import run_sync
 from fencepost.election import protocol
+from fencepost.election.candidate import FOR_EVER, AsyncSeat, SyncSeat, Work
 from fencepost.election.leader import LOCK, Leader, read_card, write_card
 from fencepost.election.options import ElectionOptions
-from fencepost.election.seat import FOR_EVER, AsyncSeat, SyncSeat, Work
 from fencepost.election.term import AsyncTerm, Term
 from fencepost.errors import FencepostError, LockTimeout, Refused
-from fencepost.lock.guard import Guard
-from fencepost.lock.lease import report
+from fencepost.lock.lease.cancel import Guard
+from fencepost.lock.lease.state import report
 from fencepost.lock.options import check_wait
-from fencepost.wire.bells import AsyncBell, SyncBell
-from fencepost.wire.listener import EVERYBODY
+from fencepost.wire.push.subscriber import EVERYBODY
+from fencepost.wire.push.waiter import AsyncBell, SyncBell
 
 if TYPE_CHECKING:
     from fencepost._core.script import Call

@@ -22,7 +22,6 @@ from __future__ import annotations
 import math
 from typing import Any, Final, Protocol
 
-from fencepost._core.observe import log
 from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost.election.leader import Leader
@@ -38,6 +37,7 @@ from fencepost.errors import (
 )
 from fencepost.lock.options import MAX_FENCE
 from fencepost.lock.protocol import RETRY, Bell
+from fencepost.observe import log
 
 _SOON: Final = 0.001
 _APART: Final = 0.005

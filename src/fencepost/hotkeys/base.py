@@ -5,14 +5,14 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from fencepost._core.observe import KeyCooled, KeyHot, OnceAMinute, log
 from fencepost._core.port import Port
 from fencepost.errors import ClientClosed, FencepostError, Refused
 from fencepost.hotkeys.meter import Meter
 from fencepost.hotkeys.options import HotKeysOptions
 from fencepost.hotkeys.protocol import changed, place_of, tick
 from fencepost.hotkeys.scripts import HotKey, Merged
-from fencepost.wire.place import keys_of_all
+from fencepost.observe import KeyCooled, KeyHot, OnceAMinute, log
+from fencepost.wire.endpoint import keys_of_all
 
 if TYPE_CHECKING:
     from fencepost.client import AsyncClient, Client

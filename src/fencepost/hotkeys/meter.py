@@ -8,7 +8,7 @@ import threading
 from collections import Counter
 from typing import Final, NamedTuple
 
-from fencepost._core.taps import Tap
+from fencepost._core.sampling import Tap
 from fencepost.hotkeys.options import HotKeysOptions
 from fencepost.hotkeys.sketch import SpaceSaving
 

@@ -15,7 +15,7 @@ from fencepost.jobs.job import Cancel, Job, JobFailed, Retry, Snooze, this_job
 from fencepost.jobs.options import Backoff, QueueOptions, TaskOptions
 from fencepost.jobs.scripts import Cancelling, Figures, JobStatus
 from fencepost.jobs.task import Message
-from fencepost.jobs.workers import AsyncWorker, Worker
+from fencepost.jobs.worker.api import AsyncWorker, Worker
 
 __all__ = [
     "AsyncDead",

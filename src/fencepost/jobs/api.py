@@ -15,8 +15,8 @@ from fencepost.jobs.options import QueueOptions, TaskOptions, check_workers
 from fencepost.jobs.protocol import Added, New, Place
 from fencepost.jobs.scripts import Figures
 from fencepost.jobs.task import Message, Task, Tasks, Timing, naming, when_after, when_at
-from fencepost.jobs.worker import Works
-from fencepost.jobs.workers import AsyncWorker, Worker
+from fencepost.jobs.worker.api import AsyncWorker, Worker
+from fencepost.jobs.worker.loop import Works
 
 if TYPE_CHECKING:
     from fencepost.client import AsyncClient, Client

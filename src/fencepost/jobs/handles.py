@@ -18,7 +18,7 @@ from fencepost.jobs.protocol import Place
 from fencepost.jobs.record import Unreadable, unpack, unpack_value
 from fencepost.jobs.scripts import Cancelling, Dead, JobStatus, Moved
 from fencepost.jobs.task import Task, Tasks, when_after, when_at
-from fencepost.wire.bells import AsyncBell, SyncBell
+from fencepost.wire.push.waiter import AsyncBell, SyncBell
 
 R = TypeVar("R")
 

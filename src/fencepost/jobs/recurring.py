@@ -9,9 +9,9 @@ from typing import Any, ParamSpec, Protocol, TypeVar, overload
 from fencepost._core.keys import bounded
 from fencepost.errors import Refused
 from fencepost.jobs.api import AsyncTask, SyncTask
-from fencepost.jobs.cron import Cron
+from fencepost.jobs.cron.expression import Cron
+from fencepost.jobs.cron.schedule import Schedule, check_words
 from fencepost.jobs.options import TaskOptions
-from fencepost.jobs.schedule import Schedule, check_words
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -18,7 +18,7 @@ from fencepost.jobs.protocol import New, ms
 from fencepost.jobs.record import Unreadable, given_id, head, new_id, pack, unpack, words_of
 
 if TYPE_CHECKING:
-    from fencepost.jobs.schedule import Schedule
+    from fencepost.jobs.cron.schedule import Schedule
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -15,7 +15,7 @@ from fencepost._core import commands
 from fencepost._core.backoff import Backoff
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
-from fencepost.journal.pressure import Level, Pressure, look
+from fencepost.journal.backpressure import Level, Pressure, look
 from fencepost.journal.protocol import TROUBLE, Flush, Shard, dirty_items, look_due
 
 R = TypeVar("R")

@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
 
 from fencepost._core import commands
-from fencepost._core.observe import Hook, ShardOpened
 from fencepost._core.port import OtherServer, Port
 from fencepost._core.script import SERVER, Call, Script
 from fencepost.errors import ConfigMismatch, OutcomeUnknown, Overloaded, Refused, Unavailable
 from fencepost.journal.scripts import Closed, Due, Opened, Other, Seen
+from fencepost.observe import Hook, ShardOpened
 
 R = TypeVar("R")
 TROUBLE: Final = (Unavailable, OutcomeUnknown, Overloaded)

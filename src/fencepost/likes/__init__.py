@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fencepost.likes.api import AsyncLikes, Likes
-from fencepost.likes.audit import Difference
 from fencepost.likes.base import DURABILITIES, AuditReport, Backlog, Durability
-from fencepost.likes.lists import Page
 from fencepost.likes.options import LikeOptions
-from fencepost.likes.protocol import FlushReport, LikeResult, LikeStatus
+from fencepost.likes.protocol.audit import Difference
+from fencepost.likes.protocol.lists import Page
+from fencepost.likes.protocol.state import FlushReport, LikeResult, LikeStatus
 from fencepost.likes.store import LikeStore
 
 if TYPE_CHECKING:
-    from fencepost.likes.sql import AsyncSqlLikes, SqlLikes
+    from fencepost.likes.sql.store import AsyncSqlLikes, SqlLikes
 
 __all__ = [
     "DURABILITIES",
@@ -36,7 +36,7 @@ __all__ = [
 
 def __getattr__(name: str) -> Any:
     if name in ("AsyncSqlLikes", "SqlLikes"):  # needs SQLAlchemy, which likes alone do not
-        from fencepost.likes import sql
+        from fencepost.likes.sql import store as sql
 
         return getattr(sql, name)
     raise AttributeError(name)

@@ -9,18 +9,18 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from fencepost._core.aio import AsyncPort
-from fencepost._core.group import AsyncGroup, Group
+from fencepost._core.group_commit import AsyncGroup, Group
 from fencepost._core.port import run_sync
 from fencepost.errors import Unavailable
-from fencepost.journal.beside import in_a_task, in_a_thread
+from fencepost.journal.background import in_a_task, in_a_thread
 from fencepost.journal.flusher import FlushStats, drain_all, tell_left
 from fencepost.journal.protocol import Known
-from fencepost.likes import lives
 from fencepost.likes.base import AuditReport, Backlog, Durability, ItemT, LikesBase
-from fencepost.likes.durable import Verdict, Wanted
-from fencepost.likes.lists import Page
 from fencepost.likes.options import LikeOptions
-from fencepost.likes.protocol import FlushReport, LikeResult, LikeStatus
+from fencepost.likes.protocol import lifecycle as lives
+from fencepost.likes.protocol.durable import Verdict, Wanted
+from fencepost.likes.protocol.lists import Page
+from fencepost.likes.protocol.state import FlushReport, LikeResult, LikeStatus
 from fencepost.likes.store import Id, LikeStore, Poisoned
 
 if TYPE_CHECKING:

@@ -16,22 +16,24 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 from uuid import UUID
 
 from fencepost._core import commands, keys
-from fencepost._core.observe import OnceAMinute
 from fencepost._core.port import OtherServer, Port
-from fencepost._core.taps import Tap
+from fencepost._core.sampling import Tap
 from fencepost.errors import FencepostError, Overloaded, Refused, UnknownItem
-from fencepost.journal.beside import Work
+from fencepost.journal.background import Work
+from fencepost.journal.backpressure import Level, Pressure, look, score_of
 from fencepost.journal.flusher import FlushStats, flush_forever
-from fencepost.journal.pressure import Level, Pressure, look, score_of
 from fencepost.journal.protocol import Place, all_dirty, open_now
-from fencepost.likes import audit, durable, lists, lives, protocol
-from fencepost.likes.audit import Difference
-from fencepost.likes.durable import Fate, Verdict, Wanted
-from fencepost.likes.figures import Figures
+from fencepost.likes.batching import MOST, Together
 from fencepost.likes.ledger import Knowledge, Ledger, report_lost
-from fencepost.likes.lists import Page
 from fencepost.likes.options import LikeOptions
-from fencepost.likes.protocol import (
+from fencepost.likes.protocol import audit, durable, lists
+from fencepost.likes.protocol import lifecycle as lives
+from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.audit import Difference
+from fencepost.likes.protocol.durable import Fate, Verdict, Wanted
+from fencepost.likes.protocol.lists import Page
+from fencepost.likes.protocol.shard import Allowance
+from fencepost.likes.protocol.state import (
     FlushReport,
     Known,
     LikeResult,
@@ -40,10 +42,10 @@ from fencepost.likes.protocol import (
     dirty_items,
 )
 from fencepost.likes.scripts import read_version
-from fencepost.likes.shard import Allowance
+from fencepost.likes.stats import Figures
 from fencepost.likes.store import Id, LikeStore, Poisoned
-from fencepost.likes.together import MOST, Together
-from fencepost.wire.barrier import Copies
+from fencepost.observe import OnceAMinute
+from fencepost.wire.replication import Copies
 
 if TYPE_CHECKING:
     from fencepost.client import AsyncClient, Client

@@ -16,12 +16,12 @@ from typing import Any, Final
 
 from fencepost._core import commands
 from fencepost._core.keys import field_of
-from fencepost._core.observe import LikesLost
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
-from fencepost.likes.protocol import Known, Shard
+from fencepost.likes.protocol.state import Known, Shard
 from fencepost.likes.scripts import read_version
 from fencepost.likes.store import Inspected
+from fencepost.observe import LikesLost
 
 log = logging.getLogger("fencepost.likes")
 MEMORY: Final = 1_000

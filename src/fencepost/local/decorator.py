@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast
 
 if TYPE_CHECKING:
     from fencepost.local.cache import LocalCache
-    from fencepost.local.flights import Flights
+    from fencepost.local.singleflight import Flights
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")

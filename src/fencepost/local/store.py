@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from fencepost.errors import Refused
 from fencepost.local.entry import Entry
 from fencepost.local.expiry import Expiry
-from fencepost.local.flights import Flight, Flights
+from fencepost.local.singleflight import Flight, Flights
 
 if TYPE_CHECKING:
     from fencepost.local.entry import Policy

@@ -1,14 +1,14 @@
 """Locks, semaphores and read/write locks that tell the truth: leases with fences, on one server."""
 
 from fencepost._core.fenced import Fenced
-from fencepost._core.observe import LeaseEnded, RenewalLate
-from fencepost.lock.api import AsyncLease, AsyncLock, Lease, Lock
-from fencepost.lock.gates import AsyncFencedScript, FencedScript
+from fencepost.lock.fenced import AsyncFencedScript, FencedScript
+from fencepost.lock.multi import AsyncLeases, AsyncLocks, Leases, Locks
+from fencepost.lock.mutex import AsyncLease, AsyncLock, Lease, Lock
 from fencepost.lock.options import LeaseOptions, LockOptions, SemaphoreOptions
 from fencepost.lock.rwlock import AsyncRWLock, AsyncRWSide, RWLock, RWSide
 from fencepost.lock.scripts import Holder
 from fencepost.lock.semaphore import AsyncSemaphore, Semaphore
-from fencepost.lock.several import AsyncLeases, AsyncLocks, Leases, Locks
+from fencepost.observe import LeaseEnded, RenewalLate
 
 __all__ = [
     "AsyncFencedScript",

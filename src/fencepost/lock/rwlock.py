@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fencepost._core.port import run_sync
 from fencepost.errors import LockTimeout, Refused
-from fencepost.lock.inside import Inside
-from fencepost.lock.leases import AsyncLease, Lease
+from fencepost.lock.base import AsyncTaker, SyncTaker, Taker
+from fencepost.lock.lease.api import AsyncLease, Lease
 from fencepost.lock.options import LeaseOptions, check_fence
+from fencepost.lock.ownership import Inside
 from fencepost.lock.scripts import Holder
-from fencepost.lock.shares import READERS, SharePlace, reading, writing
-from fencepost.lock.taker import AsyncTaker, SyncTaker, Taker
+from fencepost.lock.shared import READERS, SharePlace, reading, writing
 
 if TYPE_CHECKING:
     from fencepost.client import AsyncClient, Client

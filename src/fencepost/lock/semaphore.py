@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from fencepost._core.port import run_sync
 from fencepost.errors import LockTimeout, Refused
-from fencepost.lock.leases import AsyncLease, Lease
+from fencepost.lock.base import AsyncTaker, SyncTaker, Taker
+from fencepost.lock.lease.api import AsyncLease, Lease
 from fencepost.lock.options import SemaphoreOptions, check_count, check_fence
 from fencepost.lock.scripts import Holder
-from fencepost.lock.shares import SharePlace, permits_of
-from fencepost.lock.taker import AsyncTaker, SyncTaker, Taker
+from fencepost.lock.shared import SharePlace, permits_of
 
 if TYPE_CHECKING:
     from fencepost.client import AsyncClient, Client

@@ -15,8 +15,15 @@ Every step that a protocol takes is named after its script, command or function;
 line of such names, and replays for ever. See ``docs/explorer.md``.
 """
 
+from fencepost import _moved
 from fencepost.testing.due import AsyncDueJobs, DueJobs
-from fencepost.testing.environment import (
+from fencepost.testing.explorer.explore import Replayed, explore, replay
+from fencepost.testing.explorer.reexecute import reexecute
+from fencepost.testing.explorer.report import Finding, Found, Progress, Report
+from fencepost.testing.explorer.sandbox import Sandbox, UndeclaredKey
+from fencepost.testing.models.rows import Rows
+from fencepost.testing.scratch import ScratchServer
+from fencepost.testing.sim.environment import (
     Move,
     delete,
     expiry,
@@ -26,16 +33,10 @@ from fencepost.testing.environment import (
     script_flush,
     tick,
 )
-from fencepost.testing.explore import Replayed, explore, replay
-from fencepost.testing.model_rows import Rows
-from fencepost.testing.play import Play, PlayError
-from fencepost.testing.reexecute import reexecute
-from fencepost.testing.report import Finding, Found, Progress, Report
-from fencepost.testing.sandbox import Sandbox, UndeclaredKey
-from fencepost.testing.scenario import Faults, Scenario
-from fencepost.testing.scratch import ScratchServer
-from fencepost.testing.simulated import SimPort, Step
-from fencepost.testing.world import Cell, ServerState, Stored, View
+from fencepost.testing.sim.play import Play, PlayError
+from fencepost.testing.sim.port import SimPort, Step
+from fencepost.testing.sim.scenario import Faults, Scenario
+from fencepost.testing.sim.world import Cell, ServerState, Stored, View
 
 __all__ = [
     "AsyncDueJobs",
@@ -71,3 +72,5 @@ __all__ = [
     "script_flush",
     "tick",
 ]
+
+_moved.register_loaded(__name__)

@@ -100,7 +100,7 @@ def fencepost_proxy(fencepost_server: EmbeddedServer) -> Iterator[Proxy]:
 
 
 class Explore(Protocol):
-    """Explores a scenario; see ``fencepost.testing.explore``."""
+    """Explores a scenario; see ``fencepost.testing.explorer.explore``."""
 
     def __call__(self, scenario: Scenario, /, *, check: bool = True, **options: Any) -> Report:
         """Raise what was found, with the schedule to replay; or only report it (``check=False``)."""

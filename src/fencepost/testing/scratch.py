@@ -16,7 +16,7 @@ from fencepost._core.port import Port, run_sync
 from fencepost.client import Client
 from fencepost.errors import Refused, Unavailable
 from fencepost.wire.address import parse_url
-from fencepost.wire.sock import Connection, open_connection
+from fencepost.wire.sync.connection import Connection, open_connection
 
 _READY_WITHIN = 15.0  # seconds; a process starts when the machine lets it
 _ANSWERS_WITHIN = 30.0  # seconds, likewise

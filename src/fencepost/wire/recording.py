@@ -17,9 +17,9 @@ from typing import Any, Final
 from fencepost._core.script import Call
 from fencepost.errors import Refused
 from fencepost.local.record import Recorder
-from fencepost.wire.pool import SyncServer
-from fencepost.wire.single import Server
-from fencepost.wire.way import Way
+from fencepost.wire.aio.server import Server
+from fencepost.wire.sync.server import SyncServer
+from fencepost.wire.transport import Way
 
 _READS: Final = frozenset({"get", "hget", "hmget", "hgetall", "smembers", "zrange", "lrange"})
 _TAPPED: Final[tuple[tuple[type[Any], str], ...]] = (

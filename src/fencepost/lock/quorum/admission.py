@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from fencepost._core.script import SERVER
 from fencepost.errors import FencepostError, Refused
 from fencepost.lock.protocol import ms
-from fencepost.lock.quorum.place import Fan
 from fencepost.lock.quorum.protocol import QuorumPlace, lasting
+from fencepost.lock.quorum.requests import Fan
 from fencepost.lock.quorum.scripts import Mismatch, Nameless, Newborn, Open
 from fencepost.lock.quorum.tally import everybody, refuse_twins
 

@@ -33,7 +33,7 @@ from typing import Any
 from fencepost._core import commands
 from fencepost.errors import ClientClosed, FencepostError, OutcomeUnknown, Unavailable
 from fencepost.lock.protocol import Ask, Bell, Ending, Grant, Place, Renewal, Tried, drift
-from fencepost.lock.quorum.place import Answers, Fan, Polls, Votes
+from fencepost.lock.quorum.requests import Answers, Fan, Polls, Votes
 from fencepost.lock.quorum.scripts import Agreed, Denial, Open, Vote
 from fencepost.lock.quorum.tally import (
     MANY,

@@ -18,7 +18,7 @@ from fencepost.errors import (
     Unavailable,
 )
 from fencepost.lock.protocol import RETRY, STAY, Ask, Place, timed_out
-from fencepost.lock.quorum.place import Answers, Polls
+from fencepost.lock.quorum.requests import Answers, Polls
 from fencepost.lock.quorum.scripts import Denial, Joined, Kept, Mismatch, Nameless, Newborn, Vote
 from fencepost.lock.scripts import Ended, Held, Holder, Lost, Nobody, Renewed
 

@@ -15,17 +15,19 @@ from fencepost._core import commands
 from fencepost._core.codec import Codec
 from fencepost._core.keys import cache_prefix
 from fencepost._core.port import run_sync
-from fencepost.cache import CacheOptions, Loaded, protocol, write
+from fencepost.cache import CacheOptions, Loaded
 from fencepost.cache.entry import decode
-from fencepost.cache.judge import EARLY, FRESH
-from fencepost.cache.region import PLAIN, Ask, Region
+from fencepost.cache.protocol import refresh as protocol
+from fencepost.cache.protocol import write
+from fencepost.cache.protocol.context import PLAIN, Ask, Region
+from fencepost.cache.protocol.freshness import EARLY, FRESH
 from fencepost.testing.lab.story import Scene, Verdict
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.play import Play
-    from fencepost.testing.scenario import Actor
-    from fencepost.testing.simulated import SimPort
+    from fencepost.testing.sim.play import Play
+    from fencepost.testing.sim.port import SimPort
+    from fencepost.testing.sim.scenario import Actor
 
 KEY, TAG = "42", "shop"
 TTL = 600

@@ -9,15 +9,16 @@ from fencepost._core import commands
 from fencepost._core.keys import field_of, like_shard, user_of
 from fencepost._core.port import run_sync
 from fencepost.journal.protocol import Place
-from fencepost.likes import LikeOptions, protocol
-from fencepost.likes.protocol import Known, Shard
+from fencepost.likes import LikeOptions
+from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.state import Known, Shard
 from fencepost.testing.lab.stage import Stage
 from fencepost.testing.lab.story import Scene, Verdict
 
 if TYPE_CHECKING:
-    from fencepost.testing.play import Play
-    from fencepost.testing.scenario import Actor
-    from fencepost.testing.simulated import SimPort
+    from fencepost.testing.sim.play import Play
+    from fencepost.testing.sim.port import SimPort
+    from fencepost.testing.sim.scenario import Actor
 
 NOTES = {
     "epoch": "SELECT the shard's epoch: SQL is asked before the server",

@@ -14,17 +14,17 @@ from fencepost._core import commands
 from fencepost._core.keys import job_keys
 from fencepost._core.port import run_sync
 from fencepost.jobs import protocol
-from fencepost.jobs.cron import Cron
+from fencepost.jobs.cron.expression import Cron
+from fencepost.jobs.cron.schedule import Schedule, Watch, look
 from fencepost.jobs.protocol import Ack, Me, New, Place
 from fencepost.jobs.record import head, pack, pack_value, unpack_value
-from fencepost.jobs.schedule import Schedule, Watch, look
 from fencepost.testing.lab.story import Scene, Verdict
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.play import Play
-    from fencepost.testing.scenario import Actor
-    from fencepost.testing.simulated import SimPort
+    from fencepost.testing.sim.play import Play
+    from fencepost.testing.sim.port import SimPort
+    from fencepost.testing.sim.scenario import Actor
 
 JOB = "welcome:ann"
 NOTES = {

@@ -12,12 +12,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
-from fencepost.testing.play import Play
-from fencepost.testing.simulated import Step
+from fencepost.testing.sim.play import Play
+from fencepost.testing.sim.port import Step
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.scenario import Actor
+    from fencepost.testing.sim.scenario import Actor
 
 Kind = Literal["usual", "fix", "ours", "peer"]
 """The usual code, the usual fix, ours; or a library, played only when it is asked for."""

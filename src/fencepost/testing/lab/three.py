@@ -14,8 +14,8 @@ from fencepost.testing.lab.usual import Usual
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.play import Play
-    from fencepost.testing.scenario import Actor
+    from fencepost.testing.sim.play import Play
+    from fencepost.testing.sim.scenario import Actor
 
 Cast = Callable[["Usual | Ours"], "dict[str, Actor]"]
 Judge = Callable[["Play"], Verdict]

@@ -14,9 +14,9 @@ from fencepost.testing.lab.stage import Stage, told
 from fencepost.testing.lab.story import Scene, Verdict
 
 if TYPE_CHECKING:
-    from fencepost.testing.play import Play
-    from fencepost.testing.scenario import Actor
-    from fencepost.testing.simulated import SimPort
+    from fencepost.testing.sim.play import Play
+    from fencepost.testing.sim.port import SimPort
+    from fencepost.testing.sim.scenario import Actor
 
 SENTINEL = "~"
 

@@ -11,17 +11,17 @@ from fencepost._core.script import SERVER
 from fencepost.errors import FencepostError, FenceRefused
 from fencepost.lock.protocol import Ask, Grant, Renewal
 from fencepost.lock.quorum import protocol
-from fencepost.lock.quorum.place import Polls
 from fencepost.lock.quorum.protocol import QuorumPlace
+from fencepost.lock.quorum.requests import Polls
 from fencepost.lock.scripts import Holder, Lost
 from fencepost.testing.lab.story import Scene, Verdict
-from fencepost.testing.several import SimFan
+from fencepost.testing.sim.fanout import SimFan
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.play import Play
-    from fencepost.testing.scenario import Actor
-    from fencepost.testing.simulated import SimPort
+    from fencepost.testing.sim.play import Play
+    from fencepost.testing.sim.port import SimPort
+    from fencepost.testing.sim.scenario import Actor
 
 MAX_TTL = 30.0
 

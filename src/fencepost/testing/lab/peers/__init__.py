@@ -23,9 +23,9 @@ from fencepost.testing.lab.story import Column, Scene, Verdict
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.play import Play
-    from fencepost.testing.scenario import Actor
-    from fencepost.testing.simulated import SimPort
+    from fencepost.testing.sim.play import Play
+    from fencepost.testing.sim.port import SimPort
+    from fencepost.testing.sim.scenario import Actor
 
 WORKER: Final = Path(__file__).with_name("worker.py")
 MODULES: Final = {

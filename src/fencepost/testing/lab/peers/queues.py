@@ -11,8 +11,8 @@ from fencepost.testing.lab.story import Column, Scene, Verdict
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.scenario import Actor
-    from fencepost.testing.simulated import SimPort
+    from fencepost.testing.sim.port import SimPort
+    from fencepost.testing.sim.scenario import Actor
 
 DESIGNS: Final = {"arq": "a worker with its defaults"}
 LEASES: Final = {"arq": "arq:in-progress:*"}

@@ -9,7 +9,7 @@ from fencepost.testing.lab.story import Column, Scene, Story, Verdict
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.play import Play
+    from fencepost.testing.sim.play import Play
 
 WRONG = f"the cache holds {{held}} for {TTL} seconds: nobody knows that it is owed a DEL"
 

@@ -9,7 +9,7 @@ from fencepost.testing.lab.voters import OurVoters, UsualVoters
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.play import Play
+    from fencepost.testing.sim.play import Play
 
 
 def _usual(stage: Stage) -> Scene:

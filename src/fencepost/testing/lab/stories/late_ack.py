@@ -16,9 +16,9 @@ from fencepost.testing.lab.story import Column, Scene, Story, Verdict
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.play import Play
-    from fencepost.testing.scenario import Actor
-    from fencepost.testing.simulated import SimPort
+    from fencepost.testing.sim.play import Play
+    from fencepost.testing.sim.port import SimPort
+    from fencepost.testing.sim.scenario import Actor
 
 WELL, ILL = "done", "failed: it took too long"
 

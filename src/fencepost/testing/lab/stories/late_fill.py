@@ -10,8 +10,8 @@ from fencepost.testing.lab.three import three
 if TYPE_CHECKING:
     from fencepost.testing.lab.ours import Ours
     from fencepost.testing.lab.usual import Usual
-    from fencepost.testing.play import Play
-    from fencepost.testing.scenario import Actor
+    from fencepost.testing.sim.play import Play
+    from fencepost.testing.sim.scenario import Actor
 
 
 def judge(play: Play) -> Verdict:

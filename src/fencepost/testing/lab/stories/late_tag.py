@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fencepost.cache.region import Ask
+from fencepost.cache.protocol.context import Ask
 from fencepost.testing.lab.cached import TAG, Ours, Usual
 from fencepost.testing.lab.story import Column, Scene, Story
 

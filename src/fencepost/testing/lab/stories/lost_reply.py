@@ -15,8 +15,8 @@ from fencepost.testing.lab.story import Column, Scene, Story, Verdict
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.play import Play
-    from fencepost.testing.simulated import SimPort
+    from fencepost.testing.sim.play import Play
+    from fencepost.testing.sim.port import SimPort
 
 VERB = "INCRBY"
 

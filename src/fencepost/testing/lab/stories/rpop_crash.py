@@ -10,7 +10,7 @@ from fencepost.testing.lab.usual import Usual
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.play import Play
+    from fencepost.testing.sim.play import Play
 
 
 def _popped(stage: Stage) -> Scene:

@@ -10,7 +10,7 @@ from fencepost.testing.lab.story import Column, Scene, Story, Verdict
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
-    from fencepost.testing.play import Play
+    from fencepost.testing.sim.play import Play
 
 CALLERS: Final = 20
 LEASE: Final = 0.3

@@ -1,0 +1,74 @@
+"""Keep the import paths of earlier releases working after a module has moved."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Final
+
+MOVED_MODULES: Final = {
+    "fencepost._core.observe": "fencepost.observe",
+    "fencepost.cache.behind": "fencepost.cache.protocol.behind",
+    "fencepost.cache.explain": "fencepost.cache.protocol.explain",
+    "fencepost.cache.flush": "fencepost.cache.protocol.flush",
+    "fencepost.cache.saving": "fencepost.cache.write_behind",
+    "fencepost.cache.threads": "fencepost.cache.sync",
+    "fencepost.cache.under_way": "fencepost.cache.protocol.current_load",
+    "fencepost.cache.write": "fencepost.cache.protocol.write",
+    "fencepost.jobs.workers": "fencepost.jobs.worker.api",
+    "fencepost.likes.audit": "fencepost.likes.protocol.audit",
+    "fencepost.likes.flush": "fencepost.likes.protocol.flush",
+    "fencepost.likes.lists": "fencepost.likes.protocol.lists",
+    "fencepost.lock.api": "fencepost.lock.mutex",
+    "fencepost.lock.gates": "fencepost.lock.fenced",
+    "fencepost.lock.leases": "fencepost.lock.lease.api",
+    "fencepost.lock.several": "fencepost.lock.multi",
+    "fencepost.testing.environment": "fencepost.testing.sim.environment",
+    "fencepost.testing.explore": "fencepost.testing.explorer.explore",
+    "fencepost.testing.model_rows": "fencepost.testing.models.rows",
+    "fencepost.testing.play": "fencepost.testing.sim.play",
+    "fencepost.testing.reexecute": "fencepost.testing.explorer.reexecute",
+    "fencepost.testing.report": "fencepost.testing.explorer.report",
+    "fencepost.testing.sandbox": "fencepost.testing.explorer.sandbox",
+    "fencepost.testing.scenario": "fencepost.testing.sim.scenario",
+    "fencepost.testing.simulated": "fencepost.testing.sim.port",
+    "fencepost.testing.world": "fencepost.testing.sim.world",
+    "fencepost.wire.slots": "fencepost.wire.cluster.slots",
+}
+
+
+class _MovedModuleImporter:
+    """Import hook that resolves an old path to the module object at its new path."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if name not in MOVED_MODULES:
+            return None
+        return ModuleSpec(name, self)  # type: ignore[arg-type]  # importlib.abc is slow to import
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        # The import system returns whatever is in sys.modules after this call.
+        sys.modules[module.__name__] = importlib.import_module(MOVED_MODULES[module.__name__])
+
+
+def register_loaded(package: str) -> None:
+    """Register the old paths under ``package`` whose modules are already imported.
+
+    Importing a submodule binds it as an attribute of its package. That would replace an exported
+    function of the same name, such as ``fencepost.testing.explore``. Python skips the binding for a
+    path that is already in ``sys.modules``.
+    """
+    for old, new in MOVED_MODULES.items():
+        parent, _, name = old.rpartition(".")
+        if parent == package and new in sys.modules:
+            sys.modules[old] = sys.modules[new]
+            vars(sys.modules[package]).setdefault(name, sys.modules[new])
+
+
+def install() -> None:
+    """Add the import hook. It runs only for modules that no other finder has found."""
+    sys.meta_path.append(_MovedModuleImporter())

@@ -1,0 +1,1 @@
+"""In-process cache logic that the sync and async APIs share."""

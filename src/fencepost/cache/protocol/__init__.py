@@ -1,0 +1,1 @@
+"""Cache protocols, which do all their I/O through a port."""

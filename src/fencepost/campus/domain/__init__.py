@@ -1,0 +1,1 @@
+"""Activities, seats and their tables."""

@@ -1,0 +1,1 @@
+"""HTTP support that the API and the pages share."""

@@ -1,0 +1,374 @@
+"""Likes that are in SQL before they are answered: group commit.
+
+What is guaranteed: ``DONE`` means that a COMMIT which held this user's change, at this version or a
+newer one, was seen to succeed; or that the row was read after the journal had let go of the change,
+and says what was wanted. Everything else is told apart: refused by the database, no such item, not known.
+
+Four holes that look like success, and what closes them. A like that changes nothing waits too: its
+first caller's change may still be in the journal. "Not in the journal any more" is not a commit: the
+journal may have been lost, so the row is read. An older entry of the same user in the batch is not
+this one: versions are compared. And a journal that comes back after a failover can't undo what was
+committed: SQL skips what its item has gone past (``fencepost_like_version``), and then the row is read as well.
+
+What is not: that the row stays. The same user may unlike it the moment after, and other writers may
+do what they like.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Container, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum
+from typing import Any, Final
+
+from fencepost._core.group_commit import NotBegun, again
+from fencepost._core.keys import field_of
+from fencepost._core.port import OtherServer, Port
+from fencepost._core.script import Call
+from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Refused
+from fencepost.journal.protocol import Known, gave_up, open_shard, opened
+from fencepost.journal.scripts import Claimed, Closed
+from fencepost.likes import scripts as s
+from fencepost.likes.batching import MOST
+from fencepost.likes.protocol.flush import Flush, FlushReport, claim_of, flush_batch
+from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.state import (
+    LikeResult,
+    load,
+    one_change,
+    several_changes,
+    unknown_item,
+)
+from fencepost.likes.scripts import read_version
+from fencepost.likes.store import Poisoned, Snapshot
+
+
+class Fate(Enum):
+    """What became of a change."""
+
+    APPLIED = "in the cache, and in the journal if it changed something"
+    DONE = "in SQL"
+    GONE = "there is no such item"
+    COLD = "not known here: load, then again"
+    REFUSED = "the database refuses it"
+    OTHERWISE = "the row says otherwise: superseded, or lost"
+    UNSURE = "not known"
+
+
+@dataclass(slots=True)
+class Wanted:
+    """One caller's change; ``sure`` if it must be in SQL even where it changes nothing.
+
+    ``told`` is what the cache said, for a caller who does not wait for the end of the group.
+    """
+
+    item: str
+    user: str
+    liked: bool
+    sure: bool = True
+    told: LikeResult | None = None
+
+
+@dataclass(slots=True)
+class Verdict:
+    """What a caller is told, and why; ``result`` is what the cache said, where it was asked.
+
+    ``error`` is how the call for its item failed: it is raised, and tells nothing of other items.
+    """
+
+    fate: Fate
+    why: str = ""
+    result: LikeResult | None = None
+    error: Exception | None = None
+
+
+# Read once a like: members of an Enum are slow to reach.
+_APPLIED: Final = Fate.APPLIED
+_DONE: Final = Fate.DONE
+DONE: Final = Verdict(_DONE)
+COLD: Final = Verdict(Fate.COLD)
+Join = Callable[[Wanted], Awaitable[Verdict]]
+
+
+async def set_together(
+    io: Port, shard: Shard, known: Known | None, wanted: Wanted, join: Join
+) -> tuple[Verdict, Known | None]:
+    """Like or unlike with others who wait; ``join`` waits for what became of it.
+
+    Raises:
+        UnknownItem: There is no such item.
+        Overloaded: The shard kept changing under the call, or its turn did not come in time;
+            nothing was applied by it.
+    """
+    for _ in range(shard.options.rounds):
+        try:
+            verdict = await join(wanted)
+        except NotBegun as late:
+            raise Overloaded(
+                f"others keep the database busy, this like was {late}. Nothing was applied, try again"
+            ) from None
+        except TimeoutError as late:
+            return Verdict(Fate.UNSURE, str(late), wanted.told), known
+        if verdict.fate is _DONE:
+            return verdict, known
+        if verdict.error is not None:
+            raise again(verdict.error)
+        if verdict.fate is Fate.GONE:
+            raise unknown_item(wanted.item)
+        if verdict.fate is not Fate.COLD:
+            return verdict, known
+        # Alone: nobody else of the group waits for this reading.
+        known = known or await opened(io, shard)
+        known = await load(io, shard, known, wanted.item, wanted.user)
+    raise gave_up(shard, "a like")
+
+
+async def set_committed(
+    io: Port, shard: Shard, known: Known | None, item: str, user: str, liked: bool, join: Join
+) -> tuple[LikeResult, Known | None]:
+    """Like or unlike, and answer when it is in SQL.
+
+    Raises:
+        UnknownItem: There is no such item.
+        Refused: The database refuses this one; it was set aside, and nothing is liked.
+        OutcomeUnknown: It may be applied here, and whether it is in SQL is not known.
+        Overloaded: See ``set_together``; nothing was applied by it.
+    """
+    wanted = Wanted(item, user, liked)
+    for _ in range(3):
+        verdict, known = await set_together(io, shard, known, wanted, join)
+        result = verdict.result
+        if verdict.fate is _DONE and result is not None:
+            return result, known
+        match verdict.fate:
+            case Fate.REFUSED:
+                raise Refused(f"the database refuses this like, it was set aside: {verdict.why}")
+            case Fate.OTHERWISE if result is not None and not result.version:
+                # Somebody wrote past us: the cache said that it was so already, and SQL does not.
+                await io.run(
+                    shard.scripts.invalidate((shard.keys.header(item), shard.keys.tokens(item)))
+                )
+            case _:
+                break
+    applied = "applied in the cache" if verdict.result else "perhaps applied in the cache"
+    raise OutcomeUnknown(
+        f"{applied}, not confirmed by SQL; repeating it is harmless. Reason: {verdict.why or verdict.fate.value}"
+    )
+
+
+async def set_all(
+    io: Port, shard: Shard, known: Known | None, wanted: Sequence[Wanted]
+) -> tuple[list[Verdict], Claimed | None, Known | None]:
+    """Set in the cache and in the journal what some callers want, and claim it: all in one write.
+
+    Returns:
+        A verdict each: ``COLD``, ``APPLIED`` with the result, or the error of the call for its item;
+        what the journals of ``claimable`` hold by then, None where nobody is sure to need it or it
+        is not known; and what is known of the shard.
+    """
+    of_item: dict[str, list[int]] = {}
+    for n, one in enumerate(wanted):
+        of_item.setdefault(one.item, []).append(n)
+    parts = [
+        (item, some[start : start + MOST])
+        for item, some in of_item.items()
+        for start in range(0, len(some), MOST)
+    ]
+    verdicts = [COLD] * len(wanted)
+    waits, items = any(one.sure for one in wanted), claimable(shard, wanted)
+    claimed: Claimed | None = None
+    trouble: FencepostError | None = None
+    for _ in range(shard.options.rounds):
+        if known is None:
+            try:
+                known = await open_shard(io, shard)
+            except FencepostError as error:  # of those alone who are not answered yet
+                trouble = error
+                break
+            continue
+        calls: list[Call[Any]] = [_change(shard, known, wanted, *part) for part in parts]
+        if waits:  # behind the changes, so that it reads them
+            calls.append(claim_of(shard, known, items))
+        answers: list[Any] = await io.all(calls, return_exceptions=True)
+        read = answers.pop() if waits else None
+        claimed = read if isinstance(read, Claimed) else None
+        closed = []
+        for part, said in zip(parts, answers, strict=True):
+            each = said if isinstance(said, list) else [said]
+            if isinstance(each[0], Closed | OtherServer):
+                closed.append(part)
+                continue
+            if isinstance(said, Exception):
+                _fail(verdicts, part[1], said)
+                continue
+            each = each if len(each) == len(part[1]) else each * len(part[1])
+            for n, answer in zip(part[1], each, strict=True):
+                kind = type(answer)
+                if kind is s.Done or kind is s.Same:
+                    changed = kind is s.Done
+                    result = LikeResult(wanted[n].liked, answer.count, changed, answer.version)
+                    verdicts[n] = Verdict(_APPLIED, result=result)
+                    wanted[n].told = result
+        if not closed:
+            return verdicts, claimed, known
+        parts, known = closed, None
+    for _, some in parts:
+        _fail(verdicts, some, trouble or gave_up(shard, "a like"))
+    return verdicts, claimed, known
+
+
+def claimable(shard: Shard, wanted: Sequence[Wanted]) -> list[str]:
+    """The items that callers want something of, as many as a transaction may hold."""
+    return list(dict.fromkeys([one.item for one in wanted]))[: shard.options.batch_items]
+
+
+def _fail(verdicts: list[Verdict], some: Sequence[int], error: Exception) -> None:
+    for n in some:
+        verdicts[n] = Verdict(Fate.UNSURE, str(error), error=error)
+
+
+def _change(
+    shard: Shard, known: Known, wanted: Sequence[Wanted], item: str, some: Sequence[int]
+) -> Call[Any]:
+    changes = [(field_of(wanted[n].user), "1" if wanted[n].liked else "0") for n in some]
+    if len(changes) == 1:
+        return one_change(shard, known, item, *changes[0])
+    return several_changes(shard, known, item, changes)
+
+
+async def commit_group(
+    io: Port,
+    shard: Shard,
+    known: Known | None,
+    wanted: Sequence[Wanted],
+    committed: Callable[[Sequence[Verdict | None]], None] = lambda _: None,
+) -> tuple[list[Verdict], FlushReport, Known | None]:
+    """Apply and commit what a group of callers wants, in as few transactions as can hold it.
+
+    Args:
+        io: The port.
+        shard: The shard.
+        known: What is known of it.
+        wanted: What each wants.
+        committed: Called at each commit, before its changes leave the journal, with a verdict for
+            everybody whose change is in SQL.
+
+    Returns:
+        A verdict each, in order; what was flushed; and what is known of the shard.
+
+    Raises:
+        FencepostError: It was not applied, or that is not known; as for ``set_like``.
+    """
+    verdicts, claimed, known = await set_all(io, shard, known, wanted)
+    applied = {
+        n: one.result
+        for n, one in enumerate(verdicts)
+        if one.result is not None and (wanted[n].sure or one.result.changed)
+    }
+    waiting = {n: result for n, result in applied.items() if result.version}
+    to_read = {n: result for n, result in applied.items() if not result.version}
+    report = FlushReport()
+
+    def in_sql(flush: Flush) -> None:
+        asked = [*waiting.items()]
+        waiting.clear()
+        for n, result in asked:
+            said = judge(shard, wanted[n], result.version, flush)
+            if isinstance(said, Verdict):
+                verdicts[n] = Verdict(said.fate, said.why, result)
+            elif said is _READ or (said is _ABSENT and claimed is None):
+                to_read[n] = result
+            else:
+                # What was claimed together with the changes may have been read before them: a script
+                # that the server does not know yet is sent again, behind the others.
+                waiting[n] = result
+        # Who is refused waits on: the cache has yet to forget what SQL did not take.
+        committed([one if one.fate is _DONE else None for one in verdicts])
+
+    why = "many older changes wait for SQL before it"
+    # What was claimed is brought into SQL, whoever wrote it: its flush was put off by the claim.
+    asked = {wanted[n].item for n in waiting}
+    items, claimed = owing(claimable(shard, wanted), claimed, asked)
+    for _ in range(shard.options.rounds):
+        items = items or claimable(shard, [wanted[n] for n in waiting])
+        if not items:
+            break
+        try:
+            flush, known = await flush_batch(io, shard, known, items, in_sql, claimed)
+        except FencepostError as error:
+            # Committed or not: nothing left the journal, a later flush finds out.
+            why = f"the next flush takes it from the journal, after this error: {error}"
+            break
+        report += flush.report
+        items, claimed = [], None
+    for n, result in waiting.items():
+        verdicts[n] = Verdict(Fate.UNSURE, why, result)
+    for n, result in sorted(to_read.items()):
+        if not wanted[n].sure:
+            continue
+        said = await read_row(io, shard, wanted[n], result.version)
+        verdicts[n] = Verdict(said.fate, said.why, result)
+    return verdicts, report, known
+
+
+def owing(
+    items: Sequence[str], claimed: Claimed | None, asked: Container[str]
+) -> tuple[list[str], Claimed | None]:
+    """Of what was claimed of some items, that which holds anything or is asked for."""
+    if claimed is None:
+        return [], None
+    pairs = zip(items, claimed.journals, strict=True)
+    some = [(item, one) for item, one in pairs if one.entries or item in asked]
+    if not some:
+        return [], None
+    return [item for item, _ in some], replace(claimed, journals=tuple(one for _, one in some))
+
+
+class _Next(Enum):
+    ABSENT = "the journal does not have it"
+    READ = "read the row"
+    LATER = "it may be in what is left of the journal"
+
+
+_ABSENT: Final = _Next.ABSENT
+_READ: Final = _Next.READ
+_LATER: Final = _Next.LATER
+
+
+def judge(shard: Shard, one: Wanted, version: str, flush: Flush) -> Verdict | _Next:
+    """What a committed batch says of one caller's change, which was given this version."""
+    if one.item not in flush.journals:
+        return _LATER
+    store, done, journal = shard.store, flush.done, flush.journals[one.item]
+    entry = flush.versions[one.item].get(field_of(one.user))
+    if done.orphans and one.item in map(store.item_key, done.orphans):
+        return Verdict(Fate.GONE)
+    if entry is None:
+        return _ABSENT if journal.whole else _LATER
+    if entry != version and read_version(entry)[1] < read_version(version)[1]:
+        return _ABSENT  # of an older time: ours was lost
+    for poison in done.poison:
+        if store.item_key(poison.item) == one.item and store.user_key(poison.user) == one.user:
+            return Verdict(Fate.REFUSED if poison.kept else Fate.UNSURE, poison.reason)
+    return _READ if done.skipped else DONE
+
+
+async def read_row(io: Port, shard: Shard, one: Wanted, version: str) -> Verdict:
+    """What SQL says of a change that the journal does not hold."""
+    store = shard.store
+    item, user = store.item_id(one.item), store.user_id(one.user)
+    try:
+        found: Snapshot = await io.call(store.snapshot, shard.place, item, user, 0)
+        if found.count is None:
+            return Verdict(Fate.GONE)
+        if found.liked == one.liked:
+            return DONE
+        # Another flush may have met it first, and set it aside.
+        aside: Sequence[Poisoned] = (
+            await io.call(store.poison, shard.place, 1, (item, user)) if version else ()
+        )
+    except FencepostError as error:
+        return Verdict(Fate.UNSURE, str(error))
+    if aside and aside[0].version >= read_version(version)[1]:
+        return Verdict(Fate.REFUSED, aside[0].reason)
+    return Verdict(Fate.OTHERWISE)

@@ -1,0 +1,1 @@
+"""The state, renewal and loss of a lease."""

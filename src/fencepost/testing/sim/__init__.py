@@ -1,0 +1,1 @@
+"""The simulated environment in which the explorer runs protocols."""

@@ -1,0 +1,1 @@
+"""The asyncio transport to one server."""

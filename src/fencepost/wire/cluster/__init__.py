@@ -1,0 +1,1 @@
+"""Slot routing for Redis Cluster."""

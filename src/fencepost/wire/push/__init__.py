@@ -1,0 +1,1 @@
+"""Connections that receive pub/sub and invalidation messages."""

@@ -1,0 +1,1 @@
+"""Adapters that run one test against the sync and async APIs."""

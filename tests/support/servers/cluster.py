@@ -1,0 +1,163 @@
+"""A real cluster: three nodes or more, slots that move on purpose, replicas where they are asked for.
+
+with ClusterProcess() as cluster:
+    client = Client.from_url(cluster.url)
+    with cluster.moving(slot) as move: ...    # MIGRATING and IMPORTING, until move.finish()
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from typing import TYPE_CHECKING, Any, Self
+
+import redis
+
+from fencepost.wire.cluster.slots import SLOTS
+from support.servers.valkey import READY_WITHIN, ServerProcess, free_port
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+
+class ClusterProcess:
+    """Its nodes run, agree, and hold all slots.
+
+    Args:
+        size: How many primaries.
+        replicas: Whether each has one.
+        timeout: Milliseconds after which a silent node is given up.
+        binary: See ``ServerProcess``.
+        tls: Options of servers that have certificates: then its URL leads to ports with TLS.
+    """
+
+    def __init__(
+        self,
+        size: int = 3,
+        *,
+        replicas: bool = False,
+        timeout: int = 2000,
+        binary: str = "valkey",
+        tls: Sequence[str] = (),
+    ) -> None:
+        options = (
+            *("--cluster-enabled", "yes", "--cluster-node-timeout", str(timeout)),
+            *("--cluster-replica-validity-factor", "0"),
+            *("--repl-diskless-sync-delay", "0"),
+        )
+        self.nodes: list[ServerProcess] = []
+        self._ports: list[int | None] = []
+        for _ in range(size * (1 + replicas)):
+            bus = ("--cluster-port", str(free_port()))
+            port = free_port() if tls else None
+            secure = ("--tls-port", str(port), "--tls-cluster", "yes", *tls) if tls else ()
+            self.nodes.append(ServerProcess(binary, *options, *bus, *secure, port=0))
+            self._ports.append(port or self.nodes[-1].port)
+        self._scheme = "rediss" if tls else "redis"
+        self.size = size
+
+    @property
+    def url(self) -> str:
+        return f"{self._scheme}+cluster://" + ",".join(f"127.0.0.1:{port}" for port in self._ports)
+
+    def ask(self, node: int, *words: Any) -> Any:
+        """A command to one node."""
+        with redis.Redis(port=self.nodes[node].port or 0) as client:
+            return client.execute_command(*words)
+
+    def raw(self, node: int, *words: str) -> bytes:
+        """A reply as it came: redis-py would make something of it."""
+        with redis.Redis(port=self.nodes[node].port or 0) as client:
+            client.response_callbacks.clear()
+            return bytes(client.execute_command(*words))
+
+    def id_of(self, node: int) -> str:
+        return str(self.ask(node, "CLUSTER", "MYID").decode())
+
+    def owner(self, slot: int) -> int:
+        """Which node says that a slot is its own; between two of them there may be none for a moment."""
+        owners: list[int] = []
+        self._until(lambda: owners.extend(self._owners(slot)) or owners)
+        return owners[0]
+
+    def _owners(self, slot: int) -> Iterator[int]:
+        for number, node in enumerate(self.nodes):
+            if node.running:
+                with redis.Redis(port=node.port or 0) as client:
+                    for first, last, primary, *_ in client.execute_command("CLUSTER", "SLOTS"):
+                        if first <= slot <= last and primary[1] == node.port:
+                            yield number
+
+    def begin_move(self, slot: int, to: int) -> int:
+        """The slot is on its way; returns from where."""
+        source = self.owner(slot)
+        self.ask(to, "CLUSTER", "SETSLOT", slot, "IMPORTING", self.id_of(source))
+        self.ask(source, "CLUSTER", "SETSLOT", slot, "MIGRATING", self.id_of(to))
+        return source
+
+    def move_keys(self, source: int, to: int, *names: str | bytes) -> None:
+        """Some keys of a slot go."""
+        port = self._ports[to]  # nodes speak to each other as clients do
+        self.ask(source, "MIGRATE", "127.0.0.1", port, "", 0, 5000, "KEYS", *names)
+
+    def end_move(self, slot: int, source: int, to: int) -> None:
+        """The rest goes, and everybody is told."""
+        while names := self.ask(source, "CLUSTER", "GETKEYSINSLOT", slot, 1000):
+            self.move_keys(source, to, *names)
+        there = self.id_of(to)
+        for node in (to, source, *range(self.size)):
+            self.ask(node, "CLUSTER", "SETSLOT", slot, "NODE", there)
+
+    def move(self, slot: int, to: int) -> None:
+        """A slot moves, key by key."""
+        source = self.begin_move(slot, to)
+        self.end_move(slot, source, to)
+
+    def move_whole(self, slot: int, to: int) -> None:
+        """A slot moves in one step, as Valkey 9 can."""
+        source, there = self.owner(slot), self.id_of(to)
+        self.ask(source, "CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", slot, slot, "NODE", there)
+        self._until(lambda: self.owner(slot) == to)
+
+    def __enter__(self) -> Self:
+        with contextlib.ExitStack() as stack:
+            for node in self.nodes:
+                stack.enter_context(node)
+            self._join()
+            self._stack = stack.pop_all()
+        return self
+
+    def _join(self) -> None:
+        first = self.nodes[0]
+        bus = first.args[first.args.index("--cluster-port") + 1]
+        for number in range(len(self.nodes)):
+            self.ask(number, "CLUSTER", "SET-CONFIG-EPOCH", number + 1)
+            if number < self.size:
+                begin, end = number * SLOTS // self.size, (number + 1) * SLOTS // self.size
+                self.ask(number, "CLUSTER", "ADDSLOTSRANGE", begin, end - 1)
+            if number:
+                self.ask(number, "CLUSTER", "MEET", "127.0.0.1", first.port, bus)
+        self._wait(f"cluster_known_nodes:{len(self.nodes)}")
+        for number in range(self.size, len(self.nodes)):
+            self.ask(number, "CLUSTER", "REPLICATE", self.id_of(number - self.size))
+        self._wait("cluster_state:ok")
+        for number in range(self.size, len(self.nodes)):
+            self._until(
+                lambda number=number: (
+                    b"master_link_status:up" in self.raw(number, "INFO", "replication")
+                )
+            )
+
+    def _wait(self, line: str) -> None:
+        for node in range(len(self.nodes)):
+            self._until(lambda node=node: line.encode() in self.raw(node, "CLUSTER", "INFO"))
+
+    def _until(self, condition: Any) -> None:
+        limit = time.monotonic() + READY_WITHIN
+        while not condition():
+            assert time.monotonic() < limit, "the cluster does not agree"
+            # time itself: nodes gossip when they like
+            time.sleep(0.01)
+
+    def __exit__(self, *exc: object) -> None:
+        self._stack.close()

@@ -1,0 +1,1 @@
+"""Fixtures and models for each feature."""
