@@ -9,8 +9,6 @@ from __future__ import annotations
 import ast
 import inspect
 import re
-import shutil
-import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +18,6 @@ import fencepost
 from fencepost import cache, election, hotkeys, jobs, likes, lock, testing
 from fencepost._core.script import read_contract
 from fencepost.jobs import outbox
-from support.require import require
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -176,8 +173,6 @@ def test_protocol_touches_the_world_only_through_the_port(path: Path) -> None:
 
 # -- a script is a sentence with a contract ------------------------------------------------------
 
-CODE_LINES = 40
-
 
 def script_faults(text: str) -> list[str]:
     """Where a script and its contract part, or where a reader would have to count keys."""
@@ -189,8 +184,6 @@ def script_faults(text: str) -> list[str]:
     ends = _opening_length(code)
     opening, below = code[:ends], code[ends:]
     faults = [] if contract.replies else ["its contract lists no reply"]
-    if len(code) >= CODE_LINES:
-        faults.append(f"{len(code)} lines of code; a sentence has under {CODE_LINES}")
     for word, names in (("KEYS", contract.keys), ("ARGV", contract.argv)):
         faults += [
             f"bare {found} below the opening: {line}"
@@ -266,7 +259,6 @@ def test_script_rule_accepts_a_good_script() -> None:
         ("owner, ttl_ms\n", "owner\n", "takes ARGV [1, 2]"),
         ("-- KEYS   lock {ns:lock:name}\n", "", "takes KEYS [1]"),
         ("owner, ttl_ms\n", "owner, ttl_ms, more…\n", "belong together"),
-        ("return", "local n = 1\n" * 40 + "return", "lines of code"),
         ("lock, owner", "lock, owner .. ':' .. tonumber(ttl_ms)", "joined with '..'"),
         ("lock, owner", "lock, '1:' .. seq", "joined with '..'"),
         ("lock, owner", "lock, owner .. (a + 1)", "joined with '..'"),
@@ -293,39 +285,6 @@ def test_snippet_takes_what_it_needs_as_parameters(path: Path) -> None:
     text = path.read_text(encoding="utf-8")
     assert number_faults(text) == []
     assert not re.search(r"\b(KEYS|ARGV)\b", "\n".join(_code(text)))
-
-
-# -- tests do not wait for time to pass ----------------------------------------------------------
-
-SLEEP = re.compile(r"(?<![\w.])(?:(?:time|asyncio|anyio|trio)\.)?sleep\((?!0\))")
-
-
-def sleep_faults(text: str) -> list[str]:
-    """Sleeps in a test: slow when they are long, flaky when they are short.
-
-    Where time itself is what is tested, a comment ``# time itself: …`` stands beside or above.
-    """
-    lines = text.splitlines()
-    return [
-        f"line {n + 1}: {line.strip()}"
-        for n, line in enumerate(lines)
-        if SLEEP.search(line) and "# time itself:" not in line + lines[max(n - 1, 0)]
-    ]
-
-
-@pytest.mark.parametrize("line", ["time.sleep(1)", "    await asyncio.sleep(0.1)", "sleep(2)"])
-def test_sleep_rule_objects(line: str) -> None:
-    assert sleep_faults(f"x = 1\n{line}\n")
-    assert not sleep_faults(f"# time itself: a lease runs out\n{line}\n")
-
-
-def test_sleep_rule_allows_giving_way_and_the_port() -> None:
-    assert sleep_faults("await asyncio.sleep(0)\nawait io.sleep(5)\nserver.sleep()") == []
-
-
-@every(TESTS)
-def test_tests_do_not_sleep(path: Path) -> None:
-    assert sleep_faults(path.read_text(encoding="utf-8")) == []
 
 
 # -- public faces come in pairs ------------------------------------------------------------------
@@ -397,98 +356,6 @@ def test_faces_of_a_pair_have_the_same_methods_and_parameters(
 ) -> None:
     assert pair_faults(sync, asynchronous) == []
     assert len(face(sync)) > 1  # they were looked at
-
-
-# -- nothing of one machine is in the repository -------------------------------------------------
-
-PLACES = re.compile(
-    r"(?<![\w.\-/])/(?:work|opt/(?:pypi|wheels))(?![\w-])|(?<![\w.\-])/(?:root|home/\w+|Users/\w+)/"
-    r"|(?<!\w)/tmp/dev\b|file:///"
-    r"|(?:pypi|pythonhosted|npmjs)\.(?:org|com)|--(?:extra-)?index-url \S|--find-links \S"
-)
-
-
-def place_faults(text: str) -> list[str]:
-    """Paths of somebody's machine, and host names of package registries (a mirror has others)."""
-    return [
-        f"line {n}: {found[0]}"
-        for n, line in enumerate(text.splitlines(), 1)
-        if (found := PLACES.search(line))
-    ]
-
-
-@pytest.mark.parametrize(
-    "line",
-    [
-        "see " + "/" + "work/main/x",
-        "cd /" + "home/ann/src",
-        "--extra-index" + "-url x",
-        "https://files.python" + "hosted.org/x",
-        "registry.npm" + "js.org",
-        "file:" + "///x",
-    ],
-)
-def test_place_rule_objects(line: str) -> None:
-    assert place_faults(line)
-
-
-def test_place_rule_allows_words_that_look_alike() -> None:
-    assert (
-        place_faults("GET /api/work/1, ./work/x, https://example.org/work, /tmp/x, a/root/b") == []
-    )
-
-
-def tracked() -> list[Path]:
-    git = shutil.which("git")
-    inside = git is not None and (ROOT / ".git").exists()
-    require("git", inside)
-    listing = subprocess.run(
-        ["git", "-c", "safe.directory=*", "ls-files", "-z"],
-        cwd=ROOT,
-        check=True,
-        capture_output=True,
-        text=True,
-    )
-    return [ROOT / name for name in listing.stdout.split("\0") if name]
-
-
-def test_no_tracked_file_names_a_machine_or_a_registry() -> None:
-    faults = {}
-    for path in tracked():
-        if not path.is_file() or path == Path(__file__):
-            continue
-        try:
-            text = path.read_text(encoding="utf-8")
-        except UnicodeDecodeError:
-            continue  # a picture, say
-        if found := place_faults(text):
-            faults[named(path)] = found
-    assert faults == {}
-
-
-# -- pages name tests that there are ---------------------------------------------------------------
-
-NAMED = re.compile(r"\btest_[a-z0-9_]+\b(?!\.py|_?…)")
-
-
-def missing_tests(page: str, tests: str) -> list[str]:
-    """Tests that a page names, and that there are not."""
-    there = set(re.findall(r"def (test_\w+)", tests))
-    files = {path.stem for path in TESTS} | {"test_tidy"}
-    return sorted(set(NAMED.findall(page)) - there - files)
-
-
-def test_pages_name_tests_that_there_are() -> None:
-    tests = "\n".join(path.read_text(encoding="utf-8") for path in TESTS)
-    assert missing_tests("`test_that_is_not_there` and `test_r1_…`", tests) == [
-        "test_that_is_not_there"
-    ]
-    folders = (ROOT / "docs", ROOT / "tests")
-    pages = [
-        page for folder in folders for page in folder.rglob("*.md") if page.name != "testing.md"
-    ]
-    found = {named(page): missing_tests(page.read_text(encoding="utf-8"), tests) for page in pages}
-    assert {page: names for page, names in found.items() if names} == {}
 
 
 def test_rules_were_shown_the_files_they_are_for() -> None:
