@@ -11,12 +11,12 @@ from typing import Any
 from benches.runner import Case, Row, Scale, Threaded, duel, server
 from fencepost import Client
 from fencepost._core.port import run_sync
-from fencepost._core.sampling import Tap
+from fencepost._core.sampling import Sampler
 from fencepost.cache import NearOptions
 from fencepost.hotkeys import HotKeysOptions
 from fencepost.hotkeys.meter import Meter, Report
 from fencepost.hotkeys.meter import Row as Row_
-from fencepost.hotkeys.protocol import place_of
+from fencepost.hotkeys.protocol import tracker_context
 
 COST_AIM = 0.1  # µs a call
 SEEN_AIM = 2.0  # s
@@ -57,7 +57,7 @@ def _tapped(scale: Scale) -> list[Row]:
     keys = [f"key:{n}" for n in range(200)]
     calls = 1000 if scale.name == "quick" else 5000
 
-    def best(tap: Tap | None) -> float:
+    def best(tap: Sampler | None) -> float:
         took = []
         for _ in range(7):
             began = time.perf_counter()
@@ -106,7 +106,7 @@ def _merge(scale: Scale) -> list[Row]:
     """What a merge of 32 rows, all of them other than before, costs the server, in SETs."""
     options, fleet = HotKeysOptions(), 20
     with server() as path, Client.from_url(f"unix://{path}") as client:
-        place = place_of(client.namespace)
+        place = tracker_context(client.namespace)
         for n in range(200 if scale.name == "quick" else 1000):
             rows = tuple(Row_(f"cache:products:{k}", 40 + (n + k) % 7, k % 3) for k in range(32))
             report = Report(n % 5, rows)

@@ -15,7 +15,7 @@ from redis.asyncio import Redis
 from benches.runner import Case, Load, Looped, Row, Scale, Threaded, compare, duel, server
 from fencepost import AsyncClient, Client
 from fencepost._core.aio import token
-from fencepost.lock.protocol import Ask
+from fencepost.lock.protocol import AcquireRequest
 from fencepost.lock.scripts import SCRIPTS
 
 PEER = "redis-py Lock"
@@ -86,7 +86,10 @@ class _Nothing:
         attempt = token()
         for script, call in zip(
             self._scripts,
-            (self._place.take(Ask(attempt, "host:1", 10.0, 10.0)), self._place.give_back(attempt)),
+            (
+                self._place.take(AcquireRequest(attempt, "host:1", 10.0, 10.0)),
+                self._place.give_back(attempt),
+            ),
             strict=True,
         ):
             yield script(call.keys, call.args)

@@ -23,8 +23,8 @@ from benches.likes import set_up, warm
 from benches.peers import NotHere
 from benches.runner import Case, Load, Looped, Row, Scale, Threaded, compare, duel, server
 from fencepost import AsyncClient
-from fencepost._core.group_commit import AsyncGroup
-from fencepost.journal.protocol import Place
+from fencepost._core.group_commit import AsyncGroupCommit
+from fencepost.journal.protocol import ShardId
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.store import Change, ItemBatch
 
@@ -65,7 +65,7 @@ def _flush(batch: int, spread: bool, scale: Scale) -> list[Row]:
 async def _uncached(store: SqlLikes) -> AsyncIterator[Load]:
     """What the database and its driver leave room for: the same callers share the same statement, and
     there is neither a cache nor a journal."""
-    place, numbers, done = Place("likes:floor", 0, 1), itertools.count(1), [0] * CALLERS
+    place, numbers, done = ShardId("likes:floor", 0, 1), itertools.count(1), [0] * CALLERS
     store.raise_epoch(place, store.epoch(place), 1)
 
     async def commit(wanted: Sequence[tuple[str, bool]]) -> Sequence[None]:
@@ -74,7 +74,7 @@ async def _uncached(store: SqlLikes) -> AsyncIterator[Load]:
         await asyncio.to_thread(store.commit, place, 1, next(numbers), batches)
         return [None] * len(wanted)
 
-    group = AsyncGroup(commit, 1000, 0.25)
+    group = AsyncGroupCommit(commit, 1000, 0.25)
 
     async def work(worker: int, calls: int) -> None:
         for _ in range(calls):

@@ -15,7 +15,7 @@ from benches import peers
 from benches.runner import Case, Load, Looped, Row, Scale, compare, duel, server
 from fencepost import AsyncClient, AsyncQuorum
 from fencepost._core.aio import token
-from fencepost.lock.protocol import Ask
+from fencepost.lock.protocol import AcquireRequest
 
 SERVERS = 5
 AIM = 4.0  # PINGs of the same client, at most
@@ -78,7 +78,9 @@ async def _nothing(paths: list[str]) -> AsyncIterator[Load]:
         async def work(worker: int, calls: int) -> None:
             for _ in range(calls):
                 attempt = token()
-                await quorum.port.each(idle.votes(Ask(attempt, "host:1", 10.0, 10.0), 0), enough)
+                await quorum.port.each(
+                    idle.votes(AcquireRequest(attempt, "host:1", 10.0, 10.0), 0), enough
+                )
                 await quorum.port.each(idle.release(attempt), enough)
 
         yield Load(work)

@@ -15,12 +15,12 @@ from __future__ import annotations
 from typing import Any
 
 from fencepost._core.keys import job_keys
-from fencepost.jobs.protocol import Ack, Me, New, Place, add, cancel, turn
+from fencepost.jobs.protocol import Ack, NewJob, QueueContext, WorkerIdentity, add, cancel, turn
 from fencepost.jobs.record import head, pack
 from fencepost.jobs.scripts import Cancelling
 from fencepost.testing import Rows, Scenario, SimPort, View, tick
 
-PLACE = Place("seats", job_keys("example", "seats"))
+PLACE = QueueContext("seats", job_keys("example", "seats"))
 TEN_MINUTES = 600_000
 HELD, PAID, FREE, SOLD = "held by ann", "paid by ann", "free", "paid by bob"
 RECORD = head(20.0, 5, 3, "-", "-", 0) + pack("release", (), {}, 100)
@@ -72,7 +72,7 @@ class Hall:
     async def works(self, io: SimPort) -> None:
         """A worker: it takes the job when it is due, releases the seat, and says so."""
         await io.until(lambda view: view.server.clock_ms >= 1_000_000 + TEN_MINUTES, "due")
-        me = Me(io.name)
+        me = WorkerIdentity(io.name)
         answer = await turn(io, PLACE, me, 1, [])
         for claim in getattr(answer, "claims", ()):
             await self.change(io, HELD, FREE)
@@ -89,7 +89,7 @@ class Hall:
 
 def scenario(hall: Hall, pays: Any) -> Scenario:
     async def begins(io: SimPort) -> Any:
-        await add(io, PLACE, [New("release", f"+{TEN_MINUTES}", RECORD)])
+        await add(io, PLACE, [NewJob("release", f"+{TEN_MINUTES}", RECORD)])
         return await pays(io)
 
     return Scenario(

@@ -19,6 +19,7 @@ pytest.register_assert_rewrite(
 )
 
 from fencepost import Client
+from fencepost.testing import ScratchServer
 from support.loops import ASYNCIO, UVLOOP, Backend, has_uvloop
 from support.require import require, required
 from support.servers.cluster import ClusterProcess
@@ -123,3 +124,11 @@ def client(server_url: str, namespace: str) -> Iterator[Client]:
     """A client of threads on the shared server."""
     with Client.from_url(server_url, namespace=namespace) as client:
         yield client
+
+
+@pytest.fixture(scope="module")
+def scratch():
+    """A private server for the explorer, which overwrites all of its data."""
+    require("valkey", find_binary("valkey") is not None)
+    with ScratchServer(None) as server:
+        yield server

@@ -26,13 +26,13 @@ from typing import Any
 
 from fencepost._core.commands import same
 from fencepost._core.port import Cancelled, Port, run_sync
-from fencepost._core.script import Call, Script, Word, read_contract
+from fencepost._core.script import Argument, Call, Script, read_contract
 
 __all__ = ["Call", "Cancelled", "Port", "Script", "command", "run_sync", "script"]
 
 
 def command(
-    name: str, *words: Word, resend: bool = False, parse: Callable[[Any], Any] = same
+    name: str, *words: Argument, resend: bool = False, parse: Callable[[Any], Any] = same
 ) -> Call[Any]:
     """A command for ``io.run``: ``command("GET", key)``. In schedules it is called ``get``.
 

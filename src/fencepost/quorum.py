@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from fencepost.election import AsyncElection, Election
     from fencepost.lock import AsyncLock, AsyncLocks, Lock, LockOptions, Locks
     from fencepost.lock.quorum.admission import Standing
-    from fencepost.lock.quorum.services import QuorumHub
+    from fencepost.lock.quorum.services import QuorumServices
 
 LEAST: Final = 3
 """Servers that a quorum has at least: with two, one that is gone takes both with it."""
@@ -86,7 +86,7 @@ class _Quorum(ABC):
                 )
         self._starting = threading.Lock()
         self._closed = False
-        self._hub: QuorumHub | None = None
+        self._hub: QuorumServices | None = None
         _quorums.add(self)
 
     @staticmethod
@@ -131,22 +131,22 @@ class _Quorum(ABC):
             **options,
         )
 
-    def _lock_hub(self) -> QuorumHub:
+    def lock_services(self) -> QuorumServices:
         """What the locks of this quorum share; begun with the first of them."""
         hub = self._hub
         if hub is not None:
             return hub
-        from fencepost.lock.quorum.services import QuorumHub
-        from fencepost.wire.push.subscriber import Listener
+        from fencepost.lock.quorum.services import QuorumServices
+        from fencepost.wire.push.subscriber import Subscriber
 
         with self._starting:
             if self._closed:
                 raise ClientClosed("the quorum is closed; nothing was sent")
             if self._hub is None:
                 options = self._clients[0]._options  # noqa: SLF001
-                locates = [client._locate for client in self._clients]  # noqa: SLF001
-                listeners = [Listener(locate, options) for locate in locates]
-                self._hub = QuorumHub(locates, options, self.hook, listeners)
+                locates = [client.endpoint for client in self._clients]
+                listeners = [Subscriber(locate, options) for locate in locates]
+                self._hub = QuorumServices(locates, options, self.hook, listeners)
             return self._hub
 
     def _close_hub(self) -> None:
@@ -163,9 +163,9 @@ class _Quorum(ABC):
         self._starting = threading.Lock()
 
     def _place(self, name: str) -> Any:
-        from fencepost.lock.quorum.single import place_of
+        from fencepost.lock.quorum.single import quorum_target
 
-        return place_of(self.namespace, name, len(self._clients), self.max_ttl)
+        return quorum_target(self.namespace, name, len(self._clients), self.max_ttl)
 
     def _options(self, **options: Any) -> LockOptions:
         from fencepost.lock import LockOptions
@@ -195,10 +195,10 @@ class AsyncQuorum(_Quorum):
     """
 
     def __init__(self, urls: Iterable[str], **options: Any) -> None:
-        from fencepost.wire.fanout import AsyncFan
+        from fencepost.wire.fanout import AsyncFanout
 
         super().__init__(urls, **options)
-        self.port = AsyncFan([client._server for client in self._clients])  # noqa: SLF001
+        self.port = AsyncFanout([client.transport for client in self._clients])
 
     @staticmethod
     def _client(url: str, **options: Any) -> AsyncClient:
@@ -296,11 +296,11 @@ class Quorum(_Quorum):
     """Locks on a majority of independent servers, for threads; see ``AsyncQuorum``."""
 
     def __init__(self, urls: Iterable[str], **options: Any) -> None:
-        from fencepost.wire.fanout import SyncFan
+        from fencepost.wire.fanout import SyncFanout
 
         super().__init__(urls, **options)
-        servers = [client._server for client in self._clients]  # noqa: SLF001
-        self.port = SyncFan(servers, self._clients[0]._options.budget)  # noqa: SLF001
+        servers = [client.transport() for client in self._clients]
+        self.port = SyncFanout(servers, self._clients[0]._options.budget)  # noqa: SLF001
 
     @staticmethod
     def _client(url: str, **options: Any) -> Client:

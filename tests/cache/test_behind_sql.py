@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from fencepost import AsyncClient, Client
 from fencepost.cache import Batch, Unsaved
 from fencepost.errors import ConfigMismatch, Superseded
-from fencepost.journal.protocol import Place
+from fencepost.journal.protocol import ShardId
 from fencepost.sql.gate import AsyncSqlGate, SqlGate
 from support.process import Told, pause
 from support.worlds.behind_sql import OPTIONS, metadata, rows_of, save_in, save_rows
@@ -45,8 +45,8 @@ def batch(fence: int, *entries: tuple[str, str, int], epoch: int = 1) -> Batch[s
 
 def opened(engine: Engine) -> SqlGate:
     gate = SqlGate(engine)
-    assert gate.epoch(Place("c", 0, 1)) == 0
-    assert gate.raise_epoch(Place("c", 0, 1), 0, 1)
+    assert gate.epoch(ShardId("c", 0, 1)) == 0
+    assert gate.raise_epoch(ShardId("c", 0, 1), 0, 1)
     return gate
 
 
@@ -63,8 +63,8 @@ def test_an_older_batch_is_refused_whole(engine: Engine) -> None:
 
 def test_another_epoch_is_refused(engine: Engine) -> None:
     gate = opened(engine)
-    assert gate.raise_epoch(Place("c", 0, 1), 1, 2)
-    assert not gate.raise_epoch(Place("c", 0, 1), 1, 3)
+    assert gate.raise_epoch(ShardId("c", 0, 1), 1, 2)
+    assert not gate.raise_epoch(ShardId("c", 0, 1), 1, 3)
     with pytest.raises(Superseded) as refused:
         save_rows(engine, gate, batch(9, ("a", "old", 1)))
     assert refused.value.by == "epoch"
@@ -95,7 +95,7 @@ def test_a_batch_that_is_undone_leaves_the_gate_as_it_was(engine: Engine) -> Non
 def test_shards_are_agreed_on(engine: Engine) -> None:
     gate = opened(engine)
     with pytest.raises(ConfigMismatch):
-        gate.epoch(Place("c", 0, 2))
+        gate.epoch(ShardId("c", 0, 2))
 
 
 def test_values_come_into_rows(engine: Engine, client: Client) -> None:
@@ -162,7 +162,7 @@ async def test_the_first_writers_open_a_shard_together(
     class Counted(AsyncSqlGate):
         asked = 0
 
-        async def epoch(self, place: Place) -> int:
+        async def epoch(self, place: ShardId) -> int:
             self.asked += 1
             return await super().epoch(place)
 

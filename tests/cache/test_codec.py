@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost._core.codec import Codec, Undecodable
-from fencepost.cache.entry import Known, Unreadable, decode
+from fencepost.cache.entry import CachedHeader, Unreadable, decode
 from fencepost.errors import Refused
 from support.require import require
 from support.worlds.cache import packed
@@ -60,7 +60,7 @@ def test_any_byte_of_an_entry_may_be_wrong() -> None:
 
 def test_what_is_known_of_an_entry_is_only_good_for_that_entry() -> None:
     codec: Codec[Any] = Codec()
-    known: Known[Any] = Known(None)
+    known: CachedHeader[Any] = CachedHeader(None)
     raw = packed("v", key="k", fresh_until=1_000_000, cost_ms=10)
     assert not raw.startswith(known.seen[0])
     known.learn(decode(raw, "k", codec), codec, 40.0)
@@ -82,7 +82,7 @@ def test_what_is_known_of_an_entry_is_only_good_for_that_entry() -> None:
 @pytest.mark.parametrize("value", [None, "tagged"])
 def test_an_entry_with_more_to_decide_is_not_known(value: Any) -> None:
     codec: Codec[Any] = Codec()
-    known: Known[Any] = Known(None)
+    known: CachedHeader[Any] = CachedHeader(None)
     raw = packed(value, key="k", stamps={"g": "s"} if value else None)
     known.learn(decode(raw, "k", codec), codec, 40.0)
     assert not raw.startswith(known.seen[0])

@@ -14,7 +14,7 @@ import pytest
 from fencepost.cache.protocol import publish as loading
 from fencepost.cache.protocol import refresh as protocol
 from fencepost.cache.protocol import write
-from fencepost.cache.protocol.context import Ask
+from fencepost.cache.protocol.context import ReadOptions
 from fencepost.cache.protocol.freshness import judge
 from fencepost.cache.scripts import SCRIPTS, Scripts
 from fencepost.testing import (
@@ -31,7 +31,7 @@ from support.require import require
 from support.servers.valkey import find_binary
 from support.worlds.cache import KEY, CacheWorld, altered, make_region, packed
 
-TAGGED = Ask(tags=("g",))
+TAGGED = ReadOptions(tags=("g",))
 
 
 @pytest.fixture(scope="module")
@@ -311,7 +311,7 @@ def test_tag_invalidate_and_background_refresh(run: Explored) -> None:
 
 
 def test_tags_are_compared_by_every_read(run: Explored, monkeypatch: pytest.MonkeyPatch) -> None:
-    def blind(io: Any, region: Any, stored: Any, ask: Ask, stamps: Any) -> str:
+    def blind(io: Any, region: Any, stored: Any, ask: ReadOptions, stamps: Any) -> str:
         return judge(stored, io.server_ms(), ask.stale)
 
     monkeypatch.setattr(protocol, "state_of", blind)

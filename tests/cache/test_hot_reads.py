@@ -8,7 +8,7 @@ import pytest
 
 from fencepost._core import commands
 from fencepost.cache import HotOptions
-from fencepost.cache.entry import Known
+from fencepost.cache.entry import CachedHeader
 from fencepost.cache.hot.copies import Copied
 from fencepost.cache.hot.replicas import Followed, Replicas
 from fencepost.cache.hot.router import HotReads
@@ -16,7 +16,7 @@ from fencepost.cache.hot.router import HotReads
 HOT = {"k": (100, 0)}
 
 
-def hot_reads(known: dict[str, Known[Any]], now: list[float], **options: Any) -> HotReads:
+def hot_reads(known: dict[str, CachedHeader[Any]], now: list[float], **options: Any) -> HotReads:
     def replica(host: str, port: int) -> Any:
         raise AssertionError("nobody reads here")
 
@@ -26,7 +26,7 @@ def hot_reads(known: dict[str, Known[Any]], now: list[float], **options: Any) ->
 
 @pytest.mark.parametrize("options", [{"copies": 2}, {"replica_lag": 1.0}])
 def test_a_big_entry_that_becomes_hot_is_still_known_as_big(options: dict[str, Any]) -> None:
-    one: Known[Any] = Known(commands.get("K"))
+    one: CachedHeader[Any] = CachedHeader(commands.get("K"))
     one.seen, one.big = (b"F1", 2, 1.0), True
     known, now = {"k": one}, [0.0]
     reads = hot_reads(known, now, **options)
@@ -38,14 +38,14 @@ def test_a_big_entry_that_becomes_hot_is_still_known_as_big(options: dict[str, A
 
 
 def test_a_change_by_a_thread_while_a_key_becomes_hot_is_no_reason_to_read_copies() -> None:
-    known: dict[str, Known[Any]] = {"k": Known(commands.get("K"))}
+    known: dict[str, CachedHeader[Any]] = {"k": CachedHeader(commands.get("K"))}
     now = [0.0]
     reads = hot_reads(known, now, copies=2)
     reads.heat(HOT)
     now[0] = 10.0
     make = reads._make
 
-    def changed_meanwhile(key: str) -> Known[Any]:
+    def changed_meanwhile(key: str) -> CachedHeader[Any]:
         reads.changed(key)
         return make(key)
 

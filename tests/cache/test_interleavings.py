@@ -15,33 +15,33 @@ from fencepost import Client
 from fencepost.cache import Loaded
 from fencepost.cache.protocol import refresh as protocol
 from fencepost.cache.protocol import write
-from fencepost.cache.protocol.context import PLAIN, Ask, Region
+from fencepost.cache.protocol.context import DEFAULT_READ, CacheContext, ReadOptions
 from fencepost.cache.protocol.refresh import Look
 from fencepost.errors import WaitTimeout
 from fencepost.testing import Play, SimPort
 from support.worlds.cache import KEY, Actor, altered, make_region, packed, read_through, unpacked
 
-TAGGED = Ask(tags=("g",))
+TAGGED = ReadOptions(tags=("g",))
 LOAD = "{0}.get {0}.claim {0}.load {0}.publish"
 
 
 class Stage:
     """One key of one region, a source, and plays on them."""
 
-    def __init__(self, client: Client, region: Region) -> None:
+    def __init__(self, client: Client, region: CacheContext) -> None:
         self.client, self.region = client, region
         self.keys = region.keys(KEY)
         self.value: Any = "old"
         self.loads = 0
 
-    def reads(self, ask: Ask = PLAIN) -> Actor:
+    def reads(self, ask: ReadOptions = DEFAULT_READ) -> Actor:
         def load() -> Any:
             self.loads += 1
             return self.value
 
         return lambda io: read_through(io, self.region, load, ask)
 
-    def refreshes(self, ask: Ask = PLAIN) -> Actor:
+    def refreshes(self, ask: ReadOptions = DEFAULT_READ) -> Actor:
         """A background refresh of what is stored now."""
 
         def load() -> Any:
@@ -49,7 +49,7 @@ class Stage:
             return self.value
 
         seen = Look("early", self.stored)
-        quiet = Ask(ask.tags, background=True)
+        quiet = ReadOptions(ask.tags, background=True)
         return lambda io: protocol.refresh(io, self.region, KEY, load, quiet, seen)
 
     def invalidates(self, hard: bool = True, revision: int | None = None) -> Actor:

@@ -76,7 +76,7 @@ def test_changes_are_heard_of_on_every_node_of_a_cluster(
     """Who listens at one node hears of a third, and holds the rest for good."""
     client = open_client(cluster.url)
     if usual:
-        client._lock_hub()._locate = parse_url(cluster.nodes[0].url)
+        client.lock_services()._locate = parse_url(cluster.nodes[0].url)
     mine, other = client.cache("products", near=LONG), open_client(cluster.url).cache("products")
     keys = [f"k{number}" for number in range(30)]
     for key in keys:
@@ -217,7 +217,7 @@ def test_an_answer_that_was_overtaken_on_its_way(
     """The answer is kept back until its invalidation was heard; the usual client then holds it for good."""
     with Proxy(server) as proxy:
         client = open_client(proxy.url)
-        client._lock_hub()._locate = lambda: parse_url(
+        client.lock_services()._locate = lambda: parse_url(
             server.url
         )  # its tracker comes round the proxy
         mine = client.cache("products", near=LONG)
@@ -515,7 +515,7 @@ def test_every_read_leaves_a_mark_and_holds_what_the_server_said(
     """The answer is kept back until its invalidation was heard: then it is not held, else it is."""
     with Proxy(server) as proxy:
         client = open_client(proxy.url)
-        client._lock_hub()._locate = lambda: parse_url(server.url)
+        client.lock_services()._locate = lambda: parse_url(server.url)
         mine = client.cache("products", near=LONG)
         other = open_client(server.url).cache("products")
         near = near_of(mine)
@@ -727,7 +727,7 @@ def stale_reads(
     stop = threading.Event()
     with Proxy(server) as proxy:
         client = open_client(server.url)
-        client._lock_hub()._locate = lambda: parse_url(proxy.url)  # only its tracker is cut off
+        client.lock_services()._locate = lambda: parse_url(proxy.url)  # only its tracker is cut off
         mine = client.cache("products", near=NearOptions(ttl=ttl, values="shared"))
         other = open_client(server.url).cache("products")
         reader = mine.reader(lambda key: source[key])

@@ -16,7 +16,7 @@ from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost._core.script import Call
 from fencepost.cache import scripts as s
-from fencepost.cache.protocol.context import Region
+from fencepost.cache.protocol.context import CacheContext
 from fencepost.cache.scripts import SCRIPTS, Scripts
 from fencepost.errors import ServerError
 from support.require import require
@@ -35,7 +35,7 @@ def rev(number: int) -> str:
 class Key:
     """One key of one cache, and its scripts, called one at a time."""
 
-    def __init__(self, client: Client, region: Region) -> None:
+    def __init__(self, client: Client, region: CacheContext) -> None:
         self.client = client
         self.scripts = region.scripts
         self.keys = region.keys("k")

@@ -16,7 +16,7 @@ import pytest
 from sqlalchemy import insert, select
 
 from campus.running import Serve, eventually, open_app
-from fencepost._core.aio import to_its_end
+from fencepost._core.aio import run_to_completion
 from fencepost.campus.domain import periodic as duties
 from fencepost.campus.domain.periodic import Duty
 from fencepost.campus.domain.tables import runs
@@ -210,7 +210,7 @@ async def test_what_runs_in_a_thread_is_waited_for_though_it_is_cancelled() -> N
         go.wait()
         words.append("ended")
 
-    task = asyncio.create_task(to_its_end(work))
+    task = asyncio.create_task(run_to_completion(work))
     for _ in range(3):
         await asyncio.sleep(0)
         task.cancel()

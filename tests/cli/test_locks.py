@@ -14,7 +14,7 @@ from fencepost import Client
 from fencepost._core.keys import lock_keys
 from fencepost.cli import main
 from fencepost.lock import protocol
-from fencepost.lock.protocol import Ask
+from fencepost.lock.protocol import AcquireRequest
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ def test_who_holds_what(client: Client, run: Any) -> None:
     leases = [
         client.lock(name, owner=f"owner of {name[:5]}").acquire() for name in ("b", "a{:", long)
     ]
-    waiter = Ask("w", "w", 10.0, 5.0)
+    waiter = AcquireRequest("w", "w", 10.0, 5.0)
     client._server.run(client.lock("b")._place.take(waiter))
     rows = json.loads(run(json=True).output)
     assert [row["name"] for row in rows][:2] == ["a{:", "b"]
@@ -71,7 +71,7 @@ def test_who_holds_permits_who_reads_and_who_writes(client: Client, run: Any) ->
     three, one = semaphore.acquire(weight=3), semaphore.acquire()
     readers = [client.rwlock("r", owner="reader").read().acquire() for _ in range(2)]
     writer = client.rwlock("w", owner="editor").write().acquire()
-    client._server.run(semaphore._of(2).take(Ask("w", "w", 10.0, 5.0)))
+    client._server.run(semaphore._of(2).take(AcquireRequest("w", "w", 10.0, 5.0)))
     rows = json.loads(run(json=True).output)
     assert sorted((row["kind"], row["name"], row["weight"], row["mode"]) for row in rows) == [
         ("rwlock", "r", 1, "read"),

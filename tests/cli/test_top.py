@@ -17,7 +17,7 @@ from fencepost.cli import main
 from fencepost.cli.top import table
 from fencepost.hotkeys import HotKeysOptions
 from fencepost.hotkeys.meter import Report, Row
-from fencepost.hotkeys.protocol import place_of
+from fencepost.hotkeys.protocol import tracker_context
 from support.servers.valkey import ServerProcess
 
 
@@ -33,7 +33,9 @@ def run(client: Client, server_url: str) -> Any:
 def say(client: Client) -> Any:
     rows = (Row("cache:p:[red]x\x1b[2J", 5000, 1000), Row("likes:a:7", 40, 40))
     options = HotKeysOptions(interval=60.0)
-    return run_sync(place_of(client.namespace).merge(client.port, "a", Report(3, rows), options, 9))
+    return run_sync(
+        tracker_context(client.namespace).merge(client.port, "a", Report(3, rows), options, 9)
+    )
 
 
 def test_nobody_counts(run: Any) -> None:
@@ -46,7 +48,7 @@ def test_nobody_counts(run: Any) -> None:
 
 def test_somebody_counts_and_nothing_is_asked_for(client: Client, run: Any) -> None:
     options = HotKeysOptions(interval=60.0)
-    run_sync(place_of(client.namespace).merge(client.port, "a", Report(3, ()), options, 9))
+    run_sync(tracker_context(client.namespace).merge(client.port, "a", Report(3, ()), options, 9))
     assert run("--once").output == "no key is asked for just now\n"
 
 

@@ -29,7 +29,7 @@ from fencepost.errors import (
 from fencepost.jobs.job import JobFailed
 from fencepost.wire import resp
 from fencepost.wire.resp import NotPrimary, NotReady, error_of
-from fencepost.wire.retry import Next, Trouble
+from fencepost.wire.retry import RetryAction, RetryState
 
 
 def test_tree_is_the_one_that_is_drawn() -> None:
@@ -143,8 +143,8 @@ PLAIN = Call("incr", ("INCR", "k"), int)
 HARMLESS = Call("get", ("GET", "k"), bytes, resend=True)
 
 
-def judge(call: Call[object], *met: FencepostError, left: float = 60.0) -> Next:
-    trouble = Trouble()
+def judge(call: Call[object], *met: FencepostError, left: float = 60.0) -> RetryAction:
+    trouble = RetryState()
     for error in met[:-1]:
         trouble.meet(call, error, left=60.0)
     return trouble.meet(call, met[-1], left=left)
@@ -152,9 +152,9 @@ def judge(call: Call[object], *met: FencepostError, left: float = 60.0) -> Next:
 
 def test_what_was_not_applied_is_tried_again() -> None:
     for error in (Unavailable("x"), NotReady("LOADING x")):
-        assert judge(PLAIN, error) is Next.AGAIN
-    assert judge(PLAIN, NotPrimary("READONLY x")) is Next.ELSEWHERE
-    assert judge(HARMLESS, OutcomeUnknown("x")) is Next.AGAIN
+        assert judge(PLAIN, error) is RetryAction.AGAIN
+    assert judge(PLAIN, NotPrimary("READONLY x")) is RetryAction.ELSEWHERE
+    assert judge(HARMLESS, OutcomeUnknown("x")) is RetryAction.AGAIN
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ def test_keys_are_told_apart_as_they_are_built() -> None:
         (keys.cache_keys(cache, "k").lease, "cache"),
         (keys.cache_keys(cache, "k", 16).journal, "journal"),
         (keys.cache_shard(cache, 3).aside, "journal"),
-        (keys.cache_stamp(cache, "shop"), "cache"),
+        (keys.cache_tag_version(cache, "shop"), "cache"),
         (keys.cache_epoch(cache), "cache"),
         (lock.lock, "lease"),
         (lock.fences, "fence"),

@@ -373,7 +373,7 @@ async def test_an_observer_in_a_thread(open_face: OpenFace, rival: ElectionFace)
         assert (seen.identity, seen.fence) == ("me", term.fence)
     assert await face.call(next, watching) is None
     await face.call(watching.close)  # type: ignore[attr-defined]
-    assert face.client._lock_hub().listener._channels == {}
+    assert face.client.subscriber._channels == {}
 
 
 @every_face

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from fencepost.errors import LockTimeout
-from fencepost.lock.protocol import Place
+from fencepost.lock.protocol import LockTarget
 from fencepost.lock.scripts import SCRIPTS, Scripts
 from fencepost.testing.linearizability import History, Model, check
 from support.worlds.election import ElectionFace
@@ -52,7 +52,7 @@ async def stand(face: ElectionFace, history: History, dice: random.Random, me: s
 
     def lock() -> Any:
         made = make()
-        made._place = Place(made.name, made._place.keys, scripts)
+        made._place = LockTarget(made.name, made._place.keys, scripts)
         return made
 
     election._lock = lock

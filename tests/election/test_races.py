@@ -269,7 +269,7 @@ async def test_a_thousand_candidates_that_give_up_leave_nothing_behind(rival: El
         assert began.replace("started", "stopped") == over  # one at a time, and strictly paired
     await rival.settled()
     assert await rival.keys() == set()
-    assert rival.client._lock_hub().keeper._held == set()
+    assert rival.client.lock_services().keeper._held == set()
 
 
 @every_face
@@ -370,7 +370,7 @@ async def test_a_link_that_comes_back_elects_nobody(
         election = far.election(ttl=600, renew_deadline=400, retry=0.05)
         campaign = far.start(election.run, diary.work, **diary.callbacks)
         await diary.says("new other")
-        hub = far.client._lock_hub()
+        hub = far.client.lock_services()
         for number in range(3):
             await until(lambda number=number: hub.listener.connections > number)  # type: ignore[misc]
             proxy.cut()
@@ -485,7 +485,7 @@ def test_a_candidate_listens_then_tries_again_and_outlasts_what_passes() -> None
     seat = Tries(Unavailable("x"), OutcomeUnknown("x"), Overloaded("x"), held, "the term")
     answer, steps = drive(campaign(SimPort(), seat, Deaf(), 2.0))  # type: ignore[arg-type]
     assert answer == "the term"
-    assert steps == ["listen", "hear", "hear", "hear"]  # nothing between listening and the next try
+    assert steps == ["listen", "wait", "wait", "wait"]  # nothing between listening and the next try
 
 
 @pytest.mark.parametrize("error", [ClientClosed("closed"), ValueError("no answer of ours")])

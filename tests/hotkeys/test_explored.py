@@ -14,14 +14,14 @@ from fencepost._core.port import Port
 from fencepost.errors import FencepostError
 from fencepost.hotkeys import HotKeysOptions
 from fencepost.hotkeys.meter import Report, Row
-from fencepost.hotkeys.protocol import Place, place_of
+from fencepost.hotkeys.protocol import TrackerContext, tracker_context
 from fencepost.hotkeys.scripts import MERGE
 from fencepost.testing import Faults, Scenario, ScratchServer, explore
 from support.require import require
 from support.servers.valkey import find_binary
 
 OPTIONS = HotKeysOptions(interval=60.0, enter=10.0, leave=5.0)
-PLACE = place_of("fp")
+PLACE = tracker_context("fp")
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +61,7 @@ def wrong(view: Any) -> str | None:
     return None
 
 
-def scenario(place: Place) -> Scenario:
+def scenario(place: TrackerContext) -> Scenario:
     def process(name: str) -> Any:
         async def says(io: Port) -> None:
             for one in REPORTS[name]:

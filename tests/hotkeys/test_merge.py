@@ -15,7 +15,7 @@ from fencepost._core.port import run_sync
 from fencepost.errors import Refused
 from fencepost.hotkeys import HotKeysOptions
 from fencepost.hotkeys.meter import Meter, Report, Row
-from fencepost.hotkeys.protocol import Place, changed, place_of, tick
+from fencepost.hotkeys.protocol import TrackerContext, changed, tick, tracker_context
 from fencepost.hotkeys.scripts import MERGE, Merged
 
 from .test_sketch import zipf
@@ -47,7 +47,7 @@ def agreed(heard: Merged, seen: Merged) -> Merged:
 class Process:
     """One process: counts, and merges when it is told to."""
 
-    def __init__(self, name: str, clock: Clock, place: Place) -> None:
+    def __init__(self, name: str, clock: Clock, place: TrackerContext) -> None:
         # Calls a second: a harvest each second, though the interval is long for the server's sake.
         self.name, self.clock, self.place = name, clock, place
         self.meter = Meter(OPTIONS, clock.time)
@@ -65,8 +65,8 @@ class Process:
 
 
 @pytest.fixture
-def place(client: Client) -> Place:
-    return place_of(client.namespace)
+def place(client: Client) -> TrackerContext:
+    return tracker_context(client.namespace)
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ def clock(client: Client) -> Clock:
 
 
 @pytest.fixture
-def two(clock: Clock, place: Place) -> list[Process]:
+def two(clock: Clock, place: TrackerContext) -> list[Process]:
     return [Process("a", clock, place), Process("b", clock, place)]
 
 
@@ -89,7 +89,9 @@ def said(*rows: tuple[str, int, int], floor: int = 0) -> Report:
     return Report(floor, tuple(Row(*row) for row in rows))
 
 
-def tell(client: Client, place: Place, process: str, report: Report, **more: Any) -> Merged:
+def tell(
+    client: Client, place: TrackerContext, process: str, report: Report, **more: Any
+) -> Merged:
     options = replace(OPTIONS, **more)
     heard = run_sync(place.merge(client.port, process, report, options, 128))
     return agreed(heard, run_sync(place.look(client.port, 128)))
@@ -132,7 +134,7 @@ def test_the_fleet_finds_the_top_20_of_a_zipf_stream_that_is_split_by_chance(
         assert one.estimate <= times <= one.estimate + one.error
 
 
-def test_a_report_that_is_sent_twice_counts_once(client: Client, place: Place) -> None:
+def test_a_report_that_is_sent_twice_counts_once(client: Client, place: TrackerContext) -> None:
     report = said(("x", 9, 4), ("y", 1, 0), floor=3)
     first = tell(client, place, "a", report)
     assert shown(tell(client, place, "a", report)) == shown(first) == {"x": (5, 4), "y": (1, 0)}
@@ -141,7 +143,7 @@ def test_a_report_that_is_sent_twice_counts_once(client: Client, place: Place) -
 
 
 def test_a_report_that_is_sent_twice_counts_twice_unless_the_old_one_is_taken_away(
-    client: Client, place: Place
+    client: Client, place: TrackerContext
 ) -> None:
     """The control."""
     guard = "redis.call('HGET', reports, process) or '[0]'"
@@ -151,7 +153,7 @@ def test_a_report_that_is_sent_twice_counts_twice_unless_the_old_one_is_taken_aw
     assert shown(tell(client, without, "a", said(("x", 9, 4)))) == {"x": (10, 8)}
 
 
-def test_who_is_silent_is_forgotten_by_the_others(client: Client, place: Place) -> None:
+def test_who_is_silent_is_forgotten_by_the_others(client: Client, place: TrackerContext) -> None:
     tell(client, place, "dead", said(("x", 9, 4), floor=5))
     client.command("ZADD", place.keys[3], 1, "dead")  # it said so in 1970
     merged = tell(client, place, "a", said(("y", 1, 0)))
@@ -161,7 +163,9 @@ def test_who_is_silent_is_forgotten_by_the_others(client: Client, place: Place) 
 
 
 @pytest.mark.parametrize("gone", [0, 1, 2, 3])
-def test_a_key_that_is_evicted_leaves_no_wrong_sum(client: Client, place: Place, gone: int) -> None:
+def test_a_key_that_is_evicted_leaves_no_wrong_sum(
+    client: Client, place: TrackerContext, gone: int
+) -> None:
     for _ in range(2):
         tell(client, place, "a", said(("x", 9, 4)))
         tell(client, place, "b", said(("x", 1, 1), ("y", 6, 0)))
@@ -173,7 +177,7 @@ def test_a_key_that_is_evicted_leaves_no_wrong_sum(client: Client, place: Place,
     }
 
 
-def test_all_keys_end_and_a_look_changes_nothing(client: Client, place: Place) -> None:
+def test_all_keys_end_and_a_look_changes_nothing(client: Client, place: TrackerContext) -> None:
     assert run_sync(place.look(client.port, 5)).keys == ()
     assert client.command("EXISTS", *place.keys) == 0
     tell(client, place, "a", said(("x", 900, 4)))
@@ -199,7 +203,9 @@ def test_a_burst_is_hot_by_the_second_merge_of_all(two: list[Process], clock: Cl
     assert seen == [[], ["cache:products:burst"]]
 
 
-def hot_after(client: Client, place: Place, rates: list[int], **options: Any) -> list[bool]:
+def hot_after(
+    client: Client, place: TrackerContext, rates: list[int], **options: Any
+) -> list[bool]:
     return [
         any(one.hot for one in tell(client, place, "a", said(("x", rate, 0)), **options).keys)
         for rate in rates
@@ -209,12 +215,12 @@ def hot_after(client: Client, place: Place, rates: list[int], **options: Any) ->
 RATES = [60, 101, 99, 101, 99, 60, 51, 49, 99, 100]
 
 
-def test_a_key_at_the_threshold_does_not_come_and_go(client: Client, place: Place) -> None:
+def test_a_key_at_the_threshold_does_not_come_and_go(client: Client, place: TrackerContext) -> None:
     hot = hot_after(client, place, RATES)
     assert hot == [False, *[True] * 6, False, False, True]
 
 
-def test_without_hysteresis_it_comes_and_goes(client: Client, place: Place) -> None:
+def test_without_hysteresis_it_comes_and_goes(client: Client, place: TrackerContext) -> None:
     """The control: one threshold. Options refuse it, the script does what it is told."""
     with pytest.raises(Refused, match="come and go"):
         replace(OPTIONS, leave=100.0)
@@ -229,7 +235,7 @@ def test_without_hysteresis_it_comes_and_goes(client: Client, place: Place) -> N
     assert sum(a != b for a, b in itertools.pairwise(hot)) == 5
 
 
-def test_since_stands_while_a_key_is_hot(client: Client, place: Place) -> None:
+def test_since_stands_while_a_key_is_hot(client: Client, place: TrackerContext) -> None:
     first = tell(client, place, "a", said(("x", 100, 0)))
     again = tell(client, place, "b", said(("x", 100, 0)))
     assert first.keys[0].since == again.keys[0].since
@@ -243,7 +249,7 @@ def test_since_stands_while_a_key_is_hot(client: Client, place: Place) -> None:
     assert ([one.name for one in gone[2]], gone[0]) == (["x"], {})
 
 
-def test_numbers_and_names_arrive_as_they_were(client: Client, place: Place) -> None:
+def test_numbers_and_names_arrive_as_they_were(client: Client, place: TrackerContext) -> None:
     names = ["ü", 'a"b\\', "a\nb", "x" * 256, "{}", "~", "\0"]
     merged = tell(client, place, "a", said(*[(name, 123_456_789_012, 1) for name in names]))
     assert {one.name: (one.reads, one.writes) for one in merged.keys} == dict.fromkeys(
@@ -295,7 +301,7 @@ def test_a_harvest_at_once_after_another_one_says_nothing_of_a_second() -> None:
     assert [row.calls for row in meter.harvest(0.001).rows] == [40]
 
 
-def test_a_sample_is_scaled_up_and_close_to_the_truth(clock: Clock, place: Place) -> None:
+def test_a_sample_is_scaled_up_and_close_to_the_truth(clock: Clock, place: TrackerContext) -> None:
     meter = Meter(HotKeysOptions(every=16, interval=1.0), clock.time)
     tap = meter.tap("likes:x")
     for _ in range(40_000):

@@ -392,7 +392,7 @@ async def test_a_job_says_what_becomes_of_it(aclient: AsyncClient) -> None:
 async def test_a_job_that_is_given_up_for_its_lost_workers_is_told_in_the_log(
     aclient: AsyncClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    mail, gone = aclient.jobs("mail"), protocol.Me("gone")
+    mail, gone = aclient.jobs("mail"), protocol.WorkerIdentity("gone")
 
     @mail.job(crashes=1)
     async def kills() -> None: ...

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from fencepost.jobs.protocol import Ack, New
+from fencepost.jobs.protocol import Ack, NewJob
 from fencepost.jobs.scripts import SCRIPTS, Scripts
 from fencepost.testing import Faults, Report, Scenario, ScratchServer, explore, tick
 from support.require import require
@@ -38,7 +38,7 @@ Run = Callable[..., Report]
 def run(scratch: ScratchServer) -> Run:
     def one(
         world: JobsWorld,
-        jobs: Sequence[New],
+        jobs: Sequence[NewJob],
         actors: dict[str, Any],
         heals: bool = True,
         **more: Any,
@@ -303,7 +303,7 @@ def test_promotion_needs_the_clock(run: Run) -> None:
 # -- unique keys
 
 
-def keyed(id: str, window: str = "r", when: str = "+0") -> New:
+def keyed(id: str, window: str = "r", when: str = "+0") -> NewJob:
     return a_job(id, when, window=window, key="k", kept=True)
 
 
@@ -521,7 +521,7 @@ REMEMBERS_NOTHING = altered(
         pytest.param(REMEMBERS_NOTHING, a_job("1", remember=60.0), id="the id that is remembered"),
     ],
 )
-def test_adding_once_needs(run: Run, scripts: Scripts, job: New) -> None:
+def test_adding_once_needs(run: Run, scripts: Scripts, job: NewJob) -> None:
     world = JobsWorld(scripts)
     number = 600_000 if job.kept else 0
     actors = {"s": world.adds(job), "a": world.works(2, number=number)}

@@ -11,7 +11,7 @@ from fencepost._core.port import run_sync
 from fencepost.errors import Refused
 from fencepost.jobs import Retry
 from fencepost.jobs.inspect import history, listed, queues, schedules, workers
-from fencepost.jobs.protocol import Me
+from fencepost.jobs.protocol import WorkerIdentity
 from support.worlds.jobs import Bench, a_job, done, says
 
 A, B = "a:1", "b:2"
@@ -27,9 +27,9 @@ def told(client: Client) -> Bench:
 
 def test_life_of_a_job_whose_worker_was_lost(told: Bench) -> None:
     told.add(a_job("x"))
-    [first] = told.take(Me(A))
+    [first] = told.take(WorkerIdentity(A))
     told.lapse("x")
-    b = Me(B)
+    b = WorkerIdentity(B)
     [second] = told.take(b)
     told.turn(b, 0, says(second, "R", 0, "no route"))
     [third] = told.take(b)
@@ -52,7 +52,7 @@ def test_what_people_do_to_a_job_is_told(told: Bench, client: Client) -> None:
     mail = client.jobs(told.place.name)
     told.add(a_job("x", "+60000"), a_job("y"))
     assert mail.handle("x").move(hours=1)
-    me = Me(A)
+    me = WorkerIdentity(A)
     [y] = told.take(me)
     told.turn(me, 0, says(y, "X", 0, "no route"))
     assert mail.dead.replay("y") == 1
@@ -74,10 +74,10 @@ def test_what_people_do_to_a_job_is_told(told: Bench, client: Client) -> None:
 def test_what_is_refused_is_not_told(told: Bench) -> None:
     """A late acknowledgement changed nothing, so nothing happened."""
     told.add(a_job("x"))
-    late = Me(A)
+    late = WorkerIdentity(A)
     [old] = told.take(late)
     told.lapse("x")
-    [new] = told.take(Me(B))
+    [new] = told.take(WorkerIdentity(B))
     assert told.turn(late, 0, done(old)).applied == (False,)
     whats = [one.what for one in run_sync(history(told.io, told.place))]
     assert whats == ["added", "lost with its worker"]
@@ -89,7 +89,7 @@ def test_history_is_bounded_and_off_by_default(told: Bench, bench: Bench, client
     assert len(run_sync(history(told.io, told.place))) == 8
     other = Bench(client, name="other")
     other.add(a_job("x"))
-    me = Me(A)
+    me = WorkerIdentity(A)
     other.turn(me, 0, *[done(one) for one in other.take(me)])
     assert run_sync(history(other.io, other.place)) == []
     with pytest.raises(Refused, match="history"):
@@ -100,7 +100,7 @@ def test_lateness_is_counted(bench: Bench) -> None:
     bench.add(a_job("x", "+3600000"), a_job("y"))
     now = bench.look("x").at
     bench.client.command("ZADD", bench.keys.due, "XX", int(now * 1000) - 3_600_000 - 5000, "x")
-    turned = bench.turn(Me(A))
+    turned = bench.turn(WorkerIdentity(A))
     assert len(turned.claims) == 2
     assert 4.9 <= turned.late < 60
 
@@ -123,7 +123,7 @@ def test_a_worker_counts_how_late_its_jobs_are(client: Client) -> None:
 def test_what_there_is(bench: Bench) -> None:
     bench.add(a_job("d", "+60000", priority=2), a_job("r2", priority=7), a_job("r1", priority=1))
     bench.add(a_job("x", priority=0))
-    me = Me(A)
+    me = WorkerIdentity(A)
     [claim] = bench.take(me, 1)
     io, place = bench.io, bench.place
 

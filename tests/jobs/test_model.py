@@ -26,8 +26,8 @@ from hypothesis.stateful import (
 from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.jobs import protocol
-from fencepost.jobs.protocol import Ack, Me
-from fencepost.jobs.scripts import SCRIPTS, Claim, Scripts, Turned
+from fencepost.jobs.protocol import Ack, WorkerIdentity
+from fencepost.jobs.scripts import SCRIPTS, Claim, PollResult, Scripts
 from support.worlds.jobs import Bench, a_job, altered, keys_of
 
 MINUTE = 60_000
@@ -67,7 +67,7 @@ class Job:
 
 @dataclasses.dataclass
 class Worker:
-    me: Me
+    me: WorkerIdentity
     shown: int = 0
     claims: list[Claim] = dataclasses.field(default_factory=list)
     last: Any = None
@@ -89,7 +89,7 @@ class QueueModel(RuleBasedStateMachine):
         self.jobs: dict[str, Job] = {}
         self.holders: dict[str, str] = {}
         self.epoch = 0
-        self.workers = {name: Worker(Me(name)) for name in ("a", "b")}
+        self.workers = {name: Worker(WorkerIdentity(name)) for name in ("a", "b")}
 
     def teardown(self) -> None:
         self.client.command("DEL", self.clock, *keys_of(self.client))  # all in one slot
@@ -201,7 +201,7 @@ class QueueModel(RuleBasedStateMachine):
         worker.claims = worker.claims[len(acks) :]
         call = protocol.turning(self.bench.place, worker.me, room, acks)
         answer = self.bench.run(call)
-        assert isinstance(answer, Turned)
+        assert isinstance(answer, PollResult)
         if lost:  # its reply, and it is sent again
             again = self.bench.run(call)
             assert (again.applied, again.claims) == (answer.applied, answer.claims)

@@ -15,7 +15,7 @@ import pytest
 from fencepost._core.keys import job_keys
 from fencepost._core.script import Script, read_contract
 from fencepost.jobs import relay as module
-from fencepost.jobs.protocol import Place
+from fencepost.jobs.protocol import QueueContext
 from fencepost.jobs.relay import PATIENCE, SCRIPTS, RelayScripts, Row, relay
 from fencepost.testing import (
     Cell,
@@ -31,7 +31,7 @@ from fencepost.testing import (
 from support.require import require
 from support.servers.valkey import find_binary
 
-PLACE = Place("mail", job_keys("t", "mail"))
+PLACE = QueueContext("mail", job_keys("t", "mail"))
 RECORD = b"1 20000 5 3 - - 0\n\x92\xa7welcome\x91\x07"
 # A worker that runs whatever is ready to its end, in one step.
 RUNS = """-- runs: take a job and end it.

@@ -11,7 +11,7 @@ from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.errors import ServerError
 from fencepost.jobs import protocol
-from fencepost.jobs.protocol import Ack, Me
+from fencepost.jobs.protocol import Ack, WorkerIdentity
 from fencepost.jobs.scripts import NONE, Late
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
@@ -23,7 +23,7 @@ A, B = "a", "b"
 def test_added_taken_and_ended(bench: Bench) -> None:
     assert bench.letters(a_job("1")) == ["created"]
     assert bench.letters(a_job("1")) == ["kept"]
-    me = Me(A)
+    me = WorkerIdentity(A)
     [claim] = bench.take(me)
     assert claim.id == "1"
     assert bench.state("1") == "running"
@@ -58,7 +58,7 @@ def test_who_meets_a_key_that_is_not_ours_leaves_nothing_half_done(
 
 def test_every_key_of_a_queue_shares_a_slot(bench: Bench, client: Client) -> None:
     bench.add(a_job("1", window="1000", key="k"), a_job("2", "+60000", remember=5.0), a_job("3"))
-    me = Me(A)
+    me = WorkerIdentity(A)
     first, second = bench.take(me)
     bench.turn(me, 0, done(first, keep=1000), says(second, "X", 0, "no"))
     keys = keys_of(client)
@@ -71,27 +71,27 @@ def test_nothing_begins_before_its_time(bench: Bench, client: Client) -> None:
     seconds, micros = map(int, client.command("TIME"))
     now_ms = seconds * 1000 + micros // 1000
     bench.add(a_job("at", str(now_ms + 60_000)), a_job("after", "+60000"))
-    answer = bench.turn(Me(A))
+    answer = bench.turn(WorkerIdentity(A))
     assert answer.claims == ()
     assert answer.wait is not None
     assert 50 < answer.wait <= 60
     # To the millisecond: what is due in this one begins, what is due in the next does not.
     for name, due_ms in (("now", now_ms), ("next", now_ms + 1_000_000)):
         bench.add(a_job(name, str(due_ms)))
-    assert [one.id for one in bench.take(Me(B))] == ["now"]
+    assert [one.id for one in bench.take(WorkerIdentity(B))] == ["now"]
 
 
 def test_ready_by_priority_then_by_time(bench: Bench) -> None:
     bench.add(a_job("late", priority=7), a_job("first", priority=0), a_job("plain"))
     bench.add(a_job("due", "+60000", priority=1))
     bench.come("due")
-    assert [one.id for one in bench.take(Me(A))] == ["first", "due", "plain", "late"]
+    assert [one.id for one in bench.take(WorkerIdentity(A))] == ["first", "due", "plain", "late"]
 
 
 def test_those_of_one_priority_run_in_the_order_in_which_they_were_sent(bench: Bench) -> None:
     jobs = [a_job(f"{n:04}") for n in range(300)]
     bench.add(*jobs)
-    assert [one.id for one in bench.take(Me(A), 300)] == [job.id for job in jobs]
+    assert [one.id for one in bench.take(WorkerIdentity(A), 300)] == [job.id for job in jobs]
 
 
 def test_many_at_once_are_each_added_once_whatever_they_have_in_common(bench: Bench) -> None:
@@ -103,7 +103,7 @@ def test_many_at_once_are_each_added_once_whatever_they_have_in_common(bench: Be
     added = bench.add(*some, *more, a_job("9"))
     assert "".join(verdict[0] for verdict, _ in added) == "ckkcccc" + "ckc"
     assert [id for _, id in added] == ["1", "2", "1", "3", "4", "5", "6", "7", "7", "9"]
-    taken = {claim.id: claim.record for claim in bench.take(Me(A), 20)}
+    taken = {claim.id: claim.record for claim in bench.take(WorkerIdentity(A), 20)}
     assert list(taken) == ["4", "1", "3", "7", "9"]
     assert taken["1"] == first.record
     assert {bench.state(id) for id in "256"} == {"due"}
@@ -115,14 +115,14 @@ def test_promotion_and_reclaim_are_bounded(bench: Bench) -> None:
     bench.add(*jobs)
     for n in range(500):
         bench.client.command("ZADD", bench.keys.due, 1, f"{n:04}")
-    taken = bench.take(Me(A), 10)
+    taken = bench.take(WorkerIdentity(A), 10)
     assert len(taken) == 10
     assert bench.client.command("ZCARD", bench.keys.due) == 500 - protocol.PROMOTE
-    assert len(bench.take(Me(B), 490)) == 490  # those that there is room for, at least
+    assert len(bench.take(WorkerIdentity(B), 490)) == 490  # those that there is room for, at least
     lapsed = [f"{n:04}" for n in range(500)]
     for name in lapsed:
         bench.client.command("ZADD", bench.keys.claimed, "XX", 1, name)
-    assert bench.turn(Me("c"), 0).reclaimed == protocol.PROMOTE
+    assert bench.turn(WorkerIdentity("c"), 0).reclaimed == protocol.PROMOTE
 
 
 # -- epochs
@@ -130,7 +130,7 @@ def test_promotion_and_reclaim_are_bounded(bench: Bench) -> None:
 
 def test_every_claim_has_an_epoch_of_its_own_and_they_increase(bench: Bench) -> None:
     bench.add(*[a_job(f"{n}") for n in range(10)])
-    me = Me(A)
+    me = WorkerIdentity(A)
     epochs = [one.epoch for one in bench.take(me, 4)] + [one.epoch for one in bench.take(me, 6)]
     assert epochs == sorted(set(epochs))
     now = time.time() * 1e6
@@ -139,7 +139,7 @@ def test_every_claim_has_an_epoch_of_its_own_and_they_increase(bench: Bench) -> 
 
 def test_an_id_that_is_used_again_never_draws_an_old_epoch(bench: Bench, client: Client) -> None:
     """J2: also after all is lost; the clock carries the epoch over that."""
-    me, seen = Me(A), []
+    me, seen = WorkerIdentity(A), []
     for loses in (False, True, False):
         bench.add(a_job("1"))
         [claim] = bench.take(me)
@@ -159,7 +159,7 @@ def test_an_id_that_is_used_again_never_draws_an_old_epoch(bench: Bench, client:
 def test_j2_whatever_a_late_worker_says_is_refused(bench: Bench, verdict: str) -> None:
     """Paused beyond its lease; another took over and ended the job, or still runs it."""
     bench.add(a_job("1"))
-    late, other = Me(A), Me(B)
+    late, other = WorkerIdentity(A), WorkerIdentity(B)
     [old] = bench.take(late)
     bench.lapse("1")
     [new] = bench.take(other)
@@ -178,7 +178,7 @@ def test_j2_whatever_a_late_worker_says_is_refused(bench: Bench, verdict: str) -
 
 def test_j1_a_repeated_turn_is_the_same_turn(bench: Bench) -> None:
     bench.add(a_job("1"), a_job("2"), a_job("3"))
-    me = Me(A)
+    me = WorkerIdentity(A)
     [first] = bench.take(me, 1)
     call = protocol.turning(bench.place, me, 1, [done(first)])
     told: Any = bench.run(call)
@@ -196,14 +196,14 @@ def test_j1_a_repeated_turn_is_the_same_turn(bench: Bench) -> None:
 def test_j1_a_claim_that_its_worker_never_saw_is_no_crash(bench: Bench) -> None:
     bench.add(a_job("1", crashes=1))
     for n in range(5):
-        [claim] = bench.take(Me(f"gone{n}"))
+        [claim] = bench.take(WorkerIdentity(f"gone{n}"))
         bench.lapse("1")
     assert (claim.counts.crashes, claim.counts.unseen) == (0, 4)
-    me = Me(A)
+    me = WorkerIdentity(A)
     [claim] = bench.take(me)
     bench.run(protocol.knowing(bench.place, me))
     bench.lapse("1")
-    assert bench.take(Me(B)) == []
+    assert bench.take(WorkerIdentity(B)) == []
     assert bench.state("1") == "dead"
     assert bench.look("1").counts.why == "lost by worker a"
 
@@ -211,7 +211,7 @@ def test_j1_a_claim_that_its_worker_never_saw_is_no_crash(bench: Bench) -> None:
 @pytest.mark.parametrize("shows", ["turn", "renew", "known"])
 def test_j1_a_worker_shows_that_it_knows_by_its_next_word(bench: Bench, shows: str) -> None:
     bench.add(a_job("1"))
-    me = Me(A)
+    me = WorkerIdentity(A)
     [claim] = bench.take(me)
     match shows:
         case "turn":
@@ -222,27 +222,27 @@ def test_j1_a_worker_shows_that_it_knows_by_its_next_word(bench: Bench, shows: s
         case "known":
             bench.run(protocol.knowing(bench.place, me))
     bench.lapse("1")
-    [again] = bench.take(Me(B))
+    [again] = bench.take(WorkerIdentity(B))
     assert (again.counts.crashes, again.counts.tries) == (1, 0)
 
 
 def test_j1_the_turn_that_takes_a_claim_back_shows_that_its_own_worker_knew(bench: Bench) -> None:
     """The model found it: a worker that lives and has lost its claim knew of it."""
     bench.add(a_job("1"))
-    me = Me(A)
+    me = WorkerIdentity(A)
     bench.take(me)
     bench.lapse("1")
     assert bench.turn(me, 0).reclaimed == 1
-    [again] = bench.take(Me(B))
+    [again] = bench.take(WorkerIdentity(B))
     assert (again.counts.crashes, again.counts.unseen) == (1, 0)
 
 
 def test_a_body_that_kills_its_readers_before_they_say_a_word_is_given_up(bench: Bench) -> None:
     bench.add(a_job("1"))
     for n in range(10):
-        assert bench.take(Me(f"gone{n}"))
+        assert bench.take(WorkerIdentity(f"gone{n}"))
         bench.lapse("1")
-    assert bench.take(Me(A)) == []
+    assert bench.take(WorkerIdentity(A)) == []
     assert bench.state("1") == "dead"
 
 
@@ -262,7 +262,7 @@ def test_j3_one_token_however_many_are_added(bench: Bench) -> None:
 
 def test_j3_who_leaves_work_calls_the_next(bench: Bench) -> None:
     bench.add(a_job("1"), a_job("2"))
-    me = Me(A)
+    me = WorkerIdentity(A)
     bench.client.command("DEL", bench.keys.wake)  # the token that woke it
     [first] = bench.take(me, 1)
     assert bench.tokens() == 1
@@ -283,7 +283,7 @@ def test_j3_who_leaves_work_calls_the_next(bench: Bench) -> None:
 def test_who_may_take_nothing_calls_nobody(bench: Bench) -> None:
     """Else a full or paused queue would keep its workers awake."""
     bench.add(a_job("1"), a_job("2"))
-    me = Me(A)
+    me = WorkerIdentity(A)
     bench.client.command("DEL", bench.keys.wake)
     [first] = bench.take(me, 5, limit=1)
     answer = bench.turn(me, 5, limit=1)
@@ -307,7 +307,7 @@ def test_j4_an_acknowledgement_in_the_turn_that_would_take_its_job_back_has_won(
     bench: Bench,
 ) -> None:
     bench.add(a_job("1"))
-    me = Me(A)
+    me = WorkerIdentity(A)
     [claim] = bench.take(me)
     bench.lapse("1")
     answer = bench.turn(me, 5, done(claim))
@@ -317,9 +317,9 @@ def test_j4_an_acknowledgement_in_the_turn_that_would_take_its_job_back_has_won(
 
 def test_j4_what_is_lost_is_taken_in_the_turn_that_takes_it_back(bench: Bench) -> None:
     bench.add(a_job("1"), a_job("2"))
-    [old] = bench.take(Me(A), 1)
+    [old] = bench.take(WorkerIdentity(A), 1)
     bench.lapse("1")
-    first, second = bench.take(Me(B))
+    first, second = bench.take(WorkerIdentity(B))
     assert (first.id, second.id) == ("1", "2")  # before those that came later
     assert first.epoch > old.epoch
 
@@ -332,7 +332,7 @@ def test_unique_while_pending(bench: Bench) -> None:
     assert bench.add(one)[0][1] == "1"
     [kept] = bench.add(two)
     assert kept == ("kept", "1")
-    me = Me(A)
+    me = WorkerIdentity(A)
     [claim] = bench.take(me)
     assert bench.letters(two) == ["created"]
     bench.turn(me, 0, says(claim, "R", 60_000))
@@ -346,7 +346,7 @@ def test_unique_while_running(bench: Bench) -> None:
 
     another(1)
     assert another(2)[0] == "kept"
-    me = Me(A)
+    me = WorkerIdentity(A)
     [claim] = bench.take(me)
     refused = another(3)
     assert refused == ("running", "1")
@@ -360,7 +360,7 @@ def test_unique_while_running(bench: Bench) -> None:
 
 def test_unique_for_a_while_after_the_end(bench: Bench) -> None:
     bench.add(a_job("1", window="60000", key="k"))
-    me = Me(A)
+    me = WorkerIdentity(A)
     [claim] = bench.take(me)
     assert bench.letters(a_job("2", window="60000", key="k")) == ["running"]
     bench.turn(me, 0, done(claim))
@@ -379,13 +379,13 @@ def test_debounced_the_one_that_waits_is_moved_and_takes_the_newer_arguments(ben
     assert bench.client.command("ZCARD", bench.keys.due) == 1
     assert bench.client.command("HGET", bench.keys.bodies, "1") == newer.record
     bench.add(a_job("3", "+0", window="p", key="k", moves=True))
-    [claim] = bench.take(Me(A))
+    [claim] = bench.take(WorkerIdentity(A))
     assert claim.id == "1"
 
 
 def test_newer_arguments_have_all_their_tries(bench: Bench) -> None:
     bench.add(a_job("1", window="r", key="k"))
-    me = Me(A)
+    me = WorkerIdentity(A)
     [claim] = bench.take(me)
     bench.turn(me, 0, says(claim, "R", 60_000, "no"))
     assert bench.look("1").counts.tries == 1
@@ -397,7 +397,7 @@ def test_newer_arguments_have_all_their_tries(bench: Bench) -> None:
 def test_an_id_that_is_remembered_is_not_used_again(bench: Bench) -> None:
     """What an occurrence of a schedule, or a row of an outbox, rests on."""
     bench.add(a_job("1", remember=60.0))
-    me = Me(A)
+    me = WorkerIdentity(A)
     [claim] = bench.take(me)
     bench.turn(me, 0, done(claim))
     assert bench.letters(a_job("1", remember=60.0)) == ["kept"]
@@ -408,7 +408,7 @@ def test_an_id_that_is_remembered_is_not_used_again(bench: Bench) -> None:
 
 def test_a_job_that_has_run_is_not_added_again_when_its_first_reply_was_lost(bench: Bench) -> None:
     bench.add(a_job("1"))
-    me = Me(A)
+    me = WorkerIdentity(A)
     [claim] = bench.take(me)
     bench.turn(me, 0, done(claim, keep=60_000))
     assert bench.add(a_job("1"), a_job("2"), again=True)[0][0] == "kept"
@@ -420,7 +420,7 @@ def test_a_job_that_has_run_is_not_added_again_when_its_first_reply_was_lost(ben
 
 def test_failed_tries_are_counted_and_the_last_words_kept(bench: Bench) -> None:
     bench.add(a_job("1"))
-    me = Me(A)
+    me = WorkerIdentity(A)
     for n in range(3):
         [claim] = bench.take(me)
         assert (claim.counts.tries, claim.counts.crashes) == (n, 0)
@@ -441,17 +441,17 @@ def test_failed_tries_are_counted_and_the_last_words_kept(bench: Bench) -> None:
 
 def test_a_job_that_is_handed_back_is_the_next(bench: Bench) -> None:
     bench.add(a_job("1"), a_job("2"))
-    me = Me(A)
+    me = WorkerIdentity(A)
     [claim] = bench.take(me, 1)
     bench.turn(me, 0, says(claim, "B"))
-    again = bench.take(Me(B))
+    again = bench.take(WorkerIdentity(B))
     assert [one.id for one in again] == ["1", "2"]
     assert [one.counts.tries + one.counts.crashes + one.counts.unseen for one in again] == [0, 0]
 
 
 def test_the_dead_are_run_again_or_forgotten(bench: Bench) -> None:
     bench.add(a_job("1", window="r", key="k"), a_job("2"))
-    me = Me(A)
+    me = WorkerIdentity(A)
     claims = bench.take(me)
     bench.turn(me, 0, *[says(claim, "X", 0, "no") for claim in claims])
     assert bench.client.command("EXISTS", bench.keys.unique) == 0
@@ -469,7 +469,7 @@ def test_a_record_that_is_none_is_claimed_like_any_other(bench: Bench) -> None:
     bench.client.command("HSET", bench.keys.bodies, "1", b"\xff\x00garbage")
     bench.client.command("ZADD", bench.keys.ready, 1, "1")
     bench.add(a_job("2"))
-    me = Me(A)
+    me = WorkerIdentity(A)
     first, second = bench.take(me)
     bench.turn(me, 0, says(first, "P", 0, "not to be read"), done(second))
     assert bench.state("1") == "dead"
@@ -495,7 +495,7 @@ def test_cancelled_moved_or_neither(bench: Bench) -> None:
     assert bench.state("2") == "ready"
     assert move("3", "+60000")
     assert bench.state("3") == "due"
-    me = Me(A)
+    me = WorkerIdentity(A)
     [claim] = bench.take(me)
     assert claim.id == "2"
     assert move("2", "+1").running
@@ -510,7 +510,7 @@ def test_cancelled_moved_or_neither(bench: Bench) -> None:
 
 def test_a_renewal_prolongs_and_never_shortens(bench: Bench) -> None:
     bench.add(a_job("1", lease=60.0))
-    me = Me(A)
+    me = WorkerIdentity(A)
     [claim] = bench.take(me)
 
     def renew(lease: float) -> float:
@@ -525,7 +525,7 @@ def test_a_renewal_prolongs_and_never_shortens(bench: Bench) -> None:
 
 def test_figures(bench: Bench) -> None:
     bench.add(a_job("1"), a_job("2"), a_job("3"), a_job("4", "+60000"), a_job("5", "+60000"))
-    me = Me(A)
+    me = WorkerIdentity(A)
     first, _ = bench.take(me, 2)
     bench.turn(me, 0, says(first, "X"))
     bench.come("4")
@@ -537,16 +537,16 @@ def test_figures(bench: Bench) -> None:
 
 def test_workers_that_are_gone_are_forgotten(bench: Bench) -> None:
     for n in range(3):
-        bench.turn(Me(f"w{n}"), 0)
+        bench.turn(WorkerIdentity(f"w{n}"), 0)
         bench.client.command("ZADD", bench.keys.alive, 1, f"w{n}")
-    bench.turn(Me(A), 0)
-    bench.turn(Me(B), 0)
+    bench.turn(WorkerIdentity(A), 0)
+    bench.turn(WorkerIdentity(B), 0)
     assert bench.client.command("ZRANGE", bench.keys.alive, 0, -1) == [b"a", b"b"]
     assert bench.client.command("HKEYS", bench.keys.workers) == [b"a", b"b"]
 
 
 def test_an_acknowledgement_of_nothing_is_refused(bench: Bench) -> None:
-    assert bench.turn(Me(A), 0, Ack("nobody", 7, "D")).applied == (False,)
+    assert bench.turn(WorkerIdentity(A), 0, Ack("nobody", 7, "D")).applied == (False,)
 
 
 # -- servers
@@ -558,14 +558,14 @@ def test_the_scripts_on_redis() -> None:
     with ServerProcess("redis") as server, Client.from_url(server.unix_url) as client:
         bench = Bench(client)
         bench.add(a_job("1", window="r", key="k"), a_job("2", "+60000"), a_job("3", priority=0))
-        me = Me(A)
+        me = WorkerIdentity(A)
         third, first = bench.take(me)
         assert (third.id, first.id) == ("3", "1")
         held = [(first.id, first.epoch, 60.0)]
         assert run_sync(protocol.renew(bench.io, bench.place, me, held)) == "R"
         assert bench.turn(me, 0, done(third), says(first, "R", 0, "no")).applied == (True, True)
         assert run_sync(protocol.move(bench.io, bench.place, "2", "+0"))
-        bench.lapse(*[claim.id for claim in bench.take(Me(B))])
+        bench.lapse(*[claim.id for claim in bench.take(WorkerIdentity(B))])
         again = bench.take(me)
         assert [(claim.id, claim.counts.tries) for claim in again] == [("1", 1), ("2", 0)]
         bench.turn(me, 0, says(again[0], "X", 0, "for good"), done(again[1], keep=1000))

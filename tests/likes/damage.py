@@ -11,7 +11,7 @@ from fencepost._core.port import Port
 from fencepost.errors import FencepostError, ServerError
 from fencepost.journal.scripts import Opened
 from fencepost.likes.protocol import state as protocol
-from fencepost.likes.protocol.state import Known, Put, Shard, put_alone
+from fencepost.likes.protocol.state import Put, Shard, ShardEpoch, put_alone
 from fencepost.likes.scripts import Acked, Dirty, Done, Filled, Gone, SetAnswer, Token
 from fencepost.likes.store import Snapshot
 from fencepost.testing import Cell, Move, Scenario, SimPort, View, delete, failover, flush_all, tick
@@ -73,7 +73,7 @@ def due_time_lost_for_several(**options: Any) -> Scenario:
     w = LikesWorld(**options)
 
     async def put(
-        io: Port, shard: Shard, known: Known, item: str, who: str, want: str
+        io: Port, shard: Shard, known: ShardEpoch, item: str, who: str, want: str
     ) -> SetAnswer:
         (answer,) = await protocol.put_together(io, shard, known, item, [(who, want)])
         return answer
@@ -310,7 +310,7 @@ def overtaken_opener(**options: Any) -> Scenario:
     async def opens(io: SimPort) -> bool:
         opening = w.shard.scripts.open((w.keys.opening,), ("", 0, IDENTITY), IDENTITY)
         await io.run(opening)
-        result, _ = await protocol.set_like(io, late, Known("0", IDENTITY), "1", "2", UNLIKE)
+        result, _ = await protocol.set_like(io, late, ShardEpoch("0", IDENTITY), "1", "2", UNLIKE)
         return result.changed
 
     return w.scenario(o=opens, s=w.sets((1, 2, LIKE)), f=w.flush())

@@ -17,9 +17,9 @@ from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol import audit, durable
 from fencepost.likes.protocol import lifecycle as lives
 from fencepost.likes.protocol import state as protocol
-from fencepost.likes.protocol.state import Known, Shard
+from fencepost.likes.protocol.state import Shard, ShardEpoch
 from fencepost.likes.scripts import SCRIPTS, Done, Same, Scripts
-from fencepost.likes.store import Committed, ItemBatch, Place
+from fencepost.likes.store import Committed, ItemBatch, ShardId
 from fencepost.testing import Cell, Faults, Move, Scenario, SimPort, View
 from fencepost.testing.models.likes import ItemRow, ModelLikes, ShardRow
 
@@ -56,7 +56,7 @@ class Witness(ModelLikes):
     undone: Cell[str]
 
     def commit(
-        self, place: Place, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         done = super().commit(place, epoch, fence, batches)
         newest = dict(self.applied.state)
@@ -122,14 +122,14 @@ class LikesWorld:
         self.shard = Shard(
             "n",
             keys,
-            Place("likes:n", 0, 1),
+            ShardId("likes:n", 0, 1),
             self.store,
             settings,
             scripts=scripts,
         )
         self.heir = replace(self.shard, options=as_it_runs)
         self.keys = keys
-        self.known = Known("1", IDENTITY) if opened else None
+        self.known = ShardEpoch("1", IDENTITY) if opened else None
         self.opened = opened
         self.truth = Cell(
             Truth(frozenset((item, user) for item, users in self.items.items() for user in users))
@@ -138,7 +138,7 @@ class LikesWorld:
     # -- actors
 
     def sets(
-        self, *wanted: tuple[int, int, bool], tries: int = 1, known: Known | None = None
+        self, *wanted: tuple[int, int, bool], tries: int = 1, known: ShardEpoch | None = None
     ) -> Protocol:
         """One client that likes and unlikes, one after the other; a lost reply is tried again."""
 
@@ -180,7 +180,7 @@ class LikesWorld:
                         who = str(wanted[0][0])
                         await protocol.status(io, self.shard, self.known, str(item), who)
                     answers = await protocol.put_together(
-                        io, self.shard, self.known or Known("", ""), str(item), changes
+                        io, self.shard, self.known or ShardEpoch("", ""), str(item), changes
                     )
                 except (OutcomeUnknown, Unavailable):
                     if not left:
@@ -313,7 +313,7 @@ class LikesWorld:
 
         async def work(io: SimPort) -> Any:
             await io.run(self.shard.scripts.open((self.keys.opening,), ("", 0, IDENTITY), IDENTITY))
-            older = Known("0", IDENTITY)
+            older = ShardEpoch("0", IDENTITY)
             result, _ = await protocol.status(io, self.shard, older, str(item), str(user))
             return (result.liked, result.count)
 
@@ -446,7 +446,7 @@ class LikesWorld:
         if fields[2] is not None:  # a tombstone
             return
         item, who = int(call.args[1].rpartition(":")[2]), call.args[6:]
-        said = protocol.read_header(fields, Known("1", IDENTITY), str(item))
+        said = protocol.read_header(fields, ShardEpoch("1", IDENTITY), str(item))
         if said is None:
             return
         liked = bool(who) and (item, int(who[0][1:])) in truth.likes

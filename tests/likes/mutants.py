@@ -11,7 +11,7 @@ from collections.abc import Sequence, Set
 from dataclasses import dataclass, fields
 from importlib import resources
 
-from fencepost.likes.store import Change, Id, ItemBatch, Place
+from fencepost.likes.store import Change, Id, ItemBatch, ShardId
 from fencepost.testing import Scenario
 from fencepost.testing.models.likes import ItemRow, ModelLikes, ShardRow, Version
 from likes.explored import SCRIPTS, without
@@ -56,14 +56,14 @@ class ChangesCount(ModelLikes):
 class AnybodyRaises(ModelLikes):
     """A store that raises an epoch for whoever asks, whatever they had seen."""
 
-    def raise_epoch(self, place: Place, seen: int, epoch: int) -> bool:
+    def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
         return super().raise_epoch(place, self.epoch(place), epoch)
 
 
 class EpochStays(ModelLikes):
     """A store that does not raise the epoch where a shard is opened anew."""
 
-    def raise_epoch(self, place: Place, seen: int, epoch: int) -> bool:
+    def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
         return (
             self.epoch(place) == seen
             if self.epoch(place)

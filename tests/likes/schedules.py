@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from sqlalchemy import Engine
 
 from fencepost.likes import SqlLikes
-from fencepost.likes.store import Committed, ItemBatch, LikeStore, Place
+from fencepost.likes.store import Committed, ItemBatch, LikeStore, ShardId
 from support.worlds.likes import TABLES, field
 
 if TYPE_CHECKING:
@@ -141,7 +141,7 @@ class Unfenced(SqlLikes):
     """Without the fence, and without the memory of what was flushed last."""
 
     def commit(
-        self, place: Place, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         forgetful = [dataclasses.replace(batch, whole=False) for batch in batches]
         return super().commit(place, self.epoch(place), 2**62, forgetful)
@@ -155,7 +155,7 @@ class OneTimeline(SqlLikes):
     """Versions without their epoch: as if one counter had counted for ever."""
 
     def commit(
-        self, place: Place, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         plain = [
             dataclasses.replace(
@@ -171,6 +171,6 @@ class AnyEpoch(SqlLikes):
     """Commits whatever epoch it was claimed in."""
 
     def commit(
-        self, place: Place, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         return super().commit(place, self.epoch(place), fence + 1000, batches)

@@ -15,7 +15,7 @@ from fencepost.errors import Refused
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import lifecycle as lives
 from fencepost.likes.protocol.audit import Difference, audit_item
-from fencepost.likes.store import Id, Inspected, Place
+from fencepost.likes.store import Id, Inspected, ShardId
 from support.worlds.likes import (
     NEVER,
     TABLES,
@@ -53,7 +53,7 @@ class WithoutFence(SqlLikes):
 
     def inspect(
         self,
-        place: Place,
+        place: ShardId,
         epoch: int,
         fence: int | None,
         item: Id,

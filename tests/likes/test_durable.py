@@ -21,7 +21,7 @@ import pytest
 from sqlalchemy import event, text
 
 from fencepost import AsyncClient, Client
-from fencepost._core.group_commit import AsyncGroup, Group, NotBegun, _Last
+from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit, NotStarted, _Last
 from fencepost._core.keys import field_of
 from fencepost._core.port import Port, run_sync
 from fencepost.errors import (
@@ -45,10 +45,10 @@ from fencepost.likes.protocol.durable import (
     set_committed,
 )
 from fencepost.likes.protocol.state import LikeResult
-from fencepost.likes.store import Committed, ItemBatch, Place
+from fencepost.likes.store import Committed, ItemBatch, ShardId
 from fencepost.wire.handshake import ServerInfo
 from fencepost.wire.options import WireOptions
-from fencepost.wire.replication import Barrier, Copies
+from fencepost.wire.replication import Barrier, ReplicationRequirement
 from support.loops import eager_too
 from support.require import require
 from support.servers.replicas import Pair
@@ -359,7 +359,7 @@ class Watched(SqlLikes):
         self._guard = threading.Lock()
 
     def commit(
-        self, place: Place, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         with self._guard:
             self.commits += 1
@@ -531,7 +531,7 @@ async def test_a_group_tells_each_its_own(monkeypatch: pytest.MonkeyPatch) -> No
             raise Unavailable("no luck")
         return [2 * one for one in batch]
 
-    group: AsyncGroup[int, int] = AsyncGroup(work, 2)
+    group: AsyncGroupCommit[int, int] = AsyncGroupCommit(work, 2)
     assert await asyncio.gather(*(group.join(one, 5) for one in range(7))) == [
         2 * one for one in range(7)
     ]
@@ -554,7 +554,7 @@ def test_a_group_of_threads_hands_the_lead_on() -> None:
             raise Unavailable("no luck")
         return [2 * one for one in batch]
 
-    group: Group[int, int] = Group(work, 5)
+    group: GroupCommit[int, int] = GroupCommit(work, 5)
     with ThreadPoolExecutor(14) as pool:
         asked = [pool.submit(group.join, one, 30.0) for one in range(14)]
         while len(group._queue) < 13 and not asked[0].done():
@@ -577,7 +577,7 @@ def test_a_thread_that_gives_up_leaves_the_others() -> None:
         assert hold.wait(30)
         return list(batch)
 
-    group: Group[int, int] = Group(work, 5)
+    group: GroupCommit[int, int] = GroupCommit(work, 5)
     with ThreadPoolExecutor(3) as pool:
         leader = pool.submit(group.join, 1, 30.0)
         assert begun.wait(30)
@@ -598,7 +598,7 @@ async def rounds_of(patience: float) -> list[int]:
         await asyncio.sleep(0)
         return list(batch)
 
-    group: AsyncGroup[int, int] = AsyncGroup(work, 100, patience)
+    group: AsyncGroupCommit[int, int] = AsyncGroupCommit(work, 100, patience)
 
     async def caller(number: int) -> None:
         for _ in range(20):
@@ -638,7 +638,7 @@ def test_threads_who_come_back_are_waited_for() -> None:
         assert hold.wait(30)
         return list(batch)
 
-    group: Group[int, int] = Group(work, 100, patience=1e9)
+    group: GroupCommit[int, int] = GroupCommit(work, 100, patience=1e9)
 
     def caller(number: int, rounds: int) -> None:
         for _ in range(rounds):
@@ -666,7 +666,7 @@ async def test_who_is_answered_ahead_does_not_wait_for_the_end_of_the_batch() ->
         await hold.wait()
         return list(batch)
 
-    group: AsyncGroup[int, int] = AsyncGroup(work, 100, 1.0)
+    group: AsyncGroupCommit[int, int] = AsyncGroupCommit(work, 100, 1.0)
     first, other = (asyncio.create_task(group.join(one, 30)) for one in (1, 11))
     assert await first == -1
     assert not other.done()
@@ -692,13 +692,13 @@ async def test_who_gives_up_does_not_look_through_the_queue() -> None:
         await hold.wait()
         return list(batch)
 
-    group: AsyncGroup[int, int] = AsyncGroup(work, 10)
+    group: AsyncGroupCommit[int, int] = AsyncGroupCommit(work, 10)
     first = asyncio.create_task(group.join(0, 30))
     await asyncio.sleep(0)
     (waiting,) = group._loops.values()
     waiting.queue = Queue(waiting.queue)
     late = await asyncio.gather(*(group.join(n, 0.01) for n in range(50)), return_exceptions=True)
-    assert {type(one) for one in late} <= {NotBegun, TimeoutError}
+    assert {type(one) for one in late} <= {NotStarted, TimeoutError}
     assert Queue.seen == 0
     hold.set()
     assert await first == 0
@@ -708,7 +708,7 @@ def test_a_group_lets_go_of_loops_that_are_closed() -> None:
     async def work(batch: Sequence[int]) -> list[int]:
         return list(batch)
 
-    group: AsyncGroup[int, int] = AsyncGroup(work, 10)
+    group: AsyncGroupCommit[int, int] = AsyncGroupCommit(work, 10)
     for number in range(3):
         assert asyncio.run(group.join(number, 30)) == number
     assert len(group._loops) == 1
@@ -722,7 +722,7 @@ async def test_each_caller_waits_as_long_as_it_said() -> None:
         await hold.wait()
         return list(batch)
 
-    group: AsyncGroup[int, int] = AsyncGroup(work, 100)
+    group: AsyncGroupCommit[int, int] = AsyncGroupCommit(work, 100)
     patient = asyncio.create_task(group.join(1, 60.0))
     await asyncio.sleep(0)
     hasty = [asyncio.create_task(group.join(one, 0.01)) for one in (2, 3)]
@@ -740,7 +740,7 @@ async def test_each_caller_waits_as_long_as_it_said() -> None:
     hold.set()
     assert await asyncio.gather(*same) == [5, 6]
 
-    other: AsyncGroup[int, int] = AsyncGroup(work, 100)
+    other: AsyncGroupCommit[int, int] = AsyncGroupCommit(work, 100)
     hold.clear()
     late = [asyncio.create_task(other.join(one, 0.01)) for one in (7, 8)]
     found = await asyncio.gather(*late, return_exceptions=True)
@@ -758,10 +758,10 @@ async def test_whose_turn_did_not_come_knows_that_nothing_was_done() -> None:
         await hold.wait()
         return [*batch]
 
-    group: AsyncGroup[int, int] = AsyncGroup(work, 100)
+    group: AsyncGroupCommit[int, int] = AsyncGroupCommit(work, 100)
     first = asyncio.create_task(group.join(1, 60.0))
     await begun.wait()
-    with pytest.raises(NotBegun):
+    with pytest.raises(NotStarted):
         await group.join(2, 0.01)
     hold.set()
     assert await first == 1
@@ -779,11 +779,11 @@ def test_a_thread_whose_turn_did_not_come_knows_it_too() -> None:
         assert hold.wait(30)
         return [*batch]
 
-    group: Group[int, int] = Group(work, 100)
+    group: GroupCommit[int, int] = GroupCommit(work, 100)
     with ThreadPoolExecutor(1) as pool:
         first = pool.submit(group.join, 1, 30.0)
         assert begun.wait(30)
-        with pytest.raises(NotBegun):
+        with pytest.raises(NotStarted):
             group.join(2, 0.01)
         hold.set()
         assert first.result() == 1
@@ -980,7 +980,7 @@ async def test_a_server_that_changed_meanwhile_confirms_nothing(
     server_url: str, namespace: str
 ) -> None:
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
-        barrier = client.barrier(Copies(1, "memory", 0.01), namespace)
+        barrier = client.barrier(ReplicationRequirement(1, "memory", 0.01), namespace)
         with pytest.raises(OutcomeUnknown, match="the server changed meanwhile"):
             await barrier.confirm("somebody:else", namespace)
         ttl = await client.command("PTTL", namespace)
@@ -1071,7 +1071,7 @@ def test_a_server_that_lies_of_its_disk_is_found_out(
 ) -> None:
     """Two writes, the second after the first was synced, can't both be on a disk that is synced once a
     second; Valkey 9.1 and Redis 7.4.0 say so (redis/redis#13793)."""
-    barrier = Barrier(lambda: None, WireOptions(), Copies(0, "aof", 1.0))  # type: ignore[arg-type, return-value]
+    barrier = Barrier(lambda: None, WireOptions(), ReplicationRequirement(0, "aof", 1.0))  # type: ignore[arg-type, return-value]
     said = itertools.chain([0], synced)
 
     async def ask(packed: bytes) -> Any:

@@ -17,8 +17,8 @@ from fencepost._core.port import run_sync
 from fencepost.errors import ConfigMismatch, Overloaded, Refused, UnknownItem
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import state as protocol
-from fencepost.likes.protocol.state import Known, LikeStatus
-from fencepost.likes.store import Id, Place, Snapshot
+from fencepost.likes.protocol.state import LikeStatus, ShardEpoch
+from fencepost.likes.store import Id, ShardId, Snapshot
 from likes.common_design import CommonDesign
 from likes.schedules import (
     COLD_STATUS,
@@ -305,7 +305,7 @@ class Claiming(SqlLikes):
 
     epoch_there = 0
 
-    def snapshot(self, place: Place, item: Id, user: Id | None, full_max: int) -> Snapshot:
+    def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
         return dataclasses.replace(
             super().snapshot(place, item, user, full_max), epoch=self.epoch_there
         )
@@ -360,7 +360,7 @@ def test_two_openers(lab: Lab) -> None:
         b=lab.opener(),
     )
     assert play.result("b") is None
-    assert play.result("a") == Known("2", lab.known.server) == lab.open()
+    assert play.result("a") == ShardEpoch("2", lab.known.server) == lab.open()
     assert lab.opening()["e"] == "2"
 
 
@@ -567,7 +567,7 @@ def test_late_load_of_a_missing_item_does_not_bury_a_new_one(lab: Lab) -> None:
 
 def test_another_number_of_shards_is_refused(lab: Lab) -> None:
     """Two numbers of shards are two truths of an item."""
-    other = dataclasses.replace(lab.shard, place=Place("likes:likes", 0, 2))
+    other = dataclasses.replace(lab.shard, place=ShardId("likes:likes", 0, 2))
     with pytest.raises(ConfigMismatch, match="Set shards=1"):
         run_sync(protocol.open_shard(lab.port, other))
 

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Engine
 
-    from fencepost.likes.store import Committed, Place
+    from fencepost.likes.store import Committed, ShardId
     from fencepost.testing import Play
     from support.worlds.likes import Actor
 
@@ -200,7 +200,7 @@ class Unreliable(Lab):
     def failing(self, when: str) -> Iterator[None]:
         """Each transaction ends in an error: undone (``before``), or committed (``after``)."""
 
-        def broken(place: Place, *args: Any) -> Committed:
+        def broken(place: ShardId, *args: Any) -> Committed:
             if when == "after":
                 commit(place, *args)
                 raise OutcomeUnknown("the reply to COMMIT was lost")

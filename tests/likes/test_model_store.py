@@ -13,7 +13,7 @@ from sqlalchemy import Column, Engine, Integer, MetaData, Table, create_engine, 
 from sqlalchemy.pool import StaticPool
 
 from fencepost.likes import SqlLikes
-from fencepost.likes.store import Change, Committed, Inspected, ItemBatch, Place, Poisoned
+from fencepost.likes.store import Change, Committed, Inspected, ItemBatch, Poisoned, ShardId
 from fencepost.testing.models.likes import ModelLikes
 from likes.explored import Objecting
 
@@ -30,7 +30,7 @@ likes_table = Table(
     Column("thing", Integer, primary_key=True),
     Column("person", Integer, primary_key=True),
 )
-PLACES = [Place("likes:l", number, 2) for number in (0, 1)]
+PLACES = [ShardId("likes:l", number, 2) for number in (0, 1)]
 FIRST = {1: (1, 2), 2: ()}
 NOBODY_IS_3 = """CREATE TRIGGER IF NOT EXISTS nobody_is_3 BEFORE INSERT ON things_likes WHEN NEW.person = 3
 BEGIN SELECT RAISE(ABORT, 'no such user'); END"""
@@ -131,7 +131,7 @@ CALLS = st.one_of(
 @given(calls=st.lists(st.tuples(st.sampled_from(PLACES), CALLS), max_size=12))
 @pytest.mark.parametrize("store", [ModelLikes, Objecting])
 def test_the_model_store_is_the_real_one(
-    store: type[ModelLikes], calls: list[tuple[Place, Any]], engine: Engine
+    store: type[ModelLikes], calls: list[tuple[ShardId, Any]], engine: Engine
 ) -> None:
     real, model = sql_store(engine), store(FIRST)
     begin_again(engine, real)
@@ -164,7 +164,7 @@ def test_the_model_store_is_the_real_one(
     assert set_aside == dict(model.state.aside)
 
 
-def _at_home(place: Place, item: int) -> bool:
+def _at_home(place: ShardId, item: int) -> bool:
     """An item is always of the same shard, which keeps its version."""
     return item % place.shards == place.shard
 

@@ -25,7 +25,7 @@ from support.worlds.likes import TABLES, Lab, LabMaker, altered, drifted, field,
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from fencepost.likes.store import Committed, ItemBatch, Place
+    from fencepost.likes.store import Committed, ItemBatch, ShardId
 
 ELSEWHERE = "0" * 40 + ":" + "0" * 40
 
@@ -199,7 +199,7 @@ class Fenceless(SqlLikes):
     """Any fence is the newest."""
 
     def commit(
-        self, place: Place, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         return super().commit(place, epoch, 2**62, batches)
 
@@ -208,7 +208,7 @@ class Forgetful(SqlLikes):
     """Does not remember which version was flushed last."""
 
     def commit(
-        self, place: Place, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         parts = [dataclasses.replace(batch, whole=False) for batch in batches]
         return super().commit(place, epoch, fence, parts)
@@ -218,7 +218,7 @@ class Believing(SqlLikes):
     """Takes every batch for a whole one."""
 
     def commit(
-        self, place: Place, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         wholes = [dataclasses.replace(batch, whole=True) for batch in batches]
         return super().commit(place, epoch, fence, wholes)

@@ -43,7 +43,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from fencepost import AsyncClient, Client
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
-from fencepost.likes.store import Change, Committed, ItemBatch, Place, Snapshot
+from fencepost.likes.store import Change, Committed, ItemBatch, ShardId, Snapshot
 from fencepost.sql import dialects, transactions
 from fencepost.sql.transactions import transact
 from support.forks import in_child
@@ -66,7 +66,7 @@ from support.worlds.likes import (
 if TYPE_CHECKING:
     from fencepost.likes import Likes
 
-PLACE = Place("likes:x", 0, 1)
+PLACE = ShardId("likes:x", 0, 1)
 
 
 @pytest.fixture

@@ -32,12 +32,12 @@ from sqlalchemy import (
 from fencepost import AsyncClient, Client
 from fencepost.errors import OutcomeUnknown, Overloaded, Refused, Unavailable
 from fencepost.journal import backpressure as pressure
-from fencepost.journal.backpressure import Level, Pressure
+from fencepost.journal.backpressure import Backpressure, Level
 from fencepost.likes import LikeOptions, LikeResult, SqlLikes
 from fencepost.likes.protocol.audit import audit_item
 from fencepost.likes.scripts import SCRIPTS
 from fencepost.likes.sql import poison as sql_poison
-from fencepost.likes.store import Change, Committed, ItemBatch, Place
+from fencepost.likes.store import Change, Committed, ItemBatch, ShardId
 from fencepost.observe import Event, SetAside
 from fencepost.sql import dialects
 from support.require import require
@@ -83,7 +83,7 @@ STRICT: dict[str, Any] = {
     "like_user": "member",
     "liked_at": None,
 }
-PLACE = Place("likes:x", 0, 1)
+PLACE = ShardId("likes:x", 0, 1)
 
 
 @pytest.fixture(params=["sqlite", "postgres"])
@@ -399,7 +399,7 @@ async def test_one_refused_row_fails_its_caller_only(
 
 
 def test_levels() -> None:
-    seen = Pressure(LikeOptions(max_dirty=100, max_age_dirty=60.0), 2)
+    seen = Backpressure(LikeOptions(max_dirty=100, max_age_dirty=60.0), 2)
     levels = []
     for items, age in (
         (0, 0),
@@ -423,7 +423,7 @@ def test_levels() -> None:
 
 
 def test_many_shards_are_looked_at_in_turn() -> None:
-    seen = Pressure(LikeOptions(), 70)
+    seen = Backpressure(LikeOptions(), 70)
     assert [len(seen.some()) for _ in range(4)] == [32, 32, 6, 32]
 
 

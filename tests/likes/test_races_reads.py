@@ -17,7 +17,7 @@ from fencepost import AsyncClient, Client
 from fencepost.errors import UnknownItem
 from fencepost.likes import AsyncSqlLikes, LikeOptions
 from fencepost.likes.protocol.state import LikeStatus
-from fencepost.likes.store import Id, Place, Snapshot
+from fencepost.likes.store import Id, ShardId, Snapshot
 from likes.common_design import SENTINEL, CommonDesign
 from likes.common_variants import CommonVariant
 from likes.schedules import r36, warmed
@@ -165,7 +165,7 @@ def made_up(lab: Lab, rate: float) -> list[int]:
     asked: list[int] = []
 
     class Counted(AsyncSqlLikes):
-        async def snapshot(self, place: Place, item: Id, *more: Any) -> Snapshot:
+        async def snapshot(self, place: ShardId, item: Id, *more: Any) -> Snapshot:
             asked.append(1)
             return await super().snapshot(place, item, *more)
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Engine
 
-    from fencepost.likes.store import Id, Place, Snapshot
+    from fencepost.likes.store import Id, ShardId, Snapshot
 
 MANY = [f"u{number:03}" for number in range(300)]
 LAST = MANY[-1]
@@ -202,7 +202,7 @@ class LaggingReads(SqlLikes):
 
     copy: SqlLikes
 
-    def snapshot(self, place: Place, item: Id, user: Id | None, full_max: int) -> Snapshot:
+    def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
         return self.copy.snapshot(place, item, user, full_max)
 
 

@@ -18,9 +18,9 @@ from fencepost._core.keys import like_shard
 from fencepost._core.port import run_sync
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import state as protocol
-from fencepost.likes.protocol.state import Known, Shard
+from fencepost.likes.protocol.state import Shard, ShardEpoch
 from fencepost.likes.scripts import Done, Scripts
-from fencepost.likes.store import Place
+from fencepost.likes.store import ShardId
 from fencepost.testing import Cell, Scenario, ScratchServer, SimPort, View, explore, reexecute
 from fencepost.testing.models.likes import ModelLikes
 from likes.explored import SCRIPTS, without
@@ -82,10 +82,10 @@ class World:
         scripts: The scripts, one of them changed perhaps.
     """
 
-    def __init__(self, store: Any, known: Known, scripts: Scripts = SCRIPTS) -> None:
+    def __init__(self, store: Any, known: ShardEpoch, scripts: Scripts = SCRIPTS) -> None:
         self.store, self.known = store, known
         options = LikeOptions(shards=1)
-        self.shard = Shard("n", KEYS, Place("likes:n", 0, 1), store, options, scripts=scripts)
+        self.shard = Shard("n", KEYS, ShardId("likes:n", 0, 1), store, options, scripts=scripts)
         self.endings: set[Any] = set()
         self.told = Cell(frozenset({"1"}))  # who likes it, as its users were told
 
@@ -147,7 +147,7 @@ class Modelled(World):
     """For the graph."""
 
     def __init__(self, scripts: Scripts = SCRIPTS) -> None:
-        super().__init__(ModelLikes({1: (1,)}, {SCOPE: 1}), Known("1", "a0:b0"), scripts)
+        super().__init__(ModelLikes({1: (1,)}, {SCOPE: 1}), ShardEpoch("1", "a0:b0"), scripts)
 
     def scenario(self, **actors: Any) -> Scenario:
         return replace(super().scenario(**actors), cells=[self.told, self.store])
@@ -158,7 +158,7 @@ class Real(World):
 
     def __init__(self, scratch: ScratchServer, scripts: Scripts = SCRIPTS) -> None:
         self.database = Database()
-        super().__init__(self.database.store, Known("", ""), scripts)
+        super().__init__(self.database.store, ShardEpoch("", ""), scripts)
         scratch.empty()
         known = None
         while known is None:

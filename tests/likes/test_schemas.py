@@ -46,9 +46,9 @@ from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.likes import AsyncSqlLikes, LikeOptions, LikeStatus, SqlLikes
 from fencepost.likes.sql.ids import IdColumn
 from fencepost.likes.sql.statements import Statements
-from fencepost.likes.store import Like, Place
+from fencepost.likes.store import Like, ShardId
 from fencepost.sql import dialects
-from fencepost.sql.transactions import at_once_async
+from fencepost.sql.transactions import autocommit_async
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -498,7 +498,7 @@ async def test_a_connection_that_all_tasks_share_is_refused() -> None:
     async with engine.begin() as connection:
         await connection.run_sync(app.posts.metadata.create_all)
         await connection.execute(insert(app.posts).values(id=1))
-        for call in (store.create_tables(), store.epoch(Place("likes:x", 0, 1))):
+        for call in (store.create_tables(), store.epoch(ShardId("likes:x", 0, 1))):
             with pytest.raises(Refused, match="take a file"):
                 await call
     async with engine.connect() as connection:
@@ -539,7 +539,7 @@ async def test_asyncpg_sends_a_flush_in_a_transaction(
         driver: Any = connection.connection.driver_connection
         return driver.is_in_transaction()
 
-    assert await at_once_async(engine, within)
+    assert await autocommit_async(engine, within)
     store = AsyncSqlLikes(engine, **app.tables())
     await store.create_tables()
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:

@@ -31,7 +31,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from fencepost.errors import ConfigMismatch, OutcomeUnknown, Refused, Unavailable
 from fencepost.likes import AsyncSqlLikes, SqlLikes
-from fencepost.likes.store import Change, Committed, ItemBatch, Place, Snapshot
+from fencepost.likes.store import Change, Committed, ItemBatch, ShardId, Snapshot
 from fencepost.sql import fence as fencing
 from fencepost.sql.transactions import transact, transact_async
 from support.worlds.likes import (
@@ -45,7 +45,7 @@ from support.worlds.likes import (
     rows_of,
 )
 
-PLACE = Place("likes:test", 3, 8)
+PLACE = ShardId("likes:test", 3, 8)
 LIKE, UNLIKE = True, False
 
 
@@ -81,7 +81,7 @@ class Store:
         return await reply if inspect.isawaitable(reply) else reply
 
     async def commit(
-        self, *batches: ItemBatch, epoch: int = 1, fence: int = 1, place: Place = PLACE
+        self, *batches: ItemBatch, epoch: int = 1, fence: int = 1, place: ShardId = PLACE
     ) -> Committed:
         done: Committed = await self.ask("commit", place, epoch, fence, batches)
         return done
@@ -141,7 +141,7 @@ async def test_epoch_is_raised_once(store: Store) -> None:
 
 
 async def test_shards_have_epochs_of_their_own(store: Store) -> None:
-    other = Place(PLACE.scope, 4, PLACE.shards)
+    other = ShardId(PLACE.scope, 4, PLACE.shards)
     assert await store.ask("epoch", other) == 0
     assert await store.ask("raise_epoch", other, 0, 5)
     assert await store.ask("epoch", PLACE) == 1
@@ -149,8 +149,8 @@ async def test_shards_have_epochs_of_their_own(store: Store) -> None:
 
 async def test_another_number_of_shards_is_refused(store: Store) -> None:
     with pytest.raises(ConfigMismatch, match="Set shards=8"):
-        await store.ask("epoch", Place(PLACE.scope, 3, 16))
-    assert await store.ask("epoch", Place("likes:other", 3, 16)) == 0
+        await store.ask("epoch", ShardId(PLACE.scope, 3, 16))
+    assert await store.ask("epoch", ShardId("likes:other", 3, 16)) == 0
 
 
 async def test_older_fence_is_refused(store: Store) -> None:
@@ -182,7 +182,7 @@ async def test_new_epoch_begins_its_fences_anew(store: Store) -> None:
 
 async def test_shard_that_sql_does_not_know_is_refused(store: Store) -> None:
     item = add_item(store.engine, 1)
-    done = await store.commit(batch(item, ("u1", LIKE, 1)), place=Place(PLACE.scope, 7, 8))
+    done = await store.commit(batch(item, ("u1", LIKE, 1)), place=ShardId(PLACE.scope, 7, 8))
     assert done.refused == "epoch"
 
 

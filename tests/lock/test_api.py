@@ -201,8 +201,8 @@ async def test_held_for_longer_than_max_hold_it_runs_out(
 
 async def test_max_hold_is_reached_by_renewals_that_grow_shorter() -> None:
     """Nothing is prolonged beyond it, and nothing is ever asked to end sooner than it would."""
-    from fencepost.lock.lease.state import Held
-    from fencepost.lock.protocol import Grant, Tried, drift
+    from fencepost.lock.lease.state import LeaseState
+    from fencepost.lock.protocol import AcquireAttempt, Grant, drift
     from support.worlds.lock import make_place
 
     class Keeps:
@@ -210,7 +210,7 @@ async def test_max_hold_is_reached_by_renewals_that_grow_shorter() -> None:
 
     now = clock()
     until = now + 10 - drift(10)
-    lease = Held(
+    lease = LeaseState(
         Keeps(),
         None,
         make_place(),
@@ -219,7 +219,7 @@ async def test_max_hold_is_reached_by_renewals_that_grow_shorter() -> None:
         10.0,
         25.0,
         Grant(1, now, until),
-        Tried(),  # type: ignore[arg-type]
+        AcquireAttempt(),  # type: ignore[arg-type]
     )
     spans, at = [], now + 10 / 3
     assert lease.prolonged_by(now) == 0  # nothing to win

@@ -12,7 +12,7 @@ import anyio
 import pytest
 
 from fencepost.errors import LeaseLost, LockTimeout
-from fencepost.lock.lease.cancel import Guard
+from fencepost.lock.lease.cancel import CancelOnLoss
 from fencepost.lock.mutex import AsyncLock
 from support.adapters.lock import LockFace, renewed
 from support.loops import on_both_loops
@@ -372,7 +372,7 @@ async def test_the_loop_may_end_at_once(server_url: str, namespace: str) -> None
         asyncio.run(main())
 
     await asyncio.to_thread(run)
-    keeper = client._lock_hub().keeper
+    keeper = client.lock_services().keeper
     assert await asyncio.to_thread(keeper.settle, 30)
     assert await client.lock("x").locked_by() is None
     await client.aclose()
@@ -399,7 +399,7 @@ class Prolonged:
 
 async def test_a_guard_watches_on_though_its_lease_was_prolonged_as_it_looked() -> None:
     lease = Prolonged()
-    guard = Guard(lease)
+    guard = CancelOnLoss(lease)
     await until(lambda: not lease.left)  # it looked again
     lease.lost = True
     with pytest.raises(asyncio.CancelledError) as struck:

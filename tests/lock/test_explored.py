@@ -14,7 +14,7 @@ import pytest
 
 from fencepost._core import commands
 from fencepost._core.port import Cancelled, run_sync
-from fencepost.lock.protocol import Ask
+from fencepost.lock.protocol import AcquireRequest
 from fencepost.lock.scripts import SCRIPTS, Scripts
 from fencepost.testing import (
     Faults,
@@ -227,7 +227,7 @@ def test_cancelled_at_every_step_nothing_is_left(
     while True:
         run_sync(scratch.port.run(commands.raw("FLUSHALL")))
         if waits:  # given back when the waiter has looked twice
-            call = world.place.take(Ask("other", "other", 10.0, 0.0))
+            call = world.place.take(AcquireRequest("other", "other", 10.0, 0.0))
             run_sync(scratch.port.run(call))
         work = world.holds(wait=5.0)(SimPort("a"))
         steps, answer, struck = 0, None, False

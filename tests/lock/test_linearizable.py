@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from fencepost.lock.protocol import Place
+from fencepost.lock.protocol import LockTarget
 from fencepost.lock.scripts import SCRIPTS, Scripts
 from fencepost.testing.linearizability import UNKNOWN, History, Model, check
 from support.adapters.lock import LockFace
@@ -91,7 +91,7 @@ async def record(open_face: OpenFace, seed: int, scripts: Scripts = SCRIPTS) -> 
     async with asyncio.TaskGroup() as group:
         for number, face in enumerate(faces):
             lock = face.lock()
-            face.place = Place("x", lock._place.keys, scripts)  # type: ignore[attr-defined]
+            face.place = LockTarget("x", lock._place.keys, scripts)  # type: ignore[attr-defined]
             for twin in range(2):
                 mine = random.Random(dice.random())
                 group.create_task(use(face, history, mine, f"{number}{twin}", 12))

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from fencepost import AsyncClient, AsyncQuorum, Client, Quorum
-from fencepost._core.keys import birth_record
+from fencepost._core.keys import incarnation_key
 from fencepost.errors import (
     ClientClosed,
     ConfigMismatch,
@@ -75,14 +75,14 @@ async def open_quorum(namespace: str) -> AsyncIterator[Open]:
 
 def birth(server: ServerProcess, namespace: str) -> dict[str, str]:
     with Client.from_url(server.url) as client:
-        found = client.command("HGETALL", birth_record(namespace))
+        found = client.command("HGETALL", incarnation_key(namespace))
     return {key.decode(): value.decode() for key, value in found.items()}
 
 
 def waited(server: ServerProcess, namespace: str) -> None:
     """A newborn's wait is over."""
     with Client.from_url(server.url) as client:
-        client.command("HSET", birth_record(namespace), "since", 0)
+        client.command("HSET", incarnation_key(namespace), "since", 0)
 
 
 # -- at the door
@@ -462,10 +462,10 @@ async def test_t3_a_server_that_writes_everything_down_first_votes_at_once(
         assert await lease.release()
         # A replica that was promoted had an unknown part of it.
         with Client.from_url(servers[0].url) as client:
-            client.command("HSET", birth_record(namespace), "id", "1:2", "durable", "1")
+            client.command("HSET", incarnation_key(namespace), "id", "1:2", "durable", "1")
         assert (await face.client.standing())[0].votes
         with Client.from_url(servers[0].url) as client:
-            client.command("HSET", birth_record(namespace), "id", "1:2", "durable", "0")
+            client.command("HSET", incarnation_key(namespace), "id", "1:2", "durable", "0")
         assert not (await face.client.standing())[0].votes
 
 
@@ -476,7 +476,7 @@ async def test_t3_a_birth_record_that_is_gone_is_a_birth(
     await face.init()
     for server in three[:2]:
         with Client.from_url(server.url) as client:
-            client.command("DEL", birth_record(namespace))
+            client.command("DEL", incarnation_key(namespace))
     with pytest.raises(Unavailable, match="2 of 3 servers came back"):
         await face.lock().acquire(wait=0)
 

@@ -8,20 +8,20 @@ import pytest
 
 from fencepost._core.port import run_sync
 from fencepost.errors import LockTimeout, OutcomeUnknown, Refused, Unavailable
-from fencepost.lock.protocol import STAY, Ask, Grant, drift
+from fencepost.lock.protocol import STAY, AcquireRequest, Grant, drift
 from fencepost.lock.quorum import protocol
 from fencepost.lock.quorum.scripts import (
     Agreed,
     Denial,
     Joined,
     Kept,
-    Newborn,
     Open,
+    Quarantined,
     Vote,
 )
-from fencepost.lock.quorum.single import place_of
+from fencepost.lock.quorum.single import quorum_target
 from fencepost.lock.quorum.tally import decided, pause, prolonged
-from fencepost.lock.scripts import Held, Lost, Released, Renewed
+from fencepost.lock.scripts import Busy, Lost, Released, Renewed
 from support.worlds.lock import Deaf
 
 SILENT = Unavailable("silent")
@@ -62,8 +62,8 @@ def votes(*fences: int) -> list[Any]:
 
 
 def acquire(io: Any, servers: int = 3, **more: Any) -> Grant:
-    place: Any = place_of("t", "x", servers, 30.0)
-    ask = Ask("a", "me", **{"ttl": 10.0, "wait": 0.0, **more})
+    place: Any = quorum_target("t", "x", servers, 30.0)
+    ask = AcquireRequest("a", "me", **{"ttl": 10.0, "wait": 0.0, **more})
     return run_sync(protocol.acquire(io, place, ask, Deaf(), place.new_tried()))
 
 
@@ -102,9 +102,9 @@ def test_two_servers_that_are_one_are_found_out_by_their_votes() -> None:
 
 def test_a_newborn_is_told_the_greatest_fence_of_a_majority_of_the_others() -> None:
     """Of five: three of the four others; fewer are not enough while they could answer."""
-    young = Newborn(0, 0, 9, "s0")
+    young = Quarantined(0, 0, 9, "s0")
     others = [Open(fence, f"s{n}") for n, fence in enumerate((11, 14, 12), 1)]
-    place: Any = place_of("t", "x", 5, 30.0)
+    place: Any = quorum_target("t", "x", 5, 30.0)
     io = Answering(
         ([young, *others, SILENT], 0.0), ([None] * 5, 0.0), ([Open(14, "s0"), *[None] * 4], 0.0)
     )
@@ -139,7 +139,7 @@ def kept(servers: int) -> list[Any]:
         ([*kept(3), SILENT, Lost()], Renewed(sure=False)),
         ([*kept(3), Joined(), Lost()], Renewed(sure=False)),
         ([*kept(2), Joined(), Joined(), Joined()], Lost),
-        ([*kept(2), Lost(), Newborn(9, 0, 0, "s"), Lost()], Lost),
+        ([*kept(2), Lost(), Quarantined(9, 0, 0, "s"), Lost()], Lost),
         ([*kept(2), SILENT, None, Lost()], Unavailable),
         ([*kept(2), *kept(1), Lost(), Lost()], Lost),  # two of the addresses lead to one server
     ],
@@ -150,7 +150,7 @@ def test_a_renewal_counts_who_still_had_the_vote(answers: list[Any], became: Any
 
 
 def denied(left_ms: int, owner: str = "b") -> Denial:
-    return Denial(Held(left_ms, owner, 7, 0), owner)
+    return Denial(Busy(left_ms, owner, 7, 0), owner)
 
 
 def test_a_waiter_looks_again_when_a_majority_may_be_free() -> None:

@@ -28,11 +28,19 @@ from fencepost.errors import (
 )
 from fencepost.lock import LeaseEnded, RenewalLate, protocol
 from fencepost.lock.lease import renewer as keeper
-from fencepost.lock.protocol import STAY, Ask, Ending, Grant, Tried, drift, pause
-from fencepost.lock.scripts import Held, Taken
+from fencepost.lock.protocol import (
+    STAY,
+    AcquireAttempt,
+    AcquireCleanup,
+    AcquireRequest,
+    Grant,
+    drift,
+    pause,
+)
+from fencepost.lock.scripts import Acquired, Busy
 from fencepost.observe import Hook
 from fencepost.testing import SimPort
-from fencepost.wire.push.subscriber import Listener
+from fencepost.wire.push.subscriber import Subscriber
 from support.adapters.likes import every_face
 from support.adapters.lock import LockFace, hurry, renewed, renewed_sync
 from support.require import require
@@ -214,8 +222,8 @@ def drive(work: Any, answers: list[Any], each: Callable[[], None] = lambda: None
         return stop.value, steps
 
 
-def asked(**more: Any) -> Ask:
-    return Ask("a", "me", **{"ttl": 10.0, "wait": 5.0, **more})
+def asked(**more: Any) -> AcquireRequest:
+    return AcquireRequest("a", "me", **{"ttl": 10.0, "wait": 5.0, **more})
 
 
 def test_validity_counts_from_before_the_request() -> None:
@@ -223,7 +231,9 @@ def test_validity_counts_from_before_the_request() -> None:
     slow = Slow(3.0)
     io = SimPort("a", clock=slow)
     grant, _ = drive(
-        protocol.acquire(io, make_place(), asked(), Deaf(), Tried()), [Taken(7)], slow.reply
+        protocol.acquire(io, make_place(), asked(), Deaf(), AcquireAttempt()),
+        [Acquired(7)],
+        slow.reply,
     )
     assert grant == Grant(7, 1000.0, 1010.0 - drift(10.0))
     assert 0 < drift(10.0) < 0.2
@@ -235,21 +245,21 @@ def test_a_lock_is_never_handed_out_expired() -> None:
     slow = Slow(9.95, 0.5)
     io = SimPort("a", clock=slow)
     grant, steps = drive(
-        protocol.acquire(io, make_place(), asked(wait=60.0), Deaf(), Tried()),
-        [Taken(7), Taken(7)],
+        protocol.acquire(io, make_place(), asked(wait=60.0), Deaf(), AcquireAttempt()),
+        [Acquired(7), Acquired(7)],
         slow.reply,
     )
     assert [step.label for step in steps] == ["acquire", "acquire"]
     assert grant.sent == 1009.95
     assert grant.until > slow.at
     slow = Slow(20.0, 20.0)
-    tried = Tried()
+    tried = AcquireAttempt()
     with pytest.raises(LockTimeout, match="raise ttl"):
         drive(
             protocol.acquire(
                 SimPort("a", clock=slow), make_place(), asked(wait=0.0), Deaf(), tried
             ),
-            [Taken(7), Taken(7)],
+            [Acquired(7), Acquired(7)],
             slow.reply,
         )
     assert tried.open  # and is given back
@@ -325,7 +335,7 @@ def test_leases_that_come_and_go_between_two_looks_keep_the_thread(
 ) -> None:
     """It ended whenever it found none at its look, and each second somebody waited for a new one."""
     monkeypatch.setattr(keeper, "_LINGER", 0.0)
-    mine = keeper.Keeper(cast("keeper.Tender", None), 1.0, Hook(None))
+    mine = keeper.LeaseRenewer(cast("keeper.Tender", None), 1.0, Hook(None))
     looks = 0
 
     class Between(threading.Condition):
@@ -344,7 +354,7 @@ def test_leases_that_come_and_go_between_two_looks_keep_the_thread(
 def test_a_server_that_refuses_renewals_for_hours_does_not_fill_the_log(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    mine = keeper.Keeper(cast("keeper.Tender", None), 1.0, Hook(None))
+    mine = keeper.LeaseRenewer(cast("keeper.Tender", None), 1.0, Hook(None))
     for _ in range(3):
         mine._failed([], [], ServerError("MISCONF no space left on device"))
     assert mine.counts["failed"] == 3
@@ -415,23 +425,23 @@ async def test_one_thread_renews_all_leases_in_one_write(far: LockFace, proxy: P
 
 def test_listen_then_try_again() -> None:
     """A release between the first try and the listening would never be heard."""
-    held = Held(5000, "b", 5, 0)
+    held = Busy(5000, "b", 5, 0)
     _, steps = drive(
-        protocol.acquire(SimPort("a"), make_place(), asked(), Deaf(), Tried()),
-        [held, held, Taken(7)],
+        protocol.acquire(SimPort("a"), make_place(), asked(), Deaf(), AcquireAttempt()),
+        [held, held, Acquired(7)],
     )
-    assert [step.label for step in steps] == ["acquire", "listen", "acquire", "hear", "acquire"]
+    assert [step.label for step in steps] == ["acquire", "listen", "acquire", "wait", "acquire"]
 
 
 @pytest.mark.parametrize("left_ms", [-2, -1, 0, 1, 200, 10_000])
 @pytest.mark.parametrize("ahead", [0, 1, 500])
 def test_a_waiter_never_sleeps_beyond_the_holders_lease(left_ms: int, ahead: int) -> None:
     """Calls may be lost; others then slept for 30 s, or for their whole time-out."""
-    seconds = pause(Held(left_ms, "b", 5, ahead), left=60.0)
+    seconds = pause(Busy(left_ms, "b", 5, ahead), left=60.0)
     assert seconds <= max(left_ms, 0) / 1000 + 0.11
     assert seconds <= STAY / 3  # and shows itself in time
     assert seconds >= 0.001  # but never spins
-    assert pause(Held(left_ms, "b", 5, ahead), left=0.002) <= 0.002
+    assert pause(Busy(left_ms, "b", 5, ahead), left=0.002) <= 0.002
 
 
 @every_face
@@ -439,7 +449,7 @@ async def test_calls_that_are_never_heard(
     face: LockFace, rival: LockFace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nothing rests on them: a waiter looks by itself."""
-    monkeypatch.setattr(Listener, "add", lambda *args: None)
+    monkeypatch.setattr(Subscriber, "add", lambda *args: None)
     held = await rival.lock().acquire()
     waiting = asyncio.create_task(face.call(face.lock(wait=60).acquire))
     await rival.queued("x", 1)
@@ -465,7 +475,7 @@ async def test_ears_that_are_cut_off_hear_again(face: LockFace, rival: LockFace)
     held = await rival.lock(ttl=600).acquire()
     waiting = asyncio.create_task(face.call(face.lock(wait=600).acquire))
     await rival.queued("x", 1)
-    listener = face.client._lock_hub().listener
+    listener = face.client.subscriber
     await until(lambda: bool(listener._confirmed))
     for times in (2, 3):
         await rival.command("CLIENT", "KILL", "TYPE", "pubsub")
@@ -484,7 +494,7 @@ async def test_a_machine_that_had_no_thread_left_listens_when_it_has(
         def start(self) -> None:
             raise RuntimeError("can't start new thread")
 
-    listener, rung = face.client._lock_hub().listener, threading.Event()
+    listener, rung = face.client.subscriber, threading.Event()
     with monkeypatch.context() as patch:
         patch.setattr("fencepost.wire.push.subscriber.threading.Thread", Refused)
         with pytest.raises(RuntimeError, match="can't start"):
@@ -503,7 +513,7 @@ async def test_one_subscription_a_lock_however_many_wait(
     held = await rival.lock().acquire()
     tasks = [asyncio.create_task(face.lock(wait=600).acquire()) for _ in range(10)]
     await rival.queued("x", 10)
-    listener = face.client._lock_hub().listener
+    listener = face.client.subscriber
     await until(lambda: bool(listener._confirmed))
     assert proxy.count("SUBSCRIBE") == 1
     await held.release()
@@ -543,7 +553,7 @@ async def test_a_dead_waiter_in_a_fair_queue(open_face: OpenFace, rival: LockFac
     """It costs those behind it its silence, not a lease of ten minutes."""
     face = open_face()
     held = await rival.lock(fair=True, ttl=600).acquire()
-    place, dead = rival.lock()._place, Ask("dead", "dead", 600.0, 60.0, 0)
+    place, dead = rival.lock()._place, AcquireRequest("dead", "dead", 600.0, 60.0, 0)
     await rival.client.port.run(place.take(dead))
     waiting = asyncio.create_task(face.lock(fair=True, ttl=600, wait=600).acquire())
     await rival.queued("x", 2)
@@ -617,7 +627,7 @@ async def test_a_machine_that_had_no_thread_left_renews_when_it_has(
     with monkeypatch.context() as patch:
         patch.setattr(keeper.threading, "Thread", Refused)
         with pytest.raises(RuntimeError, match="can't start"):
-            face.keeper.end(Ending(make_place(), "a"), 60)
+            face.keeper.end(AcquireCleanup(make_place(), "a"), 60)
     lease = await face.call(face.lock("y").acquire)
     await renewed(lease)
     assert await face.call(lease.release)

@@ -12,7 +12,7 @@ import pytest
 
 from fencepost import Client
 from fencepost.errors import LockTimeout, Refused
-from fencepost.lock.protocol import Ask
+from fencepost.lock.protocol import AcquireRequest
 from support.adapters.likes import every_face
 from support.adapters.lock import LockFace
 from support.loops import on_both_loops
@@ -95,7 +95,7 @@ async def test_a_dead_writer_in_the_queue_costs_its_silence(open_face: OpenFace)
     face = open_face()
     lock = face.client.rwlock("x", ttl=600, wait=600)
     reader = await lock.read().acquire()
-    dead = Ask("dead", "dead", 600.0, 600.0)
+    dead = AcquireRequest("dead", "dead", 600.0, 600.0)
     await face.client.port.run(lock._writing.take(dead))
     other = await lock.read().acquire()
     assert other.fence > reader.fence

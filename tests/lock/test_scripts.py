@@ -12,18 +12,18 @@ import pytest
 from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.errors import Overloaded, ServerError
-from fencepost.lock.protocol import OVERTAKES, Ask, Place
+from fencepost.lock.protocol import OVERTAKES, AcquireRequest, LockTarget
 from fencepost.lock.scripts import (
     SCRIPTS,
+    Acquired,
+    Busy,
     Ended,
-    Held,
     Holder,
     Lost,
     Nobody,
     Released,
     Renewed,
     Scripts,
-    Taken,
     Undone,
 )
 from fencepost.testing import Sandbox, ScratchServer, ServerState
@@ -37,7 +37,7 @@ class Bench:
 
     def __init__(self, client: Client, scripts: Scripts = SCRIPTS) -> None:
         self.client = client
-        self.place: Place = make_place(client.namespace, "x", scripts)
+        self.place: LockTarget = make_place(client.namespace, "x", scripts)
         self.keys = self.place.keys
 
     def run(self, call: Any) -> Any:
@@ -45,7 +45,7 @@ class Bench:
 
     def acquire(self, attempt: str, *, stay_ms: int | None = None, **ask: Any) -> Any:
         settings: dict[str, Any] = {"ttl": 10.0, "wait": 0.0, **ask}
-        call = self.place.take(Ask(attempt, f"owner of {attempt}", **settings))
+        call = self.place.take(AcquireRequest(attempt, f"owner of {attempt}", **settings))
         if stay_ms is not None:
             call.args = (*call.args[:5], stay_ms, *call.args[6:])
         return self.run(call)
@@ -83,9 +83,9 @@ def bench(client: Client) -> Bench:
 
 def test_taken_held_and_given_back(bench: Bench) -> None:
     taken = bench.acquire("a")
-    assert isinstance(taken, Taken)
+    assert isinstance(taken, Acquired)
     held = bench.acquire("b")
-    assert held == Held(held.left_ms, "owner of a", taken.fence, 0)
+    assert held == Busy(held.left_ms, "owner of a", taken.fence, 0)
     assert 9_000 < held.left_ms <= 10_000
     assert bench.release("b") == Lost()
     assert bench.release("a") == Released()
@@ -118,7 +118,7 @@ def test_a_fence_is_the_servers_clock_or_more(bench: Bench) -> None:
 
 @pytest.mark.parametrize("ttl_ms", ["0", "-1", "1.5", "x", "", "1e9", "0005", "9" * 16])
 def test_a_ttl_that_is_none_is_refused_before_any_change(bench: Bench, ttl_ms: str) -> None:
-    call = bench.place.take(Ask("a", "me", 10.0, 5.0))
+    call = bench.place.take(AcquireRequest("a", "me", 10.0, 5.0))
     call.args = (*call.args[:2], ttl_ms, *call.args[3:])
     with pytest.raises(ServerError, match="positive whole number"):
         bench.run(call)
@@ -131,7 +131,7 @@ def test_a_ttl_that_is_none_is_refused_before_any_change(bench: Bench, ttl_ms: s
 
 def test_the_same_attempt_gets_the_same_fence_and_a_whole_ttl(bench: Bench) -> None:
     fence = bench.acquire("a", ttl=1.0).fence
-    assert bench.acquire("a", ttl=20.0) == Taken(fence)
+    assert bench.acquire("a", ttl=20.0) == Acquired(fence)
     assert bench.ttl(bench.keys.lock) > 19_000
 
 
@@ -225,13 +225,13 @@ def test_a_newcomer_may_be_quicker_but_not_for_ever(bench: Bench) -> None:
     bench.waits("b")
     bench.release("a")
     for number in range(OVERTAKES):
-        assert isinstance(bench.acquire(f"n{number}"), Taken)
-        assert isinstance(bench.waits("b"), Held)
+        assert isinstance(bench.acquire(f"n{number}"), Acquired)
+        assert isinstance(bench.waits("b"), Busy)
         bench.release(f"n{number}")
-    assert bench.acquire("one more") == Held(pytest.approx(30_000, abs=30_000), "", 0, 1)
-    assert isinstance(bench.waits("b"), Taken)
+    assert bench.acquire("one more") == Busy(pytest.approx(30_000, abs=30_000), "", 0, 1)
+    assert isinstance(bench.waits("b"), Acquired)
     bench.release("b")
-    assert isinstance(bench.acquire("one more"), Taken)  # and it is counted anew
+    assert isinstance(bench.acquire("one more"), Acquired)  # and it is counted anew
 
 
 FOR_EVER = altered("acquire", "by or overtaken > overtakes", "by")
@@ -243,7 +243,7 @@ def test_newcomers_without_a_bound_starve_who_waits(client: Client) -> None:
     bench.waits("b")
     bench.release("a")
     for number in range(OVERTAKES * 3):
-        assert isinstance(bench.acquire(f"n{number}"), Taken)
+        assert isinstance(bench.acquire(f"n{number}"), Acquired)
         bench.release(f"n{number}")
 
 
@@ -261,9 +261,9 @@ def test_a_dead_waiter_costs_those_behind_it_its_silence_and_no_more(
     bench.waits("dead", overtakes=0)
     bench.waits("c", overtakes=0)
     bench.release("a")
-    assert isinstance(bench.waits("c", overtakes=0), Held)
+    assert isinstance(bench.waits("c", overtakes=0), Busy)
     bench.client.command("ZADD", bench.keys.alive, 1000, "dead")  # it was to speak up long ago
-    assert isinstance(bench.waits("c", overtakes=0), Taken if guarded else Held)
+    assert isinstance(bench.waits("c", overtakes=0), Acquired if guarded else Busy)
 
 
 def test_a_waiter_without_a_sign_of_life_is_no_waiter(bench: Bench) -> None:
@@ -273,7 +273,7 @@ def test_a_waiter_without_a_sign_of_life_is_no_waiter(bench: Bench) -> None:
     bench.client.command("DEL", bench.keys.alive)
     bench.waits("c", overtakes=0)
     bench.release("a")
-    assert isinstance(bench.waits("c", overtakes=0), Taken)
+    assert isinstance(bench.waits("c", overtakes=0), Acquired)
 
 
 def test_who_gives_up_hands_the_call_on(bench: Bench) -> None:
@@ -310,7 +310,7 @@ class Calls:
             self._changed.notify_all()
 
     def __enter__(self) -> Calls:
-        listener = self._bench.client._lock_hub().listener
+        listener = self._bench.client.subscriber
         for name in ("b", "c", "d"):
             ready = threading.Event()
             listener.add(self._bench.keys.channel, name, partial(self._ring, name), ready.set)
@@ -319,7 +319,7 @@ class Calls:
 
     def __exit__(self, *exc: object) -> None:
         for name in ("b", "c", "d"):
-            self._bench.client._lock_hub().listener.remove(self._bench.keys.channel, name)
+            self._bench.client.subscriber.remove(self._bench.keys.channel, name)
 
     def wait(self, name: str, times: int = 1) -> None:
         with self._changed:
@@ -339,7 +339,7 @@ def test_a_clock_that_steps_back_lets_nobody_jump_the_queue(guarded: bool) -> No
     place = make_place(scripts=SCRIPTS if guarded else BY_THE_CLOCK)
 
     def ask(attempt: str) -> Any:
-        return place.take(Ask(attempt, "me", 10.0, 5.0, 0))
+        return place.take(AcquireRequest(attempt, "me", 10.0, 5.0, 0))
 
     keys = place.keys
     release = place.scripts.release((keys.lock, keys.queue, keys.alive), ("a", keys.channel))

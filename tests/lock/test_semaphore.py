@@ -21,7 +21,7 @@ from fencepost.errors import (
     Unavailable,
 )
 from fencepost.lock import AsyncLease, Lease
-from fencepost.lock.protocol import Ask
+from fencepost.lock.protocol import AcquireRequest
 from fencepost.lock.scripts import Renewed
 from support.adapters.likes import every_face
 from support.adapters.lock import LockFace, renewed
@@ -220,7 +220,7 @@ async def test_who_asks_for_many_is_not_passed_for_ever(open_face: OpenFace) -> 
     face = open_face()
     semaphore = face.client.semaphore("x", permits=2)
     held = await semaphore.acquire()
-    heavy = Ask("heavy", "heavy", 600.0, 60.0)
+    heavy = AcquireRequest("heavy", "heavy", 600.0, 60.0)
     place = semaphore._of(2)
     call = place.take(heavy)
     call.args = (*call.args[:5], 600_000, *call.args[6:])  # it stays, and never asks again
@@ -241,7 +241,7 @@ async def test_a_dead_waiter_for_permits_costs_its_silence(open_face: OpenFace) 
     face = open_face()
     semaphore = face.client.semaphore("x", permits=2, fair=True, ttl=600, wait=600)
     held = await semaphore.acquire(weight=2)
-    dead = Ask("dead", "dead", 600.0, 60.0, 0)
+    dead = AcquireRequest("dead", "dead", 600.0, 60.0, 0)
     await face.client.port.run(held.place.take(dead))
     waiting = asyncio.create_task(semaphore.acquire())
     await face.queued_at(held.place, 2)

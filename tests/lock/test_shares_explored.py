@@ -14,7 +14,7 @@ import pytest
 
 from fencepost._core import commands
 from fencepost._core.port import Cancelled, run_sync
-from fencepost.lock.protocol import Ask
+from fencepost.lock.protocol import AcquireRequest
 from fencepost.lock.scripts import SHARES, Scripts
 from fencepost.testing import (
     Faults,
@@ -268,7 +268,9 @@ def cancelled_at_every_step(
         run_sync(scratch.port.run(commands.raw("FLUSHALL")))
         world = ShareWorld(scripts, alone=False)
         if waits:  # given back when the waiter has looked twice
-            run_sync(scratch.port.run(world.place.take(Ask("other", "other", 10.0, 0.0))))
+            run_sync(
+                scratch.port.run(world.place.take(AcquireRequest("other", "other", 10.0, 0.0)))
+            )
         work = world.taking("a", side, wait=5.0)(SimPort("a"))
         steps, answer, struck = 0, None, False
         try:

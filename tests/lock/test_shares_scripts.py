@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from fencepost.lock.protocol import Ask
+from fencepost.lock.protocol import AcquireRequest
 from fencepost.lock.scripts import SHARES, Scripts
 from fencepost.testing import Sandbox, ScratchServer, ServerState
 from support.require import require
@@ -39,7 +39,9 @@ class Clock:
     def take(self, attempt: str, share: Any = 1, after_ms: int = 0, **ask: Any) -> str:
         self.world.taking(attempt, share)
         place = self.world.places[attempt]
-        return self.run(place.take(Ask(attempt, "me", 10.0, ask.pop("wait", 0.0), **ask)), after_ms)
+        return self.run(
+            place.take(AcquireRequest(attempt, "me", 10.0, ask.pop("wait", 0.0), **ask)), after_ms
+        )
 
 
 NEVER_REAPS = without(
@@ -134,7 +136,7 @@ def test_what_is_no_count_is_refused_before_any_change(
     scratch: ScratchServer, which: int, bad: str
 ) -> None:
     sandbox, state = Sandbox(scratch.port), ServerState()
-    call = ShareWorld(permits=2).place.take(Ask("a", "me", 10.0, 0.0))
+    call = ShareWorld(permits=2).place.take(AcquireRequest("a", "me", 10.0, 0.0))
     call.args = (*call.args[:which], bad, *call.args[which + 1 :])
     reply, after = sandbox.run(state, call)
     assert "positive whole numbers" in str(reply)

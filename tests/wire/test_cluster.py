@@ -35,7 +35,7 @@ from fencepost.wire.address import parse_url
 from fencepost.wire.cluster.aio import Cluster
 from fencepost.wire.cluster.slots import Slots, slot_of, tag_within
 from fencepost.wire.cluster.sync import SyncCluster
-from fencepost.wire.endpoint import read_place
+from fencepost.wire.endpoint import parse_endpoint
 from fencepost.wire.options import WireOptions
 from fencepost.wire.sync.server import SyncServer
 from support.keys import keys_like
@@ -97,7 +97,7 @@ def test_url_is_refused_with_the_part_that_is_wrong(url: str, why: str) -> None:
 
 
 def test_url_names_seeds_without_passwords() -> None:
-    place: Any = read_place("valkey+cluster://ann:hidden@a,[::1]:7")
+    place: Any = parse_endpoint("valkey+cluster://ann:hidden@a,[::1]:7")
     assert [(one.host, one.port, one.password) for one in place.seeds] == [
         ("a", 6379, "hidden"),
         ("::1", 7, "hidden"),

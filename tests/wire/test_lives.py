@@ -20,7 +20,7 @@ from fencepost.observe import Connected, Event, Hook
 from fencepost.wire.address import parse_url
 from fencepost.wire.aio.server import Server
 from fencepost.wire.options import WireOptions
-from fencepost.wire.replication import Copies
+from fencepost.wire.replication import ReplicationRequirement
 from support.adapters.likes import every_face
 from support.forks import in_child
 from support.loops import has_uvloop, on_both_loops
@@ -165,7 +165,7 @@ async def test_async_close_that_is_cancelled_leaves_no_connection(proxy: Proxy) 
         client = AsyncClient.from_url(proxy.url)
         await client.command("PING")
         await client.command("SET", "k", b"x" * 200_000)  # the other lane
-        await client.barrier(Copies(0, "memory", 1.0), "k").ready("k")
+        await client.barrier(ReplicationRequirement(0, "memory", 1.0), "k").ready("k")
         closing = asyncio.create_task(client.aclose())
         for _ in range(turns):
             await asyncio.sleep(0)

@@ -69,7 +69,7 @@ async def test_link_that_forgets_cancelled_callers_mixes_replies(proxy: Proxy) -
         await proxy.seen(lambda: proxy.waiting == 1)
         cancelled.cancel()
         await asyncio.wait([cancelled])
-        link = client._server()._main.link
+        link = client.transport()._main.link
         assert link is not None
         link.waiting.popleft()
         other = asyncio.create_task(client.command("ECHO", 2))
@@ -213,7 +213,7 @@ async def test_server_that_stops_under_an_idle_link_is_noticed_within_the_budget
     """A link that rests watches no deadline; the first request after that must."""
     async with AsyncClient.from_url(proxy.url, health=3600) as client:
         await client.command("PING")
-        link = client._server()._main.link
+        link = client.transport()._main.link
         assert link is not None
         await until(lambda: link._resting)
         proxy.hold("reply")
@@ -226,7 +226,7 @@ async def test_loop_that_was_held_up_reads_before_it_judges(proxy: Proxy) -> Non
     """A deadline that is past is looked at twice: the reply may lie in the socket."""
     async with AsyncClient.from_url(proxy.url, budget=60) as client:
         await client.command("PING")
-        link = client._server()._main.link
+        link = client.transport()._main.link
         assert link is not None
         for looks in (1, 2):
             proxy.hold("reply")
@@ -250,7 +250,7 @@ async def test_waiter_that_is_let_in_and_sends_nothing_gives_its_turn_on(proxy: 
         proxy.hold("reply")
         words: list[Any] = ["first", None, "last"]
         tasks = [asyncio.create_task(client.command("ECHO", word)) for word in words]
-        await until(lambda: client._server()._main.turns == 2)
+        await until(lambda: client.transport()._main.turns == 2)
         await proxy.seen(lambda: proxy.waiting == 1)
         proxy.release("reply")
         assert await tasks[0] == b"first"
@@ -283,7 +283,7 @@ async def test_waiter_cancelled_as_it_is_let_in_gives_its_turn_on(
         proxy.hold("reply")
         tasks = [asyncio.create_task(client.command("ECHO", n)) for n in range(3)]
         await proxy.seen(lambda: proxy.count("ECHO") == 1)
-        lane = client._server()._main
+        lane = client.transport()._main
         await until(lambda: lane.turns == 2)
         let_in = lane._let_in
 
@@ -328,7 +328,7 @@ async def test_small_calls_are_answered_while_a_big_value_is_on_its_way(
         # What became small comes home.
         await client.command("SET", namespace, "small")
         assert await client.command("GET", namespace) == b"small"
-        assert not client._server()._big
+        assert not client.transport()._big
 
 
 async def test_one_connection_for_all_holds_small_calls_up(

@@ -95,7 +95,7 @@ class Kept(dict[bytes, Any]):
 async def test_who_joined_a_request_that_is_written_would_be_given_what_was_before(
     cache: AsyncCache[Any], proxy: Proxy, other: Client
 ) -> None:
-    server: Any = cache._client._server()
+    server: Any = cache._client.transport()
     server._main.link._reads = Kept()
     assert await asked_after_a_change(cache, proxy, other) == [[1]] * CROWD
 
@@ -110,7 +110,7 @@ async def test_who_is_cancelled_takes_nobody_along(cache: AsyncCache[Any]) -> No
 
 
 async def test_an_error_is_each_ones_own(cache: AsyncCache[Any], namespace: str) -> None:
-    server: Any = cache._client._server()
+    server: Any = cache._client.transport()
     await server.run(commands.raw("RPUSH", namespace, "a list"))
     asked = (server.run_shared(commands.get(namespace)) for _ in range(5))
     told = await asyncio.gather(*asked, return_exceptions=True)

@@ -13,7 +13,7 @@ import redis
 from fencepost import AsyncClient, Client, Denied, OutcomeUnknown, Quorum, Refused, Unavailable
 from fencepost._core import commands
 from fencepost.wire.address import Address
-from fencepost.wire.endpoint import read_place
+from fencepost.wire.endpoint import parse_endpoint
 from fencepost.wire.sentinel import Sentinels
 from support.adapters.likes import every_face
 from support.parts import LONG, Parts
@@ -58,7 +58,7 @@ def watched(request: pytest.FixtureRequest) -> Iterator[Watched]:
 def test_url_is_understood(
     url: str, service: str, watchers: tuple[str, ...], primary: Address
 ) -> None:
-    place = read_place(url)
+    place = parse_endpoint(url)
     assert place == Sentinels(service, watchers, primary)
     assert "p@s" not in f"{place} {place!r}"
     assert "s/s" not in f"{place} {place!r}"
@@ -86,7 +86,7 @@ def test_url_is_refused_with_the_part_that_is_wrong(url: str, why: str) -> None:
 
 
 def test_tls_is_for_the_servers_and_the_sentinels() -> None:
-    place: Any = read_place("rediss+sentinel://a,b/main?ssl_cert_reqs=none")
+    place: Any = parse_endpoint("rediss+sentinel://a,b/main?ssl_cert_reqs=none")
     assert place.primary.tls is not None
     assert place.watchers == tuple(f"rediss://{host}:26379?ssl_cert_reqs=none" for host in "ab")
 
@@ -144,7 +144,7 @@ async def test_a_dead_primary_is_replaced_and_found(
 
 
 def test_silent_sentinels_share_the_time_that_is_given(monkeypatch: pytest.MonkeyPatch) -> None:
-    place: Any = read_place("redis+sentinel://127.0.0.1:1,127.0.0.1:2/main")
+    place: Any = parse_endpoint("redis+sentinel://127.0.0.1:1,127.0.0.1:2/main")
     waits: list[float] = []
 
     make = redis.Redis.from_url

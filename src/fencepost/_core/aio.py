@@ -33,7 +33,7 @@ def token() -> str:
     return binascii.b2a_base64(os.urandom(16))[:22].translate(_URLSAFE).decode()
 
 
-def called(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def call_function(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Call what a thread runs for a loop. No future takes a StopIteration: before Python 3.12 who awaits it
     would wait for ever."""
     try:
@@ -59,9 +59,9 @@ def new_task(work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.T
     return asyncio.Task(work, loop=asyncio.get_running_loop(), name=name)
 
 
-async def to_its_end(function: Callable[..., Any], *args: Any) -> Any:
+async def run_to_completion(function: Callable[..., Any], *args: Any) -> Any:
     """Run a function in a thread, and wait for its end even if cancelled: work has stopped only then."""
-    task = asyncio.ensure_future(asyncio.to_thread(called, function, *args))
+    task = asyncio.ensure_future(asyncio.to_thread(call_function, function, *args))
     cancelled: asyncio.CancelledError | None = None
     while not task.done():
         try:
@@ -106,7 +106,7 @@ class AsyncPort:
     async def call(self, fn: Callable[..., Any], /, *args: Any) -> Any:
         if inspect.iscoroutinefunction(fn):
             return await fn(*args)
-        answer = await asyncio.to_thread(called, fn, *args)
+        answer = await asyncio.to_thread(call_function, fn, *args)
         return await answer if inspect.isawaitable(answer) else answer
 
     async def sleep(self, seconds: float) -> None:

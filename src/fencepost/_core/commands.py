@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from fencepost._core.script import Call, Word
+from fencepost._core.script import Argument, Call
 
 
 def _text_or_none(reply: Any) -> str | None:
@@ -43,7 +43,7 @@ def delete(key: str) -> Call[int]:
     return Call("delete", ("DEL", key), same, (key,), resend=True)
 
 
-def hset(key: str, field: str, value: Word) -> Call[int]:
+def hset(key: str, field: str, value: Argument) -> Call[int]:
     """Set a field of a hash; twice is once."""
     return Call("hset", ("HSET", key, field, value), same, (key,), resend=True)
 
@@ -58,11 +58,11 @@ def hgetall(key: str) -> Call[dict[str, str]]:
     return Call("hgetall", ("HGETALL", key), _pairs, (key,), resend=True)
 
 
-def read(*words: Word) -> Call[Any]:
+def read(*words: Argument) -> Call[Any]:
     """A command that changes nothing, its reply as the server gave it; re-sent when a reply is lost."""
     return Call(str(words[0]).lower(), words, same, resend=True)
 
 
-def raw(*words: Word) -> Call[Any]:
+def raw(*words: Argument) -> Call[Any]:
     """Any command, its reply as the server gave it; never re-sent."""
     return Call(str(words[0]).lower(), words, same)

@@ -25,7 +25,7 @@ A = TypeVar("A")
 R = TypeVar("R")
 
 
-class NotBegun(TimeoutError):
+class NotStarted(TimeoutError):
     """The time was over before the batch began: nothing was done for this caller, nor will be."""
 
 
@@ -62,7 +62,7 @@ class _Last:
         return self.until - monotonic() if there < self.expected else 0.0
 
 
-class AsyncGroup(Generic[A, R]):
+class AsyncGroupCommit(Generic[A, R]):
     """The group of an event loop; each loop has its own.
 
     Args:
@@ -134,7 +134,7 @@ class AsyncGroup(Generic[A, R]):
                 except Exception as error:
                     for _, future in batch:
                         if not future.done():
-                            future.set_exception(again(error))
+                            future.set_exception(copy_error(error))
                     continue
                 except BaseException:
                     for _, future in batch:
@@ -200,10 +200,10 @@ def _expire(
 def _late(within: float, begun: bool) -> TimeoutError:
     if begun:
         return TimeoutError(f"not done within {within:g} s")
-    return NotBegun(f"not begun within {within:g} s")
+    return NotStarted(f"not begun within {within:g} s")
 
 
-def again(error: Exception) -> Exception:
+def copy_error(error: Exception) -> Exception:
     """The error for one of many: each caller adds a traceback of its own."""
     try:
         own = copy.copy(error)
@@ -228,7 +228,7 @@ class _Ticket(Generic[A, R]):
         self.error: Exception | None = None
 
 
-class Group(Generic[A, R]):
+class GroupCommit(Generic[A, R]):
     """The same for threads: the first to come does the batch, and hands the next one on."""
 
     def __init__(
@@ -265,7 +265,7 @@ class Group(Generic[A, R]):
         if ticket.lead:
             self._serve()
         if ticket.error is not None:
-            raise again(ticket.error)
+            raise copy_error(ticket.error)
         return ticket.result  # type: ignore[return-value]  # set where there is no error
 
     def _wait(self, ticket: _Ticket[A, R], within: float) -> None:

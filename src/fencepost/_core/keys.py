@@ -181,7 +181,7 @@ def cache_copies(prefix: str, key: str, count: int) -> tuple[str, ...]:
     return tuple(f"{prefix}{shorten(key)}#{number}}}:v" for number in range(count))
 
 
-def cache_beat(entry: str, process: str) -> str:
+def cache_heartbeat(entry: str, process: str) -> str:
     """When ``process`` last wrote beside an entry, by its own clock."""
     return f"{entry}:{process}"
 
@@ -198,7 +198,7 @@ def cache_shard(prefix: str, number: int) -> CacheShard:
     return CacheShard(f"{slot}:E", f"{slot}:Q", f"{slot}:D", f"{slot}:X")
 
 
-def cache_stamp(prefix: str, tag: str) -> str:
+def cache_tag_version(prefix: str, tag: str) -> str:
     """The stamp of a tag: its own slot; no entry's hash tag ends like it, since ``:`` is escaped there."""
     return f"{prefix}tag:{shorten(tag)}}}"
 
@@ -236,16 +236,16 @@ class LockKeys:
 
 def lock_keys(namespace: str, name: str, kind: str = "lock") -> LockKeys:
     """The keys of the lock ``name``, or of another ``kind`` of that name."""
-    return lock_keys_as_kept(namespace, shorten(name), kind)
+    return lock_keys_from_stored(namespace, shorten(name), kind)
 
 
-def lock_keys_as_kept(namespace: str, kept: str, kind: str) -> LockKeys:
+def lock_keys_from_stored(namespace: str, kept: str, kind: str) -> LockKeys:
     """The same by what keys hold of its name: a long one is kept as its beginning and a hash."""
     tag = f"{{{escape(namespace)}:{kind}:{kept}}}"
     return LockKeys(f"{tag}:l", f"{tag}:n", f"{tag}:q", f"{tag}:a", f"{tag}:c", f"{tag}:e")
 
 
-def birth_record(namespace: str) -> str:
+def incarnation_key(namespace: str) -> str:
     """The key in which a server that votes keeps who it was: not in the slot of any lock."""
     return f"{{{escape(namespace)}}}:born"
 

@@ -37,6 +37,23 @@ class Task(Protocol):
         """Ask it to stop; it ends at its next step."""
 
 
+class Waiter(Protocol):
+    """A subscription to the pub/sub notifications for one waiting caller.
+
+    ``listen`` and ``wait`` are coroutine functions in the async API and plain functions in the sync
+    API. Protocols run them with ``Port.call``.
+    """
+
+    def listen(self) -> Any:
+        """Subscribe. Notifications that are published after this returns will be received."""
+
+    def wait(self, seconds: float) -> Any:
+        """Return when a notification arrives or ``seconds`` have passed."""
+
+    def close(self) -> None:
+        """Unsubscribe."""
+
+
 class Port(Protocol):
     """What a protocol may do. Every verb that does I/O is awaited; the others answer at once."""
 

@@ -23,14 +23,14 @@ from typing import Any, Protocol
 class Tapped(Protocol):
     """A cache, or likes."""
 
-    _tap: Tap | None
+    _tap: Sampler | None
 
     def _heat(self, calls: dict[str, tuple[int, int]]) -> dict[str, str]:
         """These keys of it are hot now, with their reads and writes a second; no others are. Answers what it
         does about which."""
 
 
-class Tap:
+class Sampler:
     """Samples the calls of one cache.
 
     Args:
@@ -62,21 +62,21 @@ class Tap:
             self.take(key, write)
 
 
-class Taps:
+class Samplers:
     """All that can be tapped of one client, whenever it was made."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._parts: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
-        self._make: Callable[[str], Tap] | None = None
+        self._make: Callable[[str], Sampler] | None = None
 
-    def add(self, part: Tapped, label: str) -> Tap | None:
+    def add(self, part: Tapped, label: str) -> Sampler | None:
         """A part is made; the tap that it begins with."""
         with self._lock:
             self._parts[part] = label
             return None if self._make is None else self._make(label)
 
-    def open(self, make: Callable[[str], Tap]) -> None:
+    def open(self, make: Callable[[str], Sampler]) -> None:
         """From now on all parts are sampled."""
         self._set(make)
 
@@ -84,7 +84,7 @@ class Taps:
         """No part is."""
         self._set(None)
 
-    def _set(self, make: Callable[[str], Tap] | None) -> None:
+    def _set(self, make: Callable[[str], Sampler] | None) -> None:
         with self._lock:
             self._make = make
             for part, label in list(self._parts.items()):

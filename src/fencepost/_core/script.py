@@ -35,7 +35,7 @@ from fencepost._core.port import OtherServer
 
 T = TypeVar("T")
 _NEEDS: Final = re.compile(r"^ *-- needs: (.+)\n", re.MULTILINE)
-Word = str | bytes | int | float
+Argument = str | bytes | int | float
 
 
 class _Server:
@@ -213,7 +213,7 @@ class Script(Generic[T]):
         object.__setattr__(self, "_counts", (*counts, "server" in argv, *tells))
 
     def __call__(
-        self, keys: Sequence[str], args: Sequence[Word | _Server] = (), only: str = ""
+        self, keys: Sequence[str], args: Sequence[Argument | _Server] = (), only: str = ""
     ) -> Call[T]:
         """Make a call of this script; ``only`` is the server it is meant for.
 
@@ -269,7 +269,7 @@ def load_script(
     contract = read_contract(text)
     if contract.verb != verb:
         raise ValueError(f"{verb}.lua opens with the verb {contract.verb!r}")
-    packages = (package, snippets) if snippets else (package,)
+    packages = [name for name in (package, snippets, __package__) if name]
     needed = [_snippet(name, packages) for name in contract.needs]
     lines = text.splitlines(keepends=True)
     head = next(i for i, line in enumerate(lines) if not line.startswith("--"))

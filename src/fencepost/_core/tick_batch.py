@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Hashable, Sequence
 from typing import Generic, TypeVar
 
 from fencepost._core.aio import new_task
-from fencepost._core.group_commit import again
+from fencepost._core.group_commit import copy_error
 
 P = TypeVar("P", bound=Hashable)
 A = TypeVar("A")
@@ -31,7 +31,7 @@ class _Crowd(Generic[A, R]):
         self.waiting: list[tuple[A, asyncio.Future[R]]] = []
 
 
-class Crowds(ABC, Generic[P, A, R]):
+class TickBatcher(ABC, Generic[P, A, R]):
     """Sends what callers want, by what they want it of (``P``).
 
     Args:
@@ -105,7 +105,7 @@ class Crowds(ABC, Generic[P, A, R]):
         except Exception as error:
             for _, answer in batch:
                 if not answer.done():
-                    answer.set_exception(again(error))
+                    answer.set_exception(copy_error(error))
         except BaseException:
             for _, answer in batch:
                 answer.cancel()

@@ -16,7 +16,7 @@ from fencepost.cache.engine.timeout import Limits
 from fencepost.cache.engine.writes import Changes
 from fencepost.cache.entry import Entry
 from fencepost.cache.options import Asking, BehindOptions, CacheOptions, Consistency, asks
-from fencepost.cache.protocol.context import PLAIN, Load
+from fencepost.cache.protocol.context import DEFAULT_READ, Load
 from fencepost.cache.protocol.current_load import UnderWay
 from fencepost.cache.protocol.explain import Explained
 from fencepost.cache.protocol.lease import UNREACHABLE
@@ -25,7 +25,7 @@ from fencepost.cache.reader import read_async
 from fencepost.cache.write_behind import AsyncBehind
 from fencepost.errors import FencepostError, Overloaded, ServerError
 from fencepost.local.s3fifo import SATURATION
-from fencepost.wire.push.waiter import AsyncBell
+from fencepost.wire.push.waiter import AsyncWaiter
 
 if TYPE_CHECKING:
     from fencepost.cache.protocol.behind import Batch
@@ -57,7 +57,7 @@ class AsyncCache(ManyReads[T], Changes[T]):
             options,
             gate,
             AsyncFlights,
-            lambda channel, word: AsyncBell(client._lock_hub().listener, channel, word),  # noqa: SLF001
+            lambda channel, word: AsyncWaiter(client.subscriber, channel, word),
         )
         self._client = client
         self._limits = Limits(name, options.load_limit, options.max_loads, gate)
@@ -113,7 +113,7 @@ class AsyncCache(ManyReads[T], Changes[T]):
         if not tagged and not self._breaker.failing:
             # The hit path: one GET, and nothing that is not needed to answer from it.
             known = self._known.get(key) or self._know(key)
-            server = self._client._server()  # noqa: SLF001
+            server = self._client.transport()
             asked = clock()
             try:
                 if not known.plain:
@@ -140,7 +140,7 @@ class AsyncCache(ManyReads[T], Changes[T]):
                 down = error
             except (ServerError, *BROKEN):
                 raw = None  # it is not even a string, or no value: the long way drops it
-        ask = self._ask(**how) if how else PLAIN
+        ask = self._ask(**how) if how else DEFAULT_READ
         return (await self._entry(key, load, ask, mark, raw, down, asked, missed)).value
 
     def reader(

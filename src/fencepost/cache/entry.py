@@ -222,7 +222,7 @@ def shown(head: bytes, value: T, as_of: float) -> Entry[T]:
     return Stored(head, int(head[43:56]), header, value).shown("hit", as_of)
 
 
-class Known(Generic[T]):
+class CachedHeader(Generic[T]):
     """What a process knows of an entry that it read: enough to see that it is still the same one.
 
     Prefix and header are the same bytes as long as the entry is the same, so they need not be read

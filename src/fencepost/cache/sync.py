@@ -16,7 +16,7 @@ from fencepost.cache.engine.timeout import limited
 from fencepost.cache.engine.writes import Changes
 from fencepost.cache.entry import Entry
 from fencepost.cache.options import Asking, BehindOptions, CacheOptions, Consistency, asks
-from fencepost.cache.protocol.context import PLAIN, Load
+from fencepost.cache.protocol.context import DEFAULT_READ, Load
 from fencepost.cache.protocol.current_load import UnderWay
 from fencepost.cache.protocol.explain import Explained
 from fencepost.cache.protocol.lease import UNREACHABLE
@@ -25,7 +25,7 @@ from fencepost.cache.reader import read_sync
 from fencepost.cache.write_behind import Behind
 from fencepost.errors import Overloaded, ServerError
 from fencepost.local.s3fifo import SATURATION
-from fencepost.wire.push.waiter import SyncBell
+from fencepost.wire.push.waiter import SyncWaiter
 
 if TYPE_CHECKING:
     from fencepost.cache.protocol.behind import Batch
@@ -53,7 +53,7 @@ class Cache(ManyReads[T], Changes[T]):
             options,
             gate,
             lambda give_back: SyncFlights(give_back, port.spawn),
-            lambda channel, word: SyncBell(client._lock_hub().listener, channel, word),  # noqa: SLF001
+            lambda channel, word: SyncWaiter(client.subscriber, channel, word),
         )
         self._client = client
 
@@ -85,7 +85,7 @@ class Cache(ManyReads[T], Changes[T]):
         raw, down, asked, missed = None, None, None, False
         if not tagged and not self._breaker.failing:
             known = self._known.get(key) or self._know(key)
-            server = self._client._server  # noqa: SLF001
+            server = self._client.transport()
             asked = clock()
             try:
                 if not known.plain:
@@ -106,7 +106,7 @@ class Cache(ManyReads[T], Changes[T]):
                 down = error
             except (ServerError, *BROKEN):
                 raw = None  # it is not even a string, or no value: the long way drops it
-        ask = self._ask(**how) if how else PLAIN
+        ask = self._ask(**how) if how else DEFAULT_READ
         return run_sync(self._entry(key, load, ask, mark, raw, down, asked, missed)).value
 
     def reader(self, load: Callable[..., Any], **how: Unpack[Asking]) -> Callable[[str], T | None]:

@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from fencepost._core import commands, keys
-from fencepost._core.group_commit import AsyncGroup, Group
+from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit
 from fencepost._core.port import Port, run_sync
 from fencepost.cache.entry import Unreadable, decode
 from fencepost.cache.options import BehindOptions
@@ -21,9 +21,9 @@ from fencepost.cache.protocol.behind import Batch, NoGate, Writes
 from fencepost.cache.protocol.flush import SaveReport
 from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Refused, Unavailable
 from fencepost.journal.background import in_a_task, in_a_thread
-from fencepost.journal.backpressure import Level, Pressure, look, score_of
-from fencepost.journal.flusher import FlushStats, drain_all, flush_forever, tell_left
-from fencepost.journal.protocol import Epochs, Known, Place, open_now
+from fencepost.journal.backpressure import Backpressure, Level, read_level, score_of
+from fencepost.journal.flusher import FlushStats, drain_all, flush_forever, log_unflushed
+from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, open_now
 
 if TYPE_CHECKING:
     from fencepost.cache.aio import AsyncCache
@@ -88,7 +88,7 @@ class BehindBase(ABC, Generic[T]):
             Writes(
                 region,
                 keys.cache_shard(region.prefix, number),
-                Place(scope, number, shards),
+                ShardId(scope, number, shards),
                 gate or NoGate(),
                 save_many,
                 options,
@@ -97,9 +97,9 @@ class BehindBase(ABC, Generic[T]):
             )
             for number in range(shards)
         ]
-        self._known: list[Known | None] = [None] * shards
+        self._known: list[ShardEpoch | None] = [None] * shards
         self._flushing = FlushStats(SaveReport())
-        self._pressure = Pressure(options, shards, "the source")
+        self._pressure = Backpressure(options, shards, "the source")
         self._work = partial(
             flush_forever, self._io, self._shards, self._flush, self._flushing, self._pressure
         )
@@ -152,10 +152,10 @@ class BehindBase(ABC, Generic[T]):
         """Wait for a flush that holds the key; all who wait share it."""
 
     @abstractmethod
-    async def _opened(self, number: int) -> Known | None:
+    async def _opened(self, number: int) -> ShardEpoch | None:
         """Open a shard; all who wait for that share it."""
 
-    async def _open_group(self, number: int, callers: Sequence[None]) -> list[Known | None]:
+    async def _open_group(self, number: int, callers: Sequence[None]) -> list[ShardEpoch | None]:
         known = await open_now(self._io, self._shards[number], behind.second(self._io))
         return [known] * len(callers)
 
@@ -170,7 +170,7 @@ class BehindBase(ABC, Generic[T]):
 
     async def _look(self) -> None:
         with contextlib.suppress(FencepostError):  # what this is beside will tell
-            await look(self._io, self._shards, self._pressure)
+            await read_level(self._io, self._shards, self._pressure)
 
     async def _flush(self, number: int, names: Sequence[str]) -> SaveReport:
         report, self._known[number] = await flush.flush_keys(
@@ -257,17 +257,17 @@ class AsyncBehind(BehindBase[T]):
         super().__init__(cache, save_many, gate, options)
         numbers = range(len(self._shards))
         self._groups = [
-            AsyncGroup(partial(self._flush_group, number), options.batch_items)
+            AsyncGroupCommit(partial(self._flush_group, number), options.batch_items)
             for number in numbers
         ]
         self._openings = [
-            AsyncGroup(partial(self._open_group, number), sys.maxsize) for number in numbers
+            AsyncGroupCommit(partial(self._open_group, number), sys.maxsize) for number in numbers
         ]
 
     async def _joined(self, number: int, key: str) -> None:
         await self._groups[number].join(key, _JOIN)
 
-    async def _opened(self, number: int) -> Known | None:
+    async def _opened(self, number: int) -> ShardEpoch | None:
         return await self._openings[number].join(None, _OPEN)
 
     async def set(
@@ -324,7 +324,7 @@ class AsyncBehind(BehindBase[T]):
             async with in_a_task(self._cache.name, self._work):
                 yield self._flushing
         finally:
-            await tell_left(self._shards[0], self._drain(drain))
+            await log_unflushed(self._shards[0], self._drain(drain))
 
 
 class Behind(BehindBase[T]):
@@ -340,9 +340,11 @@ class Behind(BehindBase[T]):
         super().__init__(cache, save_many, gate, options)
         numbers = range(len(self._shards))
         self._groups = [
-            Group(partial(self._flush_now, number), options.batch_items) for number in numbers
+            GroupCommit(partial(self._flush_now, number), options.batch_items) for number in numbers
         ]
-        self._openings = [Group(partial(self._open_now, number), sys.maxsize) for number in numbers]
+        self._openings = [
+            GroupCommit(partial(self._open_now, number), sys.maxsize) for number in numbers
+        ]
 
     def _flush_now(self, number: int, names: Sequence[str]) -> list[None]:
         return run_sync(self._flush_group(number, names))
@@ -350,10 +352,10 @@ class Behind(BehindBase[T]):
     async def _joined(self, number: int, key: str) -> None:
         self._groups[number].join(key, _JOIN)
 
-    def _open_now(self, number: int, callers: Sequence[None]) -> list[Known | None]:
+    def _open_now(self, number: int, callers: Sequence[None]) -> list[ShardEpoch | None]:
         return run_sync(self._open_group(number, callers))
 
-    async def _opened(self, number: int) -> Known | None:
+    async def _opened(self, number: int) -> ShardEpoch | None:
         return self._openings[number].join(None, _OPEN)
 
     def set(
@@ -381,4 +383,4 @@ class Behind(BehindBase[T]):
             with in_a_thread(self._cache.name, self._work):
                 yield self._flushing
         finally:
-            run_sync(tell_left(self._shards[0], self._drain(drain)))
+            run_sync(log_unflushed(self._shards[0], self._drain(drain)))

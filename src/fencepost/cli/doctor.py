@@ -43,7 +43,7 @@ def eviction(url: str | None, namespace: str, sample: int, as_json: bool) -> Non
             click.echo(f"\r{done:,} of {sample:,} keys …", nl=False, err=True)
 
     def work(client: Client) -> Facts:
-        if isinstance(place := client._locate, Slots):  # noqa: SLF001
+        if isinstance(place := client.endpoint, Slots):
             place()
             raise Refused(
                 "each node of a cluster evicts for itself; look at one after the other: "

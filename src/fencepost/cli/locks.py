@@ -10,14 +10,14 @@ from typing import Any
 import click
 
 from fencepost import Client
-from fencepost._core.keys import LockKeys, escape, lock_keys, lock_keys_as_kept, unescape
+from fencepost._core.keys import LockKeys, escape, lock_keys, lock_keys_from_stored, unescape
 from fencepost._core.port import run_sync
 from fencepost.cli.server import ServerGroup, asked, readable, server_options
 from fencepost.election.leader import LOCK, read_card
 from fencepost.lock import Holder
 from fencepost.lock.options import MAX_FENCE, MAX_PERMITS
-from fencepost.lock.protocol import Place
-from fencepost.lock.shared import ALL, SharePlace
+from fencepost.lock.protocol import LockTarget
+from fencepost.lock.shared import ALL, SharedTarget
 
 _PAGE = 1000
 _KINDS = ("lock", "semaphore", "rwlock")
@@ -79,12 +79,12 @@ def release(where: tuple[str | None, str, bool], name: str, kind: str, fence: in
 def _taken(client: Client, kind: str, name: str, fence: int | None) -> tuple[Holder, ...]:
     places = [lock_keys(client.namespace, name, kind)]
     if "~" in name and "}" not in name:  # a long one, as it is shown
-        places.append(lock_keys_as_kept(client.namespace, name, kind))
+        places.append(lock_keys_from_stored(client.namespace, name, kind))
     for keys in places:
         if kind != "lock":
             found = run_sync(_shares(kind, name, keys).put_out(client.port, fence))
         else:
-            one = run_sync(Place(name, keys).force_release(client.port))
+            one = run_sync(LockTarget(name, keys).force_release(client.port))
             found = () if one is None else (one,)
         if found:
             return found
@@ -114,10 +114,10 @@ def _held(client: Client) -> Iterator[dict[str, Any]]:
 
 def holders(client: Client, kind: str, kept: str) -> tuple[Holder, ...]:
     """Who is in by now: it may have been given back meanwhile."""
-    name, keys = shown(kept), lock_keys_as_kept(client.namespace, kept, kind)
+    name, keys = shown(kept), lock_keys_from_stored(client.namespace, kept, kind)
     if kind != "lock":
         return run_sync(_shares(kind, name, keys).holders(client.port))
-    one = run_sync(Place(name, keys).look(client.port))
+    one = run_sync(LockTarget(name, keys).look(client.port))
     return () if one is None else (one,)
 
 
@@ -126,8 +126,8 @@ def shown(kept: str) -> str:
     return kept if "~" in kept else unescape(kept)
 
 
-def _shares(kind: str, name: str, keys: LockKeys) -> SharePlace:
-    return SharePlace(name, keys, permits=ALL if kind == "rwlock" else MAX_PERMITS)
+def _shares(kind: str, name: str, keys: LockKeys) -> SharedTarget:
+    return SharedTarget(name, keys, permits=ALL if kind == "rwlock" else MAX_PERMITS)
 
 
 def scanned(client: Client, prefix: str) -> list[str]:

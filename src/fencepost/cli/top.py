@@ -13,7 +13,7 @@ import click
 from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.cli.server import asked, server_options
-from fencepost.hotkeys.protocol import place_of
+from fencepost.hotkeys.protocol import tracker_context
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -51,7 +51,7 @@ def top(
     Looks at what the processes say of themselves, so they must count (client.hotkeys.start()). It changes
     nothing and costs the server one small script a look.
     """
-    place = place_of(namespace)
+    place = tracker_context(namespace)
 
     def work(client: Client) -> None:
         def look() -> Merged:

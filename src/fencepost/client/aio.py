@@ -15,16 +15,16 @@ from fencepost._core.aio import AsyncPort
 from fencepost._core.script import Call
 from fencepost.client.base import Base, raw
 from fencepost.errors import ClientClosed
-from fencepost.wire.endpoint import Place, place_of, replica_of
+from fencepost.wire.endpoint import Endpoint, endpoint_for_key, replica_of
 from fencepost.wire.factory import open_async
-from fencepost.wire.replication import AsyncBarrier, Copies
+from fencepost.wire.replication import AsyncBarrier, ReplicationRequirement
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
 
     from fencepost._core.codec import Codec
     from fencepost._core.port import Port
-    from fencepost._core.script import Word
+    from fencepost._core.script import Argument
     from fencepost.cache import AsyncCache
     from fencepost.election import AsyncElection
     from fencepost.hotkeys import AsyncHotKeys
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
         AsyncSemaphore,
         Fenced,
     )
-    from fencepost.wire.transport import AsyncWay
+    from fencepost.wire.transport import AsyncTransport
 
 T = TypeVar("T")
 _NOBODY: Final = (object(), None)
@@ -49,16 +49,16 @@ class AsyncClient(Base):
 
     def __init__(self, source: str | Path | None, **options: Any) -> None:
         super().__init__(source, **options)
-        self._servers: dict[asyncio.AbstractEventLoop, AsyncWay] = {}
+        self._servers: dict[asyncio.AbstractEventLoop, AsyncTransport] = {}
         self._last: tuple[object, Any] = _NOBODY
         self._barriers: dict[
-            asyncio.AbstractEventLoop, dict[tuple[Place, Copies], AsyncBarrier]
+            asyncio.AbstractEventLoop, dict[tuple[Endpoint, ReplicationRequirement], AsyncBarrier]
         ] = {}
-        self._replicas: dict[asyncio.AbstractEventLoop, dict[tuple[str, int], AsyncWay]] = {}
+        self._replicas: dict[asyncio.AbstractEventLoop, dict[tuple[str, int], AsyncTransport]] = {}
         self._caches: weakref.WeakSet[AsyncCache[Any]] = weakref.WeakSet()
-        self.port = AsyncPort(self._run, self._all, lambda: self._server().server_ms())
+        self.port = AsyncPort(self._run, self._all, lambda: self.transport().server_ms())
 
-    def _server(self) -> AsyncWay:
+    def transport(self) -> AsyncTransport:
         """The way of the running loop."""
         # Python 3.11 asks the kernel which loop that is, a tenth of a hit. While a loop runs, its hook
         # for async generators is its thread's, and nobody else's.
@@ -72,19 +72,19 @@ class AsyncClient(Base):
             self._last = hook, server
         return server
 
-    def _open(self, loop: asyncio.AbstractEventLoop) -> AsyncWay:
+    def _open(self, loop: asyncio.AbstractEventLoop) -> AsyncTransport:
         if self._closed:
             raise ClientClosed("the client is closed; nothing was sent")
         for old in list(self._servers):
             if old.is_closed():
                 self._drop(old)
-        server = self._servers[loop] = open_async(self._locate, self._options, self.hook)
+        server = self._servers[loop] = open_async(self.endpoint, self.wire_options, self.hook)
         return server
 
     def _drop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Let go of another loop's links: from within that loop, if it still can."""
         server = self._servers.pop(loop, None)
-        ways: list[AsyncWay | AsyncBarrier] = [
+        ways: list[AsyncTransport | AsyncBarrier] = [
             *([server] if server is not None else []),
             *self._barriers.pop(loop, {}).values(),
             *self._replicas.pop(loop, {}).values(),
@@ -95,38 +95,38 @@ class AsyncClient(Base):
             except RuntimeError:  # it is closed
                 way.forget()
 
-    def barrier(self, copies: Copies, key: str) -> AsyncBarrier:
+    def barrier(self, copies: ReplicationRequirement, key: str) -> AsyncBarrier:
         """This loop's barrier at the server that has ``key``: what waits until changes are where
         ``copies`` wants them."""
-        self._server()  # not after the end, and not for loops that are gone
+        self.transport()  # not after the end, and not for loops that are gone
         mine = self._barriers.setdefault(asyncio.get_running_loop(), {})
-        which = place_of(self._locate, key), copies
+        which = endpoint_for_key(self.endpoint, key), copies
         if which not in mine:
             mine[which] = AsyncBarrier(
-                which[0], self._options, self.hook, copies, ours=self._address is None
+                which[0], self.wire_options, self.hook, copies, ours=self._address is None
             )
         return mine[which]
 
     def replica(self, host: str, port: int) -> Port:
         """This loop's way to a replica of a server of ours: for reads, with little patience."""
-        self._server()  # not after the end, and not for loops that are gone
+        self.transport()  # not after the end, and not for loops that are gone
         mine = self._replicas.setdefault(asyncio.get_running_loop(), {})
         way = mine.get((host, port))
         if way is None:
-            at = replica_of(self._locate, host, port)
-            way = mine[host, port] = open_async(at, self._options.hasty, self.hook)
+            at = replica_of(self.endpoint, host, port)
+            way = mine[host, port] = open_async(at, self.wire_options.hasty, self.hook)
         return AsyncPort(way.run_shared, way.all, way.server_ms)
 
     def _run(self, call: Call[T]) -> Coroutine[Any, Any, T]:
-        return self._server().run(call)
+        return self.transport().run(call)
 
     def _all(
         self, calls: Sequence[Call[T]], return_exceptions: bool
     ) -> Coroutine[Any, Any, list[T]]:
-        return self._server().all(calls, return_exceptions)
+        return self.transport().all(calls, return_exceptions)
 
     # Not `async def`: one more coroutine around each call would only pass its value on.
-    def command(self, *words: Word) -> Coroutine[Any, Any, Any]:
+    def command(self, *words: Argument) -> Coroutine[Any, Any, Any]:
         """Send any command, pipelined like everything else: ``await client.command("GET", "k")``.
 
         Args:
@@ -141,7 +141,7 @@ class AsyncClient(Base):
             OutcomeUnknown: The reply was lost; raw commands are never re-sent.
             ServerError: The server answered with an error.
         """
-        return self._server().run(raw(words))
+        return self.transport().run(raw(words))
 
     def likes(
         self, name: str, *, store: LikeStore, options: LikeOptions | None = None
@@ -308,7 +308,7 @@ class AsyncClient(Base):
     async def fenced_set(
         self,
         key: str,
-        value: Word,
+        value: Argument,
         lease: Fenced,
         *,
         ttl: float | None = None,
@@ -375,7 +375,7 @@ class AsyncClient(Base):
         replicas = self._replicas.pop(asyncio.get_running_loop(), {})
         for loop in list(self._servers):
             self._drop(loop)
-        ways: list[AsyncWay | AsyncBarrier] = [*barriers.values(), *replicas.values()]
+        ways: list[AsyncTransport | AsyncBarrier] = [*barriers.values(), *replicas.values()]
         if mine is not None:
             ways.append(mine)
         try:

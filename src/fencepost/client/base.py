@@ -12,23 +12,25 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from fencepost._core import commands
 from fencepost._core.keys import escape
-from fencepost._core.sampling import Taps
+from fencepost._core.sampling import Samplers
 from fencepost._core.script import Call
 from fencepost.errors import ClientClosed, Refused
 
 # Not where it is used: threads that import a package and a module of it at once fail both.
-from fencepost.lock.services import Hub
+from fencepost.lock.services import LockServices
 from fencepost.observe import Event, Hook
 from fencepost.wire.address import Address
-from fencepost.wire.endpoint import Place, read_place
+from fencepost.wire.endpoint import Endpoint, parse_endpoint
 from fencepost.wire.options import WireOptions
 from fencepost.wire.resp import SHARED, why_not_shared
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from fencepost._core.script import Word
+    from fencepost._core.script import Argument
     from fencepost.server import EmbeddedServer
+    from fencepost.wire.push.subscriber import Subscriber
+    from fencepost.wire.push.tracking import InvalidationListener
 
 T = TypeVar("T")
 _ENV = "FENCEPOST_URL"
@@ -57,7 +59,7 @@ def _accepts(path: Path) -> bool:
         return True
 
 
-def raw(words: tuple[Word, ...]) -> Call[Any]:
+def raw(words: tuple[Argument, ...]) -> Call[Any]:
     """The call of a raw command, if it may go over a connection that all callers share."""
     verb = SHARED.get(words[0]) if words else None
     if verb is not None:
@@ -82,16 +84,16 @@ class Base(ABC):
         escape(namespace)  # refused now, not at the first call
         self.namespace = namespace
         self.hook = Hook(observe)
-        self.taps = Taps()
-        self._options = WireOptions(budget=budget, **options)
-        self._address = read_place(source) if isinstance(source, str) else None
-        self._locate: Place = self._address or self._start
+        self.taps = Samplers()
+        self.wire_options = WireOptions(budget=budget, **options)
+        self._address = parse_endpoint(source) if isinstance(source, str) else None
+        self.endpoint: Endpoint = self._address or self._start
         self._data = None if isinstance(source, str) else source
         self._embedded: EmbeddedServer | None = None
         self._starting = threading.Lock()
         self._closed = False
         self._closing = False  # no more locks; the rest goes on until they are given back
-        self._hub: Hub | None = None
+        self._hub: LockServices | None = None
         self._made: dict[Any, Any] = {}
         _clients.add(self)
 
@@ -176,7 +178,7 @@ class Base(ABC):
                 held.close()
             return Address(path=str(now_held.path))
 
-    def _lock_hub(self) -> Hub:
+    def lock_services(self) -> LockServices:
         """What the locks of this client share; begun with the first of them."""
         hub = self._hub
         if hub is not None:
@@ -185,8 +187,22 @@ class Base(ABC):
             if self._closed or self._closing:
                 raise ClientClosed("the client is closed; nothing was sent")
             if self._hub is None:
-                self._hub = Hub(self._locate, self._options, self.hook)
+                self._hub = LockServices(self.endpoint, self.wire_options, self.hook)
             return self._hub
+
+    @property
+    def closed(self) -> bool:
+        """Whether the client has been closed."""
+        return self._closed
+
+    @property
+    def subscriber(self) -> Subscriber:
+        """The pub/sub subscriber that all waiters of this client share."""
+        return self.lock_services().listener
+
+    def track(self, prefix: str, listener: InvalidationListener) -> None:
+        """Notify ``listener`` whenever a key that starts with ``prefix`` changes."""
+        self.lock_services().track(prefix, listener)
 
     def _close_hub(self) -> None:
         """While the server can still be told which locks are given back."""

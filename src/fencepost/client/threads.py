@@ -11,23 +11,23 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 from fencepost._core.sync import SyncPort
 from fencepost.client.base import Base, raw
 from fencepost.errors import ClientClosed
-from fencepost.wire.endpoint import Place, place_of, replica_of
+from fencepost.wire.endpoint import Endpoint, endpoint_for_key, replica_of
 from fencepost.wire.factory import open_sync
-from fencepost.wire.replication import Barrier, Copies
+from fencepost.wire.replication import Barrier, ReplicationRequirement
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from fencepost._core.codec import Codec
     from fencepost._core.port import Port
-    from fencepost._core.script import Word
+    from fencepost._core.script import Argument
     from fencepost.cache import Cache
     from fencepost.election import Election
     from fencepost.hotkeys import HotKeys
     from fencepost.jobs import Jobs
     from fencepost.likes import LikeOptions, Likes, LikeStore
     from fencepost.lock import Fenced, FencedScript, Lock, Locks, RWLock, Semaphore
-    from fencepost.wire.transport import Way
+    from fencepost.wire.transport import Transport
 
 T = TypeVar("T")
 
@@ -37,20 +37,24 @@ class Client(Base):
 
     def __init__(self, source: str | Path | None, **options: Any) -> None:
         super().__init__(source, **options)
-        self._server = open_sync(self._locate, self._options, self.hook)
-        self._barriers: dict[tuple[Place, Copies], Barrier] = {}
-        self._replicas: dict[tuple[str, int], Way] = {}
+        self._server = open_sync(self.endpoint, self.wire_options, self.hook)
+        self._barriers: dict[tuple[Endpoint, ReplicationRequirement], Barrier] = {}
+        self._replicas: dict[tuple[str, int], Transport] = {}
         self.port = SyncPort(self._server.run, self._server.all, self._server.server_ms)
 
-    def barrier(self, copies: Copies, key: str) -> Barrier:
+    def transport(self) -> Transport:
+        """Return the transport that all threads share."""
+        return self._server
+
+    def barrier(self, copies: ReplicationRequirement, key: str) -> Barrier:
         """See ``AsyncClient.barrier``."""
         with self._starting:
             if self._closed:
                 raise ClientClosed("the client is closed; nothing was sent")
-            which = place_of(self._locate, key), copies
+            which = endpoint_for_key(self.endpoint, key), copies
             if which not in self._barriers:
                 self._barriers[which] = Barrier(
-                    which[0], self._options, copies, ours=self._address is None
+                    which[0], self.wire_options, copies, ours=self._address is None
                 )
             return self._barriers[which]
 
@@ -61,13 +65,13 @@ class Client(Base):
             with self._starting:
                 if self._closed:
                     raise ClientClosed("the client is closed; nothing was sent")
-                at = replica_of(self._locate, host, port)
+                at = replica_of(self.endpoint, host, port)
                 way = self._replicas.setdefault(
-                    (host, port), open_sync(at, self._options.hasty, self.hook)
+                    (host, port), open_sync(at, self.wire_options.hasty, self.hook)
                 )
         return SyncPort(way.run_shared, way.all, way.server_ms)
 
-    def command(self, *words: Word) -> Any:
+    def command(self, *words: Argument) -> Any:
         """Send any command: ``client.command("GET", "k")``. See ``AsyncClient.command``."""
         return self._server.run(raw(words))
 
@@ -166,7 +170,7 @@ class Client(Base):
     def fenced_set(
         self,
         key: str,
-        value: Word,
+        value: Argument,
         lease: Fenced,
         *,
         ttl: float | None = None,
@@ -203,7 +207,7 @@ class Client(Base):
         self._close_hub()
         self._closed = True
         with self._starting:  # none is opened any more
-            beside: list[Barrier | Way] = [*self._barriers.values(), *self._replicas.values()]
+            beside: list[Barrier | Transport] = [*self._barriers.values(), *self._replicas.values()]
         for one in beside:
             one.close()
         self._server.close()

@@ -25,11 +25,11 @@ from fencepost.election.leader import LOCK, Leader, read_card, write_card
 from fencepost.election.options import ElectionOptions
 from fencepost.election.term import AsyncTerm, Term
 from fencepost.errors import FencepostError, LockTimeout, Refused
-from fencepost.lock.lease.cancel import Guard
+from fencepost.lock.lease.cancel import CancelOnLoss
 from fencepost.lock.lease.state import report
 from fencepost.lock.options import check_wait
-from fencepost.wire.push.subscriber import EVERYBODY
-from fencepost.wire.push.waiter import AsyncBell, SyncBell
+from fencepost.wire.push.subscriber import BROADCAST
+from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
 
 if TYPE_CHECKING:
     from fencepost._core.script import Call
@@ -72,7 +72,7 @@ class _Election:
         if term is not None and not term.ended:
             term.tell_stop()
         for bell in list(self._bells):
-            bell.ring()
+            bell.notify()
 
     def _lock(self) -> Any:
         options = self.options
@@ -83,13 +83,13 @@ class _Election:
         )
 
     def _bell(self, kind: type[Any]) -> Any:
-        hub, keys = self._client._lock_hub(), self._lock()._place.keys  # noqa: SLF001
+        hub, keys = self._client.lock_services(), self._lock()._place.keys  # noqa: SLF001
         return kind(hub.listener, keys.channel, token(), self.options.retry)
 
     def _word(self) -> Call[Any]:
         """The command that tells those who listen to look: a hint."""
         channel = self._lock()._place.keys.channel  # noqa: SLF001
-        return commands.raw("PUBLISH", channel, EVERYBODY)
+        return commands.raw("PUBLISH", channel, BROADCAST)
 
     def _won(self, kind: type[Any], lease: Any) -> Any:
         options = self.options
@@ -192,7 +192,7 @@ class AsyncElection(_Election):
             Unavailable: The client is closed, or the server refuses its credentials.
         """
         seat = AsyncSeat(self, work, started, stopped, new_leader)
-        with self._listening(self._bell(AsyncBell)) as bell:
+        with self._listening(self._bell(AsyncWaiter)) as bell:
             try:
                 await protocol.run(self._client.port, seat, bell, self.options.retry)
             finally:
@@ -205,7 +205,7 @@ class AsyncElection(_Election):
         come and go between two looks are not told. While the server does not answer, nothing is.
         """
         known, first = None, True
-        bell, seat = self._bell(AsyncBell), AsyncSeat(self)
+        bell, seat = self._bell(AsyncWaiter), AsyncSeat(self)
         with self._listening(bell):
             try:
                 await bell.listen()
@@ -274,13 +274,13 @@ class AsyncLead:
     def __init__(self, election: AsyncElection, wait: float) -> None:
         self._election, self._wait = election, wait
         self._term: AsyncTerm | None = None
-        self._guard: Guard | None = None
+        self._guard: CancelOnLoss | None = None
 
     async def __aenter__(self) -> AsyncTerm:
         election = self._election
         if self._term is not None:
             raise Refused("a block that leads is entered once; call lead() again")
-        with election._listening(election._bell(AsyncBell)) as bell:  # noqa: SLF001
+        with election._listening(election._bell(AsyncWaiter)) as bell:  # noqa: SLF001
             term: AsyncTerm | None = await protocol.campaign(
                 election._client.port,  # noqa: SLF001
                 AsyncSeat(election),
@@ -294,7 +294,7 @@ class AsyncLead:
         try:
             term.check()  # never a body without a term
             term.holder = asyncio.current_task()
-            self._guard = Guard(term)
+            self._guard = CancelOnLoss(term)
         except BaseException:
             election._clear(term)  # noqa: SLF001
             raise
@@ -345,7 +345,7 @@ class Election(_Election):
         new_leader: Work | None = None,
     ) -> None:
         seat = SyncSeat(self, work, started, stopped, new_leader)
-        with self._listening(self._bell(SyncBell)) as bell:
+        with self._listening(self._bell(SyncWaiter)) as bell:
             try:
                 run_sync(protocol.run(self._client.port, seat, bell, self.options.retry))
             finally:
@@ -353,7 +353,7 @@ class Election(_Election):
 
     def observe(self) -> Iterator[Leader | None]:
         known, first = None, True
-        bell, seat = self._bell(SyncBell), SyncSeat(self)
+        bell, seat = self._bell(SyncWaiter), SyncSeat(self)
         with self._listening(bell):
             try:
                 bell.listen()
@@ -420,7 +420,7 @@ class Lead:
         election = self._election
         if self._term is not None:
             raise Refused("a block that leads is entered once; call lead() again")
-        with election._listening(election._bell(SyncBell)) as bell:  # noqa: SLF001
+        with election._listening(election._bell(SyncWaiter)) as bell:  # noqa: SLF001
             campaign = protocol.campaign(
                 election._client.port,  # noqa: SLF001
                 SyncSeat(election),

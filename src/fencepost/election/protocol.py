@@ -22,7 +22,7 @@ from __future__ import annotations
 import math
 from typing import Any, Final, Protocol
 
-from fencepost._core.port import Port
+from fencepost._core.port import Port, Waiter
 from fencepost._core.script import Call
 from fencepost.election.leader import Leader
 from fencepost.errors import (
@@ -36,7 +36,7 @@ from fencepost.errors import (
     Unavailable,
 )
 from fencepost.lock.options import MAX_FENCE
-from fencepost.lock.protocol import RETRY, Bell
+from fencepost.lock.protocol import RETRY
 from fencepost.observe import log
 
 _SOON: Final = 0.001
@@ -94,7 +94,7 @@ def pause(remaining: float, retry: float, chance: float) -> float:
 
 
 async def campaign(
-    io: Port, seat: Seat, bell: Bell, retry: float, until: float = math.inf, floor: int = 0
+    io: Port, seat: Seat, bell: Waiter, retry: float, until: float = math.inf, floor: int = 0
 ) -> Any:
     """Try until it leads.
 
@@ -136,7 +136,7 @@ async def campaign(
                 listening = True
                 await io.call(bell.listen)
                 continue
-            await io.call(bell.hear, min(again, max(until - io.now(), _SOON)))
+            await io.call(bell.wait, min(again, max(until - io.now(), _SOON)))
     finally:
         if listening:
             bell.close()
@@ -169,7 +169,7 @@ async def announce(io: Any, word: Call[Any], servers: int) -> None:
     await io.each([word] * servers, lambda answers: sum(one is not None for one in answers) >= most)
 
 
-async def run(io: Port, seat: Seat, bell: Bell, retry: float) -> None:
+async def run(io: Port, seat: Seat, bell: Waiter, retry: float) -> None:
     """Campaign for ever: lead, stop, resign, and stand again.
 
     Returns:
@@ -195,11 +195,11 @@ async def run(io: Port, seat: Seat, bell: Bell, retry: float) -> None:
             raise error
         if not seat.stopping and not lost:
             # Who steps down lets others go first.
-            await io.call(bell.hear, retry)
+            await io.call(bell.wait, retry)
 
 
 async def next_leader(
-    io: Port, seat: Seat, bell: Bell, retry: float, known: Leader | None, first: bool
+    io: Port, seat: Seat, bell: Waiter, retry: float, known: Leader | None, first: bool
 ) -> Leader | None:
     """Wait until somebody leads, or nobody, that was not known.
 
@@ -222,7 +222,7 @@ async def next_leader(
             if first or fence_of(found) != fence_of(known):
                 return found
             again = pause(retry if found is None else found.remaining, retry, io.chance())
-        await io.call(bell.hear, again)
+        await io.call(bell.wait, again)
 
 
 def fence_of(leader: Leader | None) -> tuple[int, str]:

@@ -9,10 +9,10 @@ from fencepost._core.port import Port
 from fencepost.errors import ClientClosed, FencepostError, Refused
 from fencepost.hotkeys.meter import Meter
 from fencepost.hotkeys.options import HotKeysOptions
-from fencepost.hotkeys.protocol import changed, place_of, tick
+from fencepost.hotkeys.protocol import changed, tick, tracker_context
 from fencepost.hotkeys.scripts import HotKey, Merged
 from fencepost.observe import KeyCooled, KeyHot, OnceAMinute, log
-from fencepost.wire.endpoint import keys_of_all
+from fencepost.wire.endpoint import one_key_per_primary
 
 if TYPE_CHECKING:
     from fencepost.client import AsyncClient, Client
@@ -31,10 +31,10 @@ class HotKeysBase:
     def __init__(self, client: AsyncClient | Client) -> None:
         self._client = client
         self._io: Port = client.port
-        self._servers = partial(keys_of_all, client._locate)  # noqa: SLF001
+        self._servers = partial(one_key_per_primary, client.endpoint)
         self._taps, self._hook = client.taps, client.hook
         self._namespace = client.namespace
-        self._place = place_of(client.namespace)
+        self._place = tracker_context(client.namespace)
         self._process = ""
         self._telling = OnceAMinute()  # that merges fail
         self._meter: Meter | None = None
@@ -46,7 +46,7 @@ class HotKeysBase:
     def _begin(self, options: HotKeysOptions | None) -> HotKeysOptions:
         if self._meter is not None:
             raise Refused("hot keys are counted already; stop first, to count otherwise")
-        if self._client._closed:  # noqa: SLF001  # its parts share it
+        if self._client.closed:  # its parts share it
             raise ClientClosed("the client is closed; nothing is counted")
         options = options or HotKeysOptions()
         self._process = self._io.token()

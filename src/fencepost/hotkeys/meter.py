@@ -8,7 +8,7 @@ import threading
 from collections import Counter
 from typing import Final, NamedTuple
 
-from fencepost._core.sampling import Tap
+from fencepost._core.sampling import Sampler
 from fencepost.hotkeys.options import HotKeysOptions
 from fencepost.hotkeys.sketch import SpaceSaving
 
@@ -50,9 +50,9 @@ class Meter:
         self._pending: list[tuple[str, str, bool]] = []
         self._own: dict[str, tuple[str, str]] = {}
 
-    def tap(self, label: str) -> Tap:
+    def tap(self, label: str) -> Sampler:
         """A tap for a part."""
-        return Tap(label, self.options.every, self.note)
+        return Sampler(label, self.options.every, self.note)
 
     def note(self, label: str, key: str, write: bool) -> None:
         """A call that was taken. No lock: what a thread adds to a list that was just fed is lost, for any key

@@ -31,7 +31,7 @@ from fencepost.hotkeys.scripts import MERGE, HotKey, Merged
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class TrackerContext:
     """Where a fleet's hot keys are: five keys in one slot."""
 
     keys: tuple[str, ...]
@@ -49,14 +49,14 @@ class Place:
         return await io.run(self.script(self.keys, ("", "", 0, 0, 0, most)))
 
 
-def place_of(namespace: str) -> Place:
+def tracker_context(namespace: str) -> TrackerContext:
     """Where the hot keys of a namespace are."""
     tag = f"{{{escape(namespace)}:hotkeys}}"
-    return Place(tuple(f"{tag}:{letter}" for letter in "nwrah"))
+    return TrackerContext(tuple(f"{tag}:{letter}" for letter in "nwrah"))
 
 
 async def tick(
-    io: Port, place: Place, process: str, meter: Meter, most: int
+    io: Port, place: TrackerContext, process: str, meter: Meter, most: int
 ) -> tuple[Report, Merged]:
     """One merge of one process: what it saw, and what the fleet did.
 

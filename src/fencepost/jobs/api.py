@@ -12,7 +12,7 @@ from fencepost.errors import Refused
 from fencepost.jobs import protocol
 from fencepost.jobs.handles import Asked, AsyncJobHandle, DeadJob, JobHandle, dead_job
 from fencepost.jobs.options import QueueOptions, TaskOptions, check_workers
-from fencepost.jobs.protocol import Added, New, Place
+from fencepost.jobs.protocol import Added, NewJob, QueueContext
 from fencepost.jobs.scripts import Figures
 from fencepost.jobs.task import Message, Task, Tasks, Timing, naming, when_after, when_at
 from fencepost.jobs.worker.api import AsyncWorker, Worker
@@ -154,7 +154,7 @@ class _Jobs:
         self.options = options
         self.tasks = Tasks()
         self._client = client
-        self._place = Place(name, job_keys(client.namespace, name), history=options.history)
+        self._place = QueueContext(name, job_keys(client.namespace, name), history=options.history)
         self._asked = Asked(client, self._place, self.tasks)
 
     def _make(
@@ -241,7 +241,7 @@ class AsyncJobs(_Jobs):
         )
         return decorator
 
-    async def _send(self, task: Any, new: protocol.New) -> AsyncJobHandle[Any]:
+    async def _send(self, task: Any, new: protocol.NewJob) -> AsyncJobHandle[Any]:
         [(verdict, id)] = await protocol.add(self._client.port, self._place, [new])
         return AsyncJobHandle(self._asked, id, verdict, task)
 
@@ -327,7 +327,7 @@ class Jobs(_Jobs):
         )
         return decorator
 
-    def _send(self, task: Any, new: protocol.New) -> JobHandle[Any]:
+    def _send(self, task: Any, new: protocol.NewJob) -> JobHandle[Any]:
         [(verdict, id)] = run_sync(protocol.add(self._client.port, self._place, [new]))
         return JobHandle(self._asked, id, verdict, task)
 
@@ -411,7 +411,7 @@ def _stored(ids: Iterable[str]) -> list[str]:
     return [bounded(id) for id in ids]
 
 
-def _batches(jobs: Sequence[New]) -> Iterable[Sequence[New]]:
+def _batches(jobs: Sequence[NewJob]) -> Iterable[Sequence[NewJob]]:
     """What goes in one call each: so many jobs, or so many bytes."""
     begin, size = 0, 0
     for at, job in enumerate(jobs):

@@ -14,11 +14,11 @@ from fencepost.errors import Refused, WaitTimeout
 from fencepost.jobs import protocol
 from fencepost.jobs.job import JobFailed
 from fencepost.jobs.options import check_wait
-from fencepost.jobs.protocol import Place
+from fencepost.jobs.protocol import QueueContext
 from fencepost.jobs.record import Unreadable, unpack, unpack_value
 from fencepost.jobs.scripts import Cancelling, Dead, JobStatus, Moved
 from fencepost.jobs.task import Task, Tasks, when_after, when_at
-from fencepost.wire.push.waiter import AsyncBell, SyncBell
+from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
 
 R = TypeVar("R")
 
@@ -26,7 +26,7 @@ R = TypeVar("R")
 class Asked:
     """How the handles of a queue reach the server."""
 
-    def __init__(self, client: Any, place: Place, tasks: Tasks) -> None:
+    def __init__(self, client: Any, place: QueueContext, tasks: Tasks) -> None:
         self.client = client
         self.place = place
         self.tasks = tasks
@@ -38,7 +38,7 @@ class Asked:
 
     def listener(self) -> Any:
         """Who hears for this process that jobs have ended."""
-        return self.client._lock_hub().listener  # noqa: SLF001  # a client's parts share it
+        return self.client.subscriber  # a client's parts share it
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,7 +212,7 @@ class AsyncJobHandle(_Handle[R]):
         """
         check_wait(wait)
         one, id = self._asked, self._known()
-        bell = AsyncBell(one.listener(), one.place.keys.channel, id) if wait > 0 else None
+        bell = AsyncWaiter(one.listener(), one.place.keys.channel, id) if wait > 0 else None
         sent = bool(self.verdict)
         seen = await protocol.ended(one.port, one.place, id, wait, bell, sent)  # type: ignore[arg-type]  # not rung at once
         return self._value(seen, wait)
@@ -250,7 +250,7 @@ class JobHandle(_Handle[R]):
     def result(self, *, wait: float = 0) -> R:
         check_wait(wait)
         one, id = self._asked, self._known()
-        bell = SyncBell(one.listener(), one.place.keys.channel, id) if wait > 0 else None
+        bell = SyncWaiter(one.listener(), one.place.keys.channel, id) if wait > 0 else None
         sent = bool(self.verdict)
         seen = run_sync(protocol.ended(one.port, one.place, id, wait, bell, sent))  # type: ignore[arg-type]  # not rung at once
         return self._value(seen, wait)

@@ -8,7 +8,7 @@ from typing import Any, Final
 from fencepost._core import commands
 from fencepost._core.keys import escape, unescape
 from fencepost._core.port import Port
-from fencepost.jobs.protocol import Place
+from fencepost.jobs.protocol import QueueContext
 from fencepost.jobs.record import Unreadable, unpack
 from fencepost.jobs.scripts import NONE, Counts, counts_of
 
@@ -85,7 +85,7 @@ class Entry:
         return max(self.began - self.due, 0.0) if self.began else 0.0
 
 
-async def history(io: Port, place: Place, id: str = "") -> list[Entry]:
+async def history(io: Port, place: QueueContext, id: str = "") -> list[Entry]:
     """What happened, in order, as far as it was kept (``history=`` of the queue).
 
     Args:
@@ -108,7 +108,9 @@ def _entry(line: str) -> Entry:
     return Entry(id, what, int(at) / 1000, int(due) / 1000, int(began) / 1000, int(epoch), worker)
 
 
-async def listed(io: Port, place: Place, state: str, most: int, first: int = 0) -> list[Listed]:
+async def listed(
+    io: Port, place: QueueContext, state: str, most: int, first: int = 0
+) -> list[Listed]:
     """Jobs of one state: those that come first, of the dead the latest."""
     keys = place.keys
     key = {"due": keys.due, "ready": keys.ready, "running": keys.claimed, "dead": keys.dead}[state]
@@ -160,13 +162,13 @@ def _name(key: str, prefix: str) -> str:
     return unescape(key[len(prefix) : key.rindex("}:")])
 
 
-async def workers(io: Port, place: Place) -> dict[str, float]:
+async def workers(io: Port, place: QueueContext) -> dict[str, float]:
     """Each worker that has been here lately, and when, in seconds of the server's clock."""
     found = await _scores(io, "ZRANGE", place.keys.alive, 0, -1)
     return {name: score / 1000 for name, score in found.items()}
 
 
-async def schedules(io: Port, place: Place) -> dict[str, float]:
+async def schedules(io: Port, place: QueueContext) -> dict[str, float]:
     """Each schedule, and up to when it has been looked at, in seconds of the server's clock."""
     found = await _scores(io, "ZRANGE", place.keys.schedules, 0, -1)
     return {name: score / 1000 for name, score in found.items()}

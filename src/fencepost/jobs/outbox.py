@@ -43,7 +43,7 @@ from sqlalchemy import (
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.functions import FunctionElement
 
-from fencepost._core.aio import to_its_end
+from fencepost._core.aio import run_to_completion
 from fencepost._core.keys import shorten, unescape
 from fencepost._core.port import run_sync
 from fencepost.errors import (
@@ -237,11 +237,11 @@ class _ThreadStore:
         self._store = _Store(engine)
 
     async def read(self, most: int) -> list[Row]:
-        found: list[Row] = await to_its_end(self._store.read, most)
+        found: list[Row] = await run_to_completion(self._store.read, most)
         return found
 
     async def delete(self, numbers: Sequence[int]) -> None:
-        await to_its_end(self._store.delete, numbers)
+        await run_to_completion(self._store.delete, numbers)
 
 
 # -- relays

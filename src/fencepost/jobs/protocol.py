@@ -24,12 +24,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 from fencepost._core import commands
 from fencepost._core.backoff import Backoff
 from fencepost._core.keys import JobKeys
-from fencepost._core.port import Port
+from fencepost._core.port import Port, Waiter
 from fencepost._core.script import Call
 from fencepost.errors import ClientClosed, Denied, OutcomeUnknown, Overloaded, Unavailable
 from fencepost.jobs.scripts import (
@@ -37,14 +37,14 @@ from fencepost.jobs.scripts import (
     VERDICTS,
     Cancelling,
     Dead,
+    EnqueueResult,
     Figures,
     JobStatus,
     Late,
     Moved,
     NotMoved,
-    Said,
+    PollResult,
     Scripts,
-    Turned,
 )
 
 LOOK: Final = 2.0
@@ -64,7 +64,7 @@ ENDED: Final = frozenset({"done", "cancelled", "dead", "gone"})
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class QueueContext:
     """One queue, as its protocols see it."""
 
     name: str
@@ -73,7 +73,7 @@ class Place:
     history: int = 0
 
 
-class New(NamedTuple):
+class NewJob(NamedTuple):
     """A job to add.
 
     Args:
@@ -117,7 +117,7 @@ class Ack(NamedTuple):
 
 
 @dataclass(slots=True)
-class Me:
+class WorkerIdentity:
     """A worker, as the server knows it.
 
     Args:
@@ -129,19 +129,6 @@ class Me:
     turn: int = 0
 
 
-class Bell(Protocol):
-    """Hears when a job has ended. A coroutine function each for loops, plain ones for threads."""
-
-    def listen(self) -> Any:
-        """Begin to listen; what is told after this is heard."""
-
-    def hear(self, seconds: float) -> Any:
-        """Return when told, or after so many seconds."""
-
-    def close(self) -> None:
-        """Listen no more."""
-
-
 def ms(seconds: float) -> int:
     """Whole milliseconds, never fewer than were meant."""
     return -int(-seconds * 1000 // 1)
@@ -150,7 +137,7 @@ def ms(seconds: float) -> int:
 # -- adding
 
 
-async def add(io: Port, place: Place, jobs: Sequence[New]) -> list[Added]:
+async def add(io: Port, place: QueueContext, jobs: Sequence[NewJob]) -> list[Added]:
     """Add jobs, each once, even where a reply is lost.
 
     Returns:
@@ -176,7 +163,7 @@ async def add(io: Port, place: Place, jobs: Sequence[New]) -> list[Added]:
     raise unknown or AssertionError
 
 
-def adding(place: Place, jobs: Sequence[New], again: bool = False) -> Call[Said]:
+def adding(place: QueueContext, jobs: Sequence[NewJob], again: bool = False) -> Call[EnqueueResult]:
     """The call that adds jobs; ``again`` once a reply to it was lost.
 
     What neighbours have in common is said once, and the server does it once.
@@ -208,7 +195,7 @@ def adding(place: Place, jobs: Sequence[New], again: bool = False) -> Call[Said]
     return place.scripts.add(names, words)
 
 
-def became(jobs: Sequence[New], said: Said) -> list[Added]:
+def became(jobs: Sequence[NewJob], said: EnqueueResult) -> list[Added]:
     """What the server said of each job."""
     others = iter(said.others)
     ids = [
@@ -221,7 +208,7 @@ def became(jobs: Sequence[New], said: Said) -> list[Added]:
 # -- one job
 
 
-async def cancel(io: Port, place: Place, job: str, running: bool) -> Cancelling:
+async def cancel(io: Port, place: QueueContext, job: str, running: bool) -> Cancelling:
     """Take a job out of the queue.
 
     Raises:
@@ -253,14 +240,14 @@ async def cancel(io: Port, place: Place, job: str, running: bool) -> Cancelling:
     raise unknown or AssertionError
 
 
-async def move(io: Port, place: Place, job: str, when: str) -> Moved | NotMoved:
+async def move(io: Port, place: QueueContext, job: str, when: str) -> Moved | NotMoved:
     """Give a job that waits another time."""
     keys = place.keys
     names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.wake, keys.history)
     return await io.run(place.scripts.move(names, (job, when, ms(LOOK))))
 
 
-async def look(io: Port, place: Place, job: str) -> JobStatus:
+async def look(io: Port, place: QueueContext, job: str) -> JobStatus:
     """Where a job is, and what became of it."""
     keys = place.keys
     names = (
@@ -271,7 +258,7 @@ async def look(io: Port, place: Place, job: str) -> JobStatus:
 
 
 async def ended(
-    io: Port, place: Place, job: str, wait: float, bell: Bell, was_sent: bool = True
+    io: Port, place: QueueContext, job: str, wait: float, bell: Waiter, was_sent: bool = True
 ) -> JobStatus:
     """Wait until a job has ended or was given up; where it is if it has not in that time."""
     deadline, listening = io.now() + wait, False
@@ -293,7 +280,7 @@ async def ended(
             await io.run(commands.hset(place.keys.head, "waits", until))
             seen = await look(io, place, job)
             if seen.state not in ENDED or coming:
-                await io.call(bell.hear, min(left, POLL))
+                await io.call(bell.wait, min(left, POLL))
     finally:
         if listening:
             bell.close()
@@ -303,8 +290,13 @@ async def ended(
 
 
 def turning(
-    place: Place, me: Me, room: int, acks: Sequence[Ack], limit: int = 0, most: int = PROMOTE
-) -> Call[Turned | Late]:
+    place: QueueContext,
+    me: WorkerIdentity,
+    room: int,
+    acks: Sequence[Ack],
+    limit: int = 0,
+    most: int = PROMOTE,
+) -> Call[PollResult | Late]:
     """The call of a worker's next turn; the same each time until ``me.turn`` is raised."""
     keys = place.keys
     words: list[Any] = [me.name, me.turn + 1, room, limit, max(most, room), ms(LOOK), ms(REMEMBER)]
@@ -316,8 +308,13 @@ def turning(
 
 
 async def turn(
-    io: Port, place: Place, me: Me, room: int, acks: Sequence[Ack], limit: int = 0
-) -> Turned | Late:
+    io: Port,
+    place: QueueContext,
+    me: WorkerIdentity,
+    room: int,
+    acks: Sequence[Ack],
+    limit: int = 0,
+) -> PollResult | Late:
     """Do a worker's next turn, and go on until the server has answered it.
 
     Args:
@@ -350,12 +347,14 @@ async def turn(
         return answer
 
 
-def knowing(place: Place, me: Me) -> Call[Any]:
+def knowing(place: QueueContext, me: WorkerIdentity) -> Call[Any]:
     """The call by which a worker says, before it runs them, that it knows of its claims."""
     return commands.raw("HSET", place.keys.known, me.name, me.turn)
 
 
-async def renew(io: Port, place: Place, me: Me, held: Sequence[tuple[str, int, float]]) -> str:
+async def renew(
+    io: Port, place: QueueContext, me: WorkerIdentity, held: Sequence[tuple[str, int, float]]
+) -> str:
     """Prolong claims.
 
     Args:
@@ -377,7 +376,7 @@ async def renew(io: Port, place: Place, me: Me, held: Sequence[tuple[str, int, f
 # -- for people
 
 
-async def dead_list(io: Port, place: Place, first: int, most: int) -> list[Dead]:
+async def dead_list(io: Port, place: QueueContext, first: int, most: int) -> list[Dead]:
     """Jobs that were given up, the latest first."""
     keys = place.keys
     return await io.run(
@@ -385,7 +384,7 @@ async def dead_list(io: Port, place: Place, first: int, most: int) -> list[Dead]
     )
 
 
-async def revive(io: Port, place: Place, jobs: Sequence[str]) -> int:
+async def revive(io: Port, place: QueueContext, jobs: Sequence[str]) -> int:
     """Run jobs again that were given up; how many were."""
     keys = place.keys
     names = (keys.bodies, keys.due, keys.ready, keys.counts, keys.unique, keys.dead)
@@ -393,19 +392,19 @@ async def revive(io: Port, place: Place, jobs: Sequence[str]) -> int:
     return await io.run(place.scripts.revive((*names, *more), jobs)) if jobs else 0
 
 
-async def discard(io: Port, place: Place, jobs: Sequence[str]) -> int:
+async def discard(io: Port, place: QueueContext, jobs: Sequence[str]) -> int:
     """Forget jobs that were given up; how many were."""
     keys = place.keys
     names = (keys.bodies, keys.counts, keys.dead)
     return await io.run(place.scripts.discard(names, jobs)) if jobs else 0
 
 
-async def pause(io: Port, place: Place, paused: bool) -> None:
+async def pause(io: Port, place: QueueContext, paused: bool) -> None:
     """Let no job begin any more, or let them begin again."""
     await io.run(place.scripts.pause((place.keys.head, place.keys.wake), (int(paused),)))
 
 
-async def count(io: Port, place: Place) -> Figures:
+async def count(io: Port, place: QueueContext) -> Figures:
     """How much there is."""
     keys = place.keys
     names = (keys.due, keys.ready, keys.claimed, keys.dead, keys.head)
@@ -418,3 +417,9 @@ def trusted(sent: float, lease: float) -> float:
     A tenth is left out: clocks run differently, and that of a server that takes over may be ahead.
     """
     return sent + lease * 0.9
+
+
+# Names from release 0.1.0.
+Place = QueueContext
+Me = WorkerIdentity
+New = NewJob

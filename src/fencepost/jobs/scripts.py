@@ -46,7 +46,7 @@ class Claim(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Turned:
+class PollResult:
     """A turn was done.
 
     Args:
@@ -71,7 +71,7 @@ class Late:
     """A later turn of this worker was here before; nothing was done."""
 
 
-class Said(NamedTuple):
+class EnqueueResult(NamedTuple):
     """What became of jobs that were to be added.
 
     Args:
@@ -175,7 +175,7 @@ def counts_of(text: bytes) -> Counts:
     return Counts(int(tries), int(crashes), int(unseen), why.decode(errors="replace"))
 
 
-def _turned(reply: list[Any]) -> Turned | Late:
+def _turned(reply: list[Any]) -> PollResult | Late:
     if reply[0] == b"LATE":
         return Late()
     said, wait_us = reply[1], reply[2]
@@ -189,7 +189,7 @@ def _turned(reply: list[Any]) -> Turned | Late:
     applied = () if said == b"-" else tuple([letter == 65 for letter in said])
     wait = None if wait_us < 0 else wait_us / 1e6
     late = int(reply[4]) / 1000
-    return Turned(applied, wait, int(reclaimed), claims, late, tuple(buried))
+    return PollResult(applied, wait, int(reclaimed), claims, late, tuple(buried))
 
 
 VERDICTS: Final[dict[str, str]] = {
@@ -202,9 +202,9 @@ VERDICTS: Final[dict[str, str]] = {
 """What became of a job that was to be added, by its letter."""
 
 
-def _said(reply: list[bytes]) -> Said:
+def _said(reply: list[bytes]) -> EnqueueResult:
     letters, *others = reply
-    return Said(letters.decode(), tuple([id.decode() for id in others]))
+    return EnqueueResult(letters.decode(), tuple([id.decode() for id in others]))
 
 
 def _cancelled(reply: list[bytes]) -> Cancelling:
@@ -262,8 +262,8 @@ def _paused(reply: list[bytes]) -> bool:
 class Scripts:
     """All scripts of a queue; tests put others in their place to see a guard matter."""
 
-    add: Script[Said]
-    turn: Script[Turned | Late]
+    add: Script[EnqueueResult]
+    turn: Script[PollResult | Late]
     renew: Script[str]
     cancel: Script[Cancelling]
     move: Script[Moved | NotMoved]

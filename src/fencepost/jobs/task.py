@@ -14,7 +14,7 @@ from fencepost._core.codec import as_model
 from fencepost._core.keys import bounded
 from fencepost.errors import Refused
 from fencepost.jobs.options import MAX_DELAY, TaskOptions, delay_of, ms_of
-from fencepost.jobs.protocol import New, ms
+from fencepost.jobs.protocol import NewJob, ms
 from fencepost.jobs.record import Unreadable, given_id, head, new_id, pack, unpack, words_of
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ class Message:
 
     __slots__ = ("new", "task")
 
-    def __init__(self, task: Task[..., Any], new: New) -> None:
+    def __init__(self, task: Task[..., Any], new: NewJob) -> None:
         self.task = task
         self.new = new
 
@@ -100,7 +100,7 @@ class Task(Generic[P, R]):
         when: str = "",
         id: str = "",
         remember: float = 0.0,
-    ) -> New:
+    ) -> NewJob:
         """The job of such arguments.
 
         Raises:
@@ -118,7 +118,7 @@ class Task(Generic[P, R]):
         record = top + pack(self.name, args, kwargs, self._most)
         # What is kept under an id that was used before may be of an earlier job.
         kept = self._kept and not id
-        return New(id or new_id(), when or self._when, record, self._moves, remember, kept)
+        return NewJob(id or new_id(), when or self._when, record, self._moves, remember, kept)
 
     def fit(
         self, args: list[Any], kwargs: dict[str, Any]
@@ -159,7 +159,7 @@ class Timing(Generic[P, R]):
         """A job of these arguments, for ``add_many``."""
         return Message(self.task, self._new(args, kwargs))
 
-    def _new(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> New:
+    def _new(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> NewJob:
         return self.task.new(args, kwargs, self._when, self._id, self._remember)
 
 

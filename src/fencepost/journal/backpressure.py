@@ -37,7 +37,7 @@ class Level(IntEnum):
 
 
 @dataclass(slots=True)
-class Pressure:
+class Backpressure:
     """What a process last saw.
 
     Args:
@@ -95,7 +95,7 @@ class Pressure:
         return range(begin, min(begin + _SHARDS_A_LOOK, self.shards))
 
 
-async def look(io: Port, shards: Sequence[Shard], pressure: Pressure) -> None:
+async def read_level(io: Port, shards: Sequence[Shard], pressure: Backpressure) -> None:
     """Read the figures of some shards, and judge anew."""
     pressure.next_look = io.now() + LOOK_EVERY  # before it is awaited: one look at a time
     numbers = pressure.some()

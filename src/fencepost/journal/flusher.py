@@ -15,8 +15,8 @@ from fencepost._core import commands
 from fencepost._core.backoff import Backoff
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
-from fencepost.journal.backpressure import Level, Pressure, look
-from fencepost.journal.protocol import TROUBLE, Flush, Shard, dirty_items, look_due
+from fencepost.journal.backpressure import Backpressure, Level, read_level
+from fencepost.journal.protocol import TROUBLE, Flush, Shard, dirty_items, read_due
 
 R = TypeVar("R")
 _TROUBLE: Final = Backoff(0.1, 5.0)
@@ -39,7 +39,7 @@ async def flush_forever(
     shards: Sequence[Shard],
     flush: Flush,
     stats: FlushStats[R],
-    pressure: Pressure,
+    pressure: Backpressure,
     stopped: Callable[[], bool],
 ) -> None:
     """Flush what is due in all shards until ``stopped()``; trouble is logged and waited out."""
@@ -48,8 +48,8 @@ async def flush_forever(
         wait, failed = _POLL, False
         try:
             if io.now() >= pressure.next_look:
-                await look(io, shards, pressure)
-            dues = await io.all([look_due(one) for one in shards])
+                await read_level(io, shards, pressure)
+            dues = await io.all([read_due(one) for one in shards])
         except FencepostError as error:
             dues, failed = [], True
             note(log, stats, error)
@@ -128,7 +128,7 @@ async def drain(
     return 0
 
 
-async def tell_left(shard: Shard, left: Awaitable[int]) -> None:
+async def log_unflushed(shard: Shard, left: Awaitable[int]) -> None:
     """Say what the end of a flusher leaves; it raises nothing, which would hide what its block raised."""
     try:
         items = await left
@@ -156,7 +156,7 @@ def log_of(shard: Shard) -> logging.Logger:
 
 
 def _progress(
-    log: logging.Logger, pressure: Pressure, shard: Shard, told: float, now: float
+    log: logging.Logger, pressure: Backpressure, shard: Shard, told: float, now: float
 ) -> float:
     """Tell how a recovery goes, every few seconds until nothing waits; when it was told last, or 0."""
     if not pressure.dirty:

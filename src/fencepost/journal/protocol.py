@@ -27,7 +27,7 @@ TROUBLE: Final = (Unavailable, OutcomeUnknown, Overloaded)
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class ShardEpoch:
     """What a caller knows of a shard: it is open at this epoch, on this server."""
 
     epoch: str
@@ -35,7 +35,7 @@ class Known:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class ShardId:
     """A shard's place at the source: ``scope`` names the journal, ``shard`` is one of ``shards``."""
 
     scope: str
@@ -47,11 +47,11 @@ class Epochs(Protocol):
     """The source's part of an opening; coroutine functions, or plain ones."""
 
     @property
-    def epoch(self) -> Callable[[Place], Any]:
+    def epoch(self) -> Callable[[ShardId], Any]:
         """A shard's epoch, 0 if it was never opened; None if the source can't hold one."""
 
     @property
-    def raise_epoch(self) -> Callable[[Place, int, int], Any]:
+    def raise_epoch(self) -> Callable[[ShardId, int, int], Any]:
         """Set a shard's epoch if it still is the one that was seen; whether it was."""
 
 
@@ -102,7 +102,7 @@ class Shard(Protocol):
     @property
     def name(self) -> str: ...
     @property
-    def together(self) -> Callable[[], Awaitable[Known | None]] | None:
+    def together(self) -> Callable[[], Awaitable[ShardEpoch | None]] | None:
         """Opens it for all callers of a process at once; None: each by itself."""
 
     @property
@@ -112,7 +112,7 @@ class Shard(Protocol):
     @property
     def keys(self) -> Keys: ...
     @property
-    def place(self) -> Place: ...
+    def place(self) -> ShardId: ...
     @property
     def store(self) -> Epochs: ...
     @property
@@ -133,7 +133,7 @@ def gave_up(shard: Shard, what: str) -> Overloaded:
 # -- open: a shard is born from the source, and only from there
 
 
-async def open_shard(io: Port, shard: Shard) -> Known | None:
+async def open_shard(io: Port, shard: Shard) -> ShardEpoch | None:
     """Make sure that the shard is open on this server; None if another process is at it: try again.
 
     One caller asks the source for all who come meanwhile. Hundreds who come first would else wait for
@@ -142,7 +142,7 @@ async def open_shard(io: Port, shard: Shard) -> Known | None:
     return await (shard.together() if shard.together is not None else open_now(io, shard))
 
 
-async def open_now(io: Port, shard: Shard, least: int = 0) -> Known | None:
+async def open_now(io: Port, shard: Shard, least: int = 0) -> ShardEpoch | None:
     """The same, for this caller. A new epoch is greater than ``least``, too."""
     # The source first: an opening record is right only if it equals what that said *before* it was read.
     epoch: int | None = await io.call(shard.store.epoch, shard.place)
@@ -154,7 +154,7 @@ async def open_now(io: Port, shard: Shard, least: int = 0) -> Known | None:
         )
     last = int(seen.epoch or 0)
     if seen.identity == seen.server and (epoch is None or seen.epoch == str(epoch)):
-        return Known(seen.epoch, seen.server)
+        return ShardEpoch(seen.epoch, seen.server)
     if epoch == 0 and seen.epoch:
         await _not_of_another(io, shard)
     epoch = epoch or 0
@@ -174,7 +174,7 @@ async def open_now(io: Port, shard: Shard, least: int = 0) -> Known | None:
         return None
     if shard.hook.listener is not None:
         shard.hook.listener(ShardOpened(shard.name, shard.place.shard, fresh, seen.epoch))
-    return Known(str(fresh), seen.server)
+    return ShardEpoch(str(fresh), seen.server)
 
 
 async def _not_of_another(io: Port, shard: Shard) -> None:
@@ -193,7 +193,7 @@ async def _not_of_another(io: Port, shard: Shard) -> None:
         )
 
 
-async def opened(io: Port, shard: Shard) -> Known:
+async def opened(io: Port, shard: Shard) -> ShardEpoch:
     """The same, until it is.
 
     Raises:
@@ -211,7 +211,7 @@ async def opened(io: Port, shard: Shard) -> Known:
 
 def claiming(
     shard: Shard,
-    known: Known,
+    known: ShardEpoch,
     script: Script[Closed | R],
     journals: Sequence[str],
     items: Sequence[str],
@@ -229,7 +229,7 @@ def claiming(
 async def claim(
     io: Port,
     shard: Shard,
-    known: Known,
+    known: ShardEpoch,
     script: Script[Closed | R],
     journals: Sequence[str],
     items: Sequence[str],
@@ -244,7 +244,7 @@ async def claim(
     return None if isinstance(claimed, Closed) else claimed
 
 
-def look_due(shard: Shard) -> Call[Due]:
+def read_due(shard: Shard) -> Call[Due]:
     """The call that asks which items of a shard are due, a batch at most."""
     options = shard.options
     longest_ms = max(1, round(max(options.flush_delay, options.claim_time) * 1000))
@@ -272,3 +272,8 @@ async def all_dirty(io: Port, shard: Shard) -> list[str]:
 Flush = Callable[[int, Sequence[str]], Awaitable[Any]]
 """Flushes some items of a shard, by its number; its report says how many ``entries`` it read and how many
 of them are ``stuck``: still in the journal, since the source refused them."""
+
+
+# Names from release 0.1.0.
+Place = ShardId
+Known = ShardEpoch

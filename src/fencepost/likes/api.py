@@ -9,12 +9,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from fencepost._core.aio import AsyncPort
-from fencepost._core.group_commit import AsyncGroup, Group
+from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit
 from fencepost._core.port import run_sync
 from fencepost.errors import Unavailable
 from fencepost.journal.background import in_a_task, in_a_thread
-from fencepost.journal.flusher import FlushStats, drain_all, tell_left
-from fencepost.journal.protocol import Known
+from fencepost.journal.flusher import FlushStats, drain_all, log_unflushed
+from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.base import AuditReport, Backlog, Durability, ItemT, LikesBase
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol import lifecycle as lives
@@ -82,18 +82,18 @@ class AsyncLikes(LikesBase):
         self._io, self._client = client.port, client
         self._asking = _Asking(client.port, self.options.load_limit)
         self._groups_of = [
-            AsyncGroup(partial(self._commit_group, self._io, number), _GROUP_MAX, _PATIENCE)
+            AsyncGroupCommit(partial(self._commit_group, self._io, number), _GROUP_MAX, _PATIENCE)
             for number in range(self.options.shards)
         ]
         self._openings = [
-            AsyncGroup(partial(self._open_group, self._asking, number), _GROUP_MAX)
+            AsyncGroupCommit(partial(self._open_group, self._asking, number), _GROUP_MAX)
             for number in range(self.options.shards)
         ]
-        self._lookups: AsyncGroup[str, bool] = AsyncGroup(
+        self._lookups: AsyncGroupCommit[str, bool] = AsyncGroupCommit(
             partial(self._look_up, self._io), _GROUP_MAX
         )
 
-    async def _open_together(self, number: int) -> Known | None:
+    async def _open_together(self, number: int) -> ShardEpoch | None:
         limit = self.options.load_limit
         try:
             return await self._openings[number].join(None, limit)
@@ -338,7 +338,7 @@ class AsyncLikes(LikesBase):
             async with in_a_task(self.name, self._work(self._io)):
                 yield self._flushing
         finally:
-            await tell_left(self._shards[0], self.drain(drain))
+            await log_unflushed(self._shards[0], self.drain(drain))
 
 
 class Likes(LikesBase):
@@ -350,21 +350,21 @@ class Likes(LikesBase):
         super().__init__(client, name, store=store, options=options)
         self._io, self._client = client.port, client
         self._groups_of = [
-            Group(partial(self._commit_now, number), _GROUP_MAX, _PATIENCE)
+            GroupCommit(partial(self._commit_now, number), _GROUP_MAX, _PATIENCE)
             for number in range(self.options.shards)
         ]
-        self._openings: list[Group[None, Known | None]] = [
-            Group(partial(self._open_now, number), _GROUP_MAX)
+        self._openings: list[GroupCommit[None, ShardEpoch | None]] = [
+            GroupCommit(partial(self._open_now, number), _GROUP_MAX)
             for number in range(self.options.shards)
         ]
-        self._lookups: Group[str, bool] = Group(
+        self._lookups: GroupCommit[str, bool] = GroupCommit(
             lambda items: run_sync(self._look_up(self._io, items)), _GROUP_MAX
         )
 
-    def _open_now(self, number: int, callers: Sequence[None]) -> list[Known | None]:
+    def _open_now(self, number: int, callers: Sequence[None]) -> list[ShardEpoch | None]:
         return run_sync(self._open_group(self._io, number, callers))
 
-    async def _open_together(self, number: int) -> Known | None:
+    async def _open_together(self, number: int) -> ShardEpoch | None:
         return self._openings[number].join(None, _OPEN)
 
     async def _is_there(self, item: str) -> bool:
@@ -476,4 +476,4 @@ class Likes(LikesBase):
             with in_a_thread(self.name, self._work(self._io)):
                 yield self._flushing
         finally:
-            run_sync(tell_left(self._shards[0], self._drain(drain)))
+            run_sync(log_unflushed(self._shards[0], self._drain(drain)))

@@ -17,12 +17,12 @@ from uuid import UUID
 
 from fencepost._core import commands, keys
 from fencepost._core.port import OtherServer, Port
-from fencepost._core.sampling import Tap
+from fencepost._core.sampling import Sampler
 from fencepost.errors import FencepostError, Overloaded, Refused, UnknownItem
 from fencepost.journal.background import Work
-from fencepost.journal.backpressure import Level, Pressure, look, score_of
+from fencepost.journal.backpressure import Backpressure, Level, read_level, score_of
 from fencepost.journal.flusher import FlushStats, flush_forever
-from fencepost.journal.protocol import Place, all_dirty, open_now
+from fencepost.journal.protocol import ShardId, all_dirty, open_now
 from fencepost.likes.batching import MOST, Together
 from fencepost.likes.ledger import Knowledge, Ledger, report_lost
 from fencepost.likes.options import LikeOptions
@@ -35,17 +35,17 @@ from fencepost.likes.protocol.lists import Page
 from fencepost.likes.protocol.shard import Allowance
 from fencepost.likes.protocol.state import (
     FlushReport,
-    Known,
     LikeResult,
     LikeStatus,
     Shard,
+    ShardEpoch,
     dirty_items,
 )
 from fencepost.likes.scripts import read_version
 from fencepost.likes.stats import Figures
 from fencepost.likes.store import Id, LikeStore, Poisoned
 from fencepost.observe import OnceAMinute
-from fencepost.wire.replication import Copies
+from fencepost.wire.replication import ReplicationRequirement
 
 if TYPE_CHECKING:
     from fencepost.client import AsyncClient, Client
@@ -107,7 +107,7 @@ class LikesBase(ABC):
             Shard(
                 name,
                 keys.like_shard(client.namespace, name, number),
-                Place(scope, number, count),
+                ShardId(scope, number, count),
                 store,
                 self.options,
                 hook,
@@ -118,7 +118,7 @@ class LikesBase(ABC):
             )
             for number in range(count)
         ]
-        self._tap: Tap | None = client.taps.add(self, f"likes:{keys.escape(name)}")
+        self._tap: Sampler | None = client.taps.add(self, f"likes:{keys.escape(name)}")
         self._joins = [partial(self._joined, number) for number in range(count)]
         self._known = Knowledge(count, self._reopened)
         self._ledger = Ledger(count)
@@ -127,18 +127,18 @@ class LikesBase(ABC):
         self._flushing = FlushStats(FlushReport())
         self._sets = self._changes = self._groups = 0
         self._together = Together(MOST)
-        self._pressure = Pressure(self.options, count)
-        self._copies = Copies(
+        self._pressure = Backpressure(self.options, count)
+        self._copies = ReplicationRequirement(
             self.options.replicas, self.options.replicated, self.options.replicated_wait
         )
 
     @abstractmethod
-    async def _open_together(self, number: int) -> Known | None:
+    async def _open_together(self, number: int) -> ShardEpoch | None:
         """Open a shard; all who wait for that share it."""
 
     async def _open_group(
         self, io: Port, number: int, callers: Sequence[None]
-    ) -> list[Known | None]:
+    ) -> list[ShardEpoch | None]:
         return [await open_now(io, self._shards[number])] * len(callers)
 
     @abstractmethod
@@ -222,7 +222,7 @@ class LikesBase(ABC):
         if self._tap is not None:
             self._tap.see(key, True)
         shard = self._shards[number]
-        known: Known | None = self._known[number] or await self._opened(io, number)
+        known: ShardEpoch | None = self._known[number] or await self._opened(io, number)
         if self._pressure.level and self._pressure.level is Level.REFUSE:
             await self._look(io)
             if self._pressure.level is Level.REFUSE:
@@ -265,7 +265,7 @@ class LikesBase(ABC):
         # The fullest: there another database is refused, if that is what we were given.
         await self._opened(io, waiting.index(max(waiting)))
 
-    async def _opened(self, io: Port, number: int) -> Known:
+    async def _opened(self, io: Port, number: int) -> ShardEpoch:
         """What is known of a shard, and kept, whatever the call that asks for it ends with."""
         known = self._known[number]
         if known is None:
@@ -277,11 +277,11 @@ class LikesBase(ABC):
         """See now and then how much waits for SQL."""
         if io.now() >= self._pressure.next_look:
             with contextlib.suppress(FencepostError):  # what this is beside will tell
-                await look(io, self._shards, self._pressure)
+                await read_level(io, self._shards, self._pressure)
 
     async def _slow_down(
-        self, io: Port, number: int, known: Known | None, wanted: Wanted
-    ) -> tuple[LikeResult | None, Known | None]:
+        self, io: Port, number: int, known: ShardEpoch | None, wanted: Wanted
+    ) -> tuple[LikeResult | None, ShardEpoch | None]:
         """Under pressure a caller waits for a commit; None where there is none to be had."""
         if io.now() < self._pressure.no_join_before:
             return None, known

@@ -1,6 +1,7 @@
 """Likes of one item that come together go together: one script call for all that a tick of the loop brings.
 
-Each gets the answer that it would have got alone, in the order in which they came: see ``Crowds`` for who waits for
+Each gets the answer that it would have got alone, in the order in which they came: see
+``TickBatcher`` for who waits for
 whom, and ``set_many.lua`` for the order.
 """
 
@@ -10,8 +11,8 @@ from collections.abc import Awaitable, Sequence
 from typing import Final, NamedTuple
 
 from fencepost._core.port import Port
-from fencepost._core.tick_batch import Crowds
-from fencepost.journal.protocol import Known
+from fencepost._core.tick_batch import TickBatcher
+from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.protocol.state import Shard, put_alone, put_together
 from fencepost.likes.scripts import SetAnswer
 
@@ -24,17 +25,17 @@ class _Like(NamedTuple):
 
     io: Port
     shard: Shard
-    known: Known
+    known: ShardEpoch
     item: str
     who: str
     want: str
 
 
-class Together(Crowds[tuple[str, str, str], _Like, SetAnswer]):
+class Together(TickBatcher[tuple[str, str, str], _Like, SetAnswer]):
     """What the callers of one like cache want, by item, and by the shard's epoch and server as they know them."""
 
     def put(
-        self, io: Port, shard: Shard, known: Known, item: str, who: str, want: str
+        self, io: Port, shard: Shard, known: ShardEpoch, item: str, who: str, want: str
     ) -> Awaitable[SetAnswer]:
         """See ``protocol.Put``."""
         place = (item, known.epoch, known.server)

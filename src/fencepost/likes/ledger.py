@@ -18,7 +18,7 @@ from fencepost._core import commands
 from fencepost._core.keys import field_of
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
-from fencepost.likes.protocol.state import Known, Shard
+from fencepost.likes.protocol.state import Shard, ShardEpoch
 from fencepost.likes.scripts import read_version
 from fencepost.likes.store import Inspected
 from fencepost.observe import LikesLost
@@ -31,7 +31,7 @@ Told = OrderedDict[tuple[str, str], str]
 """The newest version that was answered, by item and user."""
 
 
-class Knowledge(list[Known | None]):
+class Knowledge(list[ShardEpoch | None]):
     """What is known of each shard; tells when one was opened at another epoch than before."""
 
     def __init__(self, shards: int, reopened: Callable[[int], None]) -> None:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID
 
-from fencepost.journal.protocol import Place
+from fencepost.journal.protocol import ShardId
 
 Id = int | str | UUID
 NO_TIME: Final = -62_135_596_800_000_000
@@ -162,7 +162,7 @@ class Ids(Protocol):
 class LikeStore(Ids, Protocol):
     """The database side of a like cache; ``fencepost.likes.SqlLikes`` is one."""
 
-    def epoch(self, place: Place) -> int | Awaitable[int]:
+    def epoch(self, place: ShardId) -> int | Awaitable[int]:
         """The shard's epoch; 0 if it was never opened.
 
         Raises:
@@ -170,12 +170,12 @@ class LikeStore(Ids, Protocol):
         """
         ...
 
-    def raise_epoch(self, place: Place, seen: int, epoch: int) -> bool | Awaitable[bool]:
+    def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool | Awaitable[bool]:
         """Set the shard's epoch, and its fence to 0, if it still is ``seen``; whether it was."""
         ...
 
     def snapshot(
-        self, place: Place, item: Id, user: Id | None, full_max: int
+        self, place: ShardId, item: Id, user: Id | None, full_max: int
     ) -> Snapshot | Awaitable[Snapshot]:
         """Read epoch, count, the user's row and (up to ``full_max``) all likers in one snapshot.
 
@@ -210,7 +210,7 @@ class LikeStore(Ids, Protocol):
 
     def inspect(
         self,
-        place: Place,
+        place: ShardId,
         epoch: int,
         fence: int | None,
         item: Id,
@@ -225,12 +225,12 @@ class LikeStore(Ids, Protocol):
         """
         ...
 
-    def remove_item(self, place: Place, item: Id) -> int | Awaitable[int]:
+    def remove_item(self, place: ShardId, item: Id) -> int | Awaitable[int]:
         """Delete an item's likes and its row; how many likes it had."""
         ...
 
     def commit(
-        self, place: Place, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed | Awaitable[Committed]:
         """Apply a claimed batch in one transaction, unless a newer fence or epoch stands there.
 
@@ -242,7 +242,7 @@ class LikeStore(Ids, Protocol):
         ...
 
     def poison(
-        self, place: Place, limit: int, pair: tuple[Id, Id] | None = None
+        self, place: ShardId, limit: int, pair: tuple[Id, Id] | None = None
     ) -> Sequence[Poisoned] | Awaitable[Sequence[Poisoned]]:
         """What was set aside of a like cache (of all its shards), the newest first.
 
@@ -251,7 +251,11 @@ class LikeStore(Ids, Protocol):
         ...
 
     def forget_poison(
-        self, place: Place, item: Id | None, user: Id | None
+        self, place: ShardId, item: Id | None, user: Id | None
     ) -> Awaitable[None] | None:
         """Delete what was set aside of an item that was deleted, or of a user who left: one is None."""
         ...
+
+
+# Names from release 0.1.0.
+Place = ShardId

@@ -18,11 +18,18 @@ from fencepost.lock.lease.api import AsyncLease, Lease
 from fencepost.lock.lease.renewer import straggling
 from fencepost.lock.options import LeaseOptions, check_floor, check_wait
 from fencepost.lock.ownership import Inside, caller
-from fencepost.lock.protocol import OVERTAKES, Ask, Ending, Grant, Place, Tried
-from fencepost.wire.push.waiter import AsyncBell, SyncBell
+from fencepost.lock.protocol import (
+    OVERTAKES,
+    AcquireAttempt,
+    AcquireCleanup,
+    AcquireRequest,
+    Grant,
+    LockTarget,
+)
+from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
 
 if TYPE_CHECKING:
-    from fencepost.lock.services import Hub
+    from fencepost.lock.services import LockServices
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -36,16 +43,18 @@ class Taker(ABC):
         self._client: Any = client
         self._inside = Inside()
 
-    def _hub(self) -> Hub:
-        hub: Hub = self._client._lock_hub()  # noqa: SLF001  # a client's parts share it
+    def _hub(self) -> LockServices:
+        hub: LockServices = self._client.lock_services()  # a client's parts share it
         return hub
 
-    def _ask(self, hub: Hub, wait: float | None, floor: int, insists: bool) -> Ask:
+    def _ask(
+        self, hub: LockServices, wait: float | None, floor: int, insists: bool
+    ) -> AcquireRequest:
         options = self.options
         if wait is not None:
             check_wait(wait)
         check_floor(floor)
-        return Ask(
+        return AcquireRequest(
             token(),
             options.owner or hub.owner,
             options.ttl,
@@ -56,11 +65,17 @@ class Taker(ABC):
         )
 
     def _granted(
-        self, lease: type[Any], hub: Hub, place: Place, ask: Ask, grant: Grant, tried: Tried
+        self,
+        lease: type[Any],
+        hub: LockServices,
+        place: LockTarget,
+        ask: AcquireRequest,
+        grant: Grant,
+        tried: AcquireAttempt,
     ) -> Any:
         attempt = grant.attempt or ask.attempt
         for other in tried.abandoned:  # it was tried under other names, too
-            hub.keeper.end(Ending(place, other), straggling(ask.ttl))
+            hub.keeper.end(AcquireCleanup(place, other), straggling(ask.ttl))
         return lease(
             hub.keeper,
             self._client.port,
@@ -73,10 +88,12 @@ class Taker(ABC):
             tried,
         )
 
-    def _give_up(self, hub: Hub, place: Place, ask: Ask, tried: Tried) -> None:
+    def _give_up(
+        self, hub: LockServices, place: LockTarget, ask: AcquireRequest, tried: AcquireAttempt
+    ) -> None:
         """Whatever became of the attempt, nothing of it stays; by somebody who can't be cancelled."""
         for attempt in tried.left(ask.attempt):
-            hub.keeper.end(Ending(place, attempt), straggling(ask.ttl))
+            hub.keeper.end(AcquireCleanup(place, attempt), straggling(ask.ttl))
 
     @abstractmethod
     def _again(self, who: Any) -> Any:
@@ -98,11 +115,11 @@ class AsyncTaker(Taker):
     """On loops."""
 
     async def _take(
-        self, place: Place, wait: float | None, floor: int, insists: bool = True
+        self, place: LockTarget, wait: float | None, floor: int, insists: bool = True
     ) -> AsyncLease:
         hub = self._hub()
         ask, tried = self._ask(hub, wait, floor, insists), place.new_tried()
-        bell = AsyncBell(hub.listener, place.keys.channel, ask.attempt)
+        bell = AsyncWaiter(hub.listener, place.keys.channel, ask.attempt)
         try:
             grant = await place.acquire(self._client.port, ask, bell, tried)
             lease: AsyncLease = self._granted(AsyncLease, hub, place, ask, grant, tried)
@@ -173,15 +190,15 @@ class _LateBell:
 
     def __init__(self, *where: Any) -> None:
         self._where = where
-        self._bell: SyncBell | None = None
+        self._bell: SyncWaiter | None = None
 
     def listen(self) -> None:
-        bell = self._bell = SyncBell(*self._where)
+        bell = self._bell = SyncWaiter(*self._where)
         bell.listen()
 
-    def hear(self, seconds: float) -> None:
+    def wait(self, seconds: float) -> None:
         assert self._bell is not None  # noqa: S101  # it listens
-        self._bell.hear(seconds)
+        self._bell.wait(seconds)
 
     def close(self) -> None:
         if self._bell is not None:  # a signal may have come before
@@ -191,7 +208,9 @@ class _LateBell:
 class SyncTaker(Taker):
     """In threads; see ``AsyncTaker``."""
 
-    def _take(self, place: Place, wait: float | None, floor: int, insists: bool = True) -> Lease:
+    def _take(
+        self, place: LockTarget, wait: float | None, floor: int, insists: bool = True
+    ) -> Lease:
         hub = self._hub()
         ask, tried = self._ask(hub, wait, floor, insists), place.new_tried()
         bell = _LateBell(hub.listener, place.keys.channel, ask.attempt)

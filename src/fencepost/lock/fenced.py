@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from fencepost._core.fenced import Fenced, refusal
 from fencepost._core.keys import gate_of
-from fencepost._core.script import Call, Script, Word, load_script
+from fencepost._core.script import Argument, Call, Script, load_script
 from fencepost.errors import Refused, ServerError
 
 
@@ -41,7 +41,7 @@ def milliseconds(name: str, seconds: float | None) -> int:
 
 
 def fenced_set(
-    key: str, value: Word, lease: Fenced, ttl: float | None, remember: float | None
+    key: str, value: Argument, lease: Fenced, ttl: float | None, remember: float | None
 ) -> Call[None]:
     """The call of ``AsyncClient.fenced_set``."""
     remember_ms, ttl_ms = milliseconds("remember", remember), milliseconds("ttl", ttl)
@@ -69,7 +69,7 @@ class Gated:
         self,
         lease: Fenced,
         keys: Sequence[str],
-        args: Sequence[Word],
+        args: Sequence[Argument],
         gate: str | None,
         remember: float | None,
     ) -> Call[Any]:
@@ -101,7 +101,7 @@ class AsyncFencedScript:
         self,
         lease: Fenced,
         keys: Sequence[str],
-        args: Sequence[Word] = (),
+        args: Sequence[Argument] = (),
         *,
         gate: str | None = None,
         remember: float | None = None,
@@ -141,13 +141,13 @@ class FencedScript:
         self,
         lease: Fenced,
         keys: Sequence[str],
-        args: Sequence[Word] = (),
+        args: Sequence[Argument] = (),
         *,
         gate: str | None = None,
         remember: float | None = None,
     ) -> Any:
         call = self._script.call(lease, keys, args, gate, remember)
         try:
-            return self._client._server.run(call)  # noqa: SLF001
+            return self._client.transport().run(call)
         except ServerError as error:
             raise told(error) from None

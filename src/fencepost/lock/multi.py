@@ -16,15 +16,14 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from fencepost._core.aio import clock
 from fencepost.errors import FencepostError, LockTimeout, Refused
-from fencepost.lock.lease.cancel import Guard
-from fencepost.lock.lease.state import report
+from fencepost.lock.lease.cancel import CancelOnLoss
+from fencepost.lock.lease.state import LeaseState, report
 from fencepost.lock.ownership import Inside, caller
 
 if TYPE_CHECKING:
-    from fencepost.lock.lease.state import Held
     from fencepost.lock.mutex import AsyncLease, AsyncLock, Lease, Lock
 
-L = TypeVar("L", bound="Held")
+L = TypeVar("L", bound="LeaseState")
 
 
 def ordered(names: Iterable[str]) -> tuple[str, ...]:
@@ -116,7 +115,7 @@ def _left(wait: float, deadline: float, held: dict[str, Any]) -> float:
 class AsyncLeases(_Leases["AsyncLease"]):
     """Leases on several locks, by name: ``leases["a"].fence``."""
 
-    _guard: Guard | None = None
+    _guard: CancelOnLoss | None = None
 
     async def release(self) -> bool:
         """Give all back, the last one first.
@@ -142,7 +141,7 @@ class AsyncLeases(_Leases["AsyncLease"]):
         if self._guard is not None:
             raise Refused(f"the leases on {self.name} guard a body already")
         self.check()
-        self._guard = Guard(self)
+        self._guard = CancelOnLoss(self)
         return self
 
     async def __aexit__(

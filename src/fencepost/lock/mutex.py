@@ -10,7 +10,7 @@ from fencepost.errors import LockTimeout, Refused
 from fencepost.lock.base import AsyncTaker, SyncTaker, Taker
 from fencepost.lock.lease.api import AsyncLease, Lease
 from fencepost.lock.options import LockOptions
-from fencepost.lock.protocol import Place
+from fencepost.lock.protocol import LockTarget
 from fencepost.lock.scripts import Holder
 
 if TYPE_CHECKING:
@@ -33,14 +33,14 @@ class _Lock(Taker):
         client: AsyncClient | Client | AsyncQuorum | Quorum,
         name: str,
         options: LockOptions,
-        place: Place | None = None,
+        place: LockTarget | None = None,
     ) -> None:
         super().__init__(client, name, options)
         if place is None and options.after_restart == "wait":
             from fencepost.lock.quorum.single import ground
 
             self._client, place = ground(client, name, options)
-        self._place = place or Place(name, lock_keys(client.namespace, name))
+        self._place = place or LockTarget(name, lock_keys(client.namespace, name))
 
     def _again(self, who: Any) -> Any:
         held = self._inside.held_by(who)

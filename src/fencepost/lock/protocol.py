@@ -27,22 +27,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from fencepost._core.backoff import Backoff
 from fencepost._core.keys import LockKeys
-from fencepost._core.port import Port
-from fencepost._core.script import Call, Word
+from fencepost._core.port import Port, Waiter
+from fencepost._core.script import Argument, Call
 from fencepost.errors import ClientClosed, LeaseLost, LockTimeout, OutcomeUnknown, Unavailable
 from fencepost.lock.scripts import (
     SCRIPTS,
+    Acquired,
+    Busy,
     Ended,
-    Held,
     Holder,
     Lost,
     Renewed,
     Scripts,
-    Taken,
     Undone,
 )
 
@@ -61,7 +61,7 @@ _APART: Final = 0.005
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class LockTarget:
     """One lock on one server, as its protocols see it; a quorum's has the same verbs."""
 
     name: str
@@ -75,7 +75,7 @@ class Place:
         """How much of it a lease takes."""
         return 1
 
-    def take(self, ask: Ask) -> Call[Any]:
+    def take(self, ask: AcquireRequest) -> Call[Any]:
         """The call that takes it; the same each time."""
         keys = self.keys
         return self.scripts.acquire(
@@ -105,12 +105,14 @@ class Place:
 
     # -- what is done with it
 
-    def acquire(self, io: Any, ask: Ask, bell: Bell, tried: Tried) -> Coroutine[Any, Any, Grant]:
+    def acquire(
+        self, io: Any, ask: AcquireRequest, bell: Waiter, tried: AcquireAttempt
+    ) -> Coroutine[Any, Any, Grant]:
         """Take it; see ``acquire``."""
         return acquire(io, self, ask, bell, tried)
 
     def release(
-        self, io: Any, attempt: str, tried: Tried, end: Callable[[], None]
+        self, io: Any, attempt: str, tried: AcquireAttempt, end: Callable[[], None]
     ) -> Coroutine[Any, Any, bool]:
         """Give it back; see ``release``."""
         return release(io, self, attempt, tried, end)
@@ -127,13 +129,13 @@ class Place:
         found = await io.run(call)
         return found if isinstance(found, Holder) else None
 
-    def new_tried(self) -> Tried:
+    def new_tried(self) -> AcquireAttempt:
         """What an attempt begins with."""
-        return Tried()
+        return AcquireAttempt()
 
 
 @dataclass(slots=True)  # not frozen, which would cost 2 µs a pair
-class Ask:
+class AcquireRequest:
     """What one attempt asks for.
 
     Args:
@@ -156,7 +158,7 @@ class Ask:
 
 
 @dataclass(slots=True)
-class Tried:
+class AcquireAttempt:
     """What an attempt may have left behind; read by whoever stops it from outside.
 
     Args:
@@ -182,26 +184,13 @@ class Grant:
         fence: Greater than every one drawn before.
         sent: When the request was sent.
         until: When the lease must not be trusted any more.
-        attempt: Under which name, if not that of the ``Ask``.
+        attempt: Under which name, if not that of the ``AcquireRequest``.
     """
 
     fence: int
     sent: float
     until: float
     attempt: str = ""
-
-
-class Bell(Protocol):
-    """Hears when a waiter is called. A coroutine function each for loops, plain ones for threads."""
-
-    def listen(self) -> Any:
-        """Begin to listen; what is called after this is heard."""
-
-    def hear(self, seconds: float) -> Any:
-        """Return when called, or after so many seconds."""
-
-    def close(self) -> None:
-        """Listen no more."""
 
 
 def drift(ttl: float) -> float:
@@ -221,7 +210,9 @@ _REMEMBER_MS: Final = ms(REMEMBER)
 # -- taking
 
 
-async def acquire(io: Port, place: Place, ask: Ask, bell: Bell, tried: Tried) -> Grant:
+async def acquire(
+    io: Port, place: LockTarget, ask: AcquireRequest, bell: Waiter, tried: AcquireAttempt
+) -> Grant:
     """Take a lock. If this raises and ``tried.open`` is set, ``undo`` the attempt.
 
     Args:
@@ -258,7 +249,7 @@ async def acquire(io: Port, place: Place, ask: Ask, bell: Bell, tried: Tried) ->
                     raise
                 await io.sleep(RETRY.delay(failures, io.chance()))
                 continue
-            if isinstance(answer, Taken):
+            if isinstance(answer, Acquired):
                 until = sent + ask.ttl - drift(ask.ttl)
                 if io.now() < until:
                     return Grant(answer.fence, sent, until)
@@ -281,26 +272,26 @@ async def acquire(io: Port, place: Place, ask: Ask, bell: Bell, tried: Tried) ->
                 listening = True
                 await io.call(bell.listen)
                 continue
-            await io.call(bell.hear, pause(answer, left))
+            await io.call(bell.wait, pause(answer, left))
     finally:
         if listening:
             bell.close()
 
 
-def words(ask: Ask) -> tuple[Word, ...]:
+def words(ask: AcquireRequest) -> tuple[Argument, ...]:
     """What an attempt says to the script that takes a lock or a share."""
     stay = _STAY_MS if ask.wait > 0 else 0
     return (ask.attempt, ask.owner, ms(ask.ttl), ask.floor, ask.overtakes, stay, _REMEMBER_MS)
 
 
-def pause(held: Held, left: float) -> float:
+def pause(held: Busy, left: float) -> float:
     """Seconds until a waiter looks again by itself: never beyond the holder's lease."""
     # Those behind look a little later, so that the end of a lease sends no crowd to the server.
     apart = min(held.ahead, 20) * _APART
     return max(min(left, STAY / 3, max(held.left_ms, 0) / 1000 + _SOON + apart), _SOON)
 
 
-def timed_out(place: Place, ask: Ask, held: Held) -> LockTimeout:
+def timed_out(place: LockTarget, ask: AcquireRequest, held: Busy) -> LockTimeout:
     """Says who holds the lock, and for how long."""
     remaining = max(held.left_ms, 0) / 1000
     who = (
@@ -321,7 +312,7 @@ def timed_out(place: Place, ask: Ask, held: Held) -> LockTimeout:
 class Renewal:
     """A lease that is due: prolong it to ``ttl`` seconds from now."""
 
-    place: Place
+    place: LockTarget
     attempt: str
     ttl: float
     owner: str = ""
@@ -329,15 +320,15 @@ class Renewal:
 
 
 @dataclass(frozen=True, slots=True)
-class Ending:
+class AcquireCleanup:
     """An attempt that must leave nothing behind."""
 
-    place: Place
+    place: LockTarget
     attempt: str
 
 
 async def tend(
-    io: Port, renewals: Sequence[Renewal], endings: Sequence[Ending]
+    io: Port, renewals: Sequence[Renewal], endings: Sequence[AcquireCleanup]
 ) -> list[Renewed | Lost | Undone]:
     """Prolong leases and end attempts, in one write.
 
@@ -358,7 +349,7 @@ async def tend(
 
 
 async def release(
-    io: Port, place: Place, attempt: str, tried: Tried, end: Callable[[], None]
+    io: Port, place: LockTarget, attempt: str, tried: AcquireAttempt, end: Callable[[], None]
 ) -> bool:
     """Give a lock back.
 
@@ -391,7 +382,7 @@ async def release(
         return unknown or not isinstance(answer, Lost)
 
 
-async def undo(io: Port, one: Ending, tries: int = 10) -> bool:
+async def undo(io: Port, one: AcquireCleanup, tries: int = 10) -> bool:
     """End an attempt, whatever became of it; tried a few times.
 
     Returns:

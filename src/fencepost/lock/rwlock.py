@@ -11,7 +11,7 @@ from fencepost.lock.lease.api import AsyncLease, Lease
 from fencepost.lock.options import LeaseOptions, check_fence
 from fencepost.lock.ownership import Inside
 from fencepost.lock.scripts import Holder
-from fencepost.lock.shared import READERS, SharePlace, reading, writing
+from fencepost.lock.shared import READERS, SharedTarget, reading, writing
 
 if TYPE_CHECKING:
     from fencepost.client import AsyncClient, Client
@@ -36,7 +36,7 @@ class _Side(Taker):
         self,
         client: AsyncClient | Client,
         options: LeaseOptions,
-        place: SharePlace,
+        place: SharedTarget,
         inside: Inside,
     ) -> None:
         super().__init__(client, place.name, options)
@@ -48,7 +48,7 @@ class _Side(Taker):
             raise Refused(f"{self.name!r}: {_AGAIN[_mode(lease.place), _mode(self._place)]}")
 
 
-def _mode(place: SharePlace) -> str:
+def _mode(place: SharedTarget) -> str:
     return "read" if place.rank == READERS else "write"
 
 

@@ -9,14 +9,14 @@ from fencepost._core.script import Script, load_script
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class Acquired:
     """The lock is ours. ``fence`` is greater than every one drawn before."""
 
     fence: int
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class Busy:
     """Somebody else has it, or it is kept free for who waits longer (then ``owner`` is empty).
 
     Args:
@@ -112,9 +112,9 @@ def _answer(reply: list[Any]) -> Any:
         case [word]:
             return _SIMPLE[word]
         case [b"TAKEN", fence]:
-            return Taken(int(fence))
+            return Acquired(int(fence))
         case [b"HELD", left_ms, owner, fence, ahead]:
-            return Held(int(left_ms), _text(owner), int(fence), int(ahead))
+            return Busy(int(left_ms), _text(owner), int(fence), int(ahead))
         case [b"HOLDER", owner, fence, since_ms, left_ms, waiters]:
             since, left = int(since_ms) / 1000, max(int(left_ms), 0) / 1000
             return Holder(_text(owner), int(fence), since, left, int(waiters))
@@ -148,7 +148,7 @@ def _load(verb: str) -> Script[Any]:
 class Scripts:
     """All scripts of a lock, or of shares; tests put others in their place to see a guard matter."""
 
-    acquire: Script[Taken | Held | Ended]
+    acquire: Script[Acquired | Busy | Ended]
     renew: Script[Renewed | Lost]
     release: Script[Released | Lost]
     undo: Script[Undone]

@@ -11,7 +11,7 @@ from fencepost.lock.base import AsyncTaker, SyncTaker, Taker
 from fencepost.lock.lease.api import AsyncLease, Lease
 from fencepost.lock.options import SemaphoreOptions, check_count, check_fence
 from fencepost.lock.scripts import Holder
-from fencepost.lock.shared import SharePlace, permits_of
+from fencepost.lock.shared import SharedTarget, permits_of
 
 if TYPE_CHECKING:
     from fencepost.client import AsyncClient, Client
@@ -26,7 +26,7 @@ class _Semaphore(Taker):
         super().__init__(client, name, options)
         self._place = permits_of(client.namespace, name, options.permits)
 
-    def _of(self, weight: int) -> SharePlace:
+    def _of(self, weight: int) -> SharedTarget:
         permits = self.options.permits
         check_count("weight", weight, permits)
         return self._place if weight == 1 else replace(self._place, share=weight)

@@ -10,31 +10,31 @@ from typing import TYPE_CHECKING, Any
 
 from fencepost._core.port import run_sync
 from fencepost._core.sync import SyncPort
-from fencepost.lock.lease.renewer import Keeper
-from fencepost.lock.protocol import Ending, Renewal, tend
+from fencepost.lock.lease.renewer import LeaseRenewer
+from fencepost.lock.protocol import AcquireCleanup, Renewal, tend
 from fencepost.wire.factory import open_sync, open_tracker
-from fencepost.wire.push.subscriber import Listener
-from fencepost.wire.transport import Way
+from fencepost.wire.push.subscriber import Subscriber
+from fencepost.wire.transport import Transport
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from fencepost.lock.quorum.services import QuorumHub
+    from fencepost.lock.quorum.services import QuorumServices
     from fencepost.observe import Hook
     from fencepost.wire.cluster.tracking import Trackers
-    from fencepost.wire.endpoint import Place
+    from fencepost.wire.endpoint import Endpoint
     from fencepost.wire.options import WireOptions
-    from fencepost.wire.push.tracking import Held, Tracker
+    from fencepost.wire.push.tracking import InvalidationListener, Tracker
 
 
 class OneServer:
     """A keeper's way to one server: a connection of its own."""
 
-    def __init__(self, server: Way) -> None:
+    def __init__(self, server: Transport) -> None:
         self._server = server
 
     def tend(
-        self, renewals: Sequence[Renewal], endings: Sequence[Ending], within: float
+        self, renewals: Sequence[Renewal], endings: Sequence[AcquireCleanup], within: float
     ) -> list[Any]:
         server = self._server
         # Errors in their places: a node of a cluster that is gone says nothing of leases on another.
@@ -50,28 +50,30 @@ class OneServer:
         self._server.forget()
 
 
-class Hub:
+class LockServices:
     """Of one client in one process; its threads and connections begin when they are needed."""
 
-    def __init__(self, locate: Place, options: WireOptions, hook: Hook) -> None:
-        self.keeper = Keeper(OneServer(open_sync(locate, options, hook)), options.budget, hook)
-        self.listener = Listener(locate, options)
+    def __init__(self, locate: Endpoint, options: WireOptions, hook: Hook) -> None:
+        self.keeper = LeaseRenewer(
+            OneServer(open_sync(locate, options, hook)), options.budget, hook
+        )
+        self.listener = Subscriber(locate, options)
         self.owner = f"{socket.gethostname()}:{os.getpid()}"
-        self._guarded: QuorumHub | None = None
+        self._guarded: QuorumServices | None = None
         self._make_guarded = partial(_guarded, locate, options, hook, self.listener)
         self._making = threading.Lock()
         self._locate, self._options = locate, options
         self._trackers: list[Tracker | Trackers] = []
 
     @property
-    def guarded(self) -> QuorumHub:
+    def guarded(self) -> QuorumServices:
         """The same for locks whose server waits after it came back."""
         with self._making:
             if self._guarded is None:
                 self._guarded = self._make_guarded()
             return self._guarded
 
-    def track(self, prefix: str, held: Held) -> None:
+    def track(self, prefix: str, held: InvalidationListener) -> None:
         """Tell ``held`` of changes under a prefix, from now on."""
         tracker = open_tracker(self._locate, self._options, prefix, held)
         self._trackers.append(tracker)
@@ -96,7 +98,9 @@ class Hub:
         self.keeper.forget()
 
 
-def _guarded(locate: Place, options: WireOptions, hook: Hook, listener: Listener) -> QuorumHub:
-    from fencepost.lock.quorum.services import QuorumHub
+def _guarded(
+    locate: Endpoint, options: WireOptions, hook: Hook, listener: Subscriber
+) -> QuorumServices:
+    from fencepost.lock.quorum.services import QuorumServices
 
-    return QuorumHub([locate], options, hook, [listener])
+    return QuorumServices([locate], options, hook, [listener])

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from fencepost._core.keys import lock_keys
 from fencepost._core.script import Call
-from fencepost.lock.protocol import STRAGGLER, Ask, Place, ms, words
+from fencepost.lock.protocol import STRAGGLER, AcquireRequest, LockTarget, ms, words
 from fencepost.lock.scripts import SHARES, Holder, Scripts
 
 ALL: Final = 1_000_000
@@ -35,7 +35,7 @@ READERS: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
-class SharePlace(Place):
+class SharedTarget(LockTarget):
     """A share of one semaphore or read/write lock, as the protocols see it.
 
     Args:
@@ -53,7 +53,7 @@ class SharePlace(Place):
     def weight(self) -> int:
         return self.share if self.permits < ALL else 1
 
-    def take(self, ask: Ask) -> Call[Any]:
+    def take(self, ask: AcquireRequest) -> Call[Any]:
         keys = self.keys
         return self.scripts.acquire(
             (keys.lock, keys.fences, keys.queue, keys.alive, keys.ended(ask.attempt), keys.ends),
@@ -113,17 +113,17 @@ class SharePlace(Place):
         return next(iter(await self.put_out(io, None)), None)
 
 
-def permits_of(namespace: str, name: str, permits: int) -> SharePlace:
+def permits_of(namespace: str, name: str, permits: int) -> SharedTarget:
     """One permit of a semaphore."""
-    return SharePlace(name, lock_keys(namespace, name, "semaphore"), permits=permits)
+    return SharedTarget(name, lock_keys(namespace, name, "semaphore"), permits=permits)
 
 
-def reading(namespace: str, name: str) -> SharePlace:
+def reading(namespace: str, name: str) -> SharedTarget:
     """The reading of a read/write lock."""
     keys = lock_keys(namespace, name, "rwlock")
-    return SharePlace(name, keys, permits=ALL, rank=READERS)
+    return SharedTarget(name, keys, permits=ALL, rank=READERS)
 
 
-def writing(namespace: str, name: str) -> SharePlace:
+def writing(namespace: str, name: str) -> SharedTarget:
     """The writing of a read/write lock: all there is of it."""
     return replace(reading(namespace, name), share=ALL, rank=WRITERS)

@@ -121,7 +121,7 @@ def begin(
     level = "READ COMMITTED" if write else "REPEATABLE READ"
     connection = connection.execution_options(isolation_level=level)
     if write:
-        connection.execute(select(patience()))
+        connection.execute(select(wait_timeout()))
     return connection, connection.commit, connection.rollback
 
 
@@ -135,7 +135,7 @@ def commits_each(connection: Connection) -> bool:
     return connection.dialect.name != "sqlite" or not driver.in_transaction
 
 
-def patience() -> ColumnElement[str]:
+def wait_timeout() -> ColumnElement[str]:
     """On PostgreSQL: bounds the waits for locks of this transaction, unless the engine does."""
     set_already = func.current_setting("lock_timeout")
     wait = case((set_already == "0", LOCK_WAIT), else_=set_already)

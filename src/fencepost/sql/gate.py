@@ -30,7 +30,7 @@ from fencepost.sql.transactions import create_tables, create_tables_async, trans
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-    from fencepost.journal.protocol import Place
+    from fencepost.journal.protocol import ShardId
 
 _AT_ONCE: Final = 500
 
@@ -81,16 +81,16 @@ def _versions(connection: Connection, scope: str, names: list[str]) -> Iterable[
         yield from ((key, version) for key, version in rows)
 
 
-def _scope(place: Place) -> str:
+def _scope(place: ShardId) -> str:
     return f"{place.scope}/{place.shard}"
 
 
-def _epoch(connection: Connection, place: Place) -> int:
+def _epoch(connection: Connection, place: ShardId) -> int:
     fence.agree_on_shards(connection, place.scope, place.shards)
     return fence.epoch_of(connection, _scope(place)) or 0
 
 
-def _raise_epoch(connection: Connection, place: Place, seen: int, epoch: int) -> bool:
+def _raise_epoch(connection: Connection, place: ShardId, seen: int, epoch: int) -> bool:
     return fence.raise_epoch(connection, _scope(place), seen, epoch)
 
 
@@ -104,11 +104,11 @@ class SqlGate:
         """Create fencepost's own tables where they are missing."""
         create_tables(self.engine, fence.metadata)
 
-    def epoch(self, place: Place) -> int:
+    def epoch(self, place: ShardId) -> int:
         """See ``fencepost.journal.protocol.Epochs``."""
         return transact(self.engine, lambda one: _epoch(one, place), write=True)
 
-    def raise_epoch(self, place: Place, seen: int, epoch: int) -> bool:
+    def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
         """See ``fencepost.journal.protocol.Epochs``."""
         return transact(self.engine, lambda one: _raise_epoch(one, place, seen, epoch), write=True)
 
@@ -130,11 +130,11 @@ class AsyncSqlGate:
         """Create fencepost's own tables where they are missing."""
         await create_tables_async(self.engine, fence.metadata)
 
-    async def epoch(self, place: Place) -> int:
+    async def epoch(self, place: ShardId) -> int:
         """See ``fencepost.journal.protocol.Epochs``."""
         return await transact_async(self.engine, lambda one: _epoch(one, place), write=True)
 
-    async def raise_epoch(self, place: Place, seen: int, epoch: int) -> bool:
+    async def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
         """See ``fencepost.journal.protocol.Epochs``."""
         return await transact_async(
             self.engine, lambda one: _raise_epoch(one, place, seen, epoch), write=True

@@ -147,7 +147,7 @@ async def _connected(engine: AsyncEngine) -> AsyncIterator[AsyncConnection]:
         yield connection
 
 
-def at_once(engine: Engine, work: Work[T]) -> T:
+def autocommit(engine: Engine, work: Work[T]) -> T:
     """Run ``work``, one statement that commits by itself and may be sent twice.
 
     Args:
@@ -170,7 +170,7 @@ def at_once(engine: Engine, work: Work[T]) -> T:
             time.sleep(tries.pause(error))
 
 
-async def at_once_async(engine: AsyncEngine, work: Work[T]) -> T:
+async def autocommit_async(engine: AsyncEngine, work: Work[T]) -> T:
     """The same on an async engine."""
     tries = _Tries()
     while True:

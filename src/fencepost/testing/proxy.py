@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 Direction = Literal["request", "reply"]
 Action = Literal["cut", "half", "drop"]
-PATIENCE = 30.0
+WAIT_TIMEOUT = 30.0
 """Seconds after which a condition that never came true fails the test."""
 
 
@@ -75,7 +75,7 @@ class LoopThread(ABC):
     def wait(self, condition: Callable[[], bool]) -> None:
         """Wait until a condition on what was seen is true."""
         with self._changed:
-            if not self._changed.wait_for(condition, PATIENCE):
+            if not self._changed.wait_for(condition, WAIT_TIMEOUT):
                 raise AssertionError(f"never came true; seen were {self.requests[-20:]}")
 
     async def seen(self, condition: Callable[[], bool]) -> None:
@@ -102,7 +102,7 @@ class LoopThread(ABC):
         async def main() -> None:
             await work
 
-        asyncio.run_coroutine_threadsafe(main(), self._loop).result(PATIENCE)
+        asyncio.run_coroutine_threadsafe(main(), self._loop).result(WAIT_TIMEOUT)
 
     async def _listen(self) -> None:
         if self._tcp:

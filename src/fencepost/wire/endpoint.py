@@ -10,25 +10,25 @@ from typing import Final
 from fencepost.errors import Refused, Unavailable
 from fencepost.wire.address import SCHEMES, Address, parse_url, refuse_raw
 
-Place = Callable[[], Address]
+Endpoint = Callable[[], Address]
 """Called for the address of the primary, at each connect; see ``fencepost.wire.address``."""
 LOOK: Final = 1.0
 """Seconds between two questions whether a server that takes no writes has been replaced, at least."""
 _TOPOLOGIES: Final = ("sentinel", "cluster")
 
 
-def runs(place: Place) -> bool:
+def runs(place: Endpoint) -> bool:
     """Whether its servers run already: what is started first is waited for before a call's time begins."""
     return getattr(place, "runs", False)
 
 
-def find(place: Place, within: float) -> Address:
+def find(place: Endpoint, within: float) -> Address:
     """Call a place; one that has to ask others for the address may take so many seconds."""
     ask: Callable[[float], Address] | None = getattr(place, "ask", None)
     return place() if ask is None else ask(within)
 
 
-def elsewhere(place: Place, within: float) -> str:
+def elsewhere(place: Endpoint, within: float) -> str:
     """Where the primary is by now, if others know; a primary that is cut off from them does not tell."""
     if getattr(place, "ask", None) is None:
         return ""
@@ -38,26 +38,26 @@ def elsewhere(place: Place, within: float) -> str:
         return ""
 
 
-def place_of(place: Place, key: str) -> Place:
+def endpoint_for_key(place: Endpoint, key: str) -> Endpoint:
     """Where a key is: a node, if the place is a cluster."""
-    owner: Callable[[str], Place] | None = getattr(place, "owner", None)
+    owner: Callable[[str], Endpoint] | None = getattr(place, "owner", None)
     return place if owner is None else owner(key)
 
 
-def keys_of_all(place: Place) -> tuple[str, ...]:
+def one_key_per_primary(place: Endpoint) -> tuple[str, ...]:
     """A key of each server there: what is sent with it goes to that one. Of a cluster that was spoken to."""
     primaries: Callable[[], dict[Address, str]] | None = getattr(place, "primaries", None)
     return ("",) if primaries is None else tuple(primaries().values())
 
 
-def replica_of(place: Place, host: str, port: int) -> Address:
+def replica_of(place: Endpoint, host: str, port: int) -> Address:
     """A replica of the primary there: it is spoken to like that one."""
     primary = getattr(place, "primary", place)
     like = primary if isinstance(primary, Address) else Address()
     return replace(like, host=host, port=port, path="", any_role=True)
 
 
-def read_place(url: str) -> Place:
+def parse_endpoint(url: str) -> Endpoint:
     """Read the URL of a client.
 
     Args:

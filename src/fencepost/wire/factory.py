@@ -6,18 +6,18 @@ from typing import TYPE_CHECKING
 
 from fencepost.wire.aio.server import Server
 from fencepost.wire.cluster.slots import Slots
-from fencepost.wire.push.tracking import Held, Tracker
+from fencepost.wire.push.tracking import InvalidationListener, Tracker
 from fencepost.wire.sync.server import SyncServer
 
 if TYPE_CHECKING:
     from fencepost.observe import Hook
     from fencepost.wire.cluster.tracking import Trackers
-    from fencepost.wire.endpoint import Place
+    from fencepost.wire.endpoint import Endpoint
     from fencepost.wire.options import WireOptions
-    from fencepost.wire.transport import AsyncWay, Way
+    from fencepost.wire.transport import AsyncTransport, Transport
 
 
-def open_async(place: Place, options: WireOptions, hook: Hook) -> AsyncWay:
+def open_async(place: Endpoint, options: WireOptions, hook: Hook) -> AsyncTransport:
     """The way to the servers of a place, for one event loop."""
     if isinstance(place, Slots):
         from fencepost.wire.cluster.aio import Cluster
@@ -26,7 +26,7 @@ def open_async(place: Place, options: WireOptions, hook: Hook) -> AsyncWay:
     return Server(place, options, hook)
 
 
-def open_sync(place: Place, options: WireOptions, hook: Hook) -> Way:
+def open_sync(place: Endpoint, options: WireOptions, hook: Hook) -> Transport:
     """The way to the servers of a place, for the threads of one process."""
     if isinstance(place, Slots):
         from fencepost.wire.cluster.sync import SyncCluster
@@ -35,7 +35,9 @@ def open_sync(place: Place, options: WireOptions, hook: Hook) -> Way:
     return SyncServer(place, options, hook)
 
 
-def open_tracker(place: Place, options: WireOptions, prefix: str, held: Held) -> Tracker | Trackers:
+def open_tracker(
+    place: Endpoint, options: WireOptions, prefix: str, held: InvalidationListener
+) -> Tracker | Trackers:
     """Who tells of changes at the servers of a place."""
     if isinstance(place, Slots):
         from fencepost.wire.cluster.tracking import Trackers

@@ -39,7 +39,7 @@ class _Unasked:
         return "UNASKED"
 
 
-UNASKED: Final = _Unasked()
+NOT_SENT: Final = _Unasked()
 Answers = Sequence[Any]
 
 
@@ -59,7 +59,7 @@ class _Round:
         enough: Callable[[Answers], bool],
         late: Callable[[Answers], None] | None,
     ) -> None:
-        self.answers: list[Any] = [UNASKED if call is None else None for call in calls]
+        self.answers: list[Any] = [NOT_SENT if call is None else None for call in calls]
         self.left = sum(call is not None for call in calls)
         self.enough = enough
         self.late = late
@@ -108,7 +108,7 @@ class _Health:
         return None
 
 
-class AsyncFan(AsyncPort):
+class AsyncFanout(AsyncPort):
     """Several servers for the callers of an event loop; see ``lock.quorum.place.Fan``.
 
     Args:
@@ -244,7 +244,7 @@ def _parsed(call: Call[Any], reply: Any) -> Any:
         return error
 
 
-class SyncFan(SyncPort):
+class SyncFanout(SyncPort):
     """Several servers for threads; see ``lock.quorum.place.Fan``.
 
     Args:

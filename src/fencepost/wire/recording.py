@@ -19,7 +19,7 @@ from fencepost.errors import Refused
 from fencepost.local.record import Recorder
 from fencepost.wire.aio.server import Server
 from fencepost.wire.sync.server import SyncServer
-from fencepost.wire.transport import Way
+from fencepost.wire.transport import Transport
 
 _READS: Final = frozenset({"get", "hget", "hmget", "hgetall", "smembers", "zrange", "lrange"})
 _TAPPED: Final[tuple[tuple[type[Any], str], ...]] = (
@@ -28,7 +28,7 @@ _TAPPED: Final[tuple[tuple[type[Any], str], ...]] = (
     (Server, "_issue"),
     (SyncServer, "run"),
     (SyncServer, "run_shared"),
-    (Way, "all"),
+    (Transport, "all"),
 )
 _MANY: Final = frozenset({"all", "_issue"})
 _MAY_NOT: Final = frozenset({"begin", "_issue"})

@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Literal
 
-from fencepost._core.group_commit import AsyncGroup, Group
+from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit
 from fencepost._core.port import run_sync
 from fencepost.errors import FencepostError, OutcomeUnknown, Refused, ServerError, Unavailable
 from fencepost.wire.aio.connection import pack
@@ -33,7 +33,7 @@ from fencepost.wire.sync.connection import Connection, open_connection
 
 if TYPE_CHECKING:
     from fencepost.observe import Hook
-    from fencepost.wire.endpoint import Place
+    from fencepost.wire.endpoint import Endpoint
     from fencepost.wire.handshake import ServerInfo
     from fencepost.wire.options import WireOptions
 
@@ -48,7 +48,7 @@ Ask = Callable[[bytes], Awaitable[Any]]
 
 
 @dataclass(frozen=True, slots=True)
-class Copies:
+class ReplicationRequirement:
     """What ``replicated`` asks for.
 
     Args:
@@ -93,7 +93,7 @@ def _silent(error: OutcomeUnknown) -> Unavailable:
 class _Barrier:
     """What both worlds share: the words, and how their replies are read."""
 
-    def __init__(self, copies: Copies, ours: bool) -> None:
+    def __init__(self, copies: ReplicationRequirement, ours: bool) -> None:
         self._copies = copies
         self._ours = ours
         self._wait = pack(copies.words())
@@ -166,10 +166,10 @@ class AsyncBarrier(_Barrier):
 
     def __init__(
         self,
-        locate: Place,
+        locate: Endpoint,
         options: WireOptions,
         hook: Hook,
-        copies: Copies,
+        copies: ReplicationRequirement,
         ours: bool = False,
     ) -> None:
         super().__init__(copies, ours)
@@ -177,7 +177,7 @@ class AsyncBarrier(_Barrier):
         self._within = options.budget + copies.wait
         # A reply may take as long as the server waits, and that is no sign of a dead connection.
         self._lane = Lane(locate, replace(options, budget=self._within), hook)
-        self._group: AsyncGroup[Caller, str] = AsyncGroup(self._round, _MOST)
+        self._group: AsyncGroupCommit[Caller, str] = AsyncGroupCommit(self._round, _MOST)
 
     async def ready(self, key: str) -> None:
         """Connect, and see that the server can do it: before anything is changed.
@@ -246,16 +246,16 @@ class Barrier(_Barrier):
 
     def __init__(
         self,
-        locate: Place,
+        locate: Endpoint,
         options: WireOptions,
-        copies: Copies,
+        copies: ReplicationRequirement,
         ours: bool = False,
     ) -> None:
         super().__init__(copies, ours)
         self._locate = locate
         self._options = options
         self._within = options.budget + copies.wait
-        self._group: Group[Caller, str] = Group(self._round, _MOST)
+        self._group: GroupCommit[Caller, str] = GroupCommit(self._round, _MOST)
         self._closed = False
         self._connection: Connection | None = None
         self._lock = threading.Lock()

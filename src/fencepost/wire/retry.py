@@ -33,7 +33,7 @@ RECONNECT: Final = Backoff(0.02, 1.0)
 _REPLY: Final = 0.01  # seconds: what a reply may take even on a busy machine
 
 
-class Next(Enum):
+class RetryAction(Enum):
     """What to do with a call that failed once."""
 
     AGAIN = "send it again"
@@ -41,7 +41,7 @@ class Next(Enum):
     ELSEWHERE = "drop this connection, then send it again"
 
 
-class Trouble:
+class RetryState:
     """What one call has met so far.
 
     Args:
@@ -57,7 +57,7 @@ class Trouble:
         self.unknown: OutcomeUnknown | None = None
         self.whole = False  # the next try sends the script's text
 
-    def meet(self, call: Call[Any], error: FencepostError, *, left: float) -> Next:
+    def meet(self, call: Call[Any], error: FencepostError, *, left: float) -> RetryAction:
         """Judge one more failure.
 
         Args:
@@ -73,7 +73,7 @@ class Trouble:
         """
         after = self._judge(call, error)
         self.pause = 0.0
-        if after is not None and after is not Next.TEXT:
+        if after is not None and after is not RetryAction.TEXT:
             if self._tries:
                 self.pause = RECONNECT.delay(self._tries, random.random())
             self._tries += 1
@@ -81,23 +81,23 @@ class Trouble:
         if after is None or self.pause + _REPLY >= left:
             raise self._final(error, judged=after is not None)
         # For good: another node may not have the script either, and the first must not be asked in turns.
-        self.whole = self.whole or after is Next.TEXT
+        self.whole = self.whole or after is RetryAction.TEXT
         return after
 
-    def _judge(self, call: Call[Any], error: FencepostError) -> Next | None:
+    def _judge(self, call: Call[Any], error: FencepostError) -> RetryAction | None:
         if isinstance(error, ScriptMissing):
-            return Next.TEXT if call.script is not None and not self.whole else None
+            return RetryAction.TEXT if call.script is not None and not self.whole else None
         if isinstance(error, resp.NotPrimary):
-            return Next.ELSEWHERE
+            return RetryAction.ELSEWHERE
         if isinstance(error, ClientClosed | Denied | OtherServer | Refused):
             return None
         if isinstance(error, OutcomeUnknown):
             self.unknown = error
-            return Next.AGAIN if call.resend else None
+            return RetryAction.AGAIN if call.resend else None
         if isinstance(error, resp.Moved) and not self._follows:
             return None
         if isinstance(error, resp.NotReady | Unavailable):
-            return Next.AGAIN
+            return RetryAction.AGAIN
         return None
 
     def _final(self, error: FencepostError, *, judged: bool) -> FencepostError:

@@ -1,6 +1,6 @@
 """What callers see of the servers behind a place, whatever the topology: one call, or several.
 
-``AsyncWay`` is for an event loop, ``Way`` for threads. A single server sends what it is given; a cluster
+``AsyncTransport`` is for an event loop, ``Transport`` for threads. A single server sends what it is given; a cluster
 sends each call to the node that has its keys.
 """
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class AsyncWay(ABC):
+class AsyncTransport(ABC):
     """The way to the servers, for one event loop."""
 
     @abstractmethod
@@ -128,7 +128,7 @@ class AsyncWay(ABC):
         """Drop the links of a loop that is closed, or that belongs to the parent of a fork."""
 
 
-class Way(ABC):
+class Transport(ABC):
     """The way to the servers, for the threads of one process."""
 
     @abstractmethod

@@ -16,7 +16,7 @@ from support.until import until, until_sync
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from fencepost.lock.lease.renewer import Keeper
+    from fencepost.lock.lease.renewer import LeaseRenewer
 
 
 class LockFace:
@@ -79,8 +79,8 @@ class LockFace:
             await asyncio.sleep(0)
 
     @property
-    def keeper(self) -> Keeper:
-        keeper: Keeper = self.client._lock_hub().keeper
+    def keeper(self) -> LeaseRenewer:
+        keeper: LeaseRenewer = self.client.lock_services().keeper
         return keeper
 
     async def settled(self) -> None:

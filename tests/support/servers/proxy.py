@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 from fencepost.testing import proxy
 from fencepost.testing.frames import split, words_of
-from fencepost.testing.proxy import PATIENCE, LoopThread
+from fencepost.testing.proxy import LoopThread
 
 if TYPE_CHECKING:
     from support.servers.valkey import ServerProcess
 
-__all__ = ["PATIENCE", "LoopThread", "Proxy", "split", "words_of"]
+__all__ = ["WAIT_TIMEOUT", "LoopThread", "Proxy", "split", "words_of"]
 
 
 class Proxy(proxy.Proxy):

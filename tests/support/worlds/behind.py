@@ -12,10 +12,10 @@ from fencepost.cache.entry import Unreadable
 from fencepost.cache.options import BehindOptions
 from fencepost.cache.protocol import behind, flush, write
 from fencepost.cache.protocol.behind import Batch, Unsaveable, Writes
-from fencepost.cache.protocol.context import PLAIN
+from fencepost.cache.protocol.context import DEFAULT_READ
 from fencepost.cache.scripts import BEHIND, SCRIPTS, BehindScripts, Put, Scripts
 from fencepost.errors import OutcomeUnknown, Superseded, Unavailable
-from fencepost.journal.protocol import Known, Place
+from fencepost.journal.protocol import ShardEpoch, ShardId
 from fencepost.testing import Cell, SimPort, View
 from support.worlds.cache import KEY, make_region, read_through, unpacked
 
@@ -63,10 +63,10 @@ class Source:
         self.db, self.fenced, self.epochs = db, fenced, epochs
         self.versioned, self.poison = versioned, poison
 
-    def epoch(self, place: Place) -> int:
+    def epoch(self, place: ShardId) -> int:
         return self.db.state.epoch
 
-    def raise_epoch(self, place: Place, seen: int, epoch: int) -> bool:
+    def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
         if self.db.state.epoch != seen:
             return False
         self.db.state = self.db.state._replace(epoch=epoch, fence=0)
@@ -127,13 +127,13 @@ class BehindWorld:
         self.shard = Writes(
             self.region,
             self.shard_keys,
-            Place("cache:c", 0, 1),
+            ShardId("cache:c", 0, 1),
             gate or self.source,
             self.source.save,
             settings,
             scripts=behind_scripts,
         )
-        self.known = Known("1", IDENTITY) if opened else None
+        self.known = ShardEpoch("1", IDENTITY) if opened else None
 
     @property
     def cells(self) -> tuple[Any, ...]:
@@ -153,7 +153,7 @@ class BehindWorld:
         async def work(io: SimPort) -> tuple[int, ...]:
             known, versions = self.known, []
             for value in values:
-                version, known = await behind.put(io, self.shard, known, KEY, value, PLAIN)
+                version, known = await behind.put(io, self.shard, known, KEY, value, DEFAULT_READ)
                 await io.call(self.answered(version))
                 versions.append(version)
             return tuple(versions)

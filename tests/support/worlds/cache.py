@@ -15,7 +15,7 @@ from fencepost.cache.entry import Entry, Header, Stored, decode, encode, revisio
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol import refresh as protocol
 from fencepost.cache.protocol import write
-from fencepost.cache.protocol.context import PLAIN, Ask, Region
+from fencepost.cache.protocol.context import DEFAULT_READ, CacheContext, ReadOptions
 from fencepost.cache.protocol.freshness import GONE, STALE
 from fencepost.cache.scripts import SCRIPTS, Published, Scripts
 from fencepost.testing import Cell, SimPort, View
@@ -35,11 +35,11 @@ def altered(verb: str, old: str, new: str, scripts: Scripts = SCRIPTS) -> Script
 
 def make_region(
     namespace: str = "t", name: str = "c", *, scripts: Scripts = SCRIPTS, **options: Any
-) -> Region:
+) -> CacheContext:
     """A cache without a client: no renewal, no gate, early refresh only where it is asked for."""
     settings = CacheOptions(**{"beta": 0.0, **options})
     prefix = cache_prefix(namespace, name)
-    return Region(name, prefix, settings, Codec(), scripts=scripts, renews=False)
+    return CacheContext(name, prefix, settings, Codec(), scripts=scripts, renews=False)
 
 
 def packed(
@@ -67,7 +67,11 @@ def unpacked(raw: bytes | str | None, key: str = KEY) -> Stored[Any] | None:
 
 
 async def read_through(
-    io: Port, region: Region, load: Callable[..., Any], ask: Ask = PLAIN, key: str = KEY
+    io: Port,
+    region: CacheContext,
+    load: Callable[..., Any],
+    ask: ReadOptions = DEFAULT_READ,
+    key: str = KEY,
 ) -> Entry[Any]:
     """What a face does, without flights: look, then refresh."""
     found = await protocol.look(io, region, key, ask)
@@ -111,7 +115,7 @@ class CacheWorld:
         region: The cache.
     """
 
-    def __init__(self, region: Region | None = None, **options: Any) -> None:
+    def __init__(self, region: CacheContext | None = None, **options: Any) -> None:
         self.region = region or make_region(**options)
         self.keys: CacheKeys = self.region.keys(KEY)
         self.source = Cell(Source())
@@ -127,7 +131,7 @@ class CacheWorld:
         self,
         times: int = 1,
         *,
-        ask: Ask = PLAIN,
+        ask: ReadOptions = DEFAULT_READ,
         lagging: bool = False,
         revisions: bool = False,
         patience: int = 0,
@@ -156,7 +160,7 @@ class CacheWorld:
 
         return work
 
-    def refreshes(self, seen: bytes, *, ask: Ask = PLAIN) -> Actor:
+    def refreshes(self, seen: bytes, *, ask: ReadOptions = DEFAULT_READ) -> Actor:
         """A background refresh of an entry that was found early or stale."""
         source, truth = self.source, self.truth
 
@@ -212,7 +216,7 @@ class CacheWorld:
 
         async def work(io: SimPort) -> None:
             await io.call(save)
-            await write.set_value(io, self.region, KEY, value, PLAIN)
+            await write.set_value(io, self.region, KEY, value, DEFAULT_READ)
             await io.call(self.known(value))
 
         return work
@@ -236,7 +240,7 @@ class CacheWorld:
             return _loaded(up, False, always=True)
 
         async def work(io: SimPort) -> tuple[bool, str]:
-            written = await write.write_through(io, self.region, KEY, None, save, PLAIN)
+            written = await write.write_through(io, self.region, KEY, None, save, DEFAULT_READ)
             return (written.published, written.reason)
 
         return work

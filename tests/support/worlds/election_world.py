@@ -10,7 +10,7 @@ from fencepost._core.port import Cancelled
 from fencepost.election import protocol as election
 from fencepost.errors import FencepostError, FenceRefused, LeaseLost, OutcomeUnknown, Unavailable
 from fencepost.lock import protocol
-from fencepost.lock.protocol import Ending, Grant, Tried
+from fencepost.lock.protocol import AcquireAttempt, AcquireCleanup, Grant
 from fencepost.lock.scripts import SCRIPTS, Scripts
 from fencepost.testing import Cell, SimPort, View
 from support.worlds.lock import Actor, Deaf, LockWorld
@@ -60,12 +60,12 @@ class SimSeat:
     async def take(self, floor: int) -> SimTerm:
         self.tries -= 1
         io, place = self.io, self.world.place
-        asked, tried = self.world.ask(io, floor=floor), Tried()
+        asked, tried = self.world.ask(io, floor=floor), AcquireAttempt()
         try:
             grant = await protocol.acquire(io, place, asked, Deaf(), tried)
         except (FencepostError, Cancelled):
             if tried.open and self.undoes:
-                await protocol.undo(io, Ending(place, asked.attempt), tries=4)
+                await protocol.undo(io, AcquireCleanup(place, asked.attempt), tries=4)
             raise
         self.fences = (*self.fences, grant.fence)
         return SimTerm(asked.attempt, grant, tried.doubt)
@@ -96,11 +96,11 @@ class SimSeat:
         io, place = self.io, self.world.place
         doubt = term.doubt
         try:
-            await protocol.release(io, place, term.attempt, Tried(), int)
+            await protocol.release(io, place, term.attempt, AcquireAttempt(), int)
         except (Unavailable, OutcomeUnknown, Cancelled):
             doubt = True
         if doubt:
-            await protocol.undo(io, Ending(place, term.attempt), tries=4)
+            await protocol.undo(io, AcquireCleanup(place, term.attempt), tries=4)
 
 
 class ElectionWorld(LockWorld):

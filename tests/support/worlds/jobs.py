@@ -8,9 +8,9 @@ from typing import Any
 from fencepost._core.keys import job_keys
 from fencepost._core.port import run_sync
 from fencepost.jobs import protocol
-from fencepost.jobs.protocol import Ack, Added, Me, New, Place
+from fencepost.jobs.protocol import Ack, Added, NewJob, QueueContext, WorkerIdentity
 from fencepost.jobs.record import head, pack
-from fencepost.jobs.scripts import SCRIPTS, Claim, Scripts, Turned
+from fencepost.jobs.scripts import SCRIPTS, Claim, PollResult, Scripts
 from support.keys import keys_like
 
 
@@ -22,8 +22,8 @@ def altered(verb: str, old: str, new: str, scripts: Scripts = SCRIPTS) -> Script
     return dataclasses.replace(scripts, **change)
 
 
-def make_place(namespace: str = "t", name: str = "x", scripts: Scripts = SCRIPTS) -> Place:
-    return Place(name, job_keys(namespace, name), scripts)
+def make_place(namespace: str = "t", name: str = "x", scripts: Scripts = SCRIPTS) -> QueueContext:
+    return QueueContext(name, job_keys(namespace, name), scripts)
 
 
 def a_record(
@@ -38,10 +38,10 @@ def a_record(
     return head(lease, priority, crashes, window, key, result_ttl) + pack("task", (1,), {}, 1000)
 
 
-def a_job(id: str, when: str = "+0", **more: Any) -> New:
-    """A job to add; what is no option of ``New`` is one of its record."""
+def a_job(id: str, when: str = "+0", **more: Any) -> NewJob:
+    """A job to add; what is no option of ``NewJob`` is one of its record."""
     own = {name: more.pop(name) for name in ("moves", "remember", "kept") if name in more}
-    return New(id, when, a_record(**more), **own)
+    return NewJob(id, when, a_record(**more), **own)
 
 
 def keys_of(client: Any) -> set[bytes]:
@@ -65,18 +65,18 @@ class Bench:
     def run(self, call: Any) -> Any:
         return run_sync(self.io.run(call))
 
-    def add(self, *jobs: New, again: bool = False) -> list[Added]:
+    def add(self, *jobs: NewJob, again: bool = False) -> list[Added]:
         return protocol.became(jobs, self.run(protocol.adding(self.place, jobs, again)))
 
-    def letters(self, *jobs: New) -> list[str]:
+    def letters(self, *jobs: NewJob) -> list[str]:
         return [verdict for verdict, _ in self.add(*jobs)]
 
-    def turn(self, me: Me, room: int = 10, *acks: Ack, limit: int = 0) -> Turned:
+    def turn(self, me: WorkerIdentity, room: int = 10, *acks: Ack, limit: int = 0) -> PollResult:
         answer = run_sync(protocol.turn(self.io, self.place, me, room, acks, limit))
-        assert isinstance(answer, Turned)
+        assert isinstance(answer, PollResult)
         return answer
 
-    def take(self, me: Me, room: int = 10, *acks: Ack, limit: int = 0) -> list[Claim]:
+    def take(self, me: WorkerIdentity, room: int = 10, *acks: Ack, limit: int = 0) -> list[Claim]:
         return list(self.turn(me, room, *acks, limit=limit).claims)
 
     def state(self, job: str) -> str:

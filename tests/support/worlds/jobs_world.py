@@ -10,15 +10,15 @@ from typing import Any
 from fencepost._core import commands
 from fencepost.errors import FencepostError
 from fencepost.jobs import protocol
-from fencepost.jobs.protocol import Ack, Me, New
+from fencepost.jobs.protocol import Ack, NewJob, WorkerIdentity
 from fencepost.jobs.scripts import (
     SCRIPTS,
     Cancelling,
     Claim,
+    EnqueueResult,
     Moved,
-    Said,
+    PollResult,
     Scripts,
-    Turned,
     counts_of,
 )
 from fencepost.testing import Cell, SimPort, View
@@ -99,7 +99,7 @@ class JobsWorld:
     def cells(self) -> tuple[Any, ...]:
         return (self.seen, self.awake)
 
-    def setup(self, *jobs: New) -> list[tuple[Any, ...]]:
+    def setup(self, *jobs: NewJob) -> list[tuple[Any, ...]]:
         """Commands that put jobs into an empty queue: ready at once, or due at that time."""
         words: list[tuple[Any, ...]] = []
         for job in jobs:
@@ -143,7 +143,7 @@ class JobsWorld:
             self._note(shown=tuple(sorted({**shown, worker: turn}.items())))
 
     def _turned(self, name: str, call: Any, answer: Any) -> None:
-        if not isinstance(answer, Turned):
+        if not isinstance(answer, PollResult):
             return
         worker, turn = str(call.args[0]), int(call.args[1])
         ids = tuple(claim.id for claim in answer.claims)
@@ -200,7 +200,7 @@ class JobsWorld:
             self._shows(str(call.args[0]), int(call.args[1]))
 
     def _added(self, name: str, call: Any, answer: Any) -> None:
-        if isinstance(answer, Said):
+        if isinstance(answer, EnqueueResult):
             new = [
                 id for id, letter in zip(ids_of(call), answer.letters, strict=True) if letter == "C"
             ]
@@ -256,14 +256,14 @@ class JobsWorld:
             seen.state = dataclasses.replace(seen.state, begun=(*seen.state.begun, (id, epoch)))
 
         async def actor(io: SimPort) -> Any:
-            me = Me(io.name)
+            me = WorkerIdentity(io.name)
             acks: list[Ack] = []
             told: list[str] = []
             for n in range(turns + 1):
                 if n == turns and not acks:
                     break
                 answer = await protocol.turn(io, place, me, room if n < turns else 0, acks)
-                if not isinstance(answer, Turned):
+                if not isinstance(answer, PollResult):
                     return "late"
                 told += [f"{ack.id}:{ok}" for ack, ok in zip(acks, answer.applied, strict=True)]
                 acks = []
@@ -296,7 +296,7 @@ class JobsWorld:
             self.awake.state = tuple(sorted({*self.awake.state, name}))
 
         async def actor(io: SimPort) -> Any:
-            me = Me(io.name)
+            me = WorkerIdentity(io.name)
             acks: list[Ack] = []
             for _ in range(2 if full else 4):
                 await io.call(lie_down, io.name)
@@ -307,11 +307,11 @@ class JobsWorld:
                 if not await io.run(commands.raw("LPOP", wake)):
                     continue
                 answer = await protocol.turn(io, self.place, me, 0 if full else 1, acks)
-                claims = answer.claims if isinstance(answer, Turned) else ()
+                claims = answer.claims if isinstance(answer, PollResult) else ()
                 acks = [Ack(claim.id, claim.epoch, "D") for claim in claims]
                 while acks:  # it is awake as long as it works
                     answer = await protocol.turn(io, self.place, me, 0 if full else 1, acks)
-                    claims = answer.claims if isinstance(answer, Turned) else ()
+                    claims = answer.claims if isinstance(answer, PollResult) else ()
                     acks = [Ack(claim.id, claim.epoch, "D") for claim in claims]
             await io.call(lie_down, io.name)
             return "done"
@@ -328,11 +328,11 @@ class JobsWorld:
             await io.until(
                 lambda view: any(one[:2] == (worker, turn) for one in self.seen.state.turns), "sent"
             )
-            await io.run(protocol.turning(self.place, Me(worker, turn - 1), room, acks))
+            await io.run(protocol.turning(self.place, WorkerIdentity(worker, turn - 1), room, acks))
 
         return actor
 
-    def adds(self, *jobs: New) -> Actor:
+    def adds(self, *jobs: NewJob) -> Actor:
         async def actor(io: SimPort) -> Any:
             return tuple(verdict for verdict, _ in await protocol.add(io, self.place, jobs))
 
@@ -357,11 +357,11 @@ class JobsWorld:
             for id in ids:
                 for key in (self.keys.claimed, self.keys.due):
                     await io.run(commands.raw("ZADD", key, "XX", 1, id))
-            me, ran = Me("heal"), []
+            me, ran = WorkerIdentity("heal"), []
             acks: list[Ack] = []
             while True:
                 answer = await protocol.turn(io, self.place, me, 5, acks)
-                claims: Sequence[Claim] = answer.claims if isinstance(answer, Turned) else ()
+                claims: Sequence[Claim] = answer.claims if isinstance(answer, PollResult) else ()
                 ran += [claim.id for claim in claims]
                 acks = [Ack(claim.id, claim.epoch, "D") for claim in claims]
                 if not acks:

@@ -37,9 +37,9 @@ from fencepost._core.script import Script
 from fencepost.journal.flusher import FlushStats, drain
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import state as protocol
-from fencepost.likes.protocol.state import FlushReport, Known, LikeStatus, Shard
+from fencepost.likes.protocol.state import FlushReport, LikeStatus, Shard, ShardEpoch
 from fencepost.likes.scripts import SCRIPTS, Scripts
-from fencepost.likes.store import LikeStore, Place
+from fencepost.likes.store import LikeStore, ShardId
 from fencepost.testing import Play, PlayError, SimPort
 
 Actor = Callable[[SimPort], Coroutine[Any, Any, Any]]
@@ -192,7 +192,7 @@ class Lab:
         self.shard = Shard(
             "likes",
             like_shard(namespace, "likes", 0),
-            Place("likes:likes", 0, 1),
+            ShardId("likes:likes", 0, 1),
             self.store,
             self.options,
             scripts=scripts,
@@ -202,7 +202,7 @@ class Lab:
         self._numbers = itertools.count(1)
         self._plays: list[Play] = []
         try:
-            self.known: Known = self.open()
+            self.known: ShardEpoch = self.open()
         except BaseException:
             self.client.close()
             self.engine.dispose()
@@ -214,7 +214,7 @@ class Lab:
         """A new item that these users like already, says SQL; the cache has not heard of it."""
         return add_item(self.engine, next(self._numbers), *users)
 
-    def open(self) -> Known:
+    def open(self) -> ShardEpoch:
         """Make sure that the shard is open; what is known then."""
         for _ in range(3):
             known = run_sync(protocol.open_shard(self.port, self.shard))
@@ -280,7 +280,7 @@ class Lab:
         """Flushes all that waits in the shard; what is left."""
 
         async def work(io: Any) -> int:
-            known: Known | None = self.known
+            known: ShardEpoch | None = self.known
 
             async def flush(number: int, items: Any) -> Any:
                 nonlocal known

@@ -10,8 +10,15 @@ from fencepost._core.keys import lock_keys
 from fencepost._core.port import Cancelled, run_sync
 from fencepost.errors import FencepostError
 from fencepost.lock import protocol
-from fencepost.lock.protocol import OVERTAKES, Ask, Ending, Place, Renewal, Tried
-from fencepost.lock.scripts import SCRIPTS, Lost, Scripts, Taken
+from fencepost.lock.protocol import (
+    OVERTAKES,
+    AcquireAttempt,
+    AcquireCleanup,
+    AcquireRequest,
+    LockTarget,
+    Renewal,
+)
+from fencepost.lock.scripts import SCRIPTS, Acquired, Lost, Scripts
 from fencepost.testing import Cell, Move, ScratchServer, ServerState, SimPort, View, restart_empty
 
 Actor = Callable[[SimPort], Coroutine[Any, Any, Any]]
@@ -25,8 +32,8 @@ def altered(verb: str, old: str, new: str, scripts: Scripts = SCRIPTS) -> Script
     return dataclasses.replace(scripts, **change)
 
 
-def make_place(namespace: str = "t", name: str = "x", scripts: Scripts = SCRIPTS) -> Place:
-    return Place(name, lock_keys(namespace, name), scripts)
+def make_place(namespace: str = "t", name: str = "x", scripts: Scripts = SCRIPTS) -> LockTarget:
+    return LockTarget(name, lock_keys(namespace, name), scripts)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -35,7 +42,7 @@ class Deaf:
 
     def listen(self) -> None: ...
 
-    def hear(self, seconds: float) -> None: ...
+    def wait(self, seconds: float) -> None: ...
 
     def close(self) -> None: ...
 
@@ -80,7 +87,7 @@ class LockWorld:
         return {self.place.scripts.acquire.contract.verb: self._acquired}
 
     def _acquired(self, name: str, call: Any, answer: Any) -> None:
-        if not isinstance(answer, Taken):
+        if not isinstance(answer, Acquired):
             return
         attempt, seen = call.args[0], self.seen.state
         before = dict(seen.taken)
@@ -101,9 +108,9 @@ class LockWorld:
 
     # -- actors
 
-    def ask(self, io: SimPort, **more: Any) -> Ask:
+    def ask(self, io: SimPort, **more: Any) -> AcquireRequest:
         settings = {"ttl": 10.0, "wait": 0.0, "overtakes": OVERTAKES, **more}
-        return Ask(io.token(), io.name, **settings)
+        return AcquireRequest(io.token(), io.name, **settings)
 
     def beside(self, inside: tuple[str, ...], name: str) -> bool:
         """Whether one enters beside those who are inside and keep it out."""
@@ -112,7 +119,7 @@ class LockWorld:
     def holds(
         self,
         *,
-        place: Place | None = None,
+        place: LockTarget | None = None,
         doubt: bool = False,
         undoes: bool = True,
         after: str = "",
@@ -151,8 +158,8 @@ class LockWorld:
                     lambda view: bool(seen.state.taken) and self.keys.lock not in view.keys, "gone"
                 )
             asked = self.ask(io, **ask)
-            tried = Tried(open=doubt, doubt=doubt)
-            ending = Ending(place, asked.attempt)
+            tried = AcquireAttempt(open=doubt, doubt=doubt)
+            ending = AcquireCleanup(place, asked.attempt)
             try:
                 grant = await protocol.acquire(io, place, asked, Deaf(), tried)
             except (FencepostError, Cancelled) as error:
@@ -165,7 +172,7 @@ class LockWorld:
             except Cancelled:
                 pass  # the end of a block gives the lock back all the same
             try:
-                kept = await protocol.release(io, place, asked.attempt, Tried(), int)
+                kept = await protocol.release(io, place, asked.attempt, AcquireAttempt(), int)
             except (FencepostError, Cancelled):
                 kept, tried.doubt = True, True
             if tried.doubt and undoes:
@@ -180,7 +187,7 @@ class LockWorld:
         async def actor(io: SimPort) -> None:
             settings = {"ttl": 10.0, "wait": 0.0, **ask}
             for _ in range(times):
-                await io.run(self.place.take(Ask(attempt, "straggler", **settings)))
+                await io.run(self.place.take(AcquireRequest(attempt, "straggler", **settings)))
 
         return actor
 

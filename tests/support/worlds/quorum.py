@@ -6,17 +6,17 @@ import dataclasses
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any
 
-from fencepost._core.keys import birth_record, lock_keys
+from fencepost._core.keys import incarnation_key, lock_keys
 from fencepost._core.port import Cancelled
 from fencepost.errors import FencepostError
-from fencepost.lock.protocol import Ask, Ending, Renewal
+from fencepost.lock.protocol import AcquireCleanup, AcquireRequest, Renewal
 from fencepost.lock.quorum import protocol
-from fencepost.lock.quorum.protocol import QuorumPlace
+from fencepost.lock.quorum.protocol import QuorumTarget
 from fencepost.lock.quorum.requests import Polls
-from fencepost.lock.quorum.scripts import VOTE_SCRIPTS, Newborn, Open, VoteScripts
+from fencepost.lock.quorum.scripts import VOTE_SCRIPTS, Open, VoteScripts
 from fencepost.lock.scripts import Lost, Renewed
 from fencepost.testing import Cell, Move, ServerState, SimPort, View
-from fencepost.testing.sim.fanout import SimFan
+from fencepost.testing.sim.fanout import SimFanout
 from support.worlds.lock import Deaf, Seen
 
 Actor = Callable[[SimPort], Coroutine[Any, Any, Any]]
@@ -56,9 +56,9 @@ class QuorumWorld:
     ) -> None:
         spaces = [f"t{number}" for number in range(servers)]
         self.locks = tuple(lock_keys(space, "x") for space in spaces)
-        self.born = tuple(birth_record(space) for space in spaces)
+        self.born = tuple(incarnation_key(space) for space in spaces)
         polls = Polls(self.locks, self.born, MAX_TTL, scripts)
-        self.place = QuorumPlace("x", self.locks[0], polls=polls)
+        self.place = QuorumTarget("x", self.locks[0], polls=polls)
         self.servers = servers
         self.highs = tuple(highs) or (0,) * servers
         self.alone = alone
@@ -133,8 +133,8 @@ class QuorumWorld:
         async def life(sim: SimPort) -> Any:
             if after is not None:
                 await sim.until(lambda view: after(view) or "a" in self.ended.state, "when")
-            io: Any = SimFan(sim, arrive, clock_ms)
-            ask = Ask(sim.token(), sim.name, 10.0, wait, floor=floor)
+            io: Any = SimFanout(sim, arrive, clock_ms)
+            ask = AcquireRequest(sim.token(), sim.name, 10.0, wait, floor=floor)
             tried, least = place.new_tried(), await sim.call(before)
             tried.doubt = doubt
             try:
@@ -176,13 +176,13 @@ class QuorumWorld:
     async def _undo(self, io: Any, attempts: Iterable[str]) -> None:
         for attempt in attempts:
             for _ in range(3):
-                [answer] = await self.protocol.tend(io, [], [Ending(self.place, attempt)])
+                [answer] = await self.protocol.tend(io, [], [AcquireCleanup(self.place, attempt)])
                 if not isinstance(answer, Exception):
                     break
 
     def straggles(self, attempt: str, server: int, what: str = "vote") -> Actor:
         """A duplicate of a request to one server, which comes at some time or never."""
-        polls, ask = self.place.polls, Ask(attempt, "straggler", 10.0, 0.0)
+        polls, ask = self.place.polls, AcquireRequest(attempt, "straggler", 10.0, 0.0)
 
         async def actor(sim: SimPort) -> None:
             if what == "vote":
@@ -290,4 +290,4 @@ def _entries(words: tuple[bytes, ...]) -> Iterable[tuple[bytes, ...]]:
         at += 4 + size
 
 
-__all__ = ["Newborn", "Open", "QuorumWorld", "SimFan", "altered"]
+__all__ = ["Open", "Quarantined", "QuorumWorld", "SimFanout", "altered"]

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from fencepost.lock.scripts import SHARES, Scripts
-from fencepost.lock.shared import SharePlace, permits_of, reading, writing
+from fencepost.lock.shared import SharedTarget, permits_of, reading, writing
 from fencepost.testing import View
 from support.worlds.lock import Actor, LockWorld, altered
 
@@ -30,9 +30,9 @@ class ShareWorld(LockWorld):
     ) -> None:
         super().__init__(scripts, alone=alone)
         made = writing("t", "x") if permits is None else permits_of("t", "x", permits)
-        self.place: SharePlace = replace(made, scripts=scripts)
+        self.place: SharedTarget = replace(made, scripts=scripts)
         self.keys = self.place.keys
-        self.places: dict[str, SharePlace] = {}
+        self.places: dict[str, SharedTarget] = {}
 
     def actors(self, **asked: Any) -> dict[str, Actor]:
         """Holders by name: each asks for a weight, for ``(weight, permits)``, or to read or write."""

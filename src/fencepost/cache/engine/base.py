@@ -12,21 +12,28 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from fencepost._core import commands, keys
 from fencepost._core.codec import Codec
-from fencepost._core.port import Port
-from fencepost._core.sampling import Tap
+from fencepost._core.port import Port, Waiter
+from fencepost._core.sampling import Sampler
 from fencepost._core.script import Call
 from fencepost.cache.engine.breaker import Breakers
 from fencepost.cache.engine.singleflight import AsyncFlights, SyncFlights
-from fencepost.cache.entry import Entry, Known
+from fencepost.cache.entry import CachedHeader, Entry
 from fencepost.cache.hot.near import HotNear, HotOptions
 from fencepost.cache.hot.router import HotReads
 from fencepost.cache.near import Near
 from fencepost.cache.options import CacheOptions, Consistency, seconds
-from fencepost.cache.protocol.context import PLAIN, Ask, Bell, Gate, Load, Region, Told
+from fencepost.cache.protocol.context import (
+    DEFAULT_READ,
+    CacheContext,
+    CacheRecorder,
+    Gate,
+    Load,
+    ReadOptions,
+)
 from fencepost.cache.protocol.current_load import UnderWay
 from fencepost.cache.protocol.explain import Explained, explain
 from fencepost.cache.protocol.freshness import tag_names
-from fencepost.cache.protocol.lease import UNREACHABLE, Held, give_back
+from fencepost.cache.protocol.lease import UNREACHABLE, RefreshState, give_back
 from fencepost.errors import (
     ClientClosed,
     ConfigMismatch,
@@ -36,7 +43,7 @@ from fencepost.errors import (
     ServerError,
 )
 from fencepost.observe import CacheBypassed, HotHeld, HotRead, OnceAMinute
-from fencepost.wire.endpoint import place_of
+from fencepost.wire.endpoint import endpoint_for_key
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -82,18 +89,18 @@ class CacheBase(ABC, Generic[T]):
         codec: Codec[T],
         options: CacheOptions,
         gate: Gate,
-        flights: Callable[[Callable[[Held], Any]], AsyncFlights | SyncFlights],
-        bell: Callable[[str, str], Bell],
+        flights: Callable[[Callable[[RefreshState], Any]], AsyncFlights | SyncFlights],
+        bell: Callable[[str, str], Waiter],
     ) -> None:
         self.name = name
         self.options = options
         self._io: Port = client.port
         prefix = keys.cache_prefix(client.namespace, name)
-        self._told = Told(client.hook)
-        self._region = Region(name, prefix, options, codec, self._told, gate=gate, bell=bell)
+        self._told = CacheRecorder(client.hook)
+        self._region = CacheContext(name, prefix, options, codec, self._told, gate=gate, bell=bell)
         self._templates: dict[str, tuple[str, str]] = {}  # of keys, each with whose they are
-        locate, entry = client._locate, self._region.entry  # noqa: SLF001
-        self._breaker = Breakers(lambda key: place_of(locate, entry(key)))
+        locate, entry = client.endpoint, self._region.entry
+        self._breaker = Breakers(lambda key: endpoint_for_key(locate, entry(key)))
         self._failed: OrderedDict[str, Failure] = OrderedDict()
         self._flights = flights(self._give_back)
         self._apart = self._io.token()  # in names of flights that no key has
@@ -101,9 +108,9 @@ class CacheBase(ABC, Generic[T]):
         self._telling = OnceAMinute()  # that loads go on without the server
         self._telling_failed = OnceAMinute()  # that a refresh brought nobody its error
         self._agreed = -math.inf  # when all processes had the same number of shards
-        self._tap: Tap | None = client.taps.add(self, f"cache:{keys.escape(name)}")
+        self._tap: Sampler | None = client.taps.add(self, f"cache:{keys.escape(name)}")
         self._early = options.beta * 40.0  # times the cost of a load: nobody refreshes earlier
-        self._known: dict[str, Known[T]] = {}  # entries that were read here
+        self._known: dict[str, CachedHeader[T]] = {}  # entries that were read here
         self._decode = codec.decode_plain
         self._near = self._told.near = self._near_of(client, prefix)
         self._hot_reads: HotReads | None = None
@@ -120,7 +127,7 @@ class CacheBase(ABC, Generic[T]):
 
         def start() -> None:
             with contextlib.suppress(ClientClosed):  # it is about to end
-                client._lock_hub().track(prefix, near)  # noqa: SLF001
+                client.track(prefix, near)
 
         near: Near
         if options.near is not None:
@@ -146,15 +153,15 @@ class CacheBase(ABC, Generic[T]):
             self._told.event(HotHeld(self.name, key, key in came))
         return dict.fromkeys(self._near.hot, "held")
 
-    def _know(self, key: str) -> Known[T]:
+    def _know(self, key: str) -> CachedHeader[T]:
         must_be_key(key)
         if len(self._known) >= _KNOWN:
             self._known.clear()
-        known: Known[T] = Known(commands.get(self._region.entry(key)))
+        known: CachedHeader[T] = CachedHeader(commands.get(self._region.entry(key)))
         self._known[key] = known
         return known
 
-    async def _give_back(self, held: Held) -> None:
+    async def _give_back(self, held: RefreshState) -> None:
         await give_back(self._io, self._region, held)
 
     @abstractmethod
@@ -168,16 +175,16 @@ class CacheBase(ABC, Generic[T]):
         stale: float | None = None,
         conditional: bool = False,
         consistency: Consistency = "near",
-    ) -> Ask:
+    ) -> ReadOptions:
         if not tags and ttl is None and stale is None and not conditional:
-            return PLAIN
+            return DEFAULT_READ
         if ttl is not None:
             seconds("ttl", ttl, least=0.001)
         if stale is not None:
             seconds("stale", stale, least=0)
-        return Ask(tag_names(tags), ttl, stale, conditional)
+        return ReadOptions(tag_names(tags), ttl, stale, conditional)
 
-    def _asked(self, key: str, tags: Iterable[str], ttl: float | None) -> Ask:
+    def _asked(self, key: str, tags: Iterable[str], ttl: float | None) -> ReadOptions:
         must_be_key(key)
         return self._ask(tags, ttl, None)
 

@@ -13,10 +13,10 @@ from fencepost.cache.engine.singleflight import Crowded, Ended
 from fencepost.cache.entry import Entry
 from fencepost.cache.options import Consistency
 from fencepost.cache.protocol import bulk as many
-from fencepost.cache.protocol.context import PLAIN, Ask, Load
+from fencepost.cache.protocol.context import DEFAULT_READ, Load, ReadOptions
 from fencepost.cache.protocol.current_load import UnderWay
 from fencepost.cache.protocol.freshness import FRESH, GONE, STALE
-from fencepost.cache.protocol.lease import Held
+from fencepost.cache.protocol.lease import RefreshState
 from fencepost.errors import ServerError, Unavailable
 
 T = TypeVar("T")
@@ -26,7 +26,7 @@ class ManyReads(Reads[T]):
     """A cache, as far as it is read: one entry at a time, or many."""
 
     async def _get_many(
-        self, wanted: Iterable[str], load_many: Load, ask: Ask, consistency: Consistency
+        self, wanted: Iterable[str], load_many: Load, ask: ReadOptions, consistency: Consistency
     ) -> dict[str, Any]:
         names = list(dict.fromkeys(wanted))
         seen: dict[str, Any] = {}
@@ -51,7 +51,7 @@ class ManyReads(Reads[T]):
         return _in_order(names, values)
 
     async def _read_many(
-        self, names: Sequence[str], seen: dict[str, Any], load_many: Load, ask: Ask
+        self, names: Sequence[str], seen: dict[str, Any], load_many: Load, ask: ReadOptions
     ) -> dict[str, Any]:
         """What is not ``seen`` yet, from the server or the source."""
         io, region, under_way = self._io, self._region, UnderWay(self._region.gate)
@@ -63,7 +63,9 @@ class ManyReads(Reads[T]):
             left = [name for name in names if name not in seen] if seen else names
             asked = io.now()
             marks = {name: self._mark(name, ask) for name in left} if self._near else {}
-            raws = await self._glance(left, seen, marks, asked, lost) if ask is PLAIN else None
+            raws = (
+                await self._glance(left, seen, marks, asked, lost) if ask is DEFAULT_READ else None
+            )
             left = [name for name in left if name not in seen] if seen else names
             looks = await many.look_many(io, region, left, ask, raws) if left else {}
             for name in names if self._breaker.failing else ():
@@ -77,7 +79,7 @@ class ManyReads(Reads[T]):
                 found[name] = look.stored.shown("stale" if look.state is STALE else "hit")
                 if look.state is not FRESH:
                     old[name] = look
-                elif ask is PLAIN:
+                elif ask is DEFAULT_READ:
                     self._learn(name, look.stored, marks.get(name), asked)
             self._hits += len(seen) - near + len(found) - len(old)
             self._told.counts["misses"] += len(pending)
@@ -88,7 +90,7 @@ class ManyReads(Reads[T]):
                 for name in pending:
                     self._raise_recent_failure(name)
 
-                def work(held: Held) -> Any:
+                def work(held: RefreshState) -> Any:
                     held.load = under_way
                     return self._refresh_many(pending, limited, ask, held)
 
@@ -139,7 +141,7 @@ class ManyReads(Reads[T]):
         return dict(zip(names, raws, strict=True))
 
     async def _many_without(
-        self, names: Sequence[str], load_many: Load, ask: Ask, error: Exception | None
+        self, names: Sequence[str], load_many: Load, ask: ReadOptions, error: Exception | None
     ) -> dict[str, Any]:
         if self.options.on_down == "raise":
             raise error or Unavailable("the server does not answer; it is probed now and then")
@@ -148,14 +150,17 @@ class ManyReads(Reads[T]):
         )
         return many.values(entries, names)
 
-    async def _refresh_old(self, old: many.Seen, load_many: Load, ask: Ask) -> None:
+    async def _refresh_old(self, old: many.Seen, load_many: Load, ask: ReadOptions) -> None:
         old = {name: look for name, look in old.items() if not self._failed_lately(name)}
         if not old:
             return
-        quiet, under_way = Ask(ask.tags, ask.ttl, background=True), UnderWay(self._region.gate)
+        quiet, under_way = (
+            ReadOptions(ask.tags, ask.ttl, background=True),
+            UnderWay(self._region.gate),
+        )
         limited = self._limited(load_many, under_way)
 
-        def work(held: Held) -> Any:
+        def work(held: RefreshState) -> Any:
             held.load = under_way
             return self._refresh_many(old, limited, quiet, held)
 
@@ -166,7 +171,7 @@ class ManyReads(Reads[T]):
                 await self._flights.share(place, None, self.options.wait)
 
     async def _refresh_many(
-        self, pending: many.Seen, load_many: Load, ask: Ask, held: Held
+        self, pending: many.Seen, load_many: Load, ask: ReadOptions, held: RefreshState
     ) -> dict[str, Entry[Any]]:
         try:
             done = await many.refresh_many(self._io, self._region, pending, load_many, ask, held)

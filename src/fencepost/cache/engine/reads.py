@@ -14,10 +14,10 @@ from fencepost.cache.near import Copy
 from fencepost.cache.options import Consistency, near_will_do
 from fencepost.cache.protocol import publish as loading
 from fencepost.cache.protocol import refresh as protocol
-from fencepost.cache.protocol.context import PLAIN, Ask, Load
+from fencepost.cache.protocol.context import DEFAULT_READ, Load, ReadOptions
 from fencepost.cache.protocol.current_load import UnderWay, gate_of
 from fencepost.cache.protocol.freshness import EARLY, FRESH, GONE, STALE
-from fencepost.cache.protocol.lease import Held
+from fencepost.cache.protocol.lease import RefreshState
 from fencepost.cache.protocol.refresh import NOTHING, Look
 from fencepost.errors import (
     RefreshRejected,
@@ -37,13 +37,13 @@ class Reads(CacheBase[T]):
         value: T = self._decode(copy.value) if self._copied else copy.value
         return value
 
-    def _held(self, key: str, ask: Ask, consistency: Consistency) -> Copy | None:
+    def _held(self, key: str, ask: ReadOptions, consistency: Consistency) -> Copy | None:
         if not near_will_do(consistency) or self._near is None or ask.tags:
             return None
         copy: Copy | None = self._near.get(key)
         return copy
 
-    def _mark(self, key: str, ask: Ask = PLAIN) -> object | None:
+    def _mark(self, key: str, ask: ReadOptions = DEFAULT_READ) -> object | None:
         """Before the server is asked: what it says may be held while this stands."""
         must_be_key(key)
         return None if self._near is None or ask.tags else self._near.mark(key)
@@ -70,7 +70,7 @@ class Reads(CacheBase[T]):
     # -- one entry
 
     async def _get_entry(
-        self, key: str, load: Load, ask: Ask, consistency: Consistency
+        self, key: str, load: Load, ask: ReadOptions, consistency: Consistency
     ) -> Entry[T]:
         self._reads(key)
         copy = self._held(key, ask, consistency)
@@ -82,7 +82,7 @@ class Reads(CacheBase[T]):
         self,
         key: str,
         load: Load,
-        ask: Ask,
+        ask: ReadOptions,
         mark: object | None = None,
         raw: bytes | None = None,
         down: Exception | None = None,
@@ -126,14 +126,14 @@ class Reads(CacheBase[T]):
         entry = await self._flights.share(place, work, None)
         return _checked(entry)
 
-    def _flight(self, key: str, ask: Ask, how: str = "") -> str:
+    def _flight(self, key: str, ask: ReadOptions, how: str = "") -> str:
         """The name of a flight that callers share. Who reads within a load shares none with others, which may
         wait for the place that it has."""
         inside = " inside" if gate_of(self._region, ask) is None else ""
         return f"{key} {self._apart}{inside}{how}" if inside or how else key
 
     async def _look(
-        self, key: str, ask: Ask, raw: bytes | None = None, asked: float = 0.0
+        self, key: str, ask: ReadOptions, raw: bytes | None = None, asked: float = 0.0
     ) -> tuple[Look, Exception | None]:
         """Read an entry, or judge what was ``raw`` already when it was ``asked`` for."""
         io = self._io
@@ -153,13 +153,13 @@ class Reads(CacheBase[T]):
         return found, None
 
     async def _serve(
-        self, key: str, load: Load, ask: Ask, found: Look, stored: Stored[T], asked: float
+        self, key: str, load: Load, ask: ReadOptions, found: Look, stored: Stored[T], asked: float
     ) -> Entry[T]:
         """An entry that may be served at once, and is refreshed: it is early or stale."""
         io, options, state = self._io, self.options, found.state
         patience = options.wait if self._flights.cut else options.soft_limit
         if not self._failed_lately(key):
-            quiet = Ask(ask.tags, ask.ttl, None, ask.conditional, background=True)
+            quiet = ReadOptions(ask.tags, ask.ttl, None, ask.conditional, background=True)
             self._flights.start(key, partial(self._refresh, key, load, quiet, found, None, 0.0))
         if state is EARLY:
             self._hits += 1
@@ -172,7 +172,9 @@ class Reads(CacheBase[T]):
         self._told.counts["stale"] += 1
         return stored.shown("stale", io.now())
 
-    async def _soon(self, key: str, ask: Ask, asked: float, patience: float) -> Entry[T] | None:
+    async def _soon(
+        self, key: str, ask: ReadOptions, asked: float, patience: float
+    ) -> Entry[T] | None:
         """What the refresh that was just begun brings within so many seconds. If that is left to another
         process, nobody waits for it: a stale value is at hand."""
         try:
@@ -192,13 +194,13 @@ class Reads(CacheBase[T]):
         self,
         key: str,
         load: Load,
-        ask: Ask,
+        ask: ReadOptions,
         found: Look,
         down: Exception | None,
         until: float,
-        held: Held,
+        held: RefreshState,
     ) -> Entry[T] | None:
-        """Refresh, or load without the server where it can't be reached; ``until`` is that of ``Held``."""
+        """Refresh, or load without the server where it can't be reached; ``until`` is that of ``RefreshState``."""
         under_way = held.load = UnderWay(self._region.gate)
         held.until = until
         limited = self._limited(load, under_way)
@@ -236,7 +238,7 @@ class Reads(CacheBase[T]):
             self._remember_failure(key, error if error is under_way.error else None)
             raise
 
-    async def _late(self, key: str, load: Load, ask: Ask, asked: float) -> Entry[T]:
+    async def _late(self, key: str, load: Load, ask: ReadOptions, asked: float) -> Entry[T]:
         """A flight of this process took longer than its caller waits."""
         self._told.counts["wait_timeouts"] += 1
         if self.options.on_timeout != "load":
@@ -245,7 +247,7 @@ class Reads(CacheBase[T]):
                 "raise wait, or choose on_timeout='load'"
             )
 
-        async def work(held: Held) -> Entry[Any]:
+        async def work(held: RefreshState) -> Entry[Any]:
             held.load = UnderWay(self._region.gate)
             limited, owner = self._limited(load, held.load), ""
             if not self._is_down():
@@ -268,20 +270,22 @@ class Reads(CacheBase[T]):
             f"{key!r} took others of this process longer than load_limit, {limit:g} s"
         )
 
-    async def _force(self, key: str, load: Load, ask: Ask) -> Entry[T]:
+    async def _force(self, key: str, load: Load, ask: ReadOptions) -> Entry[T]:
         """Load now, whatever is there; somebody's load that began after this call will do."""
         must_be_key(key)
         self._reads(key)
         io = self._io
         found, down = await self._look(key, ask)
-        newer = Ask(ask.tags, ask.ttl, ask.stale, ask.conditional, newer_than=io.server_ms())
+        newer = ReadOptions(
+            ask.tags, ask.ttl, ask.stale, ask.conditional, newer_than=io.server_ms()
+        )
         self._flights.detach(key)
         entry = await self._flights.share(
             f"{key} {io.token()}", partial(self._refresh, key, load, newer, found, down, 0.0), None
         )
         return _checked(entry)
 
-    async def _peek(self, key: str, ask: Ask, consistency: Consistency) -> Entry[T] | None:
+    async def _peek(self, key: str, ask: ReadOptions, consistency: Consistency) -> Entry[T] | None:
         self._reads(key)
         copy = self._held(key, ask, consistency)
         if copy is not None:
@@ -295,7 +299,7 @@ class Reads(CacheBase[T]):
             self._learn(key, found.stored, mark, asked)
         return found.stored.shown("stale" if found.state is STALE else "hit", self._io.now())
 
-    def _takes(self, ask: Ask, entry: Entry[Any]) -> bool:
+    def _takes(self, ask: ReadOptions, entry: Entry[Any]) -> bool:
         """Whether a stale answer of a shared flight is fresh enough for this caller."""
         if entry.status != "stale" or ask.stale is None:
             return True

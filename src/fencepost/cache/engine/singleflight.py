@@ -19,14 +19,14 @@ from weakref import WeakKeyDictionary
 
 from fencepost._core.aio import new_task
 from fencepost._core.forks import PerProcess
-from fencepost.cache.protocol.lease import Held
+from fencepost.cache.protocol.lease import RefreshState
 from fencepost.errors import Overloaded, Unavailable
 
 if TYPE_CHECKING:
     from types import TracebackType
 
-Work = Callable[[Held], Coroutine[Any, Any, Any]]
-GiveBack = Callable[[Held], Coroutine[Any, Any, None]]
+Work = Callable[[RefreshState], Coroutine[Any, Any, Any]]
+GiveBack = Callable[[RefreshState], Coroutine[Any, Any, None]]
 LATE: Final = object()
 """The result of a flight that took longer than a caller waits."""
 MOST_BESIDE: Final = 64
@@ -165,7 +165,7 @@ class _UnderWay:
     __slots__ = ("callers", "held")
 
     def __init__(self) -> None:
-        self.held = Held()
+        self.held = RefreshState()
         self.callers = 0  # those that wait; in threads its own is not counted
 
     @property

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
-from fencepost._core.aio import called
+from fencepost._core.aio import call_function
 from fencepost._core.forks import PerProcess
 from fencepost.cache.engine.limiter import AsyncFleetGate
 from fencepost.cache.engine.singleflight import AsyncGate
@@ -67,7 +67,7 @@ class Limits(PerProcess):
         if self._threads is None:
             self._threads = ThreadPoolExecutor(self._most, f"fencepost-{self._name}")
         loop, gate = asyncio.get_running_loop(), self._gate
-        running = self._threads.submit(contextvars.copy_context().run, called, load, *shown)
+        running = self._threads.submit(contextvars.copy_context().run, call_function, load, *shown)
         try:
             return await asyncio.wrap_future(running)
         except asyncio.CancelledError:

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 from fencepost.cache.engine.base import CacheBase, must_be_key
 from fencepost.cache.entry import Entry
 from fencepost.cache.protocol import write
-from fencepost.cache.protocol.context import Ask, Load
+from fencepost.cache.protocol.context import Load, ReadOptions
 from fencepost.cache.protocol.freshness import tag_names
 from fencepost.cache.protocol.write import Written
 from fencepost.errors import Refused
@@ -25,7 +25,7 @@ class Changes(CacheBase[T]):
                 "would overtake each other; use what behind(save_many) gives"
             )
 
-    async def _set(self, key: str, value: Any, ask: Ask) -> Entry[T]:
+    async def _set(self, key: str, value: Any, ask: ReadOptions) -> Entry[T]:
         must_be_key(key)
         self._must_not_be_behind()
         await self._agree()
@@ -62,7 +62,7 @@ class Changes(CacheBase[T]):
     async def _invalidate_tags(self, tags: tuple[str, ...]) -> None:
         await write.invalidate_tags(self._io, self._region, tag_names(tags))
 
-    async def _write_through(self, key: str, value: Any, save: Load, ask: Ask) -> Written:
+    async def _write_through(self, key: str, value: Any, save: Load, ask: ReadOptions) -> Written:
         must_be_key(key)
         self._must_not_be_behind()
         await self._agree()

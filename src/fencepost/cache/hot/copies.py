@@ -24,14 +24,14 @@ from typing import Any, Final, TypeVar
 from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost._core.script import Call
-from fencepost.cache.entry import HEAD_BYTES, Known
+from fencepost.cache.entry import HEAD_BYTES, CachedHeader
 
 T = TypeVar("T")
 _AGAIN: Final = 0.75  # of its life: a copy that has less is laid anew
 _MARGIN: Final = 0.1  # seconds: the server's clock is known by an estimate
 
 
-class Copied(Known[T]):
+class Copied(CachedHeader[T]):
     """An entry that has copies: a read asks one of them, by chance, and the entry where that is not the known one."""
 
     __slots__ = ("_copies",)

@@ -25,10 +25,10 @@ from typing import Any, Final, TypeVar
 
 from fencepost._core import commands
 from fencepost._core.aio import token
-from fencepost._core.keys import cache_beat
+from fencepost._core.keys import cache_heartbeat
 from fencepost._core.port import Port, run_sync
 from fencepost._core.script import Call
-from fencepost.cache.entry import Known
+from fencepost.cache.entry import CachedHeader
 from fencepost.errors import FencepostError
 
 T = TypeVar("T")
@@ -54,7 +54,7 @@ class Replicas:
         self.answers = 0
 
 
-class Followed(Known[T]):
+class Followed(CachedHeader[T]):
     """An entry that is read from a replica which follows closely, and from its primary where none does.
 
     Args:
@@ -68,7 +68,7 @@ class Followed(Known[T]):
     def __init__(self, entry: str, of: Replicas) -> None:
         super().__init__(commands.get(entry))
         self._of, self.since = of, math.inf  # its first beat: no older one is taken
-        self._beat = cache_beat(entry, of.process)
+        self._beat = cache_heartbeat(entry, of.process)
         self._both: Call[Any] = Call(
             "get", ("MGET", self._beat, entry), commands.same, (entry,), None, True
         )

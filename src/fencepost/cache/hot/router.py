@@ -10,7 +10,7 @@ from fencepost._core import commands
 from fencepost._core.aio import clock
 from fencepost._core.keys import cache_copies
 from fencepost._core.port import Port
-from fencepost.cache.entry import Known
+from fencepost.cache.entry import CachedHeader
 from fencepost.cache.hot.copies import Copied, lay
 from fencepost.cache.hot.near import HotOptions, mostly_read
 from fencepost.cache.hot.replicas import Followed, Replicas, follow
@@ -35,7 +35,7 @@ class HotReads:
         self,
         options: HotOptions,
         prefix: str,
-        known: dict[str, Known[Any]],
+        known: dict[str, CachedHeader[Any]],
         entry: Callable[[str], str],
         replica: Callable[[str, int], Port],
         now: Callable[[], float] = clock,
@@ -73,7 +73,7 @@ class HotReads:
                     self._known.pop(key, None)
         return {key: self.how if key in hot else "" for key in sorted(hot ^ before)}
 
-    def _make(self, key: str) -> Known[Any]:
+    def _make(self, key: str) -> CachedHeader[Any]:
         entry = self._entry(key)
         if self._replicas is not None:
             return Followed(entry, self._replicas)

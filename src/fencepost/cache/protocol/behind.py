@@ -34,12 +34,12 @@ from fencepost.cache.entry import (
     encode,
 )
 from fencepost.cache.options import BehindOptions
-from fencepost.cache.protocol.context import Ask, Region, new_token, remember_ms
+from fencepost.cache.protocol.context import CacheContext, ReadOptions, new_token, remember_ms
 from fencepost.cache.protocol.freshness import Candidate, as_read, life
 from fencepost.cache.protocol.tags import outlive, stamps_of
 from fencepost.cache.scripts import BEHIND, BehindScripts, Changed, Put
 from fencepost.errors import FencepostError, Refused
-from fencepost.journal.protocol import Epochs, Known, Place, gave_up, open_shard
+from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, gave_up, open_shard
 from fencepost.observe import Hook
 
 T = TypeVar("T")
@@ -97,10 +97,10 @@ class Batch(Generic[T]):
 class NoGate:
     """The source holds no epoch."""
 
-    def epoch(self, place: Place) -> int | None:
+    def epoch(self, place: ShardId) -> int | None:
         return None
 
-    def raise_epoch(self, place: Place, seen: int, epoch: int) -> bool:
+    def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
         return True
 
 
@@ -108,15 +108,15 @@ class NoGate:
 class Writes:
     """One shard of the writes of a cache: where it is, and how it behaves."""
 
-    region: Region
+    region: CacheContext
     keys: CacheShard
-    place: Place
+    place: ShardId
     store: Epochs
     save: Callable[[Batch[Any]], Any]
     options: BehindOptions
     hook: Hook = field(default_factory=Hook, compare=False, repr=False)
     scripts: BehindScripts = field(default=BEHIND, compare=False, repr=False)
-    together: Callable[[], Awaitable[Known | None]] | None = field(
+    together: Callable[[], Awaitable[ShardEpoch | None]] | None = field(
         default=None, compare=False, repr=False
     )
     what: str = field(default="writes", init=False)
@@ -142,12 +142,12 @@ def second(io: Port) -> int:
 async def put(
     io: Port,
     shard: Writes,
-    known: Known | None,
+    known: ShardEpoch | None,
     key: str,
     value: Any,
-    ask: Ask,
+    ask: ReadOptions,
     retried: str = "",
-) -> tuple[int, Known]:
+) -> tuple[int, ShardEpoch]:
     """Write a value; its version. One that is ``retried`` is not written (0) if that version of it is set
     aside no more.
 
@@ -209,7 +209,7 @@ def in_order(epoch: int, count: int) -> int:
 
 
 async def _packed(
-    io: Port, region: Region, key: str, value: Any, ask: Ask
+    io: Port, region: CacheContext, key: str, value: Any, ask: ReadOptions
 ) -> tuple[bytes, int, int]:
     """The entry of an unsaved value, and for how long it is fresh and lives once it is saved."""
     if isinstance(value, Loaded):

@@ -8,10 +8,17 @@ from typing import Any
 from fencepost._core import commands
 from fencepost._core.port import Port, Task
 from fencepost.cache.entry import Entry, Missing, Status
-from fencepost.cache.protocol.context import Ask, Load, Region, new_token, remember_ms
+from fencepost.cache.protocol.context import CacheContext, Load, ReadOptions, new_token, remember_ms
 from fencepost.cache.protocol.current_load import Stopped
 from fencepost.cache.protocol.freshness import EARLY, FRESH, Candidate, as_read, candidate
-from fencepost.cache.protocol.lease import Held, a_place, admitted, is_silent, release_many, renew
+from fencepost.cache.protocol.lease import (
+    RefreshState,
+    a_place,
+    admitted,
+    is_silent,
+    release_many,
+    renew,
+)
 from fencepost.cache.protocol.publish import (
     Read,
     brought_nothing,
@@ -41,9 +48,9 @@ Seen = dict[str, Look]
 
 async def look_many(
     io: Port,
-    region: Region,
+    region: CacheContext,
     keys: Sequence[str],
-    ask: Ask,
+    ask: ReadOptions,
     read: Mapping[str, bytes | None] | None = None,
 ) -> dict[str, Look]:
     """Read and judge many: one write (none if they were ``read`` already), and one more if entries
@@ -76,11 +83,11 @@ async def look_many(
 
 async def refresh_many(
     io: Port,
-    region: Region,
+    region: CacheContext,
     pending: Seen,
     load_many: Load,
-    ask: Ask,
-    held: Held | None = None,
+    ask: ReadOptions,
+    held: RefreshState | None = None,
 ) -> dict[str, Entry[Any]]:
     """Load what is pending in one call, and wait for what others are loading.
 
@@ -97,7 +104,7 @@ async def refresh_many(
         WaitTimeout: Others took too long, and ``on_timeout`` says so.
         RefreshRejected: A load was refused, and ``on_rejected`` says so.
     """
-    options, pending, held = region.options, dict(pending), held or Held()
+    options, pending, held = region.options, dict(pending), held or RefreshState()
     results: dict[str, Entry[Any]] = {}
     deadline, waits, loads = io.now() + options.wait, 0, 0
     while pending:
@@ -145,12 +152,12 @@ async def refresh_many(
 
 async def _claim_many(
     io: Port,
-    region: Region,
+    region: CacheContext,
     pending: Seen,
-    ask: Ask,
+    ask: ReadOptions,
     results: dict[str, Entry[Any]],
     status: Status,
-    held: Held,
+    held: RefreshState,
 ) -> tuple[dict[str, str], dict[str, str]]:
     """Claim all that is pending; the tokens of those that are ours, and of those who load the others."""
     sent, tokens, lease_ms = io.now(), {}, int(region.options.lease * 1000)
@@ -186,12 +193,12 @@ async def _claim_many(
 
 async def _load_many(
     io: Port,
-    region: Region,
+    region: CacheContext,
     mine: dict[str, str],
     seen: dict[str, str],
     load_many: Load,
-    ask: Ask,
-    held: Held,
+    ask: ReadOptions,
+    held: RefreshState,
 ) -> dict[str, Entry[Any]]:
     """The owner's part for all of them. The leases are gone when this returns or raises, or the server is."""
     leases = tuple((region.keys(key).lease, token) for key, token in mine.items())
@@ -250,7 +257,7 @@ async def _load_many(
 
 
 async def _read_many(
-    io: Port, region: Region, owners: Mapping[str, str], load_many: Load, ask: Ask
+    io: Port, region: CacheContext, owners: Mapping[str, str], load_many: Load, ask: ReadOptions
 ) -> dict[str, Read]:
     began, began_ms = io.now(), io.server_ms()
     region.told.counts["loads"] += 1
@@ -265,7 +272,7 @@ async def _read_many(
     return {key: Read(one, began, began_ms, ended_ms) for key, one in said.items()}
 
 
-def _said(answer: Any, key: str, ask: Ask) -> Candidate:
+def _said(answer: Any, key: str, ask: ReadOptions) -> Candidate:
     if not isinstance(answer, Mapping):
         raise Refused(f"load_many returns a mapping of keys to values, got {type(answer).__name__}")
     one = answer.get(key)
@@ -280,7 +287,7 @@ def _said(answer: Any, key: str, ask: Ask) -> Candidate:
 
 
 async def _waited_enough(
-    io: Port, region: Region, pending: Seen, load_many: Load, ask: Ask
+    io: Port, region: CacheContext, pending: Seen, load_many: Load, ask: ReadOptions
 ) -> dict[str, Entry[Any]]:
     """What others are loading for too long, by ``on_timeout``."""
     options = region.options
@@ -298,7 +305,12 @@ async def _waited_enough(
 
 
 async def load_many_only(
-    io: Port, region: Region, keys: Sequence[str], load_many: Load, ask: Ask, reason: str
+    io: Port,
+    region: CacheContext,
+    keys: Sequence[str],
+    load_many: Load,
+    ask: ReadOptions,
+    reason: str,
 ) -> dict[str, Entry[Any]]:
     """Load without leases: answers for this caller, which nobody else gets."""
     async with a_place(io, region, ask):

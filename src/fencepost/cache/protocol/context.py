@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 from fencepost._core.codec import Codec
-from fencepost._core.keys import CacheKeys, cache_entry, cache_epoch, cache_keys, cache_stamp
-from fencepost._core.port import Port
+from fencepost._core.keys import CacheKeys, cache_entry, cache_epoch, cache_keys, cache_tag_version
+from fencepost._core.port import Port, Waiter
 from fencepost.cache.entry import TOKEN_CHARS
 from fencepost.cache.near import Near
 from fencepost.cache.options import CacheOptions
@@ -33,20 +33,7 @@ class Gate(Protocol):
         """Give the place back."""
 
 
-class Bell(Protocol):
-    """Hears a word on a channel."""
-
-    def listen(self) -> Any:
-        """Begin: what is said after this returned is heard (a coroutine function for loops)."""
-
-    def hear(self, seconds: float) -> Any:
-        """Wait for a word, so long at most (likewise)."""
-
-    def close(self) -> None:
-        """Hear no more."""
-
-
-class Told:
+class CacheRecorder:
     """What happened in this process: counters, load times, and the last refreshes of each key."""
 
     def __init__(self, hook: Hook) -> None:
@@ -92,7 +79,7 @@ class Told:
 
 
 @dataclass(frozen=True, slots=True)
-class Region:
+class CacheContext:
     """One cache, as its protocols see it.
 
     Args:
@@ -115,10 +102,10 @@ class Region:
     prefix: str
     options: CacheOptions
     codec: Codec[Any]
-    told: Told = field(default_factory=lambda: Told(Hook()), compare=False)
+    told: CacheRecorder = field(default_factory=lambda: CacheRecorder(Hook()), compare=False)
     scripts: Scripts = SCRIPTS
     gate: Gate | None = None
-    bell: Callable[[str, str], Bell] | None = field(default=None, compare=False)
+    bell: Callable[[str, str], Waiter] | None = field(default=None, compare=False)
     renews: bool = True
     tagging: list[bool] = field(default_factory=lambda: [False], compare=False)
     mine: OrderedDict[str, None] = field(default_factory=OrderedDict, compare=False)
@@ -141,11 +128,11 @@ class Region:
         return cache_keys(self.prefix, key, self.options.shards)
 
     def stamp(self, tag: str) -> str:
-        return cache_stamp(self.prefix, tag) if tag else cache_epoch(self.prefix)
+        return cache_tag_version(self.prefix, tag) if tag else cache_epoch(self.prefix)
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class ReadOptions:
     """How one call asks.
 
     Args:
@@ -166,7 +153,7 @@ class Ask:
 
 
 Load = Callable[..., Any]
-PLAIN: Final = Ask()
+DEFAULT_READ: Final = ReadOptions()
 
 
 def new_token(io: Port) -> str:
@@ -174,6 +161,6 @@ def new_token(io: Port) -> str:
     return io.token().ljust(TOKEN_CHARS, "_")
 
 
-def remember_ms(region: Region) -> int:
+def remember_ms(region: CacheContext) -> int:
     """How long an invalidation is remembered."""
     return int(region.options.remember * 1000)

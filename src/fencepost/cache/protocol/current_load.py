@@ -11,7 +11,7 @@ from fencepost._core.aio import clock
 from fencepost.errors import FencepostError, LeaseLost, WaitTimeout
 
 if TYPE_CHECKING:
-    from fencepost.cache.protocol.context import Ask, Gate, Region
+    from fencepost.cache.protocol.context import CacheContext, Gate, ReadOptions
 
 _current: ContextVar[UnderWay | None] = ContextVar("fencepost_load", default=None)
 
@@ -98,7 +98,7 @@ class UnderWay:
         return self.until > 0 and self.left() < 0
 
 
-def gate_of(region: Region, ask: Ask) -> Gate | None:
+def gate_of(region: CacheContext, ask: ReadOptions) -> Gate | None:
     """The gate that a load has to pass. One that a load of the same cache waits for shares its place: with
     a place for each, loads that wait for others could take them all."""
     outer = None if ask.background else _current.get()

@@ -10,7 +10,7 @@ from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost.cache.entry import TOKEN_CHARS
 from fencepost.cache.protocol.behind import number
-from fencepost.cache.protocol.context import PLAIN, Region
+from fencepost.cache.protocol.context import DEFAULT_READ, CacheContext
 from fencepost.cache.protocol.freshness import EARLY, FRESH, GONE
 from fencepost.cache.protocol.refresh import judged, look
 from fencepost.observe import Refresh
@@ -55,10 +55,10 @@ class Explained:
     advice: tuple[str, ...]
 
 
-async def explain(io: Port, region: Region, key: str) -> Explained:
+async def explain(io: Port, region: CacheContext, key: str) -> Explained:
     """Look at everything that is stored for a key; changes nothing that can be read."""
     keys = region.keys(key)
-    await look(io, region, key, PLAIN)  # drops what is no entry
+    await look(io, region, key, DEFAULT_READ)  # drops what is no entry
     calls: list[Any] = [
         commands.get(keys.entry),
         commands.read("PTTL", keys.entry),
@@ -71,7 +71,7 @@ async def explain(io: Port, region: Region, key: str) -> Explained:
     raw, ends_ms, lease, lease_ms, marks, writers, version = await io.all(calls)
     stored, state, tags = None, GONE, {}
     if raw is not None:
-        found = await judged(io, region, key, PLAIN, raw, {})
+        found = await judged(io, region, key, DEFAULT_READ, raw, {})
         stored, state = found.stored, FRESH if found.state is EARLY else found.state
     if stored is not None and stored.header.stamps:
         carried = stored.header.stamps
@@ -112,7 +112,7 @@ _MEANING = {
 }
 
 
-def _advice(region: Region, refreshes: tuple[Refresh, ...]) -> list[str]:
+def _advice(region: CacheContext, refreshes: tuple[Refresh, ...]) -> list[str]:
     reasons = Counter(one.reason for one in refreshes if one.verdict == "rejected")
     lines = [f"{count} × {reason}: {_MEANING[reason]}" for reason, count in reasons.most_common()]
     p99, options = region.told.cost(0.99), region.options

@@ -12,7 +12,7 @@ from fencepost.cache.entry import Unreadable, decode
 from fencepost.cache.protocol.behind import Batch, NoGate, Unsaveable, Unsaved, Writes, number
 from fencepost.cache.scripts import Aside, Deferred
 from fencepost.errors import FenceRefused, OutcomeUnknown, Refused, Superseded, Unavailable
-from fencepost.journal.protocol import Known, claim, gave_up, open_shard
+from fencepost.journal.protocol import ShardEpoch, claim, gave_up, open_shard
 from fencepost.journal.scripts import Claimed, Closed
 from fencepost.observe import FlushRefused, WriteSetAside, WritesSaved
 
@@ -62,8 +62,8 @@ class _Outcome:
 
 
 async def flush_keys(
-    io: Port, shard: Writes, known: Known | None, names: Sequence[str]
-) -> tuple[SaveReport, Known | None]:
+    io: Port, shard: Writes, known: ShardEpoch | None, names: Sequence[str]
+) -> tuple[SaveReport, ShardEpoch | None]:
     """Bring some keys' values to the source, once each: what comes meanwhile is for the next flush.
 
     Raises:
@@ -136,7 +136,7 @@ async def flush_keys(
     raise gave_up(shard, "a flush")
 
 
-def _ack(shard: Writes, known: Known, key: str, version: str, claimed: Claimed) -> Any:
+def _ack(shard: Writes, known: ShardEpoch, key: str, version: str, claimed: Claimed) -> Any:
     keys = shard.region.keys(key)
     return shard.scripts.ack(
         (shard.keys.opening, keys.entry, keys.journal, shard.keys.due, shard.keys.since),
@@ -191,7 +191,7 @@ async def _save(
 
 
 async def _refused_values(
-    io: Port, shard: Writes, known: Known, versions: dict[str, str], outcome: _Outcome
+    io: Port, shard: Writes, known: ShardEpoch, versions: dict[str, str], outcome: _Outcome
 ) -> tuple[int, int]:
     """Try values that failed alone again later, or set them aside; how many of each."""
     deferred = aside = 0

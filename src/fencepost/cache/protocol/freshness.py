@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from fencepost._core.codec import Codec
     from fencepost.cache.options import CacheOptions
-    from fencepost.cache.protocol.context import Ask
+    from fencepost.cache.protocol.context import ReadOptions
 
 FRESH: Final = "fresh"
 EARLY: Final = "early"
@@ -121,7 +121,12 @@ class Life:
 
 
 def life(
-    options: CacheOptions, one: Candidate, ask: Ask, began_ms: float, now_ms: float, chance: float
+    options: CacheOptions,
+    one: Candidate,
+    ask: ReadOptions,
+    began_ms: float,
+    now_ms: float,
+    chance: float,
 ) -> Life:
     """When an entry ends: counted from when its read *began*, so that age is never hidden."""
     if one.value is None and not one.unchanged:

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Final
 
-from fencepost._core.port import Port
-from fencepost.cache.protocol.context import Ask, Bell, Gate, Region
+from fencepost._core.port import Port, Waiter
+from fencepost.cache.protocol.context import CacheContext, Gate, ReadOptions
 from fencepost.cache.protocol.current_load import UnderWay, gate_of
 from fencepost.cache.scripts import Lost
 from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
@@ -17,7 +17,7 @@ UNREACHABLE: Final = (Unavailable, OutcomeUnknown)
 
 
 @dataclass(slots=True)
-class Held:
+class RefreshState:
     """The leases that a refresh may hold: whoever stops it in the middle gives them back.
 
     ``load`` is what its loader knows of itself; a lost lease stops it. ``bell`` hears on ``channel``.
@@ -28,7 +28,7 @@ class Held:
     lease: str = ""
     many: tuple[tuple[str, str], ...] = ()
     load: UnderWay | None = None
-    bell: Bell | None = None
+    bell: Waiter | None = None
     channel: str = ""
     gate: Gate | None = None
     late: bool = False
@@ -49,7 +49,9 @@ class Held:
             gate.leave()
 
 
-async def admitted(io: Port, region: Region, ask: Ask, held: Held, sent: float) -> bool:
+async def admitted(
+    io: Port, region: CacheContext, ask: ReadOptions, held: RefreshState, sent: float
+) -> bool:
     """Whether a load may begin whose leases are held. If not, they are given back, and a place is waited for:
     claim them anew then. Those who have all places may wait for this very load, here or elsewhere.
 
@@ -76,7 +78,7 @@ async def admitted(io: Port, region: Region, ask: Ask, held: Held, sent: float) 
 
 
 @contextlib.asynccontextmanager
-async def a_place(io: Port, region: Region, ask: Ask) -> AsyncIterator[None]:
+async def a_place(io: Port, region: CacheContext, ask: ReadOptions) -> AsyncIterator[None]:
     """For a load without a lease."""
     gate = gate_of(region, ask)
     if gate is not None:
@@ -89,7 +91,7 @@ async def a_place(io: Port, region: Region, ask: Ask) -> AsyncIterator[None]:
 
 
 async def renew(
-    io: Port, region: Region, leases: tuple[tuple[str, str, str], ...], load: UnderWay | None
+    io: Port, region: CacheContext, leases: tuple[tuple[str, str, str], ...], load: UnderWay | None
 ) -> None:
     """Prolong leases while their load runs, until its hard limit. A lost one is left alone; when all
     are lost, the load is for nothing, and is stopped if it can be.
@@ -125,13 +127,13 @@ async def renew(
             return
 
 
-def is_silent(error: Exception, held: Held) -> bool:
+def is_silent(error: Exception, held: RefreshState) -> bool:
     """Whether this is the server's silence, and not the loader's error. Then no lease is given back: who has
     waited for the server once would wait again."""
     return isinstance(error, UNREACHABLE) and (held.load is None or error is not held.load.error)
 
 
-async def give_back(io: Port, region: Region, held: Held) -> None:
+async def give_back(io: Port, region: CacheContext, held: RefreshState) -> None:
     """Release whatever a refresh holds; who is cancelled meanwhile does it again."""
     if held.token:
         await release(io, region, held)
@@ -140,7 +142,7 @@ async def give_back(io: Port, region: Region, held: Held) -> None:
         held.many = ()
 
 
-async def release_many(io: Port, region: Region, leases: tuple[tuple[str, str], ...]) -> None:
+async def release_many(io: Port, region: CacheContext, leases: tuple[tuple[str, str], ...]) -> None:
     """Give leases back; those that can't be end by themselves."""
     try:
         await io.all([region.scripts.release((lease,), (token,)) for lease, token in leases])
@@ -148,7 +150,7 @@ async def release_many(io: Port, region: Region, leases: tuple[tuple[str, str], 
         region.told.counts["release_failed"] += 1
 
 
-async def release(io: Port, region: Region, held: Held) -> None:
+async def release(io: Port, region: CacheContext, held: RefreshState) -> None:
     try:
         await io.run(region.scripts.release((held.lease,), (held.token,)))
     except FencepostError:

@@ -18,10 +18,10 @@ from fencepost.cache.entry import (
     encode,
     revision_text,
 )
-from fencepost.cache.protocol.context import Ask, Load, Region, remember_ms
+from fencepost.cache.protocol.context import CacheContext, Load, ReadOptions, remember_ms
 from fencepost.cache.protocol.current_load import Stopped
 from fencepost.cache.protocol.freshness import Candidate, as_read, candidate, life
-from fencepost.cache.protocol.lease import Held, a_place, is_silent, release, renew
+from fencepost.cache.protocol.lease import RefreshState, a_place, is_silent, release, renew
 from fencepost.cache.protocol.tags import outlive, stamps_of, with_tags_of_load
 from fencepost.cache.scripts import Older, Published
 from fencepost.errors import FencepostError, Refused
@@ -39,7 +39,13 @@ class Read:
 
 
 async def _read(
-    io: Port, region: Region, key: str, load: Load, ask: Ask, seen: Stored[Any] | None, owner: str
+    io: Port,
+    region: CacheContext,
+    key: str,
+    load: Load,
+    ask: ReadOptions,
+    seen: Stored[Any] | None,
+    owner: str,
 ) -> Read:
     began, began_ms = io.now(), io.server_ms()
     shown = (seen.shown("stale") if seen is not None else None,) if ask.conditional else ()
@@ -57,7 +63,7 @@ async def _read(
 
 
 def brought_nothing(
-    io: Port, region: Region, key: str, began_ms: float, error: Exception, owner: str = ""
+    io: Port, region: CacheContext, key: str, began_ms: float, error: Exception, owner: str = ""
 ) -> None:
     """Tell of a load that was stopped, or raised an error, or gave what can't be stored."""
     times = began_ms / 1000, io.server_ms() / 1000
@@ -70,10 +76,10 @@ def brought_nothing(
 
 async def load_only(
     io: Port,
-    region: Region,
+    region: CacheContext,
     key: str,
     load: Load,
-    ask: Ask,
+    ask: ReadOptions,
     seen: Stored[Any] | None,
     reason: str,
     owner: str = "",
@@ -111,12 +117,12 @@ async def load_only(
 
 async def load_and_publish(
     io: Port,
-    region: Region,
+    region: CacheContext,
     key: str,
     load: Load,
-    ask: Ask,
+    ask: ReadOptions,
     seen: Stored[Any] | None,
-    held: Held,
+    held: RefreshState,
 ) -> Entry[Any]:
     """The owner's part. The lease is gone when this returns or raises, and the place with it."""
     token = held.token
@@ -171,11 +177,11 @@ def stopped_as(key: str, reason: str) -> Entry[Any]:
 
 async def _publish(
     io: Port,
-    region: Region,
+    region: CacheContext,
     key: str,
     read: Read,
     seen: Stored[Any] | None,
-    held: Held,
+    held: RefreshState,
     packed: Packed,
 ) -> Entry[Any]:
     token, sent = held.token, io.now()
@@ -229,7 +235,7 @@ def published_as(
 
 
 def told(
-    region: Region,
+    region: CacheContext,
     key: str,
     read: Read,
     seen: Stored[Any] | None,
@@ -273,11 +279,11 @@ class Packed:
 
 def pack(
     io: Port,
-    region: Region,
+    region: CacheContext,
     key: str,
     token: str,
     read: Read,
-    ask: Ask,
+    ask: ReadOptions,
     seen: Stored[Any] | None,
     stamps: dict[str, str],
 ) -> Packed:

@@ -37,7 +37,7 @@ from fencepost.cache.entry import (
     Unreadable,
     decode,
 )
-from fencepost.cache.protocol.context import Ask, Load, Region, new_token
+from fencepost.cache.protocol.context import CacheContext, Load, ReadOptions, new_token
 from fencepost.cache.protocol.freshness import (
     EARLY,
     FRESH,
@@ -46,7 +46,7 @@ from fencepost.cache.protocol.freshness import (
     judge,
     may_be_early,
 )
-from fencepost.cache.protocol.lease import Held, admitted
+from fencepost.cache.protocol.lease import RefreshState, admitted
 from fencepost.cache.protocol.publish import load_and_publish, load_only
 from fencepost.cache.scripts import Value, Wait, Won
 from fencepost.errors import (
@@ -81,7 +81,7 @@ NOTHING: Final = Look(GONE, None)
 # -- reading
 
 
-async def look(io: Port, region: Region, key: str, ask: Ask) -> Look:
+async def look(io: Port, region: CacheContext, key: str, ask: ReadOptions) -> Look:
     """Read an entry and judge it. One GET; a tagged one reads its stamps too, in the same write
     if the caller names the tags."""
     call = commands.get(region.entry(key))
@@ -109,9 +109,9 @@ async def look(io: Port, region: Region, key: str, ask: Ask) -> Look:
 
 async def judged(
     io: Port,
-    region: Region,
+    region: CacheContext,
     key: str,
-    ask: Ask,
+    ask: ReadOptions,
     raw: bytes,
     stamps: dict[str, str | None],
     as_of: float = 0.0,
@@ -127,7 +127,9 @@ async def judged(
     return Look(state_of(io, region, stored, ask, stamps), stored, as_of)
 
 
-async def claimed(io: Port, region: Region, key: str, ask: Ask, raw: bytes, as_of: float) -> Look:
+async def claimed(
+    io: Port, region: CacheContext, key: str, ask: ReadOptions, raw: bytes, as_of: float
+) -> Look:
     """Judge what a claim met instead of a lease.
 
     Raises:
@@ -142,7 +144,7 @@ async def claimed(io: Port, region: Region, key: str, ask: Ask, raw: bytes, as_o
     return found
 
 
-async def readable(io: Port, region: Region, key: str, raw: bytes) -> Stored[Any] | None:
+async def readable(io: Port, region: CacheContext, key: str, raw: bytes) -> Stored[Any] | None:
     """What is stored, decoded; what can't be is dropped if it is still there."""
     try:
         return decode(raw, key, region.codec)
@@ -152,7 +154,11 @@ async def readable(io: Port, region: Region, key: str, raw: bytes) -> Stored[Any
 
 
 def state_of(
-    io: Port, region: Region, stored: Stored[Any], ask: Ask, stamps: dict[str, str | None]
+    io: Port,
+    region: CacheContext,
+    stored: Stored[Any],
+    ask: ReadOptions,
+    stamps: dict[str, str | None],
 ) -> str:
     """``fresh``, ``early``, ``stale`` or ``gone``; ``stamps`` are those of its tags as they are now."""
     if stored.fresh_until == UNSAVED:
@@ -170,7 +176,9 @@ def state_of(
     return state
 
 
-async def _discard(io: Port, region: Region, key: str, head: bytes, size: int, reason: str) -> None:
+async def _discard(
+    io: Port, region: CacheContext, key: str, head: bytes, size: int, reason: str
+) -> None:
     region.told.counts["discarded"] += 1
     region.told.event(EntryDiscarded(region.name, key, reason))
     await io.run(region.scripts.discard((region.entry(key),), (head, size)))
@@ -181,12 +189,12 @@ async def _discard(io: Port, region: Region, key: str, head: bytes, size: int, r
 
 async def refresh(
     io: Port,
-    region: Region,
+    region: CacheContext,
     key: str,
     load: Load,
-    ask: Ask,
+    ask: ReadOptions,
     found: Look = NOTHING,
-    held: Held | None = None,
+    held: RefreshState | None = None,
 ) -> Entry[Any] | None:
     """Get an entry that is newer than what was found: load it, or wait for who does.
 
@@ -208,7 +216,7 @@ async def refresh(
             an older revision each time.
         Overloaded: The entry changed under our hands ``rounds`` times over.
     """
-    options, held = region.options, held or Held()
+    options, held = region.options, held or RefreshState()
     keys, lease_ms = region.keys(key), int(options.lease * 1000)
     held.lease = keys.lease
     deadline = held.until or io.now() + options.wait
@@ -270,7 +278,13 @@ async def refresh(
 
 
 def after_refusal(
-    io: Port, region: Region, ask: Ask, found: Look, done: Entry[Any], loads: int, as_of: float
+    io: Port,
+    region: CacheContext,
+    ask: ReadOptions,
+    found: Look,
+    done: Entry[Any],
+    loads: int,
+    as_of: float,
 ) -> Entry[Any] | None:
     """What the owner of a refused load is given, by ``on_rejected``; None: it looks and loads again.
 
@@ -296,7 +310,13 @@ def after_refusal(
 
 
 async def pause(
-    io: Port, region: Region, channel: str, held: Held, waits: int, left: float, lease_left: float
+    io: Port,
+    region: CacheContext,
+    channel: str,
+    held: RefreshState,
+    waits: int,
+    left: float,
+    lease_left: float,
 ) -> None:
     """Wait until somebody's lease ends, as far as that is told; then look again.
 
@@ -318,10 +338,10 @@ async def pause(
         await io.call(held.bell.listen)
         return  # look before waiting: an end between the last look and this was not heard
     soon = RECHECK * (0.75 + 0.5 * io.chance())
-    await io.call(held.bell.hear, max(min(soon, left, lease_left + 0.01), 0.001))
+    await io.call(held.bell.wait, max(min(soon, left, lease_left + 0.01), 0.001))
 
 
-def is_newer(stored: Stored[Any], ask: Ask) -> bool:
+def is_newer(stored: Stored[Any], ask: ReadOptions) -> bool:
     """Whether an entry is as new as is asked for; one that is unsaved is newer than any load."""
     return stored.header.created_ms >= ask.newer_than or stored.fresh_until == UNSAVED
 
@@ -334,7 +354,7 @@ def rejected(key: str, reason: str, as_of: float) -> RefreshRejected:
     )
 
 
-def servable(io: Port, found: Look, ask: Ask) -> Entry[Any] | None:
+def servable(io: Port, found: Look, ask: ReadOptions) -> Entry[Any] | None:
     """What was found, if it may still be served although it is not fresh."""
     seen = found.stored
     if seen is None or found.state is GONE or judge(seen, io.server_ms(), ask.stale) is GONE:
@@ -344,7 +364,7 @@ def servable(io: Port, found: Look, ask: Ask) -> Entry[Any] | None:
 
 
 async def _waited_enough(
-    io: Port, region: Region, key: str, load: Load, ask: Ask, found: Look, owner: str
+    io: Port, region: CacheContext, key: str, load: Load, ask: ReadOptions, found: Look, owner: str
 ) -> Entry[Any]:
     options = region.options
     region.told.counts["wait_timeouts"] += 1

@@ -20,7 +20,13 @@ from typing import Any
 from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost.cache.entry import NO_REVISION, UNSAVED, Entry, Loaded, revision_text
-from fencepost.cache.protocol.context import PLAIN, Ask, Region, new_token, remember_ms
+from fencepost.cache.protocol.context import (
+    DEFAULT_READ,
+    CacheContext,
+    ReadOptions,
+    new_token,
+    remember_ms,
+)
 from fencepost.cache.protocol.freshness import GONE, Candidate, as_read, candidate, life
 from fencepost.cache.protocol.lease import UNREACHABLE
 from fencepost.cache.protocol.publish import Packed, Read, pack
@@ -49,7 +55,7 @@ class Written:
 
 
 async def _now_known(
-    io: Port, region: Region, key: str, said: Candidate, ask: Ask, token: str
+    io: Port, region: CacheContext, key: str, said: Candidate, ask: ReadOptions, token: str
 ) -> tuple[Any, Any]:
     """An entry of a value that is right now."""
     said = as_read(said, region.codec)
@@ -62,7 +68,9 @@ async def _now_known(
     return packed, read
 
 
-async def set_value(io: Port, region: Region, key: str, value: Any, ask: Ask) -> Entry[Any]:
+async def set_value(
+    io: Port, region: CacheContext, key: str, value: Any, ask: ReadOptions
+) -> Entry[Any]:
     """Write a value that the caller knows to be the newest; loads that began before are refused.
 
     Raises:
@@ -95,9 +103,9 @@ async def set_value(io: Port, region: Region, key: str, value: Any, ask: Ask) ->
     )
 
 
-async def touch(io: Port, region: Region, key: str, ttl: float | None) -> bool:
+async def touch(io: Port, region: CacheContext, key: str, ttl: float | None) -> bool:
     """Let an entry live anew from now, unless it was invalidated, or changed meanwhile."""
-    found = await look(io, region, key, PLAIN)
+    found = await look(io, region, key, DEFAULT_READ)
     stored = found.stored
     # Without a time it is softly invalidated.
     if stored is None or found.state is GONE or not stored.fresh_until:
@@ -106,7 +114,7 @@ async def touch(io: Port, region: Region, key: str, ttl: float | None) -> bool:
         return True  # it lives until it is saved, and anew from then on
     now = io.server_ms()
     one = Candidate(stored.value, stale=stored.header.stale_ms / 1000)
-    ends = life(region.options, one, Ask(ttl=ttl), now, now, io.chance())
+    ends = life(region.options, one, ReadOptions(ttl=ttl), now, now, io.chance())
     await kept(io, region, tuple(stored.header.stamps), ends.ttl_ms)
     answer = await io.run(
         region.scripts.touch(
@@ -118,7 +126,7 @@ async def touch(io: Port, region: Region, key: str, ttl: float | None) -> bool:
 
 
 async def invalidate(
-    io: Port, region: Region, keys: tuple[str, ...], *, hard: bool, revision: int | None
+    io: Port, region: CacheContext, keys: tuple[str, ...], *, hard: bool, revision: int | None
 ) -> None:
     """Forget entries, and refuse the loads that are under way."""
     floor = revision_text(revision)
@@ -133,7 +141,7 @@ async def invalidate(
     )
 
 
-async def invalidate_tags(io: Port, region: Region, tags: tuple[str, ...]) -> None:
+async def invalidate_tags(io: Port, region: CacheContext, tags: tuple[str, ...]) -> None:
     """Make every entry that carries one of the tags a miss, at once and whoever publishes later."""
     # The epoch first: a loader that reads a stamp of after this sees another epoch too.
     await io.run(commands.delete(region.stamp("")))
@@ -141,7 +149,7 @@ async def invalidate_tags(io: Port, region: Region, tags: tuple[str, ...]) -> No
 
 
 async def write_through(
-    io: Port, region: Region, key: str, value: Any, save: Callable[..., Any], ask: Ask
+    io: Port, region: CacheContext, key: str, value: Any, save: Callable[..., Any], ask: ReadOptions
 ) -> Written:
     """Save a value to the source, and publish it if no other write overlapped.
 
@@ -176,7 +184,9 @@ async def write_through(
     return Written(not reason, reason, saved)
 
 
-async def write_around(io: Port, region: Region, key: str, save: Callable[..., Any]) -> Written:
+async def write_around(
+    io: Port, region: CacheContext, key: str, save: Callable[..., Any]
+) -> Written:
     """Write the source, and forget the entry."""
     token = await _begin(io, region, key)
     try:
@@ -195,7 +205,7 @@ async def write_around(io: Port, region: Region, key: str, save: Callable[..., A
     return Written(False, await _forget(io, region, key, token, floor, reason), saved)
 
 
-async def _begin(io: Port, region: Region, key: str) -> str:
+async def _begin(io: Port, region: CacheContext, key: str) -> str:
     token = new_token(io)
     intent_ms = int(region.options.intent * 1000)
     await io.run(
@@ -204,7 +214,7 @@ async def _begin(io: Port, region: Region, key: str) -> str:
     return token
 
 
-async def _interrupted(io: Port, region: Region, key: str, error: BaseException) -> None:
+async def _interrupted(io: Port, region: CacheContext, key: str, error: BaseException) -> None:
     """Forget what a cancelled save may have made old. Its announcement stands: a thread or a driver may save
     yet, and until then nothing is to be published."""
     if isinstance(error, GeneratorExit):  # nothing can be awaited any more
@@ -214,7 +224,12 @@ async def _interrupted(io: Port, region: Region, key: str, error: BaseException)
 
 
 async def _end(
-    io: Port, region: Region, key: str, token: str, revision: str, packed: Packed | None = None
+    io: Port,
+    region: CacheContext,
+    key: str,
+    token: str,
+    revision: str,
+    packed: Packed | None = None,
 ) -> str:
     """End a write; why it was not published, or ''."""
     entry, ttl_ms = (packed.entry, packed.ttl_ms) if packed is not None else (b"", 1)
@@ -233,7 +248,7 @@ async def _end(
 
 
 async def _forget(
-    io: Port, region: Region, key: str, token: str, revision: str, reason: str
+    io: Port, region: CacheContext, key: str, token: str, revision: str, reason: str
 ) -> str:
     """End a write with nothing to publish, for this reason."""
     ended = await _end(io, region, key, token, revision)

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlalchemy import Connection, Engine, func, insert, select
 from sqlalchemy.exc import SQLAlchemyError
 
-from fencepost._core.aio import to_its_end
+from fencepost._core.aio import run_to_completion
 from fencepost.campus.domain.tables import activities, activities_likes, runs
 from fencepost.campus.problems import log
 from fencepost.campus.settings import YEAR
@@ -192,7 +192,9 @@ class Duties:
             return [duty for duty in self.duties if duty.name not in known]
 
         try:
-            return {duty.name: duty.last(datetime.now(UTC)) for duty in await to_its_end(never)}
+            return {
+                duty.name: duty.last(datetime.now(UTC)) for duty in await run_to_completion(never)
+            }
         except SQLAlchemyError as error:
             log.warning("what the leaders before have done can't be read: %s", error)
             return {}
@@ -210,7 +212,7 @@ class Duties:
         try:
             prepared = await duty.prepare() if duty.prepare is not None else None
             # No check here could make it safe: what comes too late is refused in the transaction.
-            verdict = await to_its_end(self._keep, term, duty, period, prepared)
+            verdict = await run_to_completion(self._keep, term, duty, period, prepared)
         except FenceRefused:
             verdict = "refused"
             raise

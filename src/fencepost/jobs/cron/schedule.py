@@ -31,7 +31,7 @@ from fencepost._core.port import Port
 from fencepost._core.script import Script, load_script
 from fencepost.errors import ClientClosed, FencepostError, Refused
 from fencepost.jobs.cron.expression import Cron
-from fencepost.jobs.protocol import LOOK, Place, ms
+from fencepost.jobs.protocol import LOOK, QueueContext, ms
 from fencepost.jobs.record import given_id
 from fencepost.observe import log
 
@@ -178,7 +178,9 @@ class Watch:
     skipped: int = 0
 
 
-async def look(io: Port, place: Place, watches: Iterable[Watch], occur: Any = OCCUR) -> float:
+async def look(
+    io: Port, place: QueueContext, watches: Iterable[Watch], occur: Any = OCCUR
+) -> float:
     """Look at the clock once, and add the jobs of all times that have come.
 
     Returns:
@@ -209,7 +211,7 @@ async def look(io: Port, place: Place, watches: Iterable[Watch], occur: Any = OC
 
 async def keep(
     io: Port,
-    place: Place,
+    place: QueueContext,
     schedules: Sequence[Schedule],
     counts: dict[str, int],
     rounds: int | None = None,
@@ -247,7 +249,7 @@ async def keep(
 
 
 async def _say(
-    io: Port, place: Place, watch: Watch, times: Sequence[int], upto_ms: int, occur: Any
+    io: Port, place: QueueContext, watch: Watch, times: Sequence[int], upto_ms: int, occur: Any
 ) -> None:
     schedule, keys = watch.schedule, place.keys
     words: list[Any] = [schedule.key, watch.mark_ms, upto_ms, ms(LOOK), ms(REMEMBER), ms(KEEP)]

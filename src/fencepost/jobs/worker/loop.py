@@ -20,22 +20,22 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from fencepost._core.aio import AsyncPort, called, clock, new_task
+from fencepost._core.aio import AsyncPort, call_function, clock, new_task
 from fencepost._core.keys import unescape
 from fencepost._core.script import Call
 from fencepost.errors import FencepostError, Refused
 from fencepost.jobs import protocol
 from fencepost.jobs.job import Cancel, Job, Retry, Snooze, running
-from fencepost.jobs.protocol import LOOK, Ack, Me, Place
+from fencepost.jobs.protocol import LOOK, Ack, QueueContext, WorkerIdentity
 from fencepost.jobs.record import Unreadable, pack_value, terms_of, words_of
-from fencepost.jobs.scripts import Claim, Turned
+from fencepost.jobs.scripts import Claim, PollResult
 from fencepost.jobs.worker.renewer import Renewer
 from fencepost.wire.factory import open_async, open_sync
 
 if TYPE_CHECKING:
     from fencepost.jobs.options import QueueOptions
     from fencepost.jobs.task import Task, Tasks
-    from fencepost.wire.transport import AsyncWay
+    from fencepost.wire.transport import AsyncTransport
 
 log = logging.getLogger("fencepost.jobs")
 PATIENCE: Final = 600.0
@@ -60,7 +60,7 @@ class Works:
     def __init__(
         self,
         client: Any,
-        place: Place,
+        place: QueueContext,
         tasks: Tasks,
         options: QueueOptions,
         concurrency: int,
@@ -73,7 +73,7 @@ class Works:
         self._options = options
         self._concurrency = concurrency
         self._grace = grace
-        self.me = Me(name)
+        self.me = WorkerIdentity(name)
         self._running: dict[int, Job] = {}
         self._ended: list[Ack] = []
         self._news = asyncio.Event()
@@ -96,8 +96,8 @@ class Works:
         """Work until stopped; with ``burst`` until nothing is due any more."""
         self._burst = burst
         self._loop = asyncio.get_running_loop()
-        client, wire = self._client, self._client._options  # noqa: SLF001  # its parts share it
-        locate, hook = client._locate, client.hook  # noqa: SLF001
+        client, wire = self._client, self._client.wire_options  # its parts share it
+        locate, hook = client.endpoint, client.hook
         self._server = open_async(locate, wire, hook)
         # A link that waits for a token is silent for as long as a worker sleeps.
         waiter = open_async(locate, replace(wire, budget=wire.budget + LOOK), hook)
@@ -222,7 +222,7 @@ class Works:
         while True:
             await news.wait()
             news.clear()
-            if self._client._closed and not self._stopping:  # noqa: SLF001  # its parts share it
+            if self._client.closed and not self._stopping:  # its parts share it
                 # Jobs that use the client would fail, one after the other, until they are given up.
                 log.warning("worker %s stops: its client is closed", self.me.name)
                 self.stop()
@@ -233,7 +233,7 @@ class Works:
                 self._timer = None
             sent = clock()  # before the request: what a reply takes must not lengthen a lease
             answer = await protocol.turn(self._port, place, me, max(room, 0), acks, limit)
-            if not isinstance(answer, Turned):
+            if not isinstance(answer, PollResult):
                 raise Refused(f"another process uses the name of worker {me.name!r}")
             del self._ended[: len(acks)]
             self.looked = clock()
@@ -265,7 +265,7 @@ class Works:
                 if not one and ack.verdict != "B":
                     log.warning("job %s: its end came too late and was refused", unescape(ack.id))
 
-    def _rest(self, answer: Turned) -> None:
+    def _rest(self, answer: PollResult) -> None:
         """How long until the next turn, if nothing happens before."""
         if self._stopping or len(self._running) >= self._concurrency:
             self._room.clear()
@@ -284,7 +284,7 @@ class Works:
         with contextlib.suppress(FencepostError):  # then the next turn says it
             await self._server.run(call)
 
-    async def _listen(self, waiter: AsyncWay) -> None:
+    async def _listen(self, waiter: AsyncTransport) -> None:
         """Wait for a token, while there is room; a token is a hint, and so is the end of the wait."""
         key = self._place.keys.wake
         while True:
@@ -458,7 +458,7 @@ class Works:
 
 def _call(task: Task[..., Any], args: Any, kwargs: Any) -> Any:
     """Run a plain function in its thread."""
-    result = called(task.function, *args, **kwargs)
+    result = call_function(task.function, *args, **kwargs)
     if inspect.iscoroutine(result):
         result.close()
         raise TypeError(f"{task.name} is no async function, but returns a coroutine: it never ran")

@@ -16,9 +16,9 @@ from fencepost._core.aio import clock
 from fencepost._core.port import run_sync
 from fencepost._core.sync import SyncPort
 from fencepost.errors import FencepostError
-from fencepost.jobs.protocol import Me, Place, renew
+from fencepost.jobs.protocol import QueueContext, WorkerIdentity, renew
 from fencepost.observe import log
-from fencepost.wire.transport import Way
+from fencepost.wire.transport import Transport
 
 if TYPE_CHECKING:
     from fencepost.jobs.job import Job
@@ -40,9 +40,9 @@ class Renewer:
 
     def __init__(
         self,
-        server: Way,
-        place: Place,
-        me: Me,
+        server: Transport,
+        place: QueueContext,
+        me: WorkerIdentity,
         running: Callable[[], Iterable[Job]],
         lost: Callable[[Job, str], None],
     ) -> None:

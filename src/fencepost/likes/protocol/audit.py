@@ -16,7 +16,7 @@ from fencepost._core.keys import field_of, user_of
 from fencepost._core.port import OtherServer, Port
 from fencepost.journal.scripts import Closed
 from fencepost.likes import scripts as s
-from fencepost.likes.protocol.state import Known, Shard, gave_up, open_shard
+from fencepost.likes.protocol.state import Shard, ShardEpoch, gave_up, open_shard
 from fencepost.likes.store import Id, Inspected
 
 _ASIDE: Final = 10_000  # all that a store sets aside
@@ -56,8 +56,8 @@ class _Reading:
 
 
 async def audit_item(
-    io: Port, shard: Shard, known: Known | None, item: str, *, repair: bool = False
-) -> tuple[list[Difference], Known]:
+    io: Port, shard: Shard, known: ShardEpoch | None, item: str, *, repair: bool = False
+) -> tuple[list[Difference], ShardEpoch]:
     """Compare one item; with ``repair`` also mend it, in the same transaction and under the same fence.
 
     Repair sets ``like_count`` to the number of rows, and drops the cached header where it was wrong.
@@ -81,8 +81,8 @@ async def audit_item(
 
 
 async def read_moment(
-    io: Port, shard: Shard, known: Known | None, item: str, repair: bool
-) -> tuple[_Reading, Known]:
+    io: Port, shard: Shard, known: ShardEpoch | None, item: str, repair: bool
+) -> tuple[_Reading, ShardEpoch]:
     """Both sides of one item at one moment."""
     keys = shard.keys
     for _ in range(shard.options.rounds):

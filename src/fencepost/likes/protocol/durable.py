@@ -21,12 +21,12 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Any, Final
 
-from fencepost._core.group_commit import NotBegun, again
+from fencepost._core.group_commit import NotStarted, copy_error
 from fencepost._core.keys import field_of
 from fencepost._core.port import OtherServer, Port
 from fencepost._core.script import Call
 from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Refused
-from fencepost.journal.protocol import Known, gave_up, open_shard, opened
+from fencepost.journal.protocol import ShardEpoch, gave_up, open_shard, opened
 from fencepost.journal.scripts import Claimed, Closed
 from fencepost.likes import scripts as s
 from fencepost.likes.batching import MOST
@@ -91,8 +91,8 @@ Join = Callable[[Wanted], Awaitable[Verdict]]
 
 
 async def set_together(
-    io: Port, shard: Shard, known: Known | None, wanted: Wanted, join: Join
-) -> tuple[Verdict, Known | None]:
+    io: Port, shard: Shard, known: ShardEpoch | None, wanted: Wanted, join: Join
+) -> tuple[Verdict, ShardEpoch | None]:
     """Like or unlike with others who wait; ``join`` waits for what became of it.
 
     Raises:
@@ -103,7 +103,7 @@ async def set_together(
     for _ in range(shard.options.rounds):
         try:
             verdict = await join(wanted)
-        except NotBegun as late:
+        except NotStarted as late:
             raise Overloaded(
                 f"others keep the database busy, this like was {late}. Nothing was applied, try again"
             ) from None
@@ -112,7 +112,7 @@ async def set_together(
         if verdict.fate is _DONE:
             return verdict, known
         if verdict.error is not None:
-            raise again(verdict.error)
+            raise copy_error(verdict.error)
         if verdict.fate is Fate.GONE:
             raise unknown_item(wanted.item)
         if verdict.fate is not Fate.COLD:
@@ -124,8 +124,8 @@ async def set_together(
 
 
 async def set_committed(
-    io: Port, shard: Shard, known: Known | None, item: str, user: str, liked: bool, join: Join
-) -> tuple[LikeResult, Known | None]:
+    io: Port, shard: Shard, known: ShardEpoch | None, item: str, user: str, liked: bool, join: Join
+) -> tuple[LikeResult, ShardEpoch | None]:
     """Like or unlike, and answer when it is in SQL.
 
     Raises:
@@ -157,8 +157,8 @@ async def set_committed(
 
 
 async def set_all(
-    io: Port, shard: Shard, known: Known | None, wanted: Sequence[Wanted]
-) -> tuple[list[Verdict], Claimed | None, Known | None]:
+    io: Port, shard: Shard, known: ShardEpoch | None, wanted: Sequence[Wanted]
+) -> tuple[list[Verdict], Claimed | None, ShardEpoch | None]:
     """Set in the cache and in the journal what some callers want, and claim it: all in one write.
 
     Returns:
@@ -228,7 +228,7 @@ def _fail(verdicts: list[Verdict], some: Sequence[int], error: Exception) -> Non
 
 
 def _change(
-    shard: Shard, known: Known, wanted: Sequence[Wanted], item: str, some: Sequence[int]
+    shard: Shard, known: ShardEpoch, wanted: Sequence[Wanted], item: str, some: Sequence[int]
 ) -> Call[Any]:
     changes = [(field_of(wanted[n].user), "1" if wanted[n].liked else "0") for n in some]
     if len(changes) == 1:
@@ -239,10 +239,10 @@ def _change(
 async def commit_group(
     io: Port,
     shard: Shard,
-    known: Known | None,
+    known: ShardEpoch | None,
     wanted: Sequence[Wanted],
     committed: Callable[[Sequence[Verdict | None]], None] = lambda _: None,
-) -> tuple[list[Verdict], FlushReport, Known | None]:
+) -> tuple[list[Verdict], FlushReport, ShardEpoch | None]:
     """Apply and commit what a group of callers wants, in as few transactions as can hold it.
 
     Args:

@@ -13,7 +13,7 @@ from fencepost._core import commands
 from fencepost._core.keys import field_of, user_of
 from fencepost._core.port import OtherServer, Port
 from fencepost._core.script import Call
-from fencepost.journal.protocol import Known, claiming, gave_up, look_due, open_shard
+from fencepost.journal.protocol import ShardEpoch, claiming, gave_up, open_shard, read_due
 from fencepost.journal.scripts import Claimed, Closed, Journal
 from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
@@ -68,8 +68,8 @@ class Flush:
 
 
 async def flush_items(
-    io: Port, shard: Shard, known: Known | None, items: Sequence[str]
-) -> tuple[FlushReport, Known | None]:
+    io: Port, shard: Shard, known: ShardEpoch | None, items: Sequence[str]
+) -> tuple[FlushReport, ShardEpoch | None]:
     """Bring some items' journals into SQL, once each: what comes meanwhile is for the next flush.
 
     Raises:
@@ -82,11 +82,11 @@ async def flush_items(
 async def flush_batch(
     io: Port,
     shard: Shard,
-    known: Known | None,
+    known: ShardEpoch | None,
     items: Sequence[str],
     committed: Callable[[Flush], None] = lambda _: None,
     claimed: Closed | Claimed | None = None,
-) -> tuple[Flush, Known | None]:
+) -> tuple[Flush, ShardEpoch | None]:
     """The same, told in full. No more changes are read than a transaction may hold, of all items.
 
     Args:
@@ -175,7 +175,7 @@ async def flush_batch(
     raise gave_up(shard, "a flush")
 
 
-def claim_of(shard: Shard, known: Known, items: Sequence[str]) -> Call[Closed | Claimed]:
+def claim_of(shard: Shard, known: ShardEpoch, items: Sequence[str]) -> Call[Closed | Claimed]:
     """The call that claims some items."""
     return claiming(
         shard,
@@ -238,7 +238,7 @@ def read_batch(store: LikeStore, item: str, journal: Journal) -> ItemBatch:
 
 
 def acknowledge(
-    shard: Shard, known: Known, item: str, journal: Journal, at_ms: int, orphan: bool
+    shard: Shard, known: ShardEpoch, item: str, journal: Journal, at_ms: int, orphan: bool
 ) -> Call[Closed | s.Gone | s.Acked]:
     """The call that removes what was committed of one item."""
     keys, options = shard.keys, shard.options
@@ -267,14 +267,14 @@ def acknowledge(
 
 
 async def flush_due(
-    io: Port, shard: Shard, known: Known | None
-) -> tuple[FlushReport, float | None, Known | None]:
+    io: Port, shard: Shard, known: ShardEpoch | None
+) -> tuple[FlushReport, float | None, ShardEpoch | None]:
     """Flush what is due in one shard: a batch at most.
 
     Returns:
         What was done, seconds until more is due (0: at once; None: nothing waits), and what is known.
     """
-    due = await io.run(look_due(shard))
+    due = await io.run(read_due(shard))
     wait = None if due.wait_ms < 0 else due.wait_ms / 1000
     if not due.items:
         return FlushReport(), wait, known

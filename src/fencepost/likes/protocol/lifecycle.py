@@ -21,8 +21,8 @@ from fencepost.journal.protocol import all_dirty
 from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.state import (
-    Known,
     Shard,
+    ShardEpoch,
     flush_batch,
     gave_up,
     open_shard,
@@ -39,7 +39,7 @@ async def invalidate(io: Port, shard: Shard, item: str) -> None:
     await io.run(shard.scripts.invalidate((shard.keys.header(item), shard.keys.tokens(item))))
 
 
-async def entomb(io: Port, shard: Shard, known: Known | None, item: str) -> Known:
+async def entomb(io: Port, shard: Shard, known: ShardEpoch | None, item: str) -> ShardEpoch:
     """Write an item's tombstone, and drop its journal."""
     keys = shard.keys
     for _ in range(shard.options.rounds):
@@ -71,8 +71,8 @@ async def entomb(io: Port, shard: Shard, known: Known | None, item: str) -> Know
 
 
 async def forget_item(
-    io: Port, shard: Shard, known: Known | None, item: str, remove: Callable[[], Any] | None
-) -> Known:
+    io: Port, shard: Shard, known: ShardEpoch | None, item: str, remove: Callable[[], Any] | None
+) -> ShardEpoch:
     """Delete an item: its rows in SQL, its cache and what was owed to SQL.
 
     Raises:
@@ -109,8 +109,8 @@ async def forget_refused(io: Port, shard: Shard, item: str) -> None:
 
 
 async def forget_pair(
-    io: Port, shard: Shard, known: Known | None, item: str, user: str
-) -> tuple[bool, str, Known | None]:
+    io: Port, shard: Shard, known: ShardEpoch | None, item: str, user: str
+) -> tuple[bool, str, ShardEpoch | None]:
     """Unlike an item for a user who is leaving, in SQL too, and drop the state.
 
     Returns:
@@ -143,7 +143,7 @@ async def forget_pair(
 
 
 async def forget_user(
-    io: Port, shards: Sequence[Shard], known: MutableSequence[Known | None], user: str
+    io: Port, shards: Sequence[Shard], known: MutableSequence[ShardEpoch | None], user: str
 ) -> int:
     """Take back all likes of a user, in the cache and in SQL; how many there were.
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from fencepost._core.keys import LikeShard
-from fencepost.journal.protocol import Known, Place
+from fencepost.journal.protocol import ShardEpoch, ShardId
 from fencepost.likes import scripts as s
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.store import LikeStore
@@ -52,7 +52,7 @@ class Shard:
 
     name: str
     keys: LikeShard
-    place: Place
+    place: ShardId
     store: LikeStore
     options: LikeOptions
     hook: Hook = field(default_factory=Hook, compare=False, repr=False)
@@ -62,7 +62,7 @@ class Shard:
     )
     is_there: Callable[[str], Awaitable[bool]] = field(default=_all_are, compare=False, repr=False)
     telling: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
-    together: Callable[[], Awaitable[Known | None]] | None = field(
+    together: Callable[[], Awaitable[ShardEpoch | None]] | None = field(
         default=None, compare=False, repr=False
     )
     what: str = field(default="likes", init=False, compare=False, repr=False)

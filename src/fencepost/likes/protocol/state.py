@@ -19,7 +19,7 @@ What is not: with an asynchronous flush, a change that the server forgets before
 lost (at most the last ``flush_delay`` and what the server had not made durable). Writers that go
 past fencepost are seen when the item is loaded anew.
 
-Every function takes what the caller knows of the shard (``Known``, or None) and gives back what is
+Every function takes what the caller knows of the shard (``ShardEpoch``, or None) and gives back what is
 known then: nothing here remembers anything but its locals.
 """
 
@@ -35,7 +35,13 @@ from fencepost._core.keys import field_of
 from fencepost._core.port import OtherServer, Port
 from fencepost._core.script import Call
 from fencepost.errors import Overloaded, UnknownItem
-from fencepost.journal.protocol import Known, dirty_items, gave_up, look_due, open_shard, opened
+from fencepost.journal.protocol import (
+    ShardEpoch,
+    dirty_items,
+    gave_up,
+    open_shard,
+    opened,
+)
 from fencepost.journal.scripts import Closed
 from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
@@ -84,11 +90,13 @@ class Put(Protocol):
     """Asks the server for one change: the user's field, and '1' or '0'."""
 
     def __call__(
-        self, io: Port, shard: Shard, known: Known, item: str, who: str, want: str, /
+        self, io: Port, shard: Shard, known: ShardEpoch, item: str, who: str, want: str, /
     ) -> Awaitable[s.SetAnswer]: ...
 
 
-def one_change(shard: Shard, known: Known, item: str, who: str, want: str) -> Call[s.SetAnswer]:
+def one_change(
+    shard: Shard, known: ShardEpoch, item: str, who: str, want: str
+) -> Call[s.SetAnswer]:
     """The call that makes one change."""
     keys, delay_ms = shard.keys, milliseconds(shard.options.flush_delay)
     return shard.scripts.set(
@@ -99,7 +107,7 @@ def one_change(shard: Shard, known: Known, item: str, who: str, want: str) -> Ca
 
 
 def several_changes(
-    shard: Shard, known: Known, item: str, changes: Sequence[tuple[str, str]]
+    shard: Shard, known: ShardEpoch, item: str, changes: Sequence[tuple[str, str]]
 ) -> Call[list[s.SetAnswer]]:
     """The call that makes several changes of one item, in order; one answer may be for all."""
     keys, delay_ms = shard.keys, milliseconds(shard.options.flush_delay)
@@ -111,14 +119,14 @@ def several_changes(
 
 
 def put_alone(
-    io: Port, shard: Shard, known: Known, item: str, who: str, want: str
+    io: Port, shard: Shard, known: ShardEpoch, item: str, who: str, want: str
 ) -> Awaitable[s.SetAnswer]:
     """One change, one call."""
     return io.run(one_change(shard, known, item, who, want))
 
 
 async def put_together(
-    io: Port, shard: Shard, known: Known, item: str, changes: Sequence[tuple[str, str]]
+    io: Port, shard: Shard, known: ShardEpoch, item: str, changes: Sequence[tuple[str, str]]
 ) -> list[s.SetAnswer]:
     """Several changes of one item, in order, in one call; the answers are those that each would get alone."""
     answers = await io.run(several_changes(shard, known, item, changes))
@@ -128,12 +136,12 @@ async def put_together(
 async def set_like(
     io: Port,
     shard: Shard,
-    known: Known | None,
+    known: ShardEpoch | None,
     item: str,
     user: str,
     liked: bool,
     put: Put = put_alone,
-) -> tuple[LikeResult, Known]:
+) -> tuple[LikeResult, ShardEpoch]:
     """Like or unlike; absolute, so that a repeated call changes nothing more.
 
     Raises:
@@ -167,8 +175,8 @@ async def set_like(
 
 
 async def status(
-    io: Port, shard: Shard, known: Known | None, item: str, user: str | None
-) -> tuple[LikeStatus, Known]:
+    io: Port, shard: Shard, known: ShardEpoch | None, item: str, user: str | None
+) -> tuple[LikeStatus, ShardEpoch]:
     """One user's state and the count, loaded from SQL where they are not known.
 
     Raises:
@@ -191,7 +199,7 @@ async def status(
     raise gave_up(shard, "a status")
 
 
-def peek(shard: Shard, known: Known, item: str, user: str | None) -> Call[list[str | None]]:
+def peek(shard: Shard, known: ShardEpoch, item: str, user: str | None) -> Call[list[str | None]]:
     """The call that reads one item's header for one user; no script."""
     who = () if user is None else (field_of(user),)
     return commands.hmget(
@@ -199,7 +207,7 @@ def peek(shard: Shard, known: Known, item: str, user: str | None) -> Call[list[s
     )
 
 
-def read_header(fields: list[str | None], known: Known, item: str) -> LikeStatus | None:
+def read_header(fields: list[str | None], known: ShardEpoch, item: str) -> LikeStatus | None:
     """What a header says; None where it does not say.
 
     Raises:
@@ -222,7 +230,9 @@ def read_header(fields: list[str | None], known: Known, item: str) -> LikeStatus
 # -- load: from one SQL snapshot, under a token
 
 
-async def load(io: Port, shard: Shard, known: Known, item: str, user: str | None) -> Known | None:
+async def load(
+    io: Port, shard: Shard, known: ShardEpoch, item: str, user: str | None
+) -> ShardEpoch | None:
     """Bring an item, or one user's state of it, from SQL; what is known by then (None: open again).
 
     Whether it filled is for the caller to see: it asks again, and its rounds are bounded.
@@ -316,7 +326,7 @@ async def found(shard: Shard, item: str) -> bool:
         ) from None
 
 
-async def drain_dirty(io: Port, shard: Shard, known: Known, item: str) -> Known | None:
+async def drain_dirty(io: Port, shard: Shard, known: ShardEpoch, item: str) -> ShardEpoch | None:
     """Bring to SQL what waits of an item whose header is lost, so that it can be loaded.
 
     Raises:
@@ -352,19 +362,19 @@ __all__ = [
     "Flush",
     "FlushReport",
     "Id",
-    "Known",
     "LikeResult",
     "LikeStatus",
     "Shard",
+    "ShardEpoch",
     "dirty_items",
     "flush_batch",
     "flush_due",
     "flush_items",
     "gave_up",
     "load",
-    "look_due",
     "open_shard",
     "opened",
+    "read_due",
     "set_like",
     "status",
 ]

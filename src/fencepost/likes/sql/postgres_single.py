@@ -42,7 +42,7 @@ from sqlalchemy.types import TypeEngine
 from fencepost.likes.sql.ids import wide
 from fencepost.likes.sql.postgres import array, as_text, versions, written
 from fencepost.likes.store import Committed, ItemBatch
-from fencepost.sql.dialects import patience
+from fencepost.sql.dialects import wait_timeout
 from fencepost.sql.fence import fences
 
 
@@ -78,7 +78,7 @@ class AtOnce:
                 fences.c.epoch == bindparam("of_epoch"),
                 fences.c.fence <= bindparam("of_fence"),
                 fences.c.fence == saw.scalar_subquery(),  # nobody came between
-                patience().is_not(None),  # set before the first row is locked
+                wait_timeout().is_not(None),  # set before the first row is locked
             )
             .values(fence=bindparam("of_fence"))
             .returning(fences.c.scope)

@@ -25,7 +25,7 @@ from sqlalchemy import (
 from sqlalchemy.exc import ProgrammingError
 
 from fencepost.errors import Refused
-from fencepost.journal.protocol import Place
+from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql import poison as sql_poison
 from fencepost.likes.sql.ids import IdColumn
 from fencepost.likes.sql.lists import page
@@ -96,17 +96,17 @@ class Statements:
 
     # -- transactions
 
-    def _epoch(self, connection: Connection, place: Place) -> int:
+    def _epoch(self, connection: Connection, place: ShardId) -> int:
         fencing.agree_on_shards(connection, place.scope, place.shards)
         return fencing.epoch_of(connection, _scope(place)) or 0
 
-    def _known_epoch(self, connection: Connection, place: Place) -> int | None:
+    def _known_epoch(self, connection: Connection, place: ShardId) -> int | None:
         """The same where nothing is to be written: SQLite lets one write, who may be our own caller."""
         if fencing.shards_of(connection, place.scope) != place.shards:
             return None
         return fencing.epoch_of(connection, _scope(place))
 
-    def _raise_epoch(self, connection: Connection, place: Place, seen: int, epoch: int) -> bool:
+    def _raise_epoch(self, connection: Connection, place: ShardId, seen: int, epoch: int) -> bool:
         if not fencing.raise_epoch(connection, _scope(place), seen, epoch):
             return False
         self._rehearse(connection)
@@ -125,7 +125,7 @@ class Statements:
             ) from error
 
     def _snapshot(
-        self, connection: Connection, place: Place, item: Id, user: Id | None, full_max: int
+        self, connection: Connection, place: ShardId, item: Id, user: Id | None, full_max: int
     ) -> Snapshot:
         epoch = fencing.epoch_of(connection, _scope(place)) or 0
         count = connection.execute(select(self._counted).where(self._item == item)).scalar()
@@ -193,7 +193,7 @@ class Statements:
     def _inspect(
         self,
         connection: Connection,
-        place: Place,
+        place: ShardId,
         epoch: int,
         fence: int | None,
         item: Id,
@@ -225,7 +225,7 @@ class Statements:
             )
         return Inspected("", count, rows, tuple(liked), version)
 
-    def _remove_item(self, connection: Connection, place: Place, item: Id) -> int:
+    def _remove_item(self, connection: Connection, place: ShardId, item: Id) -> int:
         # The item's row first, as every flush does: two that wait for each other would be a deadlock.
         connection.execute(select(self._item).where(self._item == item).with_for_update())
         gone = connection.execute(delete(self._likes).where(self._like_item == item)).rowcount
@@ -235,7 +235,7 @@ class Statements:
     def _commit(
         self,
         connection: Connection,
-        place: Place,
+        place: ShardId,
         epoch: int,
         fence: int,
         batches: Sequence[ItemBatch],
@@ -274,7 +274,7 @@ class Statements:
         self,
         connection: Connection,
         statement: AtOnce,
-        place: Place,
+        place: ShardId,
         epoch: int,
         fence: int,
         batches: Sequence[ItemBatch],
@@ -429,5 +429,5 @@ def _by_python(default: Any) -> bool:
     return default is not None and not (default.is_clause_element or default.is_sequence)
 
 
-def _scope(place: Place) -> str:
+def _scope(place: ShardId) -> str:
     return f"{place.scope}:{place.shard:03d}"

@@ -19,7 +19,7 @@ from sqlalchemy import (
 from sqlalchemy.exc import DBAPIError
 
 from fencepost.errors import Refused
-from fencepost.journal.protocol import Place
+from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql import poison as sql_poison
 from fencepost.likes.sql.statements import Statements
 from fencepost.likes.store import (
@@ -35,8 +35,8 @@ from fencepost.likes.store import (
 from fencepost.sql import dialects
 from fencepost.sql import fence as fencing
 from fencepost.sql.transactions import (
-    at_once,
-    at_once_async,
+    autocommit,
+    autocommit_async,
     create_tables,
     create_tables_async,
     transact,
@@ -80,16 +80,16 @@ class SqlLikes(Statements):
         """Create fencepost's own tables where they are missing; the application's stay as they are."""
         create_tables(self.engine, fencing.metadata)
 
-    def epoch(self, place: Place) -> int:
+    def epoch(self, place: ShardId) -> int:
         known = transact(self.engine, lambda c: self._known_epoch(c, place), write=False)
         if known is not None:
             return known
         return transact(self.engine, lambda c: self._epoch(c, place), write=True)
 
-    def raise_epoch(self, place: Place, seen: int, epoch: int) -> bool:
+    def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
         return transact(self.engine, lambda c: self._raise_epoch(c, place, seen, epoch), write=True)
 
-    def snapshot(self, place: Place, item: Id, user: Id | None, full_max: int) -> Snapshot:
+    def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
         return transact(
             self.engine, lambda c: self._snapshot(c, place, item, user, full_max), write=False
         )
@@ -119,7 +119,7 @@ class SqlLikes(Statements):
 
     def inspect(
         self,
-        place: Place,
+        place: ShardId,
         epoch: int,
         fence: int | None,
         item: Id,
@@ -132,18 +132,18 @@ class SqlLikes(Statements):
             write=True,
         )
 
-    def remove_item(self, place: Place, item: Id) -> int:
+    def remove_item(self, place: ShardId, item: Id) -> int:
         return transact(self.engine, lambda c: self._remove_item(c, place, item), write=True)
 
     def commit(
-        self, place: Place, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         def work(connection: Connection, apart: bool = False) -> Committed:
             return self._commit(connection, place, epoch, fence, batches, apart)
 
         try:
             if statement := self._at_once:
-                done = at_once(
+                done = autocommit(
                     self.engine,
                     lambda c: self._commit_at_once(c, statement, place, epoch, fence, batches),
                 )
@@ -155,12 +155,14 @@ class SqlLikes(Statements):
                 raise
             return transact(self.engine, lambda c: work(c, apart=True), write=True)
 
-    def poison(self, place: Place, limit: int, pair: tuple[Id, Id] | None = None) -> list[Poisoned]:
+    def poison(
+        self, place: ShardId, limit: int, pair: tuple[Id, Id] | None = None
+    ) -> list[Poisoned]:
         return transact(
             self.engine, lambda c: sql_poison.read(c, self, place.scope, limit, pair), write=False
         )
 
-    def forget_poison(self, place: Place, item: Id | None, user: Id | None) -> None:
+    def forget_poison(self, place: ShardId, item: Id | None, user: Id | None) -> None:
         transact(
             self.engine,
             lambda c: sql_poison.forget(c, self, place.scope, item, user),
@@ -184,7 +186,7 @@ class AsyncSqlLikes(Statements):
         """Create fencepost's own tables where they are missing; the application's stay as they are."""
         await create_tables_async(self.engine, fencing.metadata)
 
-    async def epoch(self, place: Place) -> int:
+    async def epoch(self, place: ShardId) -> int:
         known = await transact_async(
             self.engine, lambda c: self._known_epoch(c, place), write=False
         )
@@ -192,12 +194,12 @@ class AsyncSqlLikes(Statements):
             return known
         return await transact_async(self.engine, lambda c: self._epoch(c, place), write=True)
 
-    async def raise_epoch(self, place: Place, seen: int, epoch: int) -> bool:
+    async def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
         return await transact_async(
             self.engine, lambda c: self._raise_epoch(c, place, seen, epoch), write=True
         )
 
-    async def snapshot(self, place: Place, item: Id, user: Id | None, full_max: int) -> Snapshot:
+    async def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
         return await transact_async(
             self.engine, lambda c: self._snapshot(c, place, item, user, full_max), write=False
         )
@@ -229,7 +231,7 @@ class AsyncSqlLikes(Statements):
 
     async def inspect(
         self,
-        place: Place,
+        place: ShardId,
         epoch: int,
         fence: int | None,
         item: Id,
@@ -242,20 +244,20 @@ class AsyncSqlLikes(Statements):
             write=True,
         )
 
-    async def remove_item(self, place: Place, item: Id) -> int:
+    async def remove_item(self, place: ShardId, item: Id) -> int:
         return await transact_async(
             self.engine, lambda c: self._remove_item(c, place, item), write=True
         )
 
     async def commit(
-        self, place: Place, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         def work(connection: Connection, apart: bool = False) -> Committed:
             return self._commit(connection, place, epoch, fence, batches, apart)
 
         try:
             if statement := self._at_once:
-                done = await at_once_async(
+                done = await autocommit_async(
                     self.engine,
                     lambda c: self._commit_at_once(c, statement, place, epoch, fence, batches),
                 )
@@ -268,13 +270,13 @@ class AsyncSqlLikes(Statements):
             return await transact_async(self.engine, lambda c: work(c, apart=True), write=True)
 
     async def poison(
-        self, place: Place, limit: int, pair: tuple[Id, Id] | None = None
+        self, place: ShardId, limit: int, pair: tuple[Id, Id] | None = None
     ) -> list[Poisoned]:
         return await transact_async(
             self.engine, lambda c: sql_poison.read(c, self, place.scope, limit, pair), write=False
         )
 
-    async def forget_poison(self, place: Place, item: Id | None, user: Id | None) -> None:
+    async def forget_poison(self, place: ShardId, item: Id | None, user: Id | None) -> None:
         await transact_async(
             self.engine,
             lambda c: sql_poison.forget(c, self, place.scope, item, user),

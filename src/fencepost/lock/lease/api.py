@@ -11,11 +11,11 @@ from typing import Any
 from fencepost._core.aio import clock
 from fencepost._core.port import run_sync
 from fencepost.errors import FencepostError, Refused
-from fencepost.lock.lease.cancel import Guard
-from fencepost.lock.lease.state import Held, report
+from fencepost.lock.lease.cancel import CancelOnLoss
+from fencepost.lock.lease.state import LeaseState, report
 
 
-class AsyncLease(Held):
+class AsyncLease(LeaseState):
     """A lease on a lock; ``async with lease:`` cancels its body when it is lost, and releases it.
 
     Attributes:
@@ -27,7 +27,7 @@ class AsyncLease(Held):
         released: Whether it was given back.
     """
 
-    _guard: Guard | None = None
+    _guard: CancelOnLoss | None = None
 
     async def release(self) -> bool:
         """Give the lock back, from any task; a second time is harmless.
@@ -81,7 +81,7 @@ class AsyncLease(Held):
         if self._guard is not None:
             raise Refused(f"the lease on {self.name!r} guards a body already")
         self.check()
-        self._guard = Guard(self, task)
+        self._guard = CancelOnLoss(self, task)
 
     async def __aenter__(self) -> AsyncLease:
         self._begin(None)
@@ -104,7 +104,7 @@ class AsyncLease(Held):
         guard.settle(error)
 
 
-class Lease(Held):
+class Lease(LeaseState):
     """A lease on a lock, for threads; see ``AsyncLease``. A body can't be cancelled: ``check`` in it."""
 
     _guards = False

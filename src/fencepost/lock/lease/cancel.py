@@ -33,7 +33,7 @@ class _Watch:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
-        self.guards: set[Guard] = set()
+        self.guards: set[CancelOnLoss] = set()
         self._due = math.inf
         self._timer: asyncio.TimerHandle | None = None
 
@@ -62,7 +62,7 @@ class _Mine(threading.local):
 _mine = _Mine()
 
 
-class Guard:
+class CancelOnLoss:
     """Watches one body; made in its task.
 
     Args:

@@ -18,14 +18,14 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from fencepost._core.aio import clock
 from fencepost.errors import OutcomeUnknown, ServerError, Unavailable
-from fencepost.lock.protocol import RETRY, STRAGGLER, Ending, Renewal
+from fencepost.lock.protocol import RETRY, STRAGGLER, AcquireCleanup, Renewal
 from fencepost.lock.scripts import Lost, Renewed
 from fencepost.observe import LeaseEnded, OnceAMinute, RenewalLate, log
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from fencepost.lock.lease.state import Held
+    from fencepost.lock.lease.state import LeaseState
     from fencepost.observe import Event, Hook
 
 _LEAST: Final = 0.05
@@ -42,7 +42,7 @@ class _Undone:
 
     __slots__ = ("due", "ending", "tries", "until")
 
-    def __init__(self, ending: Ending, now: float, last: float) -> None:
+    def __init__(self, ending: AcquireCleanup, now: float, last: float) -> None:
         self.ending = ending
         self.due = now
         self.until = now + last
@@ -53,7 +53,7 @@ class Tender(Protocol):
     """The keeper's way to the server, or to several."""
 
     def tend(
-        self, renewals: Sequence[Renewal], endings: Sequence[Ending], within: float
+        self, renewals: Sequence[Renewal], endings: Sequence[AcquireCleanup], within: float
     ) -> list[Any]:
         """Prolong leases and end attempts; an answer each, in order, or its error.
 
@@ -68,7 +68,7 @@ class Tender(Protocol):
         """In a forked child: let go of what is the parent's."""
 
 
-class Keeper:
+class LeaseRenewer:
     """See the module.
 
     Args:
@@ -83,7 +83,7 @@ class Keeper:
         self._budget = budget
         self._changed = threading.Condition()
         # Changed by callers without a lock, since each is one step: read only a copy of it.
-        self._held: set[Held] = set()
+        self._held: set[LeaseState] = set()
         self._used = False  # since the thread's last look
         self._endings: dict[str, _Undone] = {}
         self._thread: threading.Thread | None = None
@@ -98,7 +98,7 @@ class Keeper:
 
     # -- what callers say
 
-    def keep(self, lease: Held) -> None:
+    def keep(self, lease: LeaseState) -> None:
         """Prolong a lease from now on; one that is given back soon costs the thread nothing."""
         # In this order: who adds after the thread has looked finds that it must be told.
         self._held.add(lease)
@@ -107,18 +107,18 @@ class Keeper:
             with self._changed:
                 self._stir(lease.due)
 
-    def drop(self, lease: Held) -> None:
+    def drop(self, lease: LeaseState) -> None:
         """Prolong it no more."""
         self._held.discard(lease)
 
-    def hurry(self, lease: Held, due: float) -> None:
+    def hurry(self, lease: LeaseState, due: float) -> None:
         """It is due by then, if it is still kept."""
         with self._changed:
             lease.due = min(lease.due, due)
             if lease in self._held:
                 self._stir(lease.due)
 
-    def end(self, ending: Ending, last: float) -> None:
+    def end(self, ending: AcquireCleanup, last: float) -> None:
         """End an attempt in the background.
 
         Args:
@@ -199,7 +199,7 @@ class Keeper:
                     return True
                 self._changed.wait(left)
 
-    def _take(self) -> tuple[list[Held], list[_Undone], list[Event]]:
+    def _take(self) -> tuple[list[LeaseState], list[_Undone], list[Event]]:
         """What is due, and what there is to tell of it."""
         now = clock()
         events: list[Event] = []
@@ -230,7 +230,7 @@ class Keeper:
                 due.remove(lease)
             return due, [one for one in self._endings.values() if one.due <= now], events
 
-    def _turn(self, leases: list[Held], endings: list[_Undone]) -> None:
+    def _turn(self, leases: list[LeaseState], endings: list[_Undone]) -> None:
         for lease in leases:
             lease.asked = True
         # In this order: who gives a lease back drops it, then looks whether it is being asked for.
@@ -273,7 +273,7 @@ class Keeper:
         if self._hook.listener is not None:
             self._hook.listener(event)
 
-    def _told(self, lease: Held, sent: float, span: float, answer: Any) -> None:
+    def _told(self, lease: LeaseState, sent: float, span: float, answer: Any) -> None:
         """What became of a lease."""
         if isinstance(answer, Lost):
             self.counts["lost"] += 1
@@ -294,7 +294,7 @@ class Keeper:
             if self._endings.get(one.ending.attempt) is one:
                 del self._endings[one.ending.attempt]
 
-    def _failed(self, leases: list[Held], endings: list[_Undone], error: Exception) -> None:
+    def _failed(self, leases: list[LeaseState], endings: list[_Undone], error: Exception) -> None:
         self.counts["failed"] += 1
         if not leases and isinstance(error, ServerError) and error.code == _NEVER:
             for one in endings:
@@ -313,7 +313,7 @@ class Keeper:
             one.tries += 1
 
 
-_keepers: weakref.WeakSet[Keeper] = weakref.WeakSet()
+_keepers: weakref.WeakSet[LeaseRenewer] = weakref.WeakSet()
 
 
 @atexit.register
@@ -322,7 +322,7 @@ def _settle_all() -> None:
         keeper.at_exit()
 
 
-def _ended(lease: Held) -> LeaseEnded:
+def _ended(lease: LeaseState) -> LeaseEnded:
     return LeaseEnded(lease.name, lease.owner, lease.fence, lease.why)
 
 

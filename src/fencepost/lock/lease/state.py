@@ -14,11 +14,18 @@ from typing import TYPE_CHECKING, Any, Protocol
 from fencepost._core.aio import clock
 from fencepost.errors import LeaseLost
 from fencepost.lock.lease.renewer import straggling
-from fencepost.lock.protocol import Ending, Grant, Place, Renewal, Tried, drift
+from fencepost.lock.protocol import (
+    AcquireAttempt,
+    AcquireCleanup,
+    Grant,
+    LockTarget,
+    Renewal,
+    drift,
+)
 
 if TYPE_CHECKING:
     from fencepost._core.port import Port
-    from fencepost.lock.lease.renewer import Keeper
+    from fencepost.lock.lease.renewer import LeaseRenewer
 
 
 _process = os.getpid()
@@ -33,7 +40,7 @@ def _born() -> None:
 os.register_at_fork(after_in_child=_born)
 
 
-class Held:
+class LeaseState:
     """What both faces share: the deadline, and what was said about the end.
 
     Args:
@@ -50,15 +57,15 @@ class Held:
 
     def __init__(
         self,
-        keeper: Keeper,
+        keeper: LeaseRenewer,
         port: Any,
-        place: Place,
+        place: LockTarget,
         attempt: str,
         owner: str,
         ttl: float,
         max_hold: float,
         grant: Grant,
-        tried: Tried,
+        tried: AcquireAttempt,
     ) -> None:
         self._keeper = keeper
         self._port: Port = port
@@ -263,7 +270,7 @@ class Held:
         self._in_background()
 
     def _in_background(self) -> None:
-        self._keeper.end(Ending(self.place, self.attempt), straggling(self.ttl))
+        self._keeper.end(AcquireCleanup(self.place, self.attempt), straggling(self.ttl))
 
     def __repr__(self) -> str:
         state = "released" if self.released else "lost" if self.lost else "held"

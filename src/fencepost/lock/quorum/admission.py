@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from fencepost._core.script import SERVER
 from fencepost.errors import FencepostError, Refused
 from fencepost.lock.protocol import ms
-from fencepost.lock.quorum.protocol import QuorumPlace, lasting
+from fencepost.lock.quorum.protocol import QuorumTarget, lasting
 from fencepost.lock.quorum.requests import Fan
-from fencepost.lock.quorum.scripts import Mismatch, Nameless, Newborn, Open
+from fencepost.lock.quorum.scripts import Mismatch, Nameless, Open, Quarantined
 from fencepost.lock.quorum.tally import everybody, refuse_twins
 
 
@@ -30,7 +30,7 @@ class Standing:
     trouble: str = ""
 
 
-async def standing(io: Fan, place: QuorumPlace) -> list[Standing]:
+async def standing(io: Fan, place: QuorumTarget) -> list[Standing]:
     """Ask every server whether it votes.
 
     Raises:
@@ -41,7 +41,7 @@ async def standing(io: Fan, place: QuorumPlace) -> list[Standing]:
     return [_standing(one) for one in answers]
 
 
-async def init(io: Fan, place: QuorumPlace, anew: bool) -> list[Standing]:
+async def init(io: Fan, place: QuorumTarget, anew: bool) -> list[Standing]:
     """Let every server vote at once. Nobody may hold a lock of this quorum.
 
     Args:
@@ -69,7 +69,7 @@ def _standing(answer: object) -> Standing:
     match answer:
         case Open(high):
             return Standing(True, None, high)
-        case Newborn(left_ms, high):
+        case Quarantined(left_ms, high):
             if left_ms <= 0:
                 return Standing(False, 0.0, high, "votes as soon as others tell it the last fence")
             return Standing(False, left_ms / 1000, high, "came back and may have forgotten votes")

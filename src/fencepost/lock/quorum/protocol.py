@@ -31,8 +31,17 @@ from itertools import zip_longest
 from typing import Any
 
 from fencepost._core import commands
+from fencepost._core.port import Waiter
 from fencepost.errors import ClientClosed, FencepostError, OutcomeUnknown, Unavailable
-from fencepost.lock.protocol import Ask, Bell, Ending, Grant, Place, Renewal, Tried, drift
+from fencepost.lock.protocol import (
+    AcquireAttempt,
+    AcquireCleanup,
+    AcquireRequest,
+    Grant,
+    LockTarget,
+    Renewal,
+    drift,
+)
 from fencepost.lock.quorum.requests import Answers, Fan, Polls, Votes
 from fencepost.lock.quorum.scripts import Agreed, Denial, Open, Vote
 from fencepost.lock.quorum.tally import (
@@ -51,15 +60,19 @@ from fencepost.lock.scripts import Holder, Lost, Released, Renewed, Undone
 
 
 @dataclass(frozen=True, slots=True)
-class QuorumPlace(Place):
+class QuorumTarget(LockTarget):
     """One lock on several servers, with the verbs of one on one server."""
 
     polls: Polls = field(kw_only=True)
 
-    async def acquire(self, io: Any, ask: Ask, bell: Bell, tried: Tried) -> Grant:
+    async def acquire(
+        self, io: Any, ask: AcquireRequest, bell: Waiter, tried: AcquireAttempt
+    ) -> Grant:
         return await acquire(io, self, ask, bell, tried)
 
-    async def release(self, io: Any, attempt: str, tried: Tried, end: Callable[[], None]) -> bool:
+    async def release(
+        self, io: Any, attempt: str, tried: AcquireAttempt, end: Callable[[], None]
+    ) -> bool:
         return await release(io, self, attempt, tried, end)
 
     async def look(self, io: Any) -> Holder | None:
@@ -75,7 +88,9 @@ class QuorumPlace(Place):
 # -- taking
 
 
-async def acquire(io: Fan, place: QuorumPlace, ask: Ask, bell: Bell, tried: Any) -> Grant:
+async def acquire(
+    io: Fan, place: QuorumTarget, ask: AcquireRequest, bell: Waiter, tried: Any
+) -> Grant:
     """Take a majority. If this raises and ``tried.open`` is set, end the attempt at every server.
 
     Args:
@@ -137,14 +152,14 @@ async def acquire(io: Fan, place: QuorumPlace, ask: Ask, bell: Bell, tried: Any)
                 listening = True
                 await io.call(bell.listen)
                 continue
-            await io.call(bell.hear, pause(polls.majority, answers, rounds, left, io.chance()))
+            await io.call(bell.wait, pause(polls.majority, answers, rounds, left, io.chance()))
     finally:
         if listening:
             bell.close()
 
 
 async def conclude(
-    io: Fan, place: QuorumPlace, ask: Ask, sent: float, answers: Answers
+    io: Fan, place: QuorumTarget, ask: AcquireRequest, sent: float, answers: Answers
 ) -> Grant | None:
     """Make a majority of votes a lease: agree upon the fence, look at the clock."""
     polls = place.polls
@@ -167,7 +182,7 @@ async def conclude(
     return Grant(fence, sent, until, ask.attempt) if io.now() < until else None
 
 
-async def hand_back(io: Fan, place: QuorumPlace, attempt: str, answers: Answers) -> bool:
+async def hand_back(io: Fan, place: QuorumTarget, attempt: str, answers: Answers) -> bool:
     """Give back the votes of a round that came to nothing; whether nothing is left or on its way."""
     doubtful = [one is None or isinstance(one, OutcomeUnknown) for one in answers]
     asked = [isinstance(one, Vote) or doubt for one, doubt in zip(answers, doubtful, strict=True)]
@@ -183,7 +198,7 @@ async def hand_back(io: Fan, place: QuorumPlace, attempt: str, answers: Answers)
 # -- servers that came back
 
 
-async def admit(io: Fan, place: QuorumPlace, told: Answers) -> int:
+async def admit(io: Fan, place: QuorumTarget, told: Answers) -> int:
     """Let those vote again that have waited long enough, once they know the greatest fence.
 
     Args:
@@ -240,7 +255,7 @@ async def lasting(io: Fan, server: int, servers: int) -> bool:
 
 
 async def tend(
-    io: Fan, renewals: Sequence[Renewal], endings: Sequence[Ending]
+    io: Fan, renewals: Sequence[Renewal], endings: Sequence[AcquireCleanup]
 ) -> list[Renewed | Lost | Undone | FencepostError]:
     """Prolong leases and end attempts at every server.
 
@@ -277,7 +292,7 @@ async def tend(
 
 
 async def release(
-    io: Fan, place: QuorumPlace, attempt: str, tried: Any, end: Callable[[], None]
+    io: Fan, place: QuorumTarget, attempt: str, tried: Any, end: Callable[[], None]
 ) -> bool:
     """Give a lock back at every server.
 
@@ -328,7 +343,7 @@ async def release(
 # -- for people
 
 
-async def look(io: Fan, place: QuorumPlace) -> Holder | None:
+async def look(io: Fan, place: QuorumTarget) -> Holder | None:
     """Who has a majority.
 
     Raises:
@@ -339,7 +354,7 @@ async def look(io: Fan, place: QuorumPlace) -> Holder | None:
     return holder(await io.each(calls, everybody), place.polls.majority)
 
 
-async def force_release(io: Fan, place: QuorumPlace) -> Holder | None:
+async def force_release(io: Fan, place: QuorumTarget) -> Holder | None:
     """Take the lock from whoever holds it, at every server.
 
     Raises:

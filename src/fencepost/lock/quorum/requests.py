@@ -6,11 +6,19 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from fencepost._core.keys import LockKeys, birth_record, lock_keys
+from fencepost._core.keys import LockKeys, incarnation_key, lock_keys
 from fencepost._core.port import Port
 from fencepost._core.script import SERVER, Call
 from fencepost.errors import OutcomeUnknown
-from fencepost.lock.protocol import REMEMBER, STAY, STRAGGLER, Ask, Renewal, Tried, ms
+from fencepost.lock.protocol import (
+    REMEMBER,
+    STAY,
+    STRAGGLER,
+    AcquireAttempt,
+    AcquireRequest,
+    Renewal,
+    ms,
+)
 from fencepost.lock.quorum.scripts import VOTE_SCRIPTS, Vote, VoteScripts
 
 Answers = Sequence[Any]
@@ -51,7 +59,7 @@ class Fan(Port, Protocol):
 
 
 @dataclass(slots=True)
-class Votes(Tried):
+class Votes(AcquireAttempt):
     """What an attempt may have left at each server."""
 
     rounds: list[Answers] = field(default_factory=list)
@@ -116,7 +124,7 @@ class Polls:
             calls.append(made[id(k)])
         return calls
 
-    def votes(self, ask: Ask, near_us: int) -> list[Call[Any]]:
+    def votes(self, ask: AcquireRequest, near_us: int) -> list[Call[Any]]:
         """The calls that ask for the votes."""
         alone, stay = len(self.keys) == 1, ms(STAY) if ask.wait > 0 else 0
         # Two servers may have two orders of waiting; were they kept, nobody might get a majority.
@@ -172,5 +180,5 @@ class Polls:
 def polls(namespace: str, name: str, servers: int, max_ttl: float) -> Polls:
     """The lock ``name`` on so many servers."""
     return Polls(
-        (lock_keys(namespace, name),) * servers, (birth_record(namespace),) * servers, max_ttl
+        (lock_keys(namespace, name),) * servers, (incarnation_key(namespace),) * servers, max_ttl
     )

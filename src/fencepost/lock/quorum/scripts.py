@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from fencepost._core.script import Script, load_script
 from fencepost.lock import scripts as single
-from fencepost.lock.scripts import Ended, Held, Holder, Lost, Nobody, Released, Undone
+from fencepost.lock.scripts import Busy, Ended, Holder, Lost, Nobody, Released, Undone
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,12 +32,12 @@ class Denial:
         server: Who says so.
     """
 
-    held: Held
+    held: Busy
     server: str
 
 
 @dataclass(frozen=True, slots=True)
-class Newborn:
+class Quarantined:
     """A server that may have forgotten a vote gives none.
 
     Args:
@@ -104,10 +104,10 @@ def _answer(reply: list[Any]) -> Any:
         case [b"TAKEN", fence, server]:
             return Vote(int(fence), _text(server))
         case [b"HELD", left_ms, owner, fence, ahead, server]:
-            held = Held(int(left_ms), _text(owner), int(fence), int(ahead))
+            held = Busy(int(left_ms), _text(owner), int(fence), int(ahead))
             return Denial(held, _text(server))
         case [b"NEWBORN", left_ms, high, since, server]:
-            return Newborn(int(left_ms), int(high), int(since), _text(server))
+            return Quarantined(int(left_ms), int(high), int(since), _text(server))
         case [b"OPEN", high, server]:
             return Open(int(high), _text(server))
         case [b"KEPT", server]:
@@ -136,11 +136,11 @@ def _load(verb: str) -> Script[Any]:
 class VoteScripts:
     """All scripts of a server that votes; tests put others in their place to see a guard matter."""
 
-    vote: Script[Vote | Denial | Ended | Newborn | Mismatch | Nameless]
-    agree: Script[Agreed | Lost | Newborn | Mismatch | Nameless]
-    prolong: Script[Kept | Joined | Lost | Newborn | Mismatch | Nameless]
-    births: Script[Open | Newborn | Mismatch | Nameless]
-    admit: Script[Open | Newborn | Mismatch | Nameless]
+    vote: Script[Vote | Denial | Ended | Quarantined | Mismatch | Nameless]
+    agree: Script[Agreed | Lost | Quarantined | Mismatch | Nameless]
+    prolong: Script[Kept | Joined | Lost | Quarantined | Mismatch | Nameless]
+    births: Script[Open | Quarantined | Mismatch | Nameless]
+    admit: Script[Open | Quarantined | Mismatch | Nameless]
     init: Script[Open | Mismatch | Nameless]
     release: Script[Released | Lost] = single.SCRIPTS.release
     undo: Script[Undone] = single.SCRIPTS.undo

@@ -9,17 +9,17 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fencepost._core.port import run_sync
-from fencepost.lock.lease.renewer import Keeper
-from fencepost.lock.protocol import Ending, Renewal
+from fencepost.lock.lease.renewer import LeaseRenewer
+from fencepost.lock.protocol import AcquireCleanup, Renewal
 from fencepost.lock.quorum.protocol import tend
-from fencepost.wire.fanout import SyncFan
+from fencepost.wire.fanout import SyncFanout
 from fencepost.wire.sync.server import SyncServer
 
 if TYPE_CHECKING:
     from fencepost.observe import Hook
-    from fencepost.wire.endpoint import Place
+    from fencepost.wire.endpoint import Endpoint
     from fencepost.wire.options import WireOptions
-    from fencepost.wire.push.subscriber import Listener
+    from fencepost.wire.push.subscriber import Subscriber
 
 
 class ManyServers:
@@ -32,10 +32,10 @@ class ManyServers:
 
     def __init__(self, servers: Sequence[SyncServer], budget: float) -> None:
         self._servers = servers
-        self._fan = SyncFan(servers, budget)
+        self._fan = SyncFanout(servers, budget)
 
     def tend(
-        self, renewals: Sequence[Renewal], endings: Sequence[Ending], within: float
+        self, renewals: Sequence[Renewal], endings: Sequence[AcquireCleanup], within: float
     ) -> list[Any]:
         self._fan.within = within
         return run_sync(tend(self._fan, renewals, endings))
@@ -57,7 +57,7 @@ class Chorus:
     The first servers at which a lock is given back say so before the others have it back.
     """
 
-    def __init__(self, listeners: Sequence[Listener]) -> None:
+    def __init__(self, listeners: Sequence[Subscriber]) -> None:
         self.listeners = listeners
 
     def add(
@@ -90,7 +90,7 @@ class Chorus:
             listener.remove(channel, word)
 
 
-class QuorumHub:
+class QuorumServices:
     """Of one quorum in one process; its threads and connections begin when they are needed.
 
     Args:
@@ -102,13 +102,13 @@ class QuorumHub:
 
     def __init__(
         self,
-        locates: Sequence[Place],
+        locates: Sequence[Endpoint],
         options: WireOptions,
         hook: Hook,
-        listeners: Sequence[Listener],
+        listeners: Sequence[Subscriber],
     ) -> None:
         servers = [SyncServer(locate, options, hook) for locate in locates]
-        self.keeper = Keeper(ManyServers(servers, options.budget), options.budget, hook)
+        self.keeper = LeaseRenewer(ManyServers(servers, options.budget), options.budget, hook)
         self.listener = Chorus(listeners)
         self.owner = f"{socket.gethostname()}:{os.getpid()}"
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+from fencepost._core.sync import SyncPort
 from fencepost.errors import Refused
 from fencepost.lock.options import LockOptions
-from fencepost.lock.protocol import Place
-from fencepost.lock.quorum.protocol import QuorumPlace
+from fencepost.lock.protocol import LockTarget
+from fencepost.lock.quorum.protocol import QuorumTarget
 from fencepost.lock.quorum.requests import polls
 from fencepost.wire.cluster.slots import Slots
-from fencepost.wire.fanout import AsyncFan, SyncFan
-from fencepost.wire.sync.server import SyncServer
+from fencepost.wire.fanout import AsyncFanout, SyncFanout
 
 
 class Guarded:
@@ -24,26 +24,27 @@ class Guarded:
     def __init__(self, client: Any) -> None:
         self.namespace: str = client.namespace
         self._client = client
-        server = client._server  # noqa: SLF001  # a client's parts share it
-        if isinstance(client._locate, Slots):  # noqa: SLF001
+        if isinstance(client.endpoint, Slots):
             raise Refused(
                 "after_restart='wait' counts on one server that all locks share, and a cluster has many; "
                 "take the default, a quorum, or a primary with sentinels"
             )
         self.port: Any = (
-            SyncFan([server], 0.0) if isinstance(server, SyncServer) else AsyncFan([server])
+            SyncFanout([client.transport()], 0.0)
+            if isinstance(client.port, SyncPort)
+            else AsyncFanout([client.transport])
         )
 
-    def _lock_hub(self) -> Any:
-        return self._client._lock_hub().guarded  # noqa: SLF001
+    def lock_services(self) -> Any:
+        return self._client.lock_services().guarded
 
 
-def place_of(namespace: str, name: str, servers: int, max_ttl: float) -> Place:
+def quorum_target(namespace: str, name: str, servers: int, max_ttl: float) -> LockTarget:
     """The lock ``name`` on so many servers that vote."""
     where = polls(namespace, name, servers, max_ttl)
-    return QuorumPlace(name, where.keys[0], polls=where)
+    return QuorumTarget(name, where.keys[0], polls=where)
 
 
-def ground(client: Any, name: str, options: LockOptions) -> tuple[Any, Place]:
+def ground(client: Any, name: str, options: LockOptions) -> tuple[Any, LockTarget]:
     """Whom a lock talks to, and where it is, if its server waits after it came back."""
-    return Guarded(client), place_of(client.namespace, name, 1, options.max_ttl)
+    return Guarded(client), quorum_target(client.namespace, name, 1, options.max_ttl)

@@ -17,10 +17,18 @@ from fencepost.errors import (
     Refused,
     Unavailable,
 )
-from fencepost.lock.protocol import RETRY, STAY, Ask, Place, timed_out
+from fencepost.lock.protocol import RETRY, STAY, AcquireRequest, LockTarget, timed_out
 from fencepost.lock.quorum.requests import Answers, Polls
-from fencepost.lock.quorum.scripts import Denial, Joined, Kept, Mismatch, Nameless, Newborn, Vote
-from fencepost.lock.scripts import Ended, Held, Holder, Lost, Nobody, Renewed
+from fencepost.lock.quorum.scripts import (
+    Denial,
+    Joined,
+    Kept,
+    Mismatch,
+    Nameless,
+    Quarantined,
+    Vote,
+)
+from fencepost.lock.scripts import Busy, Ended, Holder, Lost, Nobody, Renewed
 
 SPLIT: Final = Backoff(0.002, 0.1)
 """Between two rounds in which several have some votes and nobody enough."""
@@ -68,20 +76,22 @@ def pause(majority: int, answers: Answers, rounds: int, left: float, chance: flo
     for one in answers:
         if isinstance(one, Denial):
             free.append(max(one.held.left_ms, 0) / 1000)
-        elif isinstance(one, Newborn):
+        elif isinstance(one, Quarantined):
             free.append(one.left_ms / 1000)
         elif isinstance(one, Vote):
             free.append(0.0)
     if len(free) < majority:
         return min(left, RETRY.delay(rounds, chance))
     soonest = sorted(free)[majority - 1]
-    if leader(answers)[1] < majority and count(answers, Newborn) == 0:
+    if leader(answers)[1] < majority and count(answers, Quarantined) == 0:
         # Several have some votes each: apart, or they meet again.
         return min(left, SPLIT.delay(rounds, chance), soonest + _SOON + 0.1)
     return max(min(left, STAY / 3, soonest + _SOON + 0.005 * chance), _SOON)
 
 
-def defeat(place: Place, polls: Polls, ask: Ask, answers: Answers) -> FencepostError:
+def defeat(
+    place: LockTarget, polls: Polls, ask: AcquireRequest, answers: Answers
+) -> FencepostError:
     """Why a lock was not taken."""
     servers, majority = len(answers), polls.majority
     for one in answers:
@@ -115,7 +125,7 @@ def defeat(place: Place, polls: Polls, ask: Ask, answers: Answers) -> FencepostE
             fence=held.fence,
             remaining=max(held.left_ms, 0) / 1000,
         )
-    young = [one for one in answers if isinstance(one, Newborn)]
+    young = [one for one in answers if isinstance(one, Quarantined)]
     if said + len(young) >= majority:
         left = sorted(one.left_ms for one in young)[majority - said - 1] / 1000
         return Unavailable(
@@ -131,7 +141,7 @@ def defeat(place: Place, polls: Polls, ask: Ask, answers: Answers) -> FencepostE
     return failed
 
 
-def leader(answers: Answers) -> tuple[Held | None, int]:
+def leader(answers: Answers) -> tuple[Busy | None, int]:
     """Who has the most votes, and how many."""
     denials = [one.held for one in answers if isinstance(one, Denial)]
     if not denials:
@@ -143,7 +153,7 @@ def leader(answers: Answers) -> tuple[Held | None, int]:
 
 def ripe(answer: object) -> bool:
     """Whether a newborn has waited long enough."""
-    return isinstance(answer, Newborn) and answer.left_ms <= 0
+    return isinstance(answer, Quarantined) and answer.left_ms <= 0
 
 
 def prolonged(answers: Answers, majority: int) -> Renewed | Lost | FencepostError:

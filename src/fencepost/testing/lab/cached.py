@@ -19,7 +19,7 @@ from fencepost.cache import CacheOptions, Loaded
 from fencepost.cache.entry import decode
 from fencepost.cache.protocol import refresh as protocol
 from fencepost.cache.protocol import write
-from fencepost.cache.protocol.context import PLAIN, Ask, Region
+from fencepost.cache.protocol.context import DEFAULT_READ, CacheContext, ReadOptions
 from fencepost.cache.protocol.freshness import EARLY, FRESH
 from fencepost.testing.lab.story import Scene, Verdict
 
@@ -280,12 +280,12 @@ class Ours(Source):
         prefix = cache_prefix(stage.namespace, "products")
         settings = CacheOptions(**{"ttl": float(TTL), "beta": 0.0, **options})
         # no heartbeat of its own: in a play time passes where the schedule says so
-        self.region = Region("products", prefix, settings, Codec(), renews=False)
+        self.region = CacheContext("products", prefix, settings, Codec(), renews=False)
         self.keys = self.region.keys(KEY)
         if held is not None:
-            run_sync(write.set_value(stage.port, self.region, KEY, held, PLAIN))
+            run_sync(write.set_value(stage.port, self.region, KEY, held, DEFAULT_READ))
 
-    def reader(self, ask: Ask = PLAIN) -> Actor:
+    def reader(self, ask: ReadOptions = DEFAULT_READ) -> Actor:
         """Reads through the cache."""
 
         async def work(io: SimPort) -> str:
@@ -327,7 +327,7 @@ class Ours(Source):
             self.value = value
             return Loaded(value)
 
-        return lambda io: write.write_through(io, self.region, KEY, value, save, PLAIN)
+        return lambda io: write.write_through(io, self.region, KEY, value, save, DEFAULT_READ)
 
     def lease_ends(self) -> None:
         """the lease's TTL ends: its holder is stopped, and does not renew"""

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 from fencepost._core import commands
 from fencepost._core.keys import field_of, like_shard, user_of
 from fencepost._core.port import run_sync
-from fencepost.journal.protocol import Place
+from fencepost.journal.protocol import ShardId
 from fencepost.likes import LikeOptions
 from fencepost.likes.protocol import state as protocol
-from fencepost.likes.protocol.state import Known, Shard
+from fencepost.likes.protocol.state import Shard, ShardEpoch
 from fencepost.testing.lab.stage import Stage
 from fencepost.testing.lab.story import Scene, Verdict
 
@@ -44,8 +44,8 @@ class Ours:
         self.item = stage.item(*users)
         options = LikeOptions(shards=1, claim_time=3600.0)
         self.keys = like_shard(stage.namespace, "likes", 0)
-        self.shard = Shard("likes", self.keys, Place("likes:likes", 0, 1), stage.store, options)
-        self.known: Known | None = None
+        self.shard = Shard("likes", self.keys, ShardId("likes:likes", 0, 1), stage.store, options)
+        self.known: ShardEpoch | None = None
         while opened and self.known is None:
             self.known = run_sync(protocol.open_shard(stage.port, self.shard))
         if opened and warm:

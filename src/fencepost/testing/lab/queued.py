@@ -16,7 +16,7 @@ from fencepost._core.port import run_sync
 from fencepost.jobs import protocol
 from fencepost.jobs.cron.expression import Cron
 from fencepost.jobs.cron.schedule import Schedule, Watch, look
-from fencepost.jobs.protocol import Ack, Me, New, Place
+from fencepost.jobs.protocol import Ack, NewJob, QueueContext, WorkerIdentity
 from fencepost.jobs.record import head, pack, pack_value, unpack_value
 from fencepost.testing.lab.story import Scene, Verdict
 
@@ -186,17 +186,17 @@ class Ours(_Mails):
     def __init__(self, stage: Stage, *, waits: bool = True) -> None:
         super().__init__()
         self.port = stage.port
-        self.place = Place("mail", job_keys(stage.namespace, "mail"))
+        self.place = QueueContext("mail", job_keys(stage.namespace, "mail"))
         self.id = "welcome"
         self.record = head(20.0, 5, 3, "-", "-", 600.0) + pack("welcome", ("ann",), {}, 100)
         if waits:
-            run_sync(protocol.add(self.port, self.place, [New(self.id, "+0", self.record)]))
+            run_sync(protocol.add(self.port, self.place, [NewJob(self.id, "+0", self.record)]))
 
     def worker(self, name: str) -> Actor:
         """Turns: takes a job, sends its mail, and says what became of it."""
 
         async def work(io: SimPort) -> Any:
-            me, said = Me(f"{name}:1"), ()
+            me, said = WorkerIdentity(f"{name}:1"), ()
             answer: Any = await protocol.turn(io, self.place, me, 1, [])
             for claim in answer.claims:
                 await io.run(protocol.knowing(self.place, me))

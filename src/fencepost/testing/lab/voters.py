@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from fencepost._core.keys import birth_record, lock_keys
+from fencepost._core.keys import incarnation_key, lock_keys
 from fencepost._core.port import run_sync
 from fencepost._core.script import SERVER
 from fencepost.errors import FencepostError, FenceRefused
-from fencepost.lock.protocol import Ask, Grant, Renewal
+from fencepost.lock.protocol import AcquireRequest, Grant, Renewal
 from fencepost.lock.quorum import protocol
-from fencepost.lock.quorum.protocol import QuorumPlace
+from fencepost.lock.quorum.protocol import QuorumTarget
 from fencepost.lock.quorum.requests import Polls
 from fencepost.lock.scripts import Holder, Lost
 from fencepost.testing.lab.story import Scene, Verdict
-from fencepost.testing.sim.fanout import SimFan
+from fencepost.testing.sim.fanout import SimFanout
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
@@ -30,7 +30,7 @@ class Deaf:
     """Nobody waits in these stories."""
 
     def listen(self) -> None: ...
-    def hear(self, seconds: float) -> None: ...
+    def wait(self, seconds: float) -> None: ...
     def close(self) -> None: ...
 
 
@@ -115,10 +115,10 @@ class OurVoters:
     def __init__(self, stage: Stage, servers: int, *, gate: bool = True) -> None:
         spaces = [f"{stage.namespace}s{n}" for n in range(servers)]
         keys = tuple(lock_keys(space, "x") for space in spaces)
-        born = tuple(birth_record(space) for space in spaces)
+        born = tuple(incarnation_key(space) for space in spaces)
         self.stage, self.redis, self.gate = stage, stage.redis, gate
         self.polls = Polls(keys, born, MAX_TTL)
-        self.place = QuorumPlace("x", keys[0], polls=self.polls)
+        self.place = QuorumTarget("x", keys[0], polls=self.polls)
         for one in born:
             run_sync(stage.port.run(self.polls.scripts.init((one,), (0, 0, 0, 30_000, SERVER))))
         self.holders: dict[str, Any] = {}
@@ -154,9 +154,9 @@ class OurVoters:
                 self.said[f"{name} writes"] = f"refused, for {error.fence} was seen"
 
         async def actor(sim: SimPort) -> None:
-            io: Any = SimFan(sim, order)
+            io: Any = SimFanout(sim, order)
             for _ in range(tries):
-                ask, tried = Ask(sim.token(), name, 10.0, 0.0), self.place.new_tried()
+                ask, tried = AcquireRequest(sim.token(), name, 10.0, 0.0), self.place.new_tried()
                 try:
                     grant = await protocol.acquire(io, self.place, ask, Deaf(), tried)
                 except FencepostError as error:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from fencepost._core.keys import bounded, unescape
-from fencepost.journal.protocol import Place
+from fencepost.journal.protocol import ShardId
 from fencepost.likes.store import (
     Change,
     Committed,
@@ -90,17 +90,17 @@ class ModelLikes:
 
     # -- transactions
 
-    def epoch(self, place: Place) -> int:
+    def epoch(self, place: ShardId) -> int:
         shard = self.state.shard(_scope(place))
         return shard.epoch if shard else 0
 
-    def raise_epoch(self, place: Place, seen: int, epoch: int) -> bool:
+    def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
         if self.epoch(place) != seen:
             return False
         self._put_shard(place, ShardRow(epoch, 0))
         return True
 
-    def snapshot(self, place: Place, item: Id, user: Id | None, full_max: int) -> Snapshot:
+    def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
         epoch, row = self.epoch(place), self.state.item(item)
         if row is None:
             return Snapshot(epoch, None, None, False)
@@ -110,7 +110,7 @@ class ModelLikes:
         return Snapshot(epoch, row.count, likers, user in row.likers)
 
     def commit(
-        self, place: Place, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         shard = self.state.shard(_scope(place)) or ShardRow(0, 0)
         if refused := self.refuses(shard, epoch, fence):
@@ -151,7 +151,7 @@ class ModelLikes:
 
     def inspect(
         self,
-        place: Place,
+        place: ShardId,
         epoch: int,
         fence: int | None,
         item: Id,
@@ -173,7 +173,7 @@ class ModelLikes:
         return Inspected("", row.count, rows, liked, row.version)
 
     def poison(
-        self, place: Place, limit: int, pair: tuple[Id, Id] | None = None
+        self, place: ShardId, limit: int, pair: tuple[Id, Id] | None = None
     ) -> Sequence[Poisoned]:
         found = [one for key, one in self.state.aside if pair in (None, key)]
         return tuple(found[:limit])
@@ -214,13 +214,13 @@ class ModelLikes:
             rows[item] = row
         self.state = self.state._replace(items=_sorted(rows))
 
-    def _put_shard(self, place: Place, row: ShardRow) -> None:
+    def _put_shard(self, place: ShardId, row: ShardRow) -> None:
         self.state = self.state._replace(
             shards=_sorted({**dict(self.state.shards), _scope(place): row})
         )
 
 
-def _scope(place: Place) -> str:
+def _scope(place: ShardId) -> str:
     return f"{place.scope}:{place.shard:03d}"
 
 

@@ -8,13 +8,13 @@ from typing import Any
 
 from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
 from fencepost.testing.sim.port import SimPort
-from fencepost.wire.fanout import UNASKED
+from fencepost.wire.fanout import NOT_SENT
 
 Answers = Sequence[Any]
 
 
 @dataclass
-class SimFan:
+class SimFanout:
     """Several servers whose requests arrive one after the other, in the order that is given.
 
     Args:
@@ -34,7 +34,7 @@ class SimFan:
         enough: Callable[[Answers], bool],
         late: Callable[[Answers], None] | None = None,
     ) -> list[Any]:
-        answers: list[Any] = [UNASKED if call is None else None for call in calls]
+        answers: list[Any] = [NOT_SENT if call is None else None for call in calls]
         for number in self.order:
             if calls[number] is not None:
                 answers[number] = await self._run(calls[number], number)

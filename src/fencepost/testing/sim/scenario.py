@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from fencepost._core.script import Call, Word
+from fencepost._core.script import Argument, Call
 from fencepost.errors import FencepostError, Refused, ServerError
 from fencepost.testing.sim.environment import Move
 from fencepost.testing.sim.port import SimPort, Step
@@ -95,7 +95,7 @@ class Scenario:
     actors: Mapping[str, Actor]
     environment: Mapping[str, Move] = field(default_factory=dict)
     cells: Sequence[Restorable] = ()
-    setup: Sequence[Sequence[Word]] = ()
+    setup: Sequence[Sequence[Argument]] = ()
     server: ServerState = field(default_factory=ServerState)
     faults: Faults = Faults(times=0)
     crashes: frozenset[str] = frozenset()

@@ -21,7 +21,7 @@ from fencepost.wire.aio.connection import Link
 from fencepost.wire.retry import RECONNECT, closed, no_connection
 
 if TYPE_CHECKING:
-    from fencepost.wire.endpoint import Place
+    from fencepost.wire.endpoint import Endpoint
     from fencepost.wire.options import WireOptions
 
 
@@ -34,7 +34,7 @@ class Lane:
         hook: Where events go.
     """
 
-    def __init__(self, locate: Place, options: WireOptions, hook: Hook) -> None:
+    def __init__(self, locate: Endpoint, options: WireOptions, hook: Hook) -> None:
         self._locate = locate
         self._options = options
         self._hook = hook

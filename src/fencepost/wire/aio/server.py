@@ -19,8 +19,8 @@ from fencepost.wire.aio.connection import Link, pack
 from fencepost.wire.aio.reconnect import Lane
 from fencepost.wire.endpoint import LOOK, elsewhere, runs
 from fencepost.wire.resp import ASKING, BULK_BYTES, Asked, NotPrimary, NoWrites
-from fencepost.wire.retry import Trouble, closed
-from fencepost.wire.transport import AsyncWay
+from fencepost.wire.retry import RetryState, closed
+from fencepost.wire.transport import AsyncTransport
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from fencepost._core.script import Call
     from fencepost.observe import Hook
     from fencepost.wire.address import Address
-    from fencepost.wire.endpoint import Place
+    from fencepost.wire.endpoint import Endpoint
     from fencepost.wire.options import WireOptions
     from fencepost.wire.shortcut import Shortcut
 
@@ -36,7 +36,7 @@ T = TypeVar("T")
 _BIG_KEYS: Final = 1024
 
 
-class Server(AsyncWay):
+class Server(AsyncTransport):
     """One server for one event loop.
 
     Args:
@@ -47,7 +47,7 @@ class Server(AsyncWay):
 
     _follows = False  # to where a slot has moved
 
-    def __init__(self, locate: Place, options: WireOptions, hook: Hook) -> None:
+    def __init__(self, locate: Endpoint, options: WireOptions, hook: Hook) -> None:
         self._locate = locate
         self._located: asyncio.Task[Address] | None = None
         self._options = options
@@ -159,7 +159,7 @@ class Server(AsyncWay):
             await self._first_locate()
             start = monotonic()
         deadline = start + self._options.budget
-        trouble = Trouble(follows=self._follows)
+        trouble = RetryState(follows=self._follows)
         server: Server = self
         while True:
             if type(error) is NoWrites and await server.left():

@@ -13,14 +13,14 @@ from fencepost.errors import FencepostError, ServerError
 from fencepost.wire.aio.server import Server
 from fencepost.wire.cluster.nodes import Nodes, Odd, finding, found, key_of, scanning, whole
 from fencepost.wire.cluster.slots import Slots, slot_of
-from fencepost.wire.transport import AsyncWay
+from fencepost.wire.transport import AsyncTransport
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Sequence
 
     from fencepost._core.script import Call
     from fencepost.observe import Hook
-    from fencepost.wire.endpoint import Place
+    from fencepost.wire.endpoint import Endpoint
     from fencepost.wire.options import WireOptions
 
 T = TypeVar("T")
@@ -31,7 +31,7 @@ class _Node(Server):
 
     _follows = True
 
-    def __init__(self, nodes: Cluster, place: Place, options: WireOptions, hook: Hook) -> None:
+    def __init__(self, nodes: Cluster, place: Endpoint, options: WireOptions, hook: Hook) -> None:
         super().__init__(place, options, hook)
         self._cluster = nodes
 
@@ -47,7 +47,7 @@ class _Node(Server):
             raise
 
 
-class Cluster(AsyncWay):
+class Cluster(AsyncTransport):
     """All nodes for one event loop; see ``single.Server``.
 
     Args:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from fencepost.errors import FencepostError
     from fencepost.wire.address import Address
-    from fencepost.wire.endpoint import Place
+    from fencepost.wire.endpoint import Endpoint
 
 T = TypeVar("T")
 N = TypeVar("N", bound="Node")
@@ -140,7 +140,7 @@ class Nodes(Generic[N]):
         make: Makes the way to a node, or to the place, which stands for all until the map is known.
     """
 
-    def __init__(self, place: Slots, make: Callable[[Place], N]) -> None:
+    def __init__(self, place: Slots, make: Callable[[Endpoint], N]) -> None:
         self.place = place
         self._make = make
         self._lock = threading.RLock()  # a listener that is told of a node's end may make a call
@@ -186,7 +186,7 @@ class Nodes(Generic[N]):
             if self.known[address].rest():
                 del self.known[address]
 
-    def next_for(self, call: Call[Any], asked: Place, error: FencepostError | None) -> N:
+    def next_for(self, call: Call[Any], asked: Endpoint, error: FencepostError | None) -> N:
         """Where a call goes now.
 
         Args:

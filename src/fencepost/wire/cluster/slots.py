@@ -30,7 +30,7 @@ from fencepost.wire.sync.connection import open_connection
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from fencepost.wire.endpoint import Place
+    from fencepost.wire.endpoint import Endpoint
 
 SLOTS: Final = 16384
 _PORT: Final = 6379
@@ -109,7 +109,7 @@ class Slots:
             self.look()
         return random.choice(self.ranges).primary
 
-    def owner(self, key: str) -> Place:
+    def owner(self, key: str) -> Endpoint:
         """Who has a key; the cluster itself while nobody has looked."""
         number = bisect_right(self.ranges, slot_of(key), key=lambda one: one.first)
         return self.ranges[number - 1].primary if number else self
@@ -121,7 +121,7 @@ class Slots:
             firsts.setdefault(one.primary, one)
         return {one.primary: tag_within(one.first, one.last) for one in firsts.values()}
 
-    def at(self, asked: Place, error: Moved) -> Address:
+    def at(self, asked: Endpoint, error: Moved) -> Address:
         """The node that ``asked`` named."""
         host = asked.host if isinstance(asked, Address) else self.seeds[0].host
         return replace(self.seeds[0], host=error.host or host, port=error.port)

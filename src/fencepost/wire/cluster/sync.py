@@ -11,14 +11,14 @@ from fencepost.wire.cluster.nodes import Nodes, Odd, finding, found, key_of, sca
 from fencepost.wire.cluster.slots import Slots, slot_of
 from fencepost.wire.resp import Moved
 from fencepost.wire.sync.server import SyncServer
-from fencepost.wire.transport import Way
+from fencepost.wire.transport import Transport
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fencepost._core.script import Call
     from fencepost.observe import Hook
-    from fencepost.wire.endpoint import Place
+    from fencepost.wire.endpoint import Endpoint
     from fencepost.wire.options import WireOptions
     from fencepost.wire.sync.server import Sent
 
@@ -33,7 +33,7 @@ class _Node(SyncServer):
     _follows = True
 
     def __init__(
-        self, cluster: SyncCluster, place: Place, options: WireOptions, hook: Hook
+        self, cluster: SyncCluster, place: Endpoint, options: WireOptions, hook: Hook
     ) -> None:
         super().__init__(place, options, hook)
         self._cluster = cluster
@@ -50,7 +50,7 @@ class _Node(SyncServer):
             raise
 
 
-class SyncCluster(Way):
+class SyncCluster(Transport):
     """All nodes for the threads of one process; see ``pool.SyncServer``.
 
     Args:

@@ -13,7 +13,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from fencepost.errors import FencepostError
-from fencepost.wire.push.tracking import BEAT, Held, Tracker
+from fencepost.wire.push.tracking import BEAT, InvalidationListener, Tracker
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -54,7 +54,12 @@ class Trackers:
     """
 
     def __init__(
-        self, place: Slots, options: WireOptions, prefix: str, held: Held, beat: float = BEAT
+        self,
+        place: Slots,
+        options: WireOptions,
+        prefix: str,
+        held: InvalidationListener,
+        beat: float = BEAT,
     ) -> None:
         self.held = held
         self._place, self._options, self._prefix, self._beat = place, options, prefix, beat

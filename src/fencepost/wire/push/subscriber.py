@@ -27,10 +27,10 @@ from fencepost.wire.sync.connection import Connection, open_connection
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from fencepost.wire.endpoint import Place
+    from fencepost.wire.endpoint import Endpoint
     from fencepost.wire.options import WireOptions
 
-EVERYBODY: Final = "*"
+BROADCAST: Final = "*"
 """The word that calls all who listen on a channel."""
 LINGER: Final = 10.0
 """Seconds that the connection is kept when nobody listens any more."""
@@ -46,7 +46,7 @@ class _Ear:
         self.ready = ready
 
 
-class Listener:
+class Subscriber:
     """The ears of one process at one server.
 
     Args:
@@ -54,7 +54,7 @@ class Listener:
         options: Budgets.
     """
 
-    def __init__(self, locate: Place, options: WireOptions) -> None:
+    def __init__(self, locate: Endpoint, options: WireOptions) -> None:
         self._locate = locate
         self._options = options
         self._lock = threading.Lock()
@@ -235,7 +235,7 @@ class Listener:
                 word = reply[2].decode(errors="replace")
                 ear = ears.get(word)
                 told = (
-                    list(ears.values()) if word == EVERYBODY else [ear] if ear is not None else []
+                    list(ears.values()) if word == BROADCAST else [ear] if ear is not None else []
                 )
             else:
                 return

@@ -26,7 +26,7 @@ from fencepost.wire.retry import RECONNECT
 from fencepost.wire.sync.connection import Connection, open_connection
 
 if TYPE_CHECKING:
-    from fencepost.wire.endpoint import Place
+    from fencepost.wire.endpoint import Endpoint
     from fencepost.wire.options import WireOptions
 
 BEAT: Final = 1.0
@@ -34,7 +34,7 @@ BEAT: Final = 1.0
 _CHANNEL: Final = "__redis__:invalidate"
 
 
-class Held(Protocol):
+class InvalidationListener(Protocol):
     """Who wants to hear."""
 
     def heard(self, names: Iterable[str] | None) -> None: ...
@@ -55,10 +55,10 @@ class Tracker:
 
     def __init__(
         self,
-        locate: Place,
+        locate: Endpoint,
         options: WireOptions,
         prefix: str,
-        held: Held,
+        held: InvalidationListener,
         beat: float = BEAT,
     ) -> None:
         self._locate, self._options, self._prefix = locate, options, prefix

@@ -7,7 +7,7 @@ import contextlib
 import threading
 from typing import Final
 
-from fencepost.wire.push.subscriber import Listener
+from fencepost.wire.push.subscriber import Subscriber
 
 PATIENCE: Final = 0.5
 """Seconds that a waiter gives the server to confirm that it listens; then it looks more often."""
@@ -15,7 +15,7 @@ POLL: Final = 0.1
 """Seconds between looks of a waiter that could not listen."""
 
 
-class AsyncBell:
+class AsyncWaiter:
     """Of one waiter on a loop.
 
     Args:
@@ -25,7 +25,7 @@ class AsyncBell:
         poll: Seconds between looks while it can't listen.
     """
 
-    def __init__(self, listener: Listener, channel: str, word: str, poll: float = POLL) -> None:
+    def __init__(self, listener: Subscriber, channel: str, word: str, poll: float = POLL) -> None:
         self._listener, self._channel, self._word = listener, channel, word
         self._poll = poll
         self._loop = asyncio.get_running_loop()
@@ -34,11 +34,11 @@ class AsyncBell:
         self._waiter: asyncio.Future[None] | None = None
 
     async def listen(self) -> None:
-        self._listener.add(self._channel, self._word, self.ring, self._ready_from_thread)
+        self._listener.add(self._channel, self._word, self.notify, self._ready_from_thread)
         if not self._ready:
             await self._until(PATIENCE)
 
-    async def hear(self, seconds: float) -> None:
+    async def wait(self, seconds: float) -> None:
         if not self._rung:
             await self._until(seconds if self._ready else min(seconds, self._poll))
         self._rung = False
@@ -56,7 +56,7 @@ class AsyncBell:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
-    def _ring(self) -> None:
+    def _notify(self) -> None:
         self._rung = True
         self._wake()
 
@@ -64,10 +64,10 @@ class AsyncBell:
         self._ready = True
         self._wake()
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         """Wake who hears, from any thread."""
         with contextlib.suppress(RuntimeError):  # its loop is closed
-            self._loop.call_soon_threadsafe(self._ring)
+            self._loop.call_soon_threadsafe(self._notify)
 
     def _ready_from_thread(self) -> None:
         with contextlib.suppress(RuntimeError):
@@ -77,24 +77,24 @@ class AsyncBell:
         self._listener.remove(self._channel, self._word)
 
 
-class SyncBell:
+class SyncWaiter:
     """Of one waiter in a thread."""
 
-    def __init__(self, listener: Listener, channel: str, word: str, poll: float = POLL) -> None:
+    def __init__(self, listener: Subscriber, channel: str, word: str, poll: float = POLL) -> None:
         self._listener, self._channel, self._word = listener, channel, word
         self._poll = poll
         self._rung = threading.Event()
         self._ready = threading.Event()
 
     def listen(self) -> None:
-        self._listener.add(self._channel, self._word, self.ring, self._ready.set)
+        self._listener.add(self._channel, self._word, self.notify, self._ready.set)
         self._ready.wait(PATIENCE)
 
-    def hear(self, seconds: float) -> None:
+    def wait(self, seconds: float) -> None:
         self._rung.wait(seconds if self._ready.is_set() else min(seconds, self._poll))
         self._rung.clear()
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         self._rung.set()
 
     def close(self) -> None:

@@ -25,16 +25,16 @@ from fencepost.observe import Connected, Disconnected, Hook
 from fencepost.wire import resp
 from fencepost.wire.endpoint import LOOK, elsewhere, find, runs
 from fencepost.wire.handshake import read_time
-from fencepost.wire.retry import RECONNECT, Trouble, closed, lost, no_connection
+from fencepost.wire.retry import RECONNECT, RetryState, closed, lost, no_connection
 from fencepost.wire.sync.combining import Carrier
 from fencepost.wire.sync.connection import Connection, open_connection
-from fencepost.wire.transport import Way
+from fencepost.wire.transport import Transport
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fencepost._core.script import Call
-    from fencepost.wire.endpoint import Place
+    from fencepost.wire.endpoint import Endpoint
     from fencepost.wire.options import WireOptions
 
 T = TypeVar("T")
@@ -71,7 +71,7 @@ class _Turn:
         self.served = False
 
 
-class SyncServer(Way):
+class SyncServer(Transport):
     """One server for the threads of one process.
 
     Args:
@@ -82,7 +82,7 @@ class SyncServer(Way):
 
     _follows = False  # to where a slot has moved
 
-    def __init__(self, locate: Place, options: WireOptions, hook: Hook) -> None:
+    def __init__(self, locate: Endpoint, options: WireOptions, hook: Hook) -> None:
         self._locate = locate
         self._options = options
         self._budget = options.budget
@@ -281,7 +281,7 @@ class SyncServer(Way):
                 start = monotonic()
             self._located = True
         deadline = start + (self._budget if budget is None else budget)
-        trouble = Trouble(follows=self._follows)
+        trouble = RetryState(follows=self._follows)
         server: SyncServer = self
         while True:
             if type(error) is resp.NoWrites and server.left():

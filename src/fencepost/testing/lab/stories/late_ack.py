@@ -8,9 +8,9 @@ from fencepost._core import commands
 from fencepost._core.keys import job_keys
 from fencepost._core.port import run_sync
 from fencepost.jobs import protocol
-from fencepost.jobs.protocol import Ack, Me, New, Place
+from fencepost.jobs.protocol import Ack, NewJob, QueueContext, WorkerIdentity
 from fencepost.jobs.record import head, pack
-from fencepost.jobs.scripts import JobStatus, Turned
+from fencepost.jobs.scripts import JobStatus, PollResult
 from fencepost.testing.lab.peers import queues
 from fencepost.testing.lab.story import Column, Scene, Story, Verdict
 
@@ -94,19 +94,19 @@ class _Ours:
 
     def __init__(self, stage: Stage) -> None:
         self.port = stage.port
-        self.place = Place("mail", job_keys(stage.namespace, "mail"))
+        self.place = QueueContext("mail", job_keys(stage.namespace, "mail"))
         record = head(20, 5, 3, "-", "-", 600) + pack("job", (), {}, 100)
-        run_sync(protocol.add(self.port, self.place, [New("job", "+0", record, kept=True)]))
+        run_sync(protocol.add(self.port, self.place, [NewJob("job", "+0", record, kept=True)]))
 
     def worker(self, verdict: str) -> Actor:
         async def work(io: SimPort) -> str:
-            me = Me(io.name)
+            me = WorkerIdentity(io.name)
             answer = await protocol.turn(io, self.place, me, 1, [])
-            claims = answer.claims if isinstance(answer, Turned) else ()
+            claims = answer.claims if isinstance(answer, PollResult) else ()
             number = 600_000 if verdict == "D" else 0
             words = [Ack(one.id, one.epoch, verdict, number, b"\xc0") for one in claims]
             answer = await protocol.turn(io, self.place, me, 0, words)
-            counted = isinstance(answer, Turned) and all(answer.applied)
+            counted = isinstance(answer, PollResult) and all(answer.applied)
             return "counted" if counted else "refused"
 
         return work

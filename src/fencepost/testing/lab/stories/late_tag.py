@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fencepost.cache.protocol.context import Ask
+from fencepost.cache.protocol.context import ReadOptions
 from fencepost.testing.lab.cached import TAG, Ours, Usual
 from fencepost.testing.lab.story import Column, Scene, Story
 
@@ -24,7 +24,7 @@ def _usual(stage: Stage, stamped: bool) -> Scene:
 def _ours(stage: Stage) -> Scene:
     it = Ours(stage)
     judge = it.agrees("the entry carries the stamp of before its load: a miss at once", WRONG)
-    return it.scene(judge, reader=it.reader(Ask(tags=(TAG,))), writer=it.tag_invalidator())
+    return it.scene(judge, reader=it.reader(ReadOptions(tags=(TAG,))), writer=it.tag_invalidator())
 
 
 STORY = Story(

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from fencepost._core.keys import lock_keys
 from fencepost.errors import FenceRefused
-from fencepost.lock.protocol import Ask, Grant, Place, Tried, acquire
+from fencepost.lock.protocol import AcquireAttempt, AcquireRequest, Grant, LockTarget, acquire
 from fencepost.testing.lab.story import Column, Scene, Story, Verdict
 from fencepost.testing.lab.voters import Deaf, Drawn
 
@@ -79,7 +79,7 @@ def _usual(stage: Stage) -> Scene:
 
 
 def _ours(stage: Stage, *, gate: bool) -> Scene:
-    place = Place("x", lock_keys(stage.namespace, "x"))
+    place = LockTarget("x", lock_keys(stage.namespace, "x"))
     room = _Room(stage, place.keys.lock)
 
     def check(io: Any, grant: Grant) -> bool:
@@ -98,8 +98,8 @@ def _ours(stage: Stage, *, gate: bool) -> Scene:
 
     def holds(name: str) -> Actor:
         async def actor(io: SimPort) -> None:
-            ask = Ask(io.token(), name, 600.0, 0.0)
-            grant = await acquire(io, place, ask, Deaf(), Tried())
+            ask = AcquireRequest(io.token(), name, 600.0, 0.0)
+            grant = await acquire(io, place, ask, Deaf(), AcquireAttempt())
             if await io.call(check, io, grant):
                 await io.call(write, name, grant)
 

@@ -1,0 +1,78 @@
+"""The interface that features use to reach their client.
+
+Features depend on these protocols and never import ``fencepost.client``. The client can therefore
+import the features without creating a cycle.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from fencepost._core.aio import AsyncPort
+    from fencepost._core.port import Port
+    from fencepost._core.sampling import Samplers
+    from fencepost._core.sync import SyncPort
+    from fencepost.observe import Hook
+    from fencepost.wire.endpoint import Endpoint
+    from fencepost.wire.options import WireOptions
+    from fencepost.wire.push.subscriber import Subscriber
+    from fencepost.wire.push.tracking import InvalidationListener
+    from fencepost.wire.replication import AsyncBarrier, Barrier, ReplicationRequirement
+    from fencepost.wire.transport import AsyncTransport, Transport
+
+
+class ClientContext(Protocol):
+    """The members that the sync and async clients have in common."""
+
+    namespace: str
+    hook: Hook
+    taps: Samplers
+    endpoint: Endpoint
+    wire_options: WireOptions
+
+    @property
+    def port(self) -> Port:
+        """The I/O interface that protocols run on."""
+
+    @property
+    def closed(self) -> bool:
+        """Whether the client has been closed."""
+
+    @property
+    def subscriber(self) -> Subscriber:
+        """The pub/sub subscriber that all waiters of the client share."""
+
+    def track(self, prefix: str, listener: InvalidationListener) -> None:
+        """Notify ``listener`` whenever a key that starts with ``prefix`` changes."""
+
+    def replica(self, host: str, port: int) -> Port:
+        """Return a port for reads from one replica."""
+
+
+class SyncContext(ClientContext, Protocol):
+    """The sync client, as features use it."""
+
+    @property
+    def port(self) -> SyncPort:
+        """The I/O interface that protocols run on."""
+
+    def transport(self) -> Transport:
+        """Return the transport that all threads share."""
+
+    def barrier(self, copies: ReplicationRequirement, key: str) -> Barrier:
+        """Return the replication barrier of the server that stores ``key``."""
+
+
+class AsyncContext(ClientContext, Protocol):
+    """The async client, as features use it."""
+
+    @property
+    def port(self) -> AsyncPort:
+        """The I/O interface that protocols run on."""
+
+    def transport(self) -> AsyncTransport:
+        """Return the transport of the running event loop."""
+
+    def barrier(self, copies: ReplicationRequirement, key: str) -> AsyncBarrier:
+        """Return the replication barrier of the server that stores ``key``."""
