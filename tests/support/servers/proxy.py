@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from fencepost.testing import proxy
 from fencepost.testing.frames import split, words_of
-from fencepost.testing.proxy import LoopThread
+from fencepost.testing.proxy import WAIT_TIMEOUT, LoopThread
 
 if TYPE_CHECKING:
     from support.servers.valkey import ServerProcess

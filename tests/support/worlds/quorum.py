@@ -13,7 +13,7 @@ from fencepost.lock.protocol import AcquireCleanup, AcquireRequest, Renewal
 from fencepost.lock.quorum import protocol
 from fencepost.lock.quorum.protocol import QuorumTarget
 from fencepost.lock.quorum.requests import Polls
-from fencepost.lock.quorum.scripts import VOTE_SCRIPTS, Open, VoteScripts
+from fencepost.lock.quorum.scripts import VOTE_SCRIPTS, Open, Quarantined, VoteScripts
 from fencepost.lock.scripts import Lost, Renewed
 from fencepost.testing import Cell, Move, ServerState, SimPort, View
 from fencepost.testing.sim.fanout import SimFanout

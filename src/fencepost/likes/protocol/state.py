@@ -41,6 +41,7 @@ from fencepost.journal.protocol import (
     gave_up,
     open_shard,
     opened,
+    read_due,
 )
 from fencepost.journal.scripts import Closed
 from fencepost.likes import scripts as s
