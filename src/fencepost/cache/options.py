@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal, TypedDict
 
+from fencepost._core.validate import Duration
 from fencepost.cache.hot.near import HotOptions
 from fencepost.cache.near import NearOptions
 from fencepost.errors import Refused
@@ -25,6 +26,34 @@ class Asking(TypedDict, total=False):
     stale: float | None
     conditional: bool
     consistency: Consistency
+
+
+class CacheKwargs(TypedDict, total=False):
+    """Keyword arguments of ``client.cache()``. ``CacheOptions`` describes each one."""
+
+    ttl: Duration
+    stale: Duration
+    negative_ttl: Duration | None
+    jitter: float
+    beta: float
+    lease: Duration
+    load_limit: Duration
+    soft_limit: Duration
+    error_ttl: Duration
+    wait: Duration
+    on_timeout: OnTimeout
+    on_rejected: OnRejected
+    on_down: OnDown
+    max_loads: int
+    max_loads_total: int | None
+    max_queue: int
+    coalesce: Coalesce
+    remember: Duration
+    intent: Duration
+    rounds: int
+    shards: int
+    near: NearOptions | None
+    hot: HotOptions | None
 
 
 def near_will_do(consistency: Consistency) -> bool:
