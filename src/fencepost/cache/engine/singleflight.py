@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
@@ -19,6 +20,7 @@ from weakref import WeakKeyDictionary
 
 from fencepost._core.aio import new_task
 from fencepost._core.forks import PerProcess
+from fencepost._core.port import run_sync
 from fencepost.cache.protocol.lease import RefreshState
 from fencepost.errors import Overloaded, Unavailable
 
@@ -387,10 +389,12 @@ class SyncFlights(PerProcess):
             flight = self._by_key[key] = _Shared()
             self._beside += 1
 
+        variables = contextvars.copy_context()  # A new thread starts with none.
+
         async def quietly() -> None:
             try:
                 with contextlib.suppress(Exception):  # told as an event
-                    await self._fly(key, flight, work)
+                    variables.run(run_sync, self._fly(key, flight, work))
             finally:
                 with self._lock:
                     self._beside -= 1
