@@ -1,4 +1,4 @@
-"""Exponential back-off with full jitter (Marc Brooker, "Exponential Backoff And Jitter", 2015)."""
+"""Exponential backoff with jitter."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """How long to wait before try ``n``.
+    """Retry delays that double after each failure. Each delay is 50-100% of its ceiling.
 
     Args:
-        base: Seconds, the ceiling of the first wait.
-        cap: Seconds, the ceiling of every wait.
+        base: Ceiling of the first delay, in seconds.
+        cap: Ceiling of every delay, in seconds.
     """
 
     base: float = 0.05
     cap: float = 2.0
 
     def delay(self, tries: int, chance: float) -> float:
-        """Seconds to wait after ``tries`` failures; ``chance`` is a number in [0, 1)."""
+        """Return the seconds to wait after ``tries`` failures, given a random ``chance`` in [0, 1)."""
         ceiling = min(self.cap, self.base * 2.0 ** min(tries, 30))
         return ceiling * (0.5 + chance / 2)

@@ -1,33 +1,70 @@
-"""What the threads of a process share, and a forked child must not take over: they are not there."""
+"""Reset per-process state in a forked child.
+
+A child inherits its parent's memory and sockets but none of its other threads. It must therefore
+replace locks, which may be held forever, and must not use the parent's connections.
+"""
 
 from __future__ import annotations
 
+import inspect
+import itertools
 import os
-from abc import ABC, abstractmethod
+import weakref
+from collections.abc import Callable
 from typing import Final
-from weakref import WeakSet
+
+from fencepost.observe import log
+
+_Callback = Callable[[], object]
+_callbacks: Final[dict[int, Callable[[], _Callback | None]]] = {}
+_ids: Final = itertools.count()
+_pid = os.getpid()
 
 
-class PerProcess(ABC):
-    """Locks, places and threads, which a forked child has of its own."""
+def pid() -> int:
+    """Return the id of the current process without a system call."""
+    return _pid
+
+
+def after_fork(callback: _Callback) -> None:
+    """Call ``callback`` in every forked child, in order of registration.
+
+    A bound method is referenced weakly, so registering it does not keep its object alive.
+    """
+    key = next(_ids)
+    if inspect.ismethod(callback):
+        unregister = _callbacks.pop  # Module globals may be gone at interpreter exit.
+        _callbacks[key] = weakref.WeakMethod(callback, lambda _: unregister(key, None))
+    else:
+        _callbacks[key] = lambda: callback
+
+
+class PerProcess:
+    """Base class for objects whose locks and threads are recreated in a forked child."""
 
     __slots__ = ("__weakref__",)
 
     def __init__(self) -> None:
+        self._init_process_state()
+        after_fork(self._init_process_state)
+
+    def _init_process_state(self) -> None:
+        """Create the per-process state. Runs on construction and in each forked child."""
         self._begin()
-        _all.add(self)
 
-    @abstractmethod
     def _begin(self) -> None:
-        """Nobody holds or runs anything yet."""
+        raise NotImplementedError
 
 
-_all: Final[WeakSet[PerProcess]] = WeakSet()
+def _run_callbacks() -> None:
+    global _pid
+    _pid = os.getpid()
+    for reference in _callbacks.copy().values():
+        if (callback := reference()) is not None:
+            try:
+                callback()
+            except Exception:  # The remaining objects must still be reset.
+                log.exception("could not reset state after a fork")
 
 
-def _after_fork() -> None:
-    for one in list(_all):
-        one._begin()  # noqa: SLF001  # same module
-
-
-os.register_at_fork(after_in_child=_after_fork)
+os.register_at_fork(after_in_child=_run_callbacks)

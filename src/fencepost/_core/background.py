@@ -1,0 +1,311 @@
+"""Background threads and tasks that repeat a step, retry failures and log outages.
+
+A *step* is a function that does one round of work. Its result decides what happens next:
+
+* A number: run again after that many seconds, or earlier on ``wake()``.
+* ``math.inf``: run again on ``wake()`` only.
+* ``None``: there is no more work. The thread or task exits until the next ``start()``.
+* An ``Exception``: log it and run again after a backoff, which ``wake()`` does not shorten.
+
+No wake-up is lost: if ``start()`` or ``wake()`` is called during a step, another step follows.
+Nothing runs in a forked child until ``start()`` is called there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import random
+import threading
+from collections.abc import Awaitable, Callable
+from typing import Final, Generic, Self, TypeVar
+
+from fencepost._core.aio import clock, new_task
+from fencepost._core.backoff import Backoff
+from fencepost._core.forks import PerProcess
+from fencepost.errors import FencepostError
+from fencepost.observe import log
+
+R = TypeVar("R")
+_BACKOFF: Final = Backoff()
+
+
+class FailureLog:
+    """Logs the failures of a repeated activity, and its recovery, without flooding the log.
+
+    Each exception type causes at most one warning per ``interval``. Recovery is logged at INFO
+    level, and only after a warning, so an activity that flaps is rate-limited too.
+
+    Args:
+        activity: Subject of the messages, such as ``"lease renewal"``.
+        logger: Logger to write to.
+        interval: Minimum seconds between warnings about one exception type.
+        expected: Exception types that are logged without a traceback.
+
+    Attributes:
+        failures: Number of failures since the last success.
+    """
+
+    def __init__(
+        self,
+        activity: str,
+        logger: logging.Logger = log,
+        *,
+        interval: float = 60.0,
+        expected: tuple[type[BaseException], ...] = (FencepostError, OSError),
+    ) -> None:
+        self._activity = activity
+        self._logger = logger
+        self._interval = interval
+        self._expected = expected
+        self._warned_at: dict[type, float] = {}
+        self._warned = False
+        self._failing_since = 0.0
+        self.failures = 0
+
+    def failed(self, error: BaseException) -> None:
+        """Record a failure, and log it unless a similar one was logged recently."""
+        now = clock()
+        if not self.failures:
+            self._failing_since = now
+        self.failures += 1
+        if now - self._warned_at.get(type(error), -math.inf) < self._interval:
+            return
+        self._warned_at[type(error)] = now
+        self._warned = True
+        self._logger.warning(
+            "%s failed%s: %s: %s",
+            self._activity,
+            f" {self.failures} times in a row" if self.failures > 1 else "",
+            type(error).__name__,
+            "".join(char if char.isprintable() else repr(char)[1:-1] for char in str(error)),
+            exc_info=None if isinstance(error, self._expected) else error,
+        )
+
+    def succeeded(self) -> None:
+        """Record a success, and log the recovery if a failure was logged."""
+        if self._warned:
+            self._warned = False
+            outage = clock() - self._failing_since
+            self._logger.info("%s recovered after %.1f s", self._activity, outage)
+        self.failures = 0
+
+
+class _Background(PerProcess, Generic[R]):
+    """Configuration and retry policy shared by threads and tasks."""
+
+    def __init__(
+        self,
+        name: str,
+        step: Callable[[], R],
+        *,
+        failure_log: FailureLog | None = None,
+        backoff: Backoff = _BACKOFF,
+    ) -> None:
+        self.name = name
+        self.failure_log = failure_log or FailureLog(name)
+        self._step = step
+        self._backoff = backoff
+        self.stopping = False
+        """Whether a stop was requested. A long step should check this and return."""
+        super().__init__()
+
+    def _record_failure(self, error: Exception) -> float:
+        """Log a failed step and return the seconds to wait before the next one."""
+        if not self.stopping:
+            self.failure_log.failed(error)
+        return self._backoff.delay(self.failure_log.failures - 1, random.random())
+
+
+class BackgroundThread(_Background[float | None]):
+    """Repeats a step in a daemon thread. All methods are thread-safe.
+
+    Args:
+        name: Name of the thread.
+        step: Does one round of work. Returns the seconds until the next round, or None to exit.
+        failure_log: Reports the step's exceptions. The default uses ``name`` as the activity.
+        backoff: Delays between failed steps.
+    """
+
+    _closed = False
+
+    def _init_process_state(self) -> None:
+        self._changed = threading.Condition()
+        self._thread: threading.Thread | None = None
+        self._woken = False
+
+    @property
+    def running(self) -> bool:
+        """Whether the thread is running in this process."""
+        return self._thread is not None
+
+    def start(self, delay: float = 0.0) -> None:
+        """Start the thread, or wake it if it is running. Does nothing after ``close()``.
+
+        Args:
+            delay: Seconds that a new thread waits before its first step.
+
+        Raises:
+            RuntimeError: The system cannot create a thread. It is safe to call again.
+        """
+        with self._changed:
+            if self._closed:
+                return
+            self.stopping = False
+            if self._thread is not None:
+                self.wake()
+                return
+            self._woken = False
+            thread = threading.Thread(target=self._run, args=(delay,), name=self.name, daemon=True)
+            thread.start()
+            self._thread = thread
+
+    def wake(self) -> None:
+        """Run the next step now, if the thread is running."""
+        with self._changed:
+            self._woken = True
+            self._changed.notify_all()
+
+    def stop(self, timeout: float | None = None) -> None:
+        """Stop after the current step, and wait up to ``timeout`` seconds for that."""
+        with self._changed:
+            self.stopping = True
+            self.wake()
+        self.join(timeout)
+
+    def close(self, timeout: float | None = None) -> None:
+        """Stop permanently, and wait up to ``timeout`` seconds for the current step."""
+        self._closed = True
+        self.stop(timeout)
+
+    def join(self, timeout: float | None = None) -> None:
+        """Wait up to ``timeout`` seconds for the thread to exit, unless called from it."""
+        thread = self._thread
+        if thread is not None and thread is not threading.current_thread():
+            thread.join(timeout)
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.stop()
+
+    def _run(self, delay: float | None) -> None:
+        failed = False
+        try:
+            while self._wait_for_step(delay, wakeable=not failed):
+                try:
+                    delay, failed = self._step(), False
+                except Exception as error:
+                    delay, failed = self._record_failure(error), True
+                else:
+                    if delay is not None:  # Running out of work is no evidence of recovery.
+                        self.failure_log.succeeded()
+        except BaseException:
+            self._thread = None
+            raise
+
+    def _wait_for_step(self, delay: float | None, *, wakeable: bool) -> bool:
+        """Wait until the next step is due. Return False if the thread must exit instead."""
+        with self._changed:
+            if self._thread is not threading.current_thread():
+                return False  # start() was interrupted, or the step forked and this is the child.
+            if delay is not None:
+                self._changed.wait_for(
+                    lambda: self.stopping or (wakeable and self._woken),
+                    None if delay == math.inf else delay,
+                )
+            if self.stopping or (delay is None and not self._woken):
+                # The lock is held, so a concurrent start() was seen above or starts a new thread.
+                self._thread = None
+                return False
+            self._woken = False
+            return True
+
+
+class BackgroundTask(_Background[Awaitable[float | None]]):
+    """Repeats an async step in an asyncio task.
+
+    Args:
+        name: Name of the task.
+        step: Does one round of work. Returns the seconds until the next round, or None to exit.
+        failure_log: Reports the step's exceptions. The default uses ``name`` as the activity.
+        backoff: Delays between failed steps.
+    """
+
+    def _init_process_state(self) -> None:
+        self._task: asyncio.Task[None] | None = None
+        self._woken = asyncio.Event()
+
+    @property
+    def running(self) -> bool:
+        """Whether the task is running on an open event loop of this process."""
+        task = self._task
+        return task is not None and not task.done() and not task.get_loop().is_closed()
+
+    def start(self, delay: float = 0.0) -> None:
+        """Start the task on the running loop after ``delay`` seconds, or wake a running task."""
+        if self.running:
+            self.wake()
+            return
+        self.stopping = False
+        self._woken = asyncio.Event()
+        self._task = new_task(self._run(delay, self._woken), self.name)
+
+    def wake(self) -> None:
+        """Run the next step now. Call this on the task's event loop."""
+        self._woken.set()
+
+    async def stop(self, grace: float = 0.0) -> None:
+        """Give the current step ``grace`` seconds, then cancel the task and wait for it.
+
+        A task on another event loop is cancelled without waiting.
+        """
+        task, self._task = self._task, None
+        self.stopping = True
+        if task is None or task is asyncio.current_task():
+            return
+        if task.get_loop() is not asyncio.get_running_loop():
+            with contextlib.suppress(RuntimeError):  # Its loop is closed.
+                task.get_loop().call_soon_threadsafe(task.cancel)
+            return
+        try:
+            if grace:
+                self.wake()
+                await asyncio.wait([task], timeout=grace)
+        finally:
+            task.cancel()
+        await asyncio.wait([task])  # Unlike `await task`, this raises only if we are cancelled.
+
+    async def __aenter__(self) -> Self:
+        self.start()
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self.stop()
+
+    async def _run(self, delay: float | None, woken: asyncio.Event) -> None:
+        task = asyncio.current_task()
+        # Comparing tasks also ends the loop when a step swallows its cancellation.
+        while self._task is task and (delay is not None or woken.is_set()):
+            if delay and not woken.is_set():
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(None if delay == math.inf else delay):
+                        await woken.wait()
+            else:
+                await asyncio.sleep(0)  # A step that never suspends must not starve the loop.
+            if self._task is not task:
+                return
+            woken.clear()
+            try:
+                delay = await self._step()
+            except Exception as error:
+                delay = 0.0
+                if self._task is task:
+                    await asyncio.sleep(self._record_failure(error))
+            else:
+                if delay is not None:
+                    self.failure_log.succeeded()
