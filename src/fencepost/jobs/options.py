@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, TypedDict
 
 from fencepost.errors import Refused
 
@@ -145,6 +145,15 @@ class QueueOptions:
         _whole("history", self.history, 0, 1_000_000)
         _whole("max_body", self.max_body, 16, 16 * 1024 * 1024)
         _whole("max_result", self.max_result, 16, 16 * 1024 * 1024)
+
+
+class QueueKwargs(TypedDict, total=False):
+    """The keyword arguments of ``client.jobs()``. ``QueueOptions`` describes each of them."""
+
+    limit: int
+    history: int
+    max_body: int
+    max_result: int
 
 
 def delay_of(seconds: float, minutes: float, hours: float, days: float) -> float:
