@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from fencepost._core import validate
 from fencepost._core.port import run_sync
 from fencepost.client import AsyncClient, Client
 from fencepost.errors import ClientClosed, Refused
@@ -53,9 +54,7 @@ class _Quorum(ABC):
         least: int = 1,
         **options: Any,
     ) -> None:
-        from fencepost.lock.options import check_max_ttl
-
-        check_max_ttl(max_ttl)
+        max_ttl = validate.seconds("max_ttl", max_ttl, 0.1, 86_400)
         self.namespace, self.max_ttl = namespace, max_ttl
         self.hook = Hook(observe)
         if isinstance(urls, str):
@@ -143,7 +142,7 @@ class _Quorum(ABC):
             if self._closed:
                 raise ClientClosed("the quorum is closed; nothing was sent")
             if self._hub is None:
-                options = self._clients[0]._options  # noqa: SLF001
+                options = self._clients[0].wire_options
                 locates = [client.endpoint for client in self._clients]
                 listeners = [Subscriber(locate, options) for locate in locates]
                 self._hub = QuorumServices(locates, options, self.hook, listeners)
@@ -300,7 +299,7 @@ class Quorum(_Quorum):
 
         super().__init__(urls, **options)
         servers = [client.transport() for client in self._clients]
-        self.port = SyncFanout(servers, self._clients[0]._options.budget)  # noqa: SLF001
+        self.port = SyncFanout(servers, self._clients[0].wire_options.budget)
 
     @staticmethod
     def _client(url: str, **options: Any) -> Client:

@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
-from fencepost._core import commands
+from fencepost._core import commands, validate
 from fencepost._core.aio import clock, token
 from fencepost._core.keys import escape
 from fencepost._core.port import run_sync
@@ -27,7 +27,6 @@ from fencepost.election.term import AsyncTerm, Term
 from fencepost.errors import FencepostError, LockTimeout, Refused
 from fencepost.lock.lease.cancel import CancelOnLoss
 from fencepost.lock.lease.state import report
-from fencepost.lock.options import check_wait
 from fencepost.wire.push.subscriber import BROADCAST
 from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
 
@@ -163,7 +162,7 @@ class AsyncElection(_Election):
             Unavailable: The server could not be reached in that time (on entering).
             Refused: ``wait`` is no time.
         """
-        check_wait(wait)
+        wait = validate.seconds("wait", wait)
         return AsyncLead(self, wait)
 
     async def run(
@@ -333,7 +332,7 @@ class Election(_Election):
         threading.Thread(target=super().stop, name="fencepost-stop", daemon=True).start()
 
     def lead(self, *, wait: float = math.inf) -> Lead:
-        check_wait(wait)
+        wait = validate.seconds("wait", wait)
         return Lead(self, wait)
 
     def run(

@@ -1,68 +1,79 @@
-"""How an election behaves; checked at birth."""
+"""Options of a leader election."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from typing import Final
 
+from fencepost._core import validate
+from fencepost._core.validate import Duration
 from fencepost.election.leader import write_card
 from fencepost.errors import Refused
 from fencepost.lock.options import MAX_TTL, MIN_TTL
 from fencepost.lock.protocol import drift
 
+_set: Final = object.__setattr__  # The dataclass is frozen.
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+
+@dataclass(frozen=True, slots=True, kw_only=True, init=False)
 class ElectionOptions:
-    """Options of an election; keyword-only and frozen.
+    """Options of an election. Each duration is seconds or a ``timedelta``.
 
     Args:
-        ttl: Seconds that the leader's lease lasts without a sign of life, 0.1 to a day: how long
-            nobody leads after a leader has died. It is stored with the lease, so candidates and
-            observers with another ttl go by the leader's.
-        renew_deadline: Seconds without a successful renewal after which a leader steps down. What
-            lies between this and ``ttl`` is the time that its work has to stop.
-        retry: Seconds between two renewals at most, and between two looks of those who do not lead.
-        drain: Seconds that work may go on to end by itself once it is told to stop.
-        identity: What a candidate calls itself, for people; None is ``host:pid``.
-        metadata: What else others shall know of it: an address, a version; text by name.
+        ttl: Time until the lease of a crashed leader expires, from 0.1 seconds to one day. It is
+            stored with the lease, so other candidates and observers use the leader's value.
+        renew_deadline: Time without a successful renewal after which the leader steps down. The
+            work has the rest of ``ttl`` to stop.
+        retry: Maximum time between renewals, and between polls by other candidates.
+        drain: Time that the work gets to finish after ``stop()`` or ``resign()``.
+        identity: Candidate name shown to observers. Defaults to ``host:pid``.
+        metadata: Strings to publish while leading, such as an address or a version.
 
     Raises:
-        Refused: A value that can't work, and what to do.
+        Refused: An option is invalid.
     """
 
-    ttl: float = 15.0
-    renew_deadline: float = 10.0
-    retry: float = 2.0
-    drain: float = 5.0
-    identity: str | None = None
-    metadata: Mapping[str, str] = field(default_factory=dict)
+    ttl: float
+    renew_deadline: float
+    retry: float
+    drain: float
+    identity: str | None
+    metadata: Mapping[str, str]
 
-    def __post_init__(self) -> None:
-        for name in ("ttl", "renew_deadline", "retry", "drain"):
-            value = getattr(self, name)
-            if isinstance(value, bool) or not isinstance(value, int | float) or math.isnan(value):
-                raise Refused(f"{name} is in seconds, got {value!r}")
-        if not MIN_TTL <= self.ttl <= MAX_TTL:
-            raise Refused(f"ttl is {MIN_TTL:g} to {MAX_TTL:g} seconds, got {self.ttl!r}")
-        if not self.slack > 0:
+    def __init__(
+        self,
+        *,
+        ttl: Duration = 15.0,
+        renew_deadline: Duration = 10.0,
+        retry: Duration = 2.0,
+        drain: Duration = 5.0,
+        identity: str | None = None,
+        metadata: Mapping[str, str] | None = None,
+    ) -> None:
+        _set(self, "ttl", validate.seconds("ttl", ttl, MIN_TTL, MAX_TTL))
+        _set(self, "renew_deadline", validate.seconds("renew_deadline", renew_deadline))
+        _set(self, "retry", validate.seconds("retry", retry))
+        _set(self, "drain", validate.seconds("drain", drain, 0, MAX_TTL))
+        _set(self, "identity", identity)
+        _set(self, "metadata", {} if metadata is None else metadata)
+        if self.slack <= 0:
             raise Refused(
-                f"renew_deadline {self.renew_deadline:g} s is not shorter than what ttl {self.ttl:g} s can be "
-                f"trusted for ({self.ttl - drift(self.ttl):g} s): a leader that can't reach the server must "
-                "step down before its lease ends; raise ttl, or lower renew_deadline"
+                f"renew_deadline must be less than {self.ttl - drift(self.ttl):g} s (ttl minus "
+                f"clock drift), got {self.renew_deadline:g}; a leader must step down before its "
+                "lease expires, so raise ttl or lower renew_deadline"
             )
         if not 0 < self.retry < self.renew_deadline:
             raise Refused(
-                f"retry {self.retry:g} s is not between 0 and renew_deadline {self.renew_deadline:g} s: a "
-                "leader must have time for a second try; lower retry"
+                f"retry must be positive and less than renew_deadline ({self.renew_deadline:g} s), "
+                f"got {self.retry:g}; a leader needs time to retry a failed renewal"
             )
-        if not 0 <= self.drain <= MAX_TTL:
-            raise Refused(f"drain is 0 to {MAX_TTL:g} seconds, got {self.drain!r}")
         if not isinstance(self.metadata, Mapping):
-            raise Refused(f"metadata is text by name, got {self.metadata!r}")
-        write_card("x" if self.identity is None else self.identity, self.ttl, self.metadata)
+            raise Refused(f"metadata must be a mapping of str to str, got {metadata!r}")
+        # Encoding checks the types and the size now rather than on first use.
+        write_card("x" if identity is None else identity, self.ttl, self.metadata)
 
     @property
     def slack(self) -> float:
-        """Seconds between the end of a term that is not renewed, and the end of its lease."""
+        """Seconds between the end of a term that is not renewed and the expiry of its lease."""
         return self.ttl - drift(self.ttl) - self.renew_deadline

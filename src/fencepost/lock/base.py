@@ -11,12 +11,13 @@ from collections.abc import Callable, Coroutine
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from fencepost._core import validate
 from fencepost._core.aio import token
 from fencepost._core.port import run_sync
 from fencepost.errors import Refused
 from fencepost.lock.lease.api import AsyncLease, Lease
 from fencepost.lock.lease.renewer import straggling
-from fencepost.lock.options import LeaseOptions, check_floor, check_wait
+from fencepost.lock.options import MAX_FENCE, LeaseOptions
 from fencepost.lock.ownership import Inside, caller
 from fencepost.lock.protocol import (
     OVERTAKES,
@@ -52,8 +53,8 @@ class Taker(ABC):
     ) -> AcquireRequest:
         options = self.options
         if wait is not None:
-            check_wait(wait)
-        check_floor(floor)
+            wait = validate.seconds("wait", wait)
+        validate.integer("floor", floor, 0, MAX_FENCE)
         return AcquireRequest(
             token(),
             options.owner or hub.owner,

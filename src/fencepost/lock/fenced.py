@@ -10,9 +10,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
+from fencepost._core import validate
 from fencepost._core.fenced import Fenced, refusal
 from fencepost._core.keys import gate_of
 from fencepost._core.script import Argument, Call, Script, load_script
+from fencepost._core.validate import Duration
 from fencepost.errors import Refused, ServerError
 
 
@@ -25,7 +27,7 @@ FENCED_SET: Final = load_script(__package__, "fenced_set", _set)
 _FENCED: Final = load_script(__package__, "fenced", lambda reply: reply)
 
 
-def milliseconds(name: str, seconds: float | None) -> int:
+def milliseconds(name: str, seconds: Duration | None) -> int:
     """Whole milliseconds; 0 for None.
 
     Raises:
@@ -33,15 +35,11 @@ def milliseconds(name: str, seconds: float | None) -> int:
     """
     if seconds is None:
         return 0
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
-        raise Refused(f"{name} is in seconds, got {seconds!r}")
-    if not 0.001 <= seconds <= 100 * 366 * 86_400:
-        raise Refused(f"{name} is in seconds, 0.001 to a hundred years, got {seconds!r}")
-    return int(seconds * 1000)
+    return int(validate.seconds(name, seconds, 0.001, 100 * 366 * 86_400) * 1000)
 
 
 def fenced_set(
-    key: str, value: Argument, lease: Fenced, ttl: float | None, remember: float | None
+    key: str, value: Argument, lease: Fenced, ttl: Duration | None, remember: Duration | None
 ) -> Call[None]:
     """The call of ``AsyncClient.fenced_set``."""
     remember_ms, ttl_ms = milliseconds("remember", remember), milliseconds("ttl", ttl)
@@ -71,7 +69,7 @@ class Gated:
         keys: Sequence[str],
         args: Sequence[Argument],
         gate: str | None,
-        remember: float | None,
+        remember: Duration | None,
     ) -> Call[Any]:
         """The call of ``AsyncFencedScript.__call__``."""
         if gate is None:
@@ -104,7 +102,7 @@ class AsyncFencedScript:
         args: Sequence[Argument] = (),
         *,
         gate: str | None = None,
-        remember: float | None = None,
+        remember: Duration | None = None,
     ) -> Any:
         """Run it, unless a newer holder has.
 
@@ -144,7 +142,7 @@ class FencedScript:
         args: Sequence[Argument] = (),
         *,
         gate: str | None = None,
-        remember: float | None = None,
+        remember: Duration | None = None,
     ) -> Any:
         call = self._script.call(lease, keys, args, gate, remember)
         try:

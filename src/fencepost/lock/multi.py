@@ -14,7 +14,9 @@ from collections.abc import Callable, Iterable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from fencepost._core import validate
 from fencepost._core.aio import clock
+from fencepost._core.validate import Key
 from fencepost.errors import FencepostError, LockTimeout, Refused
 from fencepost.lock.lease.cancel import CancelOnLoss
 from fencepost.lock.lease.state import LeaseState, report
@@ -26,7 +28,7 @@ if TYPE_CHECKING:
 L = TypeVar("L", bound="LeaseState")
 
 
-def ordered(names: Iterable[str]) -> tuple[str, ...]:
+def ordered(names: Iterable[Key]) -> tuple[str, ...]:
     """The names in the order in which everybody takes them.
 
     Raises:
@@ -36,8 +38,8 @@ def ordered(names: Iterable[str]) -> tuple[str, ...]:
         raise Refused(
             f"give several names, not the one text {names!r}; for one lock there is lock()"
         )
-    given = list(names)
-    if not given or not all(isinstance(name, str) for name in given):
+    given = [validate.key("name", name) for name in names]
+    if not given:
         raise Refused(f"give one name or more, each a text, got {given!r}")
     if len(set(given)) < len(given):
         raise Refused(f"a name comes twice: {sorted(given)}; it would wait for itself")

@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from fencepost._core import validate
 from fencepost._core.port import run_sync
 from fencepost.errors import LockTimeout, Refused
 from fencepost.lock.base import AsyncTaker, SyncTaker, Taker
 from fencepost.lock.lease.api import AsyncLease, Lease
-from fencepost.lock.options import SemaphoreOptions, check_count, check_fence
+from fencepost.lock.options import SemaphoreOptions, check_fence
 from fencepost.lock.scripts import Holder
 from fencepost.lock.shared import SharedTarget, permits_of
 
@@ -28,7 +29,7 @@ class _Semaphore(Taker):
 
     def _of(self, weight: int) -> SharedTarget:
         permits = self.options.permits
-        check_count("weight", weight, permits)
+        validate.integer("weight", weight, 1, permits)
         return self._place if weight == 1 else replace(self._place, share=weight)
 
     def _again(self, who: Any) -> Any:

@@ -53,11 +53,18 @@ class OneServer:
 class LockServices:
     """Of one client in one process; its threads and connections begin when they are needed."""
 
-    def __init__(self, locate: Endpoint, options: WireOptions, hook: Hook) -> None:
+    def __init__(
+        self,
+        locate: Endpoint,
+        options: WireOptions,
+        hook: Hook,
+        subscriber: Subscriber | None = None,
+    ) -> None:
         self.keeper = LeaseRenewer(
             OneServer(open_sync(locate, options, hook)), options.budget, hook
         )
-        self.listener = Subscriber(locate, options)
+        self.listener = subscriber or Subscriber(locate, options)
+        self._owns_subscriber = subscriber is None
         self.owner = f"{socket.gethostname()}:{os.getpid()}"
         self._guarded: QuorumServices | None = None
         self._make_guarded = partial(_guarded, locate, options, hook, self.listener)
@@ -83,7 +90,8 @@ class LockServices:
         """End what must be ended, and stop."""
         for tracker in self._trackers:
             tracker.close()
-        self.listener.close()
+        if self._owns_subscriber:
+            self.listener.close()
         if self._guarded is not None:
             self._guarded.keeper.close()
         self.keeper.close()
@@ -92,7 +100,8 @@ class LockServices:
         """In a forked child: let go of what is the parent's."""
         for tracker in self._trackers:
             tracker.forget()
-        self.listener.forget()
+        if self._owns_subscriber:
+            self.listener.forget()
         if self._guarded is not None:
             self._guarded.keeper.forget()
         self.keeper.forget()

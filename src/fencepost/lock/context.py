@@ -1,0 +1,24 @@
+"""The interface that locks use to reach their client or quorum."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+
+if TYPE_CHECKING:
+    from fencepost.lock.quorum.services import QuorumServices
+    from fencepost.lock.services import LockServices
+
+Services: TypeAlias = "LockServices | QuorumServices"
+
+
+class LockContext(Protocol):
+    """The members that clients and quorums provide to their locks."""
+
+    namespace: str
+
+    @property
+    def port(self) -> Any:
+        """The I/O interface: a ``Port`` for a client, a ``FanoutPort`` for a quorum."""
+
+    def lock_services(self) -> Services:
+        """Return the lease renewer and the subscriber that all locks share."""
