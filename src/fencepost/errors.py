@@ -1,22 +1,7 @@
-"""Every error fencepost raises: yes, no and *unknown* are different types.
+"""The exceptions that fencepost raises.
 
-FencepostError
-├── Unavailable          not sent, or refused whole: nothing was applied
-│   ├── ClientClosed     the client was closed before the call
-│   └── Denied           wrong credentials, database or certificate (mend the URL)
-├── OutcomeUnknown       sent, and the reply was lost: it may have been applied, once
-├── Overloaded           refused at the door to protect what is behind it (retry_after)
-├── WaitTimeout          a bounded wait ended (also a TimeoutError)
-│   └── LockTimeout      somebody else held the lock all the time (owner, fence, remaining)
-├── LeaseLost            the lease ended before the work did
-├── FenceRefused         a resource has seen a newer holder (fence)
-│   └── Superseded       a flusher that was paused: the source has seen a newer one; nothing was written
-├── RefreshRejected      a late writer was refused (reason)
-├── UnknownItem          no such item at the source (also a LookupError)
-├── Refused              bad input or configuration, nothing was changed (also a ValueError)
-│   └── ConfigMismatch   another process set this up differently
-└── ServerError          the server answered with an error (code)
-    └── ScriptMissing    the server does not have the script (handled inside)
+A call that was not applied (``Unavailable``) and a call whose outcome is unknown
+(``OutcomeUnknown``) raise different types, because only the first is always safe to repeat.
 """
 
 from __future__ import annotations
@@ -25,51 +10,52 @@ import math
 from typing import Any
 
 
-def _made(kind: type[FencepostError]) -> FencepostError:
+def _new_error(kind: type[FencepostError]) -> FencepostError:
     return kind.__new__(kind)
 
 
 class FencepostError(Exception):
-    """Root of every error that fencepost raises on purpose."""
+    """The base class of all fencepost exceptions."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Not by calling the class with its args: a pool breaks if that fails in the process which is told.
-        return _made, (type(self),), {**self.__dict__, "args": self.args}
+        # Default pickling calls the class with self.args, which fails for required keyword
+        # arguments. A process pool breaks when it cannot unpickle an exception.
+        return _new_error, (type(self),), {**self.__dict__, "args": self.args}
 
 
 class Unavailable(FencepostError):
-    """The request was not sent, or the server refused it whole: nothing was applied.
+    """The request was not sent, or the server rejected all of it.
 
-    Retrying is always safe.
+    Nothing was applied, so it is always safe to retry.
     """
 
 
 class ClientClosed(Unavailable):
-    """The client was closed; make a new one."""
+    """The client has been closed. Create a new client."""
 
 
 class Denied(Unavailable):
-    """The server refused the credentials or the database, or its certificate is not to be trusted.
+    """The server rejected the credentials or the database, or its certificate is not trusted.
 
-    Nothing was applied. It is told at once, not after the call's budget: until the URL or the server
-    changes, no try helps.
+    Nothing was applied. The client raises this error without waiting for the call timeout, because
+    a retry cannot succeed until the configuration changes.
     """
 
 
 class OutcomeUnknown(FencepostError):
-    """The request was sent and its reply was lost: it was applied once or not at all.
+    """The request was sent but its reply was lost, so it may or may not have been applied.
 
-    Never applied twice: nothing is re-sent unless its script says that this is harmless.
-    Read the state before you decide, or repeat if your operation is absolute (``set`` to a value).
+    The client resends only requests that are safe to repeat. Read the current state before you
+    retry, unless your operation is idempotent.
     """
 
 
 class Overloaded(FencepostError):
-    """Refused at the door: a limit that protects the server or the origin is reached.
+    """A limit that protects the server or the data source was reached.
 
     Args:
-        message: What is full and what to do.
-        retry_after: Seconds after which a new try makes sense.
+        message: Which limit was reached.
+        retry_after: The suggested delay before a retry, in seconds.
     """
 
     def __init__(self, message: str, *, retry_after: float = 1.0) -> None:
@@ -78,20 +64,20 @@ class Overloaded(FencepostError):
 
 
 class WaitTimeout(FencepostError, TimeoutError):
-    """A bounded wait ended without the thing that was waited for."""
+    """A wait reached its timeout."""
 
     as_of: float = math.inf
-    """Of those who share a wait it is over for who came before, by the clock of this process."""
+    """In a shared wait, the timeout applies to callers that arrived before this monotonic time."""
 
 
 class LockTimeout(WaitTimeout):
-    """Somebody else held the lock for all the time that the caller waited; nothing is held.
+    """The lock was not acquired within the wait timeout.
 
     Args:
-        message: Who holds it.
-        owner: What that one calls itself; empty if the lock was kept free for who waits longer.
-        fence: Of that one's lease.
-        remaining: Seconds until that lease ends, if it is not renewed.
+        message: A description of the current holder.
+        owner: The holder's name. It is empty if the lock was reserved for an earlier waiter.
+        fence: The holder's fencing token.
+        remaining: Seconds until the holder's lease expires unless it is renewed.
     """
 
     def __init__(
@@ -104,15 +90,16 @@ class LockTimeout(WaitTimeout):
 
 
 class LeaseLost(FencepostError):
-    """The lease ended before the work did; somebody else may hold it by now."""
+    """The lease ended before the work finished. Another process may hold it now."""
 
 
 class FenceRefused(FencepostError):
-    """A resource has seen a newer holder than this one, and refused the act; nothing was changed.
+    """A resource rejected a write because it has seen a newer fencing token. Nothing changed.
 
     Args:
-        message: What was refused.
-        fence: The one that stands there; acquire with ``floor=fence + 1`` if the server lost its data.
+        message: Which write was rejected.
+        fence: The token that the resource has stored. If the server lost its data, acquire the lock
+            again with ``floor=fence + 1``.
     """
 
     def __init__(self, message: str, *, fence: int = 0) -> None:
@@ -121,11 +108,11 @@ class FenceRefused(FencepostError):
 
 
 class Superseded(FenceRefused):
-    """The source has seen the fence of a newer writer: this one was paused, and wrote nothing.
+    """A newer flusher has written to the data source, so this flusher wrote nothing.
 
     Args:
-        message: What was refused.
-        by: What stands there: a newer ``fence``, or a newer ``epoch``.
+        message: Which write was rejected.
+        by: ``fence`` for a newer fencing token, or ``epoch`` for a newer shard epoch.
     """
 
     def __init__(self, message: str, *, by: str = "fence") -> None:
@@ -134,13 +121,15 @@ class Superseded(FenceRefused):
 
 
 class RefreshRejected(FencepostError):
-    """A late writer was refused.
+    """The cache rejected a loaded value because it may be out of date.
 
     Args:
-        message: What was refused.
-        reason: Why, one word: ``expired`` (alone), ``successor``, ``invalidated``, ``writing`` (beside an
-            announced write) or ``older``.
-        as_of: Of those who share a load it is the answer to who came before, by the clock of this process.
+        message: Which value was rejected.
+        reason: ``expired`` (the lease expired), ``successor`` (another loader took over),
+            ``invalidated``, ``writing`` (a write is in progress) or ``older`` (the cache has seen a
+            newer revision).
+        as_of: In a shared load, the error applies to callers that arrived before this monotonic
+            time.
     """
 
     def __init__(self, message: str, *, reason: str, as_of: float = math.inf) -> None:
@@ -149,23 +138,22 @@ class RefreshRejected(FencepostError):
 
 
 class UnknownItem(FencepostError, LookupError):
-    """The source has no such item; nothing was written."""
+    """The item does not exist in the database. Nothing was written."""
 
 
 class Refused(FencepostError, ValueError):
-    """Bad input or configuration, refused at the door; nothing was changed."""
+    """An argument or a setting is invalid. Nothing changed."""
 
 
 class ConfigMismatch(Refused):
-    """Another process runs the same thing with other settings; running on would split its truth."""
+    """Another process uses the same name with incompatible settings."""
 
 
 class ServerError(FencepostError):
-    """The server answered with an error.
+    """The server replied with an error.
 
-    Args:
-        message: The server's own words.
-        code: The first word of the reply: ``WRONGTYPE``, ``NOPERM``, ``ERR`` …
+    Attributes:
+        code: The first word of the reply, such as ``WRONGTYPE`` or ``NOPERM``.
     """
 
     def __init__(self, message: str) -> None:
@@ -174,4 +162,4 @@ class ServerError(FencepostError):
 
 
 class ScriptMissing(ServerError):
-    """NOSCRIPT: the server does not have this script (any more)."""
+    """The server replied NOSCRIPT. The client handles this by sending the script's source."""
