@@ -1,7 +1,9 @@
 """fencepost: caching and coordination that stays correct when processes pause, crash and race."""
 
+import importlib
+from typing import TYPE_CHECKING
+
 from fencepost import _moved
-from fencepost.client import AsyncClient, Client
 from fencepost.errors import (
     ClientClosed,
     ConfigMismatch,
@@ -20,7 +22,25 @@ from fencepost.errors import (
     UnknownItem,
     WaitTimeout,
 )
-from fencepost.quorum import AsyncQuorum, Quorum
+
+if TYPE_CHECKING:
+    from fencepost.client import AsyncClient, Client
+    from fencepost.quorum import AsyncQuorum, Quorum
+else:
+    # The clients are imported on first use, because pytest imports this package in every project
+    # that has it installed.
+    def __getattr__(name: str) -> object:
+        if name in ("Client", "AsyncClient", "Quorum", "AsyncQuorum"):
+            module = "client" if name.endswith("Client") else "quorum"
+            globals()[name] = getattr(importlib.import_module(f"{__name__}.{module}"), name)
+            return globals()[name]
+        if name in ("client", "lock", "observe", "quorum", "wire"):
+            return importlib.import_module(f"{__name__}.{name}")
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})
+
 
 __all__ = [
     "AsyncClient",
