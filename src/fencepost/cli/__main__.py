@@ -1,5 +1,6 @@
-"""``python -m fencepost.cli``, where the command itself is not on PATH."""
+"""Run the command line as ``python -m fencepost.cli``."""
 
 from fencepost.cli import main
 
-main(prog_name="fencepost")
+if __name__ == "__main__":
+    main(prog_name="fencepost")

@@ -1,0 +1,55 @@
+"""Parameter types that several commands share."""
+
+from __future__ import annotations
+
+import importlib
+import math
+import re
+import sys
+from typing import Any, Final
+
+import click
+
+_UNITS: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
+_TERM: Final = re.compile(r"(\d+(?:\.\d+)?|\.\d+) ?(ms|s|m|h|d) ?")
+
+
+class Duration(click.FloatRange):
+    """Seconds, or a duration such as ``90s`` or ``1h30m``. It takes ``FloatRange``'s bounds."""
+
+    name = "duration"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if isinstance(value, str) and value and not _TERM.sub("", value):
+            value = sum(float(amount) * _UNITS[unit] for amount, unit in _TERM.findall(value))
+        try:
+            seconds = float(value)
+        except ValueError:
+            seconds = math.nan
+        if math.isnan(seconds):
+            self.fail(f"{value!r} is not a duration such as 30, 90s, 10m or 1h30m.", param, ctx)
+        return super().convert(seconds, param, ctx)
+
+
+DURATION: Final = Duration(min=0)
+
+
+def load_object(path: str) -> Any:
+    """Import the object named by ``package.module:name``, also from the current directory."""
+    module, _, name = path.partition(":")
+    if not module or not name or module.startswith("."):
+        raise click.BadParameter(f"expected package.module:name, got {path!r}")
+    if "" not in sys.path:
+        sys.path.insert(0, "")
+    try:
+        target: Any = importlib.import_module(module)
+    except ModuleNotFoundError as error:
+        if error.name and not f"{module}.".startswith(f"{error.name}."):
+            raise  # An import inside the application failed, and its traceback shows where.
+        raise click.BadParameter(f"there is no module {module!r}") from error
+    for attribute in name.split("."):
+        try:
+            target = getattr(target, attribute)
+        except AttributeError as error:
+            raise click.BadParameter(f"module {module!r} has no attribute {name!r}") from error
+    return target
