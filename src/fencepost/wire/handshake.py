@@ -68,10 +68,12 @@ def handshake(address: Address) -> Generator[Words, Any, ServerInfo]:
     protocol = 3
     if _withheld(greeting):
         protocol = 2
-        _warn(f"{address} refuses RESP3 ({greeting}): going on with RESP2")
+        _warn(f"{address} refuses RESP3: going on with RESP2")
         greeting = None
         if known:
             greeting = yield (auth if address.username else ("AUTH", address.password))
+    if known and isinstance(greeting, ServerError):
+        greeting = ServerError(greeting.code)  # The text can quote the password.
     _must(greeting, address, "refused the credentials")
     if address.db:
         _must(

@@ -9,7 +9,25 @@ import hiredis
 
 from fencepost.errors import Overloaded, Refused, ScriptMissing, ServerError
 
-ASKING: Final = hiredis.pack_command(("ASKING",))
+
+def pack(args: tuple[Any, ...]) -> bytes:
+    """Encode one command.
+
+    Numbers are converted here because hiredis crashes the process if a signal handler raises
+    while it converts one. Never call ``hiredis.pack_command`` directly.
+    """
+    strings: Any = [
+        arg if type(arg) is str else f"{arg}" if type(arg) is int else _float_to_str(arg)
+        for arg in args
+    ]
+    return hiredis.pack_command(tuple(strings))
+
+
+def _float_to_str(arg: object) -> object:
+    return float.__repr__(arg) if isinstance(arg, float) else arg
+
+
+ASKING: Final = pack(("ASKING",))
 BULK_BYTES: Final = 64 * 1024
 """A request or reply above this goes over a second connection, beside the small ones."""
 

@@ -21,12 +21,11 @@ from copy import copy
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
-import hiredis
-
 from fencepost._core.aio import clock
 from fencepost.wire import resp
 from fencepost.wire.address import tune
 from fencepost.wire.handshake import ServerInfo, read_time
+from fencepost.wire.resp import pack
 from fencepost.wire.retry import lost, unsent
 from fencepost.wire.shortcut import Shortcut, ready_of
 
@@ -35,7 +34,6 @@ if TYPE_CHECKING:
 
     from fencepost.wire.options import WireOptions
 
-pack: Final[Callable[[tuple[Any, ...]], bytes]] = hiredis.pack_command
 _EARLY: Final = 64  # requests: a long tick is written in slices, so that the server starts early
 _READ_BYTES: Final = 256 * 1024
 _GRACE: Final = 0.05  # seconds: replies may lie unread behind a loop that was held up

@@ -20,11 +20,9 @@ from itertools import count
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
-import hiredis
-
 from fencepost.errors import Denied, FencepostError, Refused, Unavailable
 from fencepost.wire.address import Address, hosts_of, parse_url
-from fencepost.wire.resp import Moved
+from fencepost.wire.resp import Moved, pack
 from fencepost.wire.sync.connection import open_connection
 
 if TYPE_CHECKING:
@@ -38,7 +36,7 @@ _PATIENCE: Final = 1.0
 """Seconds that a node may take to tell the slots, before another one is asked."""
 _EVERY: Final = 0.05
 """Seconds between two looks, at least."""
-_ASK: Final[bytes] = hiredis.pack_command(("CLUSTER", "SLOTS"))  # type: ignore[arg-type]  # its stub says one word
+_ASK: Final[bytes] = pack(("CLUSTER", "SLOTS"))  # type: ignore[arg-type]  # its stub says one word
 
 
 def tag_of(key: str | bytes | float) -> bytes:

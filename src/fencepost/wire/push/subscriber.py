@@ -17,10 +17,9 @@ from collections import deque
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
-import hiredis
-
 from fencepost.errors import FencepostError
 from fencepost.observe import log
+from fencepost.wire.resp import pack
 from fencepost.wire.retry import RECONNECT
 from fencepost.wire.sync.connection import Connection, open_connection
 
@@ -247,8 +246,7 @@ class Subscriber:
 
 
 def _pack(*words: str | int | float | bytes | memoryview[int]) -> bytes:
-    packed: bytes = hiredis.pack_command(words)  # type: ignore[arg-type]  # its stub says one word
-    return packed
+    return pack(words)
 
 
 def _readable(some: tuple[socket.socket | Connection, ...], seconds: float) -> set[int]:

@@ -18,10 +18,9 @@ from collections.abc import Callable, Iterable
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-import hiredis
-
 from fencepost.errors import FencepostError, Unavailable
 from fencepost.observe import log
+from fencepost.wire.resp import pack
 from fencepost.wire.retry import RECONNECT
 from fencepost.wire.sync.connection import Connection, open_connection
 
@@ -211,8 +210,7 @@ def _text(word: Any) -> str:
 
 
 def _pack(*words: Any) -> bytes:
-    packed: bytes = hiredis.pack_command(words)
-    return packed
+    return pack(words)
 
 
 def _readable(some: tuple[socket.socket | Connection, ...], seconds: float) -> set[int]:

@@ -13,12 +13,11 @@ import threading
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
-import hiredis
-
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.wire import resp
 from fencepost.wire.address import Address, tune
 from fencepost.wire.handshake import ServerInfo, handshake
+from fencepost.wire.resp import pack
 from fencepost.wire.retry import lost, unreachable, unsent
 from fencepost.wire.tcp import reach
 
@@ -30,7 +29,7 @@ _SEND_BYTES: Final = 64 * 1024
 _FRESH: Final = 0.005  # seconds: a socket that was used just now needs no look at it
 _PLAIN_PROBE: Final = 1.0  # seconds: likewise where a look would cost a round trip
 _LOCAL: Final = threading.local  # gevent puts another one in its place
-_PING: Final = hiredis.pack_command(("PING",))
+_PING: Final = pack(("PING",))
 
 
 class Connection:
@@ -304,7 +303,7 @@ def open_connection(address: Address, budget: float, within: float) -> Connectio
                 )
             connection.limit(left)
             try:
-                reply = connection.ask(hiredis.pack_command(words), deadline)
+                reply = connection.ask(pack(words), deadline)
             except (OutcomeUnknown, Unavailable) as error:
                 raise Unavailable(
                     f"{address} ended the connection during the handshake: {connection.lost}"

@@ -16,8 +16,6 @@ from threading import get_ident
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-import hiredis
-
 from fencepost._core import commands
 from fencepost._core.aio import clock
 from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Unavailable
@@ -25,6 +23,7 @@ from fencepost.observe import Connected, Disconnected, Hook
 from fencepost.wire import resp
 from fencepost.wire.endpoint import LOOK, elsewhere, find, runs
 from fencepost.wire.handshake import read_time
+from fencepost.wire.resp import pack
 from fencepost.wire.retry import RECONNECT, RetryState, closed, lost, no_connection
 from fencepost.wire.sync.combining import Carrier
 from fencepost.wire.sync.connection import Connection, open_connection
@@ -38,25 +37,12 @@ if TYPE_CHECKING:
     from fencepost.wire.options import WireOptions
 
 T = TypeVar("T")
-_NUMBERS: Final = frozenset({int, float})
 _TIME_EVERY: Final = 120.0  # seconds: how long an estimate of the server's clock is good
 _LEAST: Final = 0.01  # seconds: no exchange begins with less
 _SLICE_CALLS: Final = 512  # of one batch: what goes out before replies are read is bounded
 _SLICE_BYTES: Final = 1024 * 1024
 Sent = tuple[Connection, int, float]
 """A slice of a batch that went out: over what, how many calls, and until when they may take."""
-
-
-def pack(words: tuple[Any, ...]) -> bytes:
-    """A command as it goes over the wire.
-
-    Numbers are made text here: hiredis crashes the process if a signal's handler raises meanwhile, as
-    Ctrl-C and the end of a worker do.
-    """
-    if not _NUMBERS.isdisjoint(map(type, words)):  # a read has none
-        words = tuple([str(one) if type(one) in _NUMBERS else one for one in words])
-    packed: bytes = hiredis.pack_command(words)
-    return packed
 
 
 class _Turn:
