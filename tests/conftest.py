@@ -23,6 +23,8 @@ from fencepost.testing import ScratchServer
 from support.loops import ASYNCIO, UVLOOP, Backend, has_uvloop
 from support.require import require, required
 from support.servers.cluster import ClusterProcess
+from support.servers.databases import DATABASES
+from support.servers.mariadb import MariaDbProcess, has_mariadb
 from support.servers.postgres import PostgresProcess, has_postgres
 from support.servers.valkey import ServerProcess, find_binary
 
@@ -111,6 +113,34 @@ def postgres_url(postgres: PostgresProcess) -> Iterator[str]:
     url = postgres.create_database()
     yield url
     postgres.drop_database(url)
+
+
+@pytest.fixture(scope="session")
+def mariadb():
+    """A MariaDB server shared by all tests. Do not kill it."""
+    require("mariadb", has_mariadb())
+    with MariaDbProcess() as mariadb:
+        yield mariadb
+
+
+@pytest.fixture
+def mariadb_url(mariadb):
+    """The SQLAlchemy URL of a new, empty MariaDB database."""
+    url = mariadb.create_database()
+    yield url
+    mariadb.drop_database(url)
+
+
+@pytest.fixture
+def sqlite_url(tmp_path):
+    """The SQLAlchemy URL of a new SQLite file."""
+    return f"sqlite:///{tmp_path / 'test.sqlite3'}"
+
+
+@pytest.fixture(params=DATABASES)
+def database_url(request):
+    """The URL of an empty database. The test runs once on each supported database."""
+    return request.getfixturevalue(f"{request.param}_url")
 
 
 @pytest.fixture
