@@ -1,4 +1,5 @@
-"""What the parts share in SQL: transactions that say what is safe to assume, and the fence table.
+"""SQL support shared by all features, for SQLite, PostgreSQL, MySQL and MariaDB.
 
-``fencepost.sql.guards`` is for applications: guards of their own statements, gates, and done-once.
+Applications use ``fencepost.sql.guards`` (fencing checks and idempotency keys) and
+``fencepost.sql.gate`` (the fencing check for write-behind). The other modules are internal.
 """

@@ -1,132 +1,161 @@
-"""What differs between SQLite and PostgreSQL, and what each error means: all of it stands here.
-
-An error that the server itself reports, before COMMIT or as its answer to COMMIT, undid everything.
-A connection that ends during COMMIT says nothing: the row may be there or not.
-"""
+"""Statements and transaction settings that differ between SQLite, PostgreSQL and MySQL."""
 
 from __future__ import annotations
 
-import sqlite3
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
-from weakref import WeakSet
+from typing import Any, Final, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, Dialect, Engine, Table, case, func, select
-from sqlalchemy.dialects import postgresql, sqlite
-from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
-from sqlalchemy.pool import Pool, SingletonThreadPool, StaticPool
+from sqlalchemy import ColumnElement, Connection, Dialect, Table, case, func, insert, select
+from sqlalchemy.dialects import mysql, postgresql, sqlite
+from sqlalchemy.exc import DBAPIError, IntegrityError
 
-from fencepost._core.forks import PerProcess
-from fencepost.errors import Refused, Unavailable
+from fencepost.errors import Refused
+from fencepost.sql import failures
+from fencepost.sql.types import MYSQL
 
-if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncEngine
-
-_SERIALIZATION: Final = ("40001", "40P01")  # could not serialize; deadlock: this one was the victim
-# Of what a server may say to COMMIT these leave it open whether it was done: the connection broke,
-# the server shuts down, and "statement completion unknown".
-_OPEN: Final = ("08", "57P", "40003", "XX", "58")
-# The disk took no more before the commit was all there; others were reading all the time that it waited.
-_NOT_COMMITTED: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY)
-# How long we wait for a row that somebody else has locked: it may be our own caller, who waits for us.
+# Waits for row locks are bounded because the lock holder may be the caller, who is waiting for us.
 LOCK_WAIT = "5s"
-# A trigger of the application's (RAISE), a view's CHECK OPTION: about the row, like integrity and data.
-_OF_THE_ROW: Final = ("P0001", "44000")
+MYSQL_LOCK_WAIT_SECONDS = 5
+_MYSQL_DEFAULT_LOCK_WAIT: Final = 50
 
 
-def known(dialect: Dialect) -> None:
-    """Refuse a database whose ways are not known here."""
-    if dialect.name not in ("sqlite", "postgresql"):
-        raise Refused(f"databases known are SQLite and PostgreSQL, got {dialect.name}")
+def is_mysql(dialect: Dialect) -> bool:
+    """Return whether the dialect is MySQL or MariaDB."""
+    return dialect.name in MYSQL
 
 
-def insert_into(connection: Connection, table: Table) -> Any:
-    """``INSERT`` with ``ON CONFLICT`` in the connection's dialect."""
-    known(connection.dialect)
-    return (sqlite if connection.dialect.name == "sqlite" else postgresql).insert(table)
-
-
-class _Engines(PerProcess):
-    """Those that we have used. What their pools hold at a fork is the parent's: two that read from one
-    connection get each other's rows."""
-
-    __slots__ = ("_of_the_parent", "used")
-
-    def __init__(self) -> None:
-        self.used: WeakSet[Engine] = WeakSet()
-        self._of_the_parent: list[Pool] = []  # kept, so that nobody closes them here
-        super().__init__()
-
-    def _begin(self) -> None:
-        for engine in list(self.used):
-            if not isinstance(engine.pool, StaticPool | SingletonThreadPool):  # it may be in memory
-                self._of_the_parent.append(engine.pool)
-                engine.dispose(close=False)
-
-
-_engines: Final = _Engines()
-
-
-def leave_alone(engine: Engine | AsyncEngine) -> None:
-    """See to it that what we begin and end is ours: a pool of one connection gives it to all at once.
-
-    To be asked before it is taken: who gives it back rolls back whatever is on it.
-
-    Raises:
-        Refused: Tasks share it, and their transactions would mix.
-        Unavailable: It is in the middle of somebody's transaction.
-    """
-    _engines.used.add(engine if isinstance(engine, Engine) else engine.sync_engine)
-    if engine.dialect.name != "sqlite" or not isinstance(engine.pool, StaticPool):
-        return
-    only = "this SQLite in memory has one connection for all (StaticPool)"
-    if engine.dialect.is_async:
-        raise Refused(f"{only}, and transactions of several tasks would mix: take a file")
-    driver: Any = engine.pool.connection.dbapi_connection
-    if driver is not None and driver.in_transaction:
-        raise Unavailable(
-            f"{only}, which is in the middle of another transaction; nothing was applied. Commit first, or take a file"
+def require_supported(dialect: Dialect) -> None:
+    """Raise ``Refused`` unless fencepost supports the database."""
+    if dialect.name not in ("sqlite", "postgresql", *MYSQL):
+        raise Refused(
+            f"the database must be SQLite, PostgreSQL, MySQL or MariaDB, got {dialect.name}"
         )
 
 
-def begin(
-    connection: Connection, *, write: bool
-) -> tuple[Connection, Callable[[], Any], Callable[[], Any]]:
-    """Begin a transaction: one that may write, or one that reads a single snapshot.
+def insert_into(connection: Connection, table: Table) -> Any:
+    """Return the dialect's own INSERT construct, which supports conflict clauses."""
+    require_supported(connection.dialect)
+    if is_mysql(connection.dialect):
+        return mysql.insert(table)
+    return (sqlite if connection.dialect.name == "sqlite" else postgresql).insert(table)
 
-    Returns:
-        The connection to use, and how to commit and to roll back.
+
+def insert_ignoring(connection: Connection, table: Table) -> Any:
+    """Return an INSERT that skips rows whose key exists.
+
+    On MySQL its row count includes the skipped rows. Use ``insert_if_absent`` to tell them apart.
     """
+    statement = insert_into(connection, table)
+    if is_mysql(connection.dialect):
+        # INSERT IGNORE would also hide truncation and foreign key errors.
+        column = next(iter(table.primary_key))
+        return statement.on_duplicate_key_update({column.key: column})
+    return statement.on_conflict_do_nothing()
+
+
+def insert_if_absent(connection: Connection, table: Table, row: Mapping[str, Any]) -> bool:
+    """Insert a row unless its key exists, and return whether it was inserted."""
+    if not is_mysql(connection.dialect):
+        statement = insert_ignoring(connection, table).values(row).returning(*table.primary_key)
+        return connection.execute(statement).first() is not None
+    try:
+        connection.execute(insert(table).values(dict(row)))
+    except IntegrityError as error:
+        if failures.mysql_code(error) != failures.MYSQL_DUPLICATE_KEY:
+            raise
+        return False  # MySQL rolls back only the statement, so the transaction is still usable.
+    return True
+
+
+def upsert(connection: Connection, table: Table, keys: list[str], values: list[str]) -> Any:
+    """Return an INSERT that updates the columns ``values`` of a row whose ``keys`` exist."""
+    statement = insert_into(connection, table)
+    if is_mysql(connection.dialect):
+        return statement.on_duplicate_key_update(
+            {name: statement.inserted[name] for name in values}
+        )
+    return statement.on_conflict_do_update(
+        index_elements=keys, set_={name: statement.excluded[name] for name in values}
+    )
+
+
+def read_latest(connection: Connection, query: Any) -> Any:
+    """Run a SELECT that must see the latest committed rows in the application's transaction.
+
+    Under MySQL's default REPEATABLE READ, writes act on the latest rows while plain reads see an
+    older snapshot. A locking read sees the latest rows too.
+    """
+    if is_mysql(connection.dialect):
+        query = query.with_for_update(read=True)
+    return connection.execute(query)
+
+
+class Transaction(NamedTuple):
+    """An open transaction and the two ways to end it."""
+
+    connection: Connection
+    commit: Callable[[], Any]
+    rollback: Callable[[], Any]
+
+
+def begin(connection: Connection, *, write: bool) -> Transaction:
+    """Begin a write transaction, or a read transaction that sees a single snapshot."""
     if connection.dialect.name == "sqlite":
-        # The driver's own BEGIN comes late and is deferred: two writers would then meet half-way.
-        connection = connection.execution_options(isolation_level="AUTOCOMMIT")
-        say = connection.exec_driver_sql
-        connection.begin()
-        # BEGIN was said by now where the application has SQLAlchemy's recipe for SQLite, a listener, or a driver
-        # with ``autocommit=False`` (Python 3.12): that one is never without a transaction, and can't end none.
-        begun = connection.connection.driver_connection.in_transaction  # type: ignore[union-attr]
-        if begun:
-            say("ROLLBACK")
-        say("BEGIN IMMEDIATE" if write else "BEGIN")
-
-        def end(word: str) -> None:
-            say(word)
-            if begun:
-                say("BEGIN")
-
-        return connection, partial(end, "COMMIT"), partial(end, "ROLLBACK")
-    # A writer reads what is committed *now*: it waits for its fence row, and must then see what
-    # those before it did. A reader's statements must all see one moment.
+        return _begin_sqlite(connection, write)
+    # A writer waits for its fence row and must then see what the previous writers committed.
     level = "READ COMMITTED" if write else "REPEATABLE READ"
     connection = connection.execution_options(isolation_level=level)
+    if write and is_mysql(connection.dialect):
+        return _begin_mysql_write(connection)
     if write:
         connection.execute(select(wait_timeout()))
-    return connection, connection.commit, connection.rollback
+    return Transaction(connection, connection.commit, connection.rollback)
 
 
-def commits_each(connection: Connection) -> bool:
-    """Whether each statement is committed by itself: the application wants it so, and has said no BEGIN."""
+def _begin_sqlite(connection: Connection, write: bool) -> Transaction:
+    # The driver's own BEGIN is deferred, so two writers could both read before either one locks.
+    connection = connection.execution_options(isolation_level="AUTOCOMMIT")
+    execute = connection.exec_driver_sql
+    connection.begin()
+    # A transaction is already open if the application sends BEGIN from an event listener or uses
+    # sqlite3's autocommit=False. The latter requires an open transaction at all times.
+    was_open = connection.connection.driver_connection.in_transaction  # type: ignore[union-attr]
+    if was_open:
+        execute("ROLLBACK")
+    execute("BEGIN IMMEDIATE" if write else "BEGIN")
+
+    def end(statement: str) -> None:
+        execute(statement)
+        if was_open:
+            execute("BEGIN")
+
+    return Transaction(connection, partial(end, "COMMIT"), partial(end, "ROLLBACK"))
+
+
+def _begin_mysql_write(connection: Connection) -> Transaction:
+    # MySQL has no per-transaction lock timeout, so set the session's and restore it afterwards.
+    # A timeout that the application chose is kept.
+    setting = "@@session.innodb_lock_wait_timeout"
+    connection.exec_driver_sql(
+        f"SET @fencepost_lock_wait = {setting}, {setting} = "
+        f"IF({setting} = {_MYSQL_DEFAULT_LOCK_WAIT}, {MYSQL_LOCK_WAIT_SECONDS}, {setting})"
+    )
+
+    def end(finish: Callable[[], None]) -> None:
+        finish()
+        if not connection.invalidated:
+            with contextlib.suppress(DBAPIError):  # The transaction's outcome is already known.
+                connection.exec_driver_sql(f"SET {setting} = @fencepost_lock_wait")
+
+    return Transaction(
+        connection, partial(end, connection.commit), partial(end, connection.rollback)
+    )
+
+
+def is_autocommit(connection: Connection) -> bool:
+    """Return whether the connection commits each statement separately."""
     level = connection.get_execution_options().get("isolation_level")
     level = level or getattr(connection.dialect, "_on_connect_isolation_level", None)
     if level != "AUTOCOMMIT":
@@ -136,68 +165,17 @@ def commits_each(connection: Connection) -> bool:
 
 
 def wait_timeout() -> ColumnElement[str]:
-    """On PostgreSQL: bounds the waits for locks of this transaction, unless the engine does."""
-    set_already = func.current_setting("lock_timeout")
-    wait = case((set_already == "0", LOCK_WAIT), else_=set_already)
-    return func.set_config("lock_timeout", wait, True)
+    """Return a PostgreSQL expression that sets ``lock_timeout`` for this transaction if it is unset."""
+    current = func.current_setting("lock_timeout")
+    return func.set_config("lock_timeout", case((current == "0", LOCK_WAIT), else_=current), True)
 
 
-def state_of(error: DBAPIError) -> str:
-    """The error's SQLSTATE; '' where there is none. psycopg2 and pg8000 have other names for it."""
-    told = error.orig
-    state = getattr(told, "sqlstate", None) or getattr(told, "pgcode", None)
-    if not state and told is not None and told.args and isinstance(told.args[0], dict):
-        state = told.args[0].get("C")
-    return state or ""
-
-
-def undone(error: DBAPIError) -> bool:
-    """Whether this answer to COMMIT says for sure that nothing was applied."""
-    if isinstance(error, IntegrityError | DataError):
-        return True  # a deferred constraint
-    if getattr(error.orig, "sqlite_errorcode", 0) in _NOT_COMMITTED:
-        return True
-    state = state_of(error)
-    return bool(state) and not state.startswith(_OPEN)
-
-
-def passing(error: DBAPIError) -> bool:
-    """Whether the same transaction may well succeed at once: it was a victim of somebody else's.
-
-    A connection that was lost before COMMIT counts: a pool hands out connections that died idle.
-    """
-    return error.connection_invalidated or state_of(error) in _SERIALIZATION
-
-
-def of_the_driver(error: Exception) -> bool:
-    """Whether asyncpg could not connect: only there SQLAlchemy leaves its errors as they are."""
-    return isinstance(error, OSError) or type(error).__module__.startswith("asyncpg.")
-
-
-def of_the_row(error: DBAPIError) -> bool:
-    """Whether a row is what the database objects to, so that other rows may pass."""
-    if isinstance(error, IntegrityError | DataError) or state_of(error) in _OF_THE_ROW:
-        return True
-    # A policy's WITH CHECK has the same code as a table that we may not write at all.
-    return state_of(error) == "42501" and "row-level security" in str(error.orig)
-
-
-def refuse_without_tables(error: DBAPIError) -> None:
-    """Tell what to do where a table of fencepost's is not there.
-
-    Raises:
-        Refused: It is not.
-    """
-    words = str(error.orig)
-    if "fencepost_" in words and ("no such table" in words or state_of(error) == "42P01"):
-        raise Refused(
-            "this database lacks tables of fencepost's own: call create_tables() once, of the store, gate, guards "
-            "or outbox that uses them (a SQLite in memory is another one in each thread: take a file). "
-            f"Nothing was applied: {error.orig}"
-        ) from error
-
-
-def check_at_once(connection: Connection) -> None:
-    """Let deferred constraints of this transaction object now, and not at COMMIT."""
+def check_deferred_constraints(connection: Connection) -> None:
+    """Check the transaction's deferred constraints now instead of at COMMIT."""
     if connection.dialect.name == "postgresql":
         connection.exec_driver_sql("SET CONSTRAINTS ALL IMMEDIATE")
+
+
+known = require_supported
+check_at_once = check_deferred_constraints
+of_the_row = failures.is_row_error

@@ -1,101 +1,93 @@
-"""The fence table: the newest fence of each scope, compared in the transaction that it guards.
+"""The fence table, which stores the epoch and the newest fencing token of each journal shard.
 
-A writer draws a fence where it reads what it will write, and raises the table's to it in the same
-transaction as the write. A writer that was paused meanwhile finds a greater one and writes nothing.
+A flusher obtains a token when it reads a batch and stores it here in the transaction that writes the
+batch. A flusher that was paused in between finds a higher token and writes nothing.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from pathlib import Path
+from typing import Final
 
-from sqlalchemy import (
-    BigInteger,
-    Column,
-    Connection,
-    Integer,
-    MetaData,
-    String,
-    Table,
-    select,
-    update,
-)
+from sqlalchemy import BigInteger, Column, Connection, Integer, MetaData, Table, select, update
 
 from fencepost.errors import ConfigMismatch
-from fencepost.sql.dialects import insert_into
+from fencepost.sql.dialects import insert_ignoring as insert_ignoring
+from fencepost.sql.dialects import is_mysql, read_latest
+from fencepost.sql.dialects import upsert as upsert
+from fencepost.sql.migrations import Schema
+from fencepost.sql.types import exact_string
 
 metadata = MetaData()
 
 fences = Table(
     "fencepost_fence",
     metadata,
-    Column("scope", String(255), primary_key=True),
-    Column("epoch", BigInteger, nullable=False),  # raised when the server's data was lost
-    Column("fence", BigInteger, nullable=False),  # the newest writer of this epoch
+    Column("scope", exact_string(255), primary_key=True),
+    Column("epoch", BigInteger, nullable=False),  # increases when Redis has lost its data
+    Column("fence", BigInteger, nullable=False),  # the newest fencing token in this epoch
     Column("shards", Integer, nullable=False),
 )
 
-
-def insert_ignoring(connection: Connection, table: Table) -> Any:
-    """``INSERT … ON CONFLICT DO NOTHING`` in the connection's dialect."""
-    return insert_into(connection, table).on_conflict_do_nothing()
-
-
-def upsert(connection: Connection, table: Table, keys: list[str], values: list[str]) -> Any:
-    """``INSERT … ON CONFLICT (keys) DO UPDATE`` of some columns."""
-    statement = insert_into(connection, table)
-    return statement.on_conflict_do_update(
-        index_elements=keys, set_={name: statement.excluded[name] for name in values}
-    )
+SCHEMA: Final = Schema("fence", [fences], Path(__file__).parent / "revisions" / "fence")
 
 
 def epoch_of(connection: Connection, scope: str) -> int | None:
-    """A scope's epoch; None if it was never opened."""
+    """Return the scope's epoch, or None if the scope has no row."""
     return connection.execute(select(fences.c.epoch).where(fences.c.scope == scope)).scalar()
 
 
 def shards_of(connection: Connection, scope: str) -> int | None:
-    """How many shards a scope has; None if nobody has said it yet."""
+    """Return the scope's recorded number of shards, or None if the scope has no row."""
     return connection.execute(select(fences.c.shards).where(fences.c.scope == scope)).scalar()
 
 
 def agree_on_shards(connection: Connection, scope: str, shards: int) -> None:
-    """Write how many shards a scope has, once.
+    """Record the scope's number of shards on first use, and verify it afterwards.
 
     Raises:
-        ConfigMismatch: It has another number.
+        ConfigMismatch: A different number is recorded.
     """
-    found = shards_of(connection, scope)
-    if found is None:
+    recorded = shards_of(connection, scope)
+    if recorded is None:
         row = {"scope": scope, "epoch": 0, "fence": 0, "shards": shards}
         connection.execute(insert_ignoring(connection, fences).values(row))
-        found = shards_of(connection, scope)
-    if found != shards:
+        recorded = shards_of(connection, scope)
+    if recorded != shards:
         raise ConfigMismatch(
-            f"{scope} was set up with {found} shards, this process has {shards}: an item would have two truths. "
-            f"Set shards={found}"
+            f"{scope} was set up with {recorded} shards, but this process uses {shards}, which "
+            f"would store an item in two shards. Set shards={recorded}"
         )
 
 
 def raise_epoch(connection: Connection, scope: str, seen: int, epoch: int) -> bool:
-    """Set a scope's epoch and start its fences anew, if its epoch still is ``seen`` (0: never opened)."""
+    """Set the epoch and reset the fencing token if the epoch is still ``seen`` (0 for a new scope)."""
     row = {"scope": scope, "epoch": 0, "fence": 0, "shards": 0}
     connection.execute(insert_ignoring(connection, fences).values(row))
-    raised = connection.execute(
+    result = connection.execute(
         update(fences)
         .where(fences.c.scope == scope, fences.c.epoch == seen)
         .values(epoch=epoch, fence=0)
     )
-    return raised.rowcount == 1
+    return result.rowcount == 1
 
 
 def advance(connection: Connection, scope: str, epoch: int, fence: int) -> str:
-    """Raise a scope's fence; '' if that was allowed, else what stands higher: ``epoch`` or ``fence``."""
-    moved = connection.execute(
+    """Store a fencing token and lock the scope's row until the transaction ends.
+
+    Returns:
+        An empty string on success. Otherwise ``"epoch"`` or ``"fence"``, whichever is outdated.
+    """
+    result = connection.execute(
         update(fences)
-        # Not '<': a COMMIT whose reply was lost is repeated with the same fence.
+        # An equal token passes, because a COMMIT whose reply was lost is repeated with it.
         .where(fences.c.scope == scope, fences.c.epoch == epoch, fences.c.fence <= fence)
         .values(fence=fence)
     )
-    if moved.rowcount == 1:
+    if result.rowcount == 1:
         return ""
-    return "fence" if epoch_of(connection, scope) == epoch else "epoch"
+    stored = read_latest(connection, select(fences).where(fences.c.scope == scope)).first()
+    if stored is None or stored.epoch != epoch:
+        return "epoch"
+    # Without the FOUND_ROWS client flag, MySQL does not count a row that already had the value.
+    return "" if is_mysql(connection.dialect) and stored.fence == fence else "fence"

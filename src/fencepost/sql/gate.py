@@ -1,145 +1,163 @@
-"""A gate for values that are written behind: compared and raised in the transaction that saves them.
+"""The fencing check for write-behind, made in the transaction that saves a batch.
+
+::
 
     gate = SqlGate(engine)
-    writes = products.behind(save_many, gate=gate)
 
     def save_many(batch):
         with engine.begin() as connection:
-            for one in gate.admit(connection, batch):
+            for entry in gate.admit(connection, batch):
                 connection.execute(...)
 
-``admit`` raises the fence of the batch's scope, or refuses the batch (``Superseded``): then a newer
-flusher has been here, and the transaction must roll back, as it does by the exception. It gives the
-entries that are newer than what was saved: a journal that a failover brought back holds some that
-are not. Beside the application's tables stand two: ``fencepost_fence``, a row a shard, and
-``fencepost_saved``, a row for each key that was ever written.
+    writes = products.behind(save_many, gate=gate)
+
+``admit`` rejects the batch of a flusher that has been replaced. It also filters out entries that
+were already saved, which reappear when a failover restores an older journal. The gate uses one row
+per shard in ``fencepost_fence`` and one row per key ever written in ``fencepost_saved``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import BigInteger, Column, Connection, Engine, String, Table, select
+from sqlalchemy import BigInteger, Column, Connection, Engine, Table, select
 
 from fencepost._core.keys import shorten
 from fencepost.errors import Superseded
-from fencepost.sql import fence
-from fencepost.sql.transactions import create_tables, create_tables_async, transact, transact_async
+from fencepost.sql import dialects, fence, migrations
+from fencepost.sql.transactions import transact, transact_async
+from fencepost.sql.types import exact_string
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
     from fencepost.journal.protocol import ShardId
 
-_AT_ONCE: Final = 500
+_KEYS_PER_QUERY: Final = 500
 
 saved = Table(
     "fencepost_saved",
     fence.metadata,
-    Column("scope", String(255), primary_key=True),
-    Column("key", String(255), primary_key=True),
-    Column("version", BigInteger, nullable=False),  # the newest that was saved
+    Column("scope", exact_string(255), primary_key=True),
+    Column("key", exact_string(255), primary_key=True),
+    Column("version", BigInteger, nullable=False),  # the newest version that was saved
 )
+
+SCHEMA: Final = migrations.Schema("gate", [saved], Path(__file__).parent / "revisions" / "gate")
 
 
 def admit(connection: Connection, batch: Any) -> list[Any]:
-    """What of a batch is to be saved in this transaction; call it first, before anything is read.
+    """Return the entries of a batch that this transaction must save. Call it before any other query.
 
     Args:
-        connection: Of a transaction that the exception below rolls back. On PostgreSQL it must read
-            what is committed (READ COMMITTED, the default).
-        batch: As ``save_many`` was given it.
+        connection: The connection whose transaction saves the entries. On PostgreSQL, use the
+            default isolation level, READ COMMITTED.
+        batch: The batch that ``save_many`` received.
 
     Returns:
-        Its entries without those that were saved already, at their version or a newer one.
+        The entries, except those that were already saved at the same or a newer version.
 
     Raises:
-        Superseded: A newer flusher has been here, or the server has lost its data since.
+        Superseded: A newer flusher has written, or Redis has lost its data. Roll back.
     """
-    # The fence first: its row is locked from here on, so whoever else saves comes before or after.
-    refused = fence.advance(connection, batch.scope, batch.epoch, batch.fence)
-    if refused:
-        raise Superseded(f"{batch.scope} was saved at a newer {refused}; roll back", by=refused)
-    names = {shorten(one.key): one for one in batch.entries}
-    known = dict(_versions(connection, batch.scope, list(names)))
-    fresh = {name: one for name, one in names.items() if one.version > known.get(name, -1)}
+    # Advance the fence first. Its row lock serializes all transactions that save this shard.
+    outdated = fence.advance(connection, batch.scope, batch.epoch, batch.fence)
+    if outdated:
+        raise Superseded(f"{batch.scope} was saved at a newer {outdated}; roll back", by=outdated)
+    entries = {shorten(entry.key): entry for entry in batch.entries}
+    versions = dict(_saved_versions(connection, batch.scope, list(entries)))
+    fresh = {key: entry for key, entry in entries.items() if entry.version > versions.get(key, -1)}
     if fresh:
         rows = [
-            {"scope": batch.scope, "key": name, "version": one.version}
-            for name, one in fresh.items()
+            {"scope": batch.scope, "key": key, "version": entry.version}
+            for key, entry in fresh.items()
         ]
-        connection.execute(fence.upsert(connection, saved, ["scope", "key"], ["version"]), rows)
+        connection.execute(dialects.upsert(connection, saved, ["scope", "key"], ["version"]), rows)
     return list(fresh.values())
 
 
-def _versions(connection: Connection, scope: str, names: list[str]) -> Iterable[tuple[str, int]]:
-    for start in range(0, len(names), _AT_ONCE):
-        some = names[start : start + _AT_ONCE]
-        query = select(saved.c.key, saved.c.version)
-        rows = connection.execute(query.where(saved.c.scope == scope, saved.c.key.in_(some)))
-        yield from ((key, version) for key, version in rows)
+def _saved_versions(
+    connection: Connection, scope: str, keys: list[str]
+) -> Iterable[tuple[str, int]]:
+    if keys and dialects.is_mysql(connection.dialect):
+        # A locking read of a missing key locks the gap around it, and flushers of neighbouring
+        # shards then deadlock on their inserts. Upserting a placeholder locks only that row.
+        rows = [{"scope": scope, "key": key, "version": -1} for key in sorted(keys)]
+        connection.execute(dialects.insert_ignoring(connection, saved), rows)
+    query = select(saved.c.key, saved.c.version).where(saved.c.scope == scope)
+    for start in range(0, len(keys), _KEYS_PER_QUERY):
+        chunk = saved.c.key.in_(keys[start : start + _KEYS_PER_QUERY])
+        yield from dialects.read_latest(connection, query.where(chunk))
 
 
-def _scope(place: ShardId) -> str:
-    return f"{place.scope}/{place.shard}"
+def _scope(shard: ShardId) -> str:
+    return f"{shard.scope}/{shard.shard}"
 
 
-def _epoch(connection: Connection, place: ShardId) -> int:
-    fence.agree_on_shards(connection, place.scope, place.shards)
-    return fence.epoch_of(connection, _scope(place)) or 0
+def _epoch(shard: ShardId, connection: Connection) -> int:
+    fence.agree_on_shards(connection, shard.scope, shard.shards)
+    return fence.epoch_of(connection, _scope(shard)) or 0
 
 
-def _raise_epoch(connection: Connection, place: ShardId, seen: int, epoch: int) -> bool:
-    return fence.raise_epoch(connection, _scope(place), seen, epoch)
+def _raise_epoch(shard: ShardId, seen: int, epoch: int, connection: Connection) -> bool:
+    return fence.raise_epoch(connection, _scope(shard), seen, epoch)
 
 
 class SqlGate:
-    """The gate of a database with a sync engine."""
+    """The write-behind fencing check for a sync SQLAlchemy engine. Pass it as ``behind(gate=...)``."""
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
 
     def create_tables(self) -> None:
-        """Create fencepost's own tables where they are missing."""
-        create_tables(self.engine, fence.metadata)
+        """Create or upgrade the gate's tables. Every process may call this at start-up."""
+        migrations.upgrade(self.engine, fence.SCHEMA, SCHEMA)
 
     def epoch(self, place: ShardId) -> int:
-        """See ``fencepost.journal.protocol.Epochs``."""
-        return transact(self.engine, lambda one: _epoch(one, place), write=True)
+        """Return the shard's epoch, or 0 for a new shard. The journal calls this."""
+        return transact(self.engine, partial(_epoch, place), write=True)
 
     def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
-        """See ``fencepost.journal.protocol.Epochs``."""
-        return transact(self.engine, lambda one: _raise_epoch(one, place, seen, epoch), write=True)
+        """Set the shard's epoch if it is still ``seen``, and return whether it was set."""
+        return transact(self.engine, partial(_raise_epoch, place, seen, epoch), write=True)
 
     def admit(self, connection: Connection, batch: Any) -> list[Any]:
-        """See ``fencepost.sql.gate.admit``."""
+        """Return the batch's unsaved entries. Call this first in the transaction that saves them.
+
+        Raises:
+            Superseded: A newer flusher has written, or Redis has lost its data. Roll back.
+        """
         return admit(connection, batch)
 
 
 class AsyncSqlGate:
-    """The gate of a database with an async engine.
-
-    In a transaction: ``await connection.run_sync(gate.admit, batch)``.
-    """
+    """The write-behind fencing check for an async SQLAlchemy engine. Pass it as ``behind(gate=...)``."""
 
     def __init__(self, engine: AsyncEngine) -> None:
         self.engine = engine
 
     async def create_tables(self) -> None:
-        """Create fencepost's own tables where they are missing."""
-        await create_tables_async(self.engine, fence.metadata)
+        """Create or upgrade the gate's tables. Every process may call this at start-up."""
+        await migrations.upgrade_async(self.engine, fence.SCHEMA, SCHEMA)
 
     async def epoch(self, place: ShardId) -> int:
-        """See ``fencepost.journal.protocol.Epochs``."""
-        return await transact_async(self.engine, lambda one: _epoch(one, place), write=True)
+        """Return the shard's epoch, or 0 for a new shard. The journal calls this."""
+        return await transact_async(self.engine, partial(_epoch, place), write=True)
 
     async def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
-        """See ``fencepost.journal.protocol.Epochs``."""
-        return await transact_async(
-            self.engine, lambda one: _raise_epoch(one, place, seen, epoch), write=True
-        )
+        """Set the shard's epoch if it is still ``seen``, and return whether it was set."""
+        work = partial(_raise_epoch, place, seen, epoch)
+        return await transact_async(self.engine, work, write=True)
 
     def admit(self, connection: Connection, batch: Any) -> list[Any]:
-        """See ``fencepost.sql.gate.admit``."""
+        """Return the batch's unsaved entries. Call this first in the transaction that saves them.
+
+        Use it as ``await connection.run_sync(gate.admit, batch)``.
+
+        Raises:
+            Superseded: A newer flusher has written, or Redis has lost its data. Roll back.
+        """
         return admit(connection, batch)

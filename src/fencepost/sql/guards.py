@@ -1,21 +1,30 @@
-"""What makes a fence worth having in SQL: conditions and gates in your own transaction, and done-once.
+"""Fencing checks and idempotency keys for the application's own SQL transactions.
 
-connection.execute(
-    update(invoices)
-    .where(invoices.c.id == 42, fence_guard(invoices.c.fence, lease))
-    .values({invoices.c.state: "sent", **fence_values(invoices.c.fence, lease)})
-)                                            # 0 rows: somebody newer has been here
+Guard one row. The statement matches no row if a newer lock holder has written it::
 
-pass_gate(connection, "nightly", lease)      # or raise FenceRefused; any statements may follow
+    connection.execute(
+        update(invoices)
+        .where(invoices.c.id == 42, fence_guard(invoices.c.fence, lease))
+        .values({invoices.c.state: "sent", **fence_values(invoices.c.fence, lease)})
+    )
 
-if (done := once(connection, "charge:42")).first:
-    ...                                      # the effect, in the same transaction
+Guard a whole transaction. The call raises ``FenceRefused`` if a newer holder has passed::
+
+    pass_gate(connection, "nightly", lease)
+
+Apply an effect once, in the transaction that records its key::
+
+    if once(connection, "charge:42"):
+        ...
 """
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import (
@@ -25,9 +34,7 @@ from sqlalchemy import (
     Connection,
     DateTime,
     MetaData,
-    String,
     Table,
-    Text,
     and_,
     delete,
     func,
@@ -40,9 +47,8 @@ from sqlalchemy.exc import DBAPIError
 
 from fencepost._core.fenced import Fenced, refusal
 from fencepost.errors import Refused
-from fencepost.sql import dialects, transactions
-from fencepost.sql.dialects import insert_into
-from fencepost.sql.fence import insert_ignoring
+from fencepost.sql import dialects, failures, migrations
+from fencepost.sql.types import LONG_TEXT, exact_string
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -58,113 +64,107 @@ metadata: Final = MetaData()
 gates: Final = Table(
     "fencepost_gate",
     metadata,
-    Column("scope", String(255), primary_key=True),
+    Column("scope", exact_string(255), primary_key=True),
     Column("fence", BigInteger, nullable=False),
-    Column("token", String(64), nullable=False),
+    Column("token", exact_string(64), nullable=False),
 )
 
 done: Final = Table(
     "fencepost_done",
     metadata,
-    Column("key", String(255), primary_key=True),
-    Column("result", Text),
+    Column("key", exact_string(255), primary_key=True),
+    Column("result", LONG_TEXT),
     Column("at", DateTime(timezone=True), nullable=False, server_default=func.now(), index=True),
+)
+
+SCHEMA: Final = migrations.Schema(
+    "guards", [gates, done], Path(__file__).parent / "revisions" / "guards"
 )
 
 
 def create_tables(engine: Engine) -> None:
-    """Create the tables of ``pass_gate`` and ``once`` where they are missing."""
-    transactions.create_tables(engine, metadata)
+    """Create or upgrade the tables of ``pass_gate`` and ``once``. Every process may call this."""
+    migrations.upgrade(engine, SCHEMA)
 
 
 async def create_tables_async(engine: AsyncEngine) -> None:
-    """The same on an async engine."""
-    await transactions.create_tables_async(engine, metadata)
-
-
-# -- a condition for a row that knows its last fence
+    """Create or upgrade the tables of ``pass_gate`` and ``once`` on an async engine."""
+    await migrations.upgrade_async(engine, SCHEMA)
 
 
 def fence_guard(
     column: ColumnOf, lease: Fenced, token: ColumnOf | None = None
 ) -> ColumnElement[bool]:
-    """A condition for ``WHERE``: nobody newer has written this row.
+    """Return a WHERE condition that is false if a newer lock holder has written the row.
+
+    Store the lease's fencing token in the same statement, with ``fence_values``.
 
     Args:
-        column: Where the row keeps the fence of who wrote it last; NULL is nobody.
-        lease: Who writes.
-        token: Where it keeps who drew that fence. Without it equal fences pass: they differ for
-            two holders unless the server lost its data while its clock was behind.
-
-    Returns:
-        The condition; a statement with it changes no row if somebody newer was there. Write the
-        fence in the same statement: ``fence_values``.
+        column: A BIGINT column with the last writer's fencing token, or NULL before the first write.
+        lease: The writer's lease.
+        token: An optional column with the last writer's lease token. Without it, equal fencing
+            tokens pass. Two holders get equal fencing tokens only if Redis loses its data while
+            its clock is behind.
     """
     if token is None:
         return or_(column.is_(None), column <= lease.fence)
-    same = and_(column == lease.fence, token == lease.token)
-    return or_(column.is_(None), column < lease.fence, same)
+    same_holder = and_(column == lease.fence, token == lease.token)
+    return or_(column.is_(None), column < lease.fence, same_holder)
 
 
 def fence_values(column: ColumnOf, lease: Fenced, token: ColumnOf | None = None) -> dict[Any, Any]:
-    """What a guarded statement writes beside its own values."""
+    """Return the column values that a statement guarded by ``fence_guard`` must also write."""
     values: dict[Any, Any] = {column: lease.fence}
     if token is not None:
         values[token] = lease.token
     return values
 
 
-# -- a gate before anything
-
-
 def pass_gate(where: Session | Connection, scope: str, lease: Fenced) -> None:
-    """Let a holder pass if nobody newer has, in the caller's transaction; call it first.
+    """Check that no newer lock holder has passed this gate. Call it first in the transaction.
 
-    Whoever comes later waits for this transaction's end; whoever is older is refused from then on.
+    Other callers wait until the transaction ends. Once it commits, older holders are rejected.
 
     Args:
-        where: The session or connection whose transaction it guards.
-        scope: Which gate: one a resource, as a rule the lock's name.
-        lease: Who passes.
+        where: The session or connection whose transaction is guarded.
+        scope: The name of the protected resource, usually the lock's name. 1 to 255 characters.
+        lease: The caller's lease.
 
     Raises:
-        FenceRefused: Somebody newer has passed; roll back.
-        Refused: The scope has no name, or one of more than 255 characters; or ``create_tables`` was
-            never called.
+        FenceRefused: A newer holder has passed. Roll back.
+        Refused: The scope is invalid, or ``create_tables`` has not been called.
     """
     _check_key("scope", scope)
     connection = connection_of(where, gates)
-    statement = insert_into(connection, gates).values(
-        scope=scope, fence=lease.fence, token=lease.token
-    )
-    mine = statement.excluded
-    passed = execute(
-        connection,
-        statement.on_conflict_do_update(
-            index_elements=["scope"],
-            set_={"fence": mine.fence, "token": mine.token},
-            # Equal only for who drew it: a server that lost its data may draw one twice.
-            where=or_(
-                gates.c.fence < mine.fence,
-                and_(gates.c.fence == mine.fence, gates.c.token == mine.token),
-            ),
-        ).returning(gates.c.scope),
-    ).first()
-    if passed is None:
-        newer = connection.execute(select(gates.c.fence).where(gates.c.scope == scope)).scalar_one()
-        raise refusal(f"{scope!r}", newer)
-
-
-# -- done once
+    holder = {"fence": lease.fence, "token": lease.token}
+    allowed = fence_guard(gates.c.fence, lease, gates.c.token)
+    this_gate = gates.c.scope == scope
+    if dialects.is_mysql(connection.dialect):
+        # MySQL's upsert has no WHERE and an ambiguous row count. The insert locks the row even if
+        # it exists, and the read below decides.
+        execute(
+            connection, dialects.insert_ignoring(connection, gates).values(scope=scope, **holder)
+        )
+        connection.execute(update(gates).where(this_gate, allowed).values(holder))
+    else:
+        statement = dialects.insert_into(connection, gates).values(scope=scope, **holder)
+        statement = statement.on_conflict_do_update(
+            index_elements=["scope"], set_=holder, where=allowed
+        )
+        if execute(connection, statement.returning(gates.c.scope)).first() is not None:
+            return
+    stored = dialects.read_latest(connection, select(gates).where(this_gate)).one()
+    if (stored.fence, stored.token) != (lease.fence, lease.token):
+        raise refusal(f"{scope!r}", stored.fence)
 
 
 @dataclass(frozen=True, slots=True)
 class Once:
-    """What ``once`` found; true if it is to be done now, so ``if once(…):`` means what it says.
+    """The result of ``once``. It is truthy if the caller must apply the effect.
 
-    Args:
-        first: Nobody has done it: do it now, in this transaction.
-        result: What who did it has left, if anything.
+    Attributes:
+        first: Whether this transaction claimed the key.
+        result: The result that an earlier transaction stored with ``keep_result``, if any.
     """
 
     first: bool
@@ -175,90 +175,99 @@ class Once:
 
 
 def once(where: Session | Connection, key: str) -> Once:
-    """Claim a key of idempotency in the caller's transaction: it is done if that commits, else not.
+    """Claim an idempotency key. The claim commits or rolls back with the caller's transaction.
 
-    Of several that come at once, the others wait for the first one's end (PostgreSQL) or its lock
-    (SQLite), and then see what became of it.
+    Concurrent callers wait for the first transaction to end and then see its outcome.
 
     Args:
-        where: The session or connection whose transaction has the effect.
-        key: What is done: of a request, a message, an occurrence.
+        where: The session or connection whose transaction applies the effect.
+        key: Identifies the effect, such as a request or message id. 1 to 255 characters.
 
     Raises:
-        Refused: The key is empty, or longer than 255 characters.
+        Refused: The key is invalid, or ``create_tables`` has not been called.
     """
     _check_key("key", key)
     connection = connection_of(where, done)
-    claim = insert_ignoring(connection, done).values(key=key).returning(done.c.key)
-    claimed = execute(connection, claim).first()
-    if claimed is not None:
-        return Once(first=True)
-    result = connection.execute(select(done.c.result).where(done.c.key == key)).scalar_one_or_none()
-    return Once(first=False, result=result)
+    row: dict[str, Any] = {"key": key}
+    if dialects.is_mysql(connection.dialect):
+        row["at"] = func.utc_timestamp()  # The column's default uses the session's time zone.
+    with _explain_missing_tables():
+        if dialects.insert_if_absent(connection, done, row):
+            return Once(first=True)
+    query = select(done.c.result).where(done.c.key == key)
+    return Once(first=False, result=dialects.read_latest(connection, query).scalar_one_or_none())
 
 
 def keep_result(where: Session | Connection, key: str, result: str) -> None:
-    """Leave a result for who asks again, in the transaction that claimed the key.
+    """Store a result that later calls of ``once`` return. Use the transaction that claimed the key.
 
     Raises:
-        Refused: Nobody has claimed it; nothing was kept.
+        Refused: The key has not been claimed. Nothing was stored.
     """
-    claimed = update(done).where(done.c.key == key)
-    kept = connection_of(where, done).execute(claimed.values(result=result))
-    if not kept.rowcount:
-        raise Refused(f"the key {key!r} is not claimed: call once() first, in this transaction")
+    statement = update(done).where(done.c.key == key).values(result=result)
+    if not execute(connection_of(where, done), statement).rowcount:
+        raise Refused(f"the key {key!r} is not claimed; call once() first in this transaction")
 
 
 def forget_done(where: Session | Connection, before: datetime) -> int:
-    """Forget keys that were done before a time; from then on they could be done again.
+    """Delete idempotency keys claimed before a time, so that they can be claimed again.
+
+    Returns:
+        The number of deleted keys.
 
     Raises:
-        Refused: The time has no zone.
+        Refused: ``before`` has no time zone.
     """
     if before.utcoffset() is None:
-        raise Refused(f"{before!r} has no zone: the same digits are another moment elsewhere")
-    # In UTC, since SQLite compares the digits.
-    old = done.c.at < before.astimezone(UTC)
-    return int(connection_of(where, done).execute(delete(done).where(old)).rowcount)
+        raise Refused(f"before must have a time zone, got {before!r}")
+    expired = done.c.at < before.astimezone(UTC)  # SQLite and MySQL ignore the offset.
+    return int(execute(connection_of(where, done), delete(done).where(expired)).rowcount)
 
 
 def connection_of(where: Session | Connection, table: Table) -> Connection:
-    """The connection with the caller's transaction, in which a table of ours is written.
+    """Return the connection that writes ``table`` in the caller's transaction.
 
     Raises:
-        Refused: It is an async one, or no transaction.
+        Refused: ``where`` is async or in autocommit mode.
     """
     if not isinstance(where, Connection):
         from sqlalchemy.orm import Session, scoped_session
 
         if not isinstance(where, Session | scoped_session):
-            # An async one answers with a coroutine that nobody would await: nothing would be written.
+            # An async session would return a coroutine that is never awaited, and write nothing.
             raise Refused(
-                f"give the session or connection whose transaction it is, got {type(where).__name__}; with an "
-                "async one: await session.run_sync(outbox.add, welcome, 7), and likewise for the others"
+                f"expected a sync Session or Connection, got {type(where).__name__}; with an async "
+                "one, use run_sync, as in `await session.run_sync(once, key)`"
             )
-        where = where.connection(bind_arguments={"clause": insert(table)})  # it may have several
-    if dialects.commits_each(where):
+        # A session may be bound to several engines.
+        where = where.connection(bind_arguments={"clause": insert(table)})
+    if dialects.is_autocommit(where):
         raise Refused(
-            "there is no transaction: this connection commits each statement by itself "
-            '(isolation_level="AUTOCOMMIT"). Take an engine that does not'
+            'there is no transaction because this connection has isolation_level="AUTOCOMMIT"; '
+            "use a connection without that setting"
         )
     return where
 
 
 def execute(connection: Connection, statement: Any) -> Any:
-    """Run a statement on tables of our own in the application's transaction.
+    """Run a statement on fencepost's tables in the application's transaction.
 
     Raises:
         Refused: The tables are missing.
     """
-    try:
+    with _explain_missing_tables():
         return connection.execute(statement)
+
+
+@contextlib.contextmanager
+def _explain_missing_tables() -> Iterator[None]:
+    try:
+        yield
     except DBAPIError as error:
-        dialects.refuse_without_tables(error)
+        failures.raise_if_table_missing(error)
         raise
 
 
 def _check_key(name: str, key: object) -> None:
     if not isinstance(key, str) or not 1 <= len(key) <= 255:
-        raise Refused(f"a {name} is text of 1 to 255 characters, got {key!r}")
+        raise Refused(f"{name} must be a string of 1 to 255 characters, got {key!r}")

@@ -29,7 +29,7 @@ from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from fencepost._core.backoff import Backoff
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
-from fencepost.sql import dialects
+from fencepost.sql import dialects, engines, failures
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
@@ -46,14 +46,14 @@ def create_tables(engine: Engine, tables: MetaData) -> None:
     Raises:
         Refused: One is there as an older version made it, and holds rows.
     """
-    dialects.leave_alone(engine)
+    engines.prepare(engine)
     with engine.connect() as connection:
         _create(connection, tables)
 
 
 async def create_tables_async(engine: AsyncEngine, tables: MetaData) -> None:
     """The same on an async engine."""
-    dialects.leave_alone(engine)
+    engines.prepare(engine)
     async with engine.connect() as connection:
         await connection.run_sync(_create, tables)
 
@@ -110,7 +110,7 @@ def transact(engine: Engine, work: Work[T], *, write: bool) -> T:
     """
     tries = 0
     while True:
-        dialects.leave_alone(engine)
+        engines.prepare(engine)
         try:
             with engine.connect() as connection:
                 return _within(connection, work, write)
@@ -123,7 +123,7 @@ async def transact_async(engine: AsyncEngine, work: Work[T], *, write: bool) -> 
     """The same on an async engine."""
     tries = 0
     while True:
-        dialects.leave_alone(engine)
+        engines.prepare(engine)
         try:
             async with _connected(engine) as connection:
                 return await connection.run_sync(_within, work, write)
@@ -139,7 +139,7 @@ async def _connected(engine: AsyncEngine) -> AsyncIterator[AsyncConnection]:
         try:
             connection = await stack.enter_async_context(engine.connect())
         except Exception as error:
-            if dialects.of_the_driver(error):
+            if failures.is_unwrapped_connect_error(error):
                 raise Unavailable(
                     f"the database can't be reached, nothing was sent: {error}"
                 ) from error
@@ -161,7 +161,7 @@ def autocommit(engine: Engine, work: Work[T]) -> T:
     """
     tries = _Tries()
     while True:
-        dialects.leave_alone(engine)
+        engines.prepare(engine)
         try:
             with engine.connect() as connection:
                 tries.sent = True
@@ -174,7 +174,7 @@ async def autocommit_async(engine: AsyncEngine, work: Work[T]) -> T:
     """The same on an async engine."""
     tries = _Tries()
     while True:
-        dialects.leave_alone(engine)
+        engines.prepare(engine)
         try:
             async with _connected(engine) as connection:
                 tries.sent = True
@@ -206,7 +206,7 @@ class _Tries:
         self._count += 1
         if self.sent and isinstance(error, DBAPIError):
             # Who was told by the server knows; who was cut off does not.
-            self._unknown = self._unknown or not dialects.undone(error)
+            self._unknown = self._unknown or not failures.is_not_committed(error)
         self.sent = False
         try:
             return _pause(error, self._count)
@@ -229,7 +229,7 @@ def _within(connection: Connection, work: Work[T], write: bool) -> T:
     try:
         commit()
     except DBAPIError as error:
-        if dialects.undone(error):
+        if failures.is_not_committed(error):
             _undo(rollback)  # SQLite keeps what it could not commit, for another try
             raise
         raise OutcomeUnknown(
@@ -248,10 +248,10 @@ def _undo(rollback: Callable[[], object]) -> None:
 def _pause(error: DBAPIError | PoolTimeout, tries: int) -> float:
     """Seconds until the next try of a transaction that was undone; the error, if there is none."""
     if isinstance(error, DBAPIError):
-        if tries < _TRIES and dialects.passing(error):
+        if tries < _TRIES and failures.is_retryable(error):
             return _AGAIN.delay(tries, random.random())
-        if dialects.of_the_row(error):
+        if failures.is_row_error(error):
             raise error
-        dialects.refuse_without_tables(error)
+        failures.raise_if_table_missing(error)
     cause = getattr(error, "orig", None) or error
     raise Unavailable(f"the database did not do it, nothing was applied there: {cause}") from error

@@ -1,0 +1,130 @@
+"""Classify database errors: retryable, caused by one row, rolled back, or of unknown outcome.
+
+An error that the server reports before COMMIT, or in reply to it, means that nothing was committed.
+If the connection ends during COMMIT, the outcome is unknown.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Final
+
+from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
+
+from fencepost.errors import Refused
+
+# SQLSTATE codes and classes of PostgreSQL.
+_CONFLICT_STATES: Final = ("40001", "40P01")  # serialization failure, deadlock
+# Connection exception, shutdown, statement completion unknown, internal error, system error.
+_UNCERTAIN_STATES: Final = ("08", "57P", "40003", "XX", "58")
+_ROW_STATES: Final = ("P0001", "44000")  # RAISE in a trigger, CHECK OPTION of a view
+_INSUFFICIENT_PRIVILEGE: Final = "42501"
+_READ_ONLY_TRANSACTION: Final = "25006"
+_UNDEFINED_TABLE: Final = "42P01"
+_LOCK_NOT_AVAILABLE: Final = "55P03"
+
+# Error numbers of MySQL and MariaDB.
+MYSQL_DUPLICATE_KEY: Final = 1062
+_MYSQL_NO_SUCH_TABLE: Final = 1146
+_MYSQL_CONFLICTS: Final = (1020, 1213, 3101)  # row changed, deadlock, group replication conflict
+_MYSQL_LOCK_TIMEOUT: Final = 1205
+_MYSQL_TABLE_CHANGED: Final = 1412
+_MYSQL_DENIED: Final = (1044, 1142, 1290)  # on the database, on a table, read-only server
+# Wrong value, CHECK OPTION of a view, SIGNAL in a trigger, CHECK in MySQL, CHECK in MariaDB.
+_MYSQL_ROW_ERRORS: Final = (1292, 1369, 1644, 3819, 4025)
+
+
+def sqlstate(error: DBAPIError) -> str:
+    """Return the SQLSTATE of a PostgreSQL error, or an empty string."""
+    if mysql_code(error):
+        return ""  # MySQL reports most errors as HY000, so only its own numbers are useful.
+    cause = error.orig
+    state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
+    if not state and cause is not None and cause.args and isinstance(cause.args[0], dict):
+        state = cause.args[0].get("C")  # pg8000
+    return state or ""
+
+
+def mysql_code(error: DBAPIError) -> int:
+    """Return the number of a MySQL or MariaDB error, or 0."""
+    args = getattr(error.orig, "args", ())
+    return args[0] if args and isinstance(args[0], int) else 0
+
+
+def sqlite_code(error: DBAPIError) -> int:
+    """Return the primary result code of a SQLite error, or 0."""
+    return getattr(error.orig, "sqlite_errorcode", 0) & 0xFF
+
+
+def is_not_committed(error: DBAPIError) -> bool:
+    """Return whether this reply to COMMIT proves that nothing was applied."""
+    if isinstance(error, IntegrityError | DataError):
+        return True  # A deferred constraint failed.
+    if sqlite_code(error) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY):
+        return True
+    if mysql_code(error) in (*_MYSQL_CONFLICTS, _MYSQL_LOCK_TIMEOUT):
+        return True
+    state = sqlstate(error)
+    return bool(state) and not state.startswith(_UNCERTAIN_STATES)
+
+
+def is_retryable(error: DBAPIError) -> bool:
+    """Return whether the same transaction is likely to succeed if it is repeated immediately.
+
+    That includes a connection lost before COMMIT, because pools hand out connections that were
+    closed while idle.
+    """
+    return (
+        error.connection_invalidated
+        or sqlstate(error) in _CONFLICT_STATES
+        or mysql_code(error) in _MYSQL_CONFLICTS
+    )
+
+
+def is_unwrapped_connect_error(error: Exception) -> bool:
+    """Return whether this is a connection error of asyncpg, which SQLAlchemy does not wrap."""
+    return isinstance(error, OSError) or type(error).__module__.startswith("asyncpg.")
+
+
+def is_row_error(error: DBAPIError) -> bool:
+    """Return whether the database rejected a particular row, so that other rows may succeed."""
+    if isinstance(error, IntegrityError | DataError):
+        return True
+    if sqlstate(error) in _ROW_STATES or mysql_code(error) in _MYSQL_ROW_ERRORS:
+        return True
+    # A row-level security policy reports the same SQLSTATE as a missing table privilege.
+    return sqlstate(error) == _INSUFFICIENT_PRIVILEGE and "row-level security" in str(error.orig)
+
+
+def is_denied(error: DBAPIError) -> bool:
+    """Return whether the user lacks a privilege or the database is read-only."""
+    return (
+        sqlstate(error) in (_INSUFFICIENT_PRIVILEGE, _READ_ONLY_TRANSACTION)
+        or mysql_code(error) in _MYSQL_DENIED
+        or sqlite_code(error) == sqlite3.SQLITE_READONLY
+    )
+
+
+def raise_if_table_missing(error: DBAPIError) -> None:
+    """Raise ``Refused`` with instructions if the error is about a missing fencepost table."""
+    message = str(error.orig)
+    missing = (
+        "no such table" in message
+        or sqlstate(error) == _UNDEFINED_TABLE
+        or mysql_code(error) == _MYSQL_NO_SUCH_TABLE
+    )
+    if missing and "fencepost_" in message:
+        raise Refused(
+            "a fencepost table is missing, so nothing was applied; call create_tables() once or run "
+            "`fencepost db upgrade`. With SQLite, use a file, because each thread gets its own "
+            f"in-memory database. The database reported: {message}"
+        ) from error
+
+
+def is_locked(error: DBAPIError) -> bool:
+    """Return whether the statement gave up waiting for another connection's lock or DDL."""
+    return (
+        sqlite_code(error) == sqlite3.SQLITE_BUSY
+        or sqlstate(error) == _LOCK_NOT_AVAILABLE
+        or mysql_code(error) in (_MYSQL_LOCK_TIMEOUT, _MYSQL_TABLE_CHANGED)
+    )

@@ -1,0 +1,200 @@
+"""Apply pending revisions, or render them as a SQL script.
+
+Concurrent upgrades take turns on a database lock, and each one reads the versions again once it has
+the lock. The database releases the lock if its holder dies. On SQLite and PostgreSQL an upgrade is
+one transaction. On MySQL the next upgrade repeats the revision that was interrupted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+import logging
+import time
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from sqlalchemy import Connection, Engine, delete, func, select
+from sqlalchemy.exc import DBAPIError, InvalidRequestError
+
+from fencepost.errors import Refused, Unavailable
+from fencepost.sql import dialects, engines, failures
+from fencepost.sql.migrations.operations import Migration
+from fencepost.sql.migrations.schema import Schema, SchemaStatus, database_schema
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+log = logging.getLogger("fencepost.sql")
+
+LOCK_TIMEOUT = 300.0
+"""Seconds to wait for another upgrade, which may be building an index on a large table."""
+_POLL_INTERVAL: Final = 0.1
+_POSTGRES_LOCK_ID: Final = int.from_bytes(b"fencepst")
+# Lock names are global to a MySQL server and limited to 64 characters.
+_MYSQL_LOCK_NAME: Final = func.left(func.concat_ws(":", "fencepost", func.database()), 64)
+
+
+class _Busy(Exception):
+    """Another connection holds the upgrade lock."""
+
+
+def upgrade(engine: Engine, *schemas: Schema) -> None:
+    """Create the schemas' tables or upgrade them in place. Any number of processes may call this.
+
+    A database that is up to date is only read. If the user may not run DDL but every table and
+    column exists, a warning is logged and the database stays as it is.
+
+    Raises:
+        ConfigMismatch: A newer version of fencepost has upgraded the database. Nothing was changed.
+        Refused: The tables cannot be upgraded.
+        Unavailable: Another connection held the lock for ``LOCK_TIMEOUT`` seconds.
+        DBAPIError: The database is unreachable or rejected a statement.
+    """
+    for delay in _retry_delays():
+        engines.prepare(engine)
+        with engine.connect() as connection:
+            if _try_upgrade(connection, schemas):
+                return
+        time.sleep(delay)
+
+
+async def upgrade_async(engine: AsyncEngine, *schemas: Schema) -> None:
+    """Create or upgrade the schemas' tables on an async engine, with the errors of ``upgrade``."""
+    for delay in _retry_delays():
+        engines.prepare(engine)
+        async with engine.connect() as connection:
+            if await connection.run_sync(_try_upgrade, schemas):
+                return
+        await asyncio.sleep(delay)
+
+
+def upgrade_sql(engine: Engine, *schemas: Schema) -> str:
+    """Return the statements that ``upgrade`` would run now. The database is only read."""
+    output = io.StringIO()
+    with engine.connect() as connection:
+        for schema, status in _pending(connection, schemas):
+            output.write(f"-- Schema: {schema.name}\n")
+            _run_revisions(connection, schema, status, output)
+    script = output.getvalue()
+    if script and not dialects.is_mysql(engine.dialect):
+        return f"BEGIN;\n\n{script}COMMIT;\n"
+    return script
+
+
+def _retry_delays() -> Iterator[float]:
+    deadline = time.monotonic() + LOCK_TIMEOUT
+    yield _POLL_INTERVAL
+    log.info("Waiting for another connection's lock before upgrading the tables")
+    while time.monotonic() < deadline:
+        yield _POLL_INTERVAL
+    raise Unavailable(
+        f"the tables were not upgraded: another connection held the lock for {LOCK_TIMEOUT:g} s"
+    )
+
+
+def _pending(
+    connection: Connection, schemas: Sequence[Schema]
+) -> list[tuple[Schema, SchemaStatus]]:
+    dialects.require_supported(connection.dialect)
+    statuses = [(schema, schema.status(connection)) for schema in schemas]
+    for _, status in statuses:
+        status.reject_if_too_new()
+    return [(schema, status) for schema, status in statuses if not status.current]
+
+
+def _try_upgrade(connection: Connection, schemas: Sequence[Schema]) -> bool:
+    """Upgrade the schemas, or return False if another connection holds the lock."""
+    try:
+        if _pending(connection, schemas):
+            connection.rollback()
+            with _locked_transaction(connection):
+                for schema, status in _pending(connection, schemas):
+                    _apply(connection, schema, status)
+    except _Busy:
+        return False
+    except DBAPIError as error:
+        if failures.is_locked(error):
+            return False
+        if not failures.is_denied(error):
+            raise
+        connection.rollback()
+        if any(schema.missing(connection) for schema in schemas):
+            raise
+        log.warning(
+            "This database user may not upgrade fencepost's tables, so they are used as they are. "
+            "Run `fencepost db upgrade` as their owner, and grant SELECT on fencepost_version_*: %s",
+            error.orig,
+        )
+    return True
+
+
+@contextlib.contextmanager
+def _locked_transaction(connection: Connection) -> Iterator[None]:
+    transaction = dialects.begin(connection, write=True)  # On SQLite this takes the lock.
+    mysql = dialects.is_mysql(connection.dialect)
+    try:
+        if connection.dialect.name != "sqlite":
+            lock = (
+                func.get_lock(_MYSQL_LOCK_NAME, 0)
+                if mysql
+                else func.pg_try_advisory_xact_lock(_POSTGRES_LOCK_ID)
+            )
+            if not connection.scalar(select(lock)):
+                raise _Busy
+        yield
+        transaction.commit()
+    except BaseException:
+        with contextlib.suppress(DBAPIError, InvalidRequestError):
+            transaction.rollback()
+        raise
+    finally:
+        if mysql and not connection.invalidated:
+            connection.execute(select(func.release_lock(_MYSQL_LOCK_NAME)))
+
+
+def _apply(connection: Connection, schema: Schema, status: SchemaStatus) -> None:
+    _run_revisions(connection, schema, status)
+    if missing := schema.missing(connection):
+        raise Refused(
+            f"cannot upgrade the {schema.name} tables because they lack {', '.join(missing)}; "
+            "add the columns, or rename the table if fencepost did not create it"
+        )
+    if status.installed:
+        log.info("Upgraded the %s tables to revision %s", schema.name, status.head)
+
+
+def _run_revisions(
+    connection: Connection, schema: Schema, status: SchemaStatus, output: io.StringIO | None = None
+) -> None:
+    """Run the pending revisions, or write their statements to ``output``."""
+    # Alembic is slow to import, and most starts have nothing to upgrade.
+    try:
+        from alembic.operations import Operations
+        from alembic.runtime.migration import MigrationContext, MigrationStep
+        from alembic.script import ScriptDirectory
+    except ImportError as error:
+        raise Refused("creating tables requires Alembic; install the `sql` extra") from error
+
+    # If tables were dropped but the version table was not, replay the history to recreate them.
+    start = status.revision if status.installed and status.revision != status.head else None
+    scripts = ScriptDirectory(str(schema.folder), version_locations=[str(schema.folder)])
+    revisions = reversed(list(scripts.iterate_revisions("head", start)))
+    steps = [MigrationStep.upgrade_from_script(scripts.revision_map, rev) for rev in revisions]
+    options: dict[str, Any] = {
+        "fn": lambda *_: steps,
+        "version_table": schema.version_table.name,
+        "version_table_schema": database_schema(connection),
+    }
+    if output is not None:
+        options.update(as_sql=True, output_buffer=output, starting_rev=start, literal_binds=True)
+        options["transactional_ddl"] = False  # upgrade_sql wraps all schemas in one transaction.
+    context = MigrationContext.configure(connection, opts=options)
+    migration = Migration(Operations(context), connection)
+    if start is None and migration.has_table(schema.version_table.name):
+        if output is None:
+            connection.execute(delete(schema.version_table))
+        else:  # Alembic's script always creates the version table when it starts from nothing.
+            migration.op.drop_table(schema.version_table.name, schema=migration.schema)
+    context.run_migrations(migration=migration)

@@ -1,0 +1,169 @@
+"""Creating and upgrading tables on every supported database."""
+
+import asyncio
+import secrets
+import signal
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from sqlalchemy import create_engine, event, inspect
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from fencepost import ConfigMismatch, Refused, Unavailable
+from fencepost.sql import fence, gate, guards, migrations
+from fencepost.sql.migrations import runner
+from support.servers.databases import async_url
+
+SCHEMAS = (fence.SCHEMA, gate.SCHEMA, guards.SCHEMA)
+
+
+def run(engine, *statements):
+    with engine.begin() as connection:
+        for statement in statements:
+            connection.exec_driver_sql(statement)
+
+
+def is_current(engine, schemas=SCHEMAS):
+    with engine.connect() as connection:
+        return all(schema.status(connection).current for schema in schemas)
+
+
+def claim(engine, key):
+    with engine.begin() as connection:
+        return guards.once(connection, key).first
+
+
+def test_unversioned_tables_keep_their_rows(engine):
+    guards.metadata.create_all(engine)
+    assert claim(engine, "paid")
+    assert not is_current(engine, [guards.SCHEMA])
+    migrations.upgrade(engine, *SCHEMAS)
+    assert is_current(engine)
+    assert not claim(engine, "paid")
+    assert all(name.startswith("fencepost_") for name in inspect(engine).get_table_names())
+
+
+def test_dropped_table_is_created_again(engine):
+    guards.create_tables(engine)
+    guards.done.drop(engine)
+    guards.create_tables(engine)
+    assert claim(engine, "paid")
+
+
+def test_newer_revision_is_rejected_before_anything_changes(engine):
+    guards.create_tables(engine)
+    run(engine, "UPDATE fencepost_version_guards SET version_num = '9999'")
+    before = inspect(engine).get_table_names()
+    for upgrade in (migrations.upgrade, migrations.upgrade_sql):
+        with pytest.raises(ConfigMismatch, match="9999"):
+            upgrade(engine, *SCHEMAS)
+    assert inspect(engine).get_table_names() == before
+
+
+def test_unrelated_table_of_the_same_name_is_reported(engine):
+    run(engine, "CREATE TABLE fencepost_gate (scope VARCHAR(10))")
+    with pytest.raises(Refused, match=r"fencepost_gate\.fence"):
+        guards.create_tables(engine)
+
+
+def test_concurrent_threads_all_succeed(engine):
+    barrier = threading.Barrier(4)
+
+    def start(_):
+        barrier.wait(60)
+        migrations.upgrade(engine, *SCHEMAS)
+        return is_current(engine)
+
+    with ThreadPoolExecutor(4) as pool:
+        assert all(pool.map(start, range(4)))
+
+
+async def test_concurrent_tasks_all_succeed(engine, database_url):
+    async_engine = create_async_engine(async_url(database_url))
+    try:
+        await asyncio.gather(*(migrations.upgrade_async(async_engine, *SCHEMAS) for _ in range(4)))
+    finally:
+        await async_engine.dispose()
+    assert is_current(engine)
+
+
+def test_only_a_pending_upgrade_waits_for_the_lock(engine, monkeypatch):
+    monkeypatch.setattr(runner, "LOCK_TIMEOUT", 0)
+    if engine.name == "sqlite":
+        event.listen(engine, "connect", lambda driver, _: driver.execute("PRAGMA busy_timeout = 0"))
+    guards.create_tables(engine)
+    with engine.connect() as connection, runner._locked_transaction(connection):
+        guards.create_tables(engine)
+        with pytest.raises(Unavailable):
+            migrations.upgrade(engine, *SCHEMAS)
+    migrations.upgrade(engine, *SCHEMAS)
+    assert is_current(engine)
+
+
+KILLED_UPGRADE = """
+import os, signal, sys
+from sqlalchemy import create_engine, event
+from fencepost.sql import guards
+
+engine = create_engine(sys.argv[1])
+
+@event.listens_for(engine, "before_cursor_execute")
+def die(connection, cursor, statement, *_):
+    if "CREATE INDEX" in statement:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+guards.create_tables(engine)
+"""
+
+
+def test_killed_upgrade_is_completed_by_the_next(engine, database_url):
+    child = subprocess.run([sys.executable, "-c", KILLED_UPGRADE, database_url])
+    assert child.returncode == -signal.SIGKILL
+    # Only MySQL commits DDL before the transaction ends.
+    assert inspect(engine).has_table("fencepost_done") == (engine.name == "mysql")
+    guards.create_tables(engine)
+    assert is_current(engine, [guards.SCHEMA])
+    assert inspect(engine).has_index("fencepost_done", "ix_fencepost_done_at")
+
+
+def test_sql_script_changes_nothing_until_it_is_run(engine):
+    guards.gates.create(engine)
+    script = migrations.upgrade_sql(engine, *SCHEMAS)
+    assert inspect(engine).get_table_names() == ["fencepost_gate"]
+    run(engine.execution_options(isolation_level="AUTOCOMMIT"), *script.split(";")[:-1])
+    assert is_current(engine)
+    assert migrations.upgrade_sql(engine, *SCHEMAS) == ""
+
+
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+def test_each_translated_schema_has_its_own_version(engine):
+    for name in ("north", "south"):
+        run(engine, f"CREATE SCHEMA {name}")
+        tenant = engine.execution_options(schema_translate_map={None: name})
+        migrations.upgrade(tenant, *SCHEMAS)
+        assert is_current(tenant)
+        assert claim(tenant, "paid")
+    assert inspect(engine).get_table_names() == []
+
+
+@pytest.mark.parametrize("database_url", ["postgres", "mariadb"], indirect=True)
+def test_user_without_ddl_rights_can_use_complete_tables(engine, caplog):
+    guards.metadata.create_all(engine)
+    user = f"u{secrets.token_hex(4)}"
+    tables = "*" if engine.name == "mysql" else "ALL TABLES IN SCHEMA public"
+    run(engine, f"CREATE USER {user}", f"GRANT SELECT, INSERT ON {tables} TO {user}")
+    if engine.name == "postgresql":
+        run(engine, "REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+    restricted = create_engine(engine.url.set(username=user))
+    try:
+        guards.create_tables(restricted)
+        assert "fencepost db upgrade" in caplog.text
+        assert claim(restricted, "paid")
+        with pytest.raises(DBAPIError):
+            migrations.upgrade(restricted, gate.SCHEMA)
+    finally:
+        restricted.dispose()
