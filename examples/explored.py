@@ -1,7 +1,7 @@
-"""Three small protocols with a hole each, and the same without: ``fencepost explore examples/explored.py``.
+"""Three small protocols, each in a correct and a broken version.
 
-A scenario says who acts, what the world may do meanwhile and what must hold. The explorer runs the
-real scripts on a real server in every order and prints the shortest schedule that goes wrong.
+Run ``fencepost explore examples/explored.py``. The explorer executes the scripts on a real server
+in every interleaving and prints the shortest failing schedule for each broken version.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from fencepost import OutcomeUnknown
 from fencepost.port import Script, script
 from fencepost.testing import Cell, Faults, Scenario, SimPort, expiry
 
-# -- 1. cache-aside with a lease: does invalidating the value do?
+# 1. Cache-aside with a lease. Invalidation must revoke the lease as well as delete the value.
 
 KEYS = ("{k}:lease", "{k}:value")
 
-CLAIM = script("""-- claim: the value, or the right to load it
+CLAIM = script("""-- claim: return the cached value, or acquire the lease to load it
 -- KEYS lease, value
 -- ARGV token
 local value = redis.call('GET', KEYS[2])
@@ -25,7 +25,7 @@ if redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', 1000) then return {'WON'} end
 return {'WAIT'}
 """)
 
-PUBLISH = script("""-- publish: only who still holds the lease
+PUBLISH = script("""-- publish: store the value if the caller still holds the lease
 -- KEYS lease, value
 -- ARGV token, value
 if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 'REJECTED' end
@@ -34,7 +34,7 @@ redis.call('DEL', KEYS[1])
 return 'PUBLISHED'
 """)
 
-INVALIDATE = script("""-- invalidate: the value is out of date
+INVALIDATE = script("""-- invalidate: delete the value and revoke the lease
 -- KEYS lease, value
 redis.call('DEL', KEYS[1], KEYS[2])
 return 1
@@ -42,7 +42,7 @@ return 1
 
 
 def cache_aside(invalidate: Script[Any] = INVALIDATE) -> Scenario:
-    """Two readers, a writer, an expiry: no old value is left behind."""
+    """Two readers race with a writer and an expiry. No stale value may remain."""
     source = Cell(1)
 
     async def reader(io: SimPort) -> Any:
@@ -70,19 +70,19 @@ def cache_aside(invalidate: Script[Any] = INVALIDATE) -> Scenario:
 
 
 def cache_aside_that_keeps_the_lease() -> Scenario:
-    """The same, but a load that began before the write may still publish after it."""
+    """Broken: a load that started before the write can still publish after it."""
     return cache_aside(INVALIDATE.with_text("redis.call('DEL', KEYS[2]) return 1"))
 
 
-# -- 2. a counter whose reply is lost: is trying again harmless?
+# 2. A counter with lost replies. A retry is safe only if the request has an id.
 
-ADD = script("""-- add: count one more
+ADD = script("""-- add: increment the counter
 -- KEYS counter
 -- ARGV id
 return redis.call('INCR', KEYS[1])
 """)
 
-ADD_ONCE = script("""-- add_once: count one more, once an id
+ADD_ONCE = script("""-- add_once: increment the counter once per request id
 -- KEYS counter, seen
 -- ARGV id
 if redis.call('SADD', KEYS[2], ARGV[1]) == 0 then return redis.call('GET', KEYS[1]) end
@@ -91,7 +91,7 @@ return redis.call('INCR', KEYS[1])
 
 
 def counter(once: bool = True) -> Scenario:
-    """Two clients that try again after a lost reply: each counts once."""
+    """Two clients retry after lost replies. Each must be counted once."""
 
     async def client(io: SimPort) -> Any:
         attempt = io.token()
@@ -114,20 +114,20 @@ def counter(once: bool = True) -> Scenario:
 
 
 def counter_that_counts_twice() -> Scenario:
-    """The same without an id."""
+    """Broken: the script ignores the request id."""
     return counter(once=False)
 
 
-# -- 3. a lock without a TTL: what if its holder dies?
+# 3. A lock whose holder crashes. Only a TTL can release it.
 
-LOCK = script("""-- lock: take it if it is free
+LOCK = script("""-- lock: acquire the lock if it is free
 -- KEYS lock
 -- ARGV owner, ttl_ms
 if ARGV[2] == '0' then return redis.call('SETNX', KEYS[1], ARGV[1]) end
 return redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) and 1 or 0
 """)
 
-UNLOCK = script("""-- unlock: only by its owner
+UNLOCK = script("""-- unlock: release the lock if the caller owns it
 -- KEYS lock
 -- ARGV owner
 if redis.call('GET', KEYS[1]) == ARGV[1] then redis.call('DEL', KEYS[1]) end
@@ -136,7 +136,7 @@ return 1
 
 
 def lock(ttl_ms: int = 1000) -> Scenario:
-    """Two holders, one of whom may die at any step: whoever comes later gets the lock."""
+    """Two holders may crash at any step. The lock must eventually become free."""
 
     async def holder(io: SimPort) -> bool:
         owner = io.token()
@@ -146,17 +146,17 @@ def lock(ttl_ms: int = 1000) -> Scenario:
         await io.run(UNLOCK(("lock",), [owner]))
         return True
 
-    async def waits(io: SimPort) -> bool:
+    async def waiter(io: SimPort) -> bool:
         await io.until(lambda view: "lock" not in view.keys, "free")
         return True
 
     return Scenario(
-        actors={"a": holder, "b": holder, "c": waits},
+        actors={"a": holder, "b": holder, "c": waiter},
         crashes=frozenset(("a", "b")),
         environment={"x": expiry(2)},
     )
 
 
 def lock_for_ever() -> Scenario:
-    """The same without a TTL."""
+    """Broken: the lock has no TTL."""
     return lock(ttl_ms=0)

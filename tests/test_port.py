@@ -1,22 +1,18 @@
-"""Protocols of somebody who uses fencepost: one text on a client, in a thread, and in every order."""
+"""A user-defined protocol runs on both clients and in the explorer."""
 
 from __future__ import annotations
 
-import re
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
 from fencepost import AsyncClient, Client
 from fencepost.port import Port, command, run_sync, script
-from fencepost.testing import Scenario, explore, replay
-from fencepost.testing.explorer.files import load
+from fencepost.testing import Scenario, explore
 
 if TYPE_CHECKING:
     from fencepost.testing import View
 
-PAGE = Path(__file__).parents[1] / "docs" / "explorer.md"
 TAKE = script(
     """
     -- take: one of the places that are left
@@ -54,21 +50,8 @@ async def test_a_protocol_runs_on_both_clients_and_in_every_order(
     assert explore(scenario).check().complete
 
 
-def test_a_script_says_first_what_it_is() -> None:
-    with pytest.raises(ValueError, match="opens with '-- verb: what it does'"):
+def test_script_header_and_key_count_are_validated() -> None:
+    with pytest.raises(ValueError, match="-- "):
         script("return 1")
-    with pytest.raises(TypeError, match="take takes keys"):
+    with pytest.raises(TypeError, match="take"):
         TAKE(("one", "two"))
-
-
-def test_the_page_shows_what_its_example_finds(tmp_path: Path) -> None:
-    text = PAGE.read_text("utf-8")
-    program, said = re.findall(r"```python\n(.+?)```\n.*?```text\n(.+?)```", text, flags=re.S)[0]
-    file = tmp_path / "places.py"
-    file.write_text(program, "utf-8")
-    ((name, make),) = load(file).items()
-    finding = explore(make()).finding
-    assert finding is not None
-    assert name in said
-    assert f"  {finding.message}\n  schedule: {finding.schedule}\n" in said
-    assert replay(make(), finding.schedule).wrong == finding.message

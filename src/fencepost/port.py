@@ -1,22 +1,24 @@
-"""Protocols of your own: one text for a client, for threads, and for the explorer.
+"""Write your own Redis protocols so that they run on both clients and in the explorer.
 
-    TAKE = script('''-- take: one of the places that are left
-    -- KEYS   places
-    -- ->     left   -1 if there was none
+A port is the I/O interface that a protocol runs on. A protocol is an async function that awaits
+only its port and keeps its state in local variables::
+
+    RESERVE = script('''-- reserve: take one of the remaining seats
+    -- KEYS   seats
+    -- ->     left   -1 if the event is sold out
     local left = redis.call('DECR', KEYS[1])
     if left < 0 then redis.call('INCR', KEYS[1]) end
     return left
     ''')
 
-    async def take(io: Port, event: str) -> bool:
-        return await io.run(TAKE((f"places:{event}",))) >= 0
+    async def reserve(io: Port, event: str) -> bool:
+        return await io.run(RESERVE((f"seats:{event}",))) >= 0
 
-    await take(client.port, "42")                       # an AsyncClient
-    run_sync(take(client.port, "42"))                   # a Client
-    explore(Scenario(actors={"a": lambda io: take(io, "42"), …}))    # every order; see fencepost.testing
+    await reserve(client.port, "42")      # with an AsyncClient
+    run_sync(reserve(client.port, "42"))  # with a Client
+    explore(Scenario(actors={"a": lambda io: reserve(io, "42")}))  # in a test
 
-Such a function awaits nothing but its port, and keeps what it knows in its locals. ``Port`` lists
-what it may ask for, and what that raises.
+``Port`` lists the available operations and their errors.
 """
 
 from __future__ import annotations
@@ -34,30 +36,30 @@ __all__ = ["Call", "Cancelled", "Port", "Script", "command", "run_sync", "script
 def command(
     name: str, *words: Argument, resend: bool = False, parse: Callable[[Any], Any] = same
 ) -> Call[Any]:
-    """A command for ``io.run``: ``command("GET", key)``. In schedules it is called ``get``.
+    """Build a command for ``io.run``, such as ``command("GET", key)``.
 
     Args:
-        name: Which command.
-        *words: Its arguments.
-        resend: Sending it twice is harmless, so a lost reply may be repeated by the link. Else it
-            raises ``OutcomeUnknown``.
-        parse: Makes a value of the reply, which is ``bytes``, ``int``, a list, or None.
+        name: The Redis command. Schedules refer to the step by this name in lower case.
+        *words: The command's arguments.
+        resend: Whether the command is idempotent, so that the client may resend it after a lost
+            reply. Otherwise a lost reply raises ``OutcomeUnknown``.
+        parse: Converts the raw reply, which is ``bytes``, an ``int``, a list or None.
     """
     return Call(name.lower(), (name, *words), parse, resend=resend)
 
 
 def script(text: str, parse: Callable[[Any], Any] = same) -> Script[Any]:
-    """A Lua script: call it with its keys and arguments, and give the result to ``io.run``.
+    """Define a Lua script. Call it with keys and arguments, and pass the result to ``io.run``.
 
     Args:
-        text: The script. It opens with comments that say what it is: ``-- verb: what it does``,
-            then ``-- KEYS a, b`` and ``-- ARGV c, d…`` with a name for each (the last may repeat),
-            and ``-- resend: why`` if sending it twice is harmless. In schedules it is called by its
-            verb. It touches no key but its ``KEYS``.
-        parse: Makes a value of the reply.
+        text: The Lua source. Its header starts with ``-- name: description``, and schedules use
+            that name. The lines ``-- KEYS a, b`` and ``-- ARGV c, d…`` name the inputs, where ``…``
+            marks a repeated last input. Add ``-- resend: reason`` if the script is idempotent. The
+            script may access only its ``KEYS``.
+        parse: Converts the raw reply.
 
     Raises:
-        ValueError: It does not open so.
+        ValueError: The header is missing or malformed.
     """
     lines = text.strip().splitlines()
     plain = "\n".join(line.strip() if line.strip().startswith("--") else line for line in lines)

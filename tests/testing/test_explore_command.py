@@ -1,4 +1,4 @@
-"""``fencepost explore FILE``: what it finds it can replay, and its exit code says so."""
+"""Output, replay and exit codes of ``fencepost explore``."""
 
 from __future__ import annotations
 
@@ -80,33 +80,35 @@ def run(tmp_path: Path) -> Callable[..., Result]:
     return start
 
 
-def test_a_finding_is_replayed_from_its_report(run: Callable[..., Result]) -> None:
-    told = run()
-    assert told.exit_code == 1
-    assert "✓ one_step" in told.output
-    assert "✗ reads_then_writes" in told.output
-    schedule = re.search('--only reads_then_writes --replay "(.*)"', told.output)
+def test_finding_replays_from_printed_command(run: Callable[..., Result]) -> None:
+    result = run()
+    assert result.exit_code == 1
+    assert "✓ one_step" in result.output
+    assert "✗ reads_then_writes" in result.output
+    schedule = re.search('--only reads_then_writes --replay "(.*)"', result.output)
     assert schedule
     again = run("--only", "reads_then_writes", "--replay", schedule[1])
     assert again.exit_code == 1
     assert "n is 1" in again.output
     right = run("--only", "reads_then_writes", "--replay", "a.get a.set b.get b.set")
     assert right.exit_code == 0
-    assert "nothing is wrong" in right.output
+    assert "no violation" in right.output
 
 
-def test_a_clean_file_ends_with_0(run: Callable[..., Result]) -> None:
-    told = run("--only", "one_step", "--json")
-    assert told.exit_code == 0
-    report = json.loads(told.output)
+def test_exits_0_without_violation(run: Callable[..., Result]) -> None:
+    result = run("--only", "one_step", "--json")
+    assert result.exit_code == 0
+    report = json.loads(result.output)
     assert (report["wrong"], report["bounded_by"]) == ("", "")
     assert report["states"] > 3
 
 
-def test_schedules_from_scratch_find_it_too_and_replay_so(run: Callable[..., Result]) -> None:
-    told = run("--only", "reads_then_writes", "--search", "re-execution")
-    assert told.exit_code == 1
-    again = re.search('--only reads_then_writes --search re-execution --replay "(.*)"', told.output)
+def test_reexecution_finds_and_replays_violation(run: Callable[..., Result]) -> None:
+    result = run("--only", "reads_then_writes", "--search", "re-execution")
+    assert result.exit_code == 1
+    again = re.search(
+        '--only reads_then_writes --search re-execution --replay "(.*)"', result.output
+    )
     assert again
     live = run("--only", "reads_then_writes", "--search", "re-execution", "--replay", again[1])
     assert live.exit_code == 1
@@ -115,33 +117,33 @@ def test_schedules_from_scratch_find_it_too_and_replay_so(run: Callable[..., Res
     assert json.loads(every.output)["schedules"] == 2
 
 
-def test_what_only_re_execution_can_follow_is_said(tmp_path: Path) -> None:
+def test_spawning_scenario_suggests_reexecution(tmp_path: Path) -> None:
     require("valkey", find_binary("valkey") is not None)
     (tmp_path / "spawns.py").write_text(SPAWNS)
-    told = CliRunner().invoke(main, ["explore", str(tmp_path / "spawns.py")])
-    assert told.exit_code == 1
-    assert "spawns: a spawned a protocol" in told.output
-    assert "--search re-execution" in told.output
+    result = CliRunner().invoke(main, ["explore", str(tmp_path / "spawns.py")])
+    assert result.exit_code == 1
+    assert "spawns: a spawned a protocol" in result.output
+    assert "--search re-execution" in result.output
     whole = ["explore", str(tmp_path / "spawns.py"), "--search", "re-execution"]
     assert CliRunner().invoke(main, whole).exit_code == 0
 
 
-def test_few_preemptions_are_a_bound_and_said(run: Callable[..., Result]) -> None:
+def test_preemption_bound_is_reported(run: Callable[..., Result]) -> None:
     none = run("--only", "reads_then_writes", "--preemptions", "0")
     assert none.exit_code == 0, none.output
     assert "at most 0 preemptions" in none.output
     assert run("--only", "reads_then_writes", "--preemptions", "1").exit_code == 1
 
 
-def test_it_says_how_far_it_is_beside_the_report(
+def test_progress_goes_to_stderr(
     run: Callable[..., Result], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fencepost.cli.explore._LINE_EVERY", 0.0)
-    told = run("--only", "one_step", "--limit", "500")
+    monkeypatch.setattr("fencepost.cli.explore._LOG_INTERVAL", 0.0)
+    result = run("--only", "one_step", "--limit", "500")
     assert re.search(
-        r"one_step: graph, \d+ states, \d% of the bound, [\d,]+ transitions/s", told.stderr
+        r"one_step: graph, \d+ states, \d% of the bound, [\d,]+ transitions/s", result.stderr
     )
-    assert "of the bound" not in told.stdout
+    assert "of the bound" not in result.stdout
     assert run("--only", "one_step", "--json").stderr == ""
 
 
@@ -152,21 +154,21 @@ def test_scenarios_are_listed(run: Callable[..., Result]) -> None:
 @pytest.mark.parametrize(
     ("options", "complaint"),
     [
-        (("--only", "x"), "it has reads_then_writes, one_step"),
+        (("--only", "x"), "reads_then_writes, one_step"),
         (("--replay", "a.get"), "choose with --only"),
-        (("--only", "one_step", "--replay", "a.get"), "a.get does not fit"),
+        (("--only", "one_step", "--replay", "a.get"), "a.get cannot"),
     ],
 )
-def test_what_does_not_fit_is_said(
-    run: Callable[..., Result], options: tuple[str, ...], complaint: str
+def test_invalid_arguments_are_rejected(
+    run: Callable[..., Result], options: tuple[str, ...], expected: str
 ) -> None:
-    told = run(*options)
-    assert told.exit_code in (1, 2)
-    assert complaint in told.output
+    result = run(*options)
+    assert result.exit_code in (1, 2)
+    assert expected in result.output
 
 
 def test_a_file_without_scenarios_is_refused(tmp_path: Path) -> None:
     (tmp_path / "nothing.py").write_text("x = 1\n")
-    told = CliRunner().invoke(main, ["explore", str(tmp_path / "nothing.py")])
-    assert told.exit_code == 1
-    assert "holds no scenario" in told.output
+    result = CliRunner().invoke(main, ["explore", str(tmp_path / "nothing.py")])
+    assert result.exit_code == 1
+    assert "no scenario" in result.output

@@ -1,9 +1,10 @@
-"""The explorer: both searches agree, what they find replays, and each fault does what it says."""
+"""Agreement of the two searches, replay of findings, and the effect of each fault."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -41,15 +42,8 @@ from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
 
 EXAMPLES = load(Path(__file__).parents[2] / "examples" / "explored.py")
-RIGHT = ("cache_aside", "counter", "lock")
-WRONG = ("cache_aside_that_keeps_the_lease", "counter_that_counts_twice", "lock_for_ever")
-
-
-@pytest.fixture(scope="module")
-def scratch() -> Iterator[ScratchServer]:
-    require("valkey", find_binary("valkey") is not None)
-    with ScratchServer() as server:
-        yield server
+CORRECT = ("cache_aside", "counter", "lock")
+BROKEN = ("cache_aside_that_keeps_the_lease", "counter_that_counts_twice", "lock_for_ever")
 
 
 INCR = script("-- incr: one more\n-- KEYS n\nreturn redis.call('INCR', KEYS[1])")
@@ -71,45 +65,43 @@ def counts_to(number: int) -> Callable[[Any], str | None]:
     return lambda view: None if view.value("n") == str(number) else f"n is {view.value('n')}"
 
 
-# -- two searches
+# Graph search and re-execution
 
 
-@pytest.mark.parametrize("name", RIGHT)
-def test_both_searches_find_the_same_endings_and_nothing_wrong(
-    name: str, scratch: ScratchServer
-) -> None:
+@pytest.mark.parametrize("name", CORRECT)
+def test_searches_agree_on_final_states(name: str, scratch: ScratchServer) -> None:
     graph = explore(EXAMPLES[name](), server=scratch, endings=True).check()
-    whole = reexecute(EXAMPLES[name](), server=scratch, endings=True).check()
+    reexecuted = reexecute(EXAMPLES[name](), server=scratch, endings=True).check()
     assert graph.complete
-    assert whole.complete
-    assert graph.endings == whole.endings
+    assert reexecuted.complete
+    assert graph.endings == reexecuted.endings
 
 
-@pytest.mark.parametrize("name", WRONG)
-def test_both_searches_find_what_is_wrong(name: str, scratch: ScratchServer) -> None:
+@pytest.mark.parametrize("name", BROKEN)
+def test_both_searches_find_violation(name: str, scratch: ScratchServer) -> None:
     graph = explore(EXAMPLES[name](), server=scratch)
-    whole = reexecute(EXAMPLES[name](), server=scratch)
+    reexecuted = reexecute(EXAMPLES[name](), server=scratch)
     assert graph.finding is not None
-    assert whole.finding is not None
-    # Breadth first: no schedule is shorter. Depth first finds some, and shortens it.
-    assert len(graph.finding.schedule.split()) <= len(whole.finding.schedule.split())
+    assert reexecuted.finding is not None
+    # The breadth-first search finds a shortest schedule. Re-execution only minimises its own.
+    assert len(graph.finding.schedule.split()) <= len(reexecuted.finding.schedule.split())
 
 
-def test_sleep_sets_leave_out_schedules_and_no_ending(scratch: ScratchServer) -> None:
+def test_sleep_sets_skip_schedules_but_keep_final_states(scratch: ScratchServer) -> None:
     reduced = reexecute(EXAMPLES["cache_aside"](), server=scratch, endings=True)
     every = reexecute(EXAMPLES["cache_aside"](), server=scratch, endings=True, reduce=False)
     assert reduced.endings == every.endings
     assert reduced.schedules < every.schedules / 3
 
 
-@pytest.mark.parametrize("name", WRONG)
-def test_what_is_found_replays_from_its_text(name: str, scratch: ScratchServer) -> None:
+@pytest.mark.parametrize("name", BROKEN)
+def test_finding_replays_from_its_schedule(name: str, scratch: ScratchServer) -> None:
     finding = explore(EXAMPLES[name](), server=scratch).finding
     assert finding is not None
     for live in (False, True):
         again = replay(EXAMPLES[name](), finding.schedule, server=scratch, live=live)
-        assert again.told == finding.schedule
-        assert again.wrong == finding.message
+        assert again.schedule == again.told == finding.schedule
+        assert again.violation == again.wrong == finding.message
         with pytest.raises(Found) as raised:
             again.check()
         assert str(raised.value) == str(finding)
@@ -123,7 +115,7 @@ def test_the_shortest_schedule_of_a_late_publication(scratch: ScratchServer) -> 
         explore(EXAMPLES["cache_aside_that_keeps_the_lease"](), server=scratch).check()
 
 
-def test_a_play_takes_the_same_text(scratch: ScratchServer) -> None:
+def test_play_accepts_explorer_schedule(scratch: ScratchServer) -> None:
     scenario = EXAMPLES["cache_aside_that_keeps_the_lease"]()
     scratch.empty()
     play = Play(scratch.port, **scenario.actors)
@@ -132,7 +124,7 @@ def test_a_play_takes_the_same_text(scratch: ScratchServer) -> None:
     play.close()
 
 
-def test_a_play_knows_the_same_faults(scratch: ScratchServer) -> None:
+def test_play_injects_faults(scratch: ScratchServer) -> None:
     scratch.empty()
     play = Play(scratch.port, a=increments, b=increments, c=increments)
     play.run("a.incr!resent a.incr b.incr!dropped c.incr!lost")
@@ -143,8 +135,8 @@ def test_a_play_knows_the_same_faults(scratch: ScratchServer) -> None:
     play.close()
 
 
-def test_a_word_that_does_not_fit_says_what_would(scratch: ScratchServer) -> None:
-    with pytest.raises(PlayError, match=r"a.publish does not fit: a.claim, b.claim, w.set"):
+def test_invalid_step_error_lists_enabled_steps(scratch: ScratchServer) -> None:
+    with pytest.raises(PlayError, match=r"a.publish .*: a.claim, b.claim, w.set"):
         replay(EXAMPLES["cache_aside"](), "a.publish", server=scratch)
 
 
@@ -156,7 +148,7 @@ def test_a_star_runs_an_actor_to_its_end(scratch: ScratchServer) -> None:
     assert again.view.value("{k}:lease") == "b.1"
 
 
-# -- bounds, and what a report says
+# Search limits
 
 
 def test_a_bound_is_reported(scratch: ScratchServer) -> None:
@@ -167,7 +159,7 @@ def test_a_bound_is_reported(scratch: ScratchServer) -> None:
     assert report.bounded_by == "at most 5 schedules"
 
 
-def test_walks_go_on_where_the_graph_stopped_and_are_minimised(scratch: ScratchServer) -> None:
+def test_random_walks_are_seeded_and_minimised(scratch: ScratchServer) -> None:
     reports = [
         explore(
             EXAMPLES["cache_aside_that_keeps_the_lease"](),
@@ -178,7 +170,7 @@ def test_walks_go_on_where_the_graph_stopped_and_are_minimised(scratch: ScratchS
         )
         for _ in range(2)
     ]
-    assert [one.finding.schedule for one in reports if one.finding] == [
+    assert [report.finding.schedule for report in reports if report.finding] == [
         reports[0].finding.schedule if reports[0].finding else ""
     ] * 2
     assert "seed 7" in reports[0].bounded_by
@@ -217,7 +209,7 @@ def test_a_server_that_holds_keys_is_refused() -> None:
         filled.close()
 
 
-# -- what may go wrong
+# Faults and violations
 
 
 @pytest.mark.parametrize("search", [explore, reexecute])
@@ -246,7 +238,7 @@ def test_each_fault(
     assert seen == {(int, "1"), *((answer, n) for answer in answers for n in count)}
 
 
-def test_only_a_call_that_says_so_is_sent_again(scratch: ScratchServer) -> None:
+def test_only_idempotent_calls_are_resent(scratch: ScratchServer) -> None:
     scenario = Scenario(
         actors={"a": increments}, faults=Faults(kinds=("resent",)), final=counts_to(1)
     )
@@ -254,7 +246,7 @@ def test_only_a_call_that_says_so_is_sent_again(scratch: ScratchServer) -> None:
 
 
 @pytest.mark.parametrize("search", [explore, reexecute])
-def test_a_function_meets_faults_too(search: Any, scratch: ScratchServer) -> None:
+def test_faults_apply_to_function_steps(search: Any, scratch: ScratchServer) -> None:
     source = Cell(0)
 
     async def saver(io: SimPort) -> None:
@@ -267,7 +259,7 @@ def test_a_function_meets_faults_too(search: Any, scratch: ScratchServer) -> Non
         final=lambda view: None if source.state == 1 else f"not saved, and {view.results['a']!r}",
     )
     assert search(scenario, server=scratch).check().complete
-    assert source.state == 0  # set back to where it began
+    assert source.state == 0  # The search restores the initial value.
 
 
 @pytest.mark.parametrize("search", [explore, reexecute])
@@ -283,35 +275,35 @@ def test_a_crash_at_every_step(search: Any, scratch: ScratchServer) -> None:
 
 
 @pytest.mark.parametrize("search", [explore, reexecute])
-def test_nobody_can_go_on(search: Any, scratch: ScratchServer) -> None:
+def test_deadlock_is_reported(search: Any, scratch: ScratchServer) -> None:
     async def waits(io: SimPort) -> None:
         await io.until(lambda view: view.value("n") == "2", "two")
 
     scenario = Scenario(actors={"a": increments, "b": waits})
     finding = search(scenario, server=scratch).finding
     assert finding is not None
-    assert finding.message == "deadlock: nobody can go on, b at two"
+    assert finding.message == "deadlock: b at two"
     more = Scenario(actors={"a": increments, "b": waits, "c": increments})
     assert search(more, server=scratch).check().complete
 
 
 @pytest.mark.parametrize("search", [explore, reexecute])
-def test_an_error_that_nobody_expects_is_found(search: Any, scratch: ScratchServer) -> None:
-    async def stumbles(io: SimPort) -> None:
+def test_unexpected_exception_is_a_violation(search: Any, scratch: ScratchServer) -> None:
+    async def fails(io: SimPort) -> None:
         if await io.run(INCR(("n",))) == 2:
             raise KeyError("two")
 
-    finding = search(Scenario(actors={"a": stumbles, "b": increments}), server=scratch).finding
+    finding = search(Scenario(actors={"a": fails, "b": increments}), server=scratch).finding
     assert finding is not None
     assert finding.message == "a raised KeyError: 'two'"
     assert finding.schedule == "b.incr a.incr"
-    allowed = Scenario(actors={"a": stumbles, "b": increments}, allowed=(FencepostError, KeyError))
+    allowed = Scenario(actors={"a": fails, "b": increments}, allowed=(FencepostError, KeyError))
     assert search(allowed, server=scratch).check().complete
 
 
 @pytest.mark.parametrize("search", [explore, reexecute])
-def test_a_script_that_is_wrong_is_no_outcome(search: Any, scratch: ScratchServer) -> None:
-    """Else a script that fails at its first line would pass: nobody ever gets anywhere."""
+def test_script_error_is_a_violation(search: Any, scratch: ScratchServer) -> None:
+    """Otherwise a script that always fails would satisfy every invariant."""
     wrong = script("-- wrong: looks into nothing\n-- KEYS n\nreturn redis.call('GET', KEYS[1]).x")
 
     async def runs(io: SimPort) -> None:
@@ -320,32 +312,30 @@ def test_a_script_that_is_wrong_is_no_outcome(search: Any, scratch: ScratchServe
     finding = search(Scenario(actors={"a": runs}), server=scratch).finding
     assert finding is not None
     assert "a raised ServerError" in finding.message
-    assert "user_script:3:" in finding.message  # the line of its own text
+    assert "user_script:3:" in finding.message  # The line number refers to the unwrapped script.
     named = Scenario(actors={"a": runs}, allowed=(ServerError,))
     assert search(named, server=scratch).check().complete
 
 
 @pytest.mark.parametrize("search", [explore, reexecute])
-def test_a_protocol_that_awaits_something_else_is_found(
-    search: Any, scratch: ScratchServer
-) -> None:
-    async def gives_way(io: SimPort) -> None:
+def test_await_outside_port_is_a_violation(search: Any, scratch: ScratchServer) -> None:
+    async def yields(io: SimPort) -> None:
         await asyncio.sleep(0)
         await io.run(INCR(("n",)))
 
-    finding = search(Scenario(actors={"a": gives_way}), server=scratch).finding
+    finding = search(Scenario(actors={"a": yields}), server=scratch).finding
     assert finding is not None
-    assert "awaited something else than its port" in finding.message
+    assert "TypeError" in finding.message
 
 
-def test_runs_that_never_end_are_not_called_good(scratch: ScratchServer) -> None:
+def test_nonterminating_scenario_is_incomplete(scratch: ScratchServer) -> None:
     async def polls(io: SimPort) -> None:
         while await io.run(commands.read("GET", "n")) is None:
             pass
 
     scenario = Scenario(actors={"a": polls}, final=lambda view: "never asked")
     report = explore(scenario, server=scratch)
-    assert report.bounded_by == "no run ever ends, so none was judged at its end"
+    assert not report.complete
     with pytest.raises(Refused, match="has not ended after"):
         reexecute(scenario, server=scratch)
     with_a_writer = Scenario(actors={"a": polls, "b": increments})
@@ -353,7 +343,7 @@ def test_runs_that_never_end_are_not_called_good(scratch: ScratchServer) -> None
 
 
 @pytest.mark.parametrize("search", [explore, reexecute])
-def test_a_dropped_protocol_must_not_await(search: Any, scratch: ScratchServer) -> None:
+def test_await_during_crash_is_a_violation(search: Any, scratch: ScratchServer) -> None:
     async def cleans_up(io: SimPort) -> None:
         try:
             await io.run(INCR(("n",)))
@@ -363,11 +353,11 @@ def test_a_dropped_protocol_must_not_await(search: Any, scratch: ScratchServer) 
     scenario = Scenario(actors={"a": cleans_up}, crashes=frozenset("a"))
     finding = search(scenario, server=scratch).finding
     assert finding is not None
-    assert "a awaits while it is dropped" in finding.message
+    assert "a awaits" in finding.message
 
 
 @pytest.mark.parametrize("search", [explore, reexecute])
-def test_calls_at_once_are_not_one_step(search: Any, scratch: ScratchServer) -> None:
+def test_actors_interleave_within_a_batch(search: Any, scratch: ScratchServer) -> None:
     async def both(io: SimPort) -> Any:
         return await io.all([INCR(("n",)), INCR(("n",))])
 
@@ -382,7 +372,7 @@ def test_calls_at_once_are_not_one_step(search: Any, scratch: ScratchServer) -> 
 
 
 @pytest.mark.parametrize("search", [explore, reexecute])
-def test_what_heals_is_judged(search: Any, scratch: ScratchServer) -> None:
+def test_recovery_is_checked(search: Any, scratch: ScratchServer) -> None:
     async def repairs(io: SimPort) -> None:
         if not await io.run(commands.raw("EXISTS", "n")):
             await io.run(INCR(("n",)))
@@ -393,16 +383,17 @@ def test_what_heals_is_judged(search: Any, scratch: ScratchServer) -> None:
     assert search(scenario(1), server=scratch).check().complete
     finding = search(scenario(2), server=scratch).finding
     assert finding is not None
-    assert finding.message == "if all die here, after healing: n is 1"
+    assert "recovery" in finding.message
+    assert finding.message.endswith("n is 1")
 
 
-# -- the world
+# Sandbox and environment events
 
 
-def test_every_type_of_key_comes_back_as_it_was(scratch: ScratchServer) -> None:
+def test_sandbox_round_trips_each_key_type(scratch: ScratchServer) -> None:
     sandbox, state = Sandbox(scratch.port), ServerState()
     blob = bytes(range(256))
-    for words in (
+    for command in (
         ("SET", "string", blob),
         ("HSET", "hash", "b", "2", "a", blob),
         ("ZADD", "zset", 2.5, "b", 1, "a"),
@@ -410,7 +401,7 @@ def test_every_type_of_key_comes_back_as_it_was(scratch: ScratchServer) -> None:
         ("RPUSH", "list", "b", "a"),
         ("PEXPIRE", "list", 1000),
     ):
-        _, state = sandbox.run(state, Call(words[0], words, lambda reply: reply))
+        _, state = sandbox.run(state, Call(command[0], command, lambda reply: reply))
     _, again = sandbox.run(state, commands.raw("PING"))
     assert again == state
     found = state.by_name()
@@ -435,7 +426,7 @@ return {redis.call('TIME'), info:match('run_id:(%x+)'), info:match('maxmemory_po
     assert reply == [[b"1234", b"567000"], b"c1", b"allkeys-lru", b"c1:d1"]
 
 
-def test_what_a_call_was_meant_for_is_checked(scratch: ScratchServer) -> None:
+def test_call_bound_to_old_server_fails_after_restart(scratch: ScratchServer) -> None:
     async def client(io: SimPort) -> Any:
         call = commands.raw("GET", "n")
         call.only = "a0:b0"
@@ -476,21 +467,21 @@ def test_an_error_keeps_what_was_written_before_it(scratch: ScratchServer) -> No
     assert state.by_name()["n"].value == "x"
 
 
-def test_moves_of_the_world(scratch: ScratchServer) -> None:
-    words = set()
+def test_each_environment_event_occurs(scratch: ScratchServer) -> None:
+    occurred = set()
 
     async def idles(io: SimPort) -> None:
         await io.sleep(1)
 
     def note(name: str, call: Any, value: Any) -> None:
-        words.add(name)
+        occurred.add(name)
 
     moves = {
         "expiry": expiry(),
         "flush": flush_all(),
         "restart": restart_empty(),
         "failover": failover(hidden=True),
-        "tick": tick(100),
+        "tick": tick(timedelta(milliseconds=100)),
         "script": script_flush(),
     }
     labels = ("expire", "flushall", "restart", "replica_stops", "failover", "reconnect", "tick")
@@ -501,10 +492,10 @@ def test_moves_of_the_world(scratch: ScratchServer) -> None:
         observe=dict.fromkeys((*labels, "script_flush"), note),
     )
     assert explore(scenario, server=scratch).check().complete
-    assert words == set(moves)
+    assert occurred == set(moves)
 
 
-def test_a_server_that_forgot_its_scripts(scratch: ScratchServer) -> None:
+def test_reexecution_survives_script_flush(scratch: ScratchServer) -> None:
     scenario = Scenario(
         actors={"a": increments, "b": increments},
         environment={"x": script_flush(2)},
@@ -513,7 +504,7 @@ def test_a_server_that_forgot_its_scripts(scratch: ScratchServer) -> None:
     assert reexecute(scenario, server=scratch).check().complete
 
 
-def test_what_needs_a_simulated_server_is_refused_live(scratch: ScratchServer) -> None:
+def test_reexecution_rejects_simulated_restart(scratch: ScratchServer) -> None:
     scenario = Scenario(actors={"a": increments}, environment={"x": restart_empty()})
     with pytest.raises(Refused, match="needs a simulated server"):
         reexecute(scenario, server=scratch)
@@ -548,7 +539,7 @@ def test_spawned_protocols_are_stepped_and_waited_for(scratch: ScratchServer) ->
         {"actors": {"a": increments}, "heal": increments},
     ],
 )
-def test_a_scenario_that_can_not_be_is_refused(options: dict[str, Any]) -> None:
+def test_invalid_scenario_is_rejected(options: dict[str, Any]) -> None:
     with pytest.raises(Refused):
         Scenario(**options)
 

@@ -1,4 +1,4 @@
-"""The checker knows good histories from bad ones; small ones are compared with trying every order."""
+"""The linearizability checker, on known histories and against a brute-force search."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fencepost.testing.linearizability import UNKNOWN, History, Model, Timed, ch
 
 
 def register(state: int, request: tuple[str, int], answer: object) -> int | None:
-    """One number: ``put`` answers None, ``get`` what was put last."""
+    """Model an integer register, where ``get`` returns the value of the last ``put``."""
     verb, value = request
     if verb == "put":
         return value
@@ -69,35 +69,35 @@ def test_a_good_history_passes(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_a_bad_history_is_told_apart(name: str) -> None:
+def test_a_bad_history_is_rejected(name: str) -> None:
     why = check(BAD[name], REGISTER)
     assert why is not None
     assert "no order of the" in str(why)
 
 
-def test_a_recorded_call_that_never_ends_well_is_unknown() -> None:
+def test_failed_call_is_recorded_as_unknown() -> None:
     history = History()
     with pytest.raises(OSError, match="cut"), history.call("x", ("put", 1)):
         raise OSError("cut")
     with history.call("x", ("get", 0)) as call:
         call.answered(1)
-    assert [one.answer for one in history.calls] == [UNKNOWN, 1]
+    assert [recorded.answer for recorded in history.calls] == [UNKNOWN, 1]
     assert check(history.calls, REGISTER) is None
 
 
-def by_trying_all(calls: list[Timed]) -> bool:
-    """Whether some order of some choice of the unknown calls makes sense; the definition itself."""
+def brute_force(calls: list[Timed]) -> bool:
+    """Apply the definition directly: try every order with every subset of unknown calls."""
     known = [call for call in calls if call.answer is not UNKNOWN]
     unknown = [call for call in calls if call.answer is UNKNOWN]
     for size in range(len(unknown) + 1):
-        for some in itertools.combinations(unknown, size):
-            for order in itertools.permutations([*known, *some]):
-                if _keeps_time(order) and _makes_sense(order):
+        for subset in itertools.combinations(unknown, size):
+            for order in itertools.permutations([*known, *subset]):
+                if _respects_real_time(order) and _is_legal(order):
                     return True
     return False
 
 
-def _keeps_time(order: tuple[Timed, ...]) -> bool:
+def _respects_real_time(order: tuple[Timed, ...]) -> bool:
     return not any(
         later.answer is not UNKNOWN and later.ended < earlier.begun
         for at, earlier in enumerate(order)
@@ -105,7 +105,7 @@ def _keeps_time(order: tuple[Timed, ...]) -> bool:
     )
 
 
-def _makes_sense(order: tuple[Timed, ...]) -> bool:
+def _is_legal(order: tuple[Timed, ...]) -> bool:
     state: int | None = 0
     for call in order:
         state = register(state, call.request, call.answer)
@@ -132,7 +132,9 @@ def histories(draw: st.DrawFn) -> list[Timed]:
     return calls
 
 
-@settings(max_examples=300, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(
+    max_examples=300, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
+)
 @given(histories())
-def test_it_agrees_with_trying_every_order(calls: list[Timed]) -> None:
-    assert (check(calls, REGISTER) is None) == by_trying_all(calls)
+def test_checker_agrees_with_brute_force(calls: list[Timed]) -> None:
+    assert (check(calls, REGISTER) is None) == brute_force(calls)

@@ -1,4 +1,4 @@
-"""Rows under transactions: what the explorer finds over them, and that PostgreSQL does the same."""
+"""The transaction model, in the explorer and compared with PostgreSQL."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ from fencepost.testing.models.rows import (
 )
 from support.require import require
 from support.servers.postgres import PostgresProcess, has_postgres
-from support.servers.valkey import find_binary
 
 if TYPE_CHECKING:
     import psycopg
@@ -26,18 +25,8 @@ if TYPE_CHECKING:
 BOTH = (READ_COMMITTED, REPEATABLE_READ)
 
 
-@pytest.fixture(scope="module")
-def scratch() -> Iterator[ScratchServer]:
-    require("valkey", find_binary("valkey") is not None)
-    with ScratchServer() as server:
-        yield server
-
-
-# -- what is found over it
-
-
 def adding(locked: bool, isolation: str) -> Scenario:
-    """Two that read a number and write it back, one more."""
+    """Two transactions read a number and write it back incremented."""
     rows = Rows({"n": 0})
 
     async def adds(io: SimPort) -> bool:
@@ -80,7 +69,7 @@ def test_a_lost_update(
     assert report.finding is None or report.finding.message == "2 added, n is 1"
 
 
-def test_two_that_wait_for_each_other(scratch: ScratchServer) -> None:
+def test_opposite_lock_order_deadlocks(scratch: ScratchServer) -> None:
     rows = Rows({"x": 0, "y": 0})
 
     def takes(*order: str) -> Any:
@@ -95,12 +84,12 @@ def test_two_that_wait_for_each_other(scratch: ScratchServer) -> None:
     crossed = Scenario(actors={"a": takes("x", "y"), "b": takes("y", "x")}, cells=[rows])
     finding = explore(crossed, server=scratch).finding
     assert finding is not None
-    assert finding.message == "deadlock: nobody can go on, a at wait, b at wait"
+    assert finding.message == "deadlock: a at wait, b at wait"
     in_order = Scenario(actors={"a": takes("x", "y"), "b": takes("x", "y")}, cells=[rows])
     assert explore(in_order, server=scratch).check().complete
 
 
-# -- the same on PostgreSQL
+# Comparison with PostgreSQL
 
 Step = tuple[str, ...]
 PROGRAMS: dict[str, tuple[Sequence[Step], Sequence[Step]]] = {
@@ -119,8 +108,8 @@ PROGRAMS: dict[str, tuple[Sequence[Step], Sequence[Step]]] = {
 }
 
 
-class Real:
-    """The same verbs on a PostgreSQL, a connection each transaction; a statement that fails is undone alone."""
+class PostgresRows:
+    """The ``Rows`` interface on PostgreSQL. A savepoint isolates each failing statement."""
 
     def __init__(self, connections: dict[str, psycopg.Connection[Any]]) -> None:
         self._connections = connections
@@ -129,14 +118,14 @@ class Real:
         self._connections[name].execute(f"BEGIN ISOLATION LEVEL {isolation}")
 
     def read(self, name: str, key: str) -> Any:
-        return self._ask(name, "SELECT v FROM rows WHERE k = %s", key)
+        return self._query(name, "SELECT v FROM rows WHERE k = %s", key)
 
     def take(self, name: str, key: str) -> Any:
-        return self._ask(name, "SELECT v FROM rows WHERE k = %s FOR UPDATE NOWAIT", key)
+        return self._query(name, "SELECT v FROM rows WHERE k = %s FOR UPDATE NOWAIT", key)
 
     def write(self, name: str, key: str, value: str) -> None:
         self.take(name, key)
-        self._ask(name, "UPDATE rows SET v = %s WHERE k = %s RETURNING v", value, key)
+        self._query(name, "UPDATE rows SET v = %s WHERE k = %s RETURNING v", value, key)
 
     def commit(self, name: str) -> None:
         self._connections[name].execute("COMMIT")
@@ -144,13 +133,13 @@ class Real:
     def rollback(self, name: str) -> None:
         self._connections[name].execute("ROLLBACK")
 
-    def _ask(self, name: str, statement: str, *words: str) -> Any:
+    def _query(self, name: str, statement: str, *arguments: str) -> Any:
         import psycopg
 
         connection = self._connections[name]
         connection.execute("SAVEPOINT s")
         try:
-            found = connection.execute(statement, words).fetchone()
+            found = connection.execute(statement, arguments).fetchone()
         except psycopg.errors.LockNotAvailable as error:
             connection.execute("ROLLBACK TO s")
             raise RowLocked(str(error)) from None
@@ -176,50 +165,50 @@ def connections() -> Iterator[dict[str, Any]]:
         yield every
 
 
-def played(world: Any, isolations: Sequence[str], order: Sequence[str], which: str) -> list[Any]:
-    """What each statement of two programs answers in this order."""
-    left = dict(zip("ab", map(iter, PROGRAMS[which]), strict=True))
+def run_programs(
+    world: Any, isolations: Sequence[str], order: Sequence[str], case: str
+) -> list[Any]:
+    """Run two programs in the given order and return the result of each statement."""
+    left = dict(zip("ab", map(iter, PROGRAMS[case]), strict=True))
     for name, isolation in zip("ab", isolations, strict=True):
         world.begin(name, isolation)
     answers: list[Any] = []
     for name in order:
-        verb, *words = next(left[name])
+        verb, *arguments = next(left[name])
         try:
-            answers.append(getattr(world, verb)(name, *words))
+            answers.append(getattr(world, verb)(name, *arguments))
         except (RowLocked, NotSerializable) as error:
             answers.append(type(error).__name__)
     return answers
 
 
-def orders(which: str) -> list[tuple[str, ...]]:
-    names = "".join(
-        name * len(program) for name, program in zip("ab", PROGRAMS[which], strict=True)
-    )
+def orders(case: str) -> list[tuple[str, ...]]:
+    names = "".join(name * len(program) for name, program in zip("ab", PROGRAMS[case], strict=True))
     return sorted(set(itertools.permutations(names)))
 
 
 def on_postgres(
-    connections: dict[str, Any], isolations: Sequence[str], order: Sequence[str], which: str
+    connections: dict[str, Any], isolations: Sequence[str], order: Sequence[str], case: str
 ) -> tuple[list[Any], dict[str, str]]:
-    """What it answers, and what its rows are at the end."""
+    """Return the statement results and final rows from PostgreSQL."""
     connections["a"].execute("TRUNCATE rows")
     connections["a"].execute("INSERT INTO rows VALUES ('x', '0'), ('y', '0')")
-    answers = played(Real(connections), isolations, order, which)
+    answers = run_programs(PostgresRows(connections), isolations, order, case)
     return answers, dict(connections["a"].execute("SELECT k, v FROM rows").fetchall())
 
 
 @pytest.mark.parametrize("which", PROGRAMS)
 @pytest.mark.parametrize("isolations", list(itertools.product(BOTH, BOTH)), ids="+".join)
 def test_postgres_answers_the_same_in_every_order(
-    which: str, isolations: Sequence[str], connections: dict[str, Any]
+    case: str, isolations: Sequence[str], connections: dict[str, Any]
 ) -> None:
     seen = set()
-    for order in orders(which):
+    for order in orders(case):
         model = Rows({"x": "0", "y": "0"})
-        answers = played(model, isolations, order, which)
-        assert on_postgres(connections, isolations, order, which) == (answers, model.values), order
+        answers = run_programs(model, isolations, order, case)
+        assert on_postgres(connections, isolations, order, case) == (answers, model.values), order
         seen.add(tuple(answers))
-    assert len(seen) > 3  # the orders differ in what they answer
+    assert len(seen) > 3  # The order affects the results.
     assert any("RowLocked" in answers for answers in seen)
 
 
@@ -229,18 +218,17 @@ class NoLocks(Rows):
 
 
 class NoSnapshots(Rows):
-    def _looking(self, name: str) -> Any:
+    def _start_statement(self, name: str) -> Any:
         return dict(self.state.open)[name]
 
 
 @pytest.mark.parametrize("wrong", [NoLocks, NoSnapshots])
-def test_a_model_without_a_rule_answers_otherwise(
+def test_control_broken_model_differs_from_postgres(
     wrong: type[Rows], connections: dict[str, Any]
 ) -> None:
-    """The control: what is compared can differ."""
-    which, isolations = "read, then write", (REPEATABLE_READ, REPEATABLE_READ)
+    case, isolations = "read, then write", (REPEATABLE_READ, REPEATABLE_READ)
     assert any(
-        played(wrong({"x": "0", "y": "0"}), isolations, order, which)
-        != on_postgres(connections, isolations, order, which)[0]
-        for order in orders(which)
+        run_programs(wrong({"x": "0", "y": "0"}), isolations, order, case)
+        != on_postgres(connections, isolations, order, case)[0]
+        for order in orders(case)
     )

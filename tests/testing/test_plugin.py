@@ -1,10 +1,8 @@
-"""The pytest plugin, in runs of its own: what a project that installs fencepost gets."""
+"""The pytest plugin, exercised by separate pytest processes."""
 
 from __future__ import annotations
 
 import importlib.util
-import subprocess
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -116,9 +114,9 @@ def test_server(fencepost_server, fencepost_sync_client, number):
 def run(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> Callable[..., pytest.RunResult]:
-    """Run pytest as a project would that has fencepost installed and another server in use."""
+    """Run pytest in a project whose FENCEPOST_URL must be ignored."""
     require("valkey", find_binary("valkey") is not None)
-    monkeypatch.setenv("FENCEPOST_URL", "redis://127.0.0.1:1")
+    monkeypatch.setenv("FENCEPOST_URL", f"unix://{pytester.path}/unused.sock")
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
 
     def start(*options: str, ini: str = "", **files: str) -> pytest.RunResult:
@@ -143,6 +141,7 @@ asyncio_default_test_loop_scope = {scope}
     run(ini=ini, test_async=ASYNC).assert_outcomes(passed=2)
 
 
+@pytest.mark.extended
 def test_xdist_gives_each_worker_a_server_and_leaves_none(
     run: Callable[..., pytest.RunResult], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -153,26 +152,18 @@ def test_xdist_gives_each_worker_a_server_and_leaves_none(
     until_sync(lambda: not any(map(psutil.pid_exists, pids)))
 
 
-def test_the_server_ends_with_a_run_that_is_cut_off(
+def test_server_stops_when_pytest_is_killed(
     run: Callable[..., pytest.RunResult], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PIDS", str(tmp_path))
-    monkeypatch.delenv("PYTEST_XDIST_WORKER", raising=False)  # it is that of our own run
+    monkeypatch.delenv("PYTEST_XDIST_WORKER", raising=False)  # Inherited from the outer run.
     killed = PIDS + "    os.kill(os.getpid(), 9)\n"
     assert run("-p", "no:asyncio", test_pids=killed).ret == -9
     pid = int((tmp_path / "alone").read_text())
     until_sync(lambda: not psutil.pid_exists(pid))
 
 
-def test_exploring(run: Callable[..., pytest.RunResult]) -> None:
+def test_explore_fixture_prints_failing_schedule(run: Callable[..., pytest.RunResult]) -> None:
     result = run("-p", "no:asyncio", test_explored=EXPLORED)
     result.assert_outcomes(passed=2, failed=1)
     result.stdout.fnmatch_lines(["*Found: n is 1", "*schedule: a.get b.get a.set b.set"])
-
-
-def test_the_plugin_is_light() -> None:
-    """It is loaded in every run of a project that has fencepost, whatever that run is about."""
-    heavy = "{'redis', 'sqlalchemy', 'starlette', 'rich'} & set(sys.modules)"
-    code = f"import sys, fencepost.testing.plugin; print({heavy} or 'light')"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "light"

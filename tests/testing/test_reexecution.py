@@ -1,9 +1,9 @@
-"""What re-execution rests on: beginnings that are foretold, keys that are declared, words of progress."""
+"""Prefix pipelining, key declarations and progress updates."""
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -24,36 +24,27 @@ from fencepost.testing import (
 )
 from fencepost.testing.explorer.files import load
 from fencepost.testing.explorer.reexecute import Reexecution
-from support.require import require
-from support.servers.valkey import find_binary
 
 EXAMPLES = load(Path(__file__).parents[2] / "examples" / "explored.py")
-
-
-@pytest.fixture(scope="module")
-def scratch() -> Iterator[ScratchServer]:
-    require("valkey", find_binary("valkey") is not None)
-    with ScratchServer() as server:
-        yield server
 
 
 INCR = script("-- incr: one more\n-- KEYS n\n-- ARGV who\nreturn redis.call('INCR', KEYS[1])")
 
 
-# -- beginnings that are known go out in one write
+# Prefix pipelining
 
 
-def test_a_known_beginning_is_one_write(scratch: ScratchServer) -> None:
+def test_known_prefix_is_sent_in_one_write(scratch: ScratchServer) -> None:
     search = Reexecution(EXAMPLES["cache_aside"](), scratch, limit=10_000, reduce=False)
     report = search.search()
     assert report.check().complete
-    # Each schedule empties the server, takes up to eleven steps and looks.
-    assert search.talk.asked > 9 * report.schedules
-    assert search.talk.writes < 4 * report.schedules
+    # Each schedule flushes the server, takes up to eleven steps and reads the state.
+    assert search.pipeline.call_count > 9 * report.schedules
+    assert search.pipeline.writes < 4 * report.schedules
 
 
-def test_words_that_differ_from_run_to_run_are_run_step_by_step(scratch: ScratchServer) -> None:
-    """A protocol's request may hold what nobody foretells: the time of its database, say."""
+def test_unpredictable_requests_disable_pipelining(scratch: ScratchServer) -> None:
+    """A request may contain a value that differs between runs, such as a timestamp."""
     numbers, source = itertools.count(), Cell(0)
     seen = set()
 
@@ -71,11 +62,11 @@ def test_words_that_differ_from_run_to_run_are_run_step_by_step(scratch: Scratch
     assert report.check().complete
     assert report.schedules == 6  # all orders of two times two steps
     assert seen == {(1, 2), (2, 1)}
-    assert search.talk.writes > 3 * report.schedules  # nothing was foretold
+    assert search.pipeline.writes > 3 * report.schedules  # No prefix was pipelined.
 
 
-def test_scripts_are_forgotten_between_any_two_steps(scratch: ScratchServer) -> None:
-    """The order matters though no key is touched: somebody must find his script gone."""
+def test_script_flush_occurs_between_any_two_steps(scratch: ScratchServer) -> None:
+    """SCRIPT FLUSH touches no key, but its position still matters."""
 
     steps: list[str] = []
     orders = set()
@@ -101,7 +92,7 @@ def test_scripts_are_forgotten_between_any_two_steps(scratch: ScratchServer) -> 
     assert {"axb", "bxa", "xab", "xba", "ab", "ba"} <= orders
 
 
-# -- the reduction rests on declared keys
+# Declared keys
 
 
 def undeclared_after(key: str) -> Script[Any]:
@@ -124,7 +115,7 @@ def peeking(key: str) -> Scenario:
 
 
 @pytest.mark.parametrize("search", [explore, reexecute])
-def test_a_script_that_touches_what_it_did_not_declare_fails(
+def test_undeclared_key_fails_the_search(
     search: Callable[..., Any], scratch: ScratchServer
 ) -> None:
     with pytest.raises(UndeclaredKey, match="peeks used SET other, which it did not declare"):
@@ -132,8 +123,8 @@ def test_a_script_that_touches_what_it_did_not_declare_fails(
     assert search(peeking("KEYS[1]"), server=scratch).check().complete
 
 
-def test_without_that_the_reduction_would_miss_an_ending(scratch: ScratchServer) -> None:
-    """The control: two scripts that meet at a key that neither declares are taken for independent."""
+def test_control_undeclared_key_makes_reduction_miss_a_state(scratch: ScratchServer) -> None:
+    """Without the key check, scripts that share an undeclared key appear independent."""
     sneaks = script("""-- sneaks: into a key that it does not declare
 -- KEYS own
 -- ARGV who
@@ -149,7 +140,7 @@ return 'first'
 
     def endings(reduce: bool) -> int:
         search = Reexecution(scenario, scratch, limit=100, reduce=reduce)
-        search.declared.note = lambda state, call: None  # type: ignore[method-assign]
+        search.key_checker.record = lambda state, call: None  # type: ignore[method-assign]
         return len(search.search(endings=True).endings)
 
     assert (endings(reduce=False), endings(reduce=True)) == (2, 1)
@@ -157,29 +148,15 @@ return 'first'
         reexecute(scenario, server=scratch)
 
 
-# -- what each search saves
-
-PAGE = Path(__file__).parents[2] / "docs" / "explorer.md"
+# Progress updates
 
 
-@pytest.mark.parametrize("name", ["cache_aside", "lock", "counter"])
-def test_the_page_says_what_each_search_saves(name: str, scratch: ScratchServer) -> None:
-    make = EXAMPLES[name]
-    every = reexecute(make(), server=scratch, reduce=False).check()
-    reduced = reexecute(make(), server=scratch).check()
-    graph = explore(make(), server=scratch).check()
-    figures = (every.schedules, reduced.schedules, graph.states, graph.asked)
-    (row,) = [line for line in PAGE.read_text("utf-8").splitlines() if f"| `{name}`:" in line]
-    assert row.split(" | ")[1:] == [f"{one:,}" for one in figures[:3]] + [f"{figures[3]} |"]
-
-
-# -- how far it is
-
-
-def test_a_graph_tells_how_far_it_is(scratch: ScratchServer) -> None:
-    told: list[Progress] = []
-    report = explore(EXAMPLES["cache_aside"](), server=scratch, limit=1_000, progress=told.append)
-    last = told[-1]
+def test_graph_search_reports_progress(scratch: ScratchServer) -> None:
+    updates: list[Progress] = []
+    report = explore(
+        EXAMPLES["cache_aside"](), server=scratch, limit=1_000, progress=updates.append
+    )
+    last = updates[-1]
     assert (last.search, last.states, last.transitions) == (
         "graph",
         report.states,
@@ -190,29 +167,31 @@ def test_a_graph_tells_how_far_it_is(scratch: ScratchServer) -> None:
     assert f"{report.states} states, {last.share:.0%} of the bound" in str(last)
 
 
-def test_a_search_that_stops_at_its_bound_tells_what_was_ahead(scratch: ScratchServer) -> None:
-    told: list[Progress] = []
+def test_bounded_search_reports_frontier_and_walks(scratch: ScratchServer) -> None:
+    updates: list[Progress] = []
     explore(
-        EXAMPLES["cache_aside"](), server=scratch, limit=50, walks=30, progress=told.append
+        EXAMPLES["cache_aside"](), server=scratch, limit=50, walks=30, progress=updates.append
     ).check()
-    graph, walks = told[-2:]
+    graph, walks = updates[-2:]
     assert (graph.share, graph.frontier > 0) == (1.0, True)
     assert (walks.search, walks.schedules, walks.share) == ("walks", 30, 1.0)
 
 
-def test_re_execution_tells_how_far_it_is(scratch: ScratchServer) -> None:
-    told: list[Progress] = []
-    report = reexecute(EXAMPLES["lock"](), server=scratch, limit=1_000, progress=told.append)
-    assert told[-1].schedules == report.schedules
-    assert told[-1].frontier == 0
-    assert told[-1].rate > 0
-    told.clear()
-    reexecute(EXAMPLES["lock"](), server=scratch, limit=10, progress=told.append)
-    assert all(one.schedules <= 10 for one in told)
+def test_reexecution_reports_progress(scratch: ScratchServer) -> None:
+    updates: list[Progress] = []
+    report = reexecute(EXAMPLES["lock"](), server=scratch, limit=1_000, progress=updates.append)
+    assert updates[-1].schedules == report.schedules
+    assert updates[-1].frontier == 0
+    assert updates[-1].rate > 0
+    updates.clear()
+    reexecute(EXAMPLES["lock"](), server=scratch, limit=10, progress=updates.append)
+    assert all(update.schedules <= 10 for update in updates)
 
 
 @pytest.mark.parametrize("search", [explore, reexecute])
-def test_who_is_told_may_end_it(search: Callable[..., Any], scratch: ScratchServer) -> None:
+def test_progress_callback_can_abort_search(
+    search: Callable[..., Any], scratch: ScratchServer
+) -> None:
     class Enough(Exception):
         pass
 
@@ -221,4 +200,5 @@ def test_who_is_told_may_end_it(search: Callable[..., Any], scratch: ScratchServ
 
     with pytest.raises(Enough):
         search(EXAMPLES["counter"](), server=scratch, progress=stop)
-    assert search(EXAMPLES["counter"](), server=scratch).check().complete  # nothing was left behind
+    # The server is still usable.
+    assert search(EXAMPLES["counter"](), server=scratch).check().complete

@@ -1,4 +1,4 @@
-"""A scratch server ends with its process, however that one ends, and takes nobody's data."""
+"""A scratch server stops with its owner and never deletes existing data."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
 from support.until import until_sync
 
-HOLDS_ONE = """
+OWNER_PROGRAM = """
 import sys
 from fencepost.testing import ScratchServer
 server = ScratchServer()
@@ -28,7 +28,7 @@ def need_valkey() -> None:
     require("valkey", find_binary("valkey") is not None)
 
 
-def test_close_ends_it_and_removes_its_directory() -> None:
+def test_close_stops_server_and_removes_directory() -> None:
     need_valkey()
     with ScratchServer() as server:
         process, home = psutil.Process(server._process.pid), server._home
@@ -37,10 +37,10 @@ def test_close_ends_it_and_removes_its_directory() -> None:
     until_sync(lambda: not process.is_running() and not home.exists())
 
 
-def test_sigkill_of_its_process_ends_it_too() -> None:
+def test_server_stops_when_owner_is_killed() -> None:
     need_valkey()
     holder = subprocess.Popen(
-        [sys.executable, "-c", HOLDS_ONE],
+        [sys.executable, "-c", OWNER_PROGRAM],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -55,7 +55,7 @@ def test_sigkill_of_its_process_ends_it_too() -> None:
 
 @pytest.mark.parametrize("database", [0, 3])
 def test_server_with_keys_is_refused_and_keeps_them(database: int) -> None:
-    """In whichever database they are: what an exploration does is FLUSHALL."""
+    """Keys in any database count, because the explorer runs FLUSHALL."""
     need_valkey()
     with (
         ServerProcess("valkey") as server,

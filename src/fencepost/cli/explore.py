@@ -1,4 +1,4 @@
-"""``fencepost explore``: run the scenarios of a file in every order, or one schedule again."""
+"""``fencepost explore``: search the scenarios in a file, or replay one schedule."""
 
 from __future__ import annotations
 
@@ -17,40 +17,43 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from fencepost.testing import Progress, Report, Scenario, ScratchServer
-    from fencepost.testing.explorer.files import Maker
+    from fencepost.testing.explorer.files import ScenarioFactory
 
-_LINE_EVERY = 5.0  # seconds: for logs
+_LOG_INTERVAL = 5.0  # Seconds between progress lines when stderr is not a terminal.
 
 
 @click.command()
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option("--only", "names", multiple=True, help="Only this scenario; may be repeated.")
-@click.option("--replay", "schedule", help="Run one schedule instead, as a report prints it.")
+@click.option("--only", "names", multiple=True, help="Run only this scenario. May be repeated.")
+@click.option("--replay", "schedule", help="Run one schedule from a report instead of searching.")
 @click.option(
     "--limit",
     type=click.IntRange(1),
     default=400_000,
     show_default=True,
-    help="States (or schedules) at most, each.",
+    help="Maximum number of states or schedules per scenario.",
 )
 @click.option(
     "--search",
     type=click.Choice(["graph", "re-execution", "every-schedule"]),
     default="graph",
     show_default=True,
-    help="A graph of states; schedules from scratch, with sleep sets; or without.",
+    help="Search a state graph, or execute whole schedules with or without partial-order reduction.",
 )
 @click.option(
     "--preemptions",
     type=click.IntRange(0),
-    help="Only schedules that leave an actor which could go on so often, at most.",
+    help="Maximum number of switches away from a runnable actor per schedule.",
 )
 @click.option(
-    "--walks", type=click.IntRange(0), default=0, help="Random schedules where that was not enough."
+    "--walks",
+    type=click.IntRange(0),
+    default=0,
+    help="Random schedules to run after an incomplete search.",
 )
-@click.option("--seed", type=int, default=0, show_default=True, help="Of the random schedules.")
-@click.option("--list", "listing", is_flag=True, help="Only name the scenarios.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON object a line.")
+@click.option("--seed", type=int, default=0, show_default=True, help="Random seed for --walks.")
+@click.option("--list", "listing", is_flag=True, help="List the scenarios without running them.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per scenario.")
 def explore(
     file: Path,
     names: tuple[str, ...],
@@ -61,9 +64,9 @@ def explore(
     preemptions: int | None,
     **bounds: Any,
 ) -> None:
-    """Run the scenarios of FILE on a private server, in every order that matters.
+    """Run the scenarios in FILE in every interleaving, on a private server.
 
-    The exit code is 1 if something was found; its schedule is what --replay takes.
+    Exits 1 if a check fails, and prints the failing schedule for use with --replay.
     """
     chosen = _choose(file, names)
     if listing:
@@ -71,7 +74,7 @@ def explore(
         return
     if schedule is not None and len(chosen) > 1:
         raise click.UsageError(
-            f"--replay is for one scenario: choose with --only {', --only '.join(chosen)}"
+            f"--replay needs a single scenario; choose with --only {', --only '.join(chosen)}"
         )
     from rich.console import Console
 
@@ -86,11 +89,11 @@ def explore(
                     live = search != "graph"
                     found += _replay(console, name, make(), schedule, server, as_json, live)
                 else:
-                    run, scenario = _searching(search, bounds), make()
+                    run, scenario = _search_function(search, bounds), make()
                     if preemptions is not None:
                         scenario.preemptions = preemptions
                     found += _explore(console, file, name, scenario, run, server, as_json)
-    except NotImplementedError as error:  # what only re-execution can follow
+    except NotImplementedError as error:  # The scenario needs re-execution.
         raise click.ClickException(f"{name}: {error}: --search re-execution") from error
     except UndeclaredKey as error:
         raise click.ClickException(f"{name}: {error}") from error
@@ -100,19 +103,21 @@ def explore(
         raise SystemExit(1)
 
 
-def _choose(file: Path, names: tuple[str, ...]) -> dict[str, Maker]:
+def _choose(file: Path, names: tuple[str, ...]) -> dict[str, ScenarioFactory]:
     from fencepost.testing.explorer.files import load
 
     try:
-        there = load(file)
+        available = load(file)
     except (FencepostError, ImportError) as error:
         raise click.ClickException(f"{file}: {error}") from error
-    if unknown := [name for name in names if name not in there]:
-        raise click.ClickException(f"{file} has no {', '.join(unknown)}; it has {', '.join(there)}")
-    return {name: there[name] for name in names or there}
+    if unknown := [name for name in names if name not in available]:
+        raise click.ClickException(
+            f"unknown scenario {', '.join(unknown)}; {file} defines {', '.join(available)}"
+        )
+    return {name: available[name] for name in names or available}
 
 
-def _searching(search: str, bounds: dict[str, Any]) -> Callable[..., Report]:
+def _search_function(search: str, bounds: dict[str, Any]) -> Callable[..., Report]:
     from fencepost.testing import explore as graph
     from fencepost.testing import reexecute
 
@@ -130,8 +135,8 @@ def _explore(
     server: ScratchServer,
     as_json: bool,
 ) -> bool:
-    with _Told(name, quiet=as_json) as told:
-        report = run(scenario, server=server, progress=told)
+    with _ProgressDisplay(name, quiet=as_json) as display:
+        report = run(scenario, server=server, progress=display)
     if as_json:
         click.echo(json.dumps({"scenario": name, **_as_dict(report)}))
         return report.finding is not None
@@ -147,21 +152,21 @@ def _explore(
         console.print(f"  {report.finding}", markup=False)
         live = "--search re-execution " if report.search == "re-execution" else ""
         again = f'fencepost explore {file} --only {name} {live}--replay "{report.finding.schedule}"'
-        console.print(f"  again: {again}", markup=False)
+        console.print(f"  replay: {again}", markup=False)
     return report.finding is not None
 
 
-class _Told:
-    """Shows how far an exploration is: in place on a terminal, else a line now and then. On stderr."""
+class _ProgressDisplay:
+    """Shows progress on stderr, in place on a terminal and as periodic lines elsewhere."""
 
     def __init__(self, name: str, *, quiet: bool) -> None:
         from rich.console import Console
 
-        self._name, self._next = name, _LINE_EVERY
+        self._name, self._next = name, _LOG_INTERVAL
         self._console = Console(stderr=True, highlight=False, soft_wrap=True, quiet=quiet)
         self._status = self._console.status(f"{name} …")
 
-    def __enter__(self) -> _Told:
+    def __enter__(self) -> _ProgressDisplay:
         self._status.start()
         return self
 
@@ -169,12 +174,12 @@ class _Told:
         self._status.stop()
 
     def __call__(self, progress: Progress) -> None:
-        told = f"{self._name}: {progress.search}, {progress}"
+        line = f"{self._name}: {progress.search}, {progress}"
         if self._console.is_terminal:
-            self._status.update(told)
+            self._status.update(line)
         elif progress.seconds >= self._next:
-            self._next = progress.seconds + _LINE_EVERY
-            self._console.print(told, markup=False)
+            self._next = progress.seconds + _LOG_INTERVAL
+            self._console.print(line, markup=False)
 
 
 def _replay(
@@ -195,22 +200,22 @@ def _replay(
     results = {actor: repr(result) for actor, result in done.view.results.items()}
     keys = {key: repr(stored.value) for key, stored in done.view.keys.items()}
     if as_json:
-        told = {
+        document = {
             "scenario": name,
-            "told": done.told,
-            "wrong": done.wrong,
+            "told": done.schedule,
+            "wrong": done.violation,
             "results": results,
             "keys": keys,
         }
-        click.echo(json.dumps(told))
-        return bool(done.wrong)
-    sign = "[bold red]✗[/]" if done.wrong else "[bold green]✓[/]"
+        click.echo(json.dumps(document))
+        return bool(done.violation)
+    sign = "[bold red]✗[/]" if done.violation else "[bold green]✓[/]"
     console.print(f"{sign} [bold]{name}[/]", end="  ")
-    console.print(done.wrong or "nothing is wrong here", markup=False)
-    for title, what in (("told", {"": done.told}), ("results", results), ("server", keys)):
-        for key, text in what.items():
+    console.print(done.violation or "no violation", markup=False)
+    for title, section in (("steps", {"": done.schedule}), ("results", results), ("server", keys)):
+        for key, text in section.items():
             console.print(f"  {title:8}{key and key + ' '}{text}", markup=False)
-    return bool(done.wrong)
+    return bool(done.violation)
 
 
 def _as_dict(report: Report) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""A database for a test: a SQLite file as one would run it, but for the disk's own pace."""
+"""SQLite databases for tests, with WAL and foreign keys but without fsync."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from sqlalchemy import Engine, create_engine, event
 
 
 def open_sqlite(path: Path, busy: float = 10.0) -> Engine:
-    """An engine on a SQLite file, made if need be.
+    """Return an engine for a SQLite file.
 
     Args:
-        path: The file.
-        busy: Seconds that a transaction waits for another one.
+        path: The database file, which is created if necessary.
+        busy: Seconds that a transaction waits for a locked database.
     """
     engine = create_engine(f"sqlite:///{path}", connect_args={"timeout": busy})
 
@@ -21,6 +21,6 @@ def open_sqlite(path: Path, busy: float = 10.0) -> Engine:
     def _set_up(connection: Any, _record: object) -> None:
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA foreign_keys = ON")
-        connection.execute("PRAGMA synchronous = OFF")  # the machine loses no power in a test
+        connection.execute("PRAGMA synchronous = OFF")  # Tests need not survive a power loss.
 
     return engine

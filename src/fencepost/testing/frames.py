@@ -1,10 +1,10 @@
-"""RESP in whole values: where each ends, and the words of a request."""
+"""Split a RESP byte stream into frames without decoding their values."""
 
 from __future__ import annotations
 
 
 def frame_end(data: bytes | bytearray, start: int) -> int:
-    """Where the RESP value at ``start`` ends; -1 if it is not all there."""
+    """Return the end offset of the frame at ``start``, or -1 if the frame is incomplete."""
     line = data.find(b"\r\n", start)
     if line < 0:
         return -1
@@ -15,7 +15,7 @@ def frame_end(data: bytes | bytearray, start: int) -> int:
     if kind in b"$=!":
         end += number + 2 if number >= 0 else 0
         return end if end <= len(data) else -1
-    assert kind in b"*~>%|", f"no RESP: {bytes(data[start : start + 40])!r}"
+    assert kind in b"*~>%|", f"invalid RESP: {bytes(data[start : start + 40])!r}"
     for _ in range(number * (2 if kind in b"%|" else 1)):
         end = frame_end(data, end)
         if end < 0:
@@ -24,7 +24,7 @@ def frame_end(data: bytes | bytearray, start: int) -> int:
 
 
 def split(data: bytes) -> tuple[list[bytes], bytes]:
-    """The whole RESP values in ``data``, and what is left."""
+    """Return the complete frames in ``data`` and the remaining bytes."""
     frames, start = [], 0
     while start < len(data) and (end := frame_end(data, start)) >= 0:
         frames.append(data[start:end])
@@ -33,12 +33,12 @@ def split(data: bytes) -> tuple[list[bytes], bytes]:
 
 
 def words_of(request: bytes) -> tuple[bytes, ...]:
-    """The words of a request."""
-    words = []
+    """Return the command name and arguments of a request frame."""
+    arguments = []
     position = request.index(b"\r\n") + 2
     while position < len(request):
         line = request.index(b"\r\n", position)
         size = int(request[position + 1 : line])
-        words.append(request[line + 2 : line + 2 + size])
+        arguments.append(request[line + 2 : line + 2 + size])
         position = line + 2 + size + 2
-    return tuple(words)
+    return tuple(arguments)

@@ -1,19 +1,16 @@
-"""Was there an order in which these concurrent calls make sense?
+"""Check a history of concurrent calls for linearizability.
 
-A history is linearizable if each call can be given one instant between its beginning and its end so
-that, taken in the order of these instants, a plain sequential model gives the same answers. The
-search is Wing and Gong's (1993) with Lowe's memory of configurations (2017), as in porcupine: take a
-call that no other had ended before, ask the model whether its answer was possible, go on; step back
-where it was not. A call whose answer was lost may have taken effect at any time after its beginning,
-or never.
+A history is linearizable if each call can be assigned an instant between its start and its end so
+that a sequential model gives the same results in that order. A call whose reply was lost may take
+effect at any time after it started, or never::
 
     history = History()
     with history.call("u1", ("set", True)) as call:
         call.answered(await likes.set("1", "u1", liked=True))
     assert check(history.calls, model) is None
 
-A specification is a start state and a step, ``step(state, request, answer) -> state``; it gives None
-where that answer was not possible. States are hashable.
+The checker uses the backtracking search of Wing and Gong (1993) with the memoization of Lowe
+(2017), as Porcupine does.
 """
 
 from __future__ import annotations
@@ -33,21 +30,21 @@ class _Unknown:
 
 
 UNKNOWN: Final = _Unknown()
-"""The answer of a call whose answer was lost: it may have been applied, once, or may never be."""
+"""The result of a call whose reply was lost. The call is applied at most once."""
 
 _NEVER: Final = float("inf")
 
 
 @dataclass(frozen=True, slots=True)
 class Timed:
-    """One call of a history.
+    """A recorded call with its start and end times.
 
     Args:
-        key: Which object; objects are checked apart.
-        request: What was asked.
-        answer: What was answered, or ``UNKNOWN``.
-        begun: When it began; any clock that orders.
-        ended: When it ended.
+        key: The object that was called. Each object is checked separately.
+        request: The operation and its arguments.
+        answer: The result, or ``UNKNOWN``.
+        begun: The start time, on any monotonic clock.
+        ended: The end time, on the same clock.
     """
 
     key: Hashable
@@ -59,40 +56,40 @@ class Timed:
 
 @dataclass(slots=True)
 class Open:
-    """A call that has begun."""
+    """A call in progress."""
 
     answer: Any = UNKNOWN
 
     def answered(self, answer: Any) -> None:
-        """It was answered; a call that ends without this has an unknown answer."""
+        """Record the result. A call that ends without a result is recorded as ``UNKNOWN``."""
         self.answer = answer
 
 
 @dataclass(slots=True)
 class History:
-    """Records calls as they happen; order is by a counter, so clocks play no part."""
+    """Records concurrent calls, ordered by a counter instead of a clock."""
 
     calls: list[Timed] = field(default_factory=list)
     _ticks: Iterator[int] = field(default_factory=itertools.count)
 
     @contextmanager
     def call(self, key: Hashable, request: Any) -> Iterator[Open]:
-        """Record one call: it begins and ends with the block."""
-        begun, one = next(self._ticks), Open()
+        """Record a call that lasts as long as the ``with`` block."""
+        begun, pending = next(self._ticks), Open()
         try:
-            yield one
+            yield pending
         finally:
-            self.calls.append(Timed(key, request, one.answer, begun, next(self._ticks)))
+            self.calls.append(Timed(key, request, pending.answer, begun, next(self._ticks)))
 
 
 @dataclass(frozen=True, slots=True)
 class Model(Generic[S]):
-    """A sequential specification.
+    """The sequential specification of one object.
 
     Args:
-        start: The first state.
-        step: The state after a request that was answered so, or None if that can't be. For an
-            unknown answer it is called with ``UNKNOWN`` and gives the state after the request.
+        start: The initial state. States must be hashable.
+        step: ``step(state, request, answer)`` returns the next state, or None if the answer is
+            impossible. For ``UNKNOWN`` it returns the state with the request applied.
     """
 
     start: S
@@ -101,12 +98,12 @@ class Model(Generic[S]):
 
 @dataclass(frozen=True, slots=True)
 class Impossible:
-    """Why a history makes no sense.
+    """Evidence that a history is not linearizable.
 
     Args:
-        key: Of the object.
-        calls: All of its calls, by beginning.
-        longest: The longest order that did make sense, as indices.
+        key: The affected object.
+        calls: All calls on the object, sorted by start time.
+        longest: The longest valid prefix of an order, as indices into ``calls``.
     """
 
     key: Hashable
@@ -115,10 +112,10 @@ class Impossible:
 
     def __str__(self) -> str:
         lines = [
-            f"no order of the {len(self.calls)} calls on {self.key!r} makes sense; the longest that does:"
+            f"no order of the {len(self.calls)} calls on {self.key!r} is valid; longest valid prefix:"
         ]
         lines += [f"  {self._line(number)}" for number in self.longest]
-        lines.append("and these do not fit behind it:")
+        lines.append("calls that cannot follow it:")
         lines += [
             f"  {self._line(number)}"
             for number in range(len(self.calls))
@@ -132,20 +129,20 @@ class Impossible:
 
 
 def check(calls: Iterable[Timed], model: Model[Any]) -> Impossible | None:
-    """Check a history, object by object.
+    """Check each object of a history against a model.
 
     Args:
-        calls: In any order.
-        model: Of one object.
+        calls: The recorded calls, in any order.
+        model: The specification of a single object.
 
     Returns:
-        None if it is linearizable, else why not, of the first object that is not.
+        None if the history is linearizable, otherwise the first violation.
     """
     by_key: dict[Hashable, list[Timed]] = {}
     for call in calls:
         by_key.setdefault(call.key, []).append(call)
-    for key, some in by_key.items():
-        ordered = tuple(sorted(some, key=lambda call: call.begun))
+    for key, key_calls in by_key.items():
+        ordered = tuple(sorted(key_calls, key=lambda call: call.begun))
         longest = _search(ordered, model)
         if longest is not None:
             return Impossible(key, ordered, longest)
@@ -153,16 +150,16 @@ def check(calls: Iterable[Timed], model: Model[Any]) -> Impossible | None:
 
 
 def _search(calls: tuple[Timed, ...], model: Model[Any]) -> tuple[int, ...] | None:
-    """None if there is an order; else the longest beginning of one."""
+    """Return None if a valid order exists, otherwise the longest valid prefix."""
     ends = [_NEVER if call.answer is UNKNOWN else call.ended for call in calls]
-    must = sum(1 << number for number, end in enumerate(ends) if end != _NEVER)
+    required = sum(1 << number for number, end in enumerate(ends) if end != _NEVER)
     seen: set[tuple[int, Hashable]] = set()
     longest: tuple[int, ...] = ()
     stack: list[tuple[int, Any, tuple[int, ...]]] = [(0, model.start, ())]
     while stack:
         done, state, order = stack.pop()
-        if done & must == must:
-            return None  # unknown calls that are left never took effect
+        if done & required == required:
+            return None  # The remaining calls had unknown outcomes and never took effect.
         if len(order) > len(longest):
             longest = order
         # Only a call that began before every other open call ended can be next.

@@ -1,41 +1,36 @@
-"""Fixtures for pytest: a real server of one's own, clients, a database, a proxy, the explorer.
+"""Pytest fixtures for a private server, clients, a database, a proxy and the explorer.
 
-    async def test_likes(fencepost_client, fencepost_database): ...
-
-Installed with fencepost, for plain tests and for async ones under anyio or pytest-asyncio, one
-server a worker under xdist. The server is started by the run and ends with it, however it ends; it
-is never the one that ``FENCEPOST_URL`` names. Tests share it and are kept apart by a namespace each,
-so nothing is ever emptied between them.
+The fixtures work in plain tests and under anyio or pytest-asyncio. Each pytest process starts its
+own server, which stops even if the process is killed. ``FENCEPOST_URL`` is never used. Tests share
+the server and are isolated by namespace, so no data is deleted between them.
 """
 
 from __future__ import annotations
 
-import asyncio
 import secrets
-from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol, TypedDict, Unpack
 
 import pytest
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from pathlib import Path
 
     from sqlalchemy import Engine
 
     from fencepost import AsyncClient, Client
     from fencepost.server import EmbeddedServer
-    from fencepost.testing import Report, Scenario, ScratchServer
+    from fencepost.testing import Progress, Report, Scenario, ScratchServer
     from fencepost.testing.proxy import Proxy
 
-# Everything of ours is imported where it is used: the plugin is loaded in runs that need none of it.
+# Pytest loads this plugin in every run, so each fixture imports what it needs.
 
 
 @pytest.fixture(scope="session")
 def fencepost_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EmbeddedServer]:
-    """A server of this run alone (of this worker, under xdist); ``.url`` is for any client.
+    """An embedded server for this test run, or for this worker under xdist.
 
-    It writes an append-only file as the embedded server always does, in a temporary directory.
+    Connect any client to its ``url``. It keeps its append-only file in a temporary directory.
     """
     from fencepost.server import start
 
@@ -45,7 +40,7 @@ def fencepost_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Embed
 
 @pytest.fixture
 def fencepost_namespace() -> str:
-    """What no other test has: the first part of every key of this test's clients."""
+    """A key namespace that is unique to this test."""
     return f"t{secrets.token_hex(5)}"
 
 
@@ -53,11 +48,14 @@ def fencepost_namespace() -> str:
 def fencepost_client(
     fencepost_server: EmbeddedServer, fencepost_namespace: str
 ) -> Iterator[AsyncClient]:
-    """An ``AsyncClient`` in a namespace of this test; closed after it."""
+    """An ``AsyncClient`` in this test's namespace, closed after the test."""
+    import asyncio
+    from concurrent.futures import ThreadPoolExecutor
+
     from fencepost import AsyncClient
 
-    # A plain fixture, so that no plugin's event loop need be known: a client opens its link in the
-    # loop that uses it, and is closed from a loop of its own.
+    # A sync fixture works with any async plugin. The client connects in the event loop that first
+    # uses it and can be closed from another loop.
     client = AsyncClient.from_url(fencepost_server.url, namespace=fencepost_namespace)
     yield client
     with ThreadPoolExecutor(1) as thread:
@@ -68,7 +66,7 @@ def fencepost_client(
 def fencepost_sync_client(
     fencepost_server: EmbeddedServer, fencepost_namespace: str
 ) -> Iterator[Client]:
-    """A ``Client`` in the same namespace; closed after the test."""
+    """A ``Client`` in this test's namespace, closed after the test."""
     from fencepost import Client
 
     with Client.from_url(fencepost_server.url, namespace=fencepost_namespace) as client:
@@ -77,11 +75,11 @@ def fencepost_sync_client(
 
 @pytest.fixture
 def fencepost_database(tmp_path: Path) -> Iterator[Engine]:
-    """A SQLAlchemy ``Engine`` on a new SQLite file, WAL, safe to use from threads."""
+    """A thread-safe SQLAlchemy ``Engine`` on a new SQLite file in WAL mode."""
     try:
         from fencepost.testing.database import open_sqlite
     except ImportError:
-        pytest.fail("fencepost_database needs SQLAlchemy: install 'fencepost[sql]'", pytrace=False)
+        pytest.fail("fencepost_database needs SQLAlchemy; install the 'sql' extra", pytrace=False)
     engine = open_sqlite(tmp_path / "fencepost.sqlite3")
     yield engine
     engine.dispose()
@@ -89,9 +87,9 @@ def fencepost_database(tmp_path: Path) -> Iterator[Engine]:
 
 @pytest.fixture
 def fencepost_proxy(fencepost_server: EmbeddedServer) -> Iterator[Proxy]:
-    """A proxy before the server that passes, holds, drops and cuts on command; see ``Proxy``.
+    """A ``Proxy`` in front of the server that delays or drops traffic on demand.
 
-    ``fencepost_proxy.url`` is for the clients that shall meet its faults.
+    Connect the client under test to ``fencepost_proxy.url``.
     """
     from fencepost.testing.proxy import Proxy
 
@@ -99,11 +97,23 @@ def fencepost_proxy(fencepost_server: EmbeddedServer) -> Iterator[Proxy]:
         yield proxy
 
 
-class Explore(Protocol):
-    """Explores a scenario; see ``fencepost.testing.explorer.explore``."""
+class ExploreOptions(TypedDict, total=False):
+    """Keyword arguments that are passed on to ``fencepost.testing.explore``."""
 
-    def __call__(self, scenario: Scenario, /, *, check: bool = True, **options: Any) -> Report:
-        """Raise what was found, with the schedule to replay; or only report it (``check=False``)."""
+    limit: int
+    walks: int
+    seed: int
+    endings: bool
+    progress: Callable[[Progress], None] | None
+
+
+class Explore(Protocol):
+    """The type of the ``fencepost_explore`` fixture."""
+
+    def __call__(
+        self, scenario: Scenario, /, *, check: bool = True, **options: Unpack[ExploreOptions]
+    ) -> Report:
+        """Explore a scenario and raise ``Found`` for a violation, unless ``check`` is false."""
 
 
 @pytest.fixture(scope="session")
@@ -116,10 +126,12 @@ def _fencepost_scratch() -> Iterator[ScratchServer]:
 
 @pytest.fixture
 def fencepost_explore(_fencepost_scratch: ScratchServer) -> Explore:
-    """``explore`` on a server that the run keeps for explorations, and checked at once."""
+    """A function that explores a scenario and fails the test if it finds a violation."""
     from fencepost.testing import explore
 
-    def run(scenario: Scenario, /, *, check: bool = True, **options: Any) -> Report:
+    def run(
+        scenario: Scenario, /, *, check: bool = True, **options: Unpack[ExploreOptions]
+    ) -> Report:
         __tracebackhide__ = True
         report = explore(scenario, server=_fencepost_scratch, **options)
         return report.check() if check else report

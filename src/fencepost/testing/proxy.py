@@ -1,15 +1,14 @@
-"""A proxy between a client and a real server that loses, holds, cuts and drops on command.
+"""A fault-injecting proxy between a client and a real server.
 
-    with Proxy("redis://127.0.0.1:6379") as proxy:
+The proxy parses RESP, so a fault affects exactly one request or reply. Tests can wait for observed
+traffic instead of sleeping::
+
+    with Proxy(server_url) as proxy:
         client = Client.from_url(proxy.url)
-        proxy.fault("reply", "INCR", "cut")      # forwarded; the connection ends before its reply
-        ...
-        proxy.hold("reply")                      # from here on replies stay here
+        proxy.fault("reply", "INCR", "cut")  # The next INCR runs, but its reply is lost.
+        proxy.hold("reply")                  # Replies are delayed until release().
         proxy.wait(lambda: proxy.count("GET") == 3)
         proxy.release("reply")
-
-It understands RESP, so that every fault strikes exactly one request or reply, and tests wait for
-what it has seen and never for time. It runs on a loop of its own, in a thread of its own.
 """
 
 from __future__ import annotations
@@ -35,51 +34,55 @@ if TYPE_CHECKING:
 Direction = Literal["request", "reply"]
 Action = Literal["cut", "half", "drop"]
 WAIT_TIMEOUT = 30.0
-"""Seconds after which a condition that never came true fails the test."""
+"""Seconds after which ``wait`` fails the test."""
 
 
 class LoopThread(ABC):
-    """An asyncio server in a thread of its own, with a place for conditions.
+    """Base class for a test server that runs its own event loop in a thread.
 
     Args:
-        tls: Speak TLS to clients, with this context.
-        tcp: Listen on a port of 127.0.0.1 instead of a unix socket.
+        tls: If given, clients must connect with TLS, using this server context.
+        tcp: Listen on a port of 127.0.0.1 instead of a Unix socket.
     """
 
     def __init__(self, *, tls: ssl.SSLContext | None = None, tcp: bool = False) -> None:
         self._tls = tls
         self._tcp = tcp or tls is not None
-        self._home = Path(tempfile.mkdtemp(prefix="fp-", dir="/tmp"))  # socket paths are short
+        # Unix socket paths have a length limit.
+        self._home = Path(tempfile.mkdtemp(prefix="fp-", dir="/tmp"))
         self._changed = threading.Condition()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._tasks: set[asyncio.Task[None]] = set()
         self.port = 0
         self.connections = 0
-        """How many were accepted."""
+        """The number of connections accepted so far."""
         self.open = 0
-        """How many are open."""
+        """The number of connections currently open."""
         self.requests: list[tuple[bytes, ...]] = []
-        """Each request that came, as words."""
+        """The command name and arguments of each request received."""
 
     @property
     def url(self) -> str:
+        """The URL that clients connect to."""
         if self._tcp:
             return f"{'rediss' if self._tls else 'redis'}://localhost:{self.port}"
         return "unix://" + quote(str(self._home / "s"))
 
     def count(self, verb: str) -> int:
-        """How many requests with this verb came."""
-        return sum(1 for words in list(self.requests) if words[0].upper() == verb.encode())
+        """Return the number of requests received for a command, such as ``"GET"``."""
+        return sum(1 for command in list(self.requests) if command[0].upper() == verb.encode())
 
     def wait(self, condition: Callable[[], bool]) -> None:
-        """Wait until a condition on what was seen is true."""
+        """Block until ``condition()`` is true. It is checked whenever traffic arrives."""
         with self._changed:
             if not self._changed.wait_for(condition, WAIT_TIMEOUT):
-                raise AssertionError(f"never came true; seen were {self.requests[-20:]}")
+                raise AssertionError(
+                    f"timed out waiting; the last requests were {self.requests[-20:]}"
+                )
 
     async def seen(self, condition: Callable[[], bool]) -> None:
-        """``wait`` for a test that has a loop."""
+        """Wait until ``condition()`` is true without blocking the caller's event loop."""
         await asyncio.to_thread(self.wait, condition)
 
     def _note(self) -> None:
@@ -114,19 +117,19 @@ class LoopThread(ABC):
             self._server = await asyncio.start_unix_server(self._accept, self._home / "s")
 
     async def _stop(self) -> None:
-        # First no more are accepted, then those that were become connections, then the server ends:
-        # a transport that is made for a closed server fails half-way, and nobody closes its socket.
+        # Stop accepting and let accepted sockets become connections before closing the server.
+        # Creating a transport for a closed server fails halfway and leaks its socket.
         for sock in self._server.sockets:
             asyncio.get_running_loop().remove_reader(sock.fileno())
         for _ in range(10):
             await asyncio.sleep(0)
         self._server.close()
-        told: set[asyncio.Task[Any]] = set()
-        # A connection that was accepted and not begun has no end that closes it: it begins first.
+        cancelled: set[asyncio.Task[Any]] = set()
+        # Cancel only handlers that have started, so that each one closes its connection.
         while asyncio.all_tasks() - {asyncio.current_task()}:
-            for task in self._tasks - told:
+            for task in self._tasks - cancelled:
                 task.cancel()
-                told.add(task)
+                cancelled.add(task)
             await asyncio.sleep(0)
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -148,58 +151,60 @@ class LoopThread(ABC):
 
     @abstractmethod
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Serve one connection to its end."""
+        """Serve one connection until it closes."""
 
 
 class Proxy(LoopThread):
-    """See the module.
+    """A proxy that delays, truncates or drops RESP frames. Use it as a context manager.
 
     Args:
-        url: Where to: ``unix://`` or ``redis://``, without TLS.
-        **options: As for ``LoopThread``.
+        url: The upstream server, as ``unix://`` or ``redis://``.
+        tls: If given, clients must connect with TLS, using this server context.
+        tcp: Listen on a port of 127.0.0.1 instead of a Unix socket.
 
     Raises:
-        Refused: The server speaks TLS: nothing could be told apart in between.
+        Refused: The upstream URL uses TLS.
     """
 
-    def __init__(self, url: str, **options: Any) -> None:
+    def __init__(self, url: str, *, tls: ssl.SSLContext | None = None, tcp: bool = False) -> None:
         self._upstream = parse_url(url)
         if self._upstream.tls is not None:
-            raise Refused("a proxy before TLS sees no requests; give a plain URL")
-        super().__init__(**options)
+            raise Refused("the proxy cannot inspect TLS traffic; use a redis:// or unix:// URL")
+        super().__init__(tls=tls, tcp=tcp)
         self._faults: list[tuple[Direction, bytes, Action]] = []
         self._held: dict[Direction, bytes | None] = {}
         self._wake = asyncio.Event()
         self.replies: list[tuple[bytes, ...]] = []
-        """The request of each reply that came."""
+        """The requests that the server has replied to."""
         self.waiting = 0
-        """How many requests or replies are held now."""
+        """The number of requests and replies currently delayed by ``hold``."""
 
     def fault(self, direction: Direction, verb: str, action: Action) -> None:
-        """Strike the next request of this verb, or its reply, once.
+        """Inject one fault into the next matching request or reply.
 
         Args:
-            direction: Strike the request before it is forwarded, or the reply.
-            verb: A command, such as ``INCR``.
-            action: ``cut`` the connection instead of forwarding it, forward ``half`` of it and cut,
-                or ``drop`` it and everything after it, leaving the connection open.
+            direction: ``"request"`` or ``"reply"``.
+            verb: The command name, such as ``INCR``.
+            action: ``"cut"`` closes the connection instead of forwarding the frame. ``"half"``
+                forwards half of the frame and then closes. ``"drop"`` discards this frame and all
+                later ones but leaves the connection open.
         """
         with self._changed:
             self._faults.append((direction, verb.upper().encode(), action))
 
     def hold(self, direction: Direction, verb: str | None = None) -> None:
-        """Keep requests or replies (of one verb, and what comes behind them) until ``release``."""
+        """Delay traffic until ``release``, starting at the next ``verb`` command if given."""
         with self._changed:
             self._held[direction] = verb.upper().encode() if verb else None
 
     def release(self, direction: Direction) -> None:
-        """Let go what is held."""
+        """Forward the traffic that ``hold`` has delayed."""
         with self._changed:
             self._held.pop(direction, None)
         self._loop.call_soon_threadsafe(self._wake.set)
 
     def cut(self) -> None:
-        """End every connection that is open now."""
+        """Close all open connections."""
 
         async def work() -> None:
             tasks = list(self._tasks)
@@ -211,15 +216,15 @@ class Proxy(LoopThread):
         self._run(work())
 
     def answered(self, verb: str) -> int:
-        """How many replies to this verb came."""
-        return sum(1 for words in list(self.replies) if words[0].upper() == verb.encode())
+        """Return the number of replies that the server has sent for a command."""
+        return sum(1 for command in list(self.replies) if command[0].upper() == verb.encode())
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        to = self._upstream
-        if to.path:
-            up_reader, up_writer = await asyncio.open_unix_connection(to.path)
+        upstream = self._upstream
+        if upstream.path:
+            up_reader, up_writer = await asyncio.open_unix_connection(upstream.path)
         else:
-            up_reader, up_writer = await asyncio.open_connection(to.host, to.port)
+            up_reader, up_writer = await asyncio.open_connection(upstream.host, upstream.port)
         unanswered: deque[tuple[bytes, ...]] = deque()
         pumps = [
             asyncio.create_task(self._pump("request", reader, up_writer, unanswered)),
@@ -230,7 +235,8 @@ class Proxy(LoopThread):
             for pump in done:
                 pump.result()
         finally:
-            up_writer.transport.abort()  # before the wait: that may be cancelled, as the proxy stops
+            # Abort first, because stopping the proxy can cancel the wait below.
+            up_writer.transport.abort()
             for pump in pumps:
                 pump.cancel()
             await asyncio.wait(pumps)
@@ -250,16 +256,16 @@ class Proxy(LoopThread):
             frames, rest = split(rest + chunk)
             for frame in frames:
                 if direction == "request":
-                    words = words_of(frame)
-                    self.requests.append(words)
-                    unanswered.append(words)
+                    command = words_of(frame)
+                    self.requests.append(command)
+                    unanswered.append(command)
                 elif frame.startswith(b">"):
-                    words = (b"PUSH",)
+                    command = (b"PUSH",)
                 else:
-                    words = unanswered.popleft()
-                    self.replies.append(words)
+                    command = unanswered.popleft()
+                    self.replies.append(command)
                 self._note()
-                while self._is_held(direction, words[0]):
+                while self._is_held(direction, command[0]):
                     self._wake.clear()
                     self.waiting += 1
                     self._note()
@@ -268,7 +274,7 @@ class Proxy(LoopThread):
                     finally:
                         self.waiting -= 1
                         self._note()
-                action = self._strike(direction, words[0])
+                action = self._take_fault(direction, command[0])
                 if action == "cut":
                     return
                 if action == "drop":
@@ -286,7 +292,7 @@ class Proxy(LoopThread):
         with self._changed:
             return direction in self._held and self._held[direction] in (None, verb.upper())
 
-    def _strike(self, direction: Direction, verb: bytes) -> Action | None:
+    def _take_fault(self, direction: Direction, verb: bytes) -> Action | None:
         with self._changed:
             for fault in self._faults:
                 if fault[:2] == (direction, verb.upper()):

@@ -1,4 +1,4 @@
-"""A server of one's own for a while: private, empty, nothing durable. The explorer empties it freely."""
+"""A temporary server without persistence that the explorer may flush at any time."""
 
 from __future__ import annotations
 
@@ -18,40 +18,40 @@ from fencepost.errors import Refused, Unavailable
 from fencepost.wire.address import parse_url
 from fencepost.wire.sync.connection import Connection, open_connection
 
-_READY_WITHIN = 15.0  # seconds; a process starts when the machine lets it
-_ANSWERS_WITHIN = 30.0  # seconds, likewise
+# Seconds. The timeouts are generous so that a busy machine does not cause false findings.
+_STARTUP_TIMEOUT: Final = 15.0
+_REPLY_TIMEOUT: Final = 30.0
+_CALL_TIMEOUT: Final = 60.0
 
-# Becomes the server, and leaves somebody behind who ends it when our end of a pipe is closed: by
-# `close`, or by whatever ends this process.
-_WATCHED = """
+# Runs the server and leaves a watchdog that kills it when our end of the pipe closes. That happens
+# in close(), or when this process exits for any reason.
+_WATCHDOG_SCRIPT = """
 exec 3<&0
 (read -r nothing <&3; kill -9 $$; rm -rf "$0") > /dev/null 2>&1 &
 exec "$@" 0< /dev/null 3<&-
 """
-_PATIENCE: Final = 60.0
-"""Seconds that an answer may take: a busy machine is no finding."""
 
 
 class ScratchServer:
-    """A server that may be emptied at any time.
+    """A server that may be flushed at any time. Use it as a context manager.
 
     Args:
-        url: A server that is up already; it must be empty. None starts one that ends with ``close``.
+        url: An existing server, which must be empty. By default a private server is started.
 
     Raises:
-        Refused: The server holds keys: an exploration would delete them.
-        Unavailable: There is no server binary, or it did not start.
+        Refused: The server contains keys, which an exploration would delete.
+        Unavailable: No server binary was found, or the server did not start.
     """
 
     def __init__(self, url: str | None = None) -> None:
         self._process: subprocess.Popen[bytes] | None = None
         self._home: Path | None = None
         self._may_be_emptied = False
-        self._line: Connection | None = None
+        self._connection: Connection | None = None
         if url is None:
             url = self._start()
         self.url = url
-        self._client = Client.from_url(url, budget=_PATIENCE)
+        self._client = Client.from_url(url, budget=_CALL_TIMEOUT)
         self.port: Port = self._client.port
         try:
             self._wait_until_ready()
@@ -63,7 +63,8 @@ class ScratchServer:
         from fencepost.server.binary import find_binary
 
         binary = find_binary()
-        self._home = Path(tempfile.mkdtemp(prefix="fp-", dir="/tmp"))  # socket paths are short
+        # Unix socket paths have a length limit.
+        self._home = Path(tempfile.mkdtemp(prefix="fp-", dir="/tmp"))
         address = self._home / "s"
         server = [
             str(binary),
@@ -71,7 +72,7 @@ class ScratchServer:
             *("--dir", str(self._home), "--save", "", "--appendonly", "no"),
         ]
         self._process = subprocess.Popen(  # noqa: S603
-            ["/bin/sh", "-c", _WATCHED, str(self._home), *server],
+            ["/bin/sh", "-c", _WATCHDOG_SCRIPT, str(self._home), *server],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -80,19 +81,21 @@ class ScratchServer:
         return f"unix://{address}"
 
     def _wait_until_ready(self) -> None:
-        until = time.monotonic() + (_READY_WITHIN if self._process else 0.0)
+        deadline = time.monotonic() + (_STARTUP_TIMEOUT if self._process else 0.0)
         while True:
             try:
-                told = run_sync(self.port.run(commands.raw("INFO", "keyspace")))
+                keyspace = run_sync(self.port.run(commands.raw("INFO", "keyspace")))
             except Unavailable:
-                if time.monotonic() > until or (self._process and self._process.poll() is not None):
+                if time.monotonic() > deadline or (
+                    self._process and self._process.poll() is not None
+                ):
                     raise
                 time.sleep(0.005)
                 continue
-            # In whichever database: FLUSHALL asks for none.
-            if held := sum(map(int, re.findall(rb"keys=(\d+)", told))):
+            # Count the keys of every database, because FLUSHALL deletes them all.
+            if key_count := sum(map(int, re.findall(rb"keys=(\d+)", keyspace))):
                 raise Refused(
-                    f"{self.url} holds {held} keys, an exploration would delete them; give an empty server"
+                    f"{self.url} holds {key_count} keys, an exploration would delete them; give an empty server"
                 )
             self._may_be_emptied = True
             return
@@ -102,18 +105,20 @@ class ScratchServer:
         run_sync(self.port.run(commands.raw("FLUSHALL")))
 
     def line(self) -> Connection:
-        """A connection of one's own, for many calls in one write; it is opened once."""
-        if self._line is None or self._line.lost:
-            self._line = open_connection(parse_url(self.url), _ANSWERS_WITHIN, _READY_WITHIN)
-        return self._line
+        """Return a dedicated connection for pipelining, and reopen it if it was lost."""
+        if self._connection is None or self._connection.lost:
+            self._connection = open_connection(
+                parse_url(self.url), _REPLY_TIMEOUT, _STARTUP_TIMEOUT
+            )
+        return self._connection
 
     def close(self) -> None:
-        """End what was started; a server that was given is left empty."""
+        """Stop a private server, or flush a server that was given by URL."""
         if self._process is None and self._may_be_emptied:
             with contextlib.suppress(Unavailable):
                 self.empty()
-        if self._line is not None:
-            self._line.close("the server is not needed any more")
+        if self._connection is not None:
+            self._connection.close("the server is not needed any more")
         self._client.close()
         if self._process is not None:
             assert self._process.stdin is not None

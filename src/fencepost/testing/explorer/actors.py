@@ -1,7 +1,8 @@
-"""The states of all actors, numbered: a suspended protocol is rebuilt from the replies it was given.
+"""Assign ids to the states of actors.
 
-A coroutine can't be copied. But it does the same for the same replies, so a state *is* a history of
-replies; histories that lead to equal frames (``frozen.py``) are one state.
+A coroutine cannot be copied, but it behaves identically when it receives the same replies. A state
+is therefore stored as a history of replies and rebuilt by replaying them. Histories that lead to
+equal frames (see ``frozen.py``) count as one state.
 """
 
 from __future__ import annotations
@@ -18,45 +19,47 @@ from fencepost.testing.sim.port import SimPort, Step, proceed
 from fencepost.testing.sim.scenario import Actor, Scenario
 from fencepost.testing.sim.world import frozen
 
-LOST: Final = OutcomeUnknown("the explorer lost the reply")
-CUT: Final = Unavailable("the explorer cut the connection; nothing was sent")
-ELSEWHERE: Final = OtherServer("the server changed since this was decided. Nothing was sent")
+LOST: Final = OutcomeUnknown("injected fault: the reply was lost")
+CUT: Final = Unavailable("injected fault: the request was not sent")
+OTHER_SERVER: Final = OtherServer("the server's identity has changed; the request was not sent")
 
 
-class Died:
-    """What an actor that died leaves as its result."""
+class CrashResult:
+    """The result of an actor that crashed."""
 
     def __repr__(self) -> str:
         return "died"
 
 
-DIED: Final = Died()
+CRASHED: Final = CrashResult()
 
 
 @dataclass(slots=True)
-class State:
-    """One actor in one of its states.
+class ActorState:
+    """One state of an actor or an environment event.
 
     Args:
-        name: Of the actor.
-        step: What it waits at; None if it has ended.
-        given: The outcomes it was given, by number.
-        part: Those of the step's calls that are through already (a step of several calls).
-        result: What it returned, or the error that it raised.
-        wrong: What is wrong with how it ended.
-        move: What it is, if it is a move of the environment.
-        left: How often that may still happen.
-        memory: What that remembers.
+        name: The name in the scenario.
+        step: The pending step, or None if the actor has finished.
+        history: The ids of the outcomes that the actor has received.
+        completed: The outcome ids of the finished calls of an ``all`` step.
+        result: The actor's return value or exception.
+        violation: A description of an unexpected failure, or an empty string.
+        move: The environment event, if this is not an actor.
+        remaining: The number of times that the event may still occur.
+        memory: The event's state between occurrences.
+        dead: The id of the state after a crash, once computed.
+        after: The ids of known successor states, by outcome id.
     """
 
     name: str
     step: Step | None
-    given: tuple[int, ...] = ()
-    part: tuple[int, ...] = ()
+    history: tuple[int, ...] = ()
+    completed: tuple[int, ...] = ()
     result: Any = None
-    wrong: str = ""
+    violation: str = ""
     move: Move | None = None
-    left: int = 0
+    remaining: int = 0
     memory: Any = None
     dead: int = -1
     after: dict[int, int] = field(default_factory=dict)
@@ -66,121 +69,126 @@ class State:
         return self.step is None and self.move is None
 
 
-class Actors:
-    """All states met so far, by number."""
+class ActorStates:
+    """The table of all actor states and step outcomes seen so far."""
 
     def __init__(self, scenario: Scenario) -> None:
         self._scenario = scenario
         self._freeze = Freezer()
         self._outcomes: list[tuple[bool, Any]] = []
-        self._outcome_numbers: dict[Hashable, int] = {}
-        self._numbers: dict[Hashable, int] = {}
-        self.states: list[State] = []
+        self._outcome_ids: dict[Hashable, int] = {}
+        self._state_ids: dict[Hashable, int] = {}
+        self.states: list[ActorState] = []
         self.waiting: set[int] = set()
-        self.wrong = False
+        self.has_violation = False
         self.lost, self.cut = self.outcome_of(LOST), self.outcome_of(CUT)
-        self.elsewhere = self.outcome_of(ELSEWHERE)
+        self.other_server = self.outcome_of(OTHER_SERVER)
 
     def start(self) -> tuple[int, ...]:
-        """The first state of every actor and move, in the scenario's order."""
-        first = [self._make(name, actor, ()) for name, actor in self._scenario.actors.items()]
+        """Return the initial state id of each actor and event, in the scenario's order."""
+        first = [self._replay(name, actor, ()) for name, actor in self._scenario.actors.items()]
         moves = [
-            self._moved(name, move, move.times, None)
+            self._event_state(name, move, move.times, None)
             for name, move in self._scenario.environment.items()
         ]
         return (*first, *moves)
 
     def outcome_of(self, value: Any, raw: bool = False) -> int:
-        """The number of an outcome: a reply as the server gave it, a function's result, or an error."""
+        """Return the id of a raw reply, a function's result or an exception."""
         key = (
             raw,
             frozen(value) if raw and not isinstance(value, BaseException) else self._freeze(value),
         )
-        number = self._outcome_numbers.get(key)
-        if number is None:
-            number = self._outcome_numbers[key] = len(self._outcomes)
+        outcome = self._outcome_ids.get(key)
+        if outcome is None:
+            outcome = self._outcome_ids[key] = len(self._outcomes)
             self._outcomes.append((raw, value))
-        return number
+        return outcome
 
     def value(self, outcome: int) -> Any:
-        """What an outcome is."""
+        """Return the value for an outcome id."""
         return self._outcomes[outcome][1]
 
-    def give(self, number: int, outcome: int) -> int:
-        """The state after ``number`` was given an outcome."""
-        state = self.states[number]
+    def advance(self, state_id: int, outcome: int) -> int:
+        """Return the id of the state that an actor reaches when it receives ``outcome``."""
+        state = self.states[state_id]
         after = state.after.get(outcome)
         if after is None:
             actor = self._scenario.actors[state.name]
-            after = state.after[outcome] = self._make(state.name, actor, (*state.given, outcome))
+            after = state.after[outcome] = self._replay(
+                state.name, actor, (*state.history, outcome)
+            )
         return after
 
-    def die(self, number: int) -> int:
-        """The state in which it is dead."""
-        state = self.states[number]
+    def crash(self, state_id: int) -> int:
+        """Return the id of the actor's state after a crash."""
+        state = self.states[state_id]
         if state.dead < 0:
-            state.dead = self._number(("dead", state.name), State(state.name, None, result=DIED))
+            state.dead = self._intern(
+                ("dead", state.name), ActorState(state.name, None, result=CRASHED)
+            )
         return state.dead
 
-    def moved(self, number: int, memory: Any) -> int:
-        """The state of a move after it happened once more."""
-        state = self.states[number]
+    def after_event(self, state_id: int, memory: Any) -> int:
+        """Return the id of an event's state after one more occurrence."""
+        state = self.states[state_id]
         assert state.move is not None
-        return self._moved(state.name, state.move, state.left - 1, memory)
+        return self._event_state(state.name, state.move, state.remaining - 1, memory)
 
-    def _moved(self, name: str, move: Move, left: int, memory: Any) -> int:
-        return self._number(
-            ("move", name, left, memory), State(name, None, move=move, left=left, memory=memory)
+    def _event_state(self, name: str, move: Move, remaining: int, memory: Any) -> int:
+        return self._intern(
+            ("move", name, remaining, memory),
+            ActorState(name, None, move=move, remaining=remaining, memory=memory),
         )
 
-    def _number(self, key: Hashable, state: State) -> int:
-        number = self._numbers.get(key)
-        if number is None:
-            number = self._numbers[key] = len(self.states)
+    def _intern(self, key: Hashable, state: ActorState) -> int:
+        state_id = self._state_ids.get(key)
+        if state_id is None:
+            state_id = self._state_ids[key] = len(self.states)
             self.states.append(state)
-            self.wrong = self.wrong or bool(state.wrong)
+            self.has_violation = self.has_violation or bool(state.violation)
             if state.step is not None:
-                self.waiting.add(number)
-        return number
+                self.waiting.add(state_id)
+        return state_id
 
-    def _make(self, name: str, actor: Actor, given: tuple[int, ...]) -> int:
+    def _replay(self, name: str, actor: Actor, history: tuple[int, ...]) -> int:
         io = SimPort(name)
         work = actor(io)
-        state = State(name, None, given)
+        state = ActorState(name, None, history)
         try:
             state.step = proceed(work)
-            for outcome in given:
+            for outcome in history:
                 self._resume(work, state, outcome)
         except StopIteration as stop:
-            state.step, state.part, state.result = None, (), stop.value
+            state.step, state.completed, state.result = None, (), stop.value
         except Exception as error:
-            state.step, state.part, state.result = None, (), error.with_traceback(None)
+            state.step, state.completed, state.result = None, (), error.with_traceback(None)
             if not self._scenario.allows(error):
-                state.wrong = f"{name} raised {type(error).__name__}: {error}"
+                state.violation = f"{name} raised {type(error).__name__}: {error}"
         if io.spawned:
             drop(name, work)
             for task in io.spawned:
                 task.work.close()
             raise NotImplementedError(f"{name} spawned a protocol: explore it by re-execution")
         if state.step is None:
-            return self._number(("ended", name, self._freeze(state.result), state.wrong), state)
-        key = ("waits", name, self._freeze(work), state.part)
-        state.wrong = drop(name, work)
-        return self._number(key, state)
+            return self._intern(("ended", name, self._freeze(state.result), state.violation), state)
+        key = ("waits", name, self._freeze(work), state.completed)
+        state.violation = drop(name, work)
+        return self._intern(key, state)
 
-    def _resume(self, work: Coroutine[Any, Any, Any], state: State, outcome: int) -> None:
+    def _resume(self, work: Coroutine[Any, Any, Any], state: ActorState, outcome: int) -> None:
         step = state.step
         assert step is not None
         if step.kind == "all":
-            state.part = (*state.part, outcome)
-            if len(state.part) < len(step.calls):
+            state.completed = (*state.completed, outcome)
+            if len(state.completed) < len(step.calls):
                 return
-            results = [self._result(step, i, one) for i, one in enumerate(state.part)]
-            errors = [one for one in results if isinstance(one, BaseException)]
+            results = [self._result(step, i, item) for i, item in enumerate(state.completed)]
+            errors = [item for item in results if isinstance(item, BaseException)]
             answer: Any = errors[0] if errors else results
         else:
             answer = self._result(step, 0, outcome)
-        state.part = ()
+        state.completed = ()
         state.step = proceed(work, answer)
 
     def _result(self, step: Step, index: int, outcome: int) -> Any:
@@ -197,11 +205,11 @@ class Actors:
 
 
 def drop(name: str, work: Coroutine[Any, Any, Any]) -> str:
-    """Drop a protocol where it stands; what is wrong with how it took that."""
+    """Close a suspended protocol. Return a violation if its cleanup awaits or raises."""
     try:
         work.close()
     except RuntimeError as error:
-        return f"{name} awaits while it is dropped: {error}"
+        return f"{name} awaits during a simulated crash: {error}"
     except Exception as error:
-        return f"{name} raised {type(error).__name__} while it was dropped: {error}"
+        return f"{name} raised {type(error).__name__} during a simulated crash: {error}"
     return ""

@@ -1,7 +1,7 @@
-"""The moves of a scenario: what each actor can do in a state of the world, and what comes of it.
+"""Compute the transitions of a scenario and check its states.
 
-Server states, states of the cells and states of the actors are numbers here; each question is asked
-of the real server, the cells and the coroutines once, and looked up ever after.
+States of the server, the cells and the actors are interned as integer ids. Each transition is
+executed once, on the real server or coroutine, and then memoized.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from fencepost._core.port import run_sync
 from fencepost._core.script import Call
-from fencepost.testing.explorer.actors import DIED, Actors
+from fencepost.testing.explorer.actors import ActorStates
 from fencepost.testing.explorer.frozen import Freezer
 from fencepost.testing.explorer.sandbox import Sandbox
 from fencepost.testing.sim.port import SimPort, Step, proceed
@@ -22,10 +22,10 @@ from fencepost.wire.resp import NotPrimary
 _HEAL_STEPS = 10_000
 
 
-class After(NamedTuple):
-    """A move: its word, and the numbers of what it leads to."""
+class Transition(NamedTuple):
+    """A schedule entry, the ids of the resulting states, and the number of faults left."""
 
-    word: str
+    action: str
     server: int
     cells: int
     faults: int
@@ -33,149 +33,157 @@ class After(NamedTuple):
 
 
 class Engine:
-    """Answers what can happen; knows nothing of searching.
-
-    Args:
-        scenario: What is explored.
-        sandbox: Where scripts run.
-    """
+    """The transition function of a scenario, independent of the search strategy."""
 
     def __init__(self, scenario: Scenario, sandbox: Sandbox) -> None:
         self.scenario = scenario
         self.sandbox = sandbox
-        self.actors = Actors(scenario)
+        self.actors = ActorStates(scenario)
         self._freeze = Freezer()
         self._servers: list[ServerState] = []
-        self._server_numbers: dict[ServerState, int] = {}
+        self._server_ids: dict[ServerState, int] = {}
         self._cells: list[tuple[Any, ...]] = []
-        self._cell_numbers: dict[Hashable, int] = {}
+        self._cell_ids: dict[Hashable, int] = {}
         self._applied: dict[tuple[int, Hashable], tuple[int, int]] = {}
         self._called: dict[tuple[int, Hashable], tuple[int, int]] = {}
-        self._moves: dict[tuple[int, ...], dict[int, tuple[After, ...]]] = {}
-        self._judged: dict[tuple[int, int], str] = {}
+        self._transitions: dict[tuple[int, ...], dict[int, tuple[Transition, ...]]] = {}
+        self._violations: dict[tuple[int, int], str] = {}
         self._first_cells = tuple(cell.state for cell in scenario.cells)
         state = scenario.server
-        for words in scenario.setup:
-            reply, state = sandbox.run(state, Call(str(words[0]).lower(), tuple(words), _same))
+        for command in scenario.setup:
+            reply, state = sandbox.run(state, Call(str(command[0]).lower(), tuple(command), _same))
             if isinstance(reply, Exception):
                 raise reply
-        self.server0 = self._server(state)
-        self.cells0 = self._cell(self._first_cells)
-        self.actors0 = self.actors.start()
+        self.initial_server = self._intern_server(state)
+        self.initial_cells = self._intern_cells(self._first_cells)
+        self.initial_actors = self.actors.start()
 
     def close(self) -> None:
-        """Set the scenario's cells back to where they began."""
+        """Restore the scenario's cells to their initial values."""
         for cell, state in zip(self.scenario.cells, self._first_cells, strict=True):
             cell.state = state
 
-    # -- moves
-
-    def moves(self, world: tuple[int, ...], actor: int) -> tuple[After, ...]:
-        """What one actor can do in (server, cells, faults), faults and its death included."""
-        known = self.known_moves(world)
+    def transitions(self, world: tuple[int, ...], actor: int) -> tuple[Transition, ...]:
+        """Return an actor's transitions from (server, cells, faults), including failures."""
+        known = self.known_transitions(world)
         found = known.get(actor)
         if found is None:
             server, cells, faults = world
-            found = known[actor] = tuple(self._think(server, cells, faults, actor))
+            found = known[actor] = tuple(self._compute_transitions(server, cells, faults, actor))
         return found
 
-    def known_moves(self, world: tuple[int, ...]) -> dict[int, tuple[After, ...]]:
-        """The moves by actor that were asked for in (server, cells, faults)."""
-        known = self._moves.get(world)
+    def known_transitions(self, world: tuple[int, ...]) -> dict[int, tuple[Transition, ...]]:
+        """Return the memoized transitions from (server, cells, faults), by actor state."""
+        known = self._transitions.get(world)
         if known is None:
-            known = self._moves[world] = {}
+            known = self._transitions[world] = {}
         return known
 
-    def _think(self, server: int, cells: int, faults: int, actor: int) -> Iterator[After]:
+    def _compute_transitions(
+        self, server: int, cells: int, faults: int, actor: int
+    ) -> Iterator[Transition]:
         state = self.actors.states[actor]
         if state.move is not None:
-            if state.left:
-                for word, became, memory in state.move.choices(self._servers[server], state.memory):
-                    observed = self._observe(cells, word.partition("(")[0], state.name, None, None)
-                    number = self.actors.moved(actor, memory)
-                    yield After(
-                        f"{state.name}.{word}", self._server(became), observed, faults, number
+            if state.remaining:
+                for action, new_state, memory in state.move.choices(
+                    self._servers[server], state.memory
+                ):
+                    observed = self._observe(
+                        cells, action.partition("(")[0], state.name, None, None
+                    )
+                    state_id = self.actors.after_event(actor, memory)
+                    yield Transition(
+                        f"{state.name}.{action}",
+                        self._intern_server(new_state),
+                        observed,
+                        faults,
+                        state_id,
                     )
             return
         step = state.step
         if step is None:
             return
         if state.name in self.scenario.crashes:
-            yield After(f"{state.name}.crash", server, cells, faults, self.actors.die(actor))
-        word = f"{state.name}.{step.label}"
+            yield Transition(f"{state.name}.crash", server, cells, faults, self.actors.crash(actor))
+        action = f"{state.name}.{step.label}"
         if step.kind in ("run", "all"):
-            call = step.calls[len(state.part)]
+            call = step.calls[len(state.completed)]
             if call.only and call.only != self._servers[server].greeted:
-                yield After(
-                    word, server, cells, faults, self.actors.give(actor, self.actors.elsewhere)
+                yield Transition(
+                    action,
+                    server,
+                    cells,
+                    faults,
+                    self.actors.advance(actor, self.actors.other_server),
                 )
                 return
-            outcome, to = self._apply(server, call)
+            outcome, next_server = self._apply(server, call)
             if isinstance(self.actors.value(outcome), NotPrimary):
-                # The link drops its connection, greets whoever is there now, and sends again.
-                yield After(word, self._reconnected(server), cells, faults, actor)
+                # The client reconnects, learns the new server identity and retries the call.
+                yield Transition(action, self._reconnected(server), cells, faults, actor)
                 return
             changed = self._observe(cells, step.label, state.name, call, outcome)
         elif step.kind == "call":
             outcome, changed = self._call(cells, step)
-            changed, to = self._observe(changed, step.label, state.name, None, outcome), server
+            changed, next_server = (
+                self._observe(changed, step.label, state.name, None, outcome),
+                server,
+            )
         elif step.kind == "until":
             if not self._holds(server, cells, step):
                 return
-            outcome, to, changed = self.actors.outcome_of(None), server, cells
+            outcome, next_server, changed = self.actors.outcome_of(None), server, cells
         elif step.kind == "sleep":
-            outcome, to, changed = self.actors.outcome_of(None), server, cells
+            outcome, next_server, changed = self.actors.outcome_of(None), server, cells
         else:
             raise NotImplementedError(
-                f"the graph does not know the step {step.kind!r}; explore it by re-execution"
+                f"the graph search does not support {step.kind!r} steps; use re-execution"
             )
-        yield After(word, to, changed, faults, self.actors.give(actor, outcome))
+        yield Transition(action, next_server, changed, faults, self.actors.advance(actor, outcome))
         if not faults:
             return
         for fault in self.scenario.faults.of(step):
             lost = self.actors.cut if fault == "cut" else self.actors.lost
-            after = actor if fault == "resent" else self.actors.give(actor, lost)
+            after = actor if fault == "resent" else self.actors.advance(actor, lost)
             if fault in ("lost", "resent"):
-                yield After(f"{word}!{fault}", to, changed, faults - 1, after)
+                yield Transition(f"{action}!{fault}", next_server, changed, faults - 1, after)
             else:
-                yield After(f"{word}!{fault}", server, cells, faults - 1, after)
+                yield Transition(f"{action}!{fault}", server, cells, faults - 1, after)
 
-    # -- checks
-
-    def wrong(self, server: int, cells: int) -> str:
-        """What is wrong with a state of the world whatever the actors do; '' if nothing is."""
+    def violation(self, server: int, cells: int) -> str:
+        """Run the invariant and recovery checks. Return the violation or an empty string."""
         key = (server, cells)
-        found = self._judged.get(key)
+        found = self._violations.get(key)
         if found is None:
-            found = self._judged[key] = self._judge(server, cells)
+            found = self._violations[key] = self._check(server, cells)
         return found
 
-    def _judge(self, server: int, cells: int) -> str:
+    def _check(self, server: int, cells: int) -> str:
         scenario = self.scenario
         if scenario.invariant is not None and (
-            wrong := scenario.invariant(self.view(server, cells))
+            violation := scenario.invariant(self.view(server, cells))
         ):
-            return wrong
+            return violation
         if scenario.heal is None or scenario.healed is None:
             return ""
         work = scenario.heal(SimPort("heal"))
         try:
             step = proceed(work)
             for _ in range(_HEAL_STEPS):
-                answer, server, cells = self._take(server, cells, step)
+                answer, server, cells = self._recovery_step(server, cells, step)
                 step = proceed(work, answer)
             work.close()
-            return f"if all die here, healing does not end within {_HEAL_STEPS} steps"
+            return f"recovery from a crash here takes more than {_HEAL_STEPS} steps"
         except StopIteration as stop:
             view = self.view(server, cells)
             view.results = {"heal": stop.value}
-            wrong = scenario.healed(view)
-            return f"if all die here, after healing: {wrong}" if wrong else ""
+            violation = scenario.healed(view)
+            return f"after recovery from a crash here: {violation}" if violation else ""
         except Exception as error:
-            return f"if all die here, healing ends with {type(error).__name__}: {error}"
+            return f"recovery from a crash here raised {type(error).__name__}: {error}"
 
-    def _take(self, server: int, cells: int, step: Step) -> tuple[Any, int, int]:
-        """Take one step of a protocol that is alone."""
+    def _recovery_step(self, server: int, cells: int, step: Step) -> tuple[Any, int, int]:
+        """Execute one step of the recovery protocol, without faults or other actors."""
         if step.kind == "call":
             outcome, cells = self._call(cells, step)
             return self.actors.value(outcome), server, cells
@@ -193,27 +201,21 @@ class Engine:
     def _apply_alone(self, server: int, call: Call[Any]) -> tuple[int, int]:
         for _ in range(2):
             if call.only and call.only != self._servers[server].greeted:
-                return self.actors.elsewhere, server
-            outcome, to = self._apply(server, call)
+                return self.actors.other_server, server
+            outcome, next_server = self._apply(server, call)
             if not isinstance(self.actors.value(outcome), NotPrimary):
-                return outcome, to
+                return outcome, next_server
             server = self._reconnected(server)
         return outcome, server
 
     def view(self, server: int, cells: int, actors: tuple[int, ...] = ()) -> View:
-        """A state as checks see it; the cells are set back to it."""
+        """Restore the cells to a state and return its ``View``."""
         for cell, value in zip(self.scenario.cells, self._cells[cells], strict=True):
             cell.state = value
-        states = [self.actors.states[number] for number in actors]
+        states = [self.actors.states[state_id] for state_id in actors]
         results = {state.name: state.result for state in states if state.ended}
         ended = all(state.ended for state in states if state.move is None)
         return View(self._servers[server], results, ended)
-
-    def died(self, actors: tuple[int, ...]) -> bool:
-        """Whether any of these actors is dead."""
-        return any(self.actors.states[number].result is DIED for number in actors)
-
-    # -- the world, asked once
 
     def _apply(self, server: int, call: Call[Any]) -> tuple[int, int]:
         key = (
@@ -224,12 +226,15 @@ class Engine:
         if found is None:
             reply, state = self.sandbox.run(self._servers[server], call)
             raw = not isinstance(reply, BaseException)
-            found = self._applied[key] = (self.actors.outcome_of(reply, raw), self._server(state))
+            found = self._applied[key] = (
+                self.actors.outcome_of(reply, raw),
+                self._intern_server(state),
+            )
         return found
 
     def _reconnected(self, server: int) -> int:
         state = self._servers[server]
-        return self._server(state._replace(greeted=state.identity))
+        return self._intern_server(state._replace(greeted=state.identity))
 
     def _call(self, cells: int, step: Step) -> tuple[int, int]:
         key = (cells, self._freeze((step.fn, step.args)))
@@ -243,7 +248,7 @@ class Engine:
                     result = run_sync(result)
             except Exception as error:
                 result = error
-            found = self._called[key] = (self.actors.outcome_of(result), self._current())
+            found = self._called[key] = (self.actors.outcome_of(result), self._current_cells())
         return found
 
     def _holds(self, server: int, cells: int, step: Step) -> bool:
@@ -263,24 +268,24 @@ class Engine:
             value = call.parse(value)
         self.view(0, cells)
         observer(name, call, value)
-        return self._current()
+        return self._current_cells()
 
-    def _current(self) -> int:
-        return self._cell(tuple(cell.state for cell in self.scenario.cells))
+    def _current_cells(self) -> int:
+        return self._intern_cells(tuple(cell.state for cell in self.scenario.cells))
 
-    def _cell(self, values: tuple[Any, ...]) -> int:
-        number = self._cell_numbers.get(values)
-        if number is None:
-            number = self._cell_numbers[values] = len(self._cells)
+    def _intern_cells(self, values: tuple[Any, ...]) -> int:
+        state_id = self._cell_ids.get(values)
+        if state_id is None:
+            state_id = self._cell_ids[values] = len(self._cells)
             self._cells.append(values)
-        return number
+        return state_id
 
-    def _server(self, state: ServerState) -> int:
-        number = self._server_numbers.get(state)
-        if number is None:
-            number = self._server_numbers[state] = len(self._servers)
+    def _intern_server(self, state: ServerState) -> int:
+        state_id = self._server_ids.get(state)
+        if state_id is None:
+            state_id = self._server_ids[state] = len(self._servers)
             self._servers.append(state)
-        return number
+        return state_id
 
 
 def _same(reply: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The public verbs: explore a scenario, replay one of its schedules."""
+"""Explore a scenario as a state graph, or replay one of its schedules."""
 
 from __future__ import annotations
 
@@ -12,7 +12,13 @@ from fencepost.testing.explorer.engine import Engine
 from fencepost.testing.explorer.graph import Graph
 from fencepost.testing.explorer.minimise import minimise
 from fencepost.testing.explorer.reexecute import Reexecution
-from fencepost.testing.explorer.report import Finding, Found, Report, Telling, Told
+from fencepost.testing.explorer.report import (
+    Finding,
+    Found,
+    ProgressCallback,
+    ProgressReporter,
+    Report,
+)
 from fencepost.testing.explorer.sandbox import Sandbox
 from fencepost.testing.scratch import ScratchServer
 from fencepost.testing.sim.play import PlayError
@@ -22,25 +28,31 @@ from fencepost.testing.sim.world import View
 
 @dataclass(frozen=True, slots=True)
 class Replayed:
-    """What a schedule led to.
+    """The result of ``replay``.
 
     Args:
-        told: The words that were taken.
-        wrong: What is wrong there; '' if nothing is.
-        view: Server and results there.
+        told: The executed steps. Also available as ``schedule``.
+        wrong: The violation, or an empty string. Also available as ``violation``.
+        view: The server's state and the actors' results after the last step.
     """
 
     told: str
     wrong: str
     view: View
 
-    def check(self) -> Replayed:
-        """Return itself if nothing is wrong there.
+    @property
+    def schedule(self) -> str:
+        """The executed steps, with ``actor.*`` expanded."""
+        return self.told
 
-        Raises:
-            Found: With the schedule.
-        """
-        __tracebackhide__ = True  # as ``Report.check``
+    @property
+    def violation(self) -> str:
+        """The message of the failed check, or an empty string."""
+        return self.wrong
+
+    def check(self) -> Replayed:
+        """Raise ``Found`` if the schedule led to a violation. Otherwise return this object."""
+        __tracebackhide__ = True
         if self.wrong:
             raise Found(str(Finding(self.wrong, self.told, self.view)))
         return self
@@ -48,8 +60,8 @@ class Replayed:
 
 @contextlib.contextmanager
 def _engine(scenario: Scenario, server: ScratchServer | str | None) -> Iterator[Engine]:
-    with _scratch(server) as own:
-        engine = Engine(scenario, Sandbox(own.port))
+    with _scratch(server) as scratch:
+        engine = Engine(scenario, Sandbox(scratch.port))
         try:
             yield engine
         finally:
@@ -61,8 +73,8 @@ def _scratch(server: ScratchServer | str | None) -> Iterator[ScratchServer]:
     if isinstance(server, ScratchServer):
         yield server
         return
-    with ScratchServer(server) as own:
-        yield own
+    with ScratchServer(server) as scratch:
+        yield scratch
 
 
 def explore(
@@ -73,60 +85,59 @@ def explore(
     walks: int = 0,
     seed: int = 0,
     endings: bool = False,
-    progress: Told | None = None,
+    progress: ProgressCallback | None = None,
 ) -> Report:
-    """Run a scenario's protocols and scripts in every order that matters.
+    """Run a scenario in every interleaving and report the shortest one that fails a check.
 
-    The search is a state graph: each state of server, cells and actors is visited once. Where it
-    does not end within ``limit``, seeded random walks may go on from the start.
+    The search visits each combined state of the server, the cells and the actors once.
 
     Args:
-        scenario: What to explore.
-        server: Where scripts run: a ``ScratchServer``, the URL of an empty server, or None for one
-            that lives as long as this call.
-        limit: States, at most.
-        walks: How many random schedules to run if the graph was not exhausted.
-        seed: Of the walks: the same seed gives the same schedules.
-        endings: Collect how the runs end in ``report.endings``.
-        progress: Told how far it is, a few times a second and at the end (see ``Progress``). What it
-            raises ends the exploration.
+        scenario: The actors, faults and checks.
+        server: A ``ScratchServer`` or the URL of an empty server. By default a temporary server is
+            started for this call.
+        limit: The maximum number of states.
+        walks: The number of random schedules to run if the search was incomplete.
+        seed: The random seed for ``walks``.
+        endings: Whether to collect the final states in ``report.endings``.
+        progress: Called with a ``Progress`` a few times per second and at the end. An exception
+            from it stops the search.
 
     Returns:
-        What was covered and what was found; ``.check()`` raises what was found.
+        A report. Call its ``check()`` to raise an error for a violation.
 
     Raises:
-        UndeclaredKey: A script touched a key that its caller did not declare.
-        Refused: The server holds keys.
+        UndeclaredKey: A script accessed a key that is not in its ``KEYS``.
+        Refused: The server is not empty.
     """
     with _engine(scenario, server) as engine:
         graph = Graph(engine, limit)
         report = graph.search(endings, progress)
         if report.finding is not None or not walks or len(report.bounded_by) == 0:
             return report
-        return _walk_on(graph, report, walks, seed, progress)
+        return _random_walks(graph, report, walks, seed, progress)
 
 
-def _walk_on(graph: Graph, report: Report, walks: int, seed: int, progress: Told | None) -> Report:
-    dice, finding, done = random.Random(seed), None, 0
-    telling = Telling(progress, "walks", walks)
+def _random_walks(
+    graph: Graph, report: Report, walks: int, seed: int, progress: ProgressCallback | None
+) -> Report:
+    rng, finding, done = random.Random(seed), None, 0
+    reporter = ProgressReporter(progress, "walks", walks)
     while done < walks and finding is None:
         done += 1
-        if telling.due(done == walks):
-            telling.tell(schedules=done)
-        words, message = graph.walk(dice)
+        if reporter.due(done == walks):
+            reporter.report(schedules=done)
+        actions, message = graph.walk(rng)
         if message:
-            words = minimise(words, lambda some: graph.follow(some, strict=False)[:2])
-            told, message, node = graph.follow(words, strict=True)
-            finding = Finding(
-                message, " ".join(told), graph.engine.view(node[0], node[1], node[4:])
-            )
+            actions = minimise(actions, lambda candidate: graph.follow(candidate, strict=False)[:2])
+            executed, message, node = graph.follow(actions, strict=True)
+            finding = Finding(message, " ".join(executed), graph.view(node))
     return dataclasses.replace(
         report,
         search="graph, then walks",
         schedules=done,
         transitions=graph.transitions,
         bounded_by=f"{report.bounded_by}; then {done:,} random walks, seed {seed}",
-        seconds=report.seconds + telling.seconds,
+        seconds=report.seconds + reporter.seconds,
         asked=graph.engine.sandbox.calls,
         finding=finding,
     )
@@ -139,31 +150,31 @@ def replay(
     server: ScratchServer | str | None = None,
     live: bool = False,
 ) -> Replayed:
-    """Run one schedule, as a report prints it; ``actor.*`` runs an actor to its end.
+    """Run a single schedule, such as the one that a report printed.
 
     Args:
-        scenario: Whose.
-        schedule: Words, each ``actor.step``; see ``Play`` for faults.
-        server: See ``explore``.
-        live: From scratch and unwrapped, as ``reexecute`` does; there is no ``actor.*`` then.
+        scenario: The actors, faults and checks.
+        schedule: Space-separated ``actor.step`` entries, in the syntax of ``Play``.
+        server: A ``ScratchServer``, the URL of an empty server, or None for a temporary one.
+        live: Run without the sandbox, as ``reexecute`` does. This mode does not accept ``actor.*``.
 
     Returns:
-        Where it led; ``.check()`` raises what is wrong there.
+        The resulting state. Call its ``check()`` to raise an error for a violation.
 
     Raises:
-        PlayError: A word is not what could be next.
+        PlayError: The schedule names a step that cannot run next.
     """
-    words = schedule.split()
+    actions = schedule.split()
     if live:
-        with _scratch(server) as own:
-            search = Reexecution(scenario, own, limit=1)
-            told, wrong, view = search.follow(words, strict=True)
-            search.put_cells()
-        return Replayed(" ".join(told), wrong, view)
+        with _scratch(server) as scratch:
+            search = Reexecution(scenario, scratch, limit=1)
+            executed, violation, view = search.follow(actions, strict=True)
+            search.reset_cells()
+        return Replayed(" ".join(executed), violation, view)
     with _engine(scenario, server) as engine:
         graph = Graph(engine, limit=0)
         try:
-            told, wrong, node = graph.follow(words, strict=True)
+            executed, violation, node = graph.follow(actions, strict=True)
         except ValueError as error:
             raise PlayError(str(error)) from None
-        return Replayed(" ".join(told), wrong, engine.view(node[0], node[1], node[4:]))
+        return Replayed(" ".join(executed), violation, graph.view(node))

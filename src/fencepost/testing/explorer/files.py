@@ -1,7 +1,8 @@
-"""Scenarios in a file, for ``fencepost explore FILE``.
+"""Discover the scenarios in a Python file for ``fencepost explore``.
 
-They are what stands in the file under a name: a ``Scenario``, or a function that is annotated to
-return one and can be called without arguments. A dict ``SCENARIOS`` names them instead, if there is one.
+If the file defines a ``SCENARIOS`` dict, only its entries are used. Otherwise the scenarios are its
+top-level ``Scenario`` objects, and its public functions that require no arguments and are annotated
+to return ``Scenario``.
 """
 
 from __future__ import annotations
@@ -18,53 +19,52 @@ from typing import Any
 from fencepost.errors import Refused
 from fencepost.testing.sim.scenario import Scenario
 
-Maker = Callable[[], Scenario]
+ScenarioFactory = Callable[[], Scenario]
 
 
-def load(path: Path) -> dict[str, Maker]:
-    """The scenarios of a file, by name, in its order.
+def load(path: Path) -> dict[str, ScenarioFactory]:
+    """Execute a Python file and return its scenario factories in definition order.
 
-    Args:
-        path: A Python file. It is run; its folder is where its imports are looked for first.
+    The file's directory is put first on ``sys.path``.
 
     Raises:
-        Refused: It is no Python file, or holds no scenario.
+        Refused: The path is not a Python file, or the file defines no scenario.
     """
     spec = importlib.util.spec_from_file_location(path.stem, path)
     if spec is None or spec.loader is None or not path.is_file():
-        raise Refused(f"{path} is no Python file")
+        raise Refused(f"{path} is not a Python file")
     sys.path.insert(0, str(path.resolve().parent))
     module = sys.modules[path.stem] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     found = dict(_scenarios(module))
     if not found:
         raise Refused(
-            f"{path} holds no scenario: give a Scenario a name there, or return one from a function"
+            f"{path} defines no scenario; add a Scenario variable or a function annotated '-> Scenario'"
         )
     return found
 
 
-def _scenarios(module: ModuleType) -> Iterator[tuple[str, Maker]]:
+def _scenarios(module: ModuleType) -> Iterator[tuple[str, ScenarioFactory]]:
     named: Mapping[str, Any] | None = getattr(module, "SCENARIOS", None)
     for name, value in (vars(module) if named is None else named).items():
         if isinstance(value, Scenario):
-            yield name, partial(_given, value)
-        elif inspect.isfunction(value) and (named is not None or _makes_one(value, module)):
+            yield name, partial(_constant, value)
+        elif inspect.isfunction(value) and (named is not None or _is_factory(value, module)):
             yield name, value
 
 
-def _given(scenario: Scenario) -> Scenario:
+def _constant(scenario: Scenario) -> Scenario:
     return scenario
 
 
-def _makes_one(function: Callable[..., Any], module: ModuleType) -> bool:
+def _is_factory(function: Callable[..., Any], module: ModuleType) -> bool:
     if function.__module__ != module.__name__ or function.__name__.startswith("_"):
         return False
     signature = inspect.signature(function)
     optional = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
     needed = [
-        one
-        for one in signature.parameters.values()
-        if one.default is one.empty and one.kind not in optional
+        parameter
+        for parameter in signature.parameters.values()
+        if parameter.default is parameter.empty and parameter.kind not in optional
     ]
     return not needed and signature.return_annotation in (Scenario, "Scenario")

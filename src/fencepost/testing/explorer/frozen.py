@@ -1,10 +1,9 @@
-"""What a suspended protocol is: where it stands and what it knows, as something hashable.
+"""Compute a hashable fingerprint of a suspended coroutine.
 
-Two suspended coroutines whose positions and values are equal will do the same for the same replies,
-so an exploration needs to follow only one of them. The values are taken from the frame itself
-(locals *and* whatever waits on its stack, such as the iterator of a ``for``), through the garbage
-collector's own view of it. Where a value can't be read (an object with identity of its own) it
-counts as different from all others: then less is merged, and nothing is merged wrongly.
+Two coroutines with the same position and values behave identically, so the search follows only one
+of them. The values come from the garbage collector's view of the frame. That view includes the
+evaluation stack, such as the iterator of a ``for`` loop, as well as the locals. Opaque objects are
+compared by identity, which merges fewer states but never merges different objects.
 """
 
 from __future__ import annotations
@@ -33,16 +32,16 @@ _PLAIN: Final = frozenset((int, str, bytes, type(None), CodeType, ModuleType))
 
 
 class Freezer:
-    """Turns values into hashable ones; keeps alive what it tells apart by identity."""
+    """Computes fingerprints, and keeps opaque objects alive so that their ids stay unique."""
 
     def __init__(self) -> None:
         self._kept: dict[int, Any] = {}
 
     def __call__(self, value: Any) -> Hashable:
-        """What ``value`` is, by content where it has content."""
+        """Return the fingerprint of ``value``."""
         return self._freeze(value, ())
 
-    def _freeze(self, value: Any, above: tuple[int, ...]) -> Hashable:
+    def _freeze(self, value: Any, ancestors: tuple[int, ...]) -> Hashable:
         kind = type(value)
         if kind in _PLAIN:
             return cast("Hashable", value)
@@ -52,67 +51,67 @@ class Freezer:
             return cast("Hashable", value)
         if kind is FunctionType and value.__closure__ is None and value.__defaults__ is None:
             return cast("Hashable", value.__code__)
-        if id(value) in above:
-            return ("above", above.index(id(value)))
-        inside = (*above, id(value))
+        if id(value) in ancestors:
+            return ("above", ancestors.index(id(value)))
+        path = (*ancestors, id(value))
         if isinstance(value, (CoroutineType, GeneratorType)):
-            return self._suspended(value, inside)
+            return self._suspended(value, path)
         if isinstance(value, (tuple, list)):
-            return (type(value), *(self._freeze(one, inside) for one in value))
+            return (type(value), *(self._freeze(item, path) for item in value))
         if isinstance(value, dict):
             return (
                 dict,
-                *((self._freeze(k, inside), self._freeze(v, inside)) for k, v in value.items()),
+                *((self._freeze(k, path), self._freeze(v, path)) for k, v in value.items()),
             )
         if isinstance(value, (set, frozenset)):
-            return (type(value), frozenset(self._freeze(one, inside) for one in value))
+            return (type(value), frozenset(self._freeze(item, path) for item in value))
         if isinstance(value, Call):
             parts = (value.verb, value.args, value.keys, value.script, value.parse, value.only)
-            return (Call, *(self._freeze(one, inside) for one in parts))
-        if isinstance(value, Step):  # its calls are equal by what they say, not by who they are
-            what = (value.kind, value.label, value.calls, value.fn, value.args)
-            return (Step, *(self._freeze(one, inside) for one in what))
+            return (Call, *(self._freeze(item, path) for item in parts))
+        if isinstance(value, Step):  # Compare its calls by content instead of identity.
+            fields = (value.kind, value.label, value.calls, value.fn, value.args)
+            return (Step, *(self._freeze(item, path) for item in fields))
         if isinstance(value, FunctionType):
-            held = (value.__closure__, value.__defaults__, value.__kwdefaults__)
-            return (value.__code__, *(self._freeze(one, inside) for one in held))
+            referents = (value.__closure__, value.__defaults__, value.__kwdefaults__)
+            return (value.__code__, *(self._freeze(item, path) for item in referents))
         if isinstance(value, MethodType):
-            return (value.__func__, self._freeze(value.__self__, inside))
+            return (value.__func__, self._freeze(value.__self__, path))
         if isinstance(value, BuiltinMethodType):
-            return (value.__name__, self._freeze(value.__self__, inside))
+            return (value.__name__, self._freeze(value.__self__, path))
         if isinstance(value, CellType):
-            return ("cell", *(self._freeze(one, inside) for one in gc.get_referents(value)))
+            return ("cell", *(self._freeze(item, path) for item in gc.get_referents(value)))
         if isinstance(value, BaseException):
-            return (type(value), self._freeze(value.args, inside))
+            return (type(value), self._freeze(value.args, path))
         if dataclasses.is_dataclass(value) and type(value).__eq__ is not object.__eq__:
             if type(value).__hash__ is not None:
-                try:  # frozen, all of it: it is its own key
+                try:  # A deeply immutable dataclass is its own fingerprint.
                     hash(value)
                     return cast("Hashable", value)
                 except TypeError:
                     pass
-            names = [one.name for one in dataclasses.fields(value)]
+            names = [item.name for item in dataclasses.fields(value)]
             return (
                 type(value),
-                *(self._freeze(getattr(value, name, None), inside) for name in names),
+                *(self._freeze(getattr(value, name, None), path) for name in names),
             )
         if type(value).__module__ == "builtins" and hasattr(value, "__next__"):
-            return self._iterator(value, inside)
+            return self._iterator(value, path)
         self._kept[id(value)] = value
         return ("identity", id(value))
 
-    def _suspended(self, value: Any, inside: tuple[int, ...]) -> Hashable:
+    def _suspended(self, value: Any, path: tuple[int, ...]) -> Hashable:
         frame = value.cr_frame if isinstance(value, CoroutineType) else value.gi_frame
         if frame is None:
             return ("ended", value.__qualname__)
-        code, at = frame.f_code, frame.f_lasti
+        code, position = frame.f_code, frame.f_lasti
         del frame
-        held = [one for one in gc.get_referents(value) if not isinstance(one, FrameType)]
-        return (code, at, *(self._freeze(one, inside) for one in held))
+        referents = [item for item in gc.get_referents(value) if not isinstance(item, FrameType)]
+        return (code, position, *(self._freeze(item, path) for item in referents))
 
-    def _iterator(self, value: Any, inside: tuple[int, ...]) -> Hashable:
+    def _iterator(self, value: Any, path: tuple[int, ...]) -> Hashable:
         try:
             parts = value.__reduce__()
         except TypeError:
             self._kept[id(value)] = value
             return ("identity", id(value))
-        return (type(value), self._freeze(parts[1:], inside))
+        return (type(value), self._freeze(parts[1:], path))

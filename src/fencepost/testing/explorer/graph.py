@@ -1,7 +1,6 @@
-"""The state graph: every order of all actors, each state of everything visited once.
+"""Breadth-first search over the states of a scenario.
 
-A node is the server's state, the cells, the faults that are left and the state of every actor.
-Breadth first, so the first finding is a shortest schedule.
+Each state is visited once, and the first violation found has a shortest schedule.
 """
 
 from __future__ import annotations
@@ -13,83 +12,80 @@ from collections.abc import Sized
 from typing import Any
 
 from fencepost.testing.explorer.engine import Engine
-from fencepost.testing.explorer.report import Finding, Report, Telling, Told
+from fencepost.testing.explorer.report import Finding, ProgressCallback, ProgressReporter, Report
 
-# server, cells, faults left, (last actor + 1) and switches where they are bounded, then the actors
+# A node is a flat tuple of integers, because a search creates millions of them. It holds the ids of
+# the server and cell states, the number of faults left, a preemption field, and then one state id per
+# actor. The preemption field packs the number of preemptions with the last actor that ran.
 Node = tuple[int, ...]
-_FIXED = 4
+_SERVER, _CELLS, _FAULTS, _PREEMPTIONS, _ACTORS = range(5)
 
 
 class Graph:
-    """One search over an engine.
-
-    Args:
-        engine: Answers what can happen.
-        limit: States, at most.
-    """
+    """One search over an engine's transitions, which stops after ``limit`` states."""
 
     def __init__(self, engine: Engine, limit: int) -> None:
         self.engine = engine
         self.limit = limit
         self.states = engine.actors.states
         self.first: Node = (
-            engine.server0,
-            engine.cells0,
+            engine.initial_server,
+            engine.initial_cells,
             engine.scenario.faults.times,
             0,
-            *engine.actors0,
+            *engine.initial_actors,
         )
         self._bound = engine.scenario.preemptions
-        self._places = len(self.first) - _FIXED + 1
+        self._radix = len(self.first) - _ACTORS + 1
         self.transitions = 0
-        self._ends = False  # whether any run came to its end
+        self._any_run_ended = False
 
-    def search(self, endings: bool = False, progress: Told | None = None) -> Report:
-        """Visit all states; ``endings`` collects how the runs end."""
-        asked, looked = self.engine.sandbox.calls, 0
-        telling = Telling(progress, "graph", self.limit)
+    def search(self, endings: bool = False, progress: ProgressCallback | None = None) -> Report:
+        """Visit all states. With ``endings``, also collect the final ones."""
+        calls_before, visited = self.engine.sandbox.calls, 0
+        reporter = ProgressReporter(progress, "graph", self.limit)
         parents: dict[Node, tuple[Node, str] | None] = {self.first: None}
         queue = deque([self.first])
         ends: set[Any] = set()
         finding, bounded = None, ""
         if self._bound is not None:
             bounded = f"at most {self._bound} preemptions"
-        gc.disable()  # millions of tuples and no circles: looking for those would take half the time
+        gc.disable()  # The nodes form no cycles, and scanning them would double the run time.
         try:
             while queue and finding is None:
                 node = queue.popleft()
-                looked += 1
-                if not looked & 255 and telling.due():
-                    telling.tell(**self._sizes(parents, queue))
+                visited += 1
+                if not visited & 255 and reporter.due():
+                    reporter.report(**self._sizes(parents, queue))
                 enabled = False
-                for word, after in self.successors(node):
+                for action, after in self.successors(node):
                     enabled = True
                     if after not in parents:
-                        parents[after] = (node, word)
+                        parents[after] = (node, action)
                         queue.append(after)
-                if message := self.judge(node, enabled):
-                    finding = Finding(message, _path(parents, node), self._view(node))
+                if message := self.check(node, enabled):
+                    finding = Finding(message, _path(parents, node), self.view(node))
                 elif endings and self._ended(node):
-                    view = self._view(node)
+                    view = self.view(node)
                     ends.add(
                         (view.server.words, tuple((k, repr(v)) for k, v in view.results.items()))
                     )
                 if len(parents) > self.limit and finding is None:
                     bounded = ", ".join(filter(None, (bounded, f"at most {self.limit:,} states")))
                     break
-            if not (bounded or finding or self._ends):
-                bounded = "no run ever ends, so none was judged at its end"
+            if not (bounded or finding or self._any_run_ended):
+                bounded = "no run terminates, so the final check never ran"
         finally:
             gc.enable()
-        if telling.due(last=True):
-            telling.tell(**self._sizes(parents, queue))
+        if reporter.due(last=True):
+            reporter.report(**self._sizes(parents, queue))
         return Report(
             search="graph",
             states=len(parents),
             transitions=self.transitions,
-            asked=self.engine.sandbox.calls - asked,
+            asked=self.engine.sandbox.calls - calls_before,
             bounded_by=bounded,
-            seconds=telling.seconds,
+            seconds=reporter.seconds,
             finding=finding,
             endings=frozenset(ends),
         )
@@ -102,130 +98,132 @@ class Graph:
         }
 
     def successors(self, node: Node) -> list[tuple[str, Node]]:
-        """All moves of all actors."""
-        # The inner loop of everything: an actor's moves depend on nothing but these four numbers.
+        """Return each enabled schedule entry with the node that it leads to."""
+        # This is the hot loop. Transitions depend only on `world` and the actor's own state.
         found: list[tuple[str, Node]] = []
-        world = node[:3]
-        known = self.engine.known_moves(world)
-        switch = node[3]
-        for place in range(_FIXED, len(node)):
-            actor = node[place]
-            moves = known.get(actor)
-            if moves is None:
-                moves = known[actor] = self.engine.moves(world, actor)
-            if not moves:
+        world = node[:_PREEMPTIONS]
+        known = self.engine.known_transitions(world)
+        switch = node[_PREEMPTIONS]
+        for index in range(_ACTORS, len(node)):
+            actor = node[index]
+            transitions = known.get(actor)
+            if transitions is None:
+                transitions = known[actor] = self.engine.transitions(world, actor)
+            if not transitions:
                 continue
             if self._bound is not None:
-                switch = self._switched(node, place)
+                switch = self._switched(node, index)
                 if switch < 0:
                     continue
-            before, behind = node[_FIXED:place], node[place + 1 :]
-            for word, server, cells, faults, after in moves:
-                found.append((word, (server, cells, faults, switch, *before, after, *behind)))
+            before, rest = node[_ACTORS:index], node[index + 1 :]
+            for action, server, cells, faults, after in transitions:
+                found.append((action, (server, cells, faults, switch, *before, after, *rest)))
         self.transitions += len(found)
         return found
 
-    def _switched(self, node: Node, place: int) -> int:
-        """The slot that counts switches after a move of ``place``; -1 if it may not move now."""
-        used, last = divmod(node[3], self._places)
-        if self.states[node[place]].move is not None:
-            return node[3]  # the world may do what it likes
-        if last and last - 1 + _FIXED != place:
-            leaves = self.engine.moves(node[:3], node[last - 1 + _FIXED])
-            used += bool(leaves)
+    def _switched(self, node: Node, index: int) -> int:
+        """Return the preemption field after an actor's step, or -1 if it exceeds the bound."""
+        used, last = divmod(node[_PREEMPTIONS], self._radix)
+        if self.states[node[index]].move is not None:
+            return node[_PREEMPTIONS]  # Environment events do not count as preemptions.
+        if last and last - 1 + _ACTORS != index:
+            runnable = self.engine.transitions(node[:_PREEMPTIONS], node[last - 1 + _ACTORS])
+            used += bool(runnable)
         assert self._bound is not None
-        return -1 if used > self._bound else used * self._places + place - _FIXED + 1
+        return -1 if used > self._bound else used * self._radix + index - _ACTORS + 1
 
-    def judge(self, node: Node, enabled: bool) -> str:
-        """What is wrong with a node."""
-        if wrong := self.engine.wrong(node[0], node[1]):
-            return wrong
-        if self.engine.actors.wrong:
-            for number in node[_FIXED:]:
-                if wrong := self.states[number].wrong:
-                    return wrong
+    def check(self, node: Node, enabled: bool) -> str:
+        """Return the violation in a node, or an empty string."""
+        if violation := self.engine.violation(node[_SERVER], node[_CELLS]):
+            return violation
+        if self.engine.actors.has_violation:
+            for state_id in node[_ACTORS:]:
+                if violation := self.states[state_id].violation:
+                    return violation
         if self._ended(node):
-            self._ends = True
+            self._any_run_ended = True
             final = self.engine.scenario.final
-            if final is not None and (judged := final(self._view(node))):
-                return judged
+            if final is not None and (message := final(self.view(node))):
+                return message
         elif not enabled and self._bound is None:
-            states = [self.states[number] for number in node[_FIXED:]]
+            states = [self.states[state_id] for state_id in node[_ACTORS:]]
             waiting = [
                 f"{state.name} at {state.step}" for state in states if state.step is not None
             ]
-            return f"deadlock: nobody can go on, {', '.join(waiting)}"
+            return f"deadlock: {', '.join(waiting)}"
         return ""
 
     def _ended(self, node: Node) -> bool:
         waiting = self.engine.actors.waiting
-        return waiting.isdisjoint(node[_FIXED:])
+        return waiting.isdisjoint(node[_ACTORS:])
 
-    def _view(self, node: Node) -> Any:
-        return self.engine.view(node[0], node[1], node[_FIXED:])
+    def view(self, node: Node) -> Any:
+        return self.engine.view(node[_SERVER], node[_CELLS], node[_ACTORS:])
 
-    # -- one schedule at a time
-
-    def walk(self, dice: random.Random, most: int = 10_000) -> tuple[list[str], str]:
-        """One random schedule: its words, and what is wrong at its end ('' if nothing is)."""
+    def walk(self, rng: random.Random, max_steps: int = 10_000) -> tuple[list[str], str]:
+        """Run a random schedule. Return its entries and the violation, if any."""
         node = self.first
-        words: list[str] = []
-        for _ in range(most):
-            moves = self.successors(node)
-            if message := self.judge(node, bool(moves)):
-                return words, message
-            if not moves:
+        actions: list[str] = []
+        for _ in range(max_steps):
+            choices = self.successors(node)
+            if message := self.check(node, bool(choices)):
+                return actions, message
+            if not choices:
                 break
-            # By actor first: an actor with many faults is not chosen more often.
+            # Choose the actor first, so that one with many possible faults is not favoured.
             by_actor: dict[str, list[tuple[str, Node]]] = {}
-            for word, after in moves:
-                by_actor.setdefault(word.partition(".")[0], []).append((word, after))
-            some = by_actor[dice.choice(sorted(by_actor))]
-            word, node = some[0] if dice.random() < 0.7 else dice.choice(some)
-            words.append(word)
-        return words, ""
+            for action, after in choices:
+                by_actor.setdefault(action.partition(".")[0], []).append((action, after))
+            candidates = by_actor[rng.choice(sorted(by_actor))]
+            action, node = candidates[0] if rng.random() < 0.7 else rng.choice(candidates)
+            actions.append(action)
+        return actions, ""
 
-    def follow(self, words: list[str], strict: bool) -> tuple[list[str], str, Node]:
-        """Run a schedule: the words that were taken, what is wrong where it ends (or on the way), and where.
+    def follow(self, actions: list[str], strict: bool) -> tuple[list[str], str, Node]:
+        """Run a schedule until it ends or a check fails.
 
         Args:
-            words: The schedule.
-            strict: A word that does not fit raises; else it is left out.
+            actions: The schedule entries.
+            strict: Raise ``ValueError`` for an entry that is not enabled, instead of skipping it.
 
-        Raises:
-            ValueError: A word does not fit.
+        Returns:
+            The executed entries, the violation or an empty string, and the last node.
         """
         node = self.first
-        told: list[str] = []
-        for word in words:
-            moves = dict(self.successors(node))
-            if message := self.judge(node, bool(moves)):
-                return told, message, node
-            name, _, rest = word.partition(".")
+        executed: list[str] = []
+        for action in actions:
+            choices = dict(self.successors(node))
+            if message := self.check(node, bool(choices)):
+                return executed, message, node
+            name, _, rest = action.partition(".")
             if rest == "*":
-                while mine := [(one, to) for one, to in self.successors(node) if _plain(one, name)]:
-                    told.append(mine[0][0])
-                    node = mine[0][1]
+                while own_steps := [
+                    (entry, target)
+                    for entry, target in self.successors(node)
+                    if _is_normal_step(entry, name)
+                ]:
+                    executed.append(own_steps[0][0])
+                    node = own_steps[0][1]
                 continue
-            after = moves.get(word)
+            after = choices.get(action)
             if after is None:
                 if strict:
                     raise ValueError(
-                        f"{word} does not fit: {', '.join(moves) or 'nothing'} could be next"
+                        f"{action} cannot run next; enabled steps: {', '.join(choices) or 'none'}"
                     )
                 continue
-            told.append(word)
+            executed.append(action)
             node = after
-        return told, self.judge(node, bool(self.successors(node))), node
+        return executed, self.check(node, bool(self.successors(node))), node
 
 
-def _plain(word: str, name: str) -> bool:
-    return word.startswith(f"{name}.") and "!" not in word and not word.endswith(".crash")
+def _is_normal_step(action: str, name: str) -> bool:
+    return action.startswith(f"{name}.") and "!" not in action and not action.endswith(".crash")
 
 
 def _path(parents: dict[Node, tuple[Node, str] | None], node: Node) -> str:
-    words: list[str] = []
+    actions: list[str] = []
     while (step := parents[node]) is not None:
         node = step[0]
-        words.append(step[1])
-    return " ".join(reversed(words))
+        actions.append(step[1])
+    return " ".join(reversed(actions))

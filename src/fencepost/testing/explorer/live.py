@@ -1,7 +1,7 @@
-"""One run from scratch: live coroutines, the real scripts as they are, a real database if there is one.
+"""Execute one schedule with live coroutines, unmodified scripts and optionally a real database.
 
-Nothing is restored and nothing is wrapped here, so this is also the check of the graph: what the two
-disagree about is wrong in one of them.
+Because actors are not rebuilt and their scripts are not sandboxed, these runs also serve as an
+independent check of the graph search.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from fencepost._core import commands
 from fencepost._core.port import run_sync
 from fencepost._core.script import SERVER, Call
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
-from fencepost.testing.explorer.actors import DIED, drop
-from fencepost.testing.explorer.conversation import Conversation
+from fencepost.testing.explorer.actors import CRASHED, CUT, LOST, drop
+from fencepost.testing.explorer.pipeline import PrefixPipeline
 from fencepost.testing.explorer.sandbox import Sandbox
 from fencepost.testing.sim.environment import Move
 from fencepost.testing.sim.play import PlayError
-from fencepost.testing.sim.port import SimPort, Spawned, Step, proceed
+from fencepost.testing.sim.port import SimPort, Step, proceed
 from fencepost.testing.sim.scenario import Scenario
 from fencepost.testing.sim.world import ServerState, View
 
@@ -30,13 +30,13 @@ _READS: Final = frozenset(
 
 
 class Footprint(NamedTuple):
-    """What a step reads and writes: keys, and words for what is not a key."""
+    """The resources that a step reads and writes. Names that start with ``-`` are not keys."""
 
     reads: frozenset[str]
     writes: frozenset[str]
 
-    def meets(self, other: Footprint) -> bool:
-        """Whether the order of the two may matter."""
+    def conflicts_with(self, other: Footprint) -> bool:
+        """Return whether the order of the two steps can affect the result."""
         if ALL in self.writes or ALL in other.writes:
             return True
         both = self.reads | self.writes
@@ -46,30 +46,30 @@ class Footprint(NamedTuple):
 
 
 class Option(NamedTuple):
-    """Something that can happen next; after the same beginning it can be taken in another run too.
+    """An enabled step or event. It is also valid in any other run with the same prefix.
 
     Args:
-        word: Its name in schedules.
-        actor: Whose it is.
-        footprint: What it reads and writes.
-        fault: What goes wrong with the step, ``crash``, or '' for nothing.
-        to: For a move of the environment: the server after it,
-        memory: and what the move remembers then.
-        asks: What it will ask of the server.
+        action: The schedule entry.
+        actor: The name of the actor or event.
+        footprint: The resources that it reads and writes.
+        fault: The injected fault, ``crash``, or an empty string.
+        target: For an event, the resulting server state.
+        memory: For an event, its state afterwards.
+        requests: The calls that it sends to the server.
     """
 
-    word: str
+    action: str
     actor: str
     footprint: Footprint
     fault: str = ""
-    to: ServerState | None = None
+    target: ServerState | None = None
     memory: Any = None
-    asks: tuple[Call[Any], ...] = ()
+    requests: tuple[Call[Any], ...] = ()
 
 
 @dataclass(slots=True)
-class Part:
-    """A live actor, or what is left of a move of the environment."""
+class LiveActor:
+    """The current state of an actor or an environment event."""
 
     name: str
     io: SimPort
@@ -79,149 +79,160 @@ class Part:
     result: Any = None
     ended: bool = False
     move: Move | None = None
-    left: int = 0
+    remaining: int = 0
     memory: Any = None
-    offered: tuple[Step, int, int] | None = None
-    offers: Sequence[Option] = ()
+    options_key: tuple[Step, int, int] | None = None
+    cached_options: Sequence[Option] = ()
 
 
 class Run:
-    """A scenario at its beginning, to be stepped.
+    """One execution of a scenario, advanced step by step.
 
     Args:
-        scenario: What is run.
-        talk: The way to the server, which is emptied.
-        sandbox: Knows how to read and restore it, where a move of the environment needs that.
-        path: What will be taken first, if that is known.
+        scenario: The scenario to run.
+        pipeline: The connection to the server, which is flushed first.
+        sandbox: Reads the server's state, and replaces it for environment events.
+        path: The known prefix of the schedule, which is pipelined.
     """
 
     def __init__(
         self,
         scenario: Scenario,
-        talk: Conversation,
+        pipeline: PrefixPipeline,
         sandbox: Sandbox,
         path: Sequence[Option] = (),
     ) -> None:
-        self.scenario, self.sandbox, self.talk = scenario, sandbox, talk
-        self._going = 0
+        self.scenario, self.sandbox, self.pipeline = scenario, sandbox, pipeline
+        self._running = 0
         self.faults = scenario.faults.times
-        self.wrong = ""
-        self.parts: dict[str, Part] = {}
-        self._spawned: dict[int, Part] = {}
+        self.violation = ""
+        self.actors: dict[str, LiveActor] = {}
+        self._spawned: dict[int, LiveActor] = {}
         self._state: ServerState | None = None
-        first = [commands.raw("FLUSHALL"), *(commands.raw(*words) for words in scenario.setup)]
+        first = [commands.raw("FLUSHALL"), *(commands.raw(*command) for command in scenario.setup)]
         if path:
-            known = (call for option in path for call in option.asks)
-            talk.foretell((*first, *known), sandbox.reading)
+            known = (call for option in path for call in option.requests)
+            pipeline.send_prefix((*first, *known), sandbox.reading)
         if scenario.reset is not None:
             scenario.reset()
-        for name, actor in scenario.actors.items():
+        for name, start in scenario.actors.items():
             io = SimPort(name)
-            self._begin(Part(name, io, actor(io)))
+            self._begin(LiveActor(name, io, start(io)))
         for name, move in scenario.environment.items():
-            self.parts[name] = Part(name, SimPort(name), move=move, left=move.times, ended=True)
-        for call in first:  # no actor has asked for anything yet
-            talk.run(call)
+            self.actors[name] = LiveActor(
+                name, SimPort(name), move=move, remaining=move.times, ended=True
+            )
+        for call in first:  # The actors are still suspended before their first steps.
+            pipeline.run(call)
 
     def close(self) -> None:
-        """Drop all actors where they stand."""
-        for part in self.parts.values():
-            if part.work is not None:
-                self.wrong = self.wrong or drop(part.name, part.work)
+        """Close all actors without running their remaining steps."""
+        for actor in self.actors.values():
+            if actor.work is not None:
+                self.violation = self.violation or drop(actor.name, actor.work)
 
-    def _begin(self, part: Part) -> None:
-        self.parts[part.name] = part
-        self._going += 1
-        self._go(part, None)
+    def _begin(self, actor: LiveActor) -> None:
+        self.actors[actor.name] = actor
+        self._running += 1
+        self._resume(actor, None)
 
-    def _go(self, part: Part, answer: Any) -> None:
-        assert part.work is not None
-        before = len(part.io.spawned)
+    def _resume(self, actor: LiveActor, answer: Any) -> None:
+        assert actor.work is not None
+        before = len(actor.io.spawned)
         try:
-            part.step = proceed(part.work, answer)
+            actor.step = proceed(actor.work, answer)
         except StopIteration as stop:
-            self._ended(part, stop.value)
+            self._ended(actor, stop.value)
         except Exception as error:
-            self._ended(part, error.with_traceback(None))
+            self._ended(actor, error.with_traceback(None))
             if not self.scenario.allows(error):
-                self.wrong = f"{part.name} raised {type(error).__name__}: {error}"
-        for number, task in enumerate(part.io.spawned[before:], before + 1):
-            io = SimPort(f"{part.name}_{number}")
-            child = Part(io.name, io, task.work)
+                self.violation = f"{actor.name} raised {type(error).__name__}: {error}"
+        for number, task in enumerate(actor.io.spawned[before:], before + 1):
+            io = SimPort(f"{actor.name}_{number}")
+            child = LiveActor(io.name, io, task.work)
             self._spawned[id(task)] = child
             self._begin(child)
 
-    def _ended(self, part: Part, result: Any) -> None:
-        part.step, part.ended, part.result = None, True, result
-        self._going -= 1
-
-    # -- what can happen
+    def _ended(self, actor: LiveActor, result: Any) -> None:
+        actor.step, actor.ended, actor.result = None, True, result
+        self._running -= 1
 
     def options(self) -> list[Option]:
-        """All that can happen next, in the order of the scenario."""
+        """Return the enabled steps and events, in the scenario's order."""
         found: list[Option] = []
         state: ServerState | None = None
-        for part in list(self.parts.values()):
-            if part.move is not None:
-                if part.left:
+        for actor in list(self.actors.values()):
+            if actor.move is not None:
+                if actor.remaining:
                     state = state or self.read()
-                    found += self._happenings(part, part.move, state)
-            elif part.step is not None:
-                found += self._offers(part, part.step)
+                    found += self._event_options(actor, actor.move, state)
+            elif actor.step is not None:
+                found += self._step_options(actor, actor.step)
         return found
 
-    def _happenings(self, part: Part, move: Move, state: ServerState) -> Iterator[Option]:
-        for word, to, memory in move.choices(state, part.memory):
-            if to[1:] != state[1:]:
-                raise Refused(f"{part.name}.{word} needs a simulated server: explore it as a graph")
-            before, after = state.by_name(), to.by_name()
+    def _event_options(self, actor: LiveActor, move: Move, state: ServerState) -> Iterator[Option]:
+        for action, target, memory in move.choices(state, actor.memory):
+            if target[1:] != state[1:]:
+                raise Refused(
+                    f"{actor.name}.{action} needs a simulated server: explore it as a graph"
+                )
+            before, after = state.by_name(), target.by_name()
             changed = {
                 key for key in before.keys() | after.keys() if before.get(key) != after.get(key)
             }
-            touched = frozenset(changed) | {f"-{part.name}"}
-            if word == "flushall" or move.live:  # scripts that are forgotten are nobody's key
+            touched = frozenset(changed) | {f"-{actor.name}"}
+            if action == "flushall" or move.live:  # These events conflict with every step.
                 touched |= {ALL}
             footprint = Footprint(frozenset(), touched)
-            asks = commands.raw(*move.live) if move.live else self.sandbox.putting(to)
-            yield Option(f"{part.name}.{word}", part.name, footprint, "", to, memory, (asks,))
+            requests = commands.raw(*move.live) if move.live else self.sandbox.putting(target)
+            yield Option(
+                f"{actor.name}.{action}", actor.name, footprint, "", target, memory, (requests,)
+            )
 
-    def _offers(self, part: Part, step: Step) -> Sequence[Option]:
-        if step.kind in ("wait", "until"):  # what others do decides
-            return list(self._steps(part, step))
-        at = (step, len(part.answers), self.faults)
-        if part.offered is None or part.offered[0] is not step or part.offered != at:
-            part.offered, part.offers = at, list(self._steps(part, step))
-        return part.offers
+    def _step_options(self, actor: LiveActor, step: Step) -> Sequence[Option]:
+        # These steps depend on other actors, so they cannot be cached.
+        if step.kind in ("wait", "until"):
+            return list(self._steps(actor, step))
+        key = (step, len(actor.answers), self.faults)
+        if (
+            actor.options_key is None
+            or actor.options_key[0] is not step
+            or actor.options_key != key
+        ):
+            actor.options_key, actor.cached_options = key, list(self._steps(actor, step))
+        return actor.cached_options
 
-    def _steps(self, part: Part, step: Step) -> Iterator[Option]:
-        word = f"{part.name}.{step.label}"
-        footprint = self._footprint(part, step)
-        if part.name in self.scenario.crashes:
+    def _steps(self, actor: LiveActor, step: Step) -> Iterator[Option]:
+        action = f"{actor.name}.{step.label}"
+        footprint = self._footprint(actor, step)
+        if actor.name in self.scenario.crashes:
             nothing = Footprint(frozenset(), frozenset())
-            yield Option(f"{part.name}.crash", part.name, nothing, "crash")
+            yield Option(f"{actor.name}.crash", actor.name, nothing, "crash")
         if step.kind == "wait" and not self._spawned[id(step.args[0])].ended:
             return
         if step.kind == "until" and not self._holds(step):
             return
-        asks = (step.calls[len(part.answers)],) if step.calls else ()
-        yield Option(word, part.name, footprint, asks=asks)
+        requests = (step.calls[len(actor.answers)],) if step.calls else ()
+        yield Option(action, actor.name, footprint, requests=requests)
         if self.faults:
-            rationed = Footprint(footprint.reads, footprint.writes | {"-faults"})
+            with_fault_count = Footprint(footprint.reads, footprint.writes | {"-faults"})
             for fault in self.scenario.faults.of(step):
-                sent = asks if fault in ("lost", "resent") else ()
-                yield Option(f"{word}!{fault}", part.name, rationed, fault, asks=sent)
+                sent = requests if fault in ("lost", "resent") else ()
+                yield Option(
+                    f"{action}!{fault}", actor.name, with_fault_count, fault, requests=sent
+                )
 
-    def _footprint(self, part: Part, step: Step) -> Footprint:
-        other = {f"-task {part.name}"}
+    def _footprint(self, actor: LiveActor, step: Step) -> Footprint:
+        other = {f"-task {actor.name}"}
         if step.label in self.scenario.observe:
             other.add("-cells")
         match step.kind:
             case "run" | "all":
-                call = step.calls[len(part.answers)]
+                call = step.calls[len(actor.answers)]
                 keys = frozenset(call.keys)
                 if call.script is None:
                     keys = keys or frozenset(
-                        str(word) for word in call.args[1:] if word is not SERVER
+                        str(argument) for argument in call.args[1:] if argument is not SERVER
                     )
                     if call.verb in _READS:
                         return Footprint(keys, frozenset(other))
@@ -237,64 +248,64 @@ class Run:
             case _:
                 return Footprint(frozenset(), frozenset(other))
 
-    # -- making it happen
-
     def take(self, option: Option) -> None:
-        """Make it happen.
+        """Execute a step or event.
 
         Raises:
-            PlayError: The actor does not wait at this step: the same beginning led elsewhere.
+            PlayError: The actor is at a different step than in an earlier run with this prefix.
         """
-        part = self.parts[option.actor]
+        actor = self.actors[option.actor]
         self._state = None
-        if option.to is not None:
-            self._happen(part, option)
+        if option.target is not None:
+            self._apply_event(actor, option)
             return
-        step = part.step
-        word = "" if step is None else f"{part.name}.{step.label}"
-        if step is None or (option.fault != "crash" and option.word.partition("!")[0] != word):
-            raise PlayError(f"{option.word} does not fit: {self.waiting() or 'all have ended'}")
+        step = actor.step
+        action = "" if step is None else f"{actor.name}.{step.label}"
+        if step is None or (option.fault != "crash" and option.action.partition("!")[0] != action):
+            raise PlayError(
+                f"{option.action} cannot run next; pending steps: {self.waiting() or 'none'}"
+            )
         if option.fault == "crash":
-            self._die(part)
+            self._crash(actor)
         else:
-            self._take(part, step, option.fault)
+            self._take(actor, step, option.fault)
 
-    def _happen(self, part: Part, option: Option) -> None:
-        for call in option.asks:
-            self.talk.run(call)
-        part.left -= 1
-        part.memory = option.memory
-        self._observe(option.word.partition(".")[2].partition("(")[0], part.name, None, None)
+    def _apply_event(self, actor: LiveActor, option: Option) -> None:
+        for call in option.requests:
+            self.pipeline.run(call)
+        actor.remaining -= 1
+        actor.memory = option.memory
+        self._observe(option.action.partition(".")[2].partition("(")[0], actor.name, None, None)
 
-    def _take(self, part: Part, step: Step, fault: str) -> None:
+    def _take(self, actor: LiveActor, step: Step, fault: str) -> None:
         if fault:
             self.faults -= 1
         answer: Any = None
         if fault == "cut":
-            answer = Unavailable("the explorer cut the connection; nothing was sent")
+            answer = Unavailable(str(CUT))
         elif fault != "dropped":
-            call = step.calls[len(part.answers)] if step.calls else None
+            call = step.calls[len(actor.answers)] if step.calls else None
             answer = self._perform(step, call)
             if not isinstance(answer, BaseException):
-                self._observe(step.label, part.name, call, answer)
+                self._observe(step.label, actor.name, call, answer)
         if fault in ("lost", "dropped"):
-            answer = OutcomeUnknown("the explorer lost the reply")
+            answer = OutcomeUnknown(str(LOST))
         if fault == "resent":
             return
         if step.kind == "wait" and not fault:
             answer = self._spawned[id(step.args[0])].result
         if step.kind == "all":
-            part.answers.append(answer)
-            if len(part.answers) < len(step.calls):
+            actor.answers.append(answer)
+            if len(actor.answers) < len(step.calls):
                 return
-            errors = [one for one in part.answers if isinstance(one, BaseException)]
-            answer, part.answers = errors[0] if errors else part.answers, []
-        self._go(part, answer)
+            errors = [item for item in actor.answers if isinstance(item, BaseException)]
+            answer, actor.answers = errors[0] if errors else actor.answers, []
+        self._resume(actor, answer)
 
     def _perform(self, step: Step, call: Call[Any] | None) -> Any:
         try:
             if call is not None:
-                return self.talk.run(call, self.sandbox.reading)
+                return self.pipeline.run(call, self.sandbox.reading)
             if step.kind == "call":
                 assert step.fn is not None
                 result = step.fn(*step.args)
@@ -303,10 +314,10 @@ class Run:
             return error.with_traceback(None)
         return None
 
-    def _die(self, part: Part) -> None:
-        assert part.work is not None
-        self.wrong = self.wrong or drop(part.name, part.work)
-        self._ended(part, DIED)
+    def _crash(self, actor: LiveActor) -> None:
+        assert actor.work is not None
+        self.violation = self.violation or drop(actor.name, actor.work)
+        self._ended(actor, CRASHED)
 
     def _holds(self, step: Step) -> bool:
         assert step.fn is not None
@@ -317,37 +328,37 @@ class Run:
         if observer is not None:
             observer(name, call, value)
 
-    # -- looking
-
     @property
     def ended(self) -> bool:
-        """Whether every actor has."""
-        return not self._going
+        """Whether all actors have finished."""
+        return not self._running
 
     def waiting(self) -> str:
-        """Who waits at what."""
+        """Describe the pending step of each unfinished actor."""
         return ", ".join(
-            f"{part.name} at {part.step}" for part in self.parts.values() if part.step is not None
+            f"{actor.name} at {actor.step}"
+            for actor in self.actors.values()
+            if actor.step is not None
         )
 
     def read(self) -> ServerState:
-        """What the server holds."""
+        """Return the server's current state."""
         if self._state is None:
-            words = tuple(self.talk.run(self.sandbox.reading))
+            words = tuple(self.pipeline.run(self.sandbox.reading))
             self._state = self.scenario.server._replace(words=words)
         return self._state
 
     def view(self) -> View:
-        """What checks see."""
+        """Return the current state for a check."""
         results = {
-            part.name: part.result
-            for part in self.parts.values()
-            if part.ended and part.move is None
+            actor.name: actor.result
+            for actor in self.actors.values()
+            if actor.ended and actor.move is None
         }
         return View(self.read(), results, self.ended)
 
     def heal(self) -> str:
-        """Let all die here, run the healing protocol alone, judge."""
+        """Crash all actors, run the recovery protocol and return the violation, if any."""
         scenario = self.scenario
         if scenario.heal is None or scenario.healed is None:
             return ""
@@ -355,16 +366,15 @@ class Run:
         self.close()
         self._state = None
         io = SimPort("heal")
-        part = Part("heal", io, scenario.heal(io))
-        self._begin(part)
-        while part.step is not None:
-            self._take(part, part.step, "")
+        actor = LiveActor("heal", io, scenario.heal(io))
+        self._begin(actor)
+        while actor.step is not None:
+            self._take(actor, actor.step, "")
         self._state = None
-        if isinstance(part.result, BaseException):
-            return f"if all die here, healing ends with {type(part.result).__name__}: {part.result}"
-        view = View(self.read(), {"heal": part.result})
-        wrong = scenario.healed(view)
-        return f"if all die here, after healing: {wrong}" if wrong else ""
-
-
-__all__ = ["ALL", "Footprint", "Option", "Run", "Spawned"]
+        if isinstance(actor.result, BaseException):
+            return (
+                f"recovery from a crash here raised {type(actor.result).__name__}: {actor.result}"
+            )
+        view = View(self.read(), {"heal": actor.result})
+        violation = scenario.healed(view)
+        return f"after recovery from a crash here: {violation}" if violation else ""

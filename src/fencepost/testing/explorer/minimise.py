@@ -1,7 +1,7 @@
-"""Make a failing schedule short: leave words out as long as something still goes wrong.
+"""Shorten a failing schedule by removing steps while it still fails.
 
-Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input" (2002), without its
-complements: halves, quarters … single words. What is left can't do without any of its words.
+This is a simplified form of delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating
+Failure-Inducing Input", 2002). It removes halves, then quarters, and finally single steps.
 """
 
 from __future__ import annotations
@@ -11,23 +11,23 @@ from collections.abc import Callable
 Follow = Callable[[list[str]], tuple[list[str], str]]
 
 
-def minimise(words: list[str], follow: Follow) -> list[str]:
-    """A part of a schedule that still finds something.
+def minimise(actions: list[str], follow: Follow) -> list[str]:
+    """Return a failing subsequence from which no single step can be removed.
 
     Args:
-        words: A schedule that does.
-        follow: Runs a schedule, leaving out words that do not fit, up to where something is wrong;
-            the words that were taken, and what is wrong ('' if nothing is).
+        actions: A failing schedule.
+        follow: Runs a schedule and skips the steps that are not enabled. It returns the executed
+            steps and the violation, or an empty string.
     """
-    size = max(1, len(words) // 2)
+    size = max(1, len(actions) // 2)
     while True:
-        at, shorter = 0, False
-        while at < len(words):
-            told, message = follow(words[:at] + words[at + size :])
-            if message and len(told) < len(words):
-                words, shorter = told, True
+        start, shorter = 0, False
+        while start < len(actions):
+            executed, message = follow(actions[:start] + actions[start + size :])
+            if message and len(executed) < len(actions):
+                actions, shorter = executed, True
             else:
-                at += size
+                start += size
         if size == 1 and not shorter:
-            return words
+            return actions
         size = max(1, size // 2)

@@ -1,10 +1,10 @@
-"""Re-execution: whole schedules, each from scratch, without those that only swap independent steps.
+"""Depth-first search that executes each schedule from the start.
 
-Depth first over the choices of a run, with sleep sets (Godefroid, "Partial-Order Methods for the
-Verification of Concurrent Systems", 1996, chapter 5): after a step was explored it sleeps in its
-siblings until something happens that it does not commute with. Every state is still reached. Two
-steps commute if neither writes a key that the other touches; scripts declare their keys, and the
-sandbox sees that they keep to them.
+Sleep sets skip schedules that only reorder independent steps (Godefroid, "Partial-Order Methods for
+the Verification of Concurrent Systems", 1996, chapter 5). An explored step sleeps in its sibling
+branches until a conflicting step runs, so every state is still reached. Two steps conflict if one
+writes a key that the other accesses. Scripts declare their keys, and the sandbox verifies the
+declarations.
 """
 
 from __future__ import annotations
@@ -17,24 +17,24 @@ from typing import Any
 
 from fencepost._core.script import Call
 from fencepost.errors import Refused
-from fencepost.testing.explorer.conversation import Conversation, Unforeseen
 from fencepost.testing.explorer.live import Option, Run
 from fencepost.testing.explorer.minimise import minimise
-from fencepost.testing.explorer.report import Finding, Report, Telling, Told
+from fencepost.testing.explorer.pipeline import PrefixMismatch, PrefixPipeline
+from fencepost.testing.explorer.report import Finding, ProgressCallback, ProgressReporter, Report
 from fencepost.testing.explorer.sandbox import Sandbox
 from fencepost.testing.scratch import ScratchServer
 from fencepost.testing.sim.play import PlayError
 from fencepost.testing.sim.scenario import Scenario
 from fencepost.testing.sim.world import ServerState, View
 
-_AT_ONCE = 64  # calls
-_GARBAGE = 100_000  # objects
-_LONGEST = 2_000  # steps of one schedule
+_CHECK_BATCH = 64  # Calls per batch of key checks.
+_GC_THRESHOLD = 100_000
+_MAX_STEPS = 2_000  # Per schedule.
 
 
 @dataclass(slots=True)
 class _Choice:
-    """A node of the current path: what could happen, what sleeps, what was tried, what is taken."""
+    """A branching point on the current path."""
 
     options: dict[str, Option]
     asleep: dict[str, Option]
@@ -43,70 +43,70 @@ class _Choice:
     tried: dict[str, Option] = field(default_factory=dict)
 
     def next(self) -> str | None:
-        """A word that is neither asleep nor tried."""
-        for word in self.options:
-            if word not in self.asleep and word not in self.tried:
-                return word
+        """Return an option that is neither asleep nor explored, if there is one."""
+        for action in self.options:
+            if action not in self.asleep and action not in self.tried:
+                return action
         return None
 
     def sleepers(self) -> dict[str, Option]:
-        """What still sleeps after what was taken."""
+        """Return the sleep set after the chosen option."""
         taken = self.options[self.taken]
         both = {**self.asleep, **self.tried}
         return {
-            word: one
-            for word, one in both.items()
-            if one.actor != taken.actor and not one.footprint.meets(taken.footprint)
+            action: option
+            for action, option in both.items()
+            if option.actor != taken.actor and not option.footprint.conflicts_with(taken.footprint)
         }
 
 
-class Declarations:
-    """Sees that scripts keep to the keys that they declare, on the server, in every state they meet.
+class KeyChecker:
+    """Verifies that scripts access only their declared keys.
 
-    Nothing is wrapped in a run. But each call that could come next is noted with the state that it
-    would meet, and after the run, each of these once, the sandbox runs it there.
+    Runs do not use the sandbox. Each enabled call is recorded with the server's state instead, and
+    each distinct pair is executed in the sandbox after the run.
     """
 
     def __init__(self, sandbox: Sandbox, server: ScratchServer) -> None:
         self._sandbox, self._server = sandbox, server
         self._seen: set[Hashable] = set()
-        self._noted: list[tuple[ServerState, Call[Any]]] = []
+        self._pending: list[tuple[ServerState, Call[Any]]] = []
 
-    def note(self, state: ServerState, call: Call[Any]) -> None:
-        """A call that may meet this state."""
-        if call.script is None:  # a command: the server itself says which of its words are keys
+    def record(self, state: ServerState, call: Call[Any]) -> None:
+        """Record that ``call`` can run in ``state``."""
+        if call.script is None:  # A plain command names its keys in its arguments.
             return
         key = (state.words, call.script.plain, call.keys, call.args)
         if key not in self._seen:
             self._seen.add(key)
-            self._noted.append((state, call))
+            self._pending.append((state, call))
 
-    def check(self, least: int = 1) -> None:
-        """Run what was noted, if it is so many; the server's own state is nobody's any more.
+    def check(self, minimum: int = 1) -> None:
+        """Check the recorded calls if there are enough. This overwrites the server's data.
 
         Raises:
-            UndeclaredKey: A script touched a key that it did not declare.
+            UndeclaredKey: A script accessed a key that it did not declare.
         """
-        if len(self._noted) < least:
+        if len(self._pending) < minimum:
             return
-        noted, self._noted = self._noted, []
+        pending, self._pending = self._pending, []
         identity, now = self._server.line().info.identity, int(time.time() * 1000)
         self._sandbox.run_all(
             [
                 (state._replace(identity=identity, greeted=identity, clock_ms=now), call)
-                for state, call in noted
+                for state, call in pending
             ]
         )
 
 
 class Reexecution:
-    """One search.
+    """One depth-first search over the schedules of a scenario.
 
     Args:
-        scenario: What is explored.
-        server: Is emptied before every schedule.
-        limit: Schedules, at most.
-        reduce: Whether to leave out what only swaps independent steps.
+        scenario: The actors, faults and checks.
+        server: The server, which is flushed before every schedule.
+        limit: The maximum number of schedules.
+        reduce: Whether to skip schedules that only reorder independent steps.
     """
 
     def __init__(
@@ -114,20 +114,21 @@ class Reexecution:
     ) -> None:
         self.scenario, self.server, self.limit = scenario, server, limit
         self.sandbox = Sandbox(server.port)
-        self.talk = Conversation(server)
-        self._foretells = True
-        self.declared = Declarations(self.sandbox, server)
+        self.pipeline = PrefixPipeline(server)
+        self._predict = True
+        self.key_checker = KeyChecker(self.sandbox, server)
         self.reduce = reduce and scenario.preemptions is None
         self._cells = tuple(cell.state for cell in scenario.cells)
         self._path: list[_Choice] = []
         self._ends: set[Any] = set()
 
-    def search(self, endings: bool = False, progress: Told | None = None) -> Report:
+    def search(self, endings: bool = False, progress: ProgressCallback | None = None) -> Report:
         """Run all schedules."""
         schedules, finding = 0, None
-        telling = Telling(progress, "re-execution", self.limit)
-        rarely = gc.get_threshold()
-        gc.set_threshold(_GARBAGE, *rarely[1:])  # a run makes many small things and few circles
+        reporter = ProgressReporter(progress, "re-execution", self.limit)
+        thresholds = gc.get_threshold()
+        # Runs create many small objects and few cycles.
+        gc.set_threshold(_GC_THRESHOLD, *thresholds[1:])
         bounded = (
             ""
             if self.scenario.preemptions is None
@@ -138,9 +139,9 @@ class Reexecution:
                 finding = self._run(endings)
                 schedules += 1
                 ended = finding is not None or not self._backtrack()
-                if telling.due(ended):
+                if reporter.due(ended):
                     untried = sum(choice.next() is not None for choice in self._path)
-                    telling.tell(schedules=schedules, frontier=untried)
+                    reporter.report(schedules=schedules, frontier=untried)
                 if ended:
                     break
                 if schedules >= self.limit:
@@ -148,30 +149,30 @@ class Reexecution:
                         filter(None, (bounded, f"at most {self.limit:,} schedules"))
                     )
                     break
-            self.declared.check()
+            self.key_checker.check()
             if finding is not None:
                 finding = self._shorten(finding)
         finally:
-            gc.set_threshold(*rarely)
-            self.put_cells()
+            gc.set_threshold(*thresholds)
+            self.reset_cells()
         return Report(
             search="re-execution",
             schedules=schedules,
-            asked=self.talk.asked,
+            asked=self.pipeline.call_count,
             bounded_by=bounded,
-            seconds=telling.seconds,
+            seconds=reporter.seconds,
             finding=finding,
             endings=frozenset(self._ends),
         )
 
-    def put_cells(self) -> None:
-        """Set the cells back to where they began."""
+    def reset_cells(self) -> None:
+        """Restore the scenario's cells to their initial values."""
         for cell, state in zip(self.scenario.cells, self._cells, strict=True):
             cell.state = state
 
     def _begin(self, path: Sequence[Option] = ()) -> Run:
-        self.put_cells()
-        return Run(self.scenario, self.talk, self.sandbox, path if self._foretells else ())
+        self.reset_cells()
+        return Run(self.scenario, self.pipeline, self.sandbox, path if self._predict else ())
 
     def _run(self, endings: bool) -> Finding | None:
         path = [choice.options[choice.taken] for choice in self._path]
@@ -180,40 +181,42 @@ class Reexecution:
             for option in path:
                 run.take(option)
             return self._extend(run, endings)
-        except Unforeseen:
-            # Words that differ from run to run (a clock of the caller's) are his business.
-            self._foretells = False
+        except PrefixMismatch:
+            # Arguments such as timestamps may differ between runs. Stop predicting requests.
+            self._predict = False
             run.close()
             return self._run(endings)
         finally:
             run.close()
-            self.declared.check(_AT_ONCE)
+            self.key_checker.check(_CHECK_BATCH)
 
     def _extend(self, run: Run, endings: bool) -> Finding | None:
-        """Go on from where the path ends, to an end; judge each new state."""
+        """Extend the current path until the run ends, and check each new state."""
         while True:
             options = run.options()
-            if message := self._judge(run, bool(options)):
-                return Finding(message, " ".join(one.taken for one in self._path), run.view())
+            if message := self._check(run, bool(options)):
+                return Finding(message, " ".join(point.taken for point in self._path), run.view())
             if run.ended and endings:
                 view = run.view()
                 self._ends.add(
                     (view.server.words, tuple((k, repr(v)) for k, v in view.results.items()))
                 )
             for option in options:
-                if option.to is None:
-                    for call in option.asks:
-                        self.declared.note(run.read(), call)
-            choice = self._choose({one.word: one for one in options})
+                if option.target is None:
+                    for call in option.requests:
+                        self.key_checker.record(run.read(), call)
+            choice = self._choose({option.action: option for option in options})
             if choice is None:
                 if run.ended and (message := run.heal()):
-                    return Finding(message, " ".join(one.taken for one in self._path), run.view())
+                    return Finding(
+                        message, " ".join(point.taken for point in self._path), run.view()
+                    )
                 return None
             self._path.append(choice)
-            if len(self._path) > _LONGEST:
+            if len(self._path) > _MAX_STEPS:
                 raise Refused(
-                    f"a run has not ended after {_LONGEST:,} steps: re-execution needs loops that are "
-                    "bounded; the graph does not"
+                    f"a run has not ended after {_MAX_STEPS:,} steps; bound the protocol's loops "
+                    "or use the graph search"
                 )
             run.take(choice.options[choice.taken])
 
@@ -223,93 +226,99 @@ class Reexecution:
         switches, bound = last.switches if last else 0, self.scenario.preemptions
         if last is not None and bound is not None:
             actor = last.options[last.taken].actor
-            mine = {word: one for word, one in options.items() if one.actor == actor}
-            world = {
-                word: one for word, one in options.items() if one.actor in self.scenario.environment
+            same_actor = {
+                action: option for action, option in options.items() if option.actor == actor
             }
-            if mine and switches >= bound:
-                options = mine | world
+            events = {
+                action: option
+                for action, option in options.items()
+                if option.actor in self.scenario.environment
+            }
+            if same_actor and switches >= bound:
+                options = same_actor | events
         choice = _Choice(options, asleep, "", switches)
-        word = choice.next()
-        if word is None:
+        action = choice.next()
+        if action is None:
             return None
-        self._settle(choice, word)
+        self._select(choice, action)
         return choice
 
-    def _settle(self, choice: _Choice, word: str) -> None:
-        choice.taken = word
+    def _select(self, choice: _Choice, action: str) -> None:
+        choice.taken = action
         if self.scenario.preemptions is None:
             return
-        # The last of the path, or what comes behind it.
-        at = len(self._path) - (bool(self._path) and self._path[-1] is choice)
-        if at:
-            last = self._path[at - 1]
+        # The choice is either the last one on the path or about to be appended.
+        depth = len(self._path) - (bool(self._path) and self._path[-1] is choice)
+        if depth:
+            last = self._path[depth - 1]
             actor = last.options[last.taken].actor
-            could = any(one.actor == actor for one in choice.options.values())
-            leaves = choice.options[word].actor != actor and could
+            runnable = any(option.actor == actor for option in choice.options.values())
+            preempts = choice.options[action].actor != actor and runnable
             choice.switches = last.switches + (
-                leaves and choice.options[word].actor not in self.scenario.environment
+                preempts and choice.options[action].actor not in self.scenario.environment
             )
 
     def _backtrack(self) -> bool:
-        """Turn to the last choice that has something untried; False if there is none."""
+        """Move to the deepest choice with an unexplored option. Return False if none is left."""
         while self._path:
             choice = self._path[-1]
             choice.tried[choice.taken] = choice.options[choice.taken]
-            word = choice.next()
-            if word is not None:
-                self._settle(choice, word)
+            action = choice.next()
+            if action is not None:
+                self._select(choice, action)
                 return True
             self._path.pop()
         return False
 
-    def _judge(self, run: Run, enabled: bool) -> str:
-        if run.wrong:
-            return run.wrong
+    def _check(self, run: Run, enabled: bool) -> str:
+        if run.violation:
+            return run.violation
         scenario = self.scenario
-        if scenario.invariant is not None and (wrong := scenario.invariant(run.view())):
-            return wrong
+        if scenario.invariant is not None and (violation := scenario.invariant(run.view())):
+            return violation
         if run.ended:
-            if scenario.final is not None and (wrong := scenario.final(run.view())):
-                return wrong
+            if scenario.final is not None and (violation := scenario.final(run.view())):
+                return violation
         elif not enabled:
-            return f"deadlock: nobody can go on, {run.waiting()}"
+            return f"deadlock: {run.waiting()}"
         return ""
 
-    def follow(self, words: list[str], strict: bool) -> tuple[list[str], str, View]:
-        """Run one schedule: the words that were taken, what is wrong where it ends, and that state.
+    def follow(self, actions: list[str], strict: bool) -> tuple[list[str], str, View]:
+        """Run a schedule until it ends or a check fails.
 
         Args:
-            words: The schedule.
-            strict: A word that does not fit raises; else it is left out.
+            actions: The schedule entries.
+            strict: Raise ``PlayError`` for an entry that is not enabled, instead of skipping it.
 
-        Raises:
-            PlayError: A word does not fit.
+        Returns:
+            The executed entries, the violation or an empty string, and the last state.
         """
-        run, told = self._begin(), list[str]()
+        run, executed = self._begin(), list[str]()
         try:
-            for word in words:
-                options = {option.word: option for option in run.options()}
-                if message := self._judge(run, bool(options)):
-                    return told, message, run.view()
-                option = options.get(word)
+            for action in actions:
+                options = {option.action: option for option in run.options()}
+                if message := self._check(run, bool(options)):
+                    return executed, message, run.view()
+                option = options.get(action)
                 if option is not None:
                     run.take(option)
-                    told.append(word)
+                    executed.append(action)
                 elif strict:
-                    could = ", ".join(options) or "nothing"
-                    raise PlayError(f"{word} does not fit: {could} could be next")
-            message, view = self._judge(run, bool(run.options())), run.view()
+                    enabled = ", ".join(options) or "none"
+                    raise PlayError(f"{action} cannot run next; enabled steps: {enabled}")
+            message, view = self._check(run, bool(run.options())), run.view()
             if not message and run.ended:
                 message = run.heal()
-            return told, message, view
+            return executed, message, view
         finally:
             run.close()
 
     def _shorten(self, finding: Finding) -> Finding:
-        words = minimise(finding.schedule.split(), lambda some: self.follow(some, strict=False)[:2])
-        told, message, view = self.follow(words, strict=True)
-        return Finding(message, " ".join(told), view)
+        actions = minimise(
+            finding.schedule.split(), lambda candidate: self.follow(candidate, strict=False)[:2]
+        )
+        executed, message, view = self.follow(actions, strict=True)
+        return Finding(message, " ".join(executed), view)
 
 
 def reexecute(
@@ -319,31 +328,29 @@ def reexecute(
     limit: int = 100_000,
     reduce: bool = True,
     endings: bool = False,
-    progress: Told | None = None,
+    progress: ProgressCallback | None = None,
 ) -> Report:
-    """Run a scenario's schedules one by one, each from scratch.
+    """Run every interleaving of a scenario, executing each schedule from the start.
 
-    For what the graph can't restore: protocols that spawn, a real database, scripts unwrapped. It
-    covers every order of the steps; healing is judged where all actors have ended.
+    Use this instead of ``explore`` for protocols that spawn tasks, use a real database or need
+    unmodified scripts. Recovery (``heal``) is checked only after all actors have finished.
 
     Args:
-        scenario: What to explore; ``reset`` brings back what is neither server nor cell.
-        server: See ``explore``.
-        limit: Schedules, at most.
-        reduce: Leave out schedules that only swap independent steps.
-        endings: Collect how the runs end in ``report.endings``.
-        progress: See ``explore``.
+        scenario: The actors, faults and checks. Its ``reset`` must restore any external state.
+        server: A ``ScratchServer``, the URL of an empty server, or None for a temporary one.
+        limit: The maximum number of schedules.
+        reduce: Whether to skip schedules that only reorder independent steps.
+        endings: Whether to collect the final states in ``report.endings``.
+        progress: Called with a ``Progress`` a few times per second and at the end.
 
     Returns:
-        What was covered and what was found.
+        A report. Call its ``check()`` to raise an error for a violation.
 
     Raises:
-        Refused: A move of the environment needs a simulated server; a run has no end; or the server
-            holds keys.
-        PlayError: The same choices did not lead to the same steps: something outside the cells and
-            the server decides.
+        Refused: An event needs a simulated server, a run does not end, or the server is not empty.
+        PlayError: The actors are not deterministic.
     """
     if isinstance(server, ScratchServer):
         return Reexecution(scenario, server, limit, reduce).search(endings, progress)
-    with ScratchServer(server) as own:
-        return Reexecution(scenario, own, limit, reduce).search(endings, progress)
+    with ScratchServer(server) as scratch:
+        return Reexecution(scenario, scratch, limit, reduce).search(endings, progress)

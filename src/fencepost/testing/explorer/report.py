@@ -1,4 +1,4 @@
-"""What an exploration says: which search it was, how far it went, and what it found."""
+"""Results and progress of an exploration."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from fencepost.testing.sim.world import View
 
 
 class Found(AssertionError):
-    """An exploration found a schedule in which something is wrong."""
+    """An exploration found a schedule that violates a check."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Progress:
-    """How far an exploration is; ``explore(…, progress=…)`` is told a few times a second.
+    """A progress update, passed to the ``progress`` callback a few times per second.
 
     Args:
-        search: Which search it is; see ``Report``.
-        states: Different states met so far.
+        search: ``graph``, ``walks`` or ``re-execution``.
+        states: Distinct states found so far.
         transitions: Steps taken so far.
-        schedules: Whole runs so far.
-        frontier: States that were met and not looked at yet (graph), or choices on the current
-            schedule that have something untried (re-execution). The search ends when none is left.
-        bound: The limit of states, schedules or walks.
-        seconds: Since its beginning.
+        schedules: Runs completed so far.
+        frontier: Queued states, or for re-execution the choices on the current path with unexplored
+            options. The search ends when none are left.
+        bound: The limit on states, schedules or walks.
+        seconds: The elapsed time.
     """
 
     search: str
@@ -39,36 +39,30 @@ class Progress:
 
     @property
     def rate(self) -> float:
-        """Transitions (or schedules, where whole runs are counted) a second."""
+        """Schedules per second, or transitions per second for the graph search."""
         return (self.schedules or self.transitions) / max(self.seconds, 1e-9)
 
     @property
     def share(self) -> float:
-        """How much of its bound is used up, 0 to 1."""
+        """The fraction of ``bound`` used so far, from 0 to 1."""
         return min(1.0, (self.schedules or self.states) / self.bound) if self.bound else 0.0
 
     def __str__(self) -> str:
-        what = f"{self.schedules:,} schedules" if self.schedules else f"{self.states:,} states"
+        counts = f"{self.schedules:,} schedules" if self.schedules else f"{self.states:,} states"
         unit = "schedules" if self.schedules else "transitions"
-        ahead = f", {self.frontier:,} ahead" if self.frontier else ""
-        return f"{what}{ahead}, {self.share:.0%} of the bound, {self.rate:,.0f} {unit}/s"
+        queued = f", {self.frontier:,} queued" if self.frontier else ""
+        return f"{counts}{queued}, {self.share:.0%} of the bound, {self.rate:,.0f} {unit}/s"
 
 
-Told = Callable[[Progress], None]
-_EVERY = 0.2  # seconds between two words of progress
+ProgressCallback = Callable[[Progress], None]
+_UPDATE_INTERVAL = 0.2  # Seconds between progress updates.
 
 
-class Telling:
-    """Tells somebody of the progress of a search, from time to time.
+class ProgressReporter:
+    """Times a search and limits the rate of calls to its optional progress callback."""
 
-    Args:
-        told: Who is told; None: nobody.
-        search: Which search it is.
-        bound: Its limit.
-    """
-
-    def __init__(self, told: Told | None, search: str, bound: int) -> None:
-        self._told, self._search, self._bound = told, search, bound
+    def __init__(self, callback: ProgressCallback | None, search: str, bound: int) -> None:
+        self._callback, self._search, self._bound = callback, search, bound
         self.started = self._last = time.perf_counter()
 
     @property
@@ -76,25 +70,27 @@ class Telling:
         return time.perf_counter() - self.started
 
     def due(self, last: bool = False) -> bool:
-        """Whether to say something: it was not said just now, or it is the last word."""
-        return self._told is not None and (last or time.perf_counter() - self._last >= _EVERY)
+        """Return whether an update is due. The last update is never delayed."""
+        return self._callback is not None and (
+            last or time.perf_counter() - self._last >= _UPDATE_INTERVAL
+        )
 
-    def tell(self, **sizes: int) -> None:
-        """Say how far it is, in the words of ``Progress``."""
+    def report(self, **sizes: int) -> None:
+        """Call the callback with the given ``Progress`` fields."""
         self._last = time.perf_counter()
         progress = Progress(search=self._search, bound=self._bound, seconds=self.seconds, **sizes)
-        if self._told is not None:
-            self._told(progress)
+        if self._callback is not None:
+            self._callback(progress)
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What is wrong, and how to see it again.
+    """A violation and the schedule that reproduces it.
 
     Args:
-        message: What is wrong.
-        schedule: The shortest schedule known that leads there; ``replay(scenario, schedule)``.
-        view: The state that it leads to.
+        message: The description of the violation.
+        schedule: The shortest known failing schedule, which ``replay`` accepts.
+        view: The state in which the check failed.
     """
 
     message: str
@@ -108,18 +104,18 @@ class Finding:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """How far an exploration went.
+    """The coverage and result of an exploration.
 
     Args:
-        search: ``graph``, ``graph, then walks``, or ``re-execution``.
-        states: Different states of everything that were judged (0 for re-execution).
-        transitions: Steps taken between them.
-        schedules: Whole runs (re-execution, walks).
-        asked: Calls that a real server was asked.
-        bounded_by: What ended the search before it was exhausted, or restricts it; '' if all was seen.
-        seconds: How long it took.
-        finding: What was found, or None.
-        endings: For comparisons, if asked for: every ending, as (server's words, results).
+        search: ``graph``, ``graph, then walks`` or ``re-execution``.
+        states: The number of distinct states, or 0 for re-execution.
+        transitions: The number of steps taken between states.
+        schedules: The number of complete runs in re-execution or random walks.
+        asked: The number of calls sent to the server.
+        bounded_by: The limit that restricted the search, or an empty string.
+        seconds: The elapsed time.
+        finding: The first violation, or None.
+        endings: If requested, each final state as a pair of the server's data and the results.
     """
 
     search: str
@@ -134,28 +130,26 @@ class Report:
 
     @property
     def complete(self) -> bool:
-        """Whether every order was covered, with nothing left out."""
+        """Whether the search ran without being restricted by a limit."""
         return not self.bounded_by
 
     @property
     def rate(self) -> float:
-        """Transitions (or schedules, for re-execution) a second."""
+        """Transitions per second, or schedules per second for re-execution."""
         return (self.transitions or self.schedules) / max(self.seconds, 1e-9)
 
     def check(self) -> Report:
-        """Return itself if nothing is wrong.
-
-        Raises:
-            Found: With the schedule to replay.
-        """
-        __tracebackhide__ = True  # pytest shows the test and the schedule, not these lines
+        """Raise ``Found`` with the failing schedule, if any. Otherwise return this report."""
+        __tracebackhide__ = True  # Pytest omits this frame from the traceback.
         if self.finding is not None:
             raise Found(f"{self.finding}\n  {self}")
         return self
 
     def __str__(self) -> str:
-        what = f"{self.states:,} states, {self.transitions:,} transitions" if self.states else ""
+        counts = f"{self.states:,} states, {self.transitions:,} transitions" if self.states else ""
         runs = f"{self.schedules:,} schedules" if self.schedules else ""
-        size = ", ".join(part for part in (what, runs) if part) or "nothing"
-        how = "stopped at a finding" if self.finding else self.bounded_by or "exhausted"
-        return f"{self.search}: {size}; {how}; {self.asked:,} calls of the server, {self.seconds:.1f} s"
+        size = ", ".join(part for part in (counts, runs) if part) or "nothing"
+        outcome = "stopped at a finding" if self.finding else self.bounded_by or "exhausted"
+        return (
+            f"{self.search}: {size}; {outcome}; {self.asked:,} server calls, {self.seconds:.1f} s"
+        )

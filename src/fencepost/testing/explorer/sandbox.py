@@ -1,9 +1,9 @@
-"""The sandbox: a real script on a real server, in a state that it is put into, in one call.
+"""Run a script on a real server from a given state, in one round trip.
 
-One script restores the state, runs the call and reads back what it became (``sandbox.lua``). So a
-step of an exploration is a pure function of (state, script, keys, arguments), and is asked of the
-server once. In there ``TIME`` is the simulated clock, ``INFO`` the simulated identity, and a key
-that was not declared is a finding: declared keys are what Cluster and reduction rest on.
+A wrapper script (``sandbox.lua``) restores the state, runs the call and returns the new state. This
+makes each step a pure function that the explorer can memoize. The wrapper simulates ``TIME`` and
+``INFO``. It also reports access to undeclared keys, because Redis Cluster and the partial-order
+reduction both rely on the declarations.
 """
 
 from __future__ import annotations
@@ -18,24 +18,24 @@ from fencepost._core.script import SERVER, Call, Contract, Script
 from fencepost.testing.sim.world import ServerState
 from fencepost.wire.resp import error_of
 
-_TEXT: Final = (
+_WRAPPER: Final = (
     resources.files("fencepost.testing").joinpath("lua", "sandbox.lua").read_text(encoding="utf-8")
 )
 _COMMAND: Final = "return redis.call(unpack(ARGV))"
 _NOTHING: Final = "return 1"
 _LINE: Final = re.compile(r"(?<=user_script:)\d+")
-_ABOVE: Final = _TEXT.partition("--BODY--")[0].count("\n")
+_BODY_OFFSET: Final = _WRAPPER.partition("--BODY--")[0].count("\n")
 
 
 class UndeclaredKey(AssertionError):
-    """A script touched a key that its caller did not declare."""
+    """A script accessed a key that is not in its ``KEYS``."""
 
 
 class Sandbox:
-    """Runs calls in states.
+    """Runs commands and scripts against snapshots of the server's state.
 
     Args:
-        port: A ``SyncPort`` to a server that may be emptied.
+        port: A sync port to a server that may be flushed.
     """
 
     def __init__(self, port: Port) -> None:
@@ -43,44 +43,44 @@ class Sandbox:
         self._wrapped: dict[str, Script[Any]] = {}
         self.calls = 0
         self.reading: Call[Any] = self._script(_DUMP_ONLY, raw=True)((), ())
-        """The call that asks for the words of the server's state."""
+        """A call that returns the server's data in the format of ``ServerState.words``."""
 
     def run(self, state: ServerState, call: Call[Any]) -> tuple[Any, ServerState]:
-        """Run one call.
+        """Restore ``state`` and run one call in it.
 
         Args:
-            state: Where.
-            call: A script call or a command. ``only`` is for the caller to check.
+            state: The state to start from.
+            call: A script call or a command. The caller must check ``call.only``.
 
         Returns:
-            The raw reply (an exception if the server answered with an error), and the state after.
+            The raw reply, or the exception for an error reply, and the resulting state.
 
         Raises:
-            UndeclaredKey: The script touched a key that is not in ``call.keys``.
+            UndeclaredKey: The script accessed a key that is not in ``call.keys``.
         """
         self.calls += 1
-        return self._answer(state, call, run_sync(self._port.run(self._question(state, call))))
+        return self._unwrap(state, call, run_sync(self._port.run(self._wrap(state, call))))
 
     def run_all(
         self, asked: Sequence[tuple[ServerState, Call[Any]]]
     ) -> list[tuple[Any, ServerState]]:
-        """The same for several calls, each in a state of its own, in one write."""
+        """Run several calls in one round trip, each from its own state."""
         self.calls += len(asked)
-        replies = run_sync(self._port.all([self._question(*one) for one in asked]))
-        return [self._answer(*one, reply) for one, reply in zip(asked, replies, strict=True)]
+        replies = run_sync(self._port.all([self._wrap(*pair) for pair in asked]))
+        return [self._unwrap(*pair, reply) for pair, reply in zip(asked, replies, strict=True)]
 
-    def _question(self, state: ServerState, call: Call[Any]) -> Call[Any]:
+    def _wrap(self, state: ServerState, call: Call[Any]) -> Call[Any]:
         body = _COMMAND if call.script is None else call.script.plain
-        arguments = [state.greeted if word is SERVER else word for word in call.args]
-        # A command declares what it names: the server itself says which of its words are keys.
+        arguments = [state.greeted if argument is SERVER else argument for argument in call.args]
+        # Any argument of a plain command counts as a declared key.
         keys = (
-            [str(word) for word in call.args if word is not SERVER]
+            [str(argument) for argument in call.args if argument is not SERVER]
             if call.script is None
             else list(call.keys)
         )
         return self._call(body, state, keys, arguments)
 
-    def _answer(self, state: ServerState, call: Call[Any], reply: Any) -> tuple[Any, ServerState]:
+    def _unwrap(self, state: ServerState, call: Call[Any], reply: Any) -> tuple[Any, ServerState]:
         ok, undeclared, words, *rest = reply
         if undeclared:
             raise UndeclaredKey(
@@ -88,21 +88,21 @@ class Sandbox:
             )
         answer = rest[0] if rest else None
         if not ok:
-            answer = error_of(_LINE.sub(_own_line, bytes(rest[0]).decode()))
+            answer = error_of(_LINE.sub(_body_line, bytes(rest[0]).decode()))
         return answer, state._replace(words=tuple(words))
 
     def put(self, state: ServerState) -> None:
-        """Make the server hold a state, for steps that run outside the sandbox."""
+        """Replace the server's data with ``state``, for steps that run outside the sandbox."""
         self.calls += 1
         run_sync(self._port.run(self.putting(state)))
 
     def read(self, state: ServerState) -> ServerState:
-        """What the server holds now; clock and identity are those of ``state``."""
+        """Return the server's current data with the clock and identity of ``state``."""
         self.calls += 1
         return state._replace(words=tuple(run_sync(self._port.run(self.reading))))
 
     def putting(self, state: ServerState) -> Call[Any]:
-        """The call that makes the server hold a state."""
+        """Return a call that replaces the server's data with ``state``."""
         return self._call(_NOTHING, state, [], [])
 
     def _call(
@@ -116,9 +116,9 @@ class Sandbox:
     def _script(self, body: str, raw: bool = False) -> Script[Any]:
         script = self._wrapped.get(body)
         if script is None:
-            text = body if raw else _TEXT.replace("--BODY--", body)
+            text = body if raw else _WRAPPER.replace("--BODY--", body)
             contract = Contract(
-                "sandbox", "", (), ("word…",), (), resend="harmless, it begins with a state"
+                "sandbox", "", (), ("argument…",), (), resend="it restores the state first"
             )
             script = self._wrapped[body] = Script(contract, text, _same)
         return script
@@ -128,12 +128,12 @@ def _same(reply: Any) -> Any:
     return reply
 
 
-def _own_line(number: re.Match[str]) -> str:
-    """The line of a call's own text, for one of the script around it."""
-    return str(int(number[0]) - _ABOVE)
+def _body_line(number: re.Match[str]) -> str:
+    """Convert a line number in the wrapper to one in the wrapped script."""
+    return str(int(number[0]) - _BODY_OFFSET)
 
 
-# The last part of the sandbox alone.
-_DUMP_ONLY: Final = _TEXT[_TEXT.index("local state = {}") :].replace(
+# The final section of the wrapper, which only dumps the state.
+_DUMP_ONLY: Final = _WRAPPER[_WRAPPER.index("local state = {}") :].replace(
     "return {ok and 1 or 0, undeclared, state, reply}", "return state"
 )

@@ -1,7 +1,7 @@
--- sandbox: put the server into a state, run a script or a command there, and say what it became.
--- KEYS   none: it owns the whole server
--- ARGV   clock_ms, run_id, replication_id, policy, state_words, state…, key_count, key…, argument…
--- ->     ok undeclared state reply   state as it was given; reply is the error's text when ok is 0
+-- sandbox: restore a server state, run a script or command in it, and return the new state.
+-- KEYS   none: the script uses the whole server
+-- ARGV   clock_ms, run_id, replication_id, policy, state_length, state…, key_count, key…, argument…
+-- ->     ok undeclared state reply   state has the input format; reply is the error if ok is 0
 local clock_ms, run_id, replication_id, policy = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 local last = 5 + tonumber(ARGV[5])
 
@@ -15,11 +15,11 @@ while at <= last do
   at = at + 4 + size
 end
 
--- What the script sees instead of the server: the simulated clock and identity, and no key that its
--- caller did not declare.
+-- The script under test calls a shim, which simulates TIME and INFO and records any access to an
+-- undeclared key.
 local declared, undeclared = {}, ''
-local everything = {KEYS = 1, SCAN = 1, RANDOMKEY = 1, DBSIZE = 1, FLUSHALL = 1, FLUSHDB = 1, SWAPDB = 1, MOVE = 1}
-local function look(command, ...)
+local keyspace_commands = {KEYS = 1, SCAN = 1, RANDOMKEY = 1, DBSIZE = 1, FLUSHALL = 1, FLUSHDB = 1, SWAPDB = 1, MOVE = 1}
+local function intercept(command, ...)
   local name = string.upper(command)
   if name == 'TIME' then
     return {string.format('%.0f', math.floor(clock_ms / 1000)), string.format('%.0f', clock_ms % 1000 * 1000)}
@@ -28,23 +28,23 @@ local function look(command, ...)
     return 'run_id:' .. run_id .. '\r\nrole:master\r\nmaster_replid:' .. replication_id
       .. '\r\nmaxmemory_policy:' .. policy .. '\r\n'
   end
-  if everything[name] then undeclared = name return nil end
+  if keyspace_commands[name] then undeclared = name return nil end
   local used = redis.pcall('COMMAND', 'GETKEYS', command, ...)
-  if used.err then return nil end -- it takes no keys, or is wrong: the server will say so
+  if used.err then return nil end -- The command has no keys, or the server will reject it.
   for _, key in ipairs(used) do
     if not declared[key] then undeclared = name .. ' ' .. key end
   end
 end
-local function through(call)
+local function wrap(call)
   return function(...)
-    local seen = look(...)
-    if seen ~= nil then return seen end
+    local simulated = intercept(...)
+    if simulated ~= nil then return simulated end
     return call(...)
   end
 end
 local shim = {}
 for name, value in pairs(redis) do shim[name] = value end
-shim.call, shim.pcall = through(redis.call), through(redis.pcall)
+shim.call, shim.pcall = wrap(redis.call), wrap(redis.pcall)
 
 local keys, arguments = {}, {}
 at = last + 1
@@ -64,27 +64,27 @@ if ok and type(reply) == 'table' and reply.err then ok, reply = false, reply end
 if not ok and type(reply) == 'table' then reply = reply.err end
 
 local state = {}
-local function add(key, kind, words)
+local function add(key, kind, elements)
   state[#state + 1], state[#state + 2], state[#state + 3] = key, kind, redis.call('PTTL', key) > 0 and '1' or '0'
-  state[#state + 1] = tostring(#words)
-  for i = 1, #words do state[#state + 1] = words[i] end
+  state[#state + 1] = tostring(#elements)
+  for i = 1, #elements do state[#state + 1] = elements[i] end
 end
 local function sorted_pairs(flat)
-  local names, values, words = {}, {}, {}
+  local names, values, elements = {}, {}, {}
   for i = 1, #flat, 2 do
     names[#names + 1] = flat[i]
     values[flat[i]] = flat[i + 1]
   end
   table.sort(names)
   for _, name in ipairs(names) do
-    words[#words + 1] = name
-    words[#words + 1] = values[name]
+    elements[#elements + 1] = name
+    elements[#elements + 1] = values[name]
   end
-  return words
+  return elements
 end
-local held = redis.call('KEYS', '*')
-table.sort(held)
-for _, key in ipairs(held) do
+local all_keys = redis.call('KEYS', '*')
+table.sort(all_keys)
+for _, key in ipairs(all_keys) do
   local kind = redis.call('TYPE', key).ok
   if kind == 'string' then
     add(key, kind, {redis.call('GET', key)})

@@ -1,21 +1,20 @@
-"""Rows under transactions, as PostgreSQL has them: snapshots to read from, and locks of rows to write.
+"""A model of PostgreSQL transactions with snapshots and row locks.
 
-A database whose whole state is one immutable value, for protocols of one's own that hold a transaction
-over several steps: each statement is a step, so the explorer can put another transaction between any
-two. A test plays every order of small programs here and on a real PostgreSQL, and compares each answer.
+Use it for protocols that keep a transaction open across several steps. The whole database is one
+immutable value and each statement is a step, so the explorer can interleave transactions::
 
     rows = Rows({"item": 0})
 
-    async def adds(io):
+    async def increment(io):
         await io.call(rows.begin, io.name)
-        seen = await rows.lock(io, io.name, "item")       # SELECT … FOR UPDATE: waits its turn
-        await io.call(rows.write, io.name, "item", seen + 1)
+        value = await rows.lock(io, io.name, "item")  # SELECT ... FOR UPDATE
+        await io.call(rows.write, io.name, "item", value + 1)
         await io.call(rows.commit, io.name)
 
-    explore(Scenario(actors={"a": adds, "b": adds}, cells=[rows], …))
+    explore(Scenario(actors={"a": increment, "b": increment}, cells=[rows]))
 
-The rows are there from the beginning and stay: there is no INSERT and no DELETE. Two that wait for
-each other wait for ever, which the explorer reports; PostgreSQL would end one of them.
+The model has no INSERT or DELETE. Where PostgreSQL would abort a deadlocked transaction, the
+explorer reports the deadlock. The tests compare the model with a real PostgreSQL server.
 """
 
 from __future__ import annotations
@@ -33,28 +32,28 @@ REPEATABLE_READ: Final = "REPEATABLE READ"
 
 
 class RowLocked(FencepostError):
-    """Another transaction holds the row (``NOWAIT``): nothing was changed."""
+    """Another transaction has locked the row (``NOWAIT``). Nothing was changed."""
 
 
 class NotSerializable(FencepostError):
-    """The row was changed after this transaction's snapshot: roll back, and begin again."""
+    """The row changed after this transaction's snapshot. Roll back and retry."""
 
 
 class Version(NamedTuple):
-    """One row as it was committed: how often it was written, and what is in it."""
+    """The version number and value of a committed row."""
 
     number: int
     value: Hashable
 
 
 class Transaction(NamedTuple):
-    """One that is open.
+    """An open transaction.
 
     Args:
-        isolation: What it sees: each statement what is committed then, or all of them one moment.
-        snapshot: That moment: everything as it was committed; None before the first statement.
-        writes: What it has written.
-        locks: Whose rows it holds.
+        isolation: ``READ_COMMITTED`` or ``REPEATABLE_READ``.
+        snapshot: The committed rows at the first statement, under ``REPEATABLE_READ``.
+        writes: Uncommitted values by key.
+        locks: The keys of the locked rows.
     """
 
     isolation: str
@@ -64,17 +63,19 @@ class Transaction(NamedTuple):
 
 
 class Database(NamedTuple):
-    """Everything: what is committed, and who is at work."""
+    """The committed rows and the open transactions."""
 
     committed: tuple[tuple[str, Version], ...]
     open: tuple[tuple[str, Transaction], ...] = ()
 
 
 class Rows:
-    """Some rows, by name.
+    """A transactional table for ``Scenario.cells``.
+
+    Run each statement as a step with ``io.call``. The ``name`` argument identifies the transaction.
 
     Args:
-        rows: What is in them at first; hashable values.
+        rows: The initial values by key. Values must be hashable.
     """
 
     def __init__(self, rows: Mapping[str, Hashable]) -> None:
@@ -84,48 +85,48 @@ class Rows:
 
     @property
     def values(self) -> dict[str, Any]:
-        """What is committed."""
+        """The committed values by key."""
         return {key: version.value for key, version in self.state.committed}
 
-    # -- statements, each a step
-
     def begin(self, name: str, isolation: str = READ_COMMITTED) -> None:
-        """Open a transaction under a name; its moment is that of its first statement."""
+        """Open a transaction. Its snapshot is taken at its first statement."""
         assert name not in dict(self.state.open), f"{name} is in a transaction already"
         self._put(name, Transaction(isolation))
 
     def read(self, name: str, key: str) -> Any:
-        """SELECT: waits for nobody."""
-        mine = self._looking(name)
-        return dict(mine.writes).get(key, self._seen(mine)[key].value)
+        """Read a row without locking it, like ``SELECT``."""
+        transaction = self._start_statement(name)
+        return dict(transaction.writes).get(key, self._visible_rows(transaction)[key].value)
 
     def take(self, name: str, key: str) -> Any:
-        """SELECT … FOR UPDATE NOWAIT.
+        """Lock a row without waiting, like ``SELECT ... FOR UPDATE NOWAIT``.
 
         Returns:
-            What is in the row; under ``READ COMMITTED`` as it is committed by now.
+            The row's value. Under ``READ COMMITTED`` this includes the latest commit.
 
         Raises:
-            RowLocked: Somebody else holds it.
-            NotSerializable: Under ``REPEATABLE READ``: it was written after the snapshot.
+            RowLocked: Another transaction has locked the row.
+            NotSerializable: The row changed after a ``REPEATABLE READ`` snapshot.
         """
-        mine = self._looking(name)
+        transaction = self._start_statement(name)
         if not self.is_free(name, key):
             raise RowLocked(f"another transaction holds {key}")
-        now, seen = dict(self.state.committed)[key], self._seen(mine)[key]
+        now, seen = dict(self.state.committed)[key], self._visible_rows(transaction)[key]
         if now.number != seen.number:
             raise NotSerializable(f"{key} was written after the snapshot of {name}")
-        self._put(name, mine._replace(locks=mine.locks | {key}))
-        return dict(mine.writes).get(key, now.value)
+        self._put(name, transaction._replace(locks=transaction.locks | {key}))
+        return dict(transaction.writes).get(key, now.value)
 
     def write(self, name: str, key: str, value: Hashable) -> None:
-        """UPDATE of a row, taken first if it is not held yet; see ``take``."""
+        """Lock and update a row. Raises the same errors as ``take``."""
         self.take(name, key)
-        mine = dict(self.state.open)[name]
-        self._put(name, mine._replace(writes=_sorted({**dict(mine.writes), key: value})))
+        transaction = dict(self.state.open)[name]
+        self._put(
+            name, transaction._replace(writes=_sorted({**dict(transaction.writes), key: value}))
+        )
 
     def commit(self, name: str) -> None:
-        """Everything it wrote is there at once, and its rows are free."""
+        """Apply the transaction's writes atomically and release its locks."""
         committed = dict(self.state.committed)
         for key, value in dict(self.state.open)[name].writes:
             committed[key] = Version(committed[key].number + 1, value)
@@ -133,17 +134,15 @@ class Rows:
         self._put(name, None)
 
     def rollback(self, name: str) -> None:
-        """Nothing of it was ever there, and its rows are free."""
+        """Discard the transaction's writes and release its locks."""
         self._put(name, None)
 
-    # -- waiting
-
     def is_free(self, name: str, key: str) -> bool:
-        """Whether nobody else holds a row."""
-        return not any(key in other.locks for who, other in self.state.open if who != name)
+        """Return whether no other transaction has locked the row."""
+        return not any(key in other.locks for owner, other in self.state.open if owner != name)
 
     async def lock(self, io: SimPort, name: str, key: str) -> Any:
-        """SELECT … FOR UPDATE: wait until the row is free, then take it; see ``take``."""
+        """Wait for a row lock and return the value, like ``SELECT ... FOR UPDATE``."""
         while True:
             await io.until(lambda view: self.is_free(name, key), "wait")
             try:
@@ -151,24 +150,22 @@ class Rows:
             except RowLocked:
                 continue
 
-    # -- inside
+    def _start_statement(self, name: str) -> Transaction:
+        """Return the transaction. Its first statement takes the snapshot even if it fails."""
+        transaction = dict(self.state.open)[name]
+        if transaction.isolation == REPEATABLE_READ and transaction.snapshot is None:
+            transaction = transaction._replace(snapshot=self.state.committed)
+            self._put(name, transaction)
+        return transaction
 
-    def _looking(self, name: str) -> Transaction:
-        """The transaction, its snapshot taken by its first statement, whatever comes of that."""
-        mine = dict(self.state.open)[name]
-        if mine.isolation == REPEATABLE_READ and mine.snapshot is None:
-            mine = mine._replace(snapshot=self.state.committed)
-            self._put(name, mine)
-        return mine
-
-    def _seen(self, mine: Transaction) -> dict[str, Version]:
-        return dict(self.state.committed if mine.snapshot is None else mine.snapshot)
+    def _visible_rows(self, transaction: Transaction) -> dict[str, Version]:
+        return dict(self.state.committed if transaction.snapshot is None else transaction.snapshot)
 
     def _put(self, name: str, transaction: Transaction | None) -> None:
         others = {**dict(self.state.open), name: transaction}
-        there = {who: one for who, one in others.items() if one is not None}
-        self.state = self.state._replace(open=_sorted(there))
+        still_open = {owner: item for owner, item in others.items() if item is not None}
+        self.state = self.state._replace(open=_sorted(still_open))
 
 
-def _sorted(some: Mapping[str, Any]) -> tuple[tuple[str, Any], ...]:
-    return tuple(sorted(some.items(), key=lambda one: one[0]))
+def _sorted(mapping: Mapping[str, Any]) -> tuple[tuple[str, Any], ...]:
+    return tuple(sorted(mapping.items(), key=lambda item: item[0]))

@@ -1,13 +1,14 @@
-"""What the world does to the server while actors act: expiry, data loss, failover, time.
+"""Environment events: key expiry, data loss, failover and clock changes.
 
-A move may happen at any moment or never. Each is a pure function of the server's state that offers
-its choices: a word for the schedule and the state after.
+An event may happen between any two steps, or never. Each one is a pure function of the server's
+state.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
 
 from fencepost.testing.sim.world import ServerState
@@ -17,12 +18,13 @@ Choices = Iterable[tuple[str, ServerState]]
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """One thing that may happen.
+    """An environment event for ``Scenario.environment``.
 
     Args:
-        choices: The ways in which it may happen in a state, and the memory it leaves.
-        times: How often.
-        live: What to send to a real server instead where no state is restored (``SCRIPT FLUSH``).
+        choices: ``choices(state, memory)`` yields each possible outcome as a tuple of its label,
+            the new server state and the memory for the next call. The first memory is None.
+        times: The maximum number of occurrences in one run.
+        live: A command that re-execution sends instead of restoring a state.
     """
 
     choices: Callable[[ServerState, Any], Iterable[tuple[str, ServerState, Any]]]
@@ -31,17 +33,17 @@ class Move:
 
 
 def _short(key: str) -> str:
-    """A key without its hash tag, as it stands in schedules."""
+    """Return a key without its hash tag prefix, for use in schedules."""
     _, brace, rest = key.partition("}:")
     return rest if brace and rest else key
 
 
 def expiry(times: int = 1, only: Callable[[str], bool] = lambda key: True) -> Move:
-    """A key that has a TTL is gone (expired, or evicted under a volatile policy).
+    """Return an event in which a key with a TTL expires or is evicted.
 
     Args:
-        times: How many keys may go in one run.
-        only: Which keys.
+        times: The maximum number of keys that expire in one run.
+        only: Selects the keys that may expire, by name.
     """
 
     def choices(state: ServerState, memory: Any) -> Iterable[tuple[str, ServerState, Any]]:
@@ -53,7 +55,7 @@ def expiry(times: int = 1, only: Callable[[str], bool] = lambda key: True) -> Mo
 
 
 def delete(key: str, times: int = 1) -> Move:
-    """One key is gone, TTL or not."""
+    """Return an event that deletes ``key``, whether or not it has a TTL."""
 
     def choices(state: ServerState, memory: Any) -> Iterable[tuple[str, ServerState, Any]]:
         if key in state.by_name():
@@ -63,7 +65,7 @@ def delete(key: str, times: int = 1) -> Move:
 
 
 def flush_all(times: int = 1) -> Move:
-    """FLUSHALL: everything is gone and the server's identity stays."""
+    """Return a FLUSHALL event, which deletes all keys and keeps the server's identity."""
 
     def choices(state: ServerState, memory: Any) -> Iterable[tuple[str, ServerState, Any]]:
         yield "flushall", state._replace(words=()), None
@@ -72,7 +74,7 @@ def flush_all(times: int = 1) -> Move:
 
 
 def script_flush(times: int = 1) -> Move:
-    """SCRIPT FLUSH: the server forgets its scripts; only re-execution can tell."""
+    """Return a SCRIPT FLUSH event. It has an effect only in ``reexecute``."""
 
     def choices(state: ServerState, memory: Any) -> Iterable[tuple[str, ServerState, Any]]:
         yield "script_flush", state, None
@@ -80,42 +82,47 @@ def script_flush(times: int = 1) -> Move:
     return Move(choices, times, ("SCRIPT", "FLUSH"))
 
 
-def _next_life(state: ServerState, hidden: bool) -> ServerState:
+def _with_new_identity(state: ServerState, hidden: bool) -> ServerState:
     run_id, _, replication = state.identity.partition(":")
     identity = f"{int(run_id, 16) + 1:x}:{int(replication, 16) + 1:x}"
     return state._replace(identity=identity, greeted=state.greeted if hidden else identity)
 
 
 def restart_empty(times: int = 1) -> Move:
-    """The server comes back as another process, without its data."""
+    """Return an event in which the server restarts with a new identity and no data."""
 
     def choices(state: ServerState, memory: Any) -> Iterable[tuple[str, ServerState, Any]]:
-        yield "restart", _next_life(state, hidden=False)._replace(words=()), None
+        yield "restart", _with_new_identity(state, hidden=False)._replace(words=()), None
 
     return Move(choices, times)
 
 
 def failover(hidden: bool = False) -> Move:
-    """A replica stops following at some moment, and is the primary from some later moment on.
+    """Return a two-step event in which a replica falls behind and is later promoted.
 
     Args:
-        hidden: A proxy keeps the connections up: they believe that they talk to the server that
-            they greeted, until ``reconnect`` (a third move).
+        hidden: Model a proxy that keeps connections open. Clients then assume the old server
+            identity until a third step, ``reconnect``.
     """
 
     def choices(state: ServerState, memory: Any) -> Iterable[tuple[str, ServerState, Any]]:
         if memory is None:
             yield "replica_stops", state, ("replica", state.words)
         elif memory[0] == "replica":
-            yield "failover", _next_life(state, hidden)._replace(words=memory[1]), ("done",)
+            yield "failover", _with_new_identity(state, hidden)._replace(words=memory[1]), ("done",)
         else:
             yield "reconnect", state._replace(greeted=state.identity), ("done",)
 
     return Move(choices, 3 if hidden else 2)
 
 
-def tick(milliseconds: int, times: int = 1) -> Move:
-    """The server's clock goes on (or back: a negative number); no TTL ends by it, see ``expiry``."""
+def tick(milliseconds: int | timedelta, times: int = 1) -> Move:
+    """Return an event that moves the server's clock forward, or back if negative.
+
+    Moving the clock expires no keys. Use ``expiry`` for that.
+    """
+    if isinstance(milliseconds, timedelta):
+        milliseconds = milliseconds // timedelta(milliseconds=1)
 
     def choices(state: ServerState, memory: Any) -> Iterable[tuple[str, ServerState, Any]]:
         yield f"tick({milliseconds})", state._replace(clock_ms=state.clock_ms + milliseconds), None

@@ -1,4 +1,4 @@
-"""Several servers for an explorer or a play: each request is a step of its own."""
+"""Simulated fan-out to the servers of a quorum, with one step per request."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ Answers = Sequence[Any]
 
 @dataclass
 class SimFanout:
-    """Several servers whose requests arrive one after the other, in the order that is given.
+    """Sends the requests of each round one at a time, in a fixed order.
 
     Args:
-        io: Whose.
-        order: In which the requests of a round arrive.
-        clock_ms: What the caller's wall clock says; 0: nothing that helps a fence.
+        io: The actor's port.
+        order: Server indices in the order that requests arrive.
+        clock_ms: The caller's wall clock. With 0, fencing tokens get no help from the clock.
     """
 
     io: SimPort
@@ -56,7 +56,8 @@ class SimFanout:
             return type(error)(str(error))
         except FencepostError as error:
             return error
-        if hasattr(answer, "server"):  # they are one server here, and must not seem so
+        # One real server plays all members, which need distinct identities.
+        if hasattr(answer, "server"):
             return replace(answer, server=f"s{number}")
         return answer
 

@@ -1,19 +1,4 @@
-"""A play: several protocols on one real server, stepped by hand, told as a line of text.
-
-    play = Play(port, flusher=lambda io: flush_items(io, …), user=lambda io: set_like(io, …))
-    play.run("flusher.claim user.set flusher.commit flusher.ack")
-    assert play.result("user").changed
-
-A word is ``actor.step``; the step must be the one that the actor waits at, so a schedule that has
-gone stale fails loudly. Faults are written behind it:
-
-    user.set!lost       it was applied, the reply was lost (OutcomeUnknown)
-    user.set!dropped    it never arrived, and the caller can't know (OutcomeUnknown)
-    user.set!resent     it was applied, and the link will send it again: the actor still waits
-    user.set!cut        it was not sent (Unavailable)
-    user.crash          the actor dies where it stands
-    user.*              it runs to its end
-"""
+"""Run several protocols on a real server in a scripted interleaving."""
 
 from __future__ import annotations
 
@@ -28,15 +13,15 @@ Actor = Callable[[SimPort], Coroutine[Any, Any, Any]]
 
 
 class PlayError(AssertionError):
-    """A schedule does not fit what the actors do."""
+    """A schedule names a step that cannot run next."""
 
 
-class _Part:
-    """One actor: its coroutine, the step it waits at, and how it ended."""
+class _RunningActor:
+    """An actor's coroutine, its pending step and its outcome."""
 
     def __init__(self, name: str, actor: Actor) -> None:
         self.io = SimPort(name)
-        self.work = actor(self.io)
+        self.coroutine = actor(self.io)
         self.step: Step | None = None
         self.result: Any = None
         self.error: BaseException | None = None
@@ -45,7 +30,7 @@ class _Part:
 
     def advance(self, value: Any, error: BaseException | None) -> None:
         try:
-            self.step = proceed(self.work, value if error is None else error)
+            self.step = proceed(self.coroutine, value if error is None else error)
         except StopIteration as stop:
             self.step, self.ended, self.result = None, True, stop.value
         except Exception as raised:
@@ -53,75 +38,97 @@ class _Part:
 
 
 class Play:
-    """Some actors on one server.
+    """Steps actors through a schedule that the test writes out.
+
+    A schedule is a space-separated list of ``actor.step`` entries. Each entry must name the actor's
+    pending step, so an outdated schedule fails. These forms are also accepted::
+
+        user.set!lost     applied, but the reply is lost (OutcomeUnknown)
+        user.set!dropped  not applied, which the caller cannot know (OutcomeUnknown)
+        user.set!resent   applied and still pending, because the client will resend it
+        user.set!cut      not sent (Unavailable)
+        user.crash        the actor crashes
+        user.*            the actor runs to completion
 
     Args:
-        port: Runs the steps for real: a ``SyncPort``, as in ``Client.port``.
-        **actors: A function from a port to a protocol, each. They start at once, up to their
-            first step.
+        port: Executes the steps. Pass the ``port`` of a sync ``Client``.
+        **actors: Functions that take a port and return a coroutine. Each actor immediately runs up
+            to its first step.
     """
 
     def __init__(self, port: Port, **actors: Actor) -> None:
         self._port = port
-        self._parts = {name: _Part(name, actor) for name, actor in actors.items()}
-        self.told: list[str] = []
+        self._actors = {name: _RunningActor(name, actor) for name, actor in actors.items()}
+        self.steps: list[str] = []
+        """The steps executed so far."""
+
+    @property
+    def told(self) -> list[str]:
+        """Alias of ``steps``."""
+        return self.steps
+
+    @told.setter
+    def told(self, steps: list[str]) -> None:
+        self.steps = steps
 
     def add(self, **actors: Actor) -> None:
-        """Bring more actors on."""
-        self._parts.update({name: _Part(name, actor) for name, actor in actors.items()})
+        """Start additional actors."""
+        self._actors.update({name: _RunningActor(name, actor) for name, actor in actors.items()})
 
     def run(self, schedule: str) -> None:
-        """Run a schedule.
+        """Execute the steps of a schedule in order.
 
         Raises:
-            PlayError: A word names another step than the one its actor waits at.
+            PlayError: An entry does not name its actor's pending step.
         """
-        for word in schedule.split():
-            name, _, rest = word.partition(".")
+        for action in schedule.split():
+            name, _, rest = action.partition(".")
             label, _, fault = rest.partition("!")
-            part = self._parts.get(name)
-            if part is None:
+            running = self._actors.get(name)
+            if running is None:
                 raise PlayError(
-                    f"{word}: there is no actor {name!r}; there are {', '.join(self._parts)}"
+                    f"{action}: unknown actor {name!r}; the actors are {', '.join(self._actors)}"
                 )
             if label == "crash":
-                part.work.close()
-                part.step, part.ended = None, True
-                self.told.append(word)
+                running.coroutine.close()
+                running.step, running.ended = None, True
+                self.steps.append(action)
                 continue
-            while label == "*" and part.step is not None:
-                self._take(part, part.step, "")
+            while label == "*" and running.step is not None:
+                self._take(running, running.step, "")
             if label == "*":
                 continue
-            if part.step is None:
+            if running.step is None:
                 raise PlayError(
-                    f"{word}: {name} has ended ({part.error or part.result!r}); told: {self}"
+                    f"{action}: {name} has ended ({running.error or running.result!r}); steps so far: {self}"
                 )
-            if part.step.label != label:
-                raise PlayError(f"{word}: {name} waits at {part.step.label!r}; told: {self}")
-            self._take(part, part.step, fault)
+            if running.step.label != label:
+                raise PlayError(
+                    f"{action}: {name} waits at {running.step.label!r}; steps so far: {self}"
+                )
+            self._take(running, running.step, fault)
 
-    def _take(self, part: _Part, step: Step, fault: str) -> None:
-        self.told.append(f"{part.io.name}.{step.label}{'!' + fault if fault else ''}")
+    def _take(self, running: _RunningActor, step: Step, fault: str) -> None:
+        self.steps.append(f"{running.io.name}.{step.label}{'!' + fault if fault else ''}")
         if fault == "cut":
-            part.advance(None, Unavailable("the play cut the connection; nothing was sent"))
+            running.advance(None, Unavailable("injected fault: the request was not sent"))
             return
         if fault == "dropped":
-            part.advance(None, OutcomeUnknown("the play dropped the request"))
+            running.advance(None, OutcomeUnknown("injected fault: the request was dropped"))
             return
         try:
             value = self._perform(step)
         except Exception as error:
-            part.advance(None, error)
+            running.advance(None, error)
             return
         if fault == "lost":
-            part.advance(None, OutcomeUnknown("the play lost the reply"))
+            running.advance(None, OutcomeUnknown("injected fault: the reply was lost"))
         elif fault == "resent":
             return
         elif fault:
-            raise PlayError(f"unknown fault {fault!r}: lost, dropped, resent, cut")
+            raise PlayError(f"unknown fault {fault!r}; use lost, dropped, resent or cut")
         else:
-            part.advance(value, None)
+            running.advance(value, None)
 
     def _perform(self, step: Step) -> Any:
         match step.kind:
@@ -135,36 +142,36 @@ class Play:
             case "sleep":
                 return None
             case kind:
-                raise PlayError(f"a play does not know the step {kind!r}")
+                raise PlayError(f"Play does not support {kind!r} steps")
 
     def step_of(self, actor: str) -> Step | None:
-        """The step that an actor waits at; None if it has ended."""
-        return self._parts[actor].step
+        """Return an actor's pending step, or None if the actor has finished."""
+        return self._actors[actor].step
 
     def waits_at(self, actor: str) -> str | None:
-        """Its label."""
-        step = self._parts[actor].step
+        """Return the label of an actor's pending step, or None if the actor has finished."""
+        step = self._actors[actor].step
         return step.label if step is not None else None
 
     def result(self, actor: str) -> Any:
-        """What an actor returned; its error is raised.
+        """Return an actor's result, or raise the exception that it ended with.
 
         Raises:
-            PlayError: It has not ended.
+            PlayError: The actor has not finished.
         """
-        part = self._parts[actor]
-        if not part.ended:
+        running = self._actors[actor]
+        if not running.ended:
             raise PlayError(
-                f"{actor} has not ended, it waits at {self.waits_at(actor)!r}; told: {self}"
+                f"{actor} has not ended and waits at {self.waits_at(actor)!r}; steps so far: {self}"
             )
-        if part.error is not None:
-            raise part.error
-        return part.result
+        if running.error is not None:
+            raise running.error
+        return running.result
 
     def close(self) -> None:
-        """Drop all actors where they stand."""
-        for part in self._parts.values():
-            part.work.close()
+        """Close all actors without running their remaining steps."""
+        for running in self._actors.values():
+            running.coroutine.close()
 
     def __str__(self) -> str:
-        return " ".join(self.told)
+        return " ".join(self.steps)

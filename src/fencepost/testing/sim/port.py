@@ -1,8 +1,8 @@
-"""The simulated port: every step of a protocol is offered to whoever drives it, and waits.
+"""A port that suspends a protocol before every operation.
 
-A protocol over a ``SimPort`` suspends at each verb with a ``Step``; the driver decides when the step
-happens, what really happens (it runs, it is lost, it fails), and sends the result in. Tokens, dice
-and the clock are the driver's too: the same decisions give the same run.
+Each operation yields a ``Step`` to the driver, which is the explorer or a ``Play``. The driver
+decides when the step runs and whether it fails. Tokens, random numbers and clocks are
+deterministic, so the same decisions always give the same run.
 """
 
 from __future__ import annotations
@@ -19,15 +19,14 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What a protocol wants to do next.
+    """The operation that a suspended protocol is waiting for.
 
     Args:
-        kind: ``run`` and ``all`` (calls to the server), ``call`` (a function of the user's),
-            ``sleep``, ``wait`` (for a spawned protocol), or ``until`` (a condition).
-        label: The name in schedules: the verb of the script or command, or the function's name.
-        calls: The calls of a ``run`` or ``all``.
-        fn: The function of a ``call``; the condition of an ``until``.
-        args: Its arguments, or the seconds of a ``sleep``.
+        kind: The port method: ``run``, ``all``, ``call``, ``sleep``, ``wait`` or ``until``.
+        label: The name of the script, command or function, as used in schedules.
+        calls: The server calls of a ``run`` or ``all`` step.
+        fn: The function of a ``call`` step or the condition of an ``until`` step.
+        args: The function's arguments, or the duration of a ``sleep``.
     """
 
     kind: str
@@ -44,21 +43,21 @@ class Step:
 
 
 def proceed(work: Coroutine[Any, Any, Any], answer: Any = None) -> Step:
-    """Give a protocol the answer that it waits for (an error is raised there); the step that it wants next.
+    """Resume a protocol with a result or an exception, and return its next step.
 
     Raises:
-        StopIteration: It has ended, with this value.
-        TypeError: It awaits something else than its port.
+        StopIteration: The protocol has returned.
+        TypeError: The protocol awaited something other than its port.
     """
     step = work.throw(answer) if isinstance(answer, BaseException) else work.send(answer)
     if not isinstance(step, Step):
         work.close()
-        raise TypeError(f"it awaited something else than its port: {step!r}")
+        raise TypeError(f"a protocol may await only its port, but it awaited {step!r}")
     return step
 
 
 class Spawned:
-    """A protocol that another one spawned; the driver steps it like any actor."""
+    """A child protocol, which the driver schedules as a separate actor."""
 
     def __init__(self, work: Coroutine[Any, Any, Any]) -> None:
         self.work = work
@@ -70,13 +69,13 @@ class Spawned:
 
 @dataclass(slots=True)
 class SimPort:
-    """A port whose every step waits for its driver. See ``Port``.
+    """A ``Port`` whose operations are scheduled by the explorer or a ``Play``.
 
     Args:
-        name: Of the actor; its tokens begin with it.
-        dice: Called for each ``chance()``.
-        clock: Called for each ``now()``, seconds.
-        server_clock: Called for each ``server_ms()``.
+        name: The actor's name, which is also the prefix of its tokens.
+        dice: Supplies the values of ``chance()``.
+        clock: Supplies the values of ``now()``, in seconds.
+        server_clock: Supplies the values of ``server_ms()``.
     """
 
     name: str = "a"
@@ -87,10 +86,12 @@ class SimPort:
     spawned: list[Spawned] = field(default_factory=list)
 
     async def run(self, call: Call[T]) -> T:
+        """Run a command or script as one step and return its parsed reply."""
         result: T = await Step("run", call.verb, (call,))
         return result
 
     async def all(self, calls: Sequence[Call[T]], return_exceptions: bool = False) -> list[T]:
+        """Run several calls in order. The explorer may schedule other actors between them."""
         if not calls:
             return []
         if return_exceptions:
@@ -105,37 +106,45 @@ class SimPort:
             return error
 
     async def call(self, fn: Callable[..., Any], /, *args: Any) -> Any:
+        """Call ``fn(*args)`` as one atomic step, labelled with the function's name."""
         return await Step("call", getattr(fn, "__name__", "call"), fn=fn, args=args)
 
     async def sleep(self, seconds: float) -> None:
+        """Let other actors run. No real time passes."""
         await Step("sleep", "sleep", args=(seconds,))
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> Spawned:
+        """Start a child protocol. Use ``reexecute`` to explore protocols that spawn."""
         task = Spawned(work)
         self.spawned.append(task)
         return task
 
     async def wait(self, task: Spawned) -> Any:
+        """Wait for a child protocol and return its result."""
         return await Step("wait", "wait", args=(task,))
 
     async def until(self, holds: Callable[[Any], bool], name: str = "until") -> None:
-        """Wait for a condition; for actors of a test, protocols have no such verb.
+        """Wait for a condition. Only test actors can use this, because real ports lack it.
 
         Args:
-            holds: Judges what a check sees (``View``); the step can be taken only while it is true.
-            name: The step's label.
+            holds: Receives the current ``View``. The step is enabled while it returns true.
+            name: The step's label in schedules.
         """
         await Step("until", name, fn=holds)
 
     def token(self) -> str:
+        """Return a unique, deterministic token such as ``"reader.1"``."""
         self.tokens += 1
         return f"{self.name}.{self.tokens}"
 
     def chance(self) -> float:
+        """Return the simulated random number, 0.5 by default."""
         return self.dice()
 
     def now(self) -> float:
+        """Return the simulated monotonic time in seconds."""
         return self.clock()
 
     def server_ms(self) -> float:
+        """Return the simulated server time in milliseconds."""
         return self.server_clock()

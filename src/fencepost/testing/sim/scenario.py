@@ -1,14 +1,4 @@
-"""A scenario: who acts, what the world does meanwhile, and what must hold.
-
-source = Cell(1)
-scenario = Scenario(
-    actors={"reader": lambda io: read(io), "writer": lambda io: write(io)},
-    environment={"x": expiry()},
-    cells=[source],
-    final=lambda view: "stale" if view.value("{k}:v") not in (None, str(source.state)) else None,
-)
-explore(scenario).check()
-"""
+"""The input of an exploration: actors, environment events, faults and checks."""
 
 from __future__ import annotations
 
@@ -31,15 +21,14 @@ FAULTS = ("lost", "dropped", "cut", "resent")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Faults:
-    """What may go wrong on the way, at any step.
+    """The network faults that the explorer may inject.
 
     Args:
-        times: How often in one run.
-        on: At which steps (their labels); None: at every one.
-        kinds: ``lost`` (applied, the reply is lost: ``OutcomeUnknown``), ``dropped`` (not applied,
-            and the caller can't know: ``OutcomeUnknown``), ``cut`` (not sent: ``Unavailable``),
-            ``resent`` (applied, the reply is lost, and the link sends it again later; only calls
-            whose script declares that harmless).
+        times: The maximum number of faults in one run.
+        on: The labels of the steps that may fail. By default any step may fail.
+        kinds: ``lost`` applies the call and raises ``OutcomeUnknown``. ``dropped`` raises it
+            without applying the call. ``cut`` raises ``Unavailable`` and sends nothing. ``resent``
+            applies the call twice, if the call declares that resending is safe.
     """
 
     times: int = 1
@@ -49,11 +38,11 @@ class Faults:
     def __post_init__(self) -> None:
         if unknown := set(self.kinds) - set(FAULTS):
             raise Refused(
-                f"unknown faults {', '.join(sorted(unknown))}; there are {', '.join(FAULTS)}"
+                f"unknown faults {', '.join(sorted(unknown))}; choose from {', '.join(FAULTS)}"
             )
 
     def of(self, step: Step) -> tuple[str, ...]:
-        """Which faults a step can meet."""
+        """Return the kinds of fault that can affect ``step``."""
         if step.kind not in ("run", "all", "call") or (
             self.on is not None and step.label not in self.on
         ):
@@ -64,32 +53,32 @@ class Faults:
 
 @dataclass(slots=True, kw_only=True)
 class Scenario:
-    """What is explored.
+    """Concurrent actors and the properties that must hold in every interleaving.
 
-    The actors' protocols keep what they know in locals; what they share is on the server or in a
-    cell. Anything else that they change behind the explorer's back makes its answer worthless.
+    Actors must keep private state in local variables, and shared state on the server or in
+    ``cells``. The explorer cannot restore any other state, so changing it invalidates the result. A
+    check takes a ``View`` and returns a description of the violation, or None.
 
     Args:
-        actors: Protocols by name, each a function from a port to a coroutine. A pause and a resume
-            need no word: an actor that is not scheduled is paused.
-        environment: What the world may do, by name; see ``fencepost.testing.sim.environment``. All of it
-            is optional: a run may end without.
-        cells: What has state beside the server: ``Cell``, ``ModelLikes``.
-        setup: Commands that make the first state of the server.
-        server: Where ``setup`` begins.
-        faults: What may go wrong on the way.
-        crashes: Actors that may die at any step (all but one of them, or all).
-        invariant: Judges every state: what is wrong, or None.
-        final: Judges every state in which all actors have ended.
-        heal: A protocol that is run alone from *every* state, as if all actors had died there.
-        healed: Judges what that leads to; ``view.results["heal"]`` is what it returned.
-        observe: Called after a step was applied (even if its reply was lost), by label, with the
-            actor's name, the call and its result; may change cells, in the same atomic step.
-        allowed: Errors that actors may end with; any other is a finding. A ``ServerError`` is one
-            unless it is named itself: that a script is wrong is no outcome.
-        preemptions: How often a schedule may leave an actor that could go on; None: any number.
-        reset: For re-execution: brings everything outside the server (a real database) back to the
-            start.
+        actors: Functions that take a port and return a coroutine, by name. Any actor may be paused
+            between any two steps.
+        environment: Events such as ``expiry()``, by name. A run may end without them.
+        cells: Shared state outside the server, such as ``Cell`` or ``Rows`` objects.
+        setup: Commands that create the initial data.
+        server: The server state to which ``setup`` is applied.
+        faults: The network faults to inject.
+        crashes: The names of the actors that may crash at any step.
+        invariant: Checks every state.
+        final: Checks each state in which all actors have finished.
+        heal: A recovery protocol. It runs alone from every state, as if all actors had crashed.
+        healed: Checks the state after ``heal``, whose result is ``view.results["heal"]``.
+        observe: Callbacks by step label. Each receives the actor's name, the call and its result
+            when the step is applied, even if the reply is lost. It may update cells atomically with
+            the step.
+        allowed: The exceptions that actors may end with. Any other is a violation. A
+            ``ServerError`` usually means a broken script, so it must be listed explicitly.
+        preemptions: The maximum number of switches away from a runnable actor. None is unlimited.
+        reset: Restores external state, such as a real database, before each ``reexecute`` run.
     """
 
     actors: Mapping[str, Actor]
@@ -110,19 +99,17 @@ class Scenario:
 
     def __post_init__(self) -> None:
         if both := set(self.actors) & set(self.environment):
-            raise Refused(f"{', '.join(sorted(both))} names an actor and a move of the environment")
+            raise Refused(f"actors and environment events share a name: {', '.join(sorted(both))}")
         for name in (*self.actors, *self.environment):
             if not name.isidentifier():
-                raise Refused(
-                    f"names of actors stand in schedules: letters, digits and _, got {name!r}"
-                )
+                raise Refused(f"actor and event names must be Python identifiers, got {name!r}")
         if missing := self.crashes - set(self.actors):
-            raise Refused(f"crashes names no actor: {', '.join(sorted(missing))}")
+            raise Refused(f"crashes lists unknown actors: {', '.join(sorted(missing))}")
         if (self.heal is None) != (self.healed is None):
-            raise Refused("heal and healed belong together")
+            raise Refused("heal and healed must be given together")
 
     def allows(self, error: Exception) -> bool:
-        """Whether an actor may end with an error."""
+        """Return whether an actor may end with ``error``."""
         kinds = self.allowed
         if isinstance(error, ServerError):
             kinds = tuple(kind for kind in kinds if issubclass(kind, ServerError))

@@ -1,4 +1,4 @@
-"""What an exploration moves through: the server's state as a value, and cells beside it."""
+"""The state of an exploration: snapshots of the server and cells for other shared state."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 T = TypeVar("T")
+_HEADER_FIELDS = 4  # The fields that precede each key's elements in ServerState.words.
 
 
 class Stored(NamedTuple):
-    """One key: its type, whether it will expire, and what it holds (text; sets as frozensets)."""
+    """A key's Redis type, whether it has a TTL, and its decoded value."""
 
     kind: str
     volatile: bool
@@ -18,15 +19,16 @@ class Stored(NamedTuple):
 
 
 class ServerState(NamedTuple):
-    """Everything that a script can see of its server.
+    """An immutable snapshot of everything that a script can observe.
 
     Args:
-        words: All keys, sorted, a flat tuple: key, type, 1 if it has a TTL, number of words, words.
-        clock_ms: What ``TIME`` says.
-        identity: Who the server is, ``run_id:replication_id``, hex digits both.
-        greeted: Whom the connections believe they talk to; the same but behind a proxy that hides
-            a failover.
-        policy: The eviction policy.
+        words: All keys in sorted order, flattened. Each key contributes its name, its type, a TTL
+            flag, the number of elements and the elements.
+        clock_ms: The time that ``TIME`` returns.
+        identity: The server's ``run_id:replication_id``, both in hexadecimal.
+        greeted: The identity that clients saw in their last handshake. It differs from ``identity``
+            only after a failover that a proxy has hidden.
+        policy: The server's ``maxmemory-policy``.
     """
 
     words: tuple[bytes, ...] = ()
@@ -36,41 +38,37 @@ class ServerState(NamedTuple):
     policy: str = "noeviction"
 
     def by_name(self) -> dict[str, Stored]:
-        """All keys by name."""
+        """Return all keys by name."""
         return {
-            name: Stored(kind, volatile, _value(kind, some))
-            for name, kind, volatile, some in self._entries()
+            name: Stored(kind, volatile, _value(kind, elements))
+            for name, kind, volatile, elements in self._entries()
         }
 
     def without(self, *names: str) -> ServerState:
-        """The same without some keys."""
+        """Return a copy of this state without the given keys."""
         words: list[bytes] = []
-        for name, kind, volatile, some in self._entries():
+        for name, kind, volatile, elements in self._entries():
             if name not in names:
                 words += (
                     name.encode(),
                     kind.encode(),
                     b"1" if volatile else b"0",
-                    str(len(some)).encode(),
-                    *some,
+                    str(len(elements)).encode(),
+                    *elements,
                 )
         return self._replace(words=tuple(words))
 
     def _entries(self) -> Iterable[tuple[str, str, bool, tuple[bytes, ...]]]:
-        at, words = 0, self.words
-        while at < len(words):
-            size = int(words[at + 3])
-            yield (
-                words[at].decode(),
-                words[at + 1].decode(),
-                words[at + 2] == b"1",
-                words[at + 4 : at + 4 + size],
-            )
-            at += 4 + size
+        offset = 0
+        while offset < len(self.words):
+            start = offset + _HEADER_FIELDS
+            name, kind, has_ttl, size = self.words[offset:start]
+            offset = start + int(size)
+            yield name.decode(), kind.decode(), has_ttl == b"1", self.words[start:offset]
 
 
-def _value(kind: str, words: tuple[bytes, ...]) -> Any:
-    texts = [word.decode(errors="surrogateescape") for word in words]
+def _value(kind: str, elements: tuple[bytes, ...]) -> Any:
+    texts = [element.decode(errors="surrogateescape") for element in elements]
     match kind:
         case "string":
             return texts[0]
@@ -87,38 +85,38 @@ def _value(kind: str, words: tuple[bytes, ...]) -> Any:
 
 
 class Restorable(Protocol):
-    """What may hold state beside the server: it is set back to any earlier value at any time."""
+    """Shared state that the explorer saves and restores through the ``state`` attribute."""
 
     state: Any
 
 
 @dataclass(slots=True)
 class Cell(Generic[T]):
-    """A variable of a scenario: the source of a cache, what a test knows to be true …
+    """A shared variable in a scenario, such as the database row behind a cache.
 
     Args:
-        state: Immutable and hashable; replaced, never changed.
+        state: The initial value. Values must be immutable and hashable.
     """
 
     state: T
 
     def get(self) -> T:
-        """Its value; as a step, ``await io.call(cell.get)``."""
+        """Return the value. Use ``await io.call(cell.get)`` to make the read a step."""
         return self.state
 
     def set(self, state: T) -> None:
-        """Replace it; as a step, ``await io.call(cell.set, 2)``."""
+        """Replace the value. Use ``await io.call(cell.set, 2)`` to make the write a step."""
         self.state = state
 
 
 @dataclass(slots=True)
 class View:
-    """What a check sees: the server here, the cells as they are set back to here, and the results.
+    """The state that a check receives. The scenario's cells are restored to the same point.
 
     Args:
         server: The server's state.
-        results: What each actor that has ended returned, or the error that it raised.
-        ended: Whether every actor has.
+        results: The return value or exception of each finished actor.
+        ended: Whether all actors have finished.
     """
 
     server: ServerState
@@ -134,11 +132,11 @@ class View:
         return self._keys
 
     def value(self, key: str, default: Any = None) -> Any:
-        """What a key holds."""
+        """Return a key's decoded value, or ``default`` if the key does not exist."""
         found = self.keys.get(key)
         return default if found is None else found.value
 
 
 def frozen(value: Any) -> Hashable:
-    """A reply as something hashable."""
+    """Convert a raw reply to a hashable value."""
     return tuple(map(frozen, value)) if isinstance(value, list) else value
