@@ -55,20 +55,6 @@ class _MovedModuleImporter:
         sys.modules[module.__name__] = importlib.import_module(MOVED_MODULES[module.__name__])
 
 
-def register_loaded(package: str) -> None:
-    """Register the old paths under ``package`` whose modules are already imported.
-
-    Importing a submodule binds it as an attribute of its package. That would replace an exported
-    function of the same name, such as ``fencepost.testing.explore``. Python skips the binding for a
-    path that is already in ``sys.modules``.
-    """
-    for old, new in MOVED_MODULES.items():
-        parent, _, name = old.rpartition(".")
-        if parent == package and new in sys.modules:
-            sys.modules[old] = sys.modules[new]
-            vars(sys.modules[package]).setdefault(name, sys.modules[new])
-
-
 def install() -> None:
     """Add the import hook. It runs only for modules that no other finder has found."""
     sys.meta_path.append(_MovedModuleImporter())

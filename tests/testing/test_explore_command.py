@@ -152,7 +152,7 @@ def test_scenarios_are_listed(run: Callable[..., Result]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "complaint"),
+    ("options", "expected"),
     [
         (("--only", "x"), "reads_then_writes, one_step"),
         (("--replay", "a.get"), "choose with --only"),

@@ -1,42 +1,42 @@
-"""Run the real protocols and the real scripts on a real server, in every order or in the one you choose.
+"""Test Redis protocols on a real server, in every interleaving or in a chosen one.
 
-    scenario = Scenario(
-        actors={"reader": lambda io: read(io, …), "writer": lambda io: write(io, …)},
-        environment={"x": expiry()},
-        final=lambda view: …,
-    )
-    explore(scenario).check()                             # every order; prints a schedule that fails
-    replay(scenario, "reader.claim writer.save writer.invalidate reader.publish")
+``explore`` searches a ``Scenario`` for a schedule that fails a check. A schedule is a string of
+``actor.step`` entries, which ``replay`` and ``Play`` run deterministically::
 
-    play = Play(client.port, reader=lambda io: status(io, …), writer=lambda io: set_like(io, …))
-    play.run("reader.begin reader.snapshot writer.set reader.fill")
-
-Every step that a protocol takes is named after its script, command or function; a schedule is a
-line of such names, and replays for ever. See ``docs/explorer.md``.
+    scenario = Scenario(actors={"reader": read, "writer": write}, final=check_cache)
+    explore(scenario).check()
+    replay(scenario, "reader.claim writer.save writer.invalidate reader.publish").check()
 """
 
-from fencepost import _moved
-from fencepost.testing.due import AsyncDueJobs, DueJobs
-from fencepost.testing.explorer.explore import Replayed, explore, replay
-from fencepost.testing.explorer.reexecute import reexecute
-from fencepost.testing.explorer.report import Finding, Found, Progress, Report
-from fencepost.testing.explorer.sandbox import Sandbox, UndeclaredKey
-from fencepost.testing.models.rows import Rows
-from fencepost.testing.scratch import ScratchServer
-from fencepost.testing.sim.environment import (
-    Move,
-    delete,
-    expiry,
-    failover,
-    flush_all,
-    restart_empty,
-    script_flush,
-    tick,
-)
-from fencepost.testing.sim.play import Play, PlayError
-from fencepost.testing.sim.port import SimPort, Step
-from fencepost.testing.sim.scenario import Faults, Scenario
-from fencepost.testing.sim.world import Cell, ServerState, Stored, View
+import importlib
+import sys
+from types import ModuleType
+from typing import TYPE_CHECKING
+
+from fencepost._moved import MOVED_MODULES
+
+if TYPE_CHECKING:
+    from fencepost.testing.due import AsyncDueJobs, DueJobs
+    from fencepost.testing.explorer.explore import Replayed, explore, replay
+    from fencepost.testing.explorer.reexecute import reexecute
+    from fencepost.testing.explorer.report import Finding, Found, Progress, Report
+    from fencepost.testing.explorer.sandbox import Sandbox, UndeclaredKey
+    from fencepost.testing.models.rows import Rows
+    from fencepost.testing.scratch import ScratchServer
+    from fencepost.testing.sim.environment import (
+        Move,
+        delete,
+        expiry,
+        failover,
+        flush_all,
+        restart_empty,
+        script_flush,
+        tick,
+    )
+    from fencepost.testing.sim.play import Play, PlayError
+    from fencepost.testing.sim.port import SimPort, Step
+    from fencepost.testing.sim.scenario import Faults, Scenario
+    from fencepost.testing.sim.world import Cell, ServerState, Stored, View
 
 __all__ = [
     "AsyncDueJobs",
@@ -73,4 +73,52 @@ __all__ = [
     "tick",
 ]
 
-_moved.register_loaded(__name__)
+_EXPORTS = {
+    "due": ("AsyncDueJobs", "DueJobs"),
+    "explorer.explore": ("Replayed", "explore", "replay"),
+    "explorer.reexecute": ("reexecute",),
+    "explorer.report": ("Finding", "Found", "Progress", "Report"),
+    "explorer.sandbox": ("Sandbox", "UndeclaredKey"),
+    "models.rows": ("Rows",),
+    "scratch": ("ScratchServer",),
+    "sim.environment": (
+        "Move",
+        "delete",
+        "expiry",
+        "failover",
+        "flush_all",
+        "restart_empty",
+        "script_flush",
+        "tick",
+    ),
+    "sim.play": ("Play", "PlayError"),
+    "sim.port": ("SimPort", "Step"),
+    "sim.scenario": ("Faults", "Scenario"),
+    "sim.world": ("Cell", "ServerState", "Stored", "View"),
+}
+
+
+class _LazyPackage(ModuleType):
+    """Imports exports on first use, because pytest loads this package in every test run."""
+
+    def __getattr__(self, name: str) -> object:
+        for module, names in _EXPORTS.items():
+            if name in names:
+                value = getattr(importlib.import_module(f"{__name__}.{module}"), name)
+                setattr(self, name, value)
+                return value
+        if name in _EXPORTS or f"{__name__}.{name}" in MOVED_MODULES:
+            return importlib.import_module(f"{__name__}.{name}")
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    def __setattr__(self, name: str, value: object) -> None:
+        # Python binds each imported submodule to its package. The old module paths `explore` and
+        # `reexecute` must not replace the functions with the same names.
+        if not (name in __all__ and isinstance(value, ModuleType)):
+            super().__setattr__(name, value)
+
+    def __dir__(self) -> list[str]:
+        return sorted({*vars(self), *__all__})
+
+
+sys.modules[__name__].__class__ = _LazyPackage
