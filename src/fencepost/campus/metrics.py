@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import TYPE_CHECKING
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
@@ -26,6 +27,7 @@ _CACHE_GAUGES = {
     "load_p99": "Seconds that a load takes: 99 in 100 of the last ones took no longer.",
     "bypassed": "1 while the server of the caches is passed by, since it did not answer.",
 }
+_METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 _SECONDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 
 
@@ -107,6 +109,27 @@ class Metrics:
             "For how long the oldest of them waits.",
             registry=self.registry,
         )
+        # labels() is slow, and the label values are bounded, so each series is looked up once.
+        self.like_counter = cache(self._like_counter)
+        self._request_series = cache(self._find_request_series)
+
+    def _like_counter(self, liked: bool, changed: bool) -> Counter:
+        return self.likes.labels("like" if liked else "unlike", "yes" if changed else "no")
+
+    def _find_request_series(
+        self, method: str, route: str, status: int
+    ) -> tuple[Counter, Histogram]:
+        return self.requests.labels(method, route, status), self.seconds.labels(route)
+
+    def record_request(self, method: str, route: str | None, status: int, seconds: float) -> None:
+        """Count a request. ``route`` is the matched path template, or None if none matched."""
+        if route is None:
+            method, route = "any", "none"
+        elif method not in _METHODS:  # Clients choose the method, so it is not a safe label.
+            method = "other"
+        counter, histogram = self._request_series(method, route, status)
+        counter.inc()
+        histogram.observe(seconds)
 
     def watch_jobs(self, counts: Callable[[], Mapping[str, int]]) -> None:
         """Show what a worker counts, as ``fencepost_jobs_…``."""
@@ -226,8 +249,8 @@ class _Caches(Collector):
                 family = GaugeMetricFamily(name, _CACHE_GAUGES[figure], labels=["cache"])
             else:
                 family = CounterMetricFamily(name, says, labels=["cache"])
-            for cache, stats in shown.items():
+            for label, stats in shown.items():
                 value = stats.get(figure, 0)
                 if isinstance(value, int | float):
-                    family.add_metric([cache], float(value))
+                    family.add_metric([label], float(value))
             yield family

@@ -125,19 +125,6 @@ def same(given: str, right: str) -> bool:
     return hmac.compare_digest(given.encode(), right.encode())
 
 
-def check_source(headers: Headers) -> None:
-    """Raises Problem (403) if another site made the browser send this unsafe request.
-
-    Browsers say so in Sec-Fetch-Site, older ones in Origin; programs send neither.
-    """
-    site = headers.get("sec-fetch-site", "same-origin")
-    origin = headers.get("origin")
-    if site not in ("same-origin", "none") or (
-        origin is not None and origin.partition("//")[2].lower() != headers.get("host", "").lower()
-    ):
-        raise Problem("forbidden", "Another site sent this request. Nothing was changed.")
-
-
 def load_secret(path: Path) -> str:
     """The signing key kept at ``path``, mode 0600; made once, whoever of several is first."""
     with contextlib.suppress(FileNotFoundError):

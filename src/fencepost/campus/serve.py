@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import gc
 import importlib.util
 import os
 import signal
@@ -18,6 +19,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from fencepost.campus.app import create_app
 from fencepost.campus.settings import bracketed
+from fencepost.campus.web.connection import HttpProtocol
 from fencepost.errors import FencepostError, Refused
 
 if TYPE_CHECKING:
@@ -95,6 +97,8 @@ async def _serve(settings: Settings, listener: socket.socket, say: Callable[[str
         uvicorn.Config(
             app,
             lifespan="off",  # ours, below: what it raises is a line, not a trace
+            http=HttpProtocol,
+            ws="none",
             log_config=None,
             access_log=False,
             server_header=False,
@@ -110,6 +114,8 @@ async def _serve(settings: Settings, listener: socket.socket, say: Callable[[str
             f"campus is on http://{bracketed(settings.host)}:{port}"
             f" (data in {settings.data}, likes on the {likes}; Ctrl-C stops it)"
         )
+        gc.freeze()
+        gc.set_threshold(20_000)
         await server.serve(sockets=[listener])
         say("campus is stopping: no new requests, likes go to the database")
     say(_farewell(campus.left))

@@ -103,6 +103,20 @@ class Campus:
             known, outage = {}, error
         return Page([Card(each, known.get(each.id)) for each in found], more, outage)
 
+    async def card(self, activity_id: int, user: str | None) -> Card:
+        """Return one activity with its likes.
+
+        Raises:
+            UnknownItem: The activity does not exist.
+            FencepostError: Redis is unreachable.
+        """
+        # Likes come first. If Redis is unresponsive they raise, so the request waits only once.
+        status = await self.likes.status(activity_id, user)
+        activity = await self.activities.get(activity_id)
+        if activity is None:
+            raise UnknownItem(f"there is no activity {activity_id}")
+        return Card(activity, status)
+
     async def create(self, new: NewActivity, request: str = "") -> Activity:
         """Make an activity, which can be liked at once, also by who asked for its id before.
 
@@ -205,8 +219,7 @@ class Campus:
             if durability == "behind":
                 raise
             raise not_durable(durability, error) from error
-        action, changed = "like" if liked else "unlike", "yes" if result.changed else "no"
-        self.metrics.likes.labels(action, changed).inc()
+        self.metrics.like_counter(liked, result.changed).inc()
         return result
 
     async def likers(self, activity_id: int, after: str | None, limit: int) -> Likers[Id]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from fencepost.errors import Refused
@@ -98,7 +99,7 @@ class Settings:
         if self.secret is not None and len(self.secret) < SECRET_MIN:
             raise Refused(f"the secret needs {SECRET_MIN} or more characters")
 
-    @property
+    @cached_property
     def hosts(self) -> frozenset[str]:
         """The names (without port) that a request's ``Host`` may carry."""
         names = {*LOOPBACK_NAMES, *self.allow_hosts, bracketed(self.host)}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from starlette.responses import JSONResponse, Response
+from starlette.responses import Response
 
 from fencepost.campus import metrics
 from fencepost.campus.api import seats as seating
@@ -18,15 +18,14 @@ from fencepost.campus.web.forms import (
     durability,
     new_activity,
     number,
+    query_value,
     read_json,
     user_name,
 )
-from fencepost.campus.web.operations import Answer, Operation
+from fencepost.campus.web.operations import Answer, JsonResponse, Operation
 from fencepost.errors import FencepostError
 
 if TYPE_CHECKING:
-    from datetime import datetime
-
     from starlette.requests import Request
 
     from fencepost.campus.domain.activities import Activity
@@ -35,12 +34,12 @@ if TYPE_CHECKING:
 
 
 def _campus(request: Request) -> Campus:
-    campus: Campus = request.app.state.campus
+    campus: Campus = request.scope["campus"]
     return campus
 
 
 def _user(request: Request) -> str | None:
-    given = request.query_params.get("user")
+    given = query_value(request, "user")
     return None if given is None else user_name(given)
 
 
@@ -54,23 +53,19 @@ def as_json(activity: Activity, status: LikeStatus | None, user: str | None) -> 
         "id": activity.id,
         "title": activity.title,
         "place": activity.place,
-        "starts_at": _instant(activity.starts_at),
+        "starts_at": activity.starts_at.replace(microsecond=0),
         "capacity": activity.capacity,
-        "created_at": _instant(activity.created_at),
+        "created_at": activity.created_at.replace(microsecond=0),
         "like_count": None if status is None else status.count,
         "liked": None if status is None or user is None else status.liked,
     }
-
-
-def _instant(moment: datetime) -> str:
-    return f"{moment:%Y-%m-%dT%H:%M:%S}Z"
 
 
 async def create_activity(request: Request) -> Response:
     new = new_activity(await read_json(request))
     activity = await _campus(request).create(new)
     body = as_json(activity, None, None) | {"like_count": 0}
-    return JSONResponse(body, 201, headers={"Location": f"/api/activities/{activity.id}"})
+    return JsonResponse(body, 201, headers={"Location": f"/api/activities/{activity.id}"})
 
 
 async def list_activities(request: Request) -> Response:
@@ -81,17 +76,14 @@ async def list_activities(request: Request) -> Response:
     if page.outage is not None:
         raise page.outage
     items = [as_json(card.activity, card.status, user) for card in page.cards]
-    return JSONResponse({"items": items, "next": page.next})
+    return JsonResponse({"items": items, "next": page.next})
 
 
 async def get_activity(request: Request) -> Response:
     campus, user = _campus(request), _user(request)
     activity_id = number(request.path_params["id"], "id")
-    known = await campus.statuses([activity_id], user)  # first: a silent server is waited for once
-    activity = await campus.activities.get(activity_id)
-    if activity is None:
-        raise Problem("not-found", "There is no such activity.")
-    return JSONResponse(as_json(activity, known.get(activity_id), user))
+    card = await campus.card(activity_id, user)
+    return JsonResponse(as_json(card.activity, card.status, user))
 
 
 async def replace_activity(request: Request) -> Response:
@@ -110,7 +102,7 @@ async def _change(request: Request, fields: dict[str, Any]) -> Response:
         known = await campus.statuses([activity_id], None)
     except FencepostError:
         known = {}  # it is changed all the same
-    return JSONResponse(as_json(activity, known.get(activity_id), None))
+    return JsonResponse(as_json(activity, known.get(activity_id), None))
 
 
 async def delete_activity(request: Request) -> Response:
@@ -122,9 +114,9 @@ async def _set_like(request: Request, *, liked: bool) -> Response:
     campus = _campus(request)
     activity_id = number(request.path_params["id"], "id")
     user = user_name(request.path_params["user"])
-    when = durability(request.query_params.get("durability", "behind"))
+    when = durability(query_value(request, "durability"))
     result = await campus.like(activity_id, user, liked=liked, durability=when)
-    return JSONResponse(
+    return JsonResponse(
         {"liked": result.liked, "like_count": result.count, "changed": result.changed}
     )
 
@@ -141,7 +133,7 @@ async def list_likers(request: Request) -> Response:
     activity_id = number(request.path_params["id"], "id")
     after = request.query_params.get("after")
     page = await at_cursor(_campus(request).likers(activity_id, after, _limit(request)))
-    return JSONResponse({"items": [{"user": user} for user in page.items], "next": page.after})
+    return JsonResponse({"items": [{"user": user} for user in page.items], "next": page.after})
 
 
 async def list_liked(request: Request) -> Response:
@@ -149,13 +141,13 @@ async def list_liked(request: Request) -> Response:
     after = request.query_params.get("after")
     page = await at_cursor(_campus(request).liked(user, after, _limit(request)))
     items = [as_json(card.activity, card.status, user) for card in page.cards]
-    return JSONResponse({"items": items, "next": page.next})
+    return JsonResponse({"items": items, "next": page.next})
 
 
 async def healthz(request: Request) -> Response:
     checks = await _campus(request).health()
     if all(state == "ok" for state in checks.values()):
-        return JSONResponse({"status": "ok", **checks, **_campus(request).duties.shown()})
+        return JsonResponse({"status": "ok", **checks, **_campus(request).duties.shown()})
     slug = "unavailable" if checks["database"] == "ok" else "database-unavailable"
     detail = "; ".join(f"{name}: {state}" for name, state in checks.items())
     raise Problem(slug, f"{detail}.", headers={"Retry-After": "1"}, extra={"checks": checks})
@@ -169,7 +161,7 @@ async def prometheus(request: Request) -> Response:
 async def openapi_document(request: Request) -> Response:
     from fencepost.campus.api.openapi import document  # it reads the table below
 
-    return JSONResponse(document())
+    return JsonResponse(document())
 
 
 _NEW = {

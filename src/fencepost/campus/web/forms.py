@@ -6,6 +6,7 @@ import re
 import unicodedata
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, TypeVar
+from urllib.parse import parse_qsl
 
 import msgspec
 
@@ -28,12 +29,21 @@ LIMIT_DEFAULT = 20
 _FIRST, _LAST = datetime(2000, 1, 1, tzinfo=UTC), datetime(2200, 1, 1, tzinfo=UTC)
 FIELDS = ("title", "place", "starts_at", "capacity")
 _DIGITS = re.compile(r"[0-9]{1,19}")
+_PLAIN_NAME = re.compile(rf"\w[\w.@+-]{{0,{USER_MAX - 1}}}", re.ASCII)  # Passes every other check.
 _HIDDEN = {"Cc", "Cs", "Zl", "Zp", "Cn", "Co"}
 _OVERRIDES = frozenset("\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069")
 
 
 class Misfit(ValueError):
     """A field's value that does not fit; the message says what would."""
+
+
+def query_value(request: Request, name: str) -> str | None:
+    """Return one query parameter, without the cost of building ``request.query_params``."""
+    query: bytes = request.scope["query_string"]
+    if not query:
+        return None
+    return dict(parse_qsl(query.decode("latin-1"), keep_blank_values=True)).get(name)
 
 
 async def read_json(request: Request) -> dict[str, Any]:
@@ -152,6 +162,8 @@ def user_name(value: object, name: str = "user") -> str:
     Raises:
         Problem: It does not fit (422).
     """
+    if isinstance(value, str) and _PLAIN_NAME.fullmatch(value):
+        return value
     if not isinstance(value, str) or not 1 <= len(value) <= USER_MAX:
         raise invalid({name: f"must have 1 to {USER_MAX} characters"})
     if value != value.strip():
@@ -171,12 +183,14 @@ def user_name(value: object, name: str = "user") -> str:
     return value
 
 
-def durability(value: str) -> Durability:
+def durability(value: str | None) -> Durability:
     """When a like is to be answered.
 
     Raises:
         Problem: It is none of the three (422).
     """
+    if value is None:
+        return "behind"
     for one in DURABILITIES:
         if value == one:
             return one
@@ -197,6 +211,8 @@ async def at_cursor(page: Awaitable[T]) -> T:
 
 def _hidden(value: str) -> str:
     """The first character that can't be seen or turns text around, as U+XXXX."""
+    if value.isprintable():
+        return ""
     for char in value:
         if char in _OVERRIDES or unicodedata.category(char) in _HIDDEN:
             return f"U+{ord(char):04X}"

@@ -1,47 +1,48 @@
-"""The front door, one layer: who may come in, how much they may bring, and what they get back.
+"""The only middleware: request checks, security headers, error responses and request metrics.
 
-It stands outside everything else, so that every answer carries the security headers and is
-counted, and no error leaves as a stack trace.
+It wraps the whole application, so every response gets the headers and is counted, and no error
+reaches a client as a stack trace.
 """
 
 from __future__ import annotations
 
-import time
+from time import perf_counter
 from typing import TYPE_CHECKING, Final
 
-from starlette.datastructures import Headers, MutableHeaders
 from starlette.requests import ClientDisconnect, Request
 
 from fencepost.campus.problems import Problem, to_problem
-from fencepost.campus.security import check_source
 from fencepost.campus.web.render import answer
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
     from fencepost.campus.service import Campus
     from fencepost.campus.settings import Settings
 
 BODY_MAX: Final = 16 * 1024
-SAFE: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
-_BEHIND_TOKEN: Final = ("/api/", "/metrics", "/openapi.json")
-_HEADERS: Final = {
-    "Content-Security-Policy": (
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self';"
-        " connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
+_SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
+_PROTECTED_PATHS: Final = ("/api/", "/metrics", "/openapi.json")
+_SECURITY_HEADERS: Final = (
+    (
+        b"content-security-policy",
+        b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self';"
+        b" connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
     ),
-    "Cross-Origin-Opener-Policy": "same-origin",
-    "Cross-Origin-Resource-Policy": "same-origin",
-    "Permissions-Policy": "camera=(), geolocation=(), microphone=(), payment=()",
-    # not no-referrer: with it browsers send "Origin: null" with our own forms
-    "Referrer-Policy": "same-origin",
-    "X-Content-Type-Options": "nosniff",
-    "X-Frame-Options": "DENY",
-}
+    (b"cross-origin-opener-policy", b"same-origin"),
+    (b"cross-origin-resource-policy", b"same-origin"),
+    (b"permissions-policy", b"camera=(), geolocation=(), microphone=(), payment=()"),
+    # With no-referrer, browsers would send "Origin: null" with this site's own forms.
+    (b"referrer-policy", b"same-origin"),
+    (b"x-content-type-options", b"nosniff"),
+    (b"x-frame-options", b"DENY"),
+)
 
 
-class FrontDoor:
-    """ASGI middleware; needs the running ``Campus`` in the application's state."""
+class RequestMiddleware:
+    """ASGI middleware that expects the running ``Campus`` in ``app.state.campus``."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -51,81 +52,94 @@ class FrontDoor:
             await self._app(scope, receive, send)
             return
         campus: Campus = scope["app"].state.campus
-        began = time.perf_counter()
+        scope["campus"] = campus
+        started = perf_counter()
         status = 0
 
-        async def send_guarded(message: Message) -> None:
+        def send_with_headers(message: Message) -> Awaitable[None]:
             nonlocal status
             if message["type"] == "http.response.start":
                 status = message["status"]
-                _guard(scope, message)
-            await send(message)
+                caching = (b"cache-control", _cache_control(scope, status))
+                message["headers"] = [*message["headers"], *_SECURITY_HEADERS, caching]
+            return send(message)
 
         try:
-            await self._enter(campus, scope, receive, send_guarded)
+            # As in Starlette, the first of several headers with one name counts.
+            headers: dict[bytes, bytes] = dict(reversed(scope["headers"]))
+            _check_host(headers, campus.settings)
+            if scope["method"] not in _SAFE_METHODS:
+                _check_origin(headers)
+            if campus.settings.token and scope["path"].startswith(_PROTECTED_PATHS):
+                campus.sessions.check_bearer(Request(scope).headers)
+            await self._app(scope, _limit_body(headers, receive), send_with_headers)
         except ClientDisconnect:
-            pass  # nobody is there to be answered
+            pass
         except Exception as error:
             if status:
-                raise  # the answer has begun; only the broken connection can tell
+                raise  # The response has started, so only closing the connection reports the error.
             problem = to_problem(error)
-            await answer(Request(scope), problem)(scope, receive, send_guarded)
+            await answer(Request(scope), problem)(scope, receive, send_with_headers)
             campus.metrics.problems.labels(problem.slug).inc()
         finally:
-            route = getattr(scope.get("route"), "path", "none")
-            method = scope["method"] if route != "none" else "any"
-            campus.metrics.requests.labels(method, route, str(status)).inc()
-            campus.metrics.seconds.labels(route).observe(time.perf_counter() - began)
-
-    async def _enter(self, campus: Campus, scope: Scope, receive: Receive, send: Send) -> None:
-        headers = Headers(scope=scope)
-        _check_host(headers, campus.settings)
-        if scope["method"] not in SAFE:
-            check_source(headers)
-        if scope["path"].startswith(_BEHIND_TOKEN):
-            campus.sessions.check_bearer(headers)
-        await self._app(scope, _limited(headers, receive), send)
+            route = getattr(scope.get("route"), "path", None)
+            campus.metrics.record_request(scope["method"], route, status, perf_counter() - started)
 
 
-def _check_host(headers: Headers, settings: Settings) -> None:
-    """A page elsewhere that points its own name at us (DNS rebinding) is not served."""
-    host = headers.get("host", "").lower()
-    name = host.rpartition(":")[0] if host.rpartition(":")[2].isdecimal() else host
+def _check_host(headers: dict[bytes, bytes], settings: Settings) -> None:
+    """Reject unknown host names, which prevents DNS rebinding."""
+    host = headers.get(b"host", b"").decode("latin-1").lower()
+    name, _, port = host.rpartition(":")
+    if not port.isdecimal():
+        name = host
     if not settings.serves(name):
         raise Problem(
             "host-refused",
-            f"This service does not know itself as {name[:100] or 'nothing'!r}; start it with"
-            " --allow-host (or FENCEPOST_ALLOW_HOST) to serve that name.",
+            f"The host name {name[:100]!r} is not allowed. Start campus with --allow-host"
+            " (or FENCEPOST_ALLOW_HOST) to serve it.",
         )
 
 
-def _limited(headers: Headers, receive: Receive) -> Receive:
-    """``receive``, but a body of more than ``BODY_MAX`` bytes is a problem (413)."""
-    too_large = Problem("body-too-large", f"The body may have up to {BODY_MAX} bytes.")
-    stated = headers.get("content-length", "0")
-    if not stated.isdecimal() or int(stated) > BODY_MAX:
-        raise too_large
-    seen = 0
+def _check_origin(headers: dict[bytes, bytes]) -> None:
+    """Reject a request that another site made the browser send.
+
+    Browsers report the source in Sec-Fetch-Site, and older ones in Origin. Programs send neither.
+    """
+    site, origin = headers.get(b"sec-fetch-site", b"none"), headers.get(b"origin")
+    if site not in (b"same-origin", b"none") or (
+        origin is not None
+        and origin.partition(b"//")[2].lower() != headers.get(b"host", b"").lower()
+    ):
+        raise Problem("forbidden", "Another site sent this request. Nothing was changed.")
+
+
+def _limit_body(headers: dict[bytes, bytes], receive: Receive) -> Receive:
+    """Wrap ``receive`` so that a body of more than ``BODY_MAX`` bytes causes a 413."""
+    declared = headers.get(b"content-length")
+    # int() raises on a very long string of digits, and float() does not.
+    if declared is not None and (not declared.isdigit() or float(declared) > BODY_MAX):
+        raise _too_large()
+    received = 0
 
     async def receive_limited() -> Message:
-        nonlocal seen
+        nonlocal received
         message = await receive()
-        seen += len(message.get("body", b""))
-        if seen > BODY_MAX:
-            raise too_large
+        received += len(message.get("body", b""))
+        if received > BODY_MAX:
+            raise _too_large()
         return message
 
     return receive_limited
 
 
-def _guard(scope: Scope, message: Message) -> None:
-    headers = MutableHeaders(scope=message)
-    for name, value in _HEADERS.items():
-        headers.setdefault(name, value)
+def _too_large() -> Problem:
+    return Problem("body-too-large", f"The body must not exceed {BODY_MAX} bytes.")
+
+
+def _cache_control(scope: Scope, status: int) -> bytes:
     if not scope["path"].startswith("/static/"):
-        # hearts differ by visitor, and Back must not show one from before a click
-        headers["Cache-Control"] = "no-store"
-    elif scope["query_string"].startswith(b"v=") and message["status"] == 200:
-        headers["Cache-Control"] = "public, max-age=31536000, immutable"
-    else:
-        headers["Cache-Control"] = "no-cache"
+        # Like buttons differ by visitor, and the Back button must not show an outdated one.
+        return b"no-store"
+    if scope["query_string"].startswith(b"v=") and status == 200:
+        return b"public, max-age=31536000, immutable"
+    return b"no-cache"

@@ -6,12 +6,15 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
+    from starlette.types import Receive, Scope, Send
 
 Handler = Callable[[Request], Awaitable[Response]]
 
@@ -60,14 +63,26 @@ def routes(operations: Iterable[Operation]) -> list[Route]:
     for operation in operations:
         by_path.setdefault(operation.path, {})[operation.method] = operation.handler
     return [
-        Route(path, _dispatcher(handlers), methods=list(handlers))
-        for path, handlers in by_path.items()
+        Route(path, _Endpoint(handlers), methods=[*handlers]) for path, handlers in by_path.items()
     ]
 
 
-def _dispatcher(handlers: dict[str, Handler]) -> Handler:
-    async def dispatch(request: Request) -> Response:
-        method = "GET" if request.method == "HEAD" else request.method
-        return await handlers[method](request)
+class _Endpoint:
+    """The ASGI application of one path, which selects a handler by the request's method."""
 
-    return dispatch
+    def __init__(self, handlers: dict[str, Handler]) -> None:
+        self._handlers = handlers
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        method = "GET" if scope["method"] == "HEAD" else scope["method"]
+        response = await self._handlers[method](Request(scope, receive))
+        await response(scope, receive, send)
+
+
+class JsonResponse(Response):
+    """A JSON response encoded by msgspec, which is several times faster than ``json``."""
+
+    media_type = "application/json"
+
+    def render(self, content: Any) -> bytes:
+        return msgspec.json.encode(content)
