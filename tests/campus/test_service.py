@@ -394,9 +394,9 @@ def test_a_like_server_that_does_not_answer_is_one_line(data: Path, tmp_path: Pa
     [
         ("--data", "/dev/null/x"),
         ("--drain", "0"),
-        ("--drain", "nan"),
+        ("--workers", "0"),
         ("--hold", "inf"),
-        ("--audit-every", "nan"),
+        ("--audit-every", "10ms"),
         ("--database", "nonsense://x"),
         ("--database", "not a url"),
         ("--database", "sqlite://"),

@@ -7,7 +7,6 @@ what is unexpected goes to the log under an id, and the answer names that id.
 
 from __future__ import annotations
 
-import logging
 import math
 import secrets
 from dataclasses import dataclass, field
@@ -17,6 +16,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse
 
+from fencepost.campus.logs import log
 from fencepost.errors import (
     FencepostError,
     OutcomeUnknown,
@@ -28,8 +28,6 @@ from fencepost.errors import (
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
-
-log = logging.getLogger("fencepost.campus")
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Running the service: one line when it is up, a drain when it is told to stop."""
+"""Runs campus in one process: start-up, serving, and draining on a stop signal."""
 
 from __future__ import annotations
 
@@ -9,94 +9,106 @@ import importlib.util
 import os
 import signal
 import socket
-import sys
-import threading
-from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from typing import TYPE_CHECKING, Final
 
 import uvicorn
 from sqlalchemy.exc import SQLAlchemyError
 
+from fencepost._core.background import BackgroundThread
 from fencepost.campus.app import create_app
+from fencepost.campus.logs import log, rate_limited_logging
 from fencepost.campus.settings import bracketed
 from fencepost.campus.web.connection import HttpProtocol
-from fencepost.errors import FencepostError, Refused
+from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import AsyncIterator, Callable, Iterator
 
     from fencepost.campus.service import Campus
     from fencepost.campus.settings import Settings
 
-_GRACE = 10.0  # seconds past the drain after which a stop is forced
+    ServingHook = Callable[[Campus], AbstractAsyncContextManager[None]]
+
+STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+STOPPING: Final = "campus is stopping: finishing requests and writing likes to the database"
+_GC_THRESHOLD: Final = 20_000
 
 
 class CannotServe(Exception):
-    """The service can't run; the message is one line that says why and what to do."""
+    """The service cannot run. The message is one line with the cause and the fix."""
 
 
 class _Server(uvicorn.Server):
-    """uvicorn, whose signals are ours: a stop is a return, not a signal raised again."""
+    """A server that leaves signals alone. uvicorn would re-raise them before likes are drained."""
 
     @contextmanager
     def capture_signals(self) -> Iterator[None]:
         yield
 
 
-def run(settings: Settings, say: Callable[[str], None] = print) -> None:
-    """Serve until SIGTERM or SIGINT, then drain and return.
-
-    Args:
-        settings: How.
-        say: Where the lines for a person go.
+def run(settings: Settings, echo: Callable[[str], None] = print) -> None:
+    """Serve until SIGTERM or SIGINT, then drain and return. ``echo`` prints status lines.
 
     Raises:
-        CannotServe: It could not start.
+        CannotServe: Start-up failed.
     """
-    listener = listen(settings)
-    try:
-        with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-            runner.run(_serve(settings, listener, say))
-    except Refused as error:
-        raise CannotServe(str(error)) from error
-    except SQLAlchemyError as error:
-        first = str(error).partition("\n")[0]
-        raise CannotServe(f"the database does not answer: {first}") from error
-    except FencepostError as error:
-        if isinstance(error.__cause__, SQLAlchemyError):
-            raise CannotServe(str(error)) from error
-        where = "FENCEPOST_URL" if settings.url else "the embedded server"
-        raise CannotServe(f"no like server ({where}): {error}") from error
-    finally:
-        listener.close()
+
+    @asynccontextmanager
+    async def announce(_campus: Campus) -> AsyncIterator[None]:
+        echo(started_message(settings, listener))
+        yield
+        echo(STOPPING)
+
+    with listen(settings) as listener:
+        echo(stopped_message(serve_on(listener, settings, announce)))
 
 
 def listen(settings: Settings) -> socket.socket:
-    """The listening socket, taken before anything else is started.
+    """Open the listening socket. Do this first, so that a busy port starts nothing else.
 
     Raises:
-        CannotServe: The port is taken or the address is not ours.
+        CannotServe: The port is in use, or the address does not belong to this machine.
     """
     family = socket.AF_INET6 if ":" in settings.host else socket.AF_INET
     try:
-        # it listens at once: two starters could both *bind* the port
+        # Listen immediately, because two processes could both succeed in binding the port.
         return socket.create_server((settings.host, settings.port), family=family, backlog=1024)
     except OSError as error:
-        where = f"{bracketed(settings.host)}:{settings.port}"
+        address = f"{bracketed(settings.host)}:{settings.port}"
         if error.errno == errno.EADDRINUSE:
-            hint = "stop the program that has it, or choose another with --port (make serve PORT=…)"
-            raise CannotServe(f"{where} is taken: {hint}") from error
-        # create_server adds the address, which is told already
-        why = (error.strerror or str(error)).partition(" (while")[0]
-        raise CannotServe(f"can't listen on {where}: {why}") from error
+            hint = "stop the program that uses it, or pass another --port (make serve PORT=…)"
+            raise CannotServe(f"{address} is taken: {hint}") from error
+        reason = (error.strerror or str(error)).partition(" (while")[0]  # Omit the address.
+        raise CannotServe(f"cannot listen on {address}: {reason}") from error
 
 
-async def _serve(settings: Settings, listener: socket.socket, say: Callable[[str], None]) -> None:
+def serve_on(listener: socket.socket, settings: Settings, hook: ServingHook) -> int | None:
+    """Serve inside ``hook``'s context until a stop signal, and return ``Campus.unflushed``.
+
+    Raises:
+        CannotServe: Start-up failed.
+    """
+    try:
+        with rate_limited_logging(), asyncio.Runner(loop_factory=_loop_factory()) as runner:
+            return runner.run(_serve(listener, settings, hook))
+    except SQLAlchemyError as error:
+        first_line = str(error).partition("\n")[0]
+        raise CannotServe(f"cannot use the database: {first_line}") from error
+    except FencepostError as error:
+        from_sql = isinstance(error.__cause__, SQLAlchemyError)
+        if from_sql or not isinstance(error, Unavailable | OutcomeUnknown):
+            raise CannotServe(str(error)) from error
+        server = "the server at FENCEPOST_URL" if settings.url else "the embedded server"
+        raise CannotServe(f"cannot use {server}: {error}") from error
+
+
+async def _serve(listener: socket.socket, settings: Settings, hook: ServingHook) -> int | None:
     app = create_app(settings)
     server = _Server(
         uvicorn.Config(
             app,
-            lifespan="off",  # ours, below: what it raises is a line, not a trace
+            lifespan="off",  # It runs below, so that a failure is one line and not a traceback.
             http=HttpProtocol,
             ws="none",
             log_config=None,
@@ -105,51 +117,51 @@ async def _serve(settings: Settings, listener: socket.socket, say: Callable[[str
             timeout_graceful_shutdown=max(1, int(settings.drain)),
         )
     )
-    _stop_on_signals(server, settings.drain, say)
+    _stop_on_signals(server, settings)
     async with app.router.lifespan_context(app):
         campus: Campus = app.state.campus
-        port = listener.getsockname()[1]
-        likes = "server of FENCEPOST_URL" if settings.url else "embedded server"
-        say(
-            f"campus is on http://{bracketed(settings.host)}:{port}"
-            f" (data in {settings.data}, likes on the {likes}; Ctrl-C stops it)"
-        )
+        # Concurrent requests keep thousands of objects alive. At the default threshold, the
+        # collector scans them, and everything created at start-up, many times per second.
         gc.freeze()
-        gc.set_threshold(20_000)
-        await server.serve(sockets=[listener])
-        say("campus is stopping: no new requests, likes go to the database")
-    say(_farewell(campus.left))
+        gc.set_threshold(_GC_THRESHOLD)
+        async with hook(campus):
+            await server.serve(sockets=[listener])
+    return campus.unflushed
 
 
-def _farewell(left: int | None) -> str:
-    match left:
-        case 0:
-            return "campus has stopped; every like is in the database"
-        case None:
-            return "campus has stopped; likes not in the database yet are in the journal"
-        case _:
-            return (
-                f"campus has stopped; likes of {left} activities wait in the journal for a next run"
-            )
+def started_message(settings: Settings, listener: socket.socket) -> str:
+    """Return the line that announces the service's URL."""
+    server = "server at FENCEPOST_URL" if settings.url else "embedded server"
+    return (
+        f"campus is on http://{bracketed(settings.host)}:{listener.getsockname()[1]}"
+        f" (data in {settings.data}, likes on the {server}; Ctrl-C stops it)"
+    )
 
 
-def _stop_on_signals(server: uvicorn.Server, drain: float, say: Callable[[str], None]) -> None:
+def stopped_message(unflushed: int | None) -> str:
+    """Return the line that reports whether all likes reached the database."""
+    if unflushed is None:
+        return "campus has stopped; any unflushed likes remain in the journal"
+    if unflushed:
+        return f"campus has stopped; likes of {unflushed} activities wait in the journal"
+    return "campus has stopped; every like is in the database"
+
+
+def _stop_on_signals(server: uvicorn.Server, settings: Settings) -> None:
     def stop() -> None:
         if server.should_exit:
-            server.force_exit = True
+            # A worker can get one signal twice: with its process group and from the supervisor.
+            server.force_exit = settings.workers == 1
             return
         server.should_exit = True
-        # a thread, not the loop: what hangs may be a worker thread after the loop has ended
-        last_resort = threading.Timer(2 * drain + _GRACE, give_up)
-        last_resort.daemon = True
-        last_resort.start()
+        # This needs a thread, because a database call can still hang after the loop has ended.
+        BackgroundThread("campus-stop-timeout", abort).start(settings.stop_timeout)
 
-    def give_up() -> None:
-        say("campus did not stop in time and was cut off; acknowledged likes are in the journal")
-        sys.stdout.flush()
+    def abort() -> None:
+        log.error("shutdown timed out; acknowledged likes remain in the journal")
         os._exit(1)
 
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in STOP_SIGNALS:
         asyncio.get_running_loop().add_signal_handler(number, stop)
 
 

@@ -22,10 +22,11 @@ from fencepost.campus.domain.periodic import Duties
 from fencepost.campus.domain.reservations import Desk
 from fencepost.campus.domain.samples import samples
 from fencepost.campus.domain.tables import activities, activities_likes, create_tables, open_engine
-from fencepost.campus.metrics import Metrics
-from fencepost.campus.problems import log, not_durable, unchanged
+from fencepost.campus.logs import log
+from fencepost.campus.metrics import collectors
+from fencepost.campus.metrics.registry import Metrics
+from fencepost.campus.problems import not_durable, unchanged
 from fencepost.campus.security import Sessions, load_secret
-from fencepost.campus.web import hot
 from fencepost.errors import (
     FencepostError,
     OutcomeUnknown,
@@ -34,6 +35,7 @@ from fencepost.errors import (
     Unavailable,
     UnknownItem,
 )
+from fencepost.hotkeys import HotKeysOptions
 from fencepost.jobs import outbox
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.server import start
@@ -81,7 +83,7 @@ class Campus:
     desk: Desk
     metrics: Metrics = field(default_factory=Metrics)
     duties: Duties = field(init=False)
-    left: int | None = None
+    unflushed: int | None = None
     """Once closed: of how many activities likes were still in the journal; None if unknown."""
     _breaker: Breaker = field(default_factory=lambda: Breaker(failures=1))
 
@@ -183,7 +185,7 @@ class Campus:
             await self.client.command("PING")
         except FencepostError as error:
             self._breaker.failed(monotonic(), random())
-            self.metrics.link.set(0)
+            self.metrics.redis_up.set(0)
             return error
         self._breaker.answered()
         return None
@@ -198,9 +200,9 @@ class Campus:
         try:
             known = await self.likes.status_many(wanted, user) if wanted else {}
         except FencepostError:
-            self.metrics.link.set(0)
+            self.metrics.redis_up.set(0)
             raise
-        self.metrics.link.set(1)
+        self.metrics.redis_up.set(1)
         self._breaker.answered()
         return known
 
@@ -252,11 +254,14 @@ class Campus:
         try:
             async with asyncio.timeout(HEALTH_LIMIT):
                 backlog = await self.likes.backlog()
-                self.metrics.show_queue(await self.desk.queue.count())
+                jobs = await self.desk.queue.count()
         except (FencepostError, TimeoutError):
-            self.metrics.link.set(0)
+            self.metrics.redis_up.set(0)
         else:
-            self.metrics.link.set(1)
+            self.metrics.redis_up.set(1)
+            for state in ("ready", "due", "overdue", "running", "dead"):
+                self.metrics.queue.labels(state).set(getattr(jobs, state))
+            self.metrics.queue_late.set(jobs.late)
             self.metrics.backlog_items.set(backlog.items)
             self.metrics.backlog_changes.set(backlog.changes)
             self.metrics.backlog_seconds.set(backlog.oldest)
@@ -265,7 +270,7 @@ class Campus:
     async def health(self) -> dict[str, str]:
         """``ok``, or what is wrong, for the database and the like server."""
         sql, likes = await asyncio.gather(self._sql_health(), self._like_health())
-        self.metrics.link.set(likes == "ok")
+        self.metrics.redis_up.set(likes == "ok")
         return {"database": sql, "likes": likes}
 
     async def _sql_health(self) -> str:
@@ -362,16 +367,24 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
             sessions=Sessions(secret, settings.token),
         )
         await check_patiently(campus.likes)
-        campus.metrics.watch(campus.likes.stats)
-        for cache in (campus.activities.details, campus.activities.board):
-            campus.metrics.watch_cache(cache.name, cache.stats)
-        campus.metrics.watch_jobs(lambda: desk.worker.counts)
-        campus.metrics.link.set(1)
-        await client.hotkeys.start(hot.options(settings.hot))
-        campus.metrics.watch_hot(client.hotkeys.hot)
+        # Counting every call is affordable, because it costs little next to an HTTP request.
+        await client.hotkeys.start(
+            HotKeysOptions(every=1, enter=settings.hot, leave=settings.hot / 2)
+        )
+        _register_collectors(campus)
         await stack.enter_async_context(_flushing(campus))
         await stack.enter_async_context(_working(campus))
         yield campus
+
+
+def _register_collectors(campus: Campus) -> None:
+    caches = (campus.activities.details, campus.activities.board)
+    register = campus.metrics.registry.register
+    register(collectors.LikeCollector(campus.likes.stats))
+    register(collectors.CacheCollector({cache.name: cache.stats for cache in caches}))
+    register(collectors.JobCollector(lambda: campus.desk.worker.counts))
+    register(collectors.HotKeyCollector(campus.client.hotkeys.hot))
+    campus.metrics.redis_up.set(1)
 
 
 async def check_patiently(likes: AsyncLikes, tries: int = 6) -> None:
@@ -413,7 +426,7 @@ async def _flushing(campus: Campus) -> AsyncIterator[None]:
         yield
     try:
         async with asyncio.timeout(HEALTH_LIMIT):
-            campus.left = (await campus.likes.backlog()).items
+            campus.unflushed = (await campus.likes.backlog()).items
     except (FencepostError, TimeoutError) as error:
         # nothing is lost: what was acknowledged is in the journal
         log.warning("the like server did not answer at the end: %s", error)

@@ -1,63 +1,65 @@
-"""What the service runs with: one frozen record, checked at birth."""
+"""The settings of a campus process, validated on construction."""
 
 from __future__ import annotations
 
 import contextlib
 import ipaddress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
+from typing import Final
 
+from fencepost._core import validate
 from fencepost.errors import Refused
 
-LOOPBACK_NAMES = ("localhost", "127.0.0.1", "[::1]")
-TOKEN_MIN = 8
-SECRET_MIN = 16
-MAX_LEADER_TTL = 3600.0
-MIN_PERIOD = 0.1
-YEAR = 366 * 86_400.0
+LOOPBACK_NAMES: Final = ("localhost", "127.0.0.1", "[::1]")
+TOKEN_MIN: Final = 8
+SECRET_MIN: Final = 16
+YEAR: Final = 366 * 86_400
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """How campus runs.
+    """The settings of a campus process. Durations are in seconds.
 
     Args:
-        host: The address to listen on.
-        port: The TCP port; 0 takes a free one.
-        data: The directory for everything that is kept; made with mode 0700.
-        url: The server of the likes; None starts an embedded one in ``data``.
-        database: A SQLAlchemy URL; None is a SQLite file in ``data``.
-        namespace: What keeps this campus apart from others on the same server.
-        token: What API clients and people must show; required beyond loopback.
-        secret: The key that signs sessions; None keeps one in ``data``. Processes on several
-            machines behind one address need the same.
-        allow_hosts: Names that requests may be addressed to, besides loopback and ``host``.
+        host: Address to listen on.
+        port: TCP port, or 0 for any free port.
+        workers: Number of processes that serve requests.
+        data: Data directory, created with mode 0700.
+        url: URL of a Redis or Valkey server. None starts an embedded server in ``data``.
+        database: SQLAlchemy URL. None uses a SQLite file in ``data``.
+        namespace: Key prefix that separates installations on one server.
+        token: Access token for API clients and visitors.
+        secret: Key that signs sessions. None stores one in ``data``. Machines that serve the same
+            address need the same key.
+        allow_hosts: Accepted ``Host`` names, in addition to loopback and ``host``.
         flusher: Whether this process writes likes from the journal to SQL.
-        desk: Whether this process releases seats and sends reminders.
-        hold: Seconds for which a seat is held.
-        hot: Calls a second, over all services, from which something is hot.
-        samples: Whether the first run makes sample activities.
-        duties: Whether this process stands for election; the leader audits and makes the digests.
-        leader_ttl: Seconds after which another one leads if the leader has died.
-        digest_every: Seconds that a digest covers; they end at multiples of it, UTC.
-        audit_every: Seconds between two audits.
-        audit_sample: How many activities an audit compares, beside those that are owed to SQL.
-        budget: Seconds that one call to the like server may take.
-        drain: Seconds that a stop may take before the process gives up.
+        desk: Whether this process releases expired seat holds and sends reminders.
+        hold: How long an unconfirmed seat is held.
+        hot: Calls per second, across all processes, at which a key counts as hot.
+        samples: Whether the first start creates sample activities.
+        duties: Whether this process can be elected to run audits and digests.
+        leader_ttl: Time until another process replaces a dead leader.
+        digest_every: Length of a digest period. Periods end at multiples of it, in UTC.
+        audit_every: Time between audits.
+        audit_sample: Activities compared per audit, in addition to those with unflushed likes.
+        budget: Timeout of one call to Redis.
+        drain: Time allowed at shutdown for finishing requests, and again for flushing likes.
 
     Raises:
-        Refused: A setting does not fit; the message says which and what to do.
+        Refused: A setting is invalid.
     """
 
     host: str = "127.0.0.1"
     port: int = 8000
+    workers: int = 1
     data: Path = Path(".data")
-    url: str | None = None
-    database: str | None = None
+    url: str | None = field(default=None, repr=False)
+    database: str | None = field(default=None, repr=False)
     namespace: str = "campus"
-    token: str | None = None
-    secret: str | None = None
+    token: str | None = field(default=None, repr=False)
+    secret: str | None = field(default=None, repr=False)
     allow_hosts: tuple[str, ...] = ()
     flusher: bool = True
     desk: bool = True
@@ -73,58 +75,64 @@ class Settings:
     drain: float = 10.0
 
     def __post_init__(self) -> None:
-        if not 0 <= self.port <= 65535:
-            raise Refused(f"port {self.port} is no TCP port: choose one from 1 to 65535")
-        if not all(0 < each <= YEAR for each in (self.budget, self.drain, self.hold)):
-            raise Refused("budget, drain and hold are seconds greater than 0, a year at most")
-        if not 1 <= self.hot <= 1e9:
-            raise Refused(f"hot is 1 call a second or more, got {self.hot:g}")
-        if not 0.5 <= self.leader_ttl <= MAX_LEADER_TTL:
-            raise Refused(f"leader_ttl is 0.5 to {MAX_LEADER_TTL:g} seconds")
-        if not all(MIN_PERIOD <= each <= YEAR for each in (self.digest_every, self.audit_every)):
+        validate.integer("port", self.port, 0, 65535)
+        validate.integer("workers", self.workers, 1, 256)
+        validate.integer("audit_sample", self.audit_sample, 1)
+        validate.number("hot", self.hot, 1, 10**9)
+        validate.number("leader_ttl", self.leader_ttl, 0.5, 3600)
+        validate.number("digest_every", self.digest_every, 0.1, YEAR)
+        validate.number("audit_every", self.audit_every, 0.1, YEAR)
+        for name in ("budget", "drain", "hold"):
+            if not validate.number(name, getattr(self, name), 0, YEAR):
+                raise Refused(f"{name} must be positive, got 0")
+        if not self.authenticates and not is_loopback(self.host):
             raise Refused(
-                f"digest_every and audit_every are {MIN_PERIOD:g} seconds or more, a year at most"
-            )
-        if self.audit_sample < 1:
-            raise Refused("audit_sample is 1 or more")
-        if self.token is None and not is_loopback(self.host):
-            raise Refused(
-                f"{self.host} can be reached from other machines: set FENCEPOST_TOKEN"
-                " (or --token) to a secret of your choice, or stay on 127.0.0.1"
+                f"{self.host} is reachable from other machines; set FENCEPOST_TOKEN"
+                " (or --token) to a secret of your choice, or listen on 127.0.0.1"
             )
         if self.token is not None and len(self.token) < TOKEN_MIN:
-            raise Refused(
-                f"the token is too short to protect anything: use {TOKEN_MIN} or more characters"
-            )
+            raise Refused(f"token is too short; use at least {TOKEN_MIN} characters")
         if self.secret is not None and len(self.secret) < SECRET_MIN:
-            raise Refused(f"the secret needs {SECRET_MIN} or more characters")
+            raise Refused(f"secret is too short; use at least {SECRET_MIN} characters")
+
+    @property
+    def authenticates(self) -> bool:
+        """Whether requests need credentials."""
+        return self.token is not None
 
     @cached_property
     def hosts(self) -> frozenset[str]:
-        """The names (without port) that a request's ``Host`` may carry."""
+        """The accepted ``Host`` names, in lower case and without ports."""
         names = {*LOOPBACK_NAMES, *self.allow_hosts, bracketed(self.host)}
         return frozenset(name.lower() for name in names)
 
     def serves(self, name: str) -> bool:
-        """Whether a request may be addressed to this name (without port).
+        """Return whether a request may use this ``Host`` name.
 
-        A service that listens on every address may be called by any of them: who points a name of
-        theirs at us, which is what the list is against, has a name.
+        A service that listens on all interfaces accepts any IP address, because DNS rebinding
+        always involves a domain name.
         """
-        everywhere = self.host in ("0.0.0.0", "::", "")  # noqa: S104 - compared, not bound
-        return name in self.hosts or (everywhere and _address(name.strip("[]")) is not None)
+        all_interfaces = self.host in ("0.0.0.0", "::", "")  # noqa: S104 - compared, not bound
+        return name in self.hosts or (all_interfaces and _address(name.strip("[]")) is not None)
+
+    @property
+    def stop_timeout(self) -> float:
+        """Time from a stop signal until the process is forced to exit."""
+        return 2 * self.drain + 10
 
     @property
     def sqlite_path(self) -> Path:
+        """The default database file."""
         return self.data / "campus.sqlite3"
 
     @property
     def server_dir(self) -> Path:
-        """Where the embedded server lives."""
+        """The embedded server's directory."""
         return self.data / "server"
 
 
 def is_loopback(host: str) -> bool:
+    """Return whether a name or address is reachable from this machine only."""
     address = _address(host)
     return host == "localhost" if address is None else address.is_loopback
 
@@ -136,5 +144,5 @@ def _address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
 
 
 def bracketed(host: str) -> str:
-    """The host as it stands in a URL: IPv6 addresses in brackets."""
+    """Format a host for a URL, with brackets around an IPv6 address."""
     return f"[{host}]" if ":" in host else host

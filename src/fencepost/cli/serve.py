@@ -8,26 +8,28 @@ import click
 
 from fencepost.cli.campus import make_settings, missing, where_options
 from fencepost.cli.log import log_to_stderr
+from fencepost.cli.params import DURATION
 
 
-@click.command()
-@click.option("--host", default="127.0.0.1", show_default=True, help="The address to listen on.")
+@click.command(context_settings={"show_default": True})
+@click.option("--host", default="127.0.0.1", help="Address to listen on.")
 @click.option(
-    "--port", type=click.IntRange(0, 65535), default=8000, show_default=True, help="0: a free one."
+    "--port", type=click.IntRange(0, 65535), default=8000, help="Port; 0 picks a free one."
 )
+@click.option("--workers", type=int, default=1, help="Number of processes that serve requests.")
 @where_options
 @click.option(
     "--token",
     envvar="FENCEPOST_TOKEN",
     show_envvar=True,
-    help="What clients and people must show; needed beyond loopback. Others on this machine may"
-    " see command lines: better set the variable.",
+    help="Access token for API clients and visitors. Prefer the environment variable, because other"
+    " users of this machine can see command lines.",
 )
 @click.option(
     "--secret",
     envvar="FENCEPOST_SECRET",
     show_envvar=True,
-    help="Signs sessions; needed where several machines serve one address.",
+    help="Key that signs sessions. Required when several machines serve one address.",
 )
 @click.option(
     "--allow-host",
@@ -35,60 +37,57 @@ from fencepost.cli.log import log_to_stderr
     multiple=True,
     envvar="FENCEPOST_ALLOW_HOST",
     show_envvar=True,
-    help="A further name under which the service is reached; may be repeated (in the variable: with"
-    " blanks between).",
+    help="Additional host name to serve. Repeat the option, or separate names with spaces in the"
+    " environment variable.",
 )
 @click.option("--flusher/--no-flusher", default=True, help="Write likes from the journal to SQL.")
-@click.option("--desk/--no-desk", default=True, help="Release held seats, and send reminders.")
-@click.option(
-    "--hold", type=float, default=600.0, show_default=True, help="Seconds for which a seat is held."
-)
+@click.option("--desk/--no-desk", default=True, help="Release expired holds and send reminders.")
+@click.option("--hold", type=DURATION, default=600.0, help="How long an unconfirmed seat is held.")
 @click.option(
     "--hot",
     type=float,
     default=200.0,
-    show_default=True,
-    help="Calls a second, over all services, from which something is hot.",
+    help="Calls per second, across all processes, at which a key counts as hot.",
 )
-@click.option("--samples/--no-samples", default=True, help="Sample activities at the first run.")
+@click.option("--samples/--no-samples", default=True, help="Create sample activities on first use.")
 @click.option(
-    "--duties/--no-duties",
-    default=True,
-    help="Stand for election; the leader audits the likes and makes the digests.",
+    "--duties/--no-duties", default=True, help="Run audits and digests if elected leader."
 )
 @click.option(
-    "--leader-ttl",
-    type=float,
-    default=15.0,
-    show_default=True,
-    help="Seconds after which another one leads if the leader has died.",
+    "--leader-ttl", type=DURATION, default=15.0, help="Time until a dead leader is replaced."
 )
 @click.option(
     "--digest-every",
-    type=float,
+    type=DURATION,
     default=86_400.0,
-    show_default=True,
-    help="Seconds that a digest covers; they end at multiples of it, UTC.",
+    help="Length of a digest period. Periods end at multiples of it, in UTC.",
 )
+@click.option("--audit-every", type=DURATION, default=3600.0, help="Time between audits of likes.")
 @click.option(
-    "--audit-every",
-    type=float,
-    default=3600.0,
-    show_default=True,
-    help="Seconds between two audits.",
-)
-@click.option(
-    "--drain", type=float, default=10.0, show_default=True, help="Seconds that a stop may take."
+    "--drain",
+    type=DURATION,
+    default=10.0,
+    help="Time allowed at shutdown for finishing requests, and again for flushing likes.",
 )
 def serve(**options: Any) -> None:
-    """Run campus, a notice board with hearts."""
+    """Run campus, an activity board with likes, seat reservations and reminders."""
     settings = make_settings(**options)
     try:
+        from fencepost.campus import workers
+        from fencepost.campus.logs import log
         from fencepost.campus.serve import CannotServe, run
     except ImportError as error:
         raise missing(error) from error
     log_to_stderr()
+    if settings.allow_hosts and not settings.authenticates:
+        log.warning(
+            "--allow-host is set without authentication, so anyone who can reach this service can"
+            " edit and delete activities; set FENCEPOST_TOKEN"
+        )
     try:
-        run(settings, say=click.echo)
+        if settings.workers == 1:
+            run(settings, click.echo)
+        else:
+            workers.run(settings, click.echo, log_to_stderr)
     except CannotServe as error:
         raise click.ClickException(str(error)) from error

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from starlette.responses import Response
 
-from fencepost.campus import metrics
 from fencepost.campus.api import seats as seating
 from fencepost.campus.problems import Problem
 from fencepost.campus.web import hot
@@ -155,7 +155,7 @@ async def healthz(request: Request) -> Response:
 
 async def prometheus(request: Request) -> Response:
     text = await _campus(request).measure()
-    return Response(text, headers={"Content-Type": metrics.CONTENT_TYPE})
+    return Response(text, headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
 
 
 async def openapi_document(request: Request) -> Response:

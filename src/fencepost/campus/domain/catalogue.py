@@ -14,7 +14,7 @@ from starlette.concurrency import run_in_threadpool
 
 from fencepost.cache import Loaded
 from fencepost.campus.domain.activities import Activity
-from fencepost.campus.problems import log
+from fencepost.campus.logs import log
 from fencepost.errors import UnknownItem
 
 if TYPE_CHECKING:

@@ -26,14 +26,14 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from fencepost._core.aio import run_to_completion
 from fencepost.campus.domain.tables import activities, activities_likes, runs
-from fencepost.campus.problems import log
+from fencepost.campus.logs import log
 from fencepost.campus.settings import YEAR
 from fencepost.errors import FencepostError, FenceRefused, LeaseLost
 from fencepost.sql.guards import forget_done, once, pass_gate
 
 if TYPE_CHECKING:
     from fencepost import AsyncClient
-    from fencepost.campus.metrics import Metrics
+    from fencepost.campus.metrics.registry import Metrics
     from fencepost.campus.settings import Settings
     from fencepost.election import AsyncTerm, Leader
     from fencepost.likes import AsyncLikes
@@ -154,11 +154,11 @@ class Duties:
 
     def _begin(self, term: AsyncTerm) -> None:
         self._leads = True
-        self._metrics.leads.set(1)
+        self._metrics.is_leader.set(1)
 
     def _end(self, term: AsyncTerm) -> None:
         self._leads = False
-        self._metrics.leads.set(0)
+        self._metrics.is_leader.set(0)
 
     def _see(self, leader: Leader) -> None:
         self._leader = leader
@@ -208,7 +208,7 @@ class Duties:
         """
         term.check()
         verdict = "failed"
-        self._metrics.duty_running.labels(duty.name).set(1)
+        self._metrics.task_running.labels(duty.name).set(1)
         try:
             prepared = await duty.prepare() if duty.prepare is not None else None
             # No check here could make it safe: what comes too late is refused in the transaction.
@@ -221,8 +221,8 @@ class Duties:
         except (FencepostError, SQLAlchemyError) as error:
             log.warning("the %s of %s failed and is tried again: %s", duty.name, period, error)
         finally:
-            self._metrics.duty_running.labels(duty.name).set(0)
-            self._metrics.duty_runs.labels(duty.name, verdict).inc()
+            self._metrics.task_running.labels(duty.name).set(0)
+            self._metrics.task_runs.labels(duty.name, verdict).inc()
         return verdict != "failed"
 
     def _keep(self, term: AsyncTerm, duty: Duty, period: datetime, prepared: Any) -> str:

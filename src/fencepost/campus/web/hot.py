@@ -15,7 +15,6 @@ from starlette.responses import JSONResponse
 from fencepost.campus.web.forms import LIMIT_DEFAULT, LIMIT_MAX, number
 from fencepost.campus.web.operations import Answer, Operation
 from fencepost.campus.web.request import enter_trusted
-from fencepost.hotkeys import HotKeysOptions
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -40,11 +39,6 @@ class Asked:
     def since(self) -> datetime | None:
         """Since when it is hot; None: it is not."""
         return None if self.key.since is None else datetime.fromtimestamp(self.key.since, UTC)
-
-
-def options(enter: float) -> HotKeysOptions:
-    """How campus counts: each call, as one costs nothing beside a request."""
-    return HotKeysOptions(every=1, enter=enter, leave=enter / 2)
 
 
 async def asked(campus: Campus, limit: int) -> list[Asked]:

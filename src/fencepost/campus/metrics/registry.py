@@ -1,0 +1,89 @@
+"""The metrics that campus serves at ``/metrics``."""
+
+from __future__ import annotations
+
+from functools import cache, partial
+from typing import TYPE_CHECKING, Final
+
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+
+if TYPE_CHECKING:
+    from prometheus_client.registry import Collector
+
+_METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
+_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
+
+
+class Metrics:
+    """Metrics of this process, and gauges of the whole installation that each scrape updates."""
+
+    def __init__(self) -> None:
+        self.registry = CollectorRegistry()
+        self.exposed: Collector = self.registry
+        """The per-process metrics to serve. With several workers, this combines all of them."""
+        counter = partial(Counter, registry=self.registry)
+        gauge = partial(Gauge, registry=self.registry)
+        self.requests = counter("campus_requests", "HTTP requests.", ["method", "route", "status"])
+        self.seconds = Histogram(
+            "campus_request_seconds",
+            "Time from the end of a request's headers to the end of its response.",
+            ["route"],
+            buckets=_BUCKETS,
+            registry=self.registry,
+        )
+        self.likes = counter(
+            "campus_likes",
+            "Likes and unlikes, by whether they had an effect.",
+            ["action", "changed"],
+        )
+        self.problems = counter("campus_problems", "Failed requests, by problem type.", ["kind"])
+        self.redis_up = gauge("campus_like_server_up", "1 if Redis passed its latest check.")
+        self.is_leader = gauge("campus_leader", "1 while this process runs the periodic tasks.")
+        self.task_runs = counter(
+            "campus_duty_runs",
+            "Runs of periodic tasks: done, skipped (already done), refused (fenced off) or failed.",
+            ["duty", "verdict"],
+        )
+        self.task_running = gauge("campus_duty_running", "1 while a periodic task runs.", ["duty"])
+
+        self._installation = CollectorRegistry()
+        shared = partial(Gauge, registry=self._installation)
+        self.queue = shared(
+            "fencepost_jobs_queue", "Reservation jobs by state; due includes overdue.", ["state"]
+        )
+        self.queue_late = shared("fencepost_jobs_late_seconds", "Lateness of the oldest ready job.")
+        self.backlog_items = shared(
+            "fencepost_likes_backlog_items", "Activities with unflushed likes."
+        )
+        self.backlog_changes = shared(
+            "fencepost_likes_backlog_changes",
+            "Unflushed changes, counted over the first 1,000 activities of each shard.",
+        )
+        self.backlog_seconds = shared(
+            "fencepost_likes_backlog_seconds", "Age of the oldest unflushed change."
+        )
+        # labels() is slow, and the label values are bounded, so each series is looked up once.
+        self.like_counter = cache(self._like_counter)
+        self._request_series = cache(self._find_request_series)
+
+    def _like_counter(self, liked: bool, changed: bool) -> Counter:
+        return self.likes.labels("like" if liked else "unlike", "yes" if changed else "no")
+
+    def _find_request_series(
+        self, method: str, route: str, status: int
+    ) -> tuple[Counter, Histogram]:
+        return self.requests.labels(method, route, status), self.seconds.labels(route)
+
+    def record_request(self, method: str, route: str | None, status: int, seconds: float) -> None:
+        """Count a request. ``route`` is the matched path template, or None if none matched."""
+        if route is None:
+            method, route = "any", "none"
+        elif method not in _METHODS:  # Clients choose the method, so it is not a safe label.
+            method = "other"
+        counter, histogram = self._request_series(method, route, status)
+        counter.inc()
+        histogram.observe(seconds)
+
+    def text(self) -> bytes:
+        """Return all metrics in the Prometheus text format."""
+        return generate_latest(self.exposed) + generate_latest(self._installation)
