@@ -75,7 +75,7 @@ def test_protocol_that_suspends_is_refused() -> None:
     async def suspends() -> None:
         await asyncio.sleep(0)
 
-    with pytest.raises(RuntimeError, match="something else than its port"):
+    with pytest.raises(RuntimeError, match="port"):
         run_sync(suspends())
 
 

@@ -121,7 +121,7 @@ def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     home.mkdir()
     (home / "__init__.py").touch()
     monkeypatch.syspath_prepend(tmp_path)
-    scripts._text.cache_clear()
+    scripts._read_source.cache_clear()
     home /= "lua"
     home.mkdir()
     (home / "add.lua").write_text(

@@ -1,1 +1,1 @@
-"""What every part shares: ports, scripts, keys, codecs, events. Imports no server and no client."""
+"""Ports, scripts, keys and codecs that all features share. This package does no network I/O."""

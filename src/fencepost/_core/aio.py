@@ -1,4 +1,4 @@
-"""The async port: protocols run on an event loop."""
+"""The port that runs protocols on an asyncio event loop."""
 
 from __future__ import annotations
 
@@ -20,22 +20,25 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# A clock that goes on while the machine sleeps: a lease does not wait for a laptop to wake up.
+# Leases expire on the server while this machine is suspended, so the clock must count that time.
 _CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 clock: Final[Callable[[], float]] = partial(time.clock_gettime, _CLOCK)
-"""Seconds on a clock that never goes back and runs in suspend (Linux, macOS)."""
+"""A monotonic clock in seconds that keeps running during suspend on Linux and macOS."""
 _URLSAFE: Final = bytes.maketrans(b"+/", b"-_")
 
 
 def token() -> str:
-    """128 unpredictable bits, 22 characters."""
-    # As ``secrets.token_urlsafe(16)``, which takes three times as long.
+    """Return 128 random bits as 22 URL-safe characters."""
+    # This is a faster equivalent of secrets.token_urlsafe(16).
     return binascii.b2a_base64(os.urandom(16))[:22].translate(_URLSAFE).decode()
 
 
 def call_function(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Call what a thread runs for a loop. No future takes a StopIteration: before Python 3.12 who awaits it
-    would wait for ever."""
+    """Call a user's function in a worker thread on behalf of an event loop.
+
+    A future cannot hold ``StopIteration``, and before Python 3.12 its waiter would hang. The
+    exception is therefore raised as a ``RuntimeError``.
+    """
     try:
         return function(*args, **kwargs)
     except StopIteration as error:
@@ -46,21 +49,26 @@ def call_function(function: Callable[..., Any], *args: Any, **kwargs: Any) -> An
 
 
 def close_connections() -> None:
-    """Close this thread's connections of Django, after somebody's function has run in a thread of ours. Django
-    does so as a request ends; here none does, and they would stay open, broken ones too."""
+    """Close the Django database connections of the current thread.
+
+    Django closes connections at the end of a request. A worker thread has no request, so its
+    connections would stay open even after they break.
+    """
     django = sys.modules.get("django.db")
     if django is not None and sys.modules["django.conf"].settings.configured:
         django.connections.close_all()
 
 
 def new_task(work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
-    """Begin a task at the loop's next turn, also where tasks are eager (``asyncio.eager_task_factory``): before
-    its first step, who begins it must have noted it."""
+    """Create a task that starts in the next loop iteration, even with an eager task factory.
+
+    Callers rely on being able to record the task before it runs.
+    """
     return asyncio.Task(work, loop=asyncio.get_running_loop(), name=name)
 
 
 async def run_to_completion(function: Callable[..., Any], *args: Any) -> Any:
-    """Run a function in a thread, and wait for its end even if cancelled: work has stopped only then."""
+    """Run a function in a thread, and delay any cancellation until the function has returned."""
     task = asyncio.ensure_future(asyncio.to_thread(call_function, function, *args))
     cancelled: asyncio.CancelledError | None = None
     while not task.done():
@@ -75,25 +83,25 @@ async def run_to_completion(function: Callable[..., Any], *args: Any) -> Any:
 
 
 class AsyncPort:
-    """See ``Port``.
+    """The asyncio implementation of ``Port``.
 
     Args:
-        run: Runs one call on the server.
-        all: Runs several in one write.
-        server_ms: The server's clock.
+        run: Sends one call to the server.
+        all: Sends several calls in one write.
+        server_ms: Returns an estimate of the server's clock.
     """
 
     def __init__(
         self,
         run: Callable[[Call[Any]], Coroutine[Any, Any, Any]],
-        all: Callable[[Sequence[Call[Any]], bool], Coroutine[Any, Any, list[Any]]],  # its own word
+        all: Callable[[Sequence[Call[Any]], bool], Coroutine[Any, Any, list[Any]]],
         server_ms: Callable[[], float],
     ) -> None:
         self._run = run
         self._all = all
         self._server_ms = server_ms
 
-    # Not `async def`: one more coroutine around each call would only pass its value on.
+    # These two are plain functions to avoid a second coroutine per call.
 
     def run(self, call: Call[T]) -> Coroutine[Any, Any, T]:
         return self._run(call)
@@ -106,8 +114,8 @@ class AsyncPort:
     async def call(self, fn: Callable[..., Any], /, *args: Any) -> Any:
         if inspect.iscoroutinefunction(fn):
             return await fn(*args)
-        answer = await asyncio.to_thread(call_function, fn, *args)
-        return await answer if inspect.isawaitable(answer) else answer
+        result = await asyncio.to_thread(call_function, fn, *args)
+        return await result if inspect.isawaitable(result) else result
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

@@ -1,4 +1,4 @@
-"""Typed commands: what a protocol may ask of the server beside its scripts."""
+"""The plain Redis commands that protocols use, each with a parser for its reply."""
 
 from __future__ import annotations
 
@@ -7,44 +7,46 @@ from typing import Any
 from fencepost._core.script import Argument, Call
 
 
-def _text_or_none(reply: Any) -> str | None:
+def _optional_string(reply: Any) -> str | None:
     return None if reply is None else reply.decode()
 
 
-def _texts(reply: Any) -> list[str | None]:
+def _optional_strings(reply: Any) -> list[str | None]:
     return [None if item is None else item.decode() for item in reply]
 
 
 def same(reply: Any) -> Any:
-    """A reply as the server gave it."""
+    """Return a reply unchanged."""
     return reply
 
 
-# Arguments by position where it is hot: by name they cost a third of a call's making.
+# The read commands pass positional arguments, which makes a Call about 30% cheaper to build.
 
 
 def hmget(key: str, *fields: str, only: str = "") -> Call[list[str | None]]:
-    """The values of some fields of a hash, None where there is none."""
-    return Call("hmget", ("HMGET", key, *fields), _texts, (key,), None, True, False, only)
+    """Read fields of a hash. A missing field is None."""
+    return Call(
+        "hmget", ("HMGET", key, *fields), _optional_strings, (key,), None, True, False, only
+    )
 
 
 def get(key: str) -> Call[bytes | None]:
-    """The value of a key."""
+    """Read a key as bytes."""
     return Call("get", ("GET", key), same, (key,), None, True)
 
 
 def get_text(key: str) -> Call[str | None]:
-    """The value of a key as text."""
-    return Call("get", ("GET", key), _text_or_none, (key,), None, True)
+    """Read a key as a string."""
+    return Call("get", ("GET", key), _optional_string, (key,), None, True)
 
 
 def delete(key: str) -> Call[int]:
-    """Delete a key; twice is once."""
+    """Delete a key. The call is resent if its reply is lost."""
     return Call("delete", ("DEL", key), same, (key,), resend=True)
 
 
 def hset(key: str, field: str, value: Argument) -> Call[int]:
-    """Set a field of a hash; twice is once."""
+    """Set a field of a hash. The call is resent if its reply is lost."""
     return Call("hset", ("HSET", key, field, value), same, (key,), resend=True)
 
 
@@ -54,15 +56,15 @@ def _pairs(reply: Any) -> dict[str, str]:
 
 
 def hgetall(key: str) -> Call[dict[str, str]]:
-    """All fields of a hash with their values."""
+    """Read all fields of a hash."""
     return Call("hgetall", ("HGETALL", key), _pairs, (key,), resend=True)
 
 
-def read(*words: Argument) -> Call[Any]:
-    """A command that changes nothing, its reply as the server gave it; re-sent when a reply is lost."""
-    return Call(str(words[0]).lower(), words, same, resend=True)
+def read(*args: Argument) -> Call[Any]:
+    """Run a read-only command. The call is resent if its reply is lost."""
+    return Call(str(args[0]).lower(), args, same, resend=True)
 
 
-def raw(*words: Argument) -> Call[Any]:
-    """Any command, its reply as the server gave it; never re-sent."""
-    return Call(str(words[0]).lower(), words, same)
+def raw(*args: Argument) -> Call[Any]:
+    """Run any command. The call is never resent."""
+    return Call(str(args[0]).lower(), args, same)

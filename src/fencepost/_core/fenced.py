@@ -1,4 +1,4 @@
-"""Who acts under a fence, and how one that comes too late is told."""
+"""The interface of a fencing token's holder, and the error for an outdated token."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from fencepost.errors import FenceRefused
 
 
 class Fenced(Protocol):
-    """Who acts: a lease, or anything that carries its two words on, such as a message."""
+    """A lease, or any object that carries a lease's ``fence`` and ``token``."""
 
     @property
     def fence(self) -> int:
-        """Greater than that of every holder before."""
+        """The fencing token, which is greater than that of every earlier holder."""
         ...
 
     @property
     def token(self) -> str:
-        """Who drew it."""
+        """The random identifier of the acquisition."""
         ...
 
 
 def refusal(what: str, fence: int) -> FenceRefused:
-    """The error of who came too late."""
+    """Return the error for a write that a resource rejected because it has seen ``fence``."""
     return FenceRefused(
-        f"{what} was refused: a newer holder (fence {fence}) has been here. Nothing was changed; "
-        "your lease is over",
+        f"{what} was refused because a newer holder (fence {fence}) has already written. "
+        "Nothing was changed",
         fence=fence,
     )

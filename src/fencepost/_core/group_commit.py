@@ -1,18 +1,16 @@
-"""Callers that come while a batch is under way form the next one: one flush, one WAIT, for all of them.
+"""Group commit: callers that arrive during one batch share the next flush or WAIT.
 
-At most one batch of a group is under way. Who gives up waiting leaves the others alone, and the work
-for them goes on.
+At most one batch is in flight. A caller that stops waiting does not affect the others.
 
-Callers who ask again as soon as they are answered would fall into two halves that take turns, each
-half a batch. So with ``patience`` a batch begins only when as many have come as were answered last
-and waited meanwhile, or when a part of the time that the last batch took has passed.
+Callers that resubmit immediately would settle into two alternating halves, which halves the batch
+size. A batch can therefore linger until the expected number of callers has arrived. It lingers for
+at most a fraction of the time that the previous batch took.
 """
 
 from __future__ import annotations
 
 import asyncio
 import copy
-import os
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
@@ -20,55 +18,56 @@ from time import monotonic
 from typing import Any, Generic, TypeVar
 
 from fencepost._core.aio import new_task
+from fencepost._core.forks import PerProcess
 
 A = TypeVar("A")
 R = TypeVar("R")
 
 
 class NotStarted(TimeoutError):
-    """The time was over before the batch began: nothing was done for this caller, nor will be."""
+    """The timeout expired before the batch started. The request will never be applied."""
 
 
-class _Waiting(Generic[A, R]):
+class _LoopState(Generic[A, R]):
     """The callers of one event loop."""
 
     def __init__(self) -> None:
         self.queue: list[tuple[A, asyncio.Future[R]]] = []
-        self.taken = 0  # how many have left the queue: who came as a lower number is not in it
+        self.taken = 0  # Requests with a lower position have left the queue.
         self.task: asyncio.Task[None] | None = None
         self.last = _Last()
-        self.complete: asyncio.Future[None] | None = None  # somebody waits for the rest to come
-        self.batch: list[tuple[A, asyncio.Future[R]]] = []  # under way
-        self.callers = 0  # of the batch and the queue, when they were answered ahead of its end
-        # One timer for all: a timer a caller would cost as much as all the rest of a join.
-        self.limits: deque[tuple[float, asyncio.Future[R], int, float]] = deque()
+        self.complete: asyncio.Future[None] | None = None  # This is set while a batch lingers.
+        self.batch: list[tuple[A, asyncio.Future[R]]] = []  # This batch is in flight.
+        self.callers = 0  # The size of batch plus queue at the time of the first early result.
+        # All callers share one timer, because a timer each would double the cost of join().
+        self.deadlines: deque[tuple[float, asyncio.Future[R], int, float]] = deque()
         self.timer: asyncio.TimerHandle | None = None
 
 
 class _Last:
-    """The batch before: how many may come now, and until when they are waited for."""
+    """How many callers the next batch expects, and how long it may wait for them."""
 
     __slots__ = ("expected", "until")
 
     def __init__(self) -> None:
         self.expected, self.until = 0, 0.0
 
-    def note(self, expected: int, began: float, patience: float) -> None:
+    def note(self, expected: int, start: float, patience: float) -> None:
         now = monotonic()
-        self.expected, self.until = expected, now + patience * (now - began)
+        self.expected, self.until = expected, now + patience * (now - start)
 
-    def wait(self, there: int) -> float:
-        """Seconds to wait for the rest, when so many are there."""
-        return self.until - monotonic() if there < self.expected else 0.0
+    def wait(self, arrived: int) -> float:
+        """Return the seconds left to linger, given the number of callers that have arrived."""
+        return self.until - monotonic() if arrived < self.expected else 0.0
 
 
 class AsyncGroupCommit(Generic[A, R]):
-    """The group of an event loop; each loop has its own.
+    """Group commit for coroutines. Each event loop has its own batches.
 
     Args:
-        work: Does a batch; a result each, in order. Its error is everybody's.
-        most: Callers a batch.
-        patience: How long to wait for those who come back, as a part of what the last batch took.
+        work: Runs a batch and returns its results in order. Its exception reaches every caller.
+        most: The maximum batch size.
+        patience: The longest linger, as a fraction of the previous batch's duration.
     """
 
     def __init__(
@@ -78,101 +77,88 @@ class AsyncGroupCommit(Generic[A, R]):
         patience: float = 0.0,
     ) -> None:
         self._work = work
-        self._most = most
-        self._patience = patience
-        self._loops: dict[asyncio.AbstractEventLoop, _Waiting[A, R]] = {}
+        self._max_batch = most
+        self._linger = patience
+        self._loops: dict[asyncio.AbstractEventLoop, _LoopState[A, R]] = {}
 
-    async def join(self, one: A, within: float) -> R:
-        """Wait for a batch that begins after this call, with ``one`` in it.
+    async def join(self, request: A, within: float) -> R:
+        """Add a request to a batch that starts after this call, and return its result.
 
         Raises:
-            NotBegun: Its batch did not begin within so many seconds, and does not any more.
-            TimeoutError: It was not done within so many seconds; it may be yet.
-            Exception: The batch's own error.
+            NotStarted: The batch did not start in time. The request will never be applied.
+            TimeoutError: The batch did not finish in time. The request may still be applied.
+            Exception: The batch failed with this error.
         """
         loop = asyncio.get_running_loop()
-        waiting = self._loops.get(loop)
-        if waiting is None:
-            for old in [one for one in list(self._loops) if one.is_closed()]:
+        state = self._loops.get(loop)
+        if state is None:
+            for old in [known for known in list(self._loops) if known.is_closed()]:
                 self._loops.pop(old, None)
-            waiting = self._loops[loop] = _Waiting()
+            state = self._loops[loop] = _LoopState()
         future: asyncio.Future[R] = loop.create_future()
-        number = waiting.taken + len(waiting.queue)
-        waiting.queue.append((one, future))
-        if waiting.task is None:
-            # A task of its own: whoever is cancelled takes nobody along.
-            waiting.task = new_task(self._serve(waiting), "fencepost-group")
-        elif waiting.complete is not None and len(waiting.queue) >= waiting.last.expected:
-            _arrived(waiting.complete)
-        limits, limit = waiting.limits, loop.time() + within
-        while limits and limits[0][1].done():
-            limits.popleft()
-        if limits and limit < limits[-1][0]:  # out of order: a timer of its own
-            timer = loop.call_at(limit, _expire, waiting, future, number, within)
+        position = state.taken + len(state.queue)
+        state.queue.append((request, future))
+        if state.task is None:
+            # The batch has its own task, so cancelling a caller does not cancel the batch.
+            state.task = new_task(self._serve(state), "fencepost-group")
+        elif state.complete is not None and len(state.queue) >= state.last.expected:
+            _arrived(state.complete)
+        deadlines, deadline = state.deadlines, loop.time() + within
+        while deadlines and deadlines[0][1].done():
+            deadlines.popleft()
+        if deadlines and deadline < deadlines[-1][0]:  # The shared timer needs sorted deadlines.
+            timer = loop.call_at(deadline, _expire, state, future, position, within)
             try:
                 return await future
             finally:
                 timer.cancel()
-        limits.append((limit, future, number, within))
-        if waiting.timer is None:
-            waiting.timer = loop.call_at(limit, _sweep, loop, waiting)
+        deadlines.append((deadline, future, position, within))
+        if state.timer is None:
+            state.timer = loop.call_at(deadline, _sweep, loop, state)
         return await future
 
-    async def _serve(self, waiting: _Waiting[A, R]) -> None:
+    async def _serve(self, state: _LoopState[A, R]) -> None:
         try:
-            while waiting.queue:
-                await self._gather(waiting)
-                batch = waiting.queue[: self._most]
-                del waiting.queue[: self._most]
-                waiting.taken += len(batch)
-                batch = [(one, future) for one, future in batch if not future.done()]
+            while state.queue:
+                await self._wait_for_callers(state)
+                batch = state.queue[: self._max_batch]
+                del state.queue[: self._max_batch]
+                state.taken += len(batch)
+                batch = [(request, future) for request, future in batch if not future.done()]
                 if not batch:
                     continue
-                waiting.batch, waiting.callers, began = batch, 0, monotonic()
-                try:
-                    results = await self._work([one for one, _ in batch])
-                except Exception as error:
-                    for _, future in batch:
-                        if not future.done():
-                            future.set_exception(copy_error(error))
+                state.batch, state.callers, start = batch, 0, monotonic()
+                if not await deliver(batch, self._work([request for request, _ in batch])):
                     continue
-                except BaseException:
-                    for _, future in batch:
-                        future.cancel()
-                    raise
-                for (_, future), result in zip(batch, results, strict=True):
-                    if not future.done():
-                        future.set_result(result)
-                callers = waiting.callers or len(batch) + len(waiting.queue)
-                waiting.last.note(min(callers, self._most), began, self._patience)
+                callers = state.callers or len(batch) + len(state.queue)
+                state.last.note(min(callers, self._max_batch), start, self._linger)
         finally:
-            waiting.task, waiting.batch = None, []
-            for _, future in waiting.queue:
+            state.task, state.batch = None, []
+            for _, future in state.queue:
                 future.cancel()
-            waiting.taken += len(waiting.queue)
-            waiting.queue.clear()
+            state.taken += len(state.queue)
+            state.queue.clear()
 
     def answer(self, results: Sequence[R | None]) -> None:
-        """Answer callers of the batch under way ahead of its end; None: not yet."""
-        waiting = self._loops[asyncio.get_running_loop()]
-        waiting.callers = waiting.callers or len(waiting.batch) + len(waiting.queue)
-        for (_, future), result in zip(waiting.batch, results, strict=True):
+        """Deliver results before the current batch ends. A None leaves its caller waiting."""
+        state = self._loops[asyncio.get_running_loop()]
+        state.callers = state.callers or len(state.batch) + len(state.queue)
+        for (_, future), result in zip(state.batch, results, strict=True):
             if result is not None and not future.done():
                 future.set_result(result)
 
-    async def _gather(self, waiting: _Waiting[A, R]) -> None:
-        """Wait a little for those who come back."""
-        seconds = waiting.last.wait(len(waiting.queue))
+    async def _wait_for_callers(self, state: _LoopState[A, R]) -> None:
+        seconds = state.last.wait(len(state.queue))
         if seconds <= 0:
             return
         loop = asyncio.get_running_loop()
-        waiting.complete = loop.create_future()
-        timer = loop.call_later(seconds, _arrived, waiting.complete)
+        state.complete = loop.create_future()
+        timer = loop.call_later(seconds, _arrived, state.complete)
         try:
-            await waiting.complete
+            await state.complete
         finally:
             timer.cancel()
-            waiting.complete = None
+            state.complete = None
 
 
 def _arrived(complete: asyncio.Future[None]) -> None:
@@ -180,56 +166,77 @@ def _arrived(complete: asyncio.Future[None]) -> None:
         complete.set_result(None)
 
 
-def _sweep(loop: asyncio.AbstractEventLoop, waiting: _Waiting[Any, Any]) -> None:
-    """Expire those whose time is over, and come again when the next one's is."""
-    limits, waiting.timer = waiting.limits, None
-    while limits and (limits[0][1].done() or limits[0][0] <= loop.time()):
-        _, future, number, within = limits.popleft()
-        _expire(waiting, future, number, within)
-    if limits:
-        waiting.timer = loop.call_at(limits[0][0], _sweep, loop, waiting)
+def _sweep(loop: asyncio.AbstractEventLoop, state: _LoopState[Any, Any]) -> None:
+    """Time out the overdue callers and schedule the next check."""
+    deadlines, state.timer = state.deadlines, None
+    while deadlines and (deadlines[0][1].done() or deadlines[0][0] <= loop.time()):
+        _, future, position, within = deadlines.popleft()
+        _expire(state, future, position, within)
+    if deadlines:
+        state.timer = loop.call_at(deadlines[0][0], _sweep, loop, state)
 
 
 def _expire(
-    waiting: _Waiting[Any, Any], future: asyncio.Future[Any], number: int, within: float
+    state: _LoopState[Any, Any], future: asyncio.Future[Any], position: int, within: float
 ) -> None:
     if not future.done():
-        future.set_exception(_late(within, begun=number < waiting.taken))
+        future.set_exception(_timeout_error(within, started=position < state.taken))
 
 
-def _late(within: float, begun: bool) -> TimeoutError:
-    if begun:
-        return TimeoutError(f"not done within {within:g} s")
-    return NotStarted(f"not begun within {within:g} s")
+def _timeout_error(within: float, started: bool) -> TimeoutError:
+    if started:
+        return TimeoutError(f"the batch did not finish within {within:g} s")
+    return NotStarted(f"the batch did not start within {within:g} s")
+
+
+async def deliver(
+    batch: Sequence[tuple[A, asyncio.Future[R]]], work: Awaitable[Sequence[R]]
+) -> bool:
+    """Pass the outcome of ``work`` to each future of a batch, and return whether it succeeded."""
+    try:
+        results = await work
+    except Exception as error:
+        for _, future in batch:
+            if not future.done():
+                future.set_exception(copy_error(error))
+        return False
+    except BaseException:
+        for _, future in batch:
+            future.cancel()
+        raise
+    for (_, future), result in zip(batch, results, strict=True):
+        if not future.done():
+            future.set_result(result)
+    return True
 
 
 def copy_error(error: Exception) -> Exception:
-    """The error for one of many: each caller adds a traceback of its own."""
+    """Copy a shared exception, so that each caller extends its own traceback."""
     try:
-        own = copy.copy(error)
+        duplicate = copy.copy(error)
     except TypeError:
-        own = RuntimeError(str(error))
-        own.__cause__ = error
+        duplicate = RuntimeError(str(error))
+        duplicate.__cause__ = error
     else:
-        own.__cause__ = error.__cause__  # callers look there for what went wrong
-    return own.with_traceback(error.__traceback__)
+        duplicate.__cause__ = error.__cause__  # Callers inspect the cause.
+    return duplicate.with_traceback(error.__traceback__)
 
 
 class _Ticket(Generic[A, R]):
-    """A thread that waits: woken with its result, or to lead the next batch."""
+    """A waiting thread, which is woken to receive its result or to lead the next batch."""
 
-    __slots__ = ("error", "lead", "one", "result", "woken")
+    __slots__ = ("error", "lead", "request", "result", "woken")
 
-    def __init__(self, one: A) -> None:
-        self.one = one
+    def __init__(self, request: A) -> None:
+        self.request = request
         self.woken = threading.Event()
         self.lead = False
         self.result: R | None = None
         self.error: Exception | None = None
 
 
-class GroupCommit(Generic[A, R]):
-    """The same for threads: the first to come does the batch, and hands the next one on."""
+class GroupCommit(PerProcess, Generic[A, R]):
+    """Group commit for threads. The first waiting thread leads each batch and runs its work."""
 
     def __init__(
         self,
@@ -238,23 +245,20 @@ class GroupCommit(Generic[A, R]):
         patience: float = 0.0,
     ) -> None:
         self._work = work
-        self._most = most
-        self._patience = patience
-        self._begin()
+        self._max_batch = most
+        self._linger = patience
+        super().__init__()
 
-    def _begin(self) -> None:
-        self._pid = os.getpid()
+    def _init_process_state(self) -> None:
         self._lock = threading.Lock()
         self._queue: list[_Ticket[A, R]] = []
         self._busy = False
         self._last = _Last()
-        self._complete: threading.Event | None = None  # a leader waits for the rest to come
+        self._complete: threading.Event | None = None  # This is set while a batch lingers.
 
-    def join(self, one: A, within: float) -> R:
-        """See ``AsyncGroup.join``."""
-        if self._pid != os.getpid():
-            self._begin()  # the parent's callers are not ours
-        ticket: _Ticket[A, R] = _Ticket(one)
+    def join(self, request: A, within: float) -> R:
+        """Add a request to the next batch. It raises the errors of ``AsyncGroupCommit.join``."""
+        ticket: _Ticket[A, R] = _Ticket(request)
         with self._lock:
             self._queue.append(ticket)
             ticket.lead, self._busy = not self._busy, True
@@ -266,7 +270,7 @@ class GroupCommit(Generic[A, R]):
             self._serve()
         if ticket.error is not None:
             raise copy_error(ticket.error)
-        return ticket.result  # type: ignore[return-value]  # set where there is no error
+        return ticket.result  # type: ignore[return-value]
 
     def _wait(self, ticket: _Ticket[A, R], within: float) -> None:
         try:
@@ -275,32 +279,32 @@ class GroupCommit(Generic[A, R]):
         except BaseException:
             self._leave(ticket)
             raise
-        begun = self._leave(ticket)
-        if begun is not None:
-            raise _late(within, begun)
+        started = self._leave(ticket)
+        if started is not None:
+            raise _timeout_error(within, started)
 
     def _leave(self, ticket: _Ticket[A, R]) -> bool | None:
-        """Stop waiting; whether its batch had begun, None if it is over. A leader hands it on."""
+        """Stop waiting. Return whether the ticket's batch has started, or None if it has ended."""
         with self._lock:
             if ticket.woken.is_set() and not ticket.lead:
                 return None
-            begun = ticket not in self._queue
-            if not begun:
+            started = ticket not in self._queue
+            if not started:
                 self._queue.remove(ticket)
             if ticket.lead:
                 ticket.lead = False
-                self._hand_on()
-            return begun
+                self._promote_next_leader()
+            return started
 
     def _serve(self) -> None:
-        """Do one batch, this thread's among it, and let the next thread do the next."""
-        self._gather()
+        """Run one batch that includes this thread's request, then wake the next leader."""
+        self._wait_for_callers()
         with self._lock:
-            batch = self._queue[: self._most]
-            del self._queue[: self._most]
-        began = monotonic()
+            batch = self._queue[: self._max_batch]
+            del self._queue[: self._max_batch]
+        start = monotonic()
         try:
-            results = self._work([ticket.one for ticket in batch])
+            results = self._work([ticket.request for ticket in batch])
             for ticket, result in zip(batch, results, strict=True):
                 ticket.result = result
         except Exception as error:
@@ -308,19 +312,18 @@ class GroupCommit(Generic[A, R]):
                 ticket.error = error
         except BaseException:
             for ticket in batch:
-                ticket.error = RuntimeError("the thread that did this for all was interrupted")
+                ticket.error = RuntimeError("the thread that ran this batch was interrupted")
             raise
         finally:
             with self._lock:
-                expected = min(len(batch) + len(self._queue), self._most)
-                self._last.note(expected, began, self._patience)
+                expected = min(len(batch) + len(self._queue), self._max_batch)
+                self._last.note(expected, start, self._linger)
                 for ticket in batch:
                     ticket.lead = False
                     ticket.woken.set()
-                self._hand_on()
+                self._promote_next_leader()
 
-    def _gather(self) -> None:
-        """Wait a little for those who come back."""
+    def _wait_for_callers(self) -> None:
         with self._lock:
             seconds = self._last.wait(len(self._queue))
             if seconds <= 0:
@@ -332,7 +335,7 @@ class GroupCommit(Generic[A, R]):
             with self._lock:
                 self._complete = None
 
-    def _hand_on(self) -> None:
+    def _promote_next_leader(self) -> None:
         self._busy = bool(self._queue)
         if self._queue:
             self._queue[0].lead = True

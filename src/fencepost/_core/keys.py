@@ -1,8 +1,10 @@
-"""Every key is built here, one function each, the hash tag visible.
+"""The names of Redis keys. They are part of the stored format.
 
-Parts that come from users are escaped injectively, so that no id can forge another key, leave its
-hash tag or collide: ``{ } % : #``, spaces and control bytes become ``%XX``. Empty ids are refused
-(an empty hash tag would split one entity over two slots).
+Text from users is escaped, so an id cannot collide with another id or change the hash tag. The
+characters ``{ } % : # ~``, spaces and control characters become ``%XX``. Empty ids are rejected,
+because an empty hash tag would spread one entity over several cluster slots.
+
+The keys in each dataclass share one hash tag, so a single script can use all of them.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from urllib.parse import unquote_to_bytes
 from fencepost.errors import Refused
 
 MAX_ID_BYTES: Final = 200
-"""An id that is longer (escaped, in bytes) is refused where it must be read back."""
+"""The maximum escaped length, in bytes, of an id that must be recoverable from its key."""
 
 _UNSAFE: Final = re.compile(r"[{}%:#\x00-\x20\x7f~]")
 
@@ -27,32 +29,33 @@ def _percent(match: re.Match[str]) -> str:
 
 
 def escape(part: str) -> str:
-    """Escape one part of a key; two different parts never become the same.
+    """Escape one part of a key. Different inputs always give different results.
 
     Raises:
-        Refused: It is empty, not text, or holds a lone surrogate.
+        Refused: The part is empty, is not a string or is not valid Unicode.
     """
     if not isinstance(part, str):
-        raise Refused(f"an id is text, got {type(part).__name__} {part!r}")
+        raise Refused(f"a name or id must be a str, got {type(part).__name__} {part!r}")
     if not part:
-        raise Refused("an empty id names nothing; give a non-empty one")
+        raise Refused("a name or id must not be empty")
     if not part.isascii():
         try:
             part.encode()
         except UnicodeEncodeError:
             raise Refused(f"the id {part!r} is not valid Unicode") from None
-    return _UNSAFE.sub(_percent, part) if not part.isalnum() else part
+    # str.__str__ drops a subclass, such as an enum, that would format as something else.
+    return str.__str__(part if part.isalnum() else _UNSAFE.sub(_percent, part))
 
 
 def unescape(part: str) -> str:
-    """The inverse of ``escape``."""
+    """Reverse ``escape``."""
     return unquote_to_bytes(part).decode() if "%" in part else part
 
 
 def shorten(part: str, limit: int = MAX_ID_BYTES) -> str:
-    """Escape a part, and replace what is too long by a readable prefix and a hash.
+    """Escape a part, and replace a long one with a readable prefix and a hash.
 
-    The prefix ends in ``~``, which ``escape`` never leaves, so no short id equals a shortened one.
+    The prefix ends in ``~``, which ``escape`` never outputs, so the result cannot equal a short id.
     """
     escaped = escape(part)
     if len(escaped.encode()) <= limit:
@@ -62,38 +65,41 @@ def shorten(part: str, limit: int = MAX_ID_BYTES) -> str:
 
 
 def bounded(part: str) -> str:
-    """Escape an id that must be read back, so it can't be shortened.
+    """Escape an id that must be recoverable from its key and therefore cannot be hashed.
 
     Raises:
-        Refused: It is empty, not text, or longer than ``MAX_ID_BYTES``.
+        Refused: The id is invalid or longer than ``MAX_ID_BYTES``.
     """
     escaped = escape(part)
     if len(escaped) > MAX_ID_BYTES or (
         not escaped.isascii() and len(escaped.encode()) > MAX_ID_BYTES
     ):
         raise Refused(
-            f"an id has at most {MAX_ID_BYTES} bytes, got {len(escaped.encode())}: {part[:40]!r}…"
+            f"a name or id must be at most {MAX_ID_BYTES} bytes, got {len(escaped.encode())}: {part[:40]!r}…"
         )
     return escaped
 
 
 def field_of(user: str) -> str:
-    """The field of a user (an escaped id) in a hash that also holds header fields, which begin with ``#``."""
+    """Return the hash field of an escaped user id. Header fields start with ``#`` instead."""
     return "u" + user
 
 
 def user_of(field: str) -> str:
-    """The user of such a field."""
+    """Return the escaped user id of a hash field."""
     return field[1:]
 
 
 @dataclass(frozen=True, slots=True)
 class LikeShard:
-    """The keys of one shard of a like cache; all share one hash tag, so one script may use all.
+    """The keys of one shard of a like cache, by suffix.
 
-    ``E`` opening record · ``H:item`` header and known states · ``P:item`` journal ·
-    ``Q`` dirty items by due time · ``D`` dirty since · ``G:item`` load tokens · ``B`` what a barrier
-    writes, so that WAIT has something to wait for.
+    - ``E`` is the epoch record.
+    - ``H:item`` holds an item's header and cached user states.
+    - ``P:item`` is an item's journal.
+    - ``G:item`` holds the tokens of loads in flight.
+    - ``Q`` orders the unflushed items by due time, and ``D`` by the time of their first change.
+    - ``B`` is written by the replication barrier, so that WAIT has a write to wait for.
     """
 
     tag: str
@@ -116,22 +122,24 @@ class LikeShard:
 
 
 def like_shard(namespace: str, name: str, number: int) -> LikeShard:
-    """The keys of shard ``number`` of the like cache ``name``."""
+    """Return the keys of one shard of a like cache."""
     tag = f"{{{escape(namespace)}:likes:{escape(name)}:{number:03d}}}"
     return LikeShard(tag, f"{tag}:E", f"{tag}:Q", f"{tag}:D")
 
 
 def like_hint(namespace: str, name: str, user: str) -> str:
-    """The hint of what a user liked just now: its own slot, best effort."""
+    """Return the key of a user's recent likes. It has its own slot and is only a hint."""
     return f"{{{escape(namespace)}:likes:{escape(name)}:U:{user}}}"
 
 
 @dataclass(frozen=True, slots=True)
 class CacheKeys:
-    """The keys of one entry of a cache; all share one hash tag, so one script may use all.
+    """The keys of one cache entry, by suffix.
 
-    ``v`` entry · ``l`` lease · ``m`` marks (revision floor, stopped leases) · ``w`` write intents ·
-    ``j`` journal: a value that the source does not have yet.
+    - ``v`` is the entry, and ``l`` is the loader's lease.
+    - ``m`` holds the revision floor and the revoked leases.
+    - ``w`` holds the intents of writes in progress.
+    - ``j`` is the write-behind value that has not been saved yet.
     """
 
     entry: str
@@ -142,15 +150,17 @@ class CacheKeys:
 
     @property
     def all(self) -> tuple[str, str, str, str]:
-        """In the order in which scripts take them; the journal comes apart."""
+        """All keys except the journal, in the order that the scripts expect."""
         return (self.entry, self.lease, self.marks, self.intents)
 
 
 @dataclass(frozen=True, slots=True)
 class CacheShard:
-    """What the entries of a slot share, where a cache is written behind.
+    """The keys of one write-behind shard, by suffix.
 
-    ``E`` opening record · ``Q`` unsaved keys by due time · ``D`` unsaved since · ``X`` set aside.
+    - ``E`` is the epoch record.
+    - ``Q`` orders the unsaved keys by due time, and ``D`` by the time of their first change.
+    - ``X`` holds the dead letters.
     """
 
     opening: str
@@ -160,67 +170,68 @@ class CacheShard:
 
 
 def cache_prefix(namespace: str, name: str) -> str:
-    """What the keys of a cache begin with, the opening brace of the hash tag included."""
+    """Return the prefix of a cache's keys, including the opening brace of the hash tag."""
     return f"{{{escape(namespace)}:cache:{escape(name)}:"
 
 
 def _cache_slot(prefix: str, key: str, shards: int) -> str:
-    """What the keys of an entry begin with: a slot of its own, or one of ``shards``."""
+    """Return the prefix of an entry's keys. Without shards, each entry has its own hash tag."""
     if not shards:
         return f"{prefix}{shorten(key)}}}"
     return f"{prefix}{shard_number(key, shards):03d}}}:{shorten(key)}"
 
 
 def cache_entry(prefix: str, key: str, shards: int = 0) -> str:
-    """The entry of ``key``: all that a hit needs."""
+    """Return the key of an entry, which is the only key that an untagged hit reads."""
     return f"{_cache_slot(prefix, key, shards)}:v"
 
 
 def cache_copies(prefix: str, key: str, count: int) -> tuple[str, ...]:
-    """Copies of the entry of ``key``, each in a slot of its own; no key holds a ``#``."""
+    """Return the keys of an entry's copies. They cannot collide, because ``#`` is escaped."""
     return tuple(f"{prefix}{shorten(key)}#{number}}}:v" for number in range(count))
 
 
 def cache_heartbeat(entry: str, process: str) -> str:
-    """When ``process`` last wrote beside an entry, by its own clock."""
+    """Return the key of a process's replication heartbeat, in the slot of ``entry``."""
     return f"{entry}:{process}"
 
 
 def cache_keys(prefix: str, key: str, shards: int = 0) -> CacheKeys:
-    """All keys of the entry of ``key``."""
+    """Return all keys of one entry."""
     slot = _cache_slot(prefix, key, shards)
     return CacheKeys(f"{slot}:v", f"{slot}:l", f"{slot}:m", f"{slot}:w", f"{slot}:j")
 
 
 def cache_shard(prefix: str, number: int) -> CacheShard:
-    """What the entries of shard ``number`` share."""
+    """Return the keys of one write-behind shard."""
     slot = f"{prefix}{number:03d}}}"
     return CacheShard(f"{slot}:E", f"{slot}:Q", f"{slot}:D", f"{slot}:X")
 
 
 def cache_tag_version(prefix: str, tag: str) -> str:
-    """The stamp of a tag: its own slot; no entry's hash tag ends like it, since ``:`` is escaped there."""
+    """Return the key of a tag's version. It cannot collide, because ``:`` is escaped in keys."""
     return f"{prefix}tag:{shorten(tag)}}}"
 
 
 def cache_epoch(prefix: str) -> str:
-    """What changes whenever any tag of the cache is invalidated."""
+    """Return the key that changes whenever any tag of the cache is invalidated."""
     return f"{prefix}tags:}}"
 
 
 def cache_shards(prefix: str) -> str:
-    """Into how many slots the entries of the cache are put, if they share slots."""
+    """Return the key that records the shard count of a sharded cache."""
     return f"{prefix}shards:}}"
 
 
 @dataclass(frozen=True, slots=True)
 class LockKeys:
-    """The keys of one lock, semaphore or read/write lock; all share one hash tag, so one script may
-    use all.
+    """The keys of one lock, semaphore or read/write lock, by suffix.
 
-    ``l`` holder or holders · ``n`` the last fence · ``q`` who waits, in order · ``a`` until when each waiter
-    may be silent · ``e`` when each of several holders ends · ``x:attempt`` an attempt that has ended.
-    ``channel`` is no key: waiters are called there.
+    - ``l`` holds the current holders, and ``n`` is the last fencing token.
+    - ``q`` orders the waiters, and ``a`` holds each waiter's liveness deadline.
+    - ``e`` holds the expiry time of each shared holder.
+    - ``x:attempt`` is the tombstone of a finished attempt.
+    - ``c`` is the pub/sub channel that wakes waiters.
     """
 
     lock: str
@@ -235,46 +246,51 @@ class LockKeys:
 
 
 def lock_keys(namespace: str, name: str, kind: str = "lock") -> LockKeys:
-    """The keys of the lock ``name``, or of another ``kind`` of that name."""
+    """Return the keys of a lock. ``kind`` separates locks, semaphores and other primitives."""
     return lock_keys_from_stored(namespace, shorten(name), kind)
 
 
-def lock_keys_from_stored(namespace: str, kept: str, kind: str) -> LockKeys:
-    """The same by what keys hold of its name: a long one is kept as its beginning and a hash."""
-    tag = f"{{{escape(namespace)}:{kind}:{kept}}}"
+def lock_keys_from_stored(namespace: str, stored_name: str, kind: str) -> LockKeys:
+    """Return the keys of a lock whose name is already escaped and shortened."""
+    tag = f"{{{escape(namespace)}:{kind}:{stored_name}}}"
     return LockKeys(f"{tag}:l", f"{tag}:n", f"{tag}:q", f"{tag}:a", f"{tag}:c", f"{tag}:e")
 
 
 def incarnation_key(namespace: str) -> str:
-    """The key in which a server that votes keeps who it was: not in the slot of any lock."""
+    """Return the key in which a quorum server records its identity, to detect a restart."""
     return f"{{{escape(namespace)}}}:born"
 
 
 def gate_of(key: str) -> str:
-    """The key of the gate before a key of the user's: always in that key's slot.
+    """Return the key that stores the fencing token of a user's key, in the same slot.
 
     Raises:
-        Refused: There is none: the key is empty, or holds a ``}`` that ends no hash tag.
+        Refused: The key is empty, or contains a ``}`` outside a hash tag.
     """
     if not isinstance(key, str) or not key:
-        raise Refused(f"a key is text and not empty, got {key!r}")
+        raise Refused(f"key must be a non-empty str, got {key!r}")
     start = key.find("{")
     if start >= 0 and key.find("}", start + 1) > start + 1:
         return f"{key}:fence"
     if "}" in key:
-        raise Refused(f"the key {key!r} has a '}}' that ends no hash tag: name its gate yourself")
+        raise Refused(f"the key {key!r} has a '}}' outside a hash tag; add a hash tag to it")
     return f"{{{key}}}:fence"
 
 
 @dataclass(frozen=True, slots=True)
 class JobKeys:
-    """The keys of one queue of jobs; all share one hash tag, so one script may use all.
+    """The keys of one job queue, by suffix.
 
-    ``b`` bodies · ``d`` due times · ``r`` ready, in order · ``c`` ends of leases · ``e`` claims · ``m``
-    what was counted · ``q`` the last epoch, and whether it is paused · ``w`` the last turn of each worker
-    · ``k`` the last turn that each said it knew of · ``l`` when each was here · ``u`` holders of unique
-    keys · ``o`` names that are remembered, until when · ``x`` given up · ``t`` the token that wakes a
-    worker · ``h`` what happened · ``R:id`` what became of a job. ``channel`` is no key: there it is told who has ended.
+    - ``b`` holds the job records, and ``R:id`` holds one job's result.
+    - ``d`` holds delayed jobs, ``r`` ready jobs and ``x`` dead jobs.
+    - ``e`` holds the claims, and ``c`` their expiry times.
+    - ``q`` holds the last epoch and the paused flag.
+    - ``w`` holds each worker's last poll, and ``k`` the last poll that the worker confirmed.
+    - ``l`` records when each worker was last seen.
+    - ``u`` maps unique keys to jobs, and ``o`` holds deduplication ids with their expiry times.
+    - ``m`` holds the counters, and ``h`` the history.
+    - ``t`` is the token that wakes a worker.
+    - ``ended`` is the pub/sub channel that announces finished jobs.
     """
 
     bodies: str
@@ -296,7 +312,7 @@ class JobKeys:
 
     @property
     def turn(self) -> tuple[str, ...]:
-        """In the order in which a turn takes them; results come behind."""
+        """The keys in the order that the poll script expects. Result keys follow them."""
         return tuple(getattr(self, name) for name in self.__slots__[:-1])
 
     def result(self, job: str) -> str:
@@ -304,16 +320,16 @@ class JobKeys:
 
     @property
     def schedules(self) -> str:
-        """Up to when each schedule has been looked at."""
+        """The key that records the time up to which each schedule has been processed."""
         return f"{self.bodies[:-1]}s"
 
 
 def job_keys(namespace: str, queue: str) -> JobKeys:
-    """The keys of the queue ``queue``."""
+    """Return the keys of a job queue."""
     tag = f"{{{escape(namespace)}:jobs:{bounded(queue)}}}"
     return JobKeys(*[f"{tag}:{letter}" for letter in (*"bdrcemqwkluoxth", "ended")])
 
 
 def shard_number(item: str, shards: int) -> int:
-    """Which shard an item lives in: stable over processes and versions (CRC-32)."""
+    """Return an item's shard. CRC-32 keeps it the same across processes and versions."""
     return zlib.crc32(item.encode()) % shards

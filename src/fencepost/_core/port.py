@@ -1,15 +1,15 @@
-"""The port: everything a protocol may touch of the world.
+"""The port is the I/O interface that protocols run on.
 
-A protocol is an ``async def`` function over a ``Port``. It reads top to bottom, and nothing in it
-touches a clock, dice, a client or an event loop, so that one text serves three worlds:
+A protocol is an ``async def`` function that takes a ``Port``. It never uses a clock, a random
+generator, a client or an event loop directly. The same code therefore runs on three ports:
 
-- ``AsyncPort`` awaits straight through;
-- ``SyncPort`` never suspends, so ``run_sync`` drives a protocol with a single ``send(None)``;
-- ``SimPort`` (in ``fencepost.testing``) offers every step to an explorer, which runs it on a real
-  server in the order that it chooses.
+- ``AsyncPort`` runs it on an event loop.
+- ``SyncPort`` never suspends, so ``run_sync`` can run it in a thread.
+- ``fencepost.testing.SimPort`` lets the explorer choose the order of its steps.
 
-Rules for protocols: no ``await`` in a ``finally`` and none while a generator is closed (clean up
-in ``except (Exception, Cancelled)``); state lives in locals; every loop is bounded.
+A protocol keeps its state in local variables and bounds every loop. It cleans up in ``except
+(Exception, Cancelled)`` and never awaits in ``finally``, because a coroutine cannot await while it
+is being closed.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ T = TypeVar("T")
 
 
 class OtherServer(Unavailable):
-    """The connection leads to another server than the call is meant for; nothing was sent."""
+    """The connection leads to a different server than the call requires. Nothing was sent."""
 
 
 class Task(Protocol):
-    """Work that was spawned beside a protocol."""
+    """A protocol that runs in the background."""
 
     def cancel(self) -> Any:
-        """Ask it to stop; it ends at its next step."""
+        """Stop the protocol at its next step."""
 
 
 class Waiter(Protocol):
@@ -55,43 +55,42 @@ class Waiter(Protocol):
 
 
 class Port(Protocol):
-    """What a protocol may do. Every verb that does I/O is awaited; the others answer at once."""
+    """The operations available to a protocol. Only the coroutine methods do I/O."""
 
     async def run(self, call: Call[T]) -> T:
         """Run a script or a command on the server.
 
         Raises:
-            Unavailable: It was not sent, or was refused whole.
-            OutcomeUnknown: It was sent and the reply was lost.
-            OtherServer: The call is meant ``only`` for a server that is not there any more.
-            Overloaded: The link is full, or the server is out of memory.
-            ServerError: The server answered with an error.
+            Unavailable: The call was not applied.
+            OutcomeUnknown: The call was sent, but its reply was lost.
+            OtherServer: The server named by the call's ``only`` has been replaced.
+            Overloaded: Too many requests are in flight, or the server is out of memory.
+            ServerError: The server replied with an error.
         """
         ...
 
     async def all(self, calls: Sequence[Call[T]], return_exceptions: bool = False) -> list[T]:
-        """Run several calls at once, in one write where they go to one server.
+        """Run several calls, with one write per server, and return their results in order.
 
-        Returns:
-            Their results in order. Every reply is awaited before the first error is raised; with
-            ``return_exceptions`` none is, and the error of each that failed stands in its place.
+        All replies are awaited before the first error is raised. With ``return_exceptions``, each
+        error is returned in place of its result.
         """
         ...
 
     async def call(self, fn: Callable[..., Any], /, *args: Any) -> Any:
-        """Call the user's function: a loader, a saver or an SQL step.
+        """Call a user's function, such as a loader or an SQL step.
 
-        The async port awaits a coroutine function and runs a plain one in a thread; an awaitable
-        that this returns (``lambda: save(42)``) is awaited, too.
+        The async port awaits a coroutine function and runs a plain function in a thread. If the
+        plain function returns an awaitable, the port awaits that too.
         """
         ...
 
     async def sleep(self, seconds: float) -> None:
-        """Wait."""
+        """Pause the protocol."""
         ...
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> Task:
-        """Run a protocol beside this one."""
+        """Start another protocol in the background."""
         ...
 
     async def wait(self, task: Any) -> Any:
@@ -99,37 +98,31 @@ class Port(Protocol):
         ...
 
     def token(self) -> str:
-        """A new unpredictable token: 128 bits, 22 characters."""
+        """Return 128 random bits as 22 characters."""
         ...
 
     def chance(self) -> float:
-        """A number in [0, 1)."""
+        """Return a random number in [0, 1)."""
         ...
 
     def now(self) -> float:
-        """Seconds on a clock that never goes back and runs while the machine sleeps."""
+        """Return seconds on a monotonic clock that keeps running during suspend."""
         ...
 
     def server_ms(self) -> float:
-        """The server's clock in milliseconds, by an estimate that is half a round trip off at most."""
+        """Estimate the server's clock in milliseconds, to within half a round trip."""
         ...
 
 
 class Cancelled(BaseException):
-    """Raised in a protocol that a thread or an explorer stops; asyncio raises its own."""
+    """Stops a protocol in a thread or in the explorer, like ``asyncio.CancelledError``."""
 
 
 def run_sync(protocol: Coroutine[Any, Any, T] | Awaitable[T]) -> T:
-    """Drive a protocol over a port that never suspends.
-
-    Args:
-        protocol: A coroutine whose every await goes to a ``SyncPort``.
-
-    Returns:
-        What the protocol returns.
+    """Run a protocol on a ``SyncPort`` and return its result.
 
     Raises:
-        RuntimeError: It suspended, so it awaited something else than its port.
+        RuntimeError: The protocol suspended, so it awaited something other than its port.
     """
     step = protocol.__await__()
     try:
@@ -138,4 +131,4 @@ def run_sync(protocol: Coroutine[Any, Any, T] | Awaitable[T]) -> T:
         result: T = stop.value
         return result
     step.close() if hasattr(step, "close") else None
-    raise RuntimeError("a protocol awaited something else than its port")
+    raise RuntimeError("a protocol awaited something other than its port")

@@ -1,13 +1,8 @@
-"""Where hot keys are counted: one attribute on each cache, None until somebody counts.
+"""Sample cache accesses for hot-key detection.
 
-    if (tap := self._tap) is not None:     # one attribute, one comparison
-        tap.left = left = tap.left - 1
-        if left < 0:
-            tap.take(key)
-
-A tap takes each call with the same chance, 1 in ``every``, and draws how many it lets pass until the next one
-(a geometric number): a call that is let pass costs a subtraction. Threads that subtract at the same time may
-lose one; the chance stays the same for all keys.
+A sampler selects each access with a probability of 1 in ``every``. It draws the distance to the
+next sample from a geometric distribution, so a skipped access costs one subtraction. Concurrent
+threads can lose a subtraction, which affects all keys equally.
 """
 
 from __future__ import annotations
@@ -20,29 +15,31 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 
-class Tapped(Protocol):
-    """A cache, or likes."""
+class Sampled(Protocol):
+    """A cache or like cache whose accesses can be sampled."""
 
     _tap: Sampler | None
 
     def _heat(self, calls: dict[str, tuple[int, int]]) -> dict[str, str]:
-        """These keys of it are hot now, with their reads and writes a second; no others are. Answers what it
-        does about which."""
+        """Replace the set of hot keys, and return the action taken for each key.
+
+        ``calls`` maps each hot key to its reads and writes per second.
+        """
 
 
 class Sampler:
-    """Samples the calls of one cache.
+    """Samples the accesses to one cache.
 
     Args:
-        label: What its keys are called after: ``cache:products``.
-        every: One call in so many is taken.
-        note: Is told of a call that was taken: the label, the key, and whether it writes.
+        label: The cache's name in reports, such as ``cache:products``.
+        every: The average number of accesses per sample.
+        record: Receives the label, the key and whether the access is a write.
     """
 
     __slots__ = ("_note", "_scale", "label", "left")
 
-    def __init__(self, label: str, every: int, note: Callable[[str, str, bool], None]) -> None:
-        self.label, self._note = label, note
+    def __init__(self, label: str, every: int, record: Callable[[str, str, bool], None]) -> None:
+        self.label, self._record = label, record
         self._scale = 1 / math.log1p(-1 / every) if every > 1 else 0.0
         self.left = self._draw()
 
@@ -50,58 +47,60 @@ class Sampler:
         return int(math.log1p(-random.random()) * self._scale)
 
     def take(self, key: Any, write: bool = False) -> None:
-        """This call is one of the sample."""
+        """Record this access as a sample."""
         self.left = self._draw()
         if isinstance(key, str | int):
-            self._note(self.label, str(key), write)
+            self._record(self.label, str(key), write)
 
     def see(self, key: Any, write: bool = False) -> None:
-        """A call, taken or not; what is inlined where it is hot."""
+        """Count an access, and record it if it is selected."""
         self.left -= 1
         if self.left < 0:
             self.take(key, write)
 
 
 class Samplers:
-    """All that can be tapped of one client, whenever it was made."""
+    """The caches of one client, with a switch that turns sampling on or off for all of them."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._parts: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
-        self._make: Callable[[str], Sampler] | None = None
+        self._caches: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
+        self._factory: Callable[[str], Sampler] | None = None
 
-    def add(self, part: Tapped, label: str) -> Sampler | None:
-        """A part is made; the tap that it begins with."""
+    def add(self, cache: Sampled, label: str) -> Sampler | None:
+        """Register a cache and return its sampler, or None while sampling is off."""
         with self._lock:
-            self._parts[part] = label
-            return None if self._make is None else self._make(label)
+            self._caches[cache] = label
+            return None if self._factory is None else self._factory(label)
 
-    def open(self, make: Callable[[str], Sampler]) -> None:
-        """From now on all parts are sampled."""
-        self._set(make)
+    def open(self, factory: Callable[[str], Sampler]) -> None:
+        """Start sampling all current and future caches."""
+        self._set(factory)
 
     def close(self) -> None:
-        """No part is."""
+        """Stop sampling."""
         self._set(None)
 
-    def _set(self, make: Callable[[str], Sampler] | None) -> None:
+    def _set(self, factory: Callable[[str], Sampler] | None) -> None:
         with self._lock:
-            self._make = make
-            for part, label in list(self._parts.items()):
-                part._tap = None if make is None else make(label)  # noqa: SLF001  # what it is for
+            self._factory = factory
+            for cache, label in list(self._caches.items()):
+                cache._tap = None if factory is None else factory(label)  # noqa: SLF001
 
     def heat(self, hot: dict[str, dict[str, tuple[int, int]]]) -> dict[tuple[str, str], str]:
-        """Tell each part which of its keys are hot now, by its label; none, if it is not named. What they do
-        about it, by label and key."""
+        """Pass each cache its hot keys, and return the actions taken by label and key.
+
+        A cache whose label is missing from ``hot`` has no hot keys.
+        """
         with self._lock:
-            parts = list(self._parts.items())
+            caches = list(self._caches.items())
         return {
-            (label, key): done
-            for part, label in parts
-            for key, done in part._heat(hot.get(label, {})).items()  # noqa: SLF001
+            (label, key): action
+            for cache, label in caches
+            for key, action in cache._heat(hot.get(label, {})).items()  # noqa: SLF001
         }
 
     def forget(self) -> None:
-        """In a forked child: the parent's threads are not there, nor is who counted."""
+        """Stop sampling in a forked child, which has no reporting thread."""
         self._lock = threading.Lock()
         self.close()

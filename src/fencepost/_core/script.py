@@ -1,24 +1,26 @@
-"""Scripts: one verb a ``.lua`` file, whose head is a contract that this module reads.
+"""Load Lua scripts and build calls to them.
 
-    -- acquire: take the lock if it is free, and draw the next fence.
+Each operation is one file in a package's ``lua`` folder. The file's header is its contract:
+
+    -- acquire: Acquire the lock if it is free, and issue the next fencing token.
     -- KEYS   lock {ns:lock:name}, fence {ns:lock:name}:f
     -- ARGV   owner, attempt, ttl_ms
-    -- needs: opened
+    -- needs: now
     -- flags: allow-oom
-    -- resend: harmless, the same attempt is the same request
-    -- ->     fence   taken: greater than every fence drawn before
-    -- ->     nil     held by somebody else
+    -- resend: Safe, because the script recognizes a repeated attempt.
+    -- ->     fence   The lock was acquired.
+    -- ->     nil     Another owner holds the lock.
 
-``KEYS`` and ``ARGV`` name what the caller must give, in order; a last name that ends in ``…`` may
-repeat. ``needs`` splices snippets (``_whole.lua`` beside the script: Lua has no include) behind the
-head. Below it, in a script or a snippet, a line ``-- needs: first`` splices them there: Lua makes a
-function each time it comes to it, so what most calls do without is spliced where it is needed.
-``flags`` become a ``#!lua`` line on servers that know it (Redis 7, Valkey 7.2). ``resend`` says
-that sending the same call twice is harmless, and why; without it a lost reply is reported, never
-repeated. ``->`` lines list each reply.
+- ``KEYS`` and ``ARGV`` list the inputs in order. A last name that ends in ``…`` may repeat.
+- ``needs`` includes snippets such as ``_now.lua`` after the header. A ``-- needs:`` line in the
+  body includes them at that point. Lua creates a function each time it reaches the definition, so a
+  rarely used snippet belongs in the branch that uses it.
+- ``flags`` becomes a ``#!lua`` line on Redis 7, Valkey and later versions.
+- ``resend`` explains why the call is safe to send twice. Without it, a lost reply is an error.
+- Each ``->`` line describes one reply.
 
-Args that are ``SERVER`` are replaced by the identity of the server behind the connection that
-really sends the call, so that no call carries the identity of a server that was there before.
+The connection that sends a call replaces any ``SERVER`` argument with its server's identity. A call
+therefore never carries the identity of a server that has since been replaced.
 """
 
 from __future__ import annotations
@@ -46,12 +48,12 @@ class _Server:
 
 
 SERVER: Final = _Server()
-"""Stands in a call's arguments for the identity of the server that the call is sent to."""
+"""A placeholder argument for the identity of the server that receives the call."""
 
 
 @dataclass(frozen=True, slots=True)
 class Contract:
-    """The head of a script, read: what it does, what it takes, what it answers."""
+    """The parsed header of a script."""
 
     verb: str
     says: str
@@ -64,16 +66,10 @@ class Contract:
 
 
 def read_contract(text: str) -> Contract:
-    """Read the comment head of a ``.lua`` file.
-
-    Args:
-        text: The whole file.
-
-    Returns:
-        Its contract.
+    """Parse the header of a script's source.
 
     Raises:
-        ValueError: The head lacks its first sentence, or has a line of no known kind.
+        ValueError: The source does not start with a name and a summary.
     """
     fields: dict[str, list[str]] = {}
     current = ""
@@ -81,9 +77,9 @@ def read_contract(text: str) -> Contract:
         if not line.startswith("--"):
             break
         body = line[2:].strip()
-        word, _, rest = body.partition(" ")
-        if word in ("KEYS", "ARGV", "->", "needs:", "flags:", "resend:"):
-            current = word
+        keyword, _, rest = body.partition(" ")
+        if keyword in ("KEYS", "ARGV", "->", "needs:", "flags:", "resend:"):
+            current = keyword
             fields.setdefault(current, []).append(rest.strip())
         elif not current:
             verb, colon, rest = body.partition(":")
@@ -96,8 +92,8 @@ def read_contract(text: str) -> Contract:
     if "verb" not in fields:
         raise ValueError("a script opens with '-- verb: what it does'")
 
-    def names(word: str) -> tuple[str, ...]:
-        joined = " ".join(fields.get(word, []))
+    def names(keyword: str) -> tuple[str, ...]:
+        joined = " ".join(fields.get(keyword, []))
         return tuple(name.strip() for name in joined.split(",") if name.strip())
 
     return Contract(
@@ -113,14 +109,15 @@ def read_contract(text: str) -> Contract:
 
 
 class Call(Generic[T]):
-    """One request to one server, and how its reply is read.
+    """One request to one server, with the parser for its reply.
 
-    A command has its words in ``args`` and no ``script``; a script call has ``keys`` and ``args``.
-    ``only`` names the server identity that the call is meant for: a connection to anybody else
-    refuses it unsent (``OtherServer``), so what was learned of one server is never used on another.
-    Never changed after birth (a plain class all the same: a frozen dataclass costs 1.5 µs more to
-    make, and one is made a call), but for ``packed``: how a command that is kept and sent again and
-    again looks on the wire, which is the same on every connection.
+    A command has its name and arguments in ``args``. A script call has a ``script``, ``keys`` and
+    ``args``. If ``only`` names a server identity, a connection to any other server raises
+    ``OtherServer`` without sending. A decision based on one server's state is thus never applied to
+    another.
+
+    Treat a call as immutable. It is a plain class because a frozen dataclass is slower to build.
+    The exception is ``packed``, which caches the wire encoding of a command that is sent often.
     """
 
     __slots__ = ("args", "keys", "only", "packed", "parse", "resend", "script", "stamped", "verb")
@@ -149,15 +146,15 @@ class Call(Generic[T]):
     def words(
         self, identity: str = "", flagged: bool = True, whole: bool = False
     ) -> tuple[Any, ...]:
-        """The command as it goes over the wire.
+        """Return the command name and arguments to send.
 
         Args:
-            identity: What ``SERVER`` stands for on this connection.
-            flagged: Whether this server knows script flags (``#!lua``).
-            whole: Send the script's text (EVAL) instead of its digest.
+            identity: The value of ``SERVER`` on this connection.
+            flagged: Whether the server supports script flags.
+            whole: Send the script's source with EVAL instead of its digest with EVALSHA.
 
         Raises:
-            OtherServer: The call is meant ``only`` for another server.
+            OtherServer: The call is restricted to another server.
         """
         if self.only and self.only != identity:
             raise OtherServer("the server changed since this was decided. Nothing was sent")
@@ -183,12 +180,12 @@ def _sha(text: str) -> str:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Script(Generic[T]):
-    """A script with its contract and a typed way to read its reply.
+    """A Lua script with its contract and the parser for its reply.
 
     Args:
-        contract: What its head says.
-        plain: The Lua text, snippets spliced in.
-        parse: Turns the server's reply into a value; called once a reply.
+        contract: The parsed header.
+        plain: The Lua source with its snippets included.
+        parse: Converts the server's reply to a result.
     """
 
     contract: Contract
@@ -206,19 +203,19 @@ class Script(Generic[T]):
         more_keys = bool(keys) and keys[-1].endswith("…")
         more_argv = bool(argv) and argv[-1].endswith("…")
         counts = (len(keys) - more_keys, more_keys, len(argv) - more_argv, more_argv)
-        tells = (bool(self.contract.resend), self.contract.verb)
+        traits = (bool(self.contract.resend), self.contract.verb)
         object.__setattr__(self, "flagged", flagged)
         object.__setattr__(self, "plain_sha", _sha(self.plain))
         object.__setattr__(self, "flagged_sha", _sha(flagged))
-        object.__setattr__(self, "_counts", (*counts, "server" in argv, *tells))
+        object.__setattr__(self, "_counts", (*counts, "server" in argv, *traits))
 
     def __call__(
         self, keys: Sequence[str], args: Sequence[Argument | _Server] = (), only: str = ""
     ) -> Call[T]:
-        """Make a call of this script; ``only`` is the server it is meant for.
+        """Build a call to this script. ``only`` restricts it to one server identity.
 
         Raises:
-            TypeError: The numbers of keys or arguments are not the contract's.
+            TypeError: The number of keys or arguments does not match the contract.
         """
         key_count, more_keys, arg_count, more_args, stamped, resend, verb = self._counts
         if len(keys) != key_count and not (more_keys and len(keys) > key_count):
@@ -228,23 +225,23 @@ class Script(Generic[T]):
         return Call(verb, tuple(args), self.parse, tuple(keys), self, resend, stamped, only)
 
     def with_text(self, plain: str) -> Script[T]:
-        """The same script with another Lua text."""
+        """Return a copy of this script with different source code."""
         return Script(self.contract, plain, self.parse)
 
 
 @cache
-def _text(package: str, file: str) -> str:
+def _read_source(package: str, file: str) -> str:
     return resources.files(package).joinpath("lua", file).read_text(encoding="utf-8")
 
 
 def _snippet(name: str, packages: Sequence[str]) -> str:
     for package in packages:
         if resources.files(package).joinpath("lua", f"_{name}.lua").is_file():
-            return _spliced(_text(package, f"_{name}.lua"), packages)
+            return _include_snippets(_read_source(package, f"_{name}.lua"), packages)
     raise FileNotFoundError(f"there is no _{name}.lua in {', '.join(packages)}")
 
 
-def _spliced(text: str, packages: Sequence[str]) -> str:
+def _include_snippets(text: str, packages: Sequence[str]) -> str:
     def snippets(needs: re.Match[str]) -> str:
         return "".join([_snippet(name, packages) for name in needs[1].split(", ")])
 
@@ -254,18 +251,18 @@ def _spliced(text: str, packages: Sequence[str]) -> str:
 def load_script(
     package: str, verb: str, parse: Callable[[Any], T], snippets: str = ""
 ) -> Script[T]:
-    """Load ``verb.lua`` of a package, its snippets spliced in behind its head.
+    """Load a script from a package's ``lua`` folder and include its snippets.
 
     Args:
-        package: The package that holds the file, as in ``__package__``.
-        verb: The file's name without ``.lua``; its contract must use the same verb.
-        parse: Turns the reply into a value.
-        snippets: A package whose snippets it may need, beside its own.
+        package: The dotted name of the package.
+        verb: The file name without ``.lua``. The header must start with the same name.
+        parse: Converts the server's reply to a result.
+        snippets: Another package to search for snippets. ``fencepost._core`` is always searched.
 
     Raises:
-        ValueError: The contract is missing or names another verb.
+        ValueError: The header is missing or names a different script.
     """
-    text = _text(package, f"{verb}.lua")
+    text = _read_source(package, f"{verb}.lua")
     contract = read_contract(text)
     if contract.verb != verb:
         raise ValueError(f"{verb}.lua opens with the verb {contract.verb!r}")
@@ -273,5 +270,5 @@ def load_script(
     needed = [_snippet(name, packages) for name in contract.needs]
     lines = text.splitlines(keepends=True)
     head = next(i for i, line in enumerate(lines) if not line.startswith("--"))
-    plain = "".join([*lines[:head], *needed, _spliced("".join(lines[head:]), packages)])
+    plain = "".join([*lines[:head], *needed, _include_snippets("".join(lines[head:]), packages)])
     return Script(contract, plain, parse)

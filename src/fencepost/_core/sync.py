@@ -1,7 +1,8 @@
-"""The sync port: the same protocols on threads. It never suspends; see ``run_sync``."""
+"""The port that runs protocols on threads. Its coroutines never suspend."""
 
 from __future__ import annotations
 
+import contextvars
 import inspect
 import random
 import threading
@@ -21,29 +22,31 @@ T = TypeVar("T")
 
 
 class Thread:
-    """Spawned work: a thread that drives a protocol, and ends at its next step when cancelled."""
+    """A thread that runs one protocol with the caller's context variables, as a task would."""
 
     def __init__(self, work: Coroutine[Any, Any, Any], name: str = "fencepost-spawn") -> None:
         self._work = work
         self._result: Any = None
         self._error: BaseException | None = None
         self.stopped = threading.Event()
-        self._thread = threading.Thread(target=self._main, name=name, daemon=True)
+        self._thread = threading.Thread(
+            target=contextvars.copy_context().run, args=(self._main,), name=name, daemon=True
+        )
         try:
             self._thread.start()
-        except RuntimeError:  # the machine has no thread left
+        except RuntimeError:  # The process cannot start another thread.
             work.close()
             raise
 
     def _main(self) -> None:
-        _mine.thread = self
+        _current.thread = self
         try:
             self._result = run_sync(self._work)
         except BaseException as error:
             self._error = error
 
     def cancel(self) -> None:
-        """Ask it to stop: its next step, or the sleep it is in, raises ``Cancelled``."""
+        """Raise ``Cancelled`` in the protocol at its next request or in its current sleep."""
         self.stopped.set()
 
     def join(self) -> Any:
@@ -53,34 +56,34 @@ class Thread:
         return self._result
 
 
-class _Mine(threading.local):
-    """The spawned work that this thread drives."""
+class _Current(threading.local):
+    """The spawned protocol that the current thread is running, if any."""
 
     thread: Thread | None = None
 
 
-_mine = _Mine()
+_current = _Current()
 
 
-def _step() -> None:
-    thread = _mine.thread
+def _check_cancelled() -> None:
+    thread = _current.thread
     if thread is not None and thread.stopped.is_set():
         raise Cancelled
 
 
 class SyncPort:
-    """See ``Port``; its coroutines finish without ever suspending.
+    """The blocking implementation of ``Port``. Run its protocols with ``run_sync``.
 
     Args:
-        run: Runs one call on the server.
-        all: Runs several in one write.
-        server_ms: The server's clock.
+        run: Sends one call to the server.
+        all: Sends several calls in one write.
+        server_ms: Returns an estimate of the server's clock.
     """
 
     def __init__(
         self,
         run: Callable[[Call[Any]], Any],
-        all: Callable[[Sequence[Call[Any]], bool], list[Any]],  # the port's own word
+        all: Callable[[Sequence[Call[Any]], bool], list[Any]],
         server_ms: Callable[[], float],
     ) -> None:
         self._run = run
@@ -88,32 +91,32 @@ class SyncPort:
         self._server_ms = server_ms
 
     async def run(self, call: Call[T]) -> T:
-        _step()
+        _check_cancelled()
         result: T = self._run(call)
         return result
 
     async def all(self, calls: Sequence[Call[T]], return_exceptions: bool = False) -> list[T]:
-        _step()
+        _check_cancelled()
         return self._all(calls, return_exceptions)
 
     async def call(self, fn: Callable[..., Any], /, *args: Any) -> Any:
         if not inspect.iscoroutinefunction(fn):
             try:
-                answer = fn(*args)
+                result = fn(*args)
             finally:
-                if _mine.thread is not None:
+                if _current.thread is not None:
                     close_connections()
-            if not inspect.iscoroutine(answer):
-                return answer
-            answer.close()
+            if not inspect.iscoroutine(result):
+                return result
+            result.close()
         raise Refused(
             f"{fn!r} is a coroutine function: use the async client, or give a plain function"
         )
 
     async def sleep(self, seconds: float) -> None:
-        thread = _mine.thread
+        thread = _current.thread
         if thread is None:
-            time.sleep(seconds)  # noqa: ASYNC251  # this port never suspends
+            time.sleep(seconds)  # noqa: ASYNC251  # This port never suspends.
         elif thread.stopped.wait(seconds):
             raise Cancelled
 

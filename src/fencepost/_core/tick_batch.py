@@ -1,9 +1,9 @@
-"""Callers who ask for the same at the same time share a call.
+"""Combine concurrent requests for the same key into one call per event-loop iteration.
 
-What nobody else asks for is asked for at once and alone, so nobody waits for company. While a call for it is under
-way, those who come on the same event loop wait for the end of their tick, and go in one call, which begins after each
-of them did. So each gets what it might have got alone; the call's error is everybody's, each with an exception of
-its own. Who is cancelled before the tick ends is left out.
+A request is sent immediately if no call for its key is in flight. Otherwise it joins a batch that
+is sent at the end of the current iteration. A batch starts after all its requests were made, so
+each caller gets a result that it could also have got alone. A caller that is cancelled before then
+is left out.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from collections.abc import Awaitable, Hashable, Sequence
 from typing import Generic, TypeVar
 
 from fencepost._core.aio import new_task
-from fencepost._core.group_commit import copy_error
+from fencepost._core.group_commit import deliver
 
 P = TypeVar("P", bound=Hashable)
 A = TypeVar("A")
 R = TypeVar("R")
 
 
-class _Crowd(Generic[A, R]):
-    """Who asks for one thing on one loop: the calls under way, and who goes with the next one."""
+class _KeyState(Generic[A, R]):
+    """The calls in flight and the waiting requests for one key on one event loop."""
 
     __slots__ = ("calls", "waiting")
 
@@ -32,85 +32,72 @@ class _Crowd(Generic[A, R]):
 
 
 class TickBatcher(ABC, Generic[P, A, R]):
-    """Sends what callers want, by what they want it of (``P``).
+    """Batches requests of type ``A`` by a key of type ``P``.
 
     Args:
-        most: Callers a call.
+        max_batch: The maximum number of requests per call.
     """
 
-    def __init__(self, most: int) -> None:
-        self._most = most
-        self._crowds: dict[tuple[asyncio.AbstractEventLoop, P], _Crowd[A, R]] = {}
+    def __init__(self, max_batch: int) -> None:
+        self._max_batch = max_batch
+        self._states: dict[tuple[asyncio.AbstractEventLoop, P], _KeyState[A, R]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self.calls = self.callers = 0  # of several callers, and how many those were
+        self.calls = self.callers = 0  # These count only calls that served several callers.
 
     @abstractmethod
-    def alone(self, of: P, one: A) -> Awaitable[R]:
-        """The call for one."""
+    def alone(self, key: P, request: A) -> Awaitable[R]:
+        """Send one request."""
 
     @abstractmethod
-    def together(self, of: P, batch: Sequence[A]) -> Awaitable[Sequence[R]]:
-        """The call for several; their results, in order."""
+    def together(self, key: P, batch: Sequence[A]) -> Awaitable[Sequence[R]]:
+        """Send several requests in one call and return their results in order."""
 
-    def ask(self, of: P, one: A) -> Awaitable[R]:
-        """What ``alone`` gives, or one's part of what ``together`` does."""
+    def ask(self, key: P, request: A) -> Awaitable[R]:
+        """Send a request, in a batch if possible, and return its result."""
         loop = asyncio.get_running_loop()
-        place = (loop, of)
-        crowd = self._crowds.get(place)
-        if crowd is None:
-            crowd = self._crowds[place] = _Crowd()
-            return self._first(place, crowd, one)
-        if not crowd.waiting:
-            loop.call_soon(self._send, place, crowd)
-        answer: asyncio.Future[R] = loop.create_future()
-        crowd.waiting.append((one, answer))
-        return answer
+        state_id = (loop, key)
+        state = self._states.get(state_id)
+        if state is None:
+            state = self._states[state_id] = _KeyState()
+            return self._first(state_id, state, request)
+        if not state.waiting:
+            loop.call_soon(self._send, state_id, state)
+        future: asyncio.Future[R] = loop.create_future()
+        state.waiting.append((request, future))
+        return future
 
     async def _first(
-        self, place: tuple[asyncio.AbstractEventLoop, P], crowd: _Crowd[A, R], one: A
+        self, state_id: tuple[asyncio.AbstractEventLoop, P], state: _KeyState[A, R], request: A
     ) -> R:
         try:
-            return await self.alone(place[1], one)
+            return await self.alone(state_id[1], request)
         finally:
-            self._ended(place, crowd)
+            self._ended(state_id, state)
 
-    def _ended(self, place: tuple[asyncio.AbstractEventLoop, P], crowd: _Crowd[A, R]) -> None:
-        crowd.calls -= 1
-        if not crowd.calls and not crowd.waiting:
-            del self._crowds[place]
+    def _ended(self, state_id: tuple[asyncio.AbstractEventLoop, P], state: _KeyState[A, R]) -> None:
+        state.calls -= 1
+        if not state.calls and not state.waiting:
+            del self._states[state_id]
 
-    def _send(self, place: tuple[asyncio.AbstractEventLoop, P], crowd: _Crowd[A, R]) -> None:
-        waiting, crowd.waiting = crowd.waiting, []
-        for start in range(0, len(waiting), self._most):
-            crowd.calls += 1
-            call = self._call(place[1], waiting[start : start + self._most])
-            task = new_task(call, "fencepost-crowd")
+    def _send(self, state_id: tuple[asyncio.AbstractEventLoop, P], state: _KeyState[A, R]) -> None:
+        waiting, state.waiting = state.waiting, []
+        for start in range(0, len(waiting), self._max_batch):
+            state.calls += 1
+            call = self._call(state_id[1], waiting[start : start + self._max_batch])
+            task = new_task(call, "fencepost-batch")
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
-            # Behind the callers, who are woken first: those who come back at once find a crowd.
-            task.add_done_callback(lambda _: self._ended(place, crowd))
+            # This runs after the callers wake, so their next requests are batched too.
+            task.add_done_callback(lambda _: self._ended(state_id, state))
 
-    async def _call(self, of: P, batch: list[tuple[A, asyncio.Future[R]]]) -> None:
-        batch = [(one, answer) for one, answer in batch if not answer.done()]
-        if not batch:
-            return
-        results: Sequence[R]
-        try:
-            if len(batch) == 1:
-                results = [await self.alone(of, batch[0][0])]
-            else:
-                self.calls += 1
-                self.callers += len(batch)
-                results = await self.together(of, [one for one, _ in batch])
-        except Exception as error:
-            for _, answer in batch:
-                if not answer.done():
-                    answer.set_exception(copy_error(error))
-        except BaseException:
-            for _, answer in batch:
-                answer.cancel()
-            raise
-        else:
-            for (_, answer), result in zip(batch, results, strict=True):
-                if not answer.done():
-                    answer.set_result(result)
+    async def _call(self, key: P, batch: list[tuple[A, asyncio.Future[R]]]) -> None:
+        batch = [(request, future) for request, future in batch if not future.done()]
+        if batch:
+            await deliver(batch, self._run(key, [request for request, _ in batch]))
+
+    async def _run(self, key: P, requests: list[A]) -> Sequence[R]:
+        if len(requests) == 1:
+            return [await self.alone(key, requests[0])]
+        self.calls += 1
+        self.callers += len(requests)
+        return await self.together(key, requests)
