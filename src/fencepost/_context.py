@@ -6,6 +6,7 @@ import the features without creating a cycle.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
@@ -36,6 +37,10 @@ class ClientContext(Protocol):
         """The I/O interface that protocols run on."""
 
     @property
+    def location(self) -> str:
+        """The server's address without credentials, or the embedded server's folder."""
+
+    @property
     def closed(self) -> bool:
         """Whether the client has been closed."""
 
@@ -43,8 +48,8 @@ class ClientContext(Protocol):
     def subscriber(self) -> Subscriber:
         """The pub/sub subscriber that all waiters of the client share."""
 
-    def track(self, prefix: str, listener: InvalidationListener) -> None:
-        """Notify ``listener`` whenever a key that starts with ``prefix`` changes."""
+    def track(self, prefix: str, listener: InvalidationListener) -> Callable[[], None]:
+        """Notify ``listener`` of changes under ``prefix``, until the returned function is called."""
 
     def replica(self, host: str, port: int) -> Port:
         """Return a port for reads from one replica."""

@@ -17,6 +17,7 @@ MOVED_MODULES: Final = {
     "fencepost.cache.threads": "fencepost.cache.sync",
     "fencepost.cache.under_way": "fencepost.cache.protocol.current_load",
     "fencepost.cache.write": "fencepost.cache.protocol.write",
+    "fencepost.client.threads": "fencepost.client.sync",
     "fencepost.jobs.workers": "fencepost.jobs.worker.api",
     "fencepost.likes.audit": "fencepost.likes.protocol.audit",
     "fencepost.likes.flush": "fencepost.likes.protocol.flush",

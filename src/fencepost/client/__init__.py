@@ -1,12 +1,13 @@
-"""The two clients: lazy, safe at module level, one factory a part.
+"""The sync and async clients, which create all other fencepost objects.
 
-A client does no I/O until it is used. It opens a link per event loop (``AsyncClient``) or a small
-pool of sockets (``Client``); a forked child gets its own; links of closed loops are dropped.
+A client does no I/O until it is used, so it is safe to create at module level. ``AsyncClient``
+opens one connection per event loop, and ``Client`` opens a pool of sockets. A forked child opens
+its own connections.
 """
 
 from __future__ import annotations
 
 from fencepost.client.aio import AsyncClient
-from fencepost.client.threads import Client
+from fencepost.client.sync import Client
 
 __all__ = ["AsyncClient", "Client"]

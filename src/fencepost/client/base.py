@@ -1,4 +1,4 @@
-"""What both clients share: where the server is, how keys and events are named, and what a fork means."""
+"""The configuration and background services that the sync and async clients have in common."""
 
 from __future__ import annotations
 
@@ -7,50 +7,54 @@ import socket
 import threading
 import weakref
 from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypedDict, TypeVar, Unpack
 
 from fencepost._core import commands
+from fencepost._core.forks import after_fork
 from fencepost._core.keys import escape
 from fencepost._core.sampling import Samplers
-from fencepost._core.script import Call
+from fencepost._core.script import Argument, Call
 from fencepost.errors import ClientClosed, Refused
 
-# Not where it is used: threads that import a package and a module of it at once fail both.
+# This import must not be lazy. Two threads that import a package and one of its modules at the
+# same time can both fail.
 from fencepost.lock.services import LockServices
-from fencepost.observe import Event, Hook
+from fencepost.observe import Event, Hook, log
 from fencepost.wire.address import Address
 from fencepost.wire.endpoint import Endpoint, parse_endpoint
+from fencepost.wire.factory import open_tracker
 from fencepost.wire.options import WireOptions
+from fencepost.wire.push.subscriber import Subscriber
 from fencepost.wire.resp import SHARED, why_not_shared
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from fencepost._core.script import Argument
     from fencepost.server import EmbeddedServer
-    from fencepost.wire.push.subscriber import Subscriber
-    from fencepost.wire.push.tracking import InvalidationListener
+    from fencepost.wire.cluster.tracking import Trackers
+    from fencepost.wire.push.tracking import InvalidationListener, Tracker
 
 T = TypeVar("T")
-_ENV = "FENCEPOST_URL"
-_MOST_MADE: Final = 100  # caches that are kept though nobody holds them
-_clients: weakref.WeakSet[Base] = weakref.WeakSet()
+_MAX_UNREFERENCED_CACHES: Final = 100
 
 
-def _after_fork() -> None:
-    """A child must not touch its parent's sockets: it forgets them and opens its own."""
-    for client in list(_clients):
-        client.taps.forget()
-        client.__dict__.pop("hotkeys", None)  # a child that wants to count begins anew
-        client._forget()  # noqa: SLF001  # same module
+class WireKwargs(TypedDict, total=False):
+    budget: float
+    health: float
+    max_requests: int
+    max_bytes: int
+    max_connections: int
 
 
-os.register_at_fork(after_in_child=_after_fork)
+class ClientKwargs(WireKwargs, total=False):
+    """The keyword arguments of ``from_url``, ``from_env`` and ``embedded``."""
+
+    namespace: str
+    observe: Callable[[Event], None] | None
 
 
-def _accepts(path: Path) -> bool:
-    """Whether anybody listens on a unix socket."""
+def _is_listening(path: Path) -> bool:
     with socket.socket(socket.AF_UNIX) as sock:
         try:
             sock.connect(str(path))
@@ -59,136 +63,120 @@ def _accepts(path: Path) -> bool:
         return True
 
 
-def raw(words: tuple[Argument, ...]) -> Call[Any]:
-    """The call of a raw command, if it may go over a connection that all callers share."""
-    verb = SHARED.get(words[0]) if words else None
-    if verb is not None:
-        return Call(verb, words, commands.same)
-    if why := why_not_shared(words):
-        raise Refused(f"{why}; use a connection of your own for it")
-    return commands.raw(*words)
+def raw_call(args: tuple[Argument, ...]) -> Call[Any]:
+    """Return the call for a raw command, after checking that it is safe on a shared connection."""
+    name = SHARED.get(args[0]) if args else None
+    if name is not None:
+        return Call(name, args, commands.same)
+    if reason := why_not_shared(args):
+        raise Refused(f"{reason}; use a connection of your own for it")
+    return commands.raw(*args)
 
 
-class Base(ABC):
-    """What both clients share: where the server is, and how keys and events are named."""
+class BaseClient(ABC):
+    """The members of a client that do not depend on threads or asyncio."""
 
     def __init__(
         self,
         source: str | Path | None,
         *,
         namespace: str = "fp",
-        budget: float = 2.0,
         observe: Callable[[Event], None] | None = None,
-        **options: Any,
+        **options: Unpack[WireKwargs],
     ) -> None:
-        escape(namespace)  # refused now, not at the first call
+        escape(namespace)  # Reject an invalid namespace now rather than on the first call.
         self.namespace = namespace
         self.hook = Hook(observe)
         self.taps = Samplers()
-        self.wire_options = WireOptions(budget=budget, **options)
+        self.wire_options = WireOptions(**options)
         self._address = parse_endpoint(source) if isinstance(source, str) else None
-        self.endpoint: Endpoint = self._address or self._start
+        self.endpoint: Endpoint = self._address or self._start_embedded
         self._data = None if isinstance(source, str) else source
         self._embedded: EmbeddedServer | None = None
-        self._starting = threading.Lock()
+        self._lock = threading.RLock()
+        self._embedded_lock = threading.Lock()
         self._closed = False
-        self._closing = False  # no more locks; the rest goes on until they are given back
-        self._hub: LockServices | None = None
-        self._made: dict[Any, Any] = {}
-        _clients.add(self)
+        self._closing = False  # Commands still work, so that held locks can be released.
+        self._lock_services: LockServices | None = None
+        self._subscriber: Subscriber | None = None
+        self._trackers: list[Tracker | Trackers] = []
+        self._caches_by_settings = weakref.WeakValueDictionary[tuple[Any, ...], Any]()
+        self._recent_caches: deque[Any] = deque(maxlen=_MAX_UNREFERENCED_CACHES)
+        after_fork(self._after_fork)
 
     @classmethod
-    def from_url(cls, url: str, **options: Any) -> Self:
-        """A client of the server at ``url``; nothing is opened yet.
+    def from_url(cls, url: str, **options: Unpack[ClientKwargs]) -> Self:
+        """Create a client for the server at ``url``. It connects on first use.
 
         Args:
-            url: ``redis://``, ``rediss://``, ``valkey://``, ``valkeys://`` or ``unix://``; see
-                ``fencepost.wire.address.parse_url`` for its parts. ``redis+sentinel://host,host/service``
-                is the primary that sentinels know; see ``fencepost.wire.sentinel``.
-                ``redis+cluster://host,host`` is a cluster; see ``fencepost.wire.cluster.slots``.
-            **options: ``namespace`` (the first part of every key), ``budget`` (seconds a call may
-                take, waiting included), ``observe`` (a listener for events), ``health`` (seconds of
-                silence before a probe), ``max_requests`` and ``max_bytes`` (bounds of what is
-                unanswered), ``max_connections`` (sockets that threads share).
+            url: A ``redis://``, ``rediss://``, ``valkey://``, ``valkeys://`` or ``unix://`` URL.
+                Use ``redis+sentinel://host,host/service`` for Sentinel and
+                ``redis+cluster://host,host`` for Cluster.
+            **options: ``namespace`` is the prefix of every key (default ``fp``). ``budget`` is the
+                timeout of each call (default 2 seconds). ``observe`` is an event listener.
+                ``fencepost.wire.options.WireOptions`` describes the connection options.
 
         Raises:
-            Refused: The URL or an option is wrong.
+            Refused: The URL or an option is invalid.
         """
         if not isinstance(url, str):
-            raise Refused(f"a server URL is text, got {url!r}; without a server use .embedded()")
+            raise Refused(f"url must be a str, got {type(url).__name__}; or use embedded()")
         return cls(url, **options)
 
     @classmethod
-    def from_env(cls, **options: Any) -> Self:
-        """A client of the server that ``FENCEPOST_URL`` names.
-
-        Raises:
-            Refused: The variable is not set, or its URL is wrong.
-        """
-        url = os.environ.get(_ENV, "")
-        if not url:
-            raise Refused(
-                f"{_ENV} is not set; give a server URL, or use .embedded() for one machine"
-            )
-        return cls(url, **options)
-
-    @classmethod
-    def embedded(cls, data: str | Path | None = None, **options: Any) -> Self:
-        """A client of a server of its own on this machine, started at first use.
-
-        Every process that names the same folder shares one server; it stops with its last user,
-        and what it acknowledged is on disk within a second.
+    def from_env(cls, *, use_env_namespace: bool = False, **options: Unpack[ClientKwargs]) -> Self:
+        """Create a client for the server in the ``FENCEPOST_URL`` environment variable.
 
         Args:
-            data: The folder for its files; None is a folder of this user.
-            **options: As for ``from_url``.
+            use_env_namespace: Use ``FENCEPOST_NAMESPACE`` if it is set, as the command line does.
+                This is off by default, because another namespace hides the data that a program
+                has already stored.
+            **options: The options of ``from_url``.
+
+        Raises:
+            Refused: The variable is not set, or the URL or an option is invalid.
+        """
+        url = os.environ.get("FENCEPOST_URL", "")
+        if not url:
+            raise Refused("FENCEPOST_URL is not set; set it to a server URL, or use embedded()")
+        namespace = os.environ.get("FENCEPOST_NAMESPACE", "")
+        if namespace and use_env_namespace:
+            options["namespace"] = namespace
+        client = cls(url, **options)
+        if namespace not in ("", client.namespace) and "namespace" not in options:
+            log.warning(
+                "from_env() ignores FENCEPOST_NAMESPACE=%r and uses the namespace %r; pass "
+                "use_env_namespace=True to use the variable, or namespace= to silence this warning",
+                namespace,
+                client.namespace,
+            )
+        return client
+
+    @classmethod
+    def embedded(cls, data: str | Path | None = None, **options: Unpack[ClientKwargs]) -> Self:
+        """Create a client that starts a local server on first use.
+
+        All processes that use the same folder share one server, which stops when the last of them
+        closes its client. The server writes acknowledged changes to disk within a second.
+
+        Args:
+            data: The server's data folder. The default is a folder of the current user.
+            **options: The options of ``from_url``.
         """
         return cls(Path(data).absolute() if data is not None else None, **options)
 
     def observe(self, listener: Callable[[Event], None]) -> None:
-        """Hear of connections, loads, flushes … as frozen events; see ``fencepost.observe``."""
+        """Call ``listener`` with every event of this client.
+
+        The event types are in ``fencepost.observe``. The listener runs in the thread or event loop
+        where the event occurs, so it must return quickly.
+        """
         self.hook.listen(listener)
 
-    def _same(self, how: tuple[Any, ...], make: Callable[[], T]) -> T:
-        """The cache that was made like this before. Who asks for it at each request would else begin anew each
-        time with its loads under way, their bounds, what is known of the server, and what is held near."""
-        try:
-            made: T | None = self._made.get(how)
-        except TypeError:  # a type that can't be compared
-            return make()
-        if made is None:
-            if len(self._made) >= _MOST_MADE:  # names may come from outside
-                self._made.clear()
-            made = self._made.setdefault(how, make())
-        return made
-
-    def _start(self) -> Address:
-        """The embedded server's address; starts it (blocking, at most a few seconds)."""
-        with self._starting:
-            if self._closed:
-                raise ClientClosed("the client is closed; nothing was sent")
-            held = self._embedded
-            if held is not None and _accepts(held.path):
-                return Address(path=str(held.path))
-            from fencepost.server import start
-
-            # Held anew before it is let go: a server stops with its last user.
-            now_held = self._embedded = start(self._data)
-            if held is not None:
-                held.close()
-            return Address(path=str(now_held.path))
-
-    def lock_services(self) -> LockServices:
-        """What the locks of this client share; begun with the first of them."""
-        hub = self._hub
-        if hub is not None:
-            return hub
-        with self._starting:
-            if self._closed or self._closing:
-                raise ClientClosed("the client is closed; nothing was sent")
-            if self._hub is None:
-                self._hub = LockServices(self.endpoint, self.wire_options, self.hook)
-            return self._hub
+    @property
+    def location(self) -> str:
+        """The server's address without credentials, or the embedded server's folder."""
+        return str(self._address or f"embedded:{self._data or 'default'}")
 
     @property
     def closed(self) -> bool:
@@ -197,36 +185,117 @@ class Base(ABC):
 
     @property
     def subscriber(self) -> Subscriber:
-        """The pub/sub subscriber that all waiters of this client share."""
-        return self.lock_services().listener
+        """The pub/sub subscriber that all waiters of this client share. It is for internal use."""
+        if (subscriber := self._subscriber) is not None:
+            return subscriber
+        with self._lock:
+            self._check_open(for_services=True)
+            if self._subscriber is None:
+                self._subscriber = Subscriber(self.endpoint, self.wire_options)
+            return self._subscriber
 
-    def track(self, prefix: str, listener: InvalidationListener) -> None:
-        """Notify ``listener`` whenever a key that starts with ``prefix`` changes."""
-        self.lock_services().track(prefix, listener)
+    def lock_services(self) -> LockServices:
+        """Return the services that all locks of this client share. It is for internal use."""
+        if (services := self._lock_services) is not None:
+            return services
+        with self._lock:
+            self._check_open(for_services=True)
+            if self._lock_services is None:
+                self._lock_services = LockServices(
+                    self.endpoint, self.wire_options, self.hook, self.subscriber
+                )
+            return self._lock_services
 
-    def _close_hub(self) -> None:
-        """While the server can still be told which locks are given back."""
-        with self._starting:
-            self._closing = True
-            hub, self._hub = self._hub, None
-        if hub is not None:
-            hub.close()
+    def track(self, prefix: str, listener: InvalidationListener) -> Callable[[], None]:
+        """Notify ``listener`` of changes to keys under ``prefix``. It is for internal use.
 
-    def _forget_hub(self) -> None:
-        hub, self._hub = self._hub, None
-        if hub is not None:
-            hub.forget()
+        Returns:
+            A function that stops the notifications.
+        """
+        with self._lock:
+            self._check_open(for_services=True)
+            tracker = open_tracker(self.endpoint, self.wire_options, prefix, listener)
+            trackers = self._trackers
+            trackers.append(tracker)
+            tracker.start()
+
+        def stop() -> None:
+            if tracker in trackers:
+                trackers.remove(tracker)
+                tracker.close()
+
+        return stop
+
+    def _check_open(self, *, for_services: bool = False) -> None:
+        if self._closed or (for_services and self._closing):
+            raise ClientClosed("the client is closed; nothing was sent")
+
+    def _get_or_create_cache(self, settings: tuple[Any, ...], create: Callable[[], T]) -> T:
+        """Return the existing cache with equal settings, or create one.
+
+        An application may ask for its cache in every request. It must get the same object, or it
+        would lose single-flight loads, load limits, the circuit breaker and the near cache.
+        """
+        try:
+            cache: T | None = self._caches_by_settings.get(settings)
+        except TypeError:  # The value type is not hashable.
+            return create()
+        if cache is None:
+            with self._lock:
+                if (cache := self._caches_by_settings.get(settings)) is None:
+                    cache = self._caches_by_settings[settings] = create()
+                    self._recent_caches.append(cache)
+        return cache
+
+    def _start_embedded(self) -> Address:
+        """Return the embedded server's address. Starting the server blocks for a few seconds."""
+        with self._embedded_lock:
+            self._check_open()
+            previous = self._embedded
+            if previous is not None and _is_listening(previous.path):
+                return Address(path=str(previous.path))
+            from fencepost.server import start
+
+            # Take the new reference first, because a server stops when its last user leaves.
+            server = self._embedded = start(self._data)
+            if previous is not None:
+                previous.close()
+            return Address(path=str(server.path))
 
     def _close_embedded(self) -> None:
-        with self._starting:
+        with self._embedded_lock:
             if self._embedded is not None:
                 self._embedded.close()
                 self._embedded = None
 
+    def _detach_services(self) -> list[Tracker | Trackers | Subscriber | LockServices]:
+        services: list[Tracker | Trackers | Subscriber | LockServices] = [*self._trackers]
+        services += [s for s in (self._subscriber, self._lock_services) if s is not None]
+        self._trackers.clear()
+        self._subscriber = self._lock_services = None
+        return services
+
+    def _close_services(self) -> None:
+        """Stop the background services. Call this while the server can still be reached."""
+        with self._lock:
+            self._closing = True
+            services = self._detach_services()
+        for service in services:
+            service.close()
+
+    def _after_fork(self) -> None:
+        """Drop the parent's sockets and threads. The child opens its own when it needs them."""
+        self._lock = threading.RLock()
+        self._embedded_lock = threading.Lock()
+        self.taps.forget()
+        self.__dict__.pop("hotkeys", None)
+        for service in self._detach_services():
+            service.forget()
+        self._forget_transports()
+
     @abstractmethod
-    def _forget(self) -> None:
-        """Let go, in a forked child, of what is the parent's."""
+    def _forget_transports(self) -> None:
+        """Drop all connections without writing to them."""
 
     def __repr__(self) -> str:
-        where = self._address or f"embedded:{self._data or 'default'}"
-        return f"{type(self).__name__}({where}, namespace={self.namespace!r})"
+        return f"{type(self).__name__}({self.location}, namespace={self.namespace!r})"

@@ -1,0 +1,206 @@
+"""The client for threaded programs."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
+
+from fencepost._core.sync import SyncPort
+from fencepost.client.base import BaseClient, ClientKwargs, raw_call
+from fencepost.client.locks import LockMethods
+from fencepost.wire.endpoint import Endpoint, endpoint_for_key, replica_of
+from fencepost.wire.factory import open_sync
+from fencepost.wire.replication import Barrier, ReplicationRequirement
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from fencepost._core.codec import Codec
+    from fencepost._core.port import Port
+    from fencepost._core.script import Argument
+    from fencepost.cache import Cache
+    from fencepost.cache.options import CacheKwargs
+    from fencepost.hotkeys import HotKeys
+    from fencepost.jobs import Jobs
+    from fencepost.jobs.options import QueueKwargs
+    from fencepost.likes import LikeOptions, Likes, LikeStore
+    from fencepost.wire.transport import Transport
+
+T = TypeVar("T")
+
+
+class Client(BaseClient, LockMethods):
+    """The blocking client. Threads can share one instance.
+
+    Create it with ``from_url``, ``from_env`` or ``embedded``.
+    """
+
+    def __init__(self, source: str | Path | None, **options: Unpack[ClientKwargs]) -> None:
+        super().__init__(source, **options)
+        self._server = open_sync(self.endpoint, self.wire_options, self.hook)
+        self._barriers: dict[tuple[Endpoint, ReplicationRequirement], Barrier] = {}
+        self._replicas: dict[tuple[str, int], Transport] = {}
+        self.port = SyncPort(self._server.run, self._server.all, self._server.server_ms)
+
+    def transport(self) -> Transport:
+        """Return the transport that all threads share. It is for internal use."""
+        return self._server
+
+    def barrier(self, copies: ReplicationRequirement, key: str) -> Barrier:
+        """Return the replication barrier of the server that stores ``key``.
+
+        The barrier waits until earlier writes meet the ``copies`` requirement.
+        """
+        with self._lock:
+            self._check_open()
+            barrier_id = endpoint_for_key(self.endpoint, key), copies
+            if barrier_id not in self._barriers:
+                self._barriers[barrier_id] = Barrier(
+                    barrier_id[0], self.wire_options, copies, ours=self._address is None
+                )
+            return self._barriers[barrier_id]
+
+    def replica(self, host: str, port: int) -> Port:
+        """Return a port that reads from one replica with a short timeout."""
+        transport = self._replicas.get((host, port))
+        if transport is None:
+            with self._lock:
+                self._check_open()
+                address = replica_of(self.endpoint, host, port)
+                transport = self._replicas.setdefault(
+                    (host, port), open_sync(address, self.wire_options.hasty, self.hook)
+                )
+        return SyncPort(transport.run_shared, transport.all, transport.server_ms)
+
+    def command(self, *words: Argument) -> Any:
+        """Send a raw command, such as ``command("GET", "key")``.
+
+        Args:
+            *words: The command name and its arguments. Strings are sent as UTF-8.
+
+        Returns:
+            The server's reply, with strings as bytes.
+
+        Raises:
+            Refused: The command would block or change the state of a shared connection.
+            Unavailable: The command was not applied.
+            OutcomeUnknown: The reply was lost. The client does not resend raw commands.
+            ServerError: The server replied with an error.
+        """
+        return self._server.run(raw_call(words))
+
+    def likes(self, name: str, *, store: LikeStore, options: LikeOptions | None = None) -> Likes:
+        """Return a like cache that persists to ``store``.
+
+        Args:
+            name: Identifies the like cache across processes.
+            store: The database adapter, usually ``SqlLikes`` or ``AsyncSqlLikes``.
+            options: Durability, sharding, expiry and backlog limits.
+        """
+        from fencepost.likes import Likes
+
+        return Likes(self, name, store=store, options=options)
+
+    @overload
+    def cache(
+        self, name: str, *, type: type[T], codec: None = None, **options: Unpack[CacheKwargs]
+    ) -> Cache[T]: ...
+
+    @overload
+    def cache(
+        self, name: str, *, type: object = None, codec: Codec[T], **options: Unpack[CacheKwargs]
+    ) -> Cache[T]: ...
+
+    @overload
+    def cache(
+        self, name: str, *, type: object = None, codec: None = None, **options: Unpack[CacheKwargs]
+    ) -> Cache[Any]: ...
+
+    def cache(
+        self,
+        name: str,
+        *,
+        type: Any = None,
+        codec: Codec[T] | None = None,
+        **options: Unpack[CacheKwargs],
+    ) -> Cache[T]:
+        """Return a cache. Equal arguments return the same object.
+
+        Args:
+            name: Identifies the cache across processes.
+            type: The type of the values, which are checked against it. Without it, ``@cached`` uses
+                the return annotation, and other values come back as plain data.
+            codec: A codec to use instead of ``Codec(type)``, for JSON or compression.
+            **options: The fields of ``fencepost.cache.CacheOptions``, such as ``ttl`` and
+                ``stale``.
+
+        Raises:
+            Refused: An option is invalid, or values of this type cannot be stored.
+        """
+        from fencepost.cache import Cache, CacheOptions, Codec
+
+        cache_options = CacheOptions(**options)
+        return self._get_or_create_cache(
+            (name, type, codec, cache_options),
+            lambda: Cache(self, name, codec=codec or Codec(type), options=cache_options),
+        )
+
+    def jobs(self, name: str, **options: Unpack[QueueKwargs]) -> Jobs:
+        """Return a job queue. This does no I/O.
+
+        Args:
+            name: Identifies the queue across processes.
+            **options: The fields of ``fencepost.jobs.QueueOptions``.
+        """
+        from fencepost.jobs import Jobs, QueueOptions
+
+        return Jobs(self, name, QueueOptions(**options))
+
+    @functools.cached_property
+    def hotkeys(self) -> HotKeys:
+        """The tracker of the most requested keys across all processes."""
+        from fencepost.hotkeys import HotKeys
+
+        return HotKeys(self)
+
+    def close(self) -> None:
+        """Close the connections and release the embedded server.
+
+        Later calls raise ``ClientClosed``.
+        """
+        if "hotkeys" in self.__dict__:
+            self.hotkeys.stop()
+        self._close_services()
+        self._closed = True
+        with self._lock:  # No further connection can be opened after this.
+            transports: list[Barrier | Transport] = [
+                *self._barriers.values(),
+                *self._replicas.values(),
+            ]
+        for transport in transports:
+            transport.close()
+        self._server.close()
+        self._close_embedded()
+
+    @contextlib.contextmanager
+    def lifespan(self, app: object = None) -> Iterator[None]:
+        """Return a context manager that closes the client on exit."""
+        try:
+            yield
+        finally:
+            self.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.close()
+
+    def _forget_transports(self) -> None:
+        self._server.forget()
+        for barrier in self._barriers.values():
+            barrier.forget()
+        for replica in self._replicas.values():
+            replica.forget()
