@@ -146,7 +146,7 @@ def test_squeezing_needs_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
         raise ImportError(name)
 
     monkeypatch.setattr("fencepost._core.codec.importlib.import_module", missing)
-    with pytest.raises(Refused, match=r"fencepost\[zstd\]"):
+    with pytest.raises(Refused, match="zstd extra"):
         Codec(zstd_above=1_000)
-    with pytest.raises(Undecodable, match=r"fencepost\[zstd\]"):
+    with pytest.raises(Undecodable, match="zstd extra"):
         Codec().decode("M", b"x")

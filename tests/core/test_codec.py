@@ -107,9 +107,9 @@ def test_pydantic_models_are_given_back(placed: datetime.datetime) -> None:
 
 def test_what_a_pydantic_model_would_hide_is_refused() -> None:
     """Its JSON says ``**********``, and bytes in it would come back as other bytes."""
-    with pytest.raises(Refused, match="SecretStr is no plain type"):
+    with pytest.raises(Refused, match="SecretStr"):
         Codec(Login).encode(Login(password=pydantic.SecretStr("x")))
-    with pytest.raises(Refused, match="can't be stored"):
+    with pytest.raises(Refused, match="cannot be stored"):
         Codec(Login, format="json").encode(Login(password=pydantic.SecretStr("x")))
 
 
@@ -225,12 +225,12 @@ def endless() -> list[Any]:
     "value", [object(), {object(): 1}, "\ud800", endless()], ids=lambda v: type(v).__name__
 )
 def test_value_that_can_not_be_stored_is_refused(codec: Codec[Any], value: Any) -> None:
-    with pytest.raises(Refused, match="can't be stored"):
+    with pytest.raises(Refused, match="cannot be stored"):
         codec.encode(value)
 
 
 def test_integer_above_64_bits_is_refused_by_msgpack() -> None:
-    with pytest.raises(Refused, match="can't be stored"):
+    with pytest.raises(Refused, match="cannot be stored"):
         Codec().encode(2**70)
 
 

@@ -1,59 +1,63 @@
-"""Values to bytes and back: msgpack or JSON, typed if a type is given, never pickle.
+"""Serialize cached values, and check that they come back unchanged. Pickle is never used.
 
-A codec names what it wrote in one letter, so that a reader with other settings still reads it:
-``m`` msgpack, ``j`` JSON, and ``M``, ``J`` the same in a zstd frame. A frame says how large its
-content is; that is looked at before anything is unpacked, so a few bytes can't become gigabytes.
+One letter records the format of each value, so a reader with other settings can still decode it:
+
+- ``m`` is msgpack and ``j`` is JSON.
+- ``x`` is the format of ``fencepost._core.exact``, for values that the first two would change.
+- ``M``, ``J`` and ``X`` are the same formats in a zstd frame.
+- ``o`` is an origin (see ``Codec.for_function``), followed by another letter and its data.
 """
 
 from __future__ import annotations
 
+import contextlib
+import copy
+import datetime
+import functools
 import importlib
 import math
+from collections.abc import Callable
 from typing import Any, Final, Generic, Literal, TypeVar
 
 import msgspec
 
+from fencepost._core import validate
+from fencepost._core.exact import ExactFormat
+from fencepost._core.values import PLAIN_TYPES, differences, field_names
 from fencepost.errors import Refused
+from fencepost.observe import log
 
 T = TypeVar("T")
 Format = Literal["msgpack", "json"]
 
 MAX_BYTES: Final = 64 * 1024 * 1024
-"""A value is no longer, packed or not."""
+"""The default limit on the size of a value before compression."""
 
-BROKEN: Final = (ValueError, TypeError, RecursionError, msgspec.MsgspecError)
-"""What a bare decoder raises for bytes that are no value: also ``RecursionError``, for a few thousand brackets."""
+BROKEN: Final = (ValueError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError)
+"""The exceptions that msgspec raises for a value or bytes that it cannot handle."""
+
+ORIGIN_PART: Final = 8
+"""The length in bytes of each half of an origin."""
 
 
 class Undecodable(Exception):
-    """These bytes are no value of this codec."""
+    """The bytes are not a value that this codec may return."""
 
 
 class Codec(Generic[T]):
-    """How values of one type are stored.
+    """The serialization settings for the values of a cache.
 
     Args:
-        type: What values are: a type that msgspec knows (builtins, dataclasses, attrs, Structs,
-            TypedDicts, datetimes, UUIDs, Decimals …), or in msgpack pydantic models. What is read is
-            checked against it. None takes what comes.
+        type: The type of the values. Builtins, dataclasses, attrs classes, Structs, TypedDicts,
+            pydantic models, enums, times, ``UUID`` and ``Decimal`` are supported. Values are checked
+            against it. With None, values come back as plain data such as dicts, lists and strings.
         format: ``msgpack`` or ``json``.
-        zstd_above: Bytes above which a value is compressed; None never does. Needs ``zstandard``.
-        max_bytes: The most that a value may be, unpacked.
+        zstd_above: Compress values larger than this many bytes. It needs the ``zstd`` extra.
+        max_bytes: The maximum size of a value before compression.
 
     Raises:
-        Refused: A setting that can't work.
+        Refused: A setting is invalid, or values of this type cannot be stored.
     """
-
-    __slots__ = (
-        "_decoders",
-        "_encode",
-        "_letter",
-        "_zstd",
-        "_zstd_above",
-        "decode_plain",
-        "max_bytes",
-        "plain",
-    )
 
     def __init__(
         self,
@@ -63,136 +67,264 @@ class Codec(Generic[T]):
         zstd_above: int | None = None,
         max_bytes: int = MAX_BYTES,
     ) -> None:
-        if format not in ("msgpack", "json"):
-            raise Refused(f"format is msgpack or json, got {format!r}")
-        known: Any = Any if type is None else type
-        try:
-            decoders = {
-                "m": msgspec.msgpack.Decoder(known, dec_hook=as_model).decode,
-                "j": msgspec.json.Decoder(known).decode,
-            }
-        except TypeError as error:
-            raise Refused(f"values of type {type!r} can't be stored: {error}") from None
-        self._decoders = decoders
-        self._letter = "m" if format == "msgpack" else "j"
-        self._encode = (
-            msgspec.msgpack.Encoder(enc_hook=of_model)
-            if format == "msgpack"
-            else msgspec.json.Encoder()
-        ).encode
+        self.plain = validate.choice("format", format, ("msgpack", "json"))[0]
+        """The letter of an uncompressed value in the chosen format."""
+        self.max_bytes = max_bytes
+        module = msgspec.msgpack if format == "msgpack" else msgspec.json
+        self._encode = module.Encoder(enc_hook=of_model).encode
         self._zstd_above = zstd_above
         self._zstd: Any = _zstandard() if zstd_above is not None else None
-        self.max_bytes = max_bytes
-        # What most values take: no step between a reader and the decoder.
-        self.plain = self._letter
-        self.decode_plain = decoders[self._letter]
+        self._type: Any = Any if type is None else type
+        self._from_annotation = False
+        self._origin = b""
+        self._subject = "a cached value"
+        self._warned: set[object] = set()
+        try:
+            self._build_decoders(self._type)
+        except TypeError as error:
+            raise Refused(f"values of type {type!r} cannot be stored: {error}") from None
+
+    def _build_decoders(self, checked: Any) -> None:
+        self._decoders: dict[str, Callable[[Any], Any]] = {
+            "m": msgspec.msgpack.Decoder(checked, dec_hook=as_model).decode,
+            "j": msgspec.json.Decoder(checked, dec_hook=as_model).decode,
+        }
+        self.decode_plain = self._decoders[self.plain]
+        self._checked = checked
+
+    @functools.cached_property
+    def _exact(self) -> ExactFormat:
+        return ExactFormat(self._type, self._convert)
+
+    def _convert(self, data: Any) -> Any:
+        if self._checked is not self._type:
+            raise TypeError("the value was stored with another return annotation")
+        return msgspec.convert(data, self._type, dec_hook=_as_model_by_name)
+
+    def _settings(self) -> tuple[object, ...]:
+        limits = self._zstd_above, self.max_bytes
+        return self._type, self.plain, limits, self._from_annotation, self._origin
+
+    def __eq__(self, other: object) -> bool:
+        if type(self) is not Codec or type(other) is not Codec:  # A subclass may have more state.
+            return self is other
+        return self._settings() == other._settings()
+
+    def __hash__(self) -> int:
+        return hash(self._settings()[1:])  # An annotation need not be hashable.
+
+    def for_function(self, name: str, annotation: Any, origin: bytes) -> Codec[Any]:
+        """Return the codec for the results of one cached function. It is for internal use.
+
+        Args:
+            name: The function's name, for messages.
+            annotation: Its return annotation, or ``Any``. An explicit ``type`` takes precedence.
+            origin: A hash of its name followed by a hash of the values it captured, or empty. A
+                value whose origin has the same name but other captured values is not decoded.
+        """
+        codec = copy.copy(self)
+        vars(codec).pop("_exact", None)
+        codec._specialize(name, annotation, origin)  # noqa: SLF001
+        return codec
+
+    def _specialize(self, name: str, annotation: Any, origin: bytes) -> None:
+        self._subject, self._origin, self._warned = f"the result of {name}", origin, set()
+        if self._type is Any and annotation is not Any:
+            self._type, self._from_annotation = annotation, True
+            # The exact format handles what msgspec cannot, such as a union of two dataclasses.
+            with contextlib.suppress(TypeError, NameError):
+                self._build_decoders(annotation)
+
+    def prepare(self, value: T) -> tuple[str, bytes, T]:
+        """Serialize a value and read it back.
+
+        Returns:
+            The format letter, the bytes, and the value as a later reader will get it.
+
+        Raises:
+            Refused: The value is too large, has the wrong type or would lose data.
+        """
+        if type(self).encode is not Codec.encode:  # A subclass has its own serialization.
+            return *self.encode(value), self.as_read(value)
+        letter, data, result = self._serialize(value)
+        return *self._wrap(letter, data), result
 
     def encode(self, value: T) -> tuple[str, bytes]:
-        """The letter and the bytes of a value.
+        """Return the format letter and the bytes of a value.
 
         Raises:
-            Refused: It can't be stored, or is larger than ``max_bytes``.
+            Refused: The value is too large, has the wrong type or would lose data.
         """
-        packed = self._pack(value)
-        if self._zstd_above is not None and len(packed) > self._zstd_above:
-            squeezed = self._zstd.ZstdCompressor(write_content_size=True).compress(packed)
-            if len(squeezed) < len(packed):
-                return self._letter.upper(), squeezed
-        return self._letter, packed
+        return self._wrap(*self._serialize(value)[:2])
 
     def as_read(self, value: T) -> T:
-        """A value as whoever reads it later is given it: of the type, or of what msgpack knows.
+        """Return a copy of a value as a later reader will get it. It raises as ``encode`` does."""
+        return self._serialize(value)[2]
 
-        Raises:
-            Refused: It can't be stored, or not be read as this type.
-        """
-        packed = self._pack(value)
+    def _serialize(self, value: T) -> tuple[str, bytes, T]:
         try:
-            read: T = self.decode_plain(packed)
+            data = self._encode(value)
+            self._check_size(data)
+            if self.plain == "j" and b"null" in data and _has_non_finite(value):
+                raise Refused("JSON cannot represent NaN or infinity; use format='msgpack'")
+            result = self.decode_plain(data)
+            changes = differences(value, result)
+        except Refused:
+            raise
         except BROKEN as error:
-            raise Refused(f"a {type(value).__name__} is not of the type given: {error}") from error
-        return read
+            return self._serialize_after_error(value, error)
+        if not changes or not (losses := [pair for pair in changes if self._is_loss(*pair)]):
+            return self.plain, data, result
+        # Without a declared type, programs rely on getting plain data, so only offsets are kept.
+        if self._type is not Any or all(isinstance(new, datetime.datetime) for _, new in losses):
+            with contextlib.suppress(*BROKEN):
+                return self._serialize_exactly(value)
+        for old, new in losses:
+            self._report_loss(old, new)
+        return self.plain, data, result
 
-    def _pack(self, value: T) -> bytes:
-        try:
-            packed: bytes = self._encode(value)
-        except (
-            TypeError,
-            ValueError,
-            OverflowError,
-            RecursionError,
-            msgspec.MsgspecError,
-        ) as error:
-            raise Refused(f"a {type(value).__name__} can't be stored: {error}") from error
-        if self._letter == "j" and b"null" in packed and _not_finite(msgspec.to_builtins(value)):
-            raise Refused("JSON has no NaN and no infinity, it would be read as None: use msgpack")
-        if len(packed) > self.max_bytes:
-            raise Refused(f"a value of {len(packed)} bytes is larger than {self.max_bytes}")
-        return packed
+    def _serialize_after_error(self, value: T, error: Exception) -> tuple[str, bytes, T]:
+        if self._type is not Any:
+            with contextlib.suppress(*BROKEN):
+                # An annotation is only a hint, but an explicit type is enforced.
+                if not self._from_annotation:
+                    self._convert(value)
+                return self._serialize_exactly(value)
+        problem = "cannot be stored"
+        if isinstance(error, msgspec.ValidationError):
+            problem = "is not of the type given"
+        raise Refused(f"{self._subject} ({type(value).__name__}) {problem}: {error}") from error
+
+    def _serialize_exactly(self, value: T) -> tuple[str, bytes, T]:
+        data = self._exact.encode(value)
+        self._check_size(data)
+        return "x", data, self._exact.decode(data)
+
+    def _is_loss(self, old: Any, new: Any) -> bool:
+        """Return false for a conversion that ``type=`` asked for, such as a dict to a dataclass."""
+        if self._from_annotation or self._type is Any or type(old) is type(new):
+            return True
+        if old is None or new is None:
+            return True
+        kind: Any = type(new)
+        if field_names(kind) is not None:
+            return False  # Narrowing a subclass to the declared class may hide fields on purpose.
+        return isinstance(old, kind) or (self._exact.is_open and type(old) not in PLAIN_TYPES)
+
+    def _report_loss(self, old: Any, new: Any) -> None:
+        before, after = type(old), type(new)
+        became_plain = before not in PLAIN_TYPES and after in PLAIN_TYPES and new is not None
+        if self._type is not Any and not became_plain and old != new:
+            raise Refused(
+                f"{self._subject} would not come back equal, because a {before.__name__} in it "
+                "changes; annotate all of its fields with types that can be stored"
+            )
+        if before not in self._warned and len(self._warned) < 100:
+            self._warned.add(before)
+            log.warning(
+                "%s contains a %s that comes back as a different %s; declare the full type with "
+                "type= or a return annotation to keep it",
+                self._subject,
+                before.__name__,
+                after.__name__,
+            )
+
+    def _check_size(self, data: bytes) -> None:
+        if len(data) > self.max_bytes:
+            raise Refused(
+                f"a value of {len(data)} bytes is larger than {self.max_bytes} (max_bytes)"
+            )
+
+    def _wrap(self, letter: str, data: bytes) -> tuple[str, bytes]:
+        if self._zstd_above is not None and len(data) > self._zstd_above:
+            compressed = self._zstd.ZstdCompressor(write_content_size=True).compress(data)
+            if len(compressed) < len(data):
+                letter, data = letter.upper(), compressed
+        return ("o", self._origin + letter.encode() + data) if self._origin else (letter, data)
 
     def decode(self, letter: str, packed: bytes) -> T:
-        """The value of such bytes.
+        """Return the value that ``encode`` serialized.
 
         Raises:
-            Undecodable: They are none, or of another type, or too large.
+            Undecodable: The bytes are malformed, too large or of another type.
         """
-        if letter == self.plain:  # nearly all
-            decode = self.decode_plain
-        else:
-            known = self._decoders.get(letter.lower())
-            if known is None:
+        decode = self.decode_plain
+        if letter != self.plain:
+            if letter == "o":
+                letter, packed = self._strip_origin(packed)
+            if letter in ("M", "J", "X"):
+                letter, packed = letter.lower(), self._decompress(packed)
+            if letter not in ("m", "j", "x"):
                 raise Undecodable(f"unknown format {letter!r}")
-            decode = known
-            if letter.isupper():
-                packed = self._unpack(packed)
+            decode = self._exact.decode if letter == "x" else self._decoders[letter]
         if len(packed) > self.max_bytes:
-            raise Undecodable(f"{len(packed)} bytes are more than {self.max_bytes}")
+            raise Undecodable(f"the value has {len(packed)} bytes, more than {self.max_bytes}")
         try:
             value: T = decode(packed)
         except BROKEN as error:
             raise Undecodable(str(error)) from error
         return value
 
-    def _unpack(self, packed: bytes) -> bytes:
+    def _strip_origin(self, data: bytes) -> tuple[str, bytes]:
+        end = 2 * ORIGIN_PART
+        if data[:end] != self._origin and data[:ORIGIN_PART] == self._origin[:ORIGIN_PART]:
+            raise Undecodable("a function with other captured values stored this value")
+        return str(data[end : end + 1], "latin-1"), data[end + 1 :]
+
+    def _decompress(self, frame: bytes) -> bytes:
         try:
             zstd = self._zstd = self._zstd or _zstandard()
         except Refused as error:
-            raise Undecodable(f"it is compressed: {error}") from None
+            raise Undecodable(str(error)) from None
         try:
-            size = zstd.get_frame_parameters(packed).content_size
-            if size > self.max_bytes:  # an unknown size is the largest number
-                raise Undecodable(f"its frame holds {size} bytes, more than {self.max_bytes}")
-            unpacked: bytes = zstd.ZstdDecompressor().decompress(packed, max_output_size=size)
+            # Check the size first, or a few bytes could expand to gigabytes. A frame of unknown
+            # size reports the largest possible number.
+            size = zstd.get_frame_parameters(frame).content_size
+            if size > self.max_bytes:
+                raise Undecodable(f"the frame holds {size} bytes, more than {self.max_bytes}")
+            data: bytes = zstd.ZstdDecompressor().decompress(frame, max_output_size=size)
         except zstd.ZstdError as error:
             raise Undecodable(str(error)) from error
-        return unpacked
+        return data
 
 
 def of_model(value: Any) -> Any:
-    """What a pydantic model holds; msgspec asks for what it does not know."""
+    """Convert a pydantic model or a ``str`` subclass to plain data. It is msgspec's encode hook."""
+    if isinstance(value, str):
+        return str.__str__(value)
     if not hasattr(value, "model_dump"):
         raise TypeError(
-            f"{type(value).__name__} is no plain type, dataclass, msgspec.Struct or pydantic model"
+            f"{type(value).__name__} is not a builtin type, dataclass, Struct or pydantic model"
         )
     return value.model_dump(by_alias=True, round_trip=True)
 
 
 def as_model(type: Any, plain: Any) -> Any:
-    """Its counterpart; what is returned as it came is of a wrong type, and refused."""
+    """Build a pydantic model from plain data. It is msgspec's decode hook.
+
+    For any other class the data is returned unchanged, and msgspec rejects it as the wrong type.
+    """
     return type.model_validate(plain, strict=False) if hasattr(type, "model_validate") else plain
 
 
-def _not_finite(value: Any) -> bool:
-    """Whether a NaN or an infinity is in it."""
-    if isinstance(value, float):
-        return not math.isfinite(value)
-    if isinstance(value, dict):
-        return any(map(_not_finite, value.values()))
-    return isinstance(value, list | tuple) and any(map(_not_finite, value))
+def _as_model_by_name(cls: Any, plain: Any) -> Any:
+    if hasattr(cls, "model_validate") and not isinstance(plain, cls):
+        return cls.model_validate(plain, strict=False, by_name=True)
+    return plain
+
+
+def _has_non_finite(value: Any) -> bool:
+    pending = [msgspec.to_builtins(value, enc_hook=of_model)]
+    for item in pending:
+        if isinstance(item, float) and not math.isfinite(item):
+            return True
+        if isinstance(item, dict | list | tuple):
+            pending += item.values() if isinstance(item, dict) else item
+    return False
 
 
 def _zstandard() -> Any:
     try:
         return importlib.import_module("zstandard")
     except ImportError:
-        raise Refused("zstd_above needs zstandard: install fencepost[zstd]") from None
+        raise Refused("compression needs zstandard; install the zstd extra") from None
