@@ -1,0 +1,1 @@
+"""Keys and types for the functions that ``@cached`` wraps."""

@@ -1,0 +1,195 @@
+"""Choose the key for each call to a cached function, so that different calls never share one.
+
+A default key is ``module.function(x=1)``. The first callable with a given name uses that form, and a
+different callable with the same name gets a suffix. Another process may meet them in another order, so
+stored values also carry the callable's origin, which the codec checks.
+
+A template or a key function gives an exact key that the application may use elsewhere, so it cannot
+get a suffix. If two different callables produce the same such key, the later one bypasses the cache.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import secrets
+from collections.abc import Callable, Collection, Hashable
+from typing import Any, Final, TypeVar
+
+from fencepost._core import validate
+from fencepost._core.call_keys import CallSignature, KeyTemplate, encode_argument
+from fencepost.cache.functions.identity import FunctionIdentity
+from fencepost.errors import Refused
+from fencepost.observe import log
+
+R = TypeVar("R")
+KeyOf = Callable[..., validate.Key]
+_MAX_REMEMBERED: Final = 10_000
+_MAX_MATCHED_LENGTH: Final = 4000
+
+
+class KeyRegistry:
+    """Records which function of one cache first used each name, template and explicit key."""
+
+    def __init__(self) -> None:
+        self._names: dict[Hashable, FunctionIdentity] = {}
+        self._keys: dict[Hashable, FunctionIdentity] = {}
+        self._warned: set[str] = set()
+
+    def claim_name(self, name: Hashable, identity: FunctionIdentity) -> FunctionIdentity:
+        """Return the first function that used this name or template."""
+        return _claim(self._names, name, identity)
+
+    def claim_key(self, key: str, identity: FunctionIdentity) -> FunctionIdentity:
+        """Return the first function that recently used this explicit key."""
+        return _claim(self._keys, hash(key), identity)
+
+    def warn_once(self, message: str) -> None:
+        """Log a warning unless it has been logged for this cache before."""
+        if message not in self._warned:
+            self._warned.add(message)
+            log.warning("%s", message)
+
+
+def _claim(
+    owners: dict[Hashable, FunctionIdentity], name: Hashable, identity: FunctionIdentity
+) -> FunctionIdentity:
+    if len(owners) >= _MAX_REMEMBERED and name not in owners:
+        owners.clear()
+    return owners.setdefault(name, identity)
+
+
+class FunctionKeys:
+    """The keys of one cached function.
+
+    Attributes:
+        build: Returns the key for the arguments of a call.
+        parameters: The parameters whose values the key may depend on.
+        prefix: The text that all keys start with.
+
+    Raises:
+        Refused: The template or the key function does not fit the function.
+    """
+
+    def __init__(
+        self, function: Callable[..., Any], key: str | KeyOf | None, registry: KeyRegistry
+    ) -> None:
+        self.identity = FunctionIdentity(function)
+        self.signature = CallSignature(function)
+        self.parameters: Collection[str] = self.signature.parameters
+        self.build: Callable[..., str]
+        self.prefix = self._suffix = ""
+        self._pattern = ".*"
+        self._registry = registry
+        self._explicit = key is not None
+        self._owner = self.identity
+        if key is None:
+            self._use_default()
+        elif isinstance(key, str):
+            self._use_template(function, key)
+        elif callable(key):
+            self._use_function(key)
+        else:
+            raise Refused(f"key must be a template, a function or None, got {key!r}")
+
+    def _use_default(self) -> None:
+        identity = self.identity
+        first = self._registry.claim_name(identity.name, identity)
+        if not identity.has_same_objects(first):
+            self._suffix = f"#{secrets.token_hex(8)}"
+            self._registry.warn_once(
+                f"{identity.name} was decorated again with different captured objects, so its results "
+                "are not shared with, or invalidated by, other instances and processes; pass a key "
+                "template, or define __cache_key__() on the captured objects"
+            )
+        elif identity.digest != first.digest:
+            self._suffix = f"#{identity.digest}"
+        self.prefix = f"{identity.name}("
+        self.build = self._default_key
+
+    def _default_key(self, /, *args: Any, **kwargs: Any) -> str:
+        arguments = self.signature.arguments(args, kwargs).items()
+        fields = ",".join([f"{name}={encode_argument(value)}" for name, value in arguments])
+        return f"{self.prefix}{fields}){self._suffix}"
+
+    def _use_template(self, function: Callable[..., Any], text: str) -> None:
+        identity = self.identity
+        template = self.build = KeyTemplate(function, text)
+        if not text or (not template.fields and set(self.parameters) - {"self", "cls"}):
+            raise Refused(
+                f"the key template {text!r} names no parameter of {identity.name}, so all calls "
+                "would share one result"
+            )
+        first = self._owner = self._registry.claim_name(tuple(template.literals), identity)
+        if first.name != identity.name and first.location != identity.location:
+            raise Refused(
+                f"{identity.name} and {first.name} would share their results, because both have "
+                f'keys like {text!r}; give each template its own prefix, as in "price:{{id}}"'
+            )
+        self.parameters, self.prefix = template.fields, template.literals[0]
+        # An encoded argument never contains these separators.
+        self._pattern = "[^:/|; ]*".join(map(re.escape, template.literals))
+
+    def _use_function(self, key_function: KeyOf) -> None:
+        call = with_all_arguments(self.signature, key_function)
+        self.build = lambda *args, **kwargs: validate.key("key", call(*args, **kwargs))
+
+    def may_use(self, key: str) -> bool:
+        """Return false, and warn once, if ``key`` holds the results of a different function."""
+        if not self._explicit:
+            return True
+        identity, owner = self.identity, self._owner
+        if _same_function(owner, identity):
+            owner = self._registry.claim_key(key, identity)
+            if _same_function(owner, identity):
+                return True
+        self._registry.warn_once(
+            f"{identity.name} is not cached, because its keys collide with those of a different "
+            f"{owner.name}; add the function's name and the values it captures to its key"
+        )
+        return False
+
+    def aliases(self, key: str) -> set[str]:
+        """Return the keys under which any process may have stored the call that has ``key`` here."""
+        if self._explicit or not (self._suffix or self.identity.origin):
+            return {key}
+        base = key.removesuffix(self._suffix)
+        return {key, base, f"{base}#{self.identity.digest}"}
+
+    def matches(self, key: str) -> bool:
+        """Return whether this function could have produced a key that starts with ``prefix``."""
+        # The cache replaces the end of a long key with a hash.
+        return len(key) > _MAX_MATCHED_LENGTH or bool(re.fullmatch(self._pattern, key, re.DOTALL))
+
+
+def _same_function(left: FunctionIdentity, right: FunctionIdentity) -> bool:
+    return left is right or (left.location, left.digest) == (right.location, right.digest)
+
+
+def with_all_arguments(signature: CallSignature, callback: Callable[..., R]) -> Callable[..., R]:
+    """Wrap a key or tags function so that it receives every argument, including defaults.
+
+    Raises:
+        Refused: The callback does not accept the cached function's arguments.
+    """
+    parameters = signature.parameters.values()
+    positional = [p for p in parameters if p.kind <= p.POSITIONAL_OR_KEYWORD]
+    keywords = {p.name: p for p in parameters if p.kind is p.KEYWORD_ONLY}
+    try:
+        inspect.signature(callback).bind(*positional, **keywords)
+    except ValueError:
+        pass  # Some builtins have no signature.
+    except TypeError as error:
+        raise Refused(
+            f"a key or tags function receives all arguments of {signature.name}"
+            f"{signature.signature}, but {callback!r} does not take them: {error}; add *_ to ignore "
+            "the rest"
+        ) from None
+
+    def call(*args: Any, **kwargs: Any) -> R:
+        if not kwargs and len(args) == signature.arity:
+            return callback(*args)
+        bound = signature.bind(args, kwargs)
+        return callback(*bound.args, **bound.kwargs)
+
+    return call
