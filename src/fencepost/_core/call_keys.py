@@ -26,7 +26,7 @@ from fencepost.errors import Refused
 
 _NEEDS_ESCAPE: Final = re.compile(r"[^A-Za-z0-9_.]")
 _SEPARATORS: Final = ":/|,;= "
-_UNORDERED_EQUALITY: Final = (
+_UNORDERED_EQUALITY: Final[tuple[object, ...]] = (
     dict.__eq__,
     Mapping.__eq__,
     collections.Counter.__eq__,

@@ -49,7 +49,7 @@ def differences(original: Any, copy: Any) -> list[tuple[Any, Any]]:
 
 def _compare(left: Any, right: Any, found: list[tuple[Any, Any]]) -> None:
     kind: Any = type(left)
-    if kind is not type(right):
+    if type(left) is not type(right):
         equal = False
     elif kind in _SCALARS:
         equal = left == right
@@ -63,7 +63,7 @@ def _compare(left: Any, right: Any, found: list[tuple[Any, Any]]) -> None:
             for pair in zip(_members(left), _members(right), strict=True):
                 _compare(*pair, found)
     elif isinstance(left, datetime.datetime | datetime.time):
-        equal = (left, left.tzinfo, left.fold) == (right, right.tzinfo, right.fold)
+        equal = repr(left) == repr(right)  # Unlike ==, this compares the time zone.
     elif isinstance(left, float | decimal.Decimal):
         equal = str(left) == str(right)  # This treats NaN as equal to itself.
     else:

@@ -14,7 +14,7 @@ import hashlib
 import inspect
 import os
 import types
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from fencepost._core.call_keys import encode_argument, function_name
@@ -73,7 +73,7 @@ class FunctionIdentity:
             fingerprint, _, written = _analyze(code)
             self._code.append(fingerprint)
             for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-                value: object = cell  # A variable that is unset or reassigned is not a constant.
+                value = cell  # A variable that is unset or reassigned is not a constant.
                 if name not in written:
                     with contextlib.suppress(ValueError):
                         value = cell.cell_contents
@@ -113,7 +113,9 @@ class FunctionIdentity:
 
 
 def _is_immutable(value: object) -> bool:
-    return isinstance(value, Hashable) or hasattr(type(value), "__cache_key__")
+    return getattr(type(value), "__hash__", None) is not None or hasattr(
+        type(value), "__cache_key__"
+    )
 
 
 @functools.lru_cache(maxsize=1024)

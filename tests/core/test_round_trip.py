@@ -1,0 +1,137 @@
+"""A value comes back equal in value and type, or the codec warns or raises."""
+
+import contextlib
+import datetime as dt
+import logging
+import threading
+from dataclasses import make_dataclass
+from decimal import Decimal
+from typing import Any
+
+import msgspec
+import pydantic
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from fencepost import Refused
+from fencepost._core.codec import Codec, Undecodable
+from support.values import (
+    EXAMPLES,
+    NOON,
+    Account,
+    Point,
+    Point3,
+    describe,
+    standard_values,
+)
+
+
+def annotated(annotation, origin=b"", **settings):
+    return Codec(**settings).for_function("f", annotation, origin)
+
+
+@pytest.mark.parametrize("settings", [{}, {"format": "json"}, {"zstd_above": 1}], ids=str)
+@pytest.mark.parametrize(("annotation", "value"), EXAMPLES)
+def test_annotated_value_reaches_another_reader_unchanged(annotation, value, settings, caplog):
+    letter, data, first = annotated(annotation, **settings).prepare(value)
+    second = annotated(annotation).decode(letter, data)
+    assert describe(first) == describe(second) == describe(value)
+    assert not caplog.records
+
+
+@given(standard_values, st.sampled_from([int, dict, list[str], object, dict[str, Any], Point]))
+def test_inaccurate_annotation_does_not_change_the_value(value, annotation):
+    codec = annotated(annotation)
+    assert describe(codec.decode(*codec.encode(value))) == describe(value)
+
+
+@pytest.mark.parametrize("value", [NOON, Account(balance=3, banned=True, user_id=7)])
+def test_explicit_type_keeps_what_plain_msgpack_loses(value):
+    codec = Codec(type(value))
+    assert describe(codec.as_read(value)) == describe(value)
+    assert describe(codec.decode_plain(codec._encode(value))) != describe(value)
+
+
+@pytest.mark.parametrize(
+    ("declared", "value", "expected"),
+    [
+        (Point, {"x": 1}, Point(1)),
+        (float, 1, 1.0),
+        (list[int], (1,), [1]),
+        (Point, Point3(1), Point(1)),
+    ],
+)
+def test_explicit_type_converts_compatible_values(declared, value, expected):
+    assert describe(Codec(declared).as_read(value)) == describe(expected)
+
+
+@pytest.mark.parametrize(
+    ("declared", "value"), [(int, "1"), (Point, [1]), (Account, {"balance": "x"})]
+)
+def test_explicit_type_rejects_other_values(declared, value):
+    with pytest.raises(Refused):
+        Codec(declared).encode(value)
+
+
+def test_ordinary_values_keep_the_released_format():
+    assert annotated(list[Point]).encode([Point(1)]) == ("m", msgspec.msgpack.encode([Point(1)]))
+
+
+@pytest.mark.parametrize("value", [Decimal(1), (1,), {1}, Point(1), dt.date(2026, 1, 1)])
+def test_untyped_value_that_changes_type_warns_once(value, caplog):
+    codec = Codec()
+    codec.encode({"plain": [1, 2.0, None]})
+    assert not caplog.records
+    codec.encode([value])
+    codec.encode([value])
+    (record,) = caplog.records
+    assert record.levelno == logging.WARNING
+    assert type(value).__name__ in record.message
+    assert "type=" in record.message
+
+
+def test_untyped_datetime_keeps_its_offset():
+    assert Codec().as_read({"at": NOON})["at"].utcoffset() == NOON.utcoffset()
+
+
+def test_field_that_cannot_be_kept_is_an_error():
+    class Job(pydantic.BaseModel):
+        lock: Any = pydantic.Field(None, exclude=True)
+
+    with pytest.raises(Refused):
+        Codec(Job).encode(Job(lock=threading.Lock()))
+
+
+def test_reader_with_a_newer_class_validates_the_stored_fields():
+    old = make_dataclass("Event", [("at", dt.datetime)])
+    stored = Codec(old).encode(old(NOON))
+    new = make_dataclass("Event", [("at", dt.datetime), ("seats", int, 5)])
+    assert describe(Codec(new).decode(*stored)) == describe(new(NOON, 5))
+    assert Codec().decode(*stored) == {"at": NOON}
+    with pytest.raises(Undecodable):
+        Codec(make_dataclass("Event", [("at", int)])).decode(*stored)
+
+
+def test_stored_data_cannot_build_an_undeclared_class():
+    codec = annotated(object)
+    schema, _ = msgspec.msgpack.decode(codec.encode((1,))[1])
+    node = ["instance", "Point", None, ["dict", "x", 1]]
+    with pytest.raises(Undecodable):
+        codec.decode("x", msgspec.msgpack.encode([schema, node]))
+
+
+@given(st.sampled_from(EXAMPLES), st.data())
+def test_corrupt_value_decodes_or_raises_undecodable(example, data):
+    codec = annotated(example[0], origin=b"0" * 16)
+    letter, packed = codec.encode(example[1])
+    position = data.draw(st.integers(0, len(packed)))
+    with contextlib.suppress(Undecodable):
+        codec.decode(
+            letter, packed[:position] + data.draw(st.binary(max_size=2)) + packed[position + 1 :]
+        )
+    assert describe(codec.decode(letter, packed)) == describe(example[1])
+
+
+def test_codecs_with_equal_settings_are_equal():
+    assert len({Codec(str), Codec(str), Codec(int), Codec(str, format="json")}) == 3
