@@ -11,8 +11,8 @@ from fencepost._core.port import Port
 from fencepost.errors import FencepostError, ServerError
 from fencepost.journal.scripts import Opened
 from fencepost.likes.protocol import state as protocol
-from fencepost.likes.protocol.state import Put, Shard, ShardEpoch, put_alone
-from fencepost.likes.scripts import Acked, Dirty, Done, Filled, Gone, SetAnswer, Token
+from fencepost.likes.protocol.state import SendChange, Shard, ShardEpoch, send_change
+from fencepost.likes.scripts import Acked, Dirty, Done, Filled, Gone, SetReply, Token
 from fencepost.likes.store import Snapshot
 from fencepost.testing import Cell, Move, Scenario, SimPort, View, delete, failover, flush_all, tick
 from fencepost.testing.models.likes import ItemRow, ModelLikes
@@ -49,7 +49,7 @@ def foreign_key(**options: Any) -> Scenario:
     return scenario
 
 
-def clicks_again(w: LikesWorld, put: Put = put_alone) -> Callable[[SimPort], Any]:
+def clicks_again(w: LikesWorld, put: SendChange = send_change) -> Callable[[SimPort], Any]:
     """What heals a lost list of what is due: user 1 clicks once more, which changes nothing."""
 
     async def heal(io: SimPort) -> Any:
@@ -74,8 +74,8 @@ def due_time_lost_for_several(**options: Any) -> Scenario:
 
     async def put(
         io: Port, shard: Shard, known: ShardEpoch, item: str, who: str, want: str
-    ) -> SetAnswer:
-        (answer,) = await protocol.put_together(io, shard, known, item, [(who, want)])
+    ) -> SetReply:
+        (answer,) = await protocol.send_changes(io, shard, known, item, [(who, want)])
         return answer
 
     scenario = w.scenario({"x": delete(w.keys.due)}, s=w.sets((1, 1, UNLIKE), (1, 1, LIKE)))

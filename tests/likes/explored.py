@@ -14,8 +14,7 @@ from typing import Any, NamedTuple
 from fencepost._core.keys import field_of, like_shard
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.likes.options import LikeOptions
-from fencepost.likes.protocol import audit, durable
-from fencepost.likes.protocol import lifecycle as lives
+from fencepost.likes.protocol import audit, durable, lifecycle
 from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.state import Shard, ShardEpoch
 from fencepost.likes.scripts import SCRIPTS, Done, Same, Scripts
@@ -179,7 +178,7 @@ class LikesWorld:
                     if looks:
                         who = str(wanted[0][0])
                         await protocol.status(io, self.shard, self.known, str(item), who)
-                    answers = await protocol.put_together(
+                    answers = await protocol.send_changes(
                         io, self.shard, self.known or ShardEpoch("", ""), str(item), changes
                     )
                 except (OutcomeUnknown, Unavailable):
@@ -192,7 +191,7 @@ class LikesWorld:
                 first = [answer]
 
                 def put(io: Any, *change: Any, first: list[Any] = first) -> Any:
-                    return said(first.pop()) if first else protocol.put_alone(io, *change)
+                    return said(first.pop()) if first else protocol.send_change(io, *change)
 
                 result, _ = await protocol.set_like(
                     io, self.shard, self.known, str(item), str(user), liked, put
@@ -296,7 +295,7 @@ class LikesWorld:
             self.truth.state = truth
 
         async def work(io: SimPort) -> bool:
-            async def join(one: durable.Wanted) -> durable.Verdict:
+            async def join(one: durable.ChangeRequest) -> durable.ChangeResult:
                 verdicts, _, _ = await durable.commit_group(io, self.shard, self.known, [one])
                 return verdicts[0]
 
@@ -348,7 +347,7 @@ class LikesWorld:
             await io.call(begun)
             for left in reversed(range(tries)):
                 try:
-                    await lives.forget_item(io, self.shard, self.known, str(item), delete)
+                    await lifecycle.forget_item(io, self.shard, self.known, str(item), delete)
                 except (OutcomeUnknown, Unavailable):
                     if not left:
                         raise
@@ -389,7 +388,7 @@ class LikesWorld:
             await io.call(insert)
             for left in reversed(range(tries)):
                 try:
-                    await lives.invalidate(io, self.shard, str(item))
+                    await lifecycle.invalidate(io, self.shard, str(item))
                 except (OutcomeUnknown, Unavailable):
                     if not left:
                         raise

@@ -47,7 +47,7 @@ def rows(table: str, text: str | None = None) -> dict[str, Row]:
 
 
 def write(table: str, found: Mapping[str, Row]) -> None:
-    """Put rows into the page: these are new, the others stay as they were run before."""
+    """SendChange rows into the page: these are new, the others stay as they were run before."""
     with PAGE.open("r+", encoding="utf-8") as page:
         fcntl.flock(page, fcntl.LOCK_EX)  # several workers of one run may come at once
         text = page.read()

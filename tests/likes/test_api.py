@@ -105,7 +105,7 @@ class Face:
     def count_requests(self) -> list[int]:
         """From now on: [single requests, batches]."""
         counts = [0, 0]
-        port = getattr(self.likes, "_asking", self.likes._io)
+        port = getattr(self.likes, "_request_io", self.likes._io)
         run, all_ = port._run, port._all
 
         def counting_run(call: Any) -> Any:

@@ -13,7 +13,7 @@ from fencepost import Client
 from fencepost._core.keys import field_of
 from fencepost.errors import Refused
 from fencepost.likes import LikeOptions, SqlLikes
-from fencepost.likes.protocol import lifecycle as lives
+from fencepost.likes.protocol import lifecycle
 from fencepost.likes.protocol.audit import Difference, audit_item
 from fencepost.likes.store import Id, Inspected, ShardId
 from support.worlds.likes import (
@@ -131,7 +131,7 @@ def test_an_item_that_is_deleted_between_the_readings_is_no_difference(
     if pending:
         lab.like(item, "u2")
     play = lab.run("a.inspect", a=auditor(lab, item))
-    lab.do(lambda io: lives.forget_item(io, lab.shard, lab.known, str(item), None))
+    lab.do(lambda io: lifecycle.forget_item(io, lab.shard, lab.known, str(item), None))
     play.run("a.*")
     assert play.result("a") == []
 

@@ -37,9 +37,9 @@ from fencepost.likes.protocol import durable
 from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.durable import (
     DONE,
-    Fate,
-    Verdict,
-    Wanted,
+    ChangeRequest,
+    ChangeResult,
+    Outcome,
     commit_group,
     set_all,
     set_committed,
@@ -69,7 +69,7 @@ def committed(lab: Lab, item: int, user: str, liked: bool) -> Actor:
     """One caller, whose group is itself."""
 
     async def actor(io: Port) -> Any:
-        async def join(wanted: Wanted) -> Verdict:
+        async def join(wanted: ChangeRequest) -> ChangeResult:
             verdicts, _, _ = await commit_group(io, lab.shard, lab.known, [wanted])
             return verdicts[0]
 
@@ -111,16 +111,16 @@ def test_who_only_slows_down_costs_no_reading(lab: Lab) -> None:
     lab.like(item, "v")
 
     def group(sure: bool) -> Actor:
-        wanted = [Wanted(str(item), user, True, sure) for user in ("u", "v")[: 2 - sure]]
+        wanted = [ChangeRequest(str(item), user, True, sure) for user in ("u", "v")[: 2 - sure]]
         return lambda io: commit_group(io, lab.shard, lab.known, wanted)
 
     play = lab.play(sure=group(True), hasty=group(False))
     play.run("sure.set hasty.set_many")
-    assert play.result("hasty")[0][0].fate is Fate.APPLIED
+    assert play.result("hasty")[0][0].outcome is Outcome.APPLIED
     play.run("sure.claim sure.commit sure.ack")  # of v's like, which was claimed with it
     assert play.waits_at("sure") == "snapshot"
     play.run("sure.snapshot")
-    assert play.result("sure")[0][0].fate is Fate.DONE
+    assert play.result("sure")[0][0].outcome is Outcome.DONE
 
 
 def test_answered_at_once_it_would_be_in_the_cache_alone(lab: Lab) -> None:
@@ -129,7 +129,7 @@ def test_answered_at_once_it_would_be_in_the_cache_alone(lab: Lab) -> None:
     lab.like(item, "u")
 
     def hasty(io: Port) -> Any:
-        async def join(wanted: Wanted) -> Verdict:
+        async def join(wanted: ChangeRequest) -> ChangeResult:
             (applied,), _, _ = await set_all(
                 io, lab.shard, lab.known, [dataclasses.replace(wanted, sure=False)]
             )
@@ -170,7 +170,7 @@ def test_gone_from_the_journal_is_unknown_if_the_row_says_otherwise(lab: Lab) ->
 def test_gone_taken_for_done_would_be_a_like_that_is_nowhere(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(durable, "judge", lambda shard, one, version, flush: DONE)
+    monkeypatch.setattr(durable, "classify", lambda shard, one, version, flush: DONE)
     item = warm(lab)
     play = lab.play(a=committed(lab, item, "u", True))
     play.run("a.set")
@@ -273,11 +273,11 @@ def test_a_script_that_the_server_does_not_know_yet_is_not_taken_for_a_loss(lab:
     """It is sent again, behind the claim that went out with it."""
     item = warm(lab)
     lab.like(item, "v")
-    wanted = [Wanted(str(item), user, True) for user in ("u1", "u2")]
+    wanted = [ChangeRequest(str(item), user, True) for user in ("u1", "u2")]
     lab.command("SCRIPT", "FLUSH")
     lab.do(lambda io: protocol.flush_items(io, lab.shard, lab.known, ["404"]))  # the claim it knows
     verdicts, _, _ = lab.do(lambda io: commit_group(io, lab.shard, lab.known, wanted))
-    assert [one.fate for one in verdicts] == [Fate.DONE] * 2
+    assert [one.outcome for one in verdicts] == [Outcome.DONE] * 2
     assert lab.rows(item) == {"u1", "u2", "v"}
 
 
@@ -317,13 +317,13 @@ def test_who_is_refused_is_not_answered_before_the_cache_forgets(lab: Lab) -> No
     refuse_nobody(lab)
     item = warm(lab)
     told: list[list[Any]] = []
-    wanted = [Wanted(str(item), user, True) for user in ("nobody", "u")]
+    wanted = [ChangeRequest(str(item), user, True) for user in ("nobody", "u")]
     verdicts, _, _ = lab.do(
         lambda io: commit_group(
             io, lab.shard, lab.known, wanted, lambda said: told.append([*map(bool, said)])
         )
     )
-    assert [one.fate for one in verdicts] == [Fate.REFUSED, Fate.DONE]
+    assert [one.outcome for one in verdicts] == [Outcome.REFUSED, Outcome.DONE]
     assert told == [[False, True]]
 
 
@@ -339,9 +339,9 @@ def test_a_long_journal_is_worked_off_until_the_change_is_in(make_lab: LabMaker)
 def test_more_items_than_a_transaction_holds(make_lab: LabMaker) -> None:
     lab = make_lab(batch_items=2)
     items = [warm(lab) for _ in range(5)]
-    wanted = [Wanted(str(item), "u", True) for item in items]
+    wanted = [ChangeRequest(str(item), "u", True) for item in items]
     verdicts, report, _ = lab.do(lambda io: commit_group(io, lab.shard, lab.known, wanted))
-    assert ([one.fate for one in verdicts], report.changed) == ([Fate.DONE] * 5, 5)
+    assert ([one.outcome for one in verdicts], report.changed) == ([Outcome.DONE] * 5, 5)
 
 
 # -- committed, by both faces
@@ -407,7 +407,7 @@ async def test_callers_share_transactions_one_at_a_time(
 
 def waiting_in(likes: Any) -> int:
     """How many callers wait for the next group."""
-    return sum(len(loop.queue) for loop in likes._groups_of[0]._loops.values())
+    return sum(len(loop.queue) for loop in likes._commit_groups[0]._loops.values())
 
 
 def test_threads_share_transactions_one_at_a_time(
@@ -427,7 +427,7 @@ def test_threads_share_transactions_one_at_a_time(
             first = pool.submit(caller, "first")
             assert store.begun.wait(30)
             others = [pool.submit(caller, f"u{number}") for number in range(15)]
-            group = likes._groups_of[0]
+            group = likes._commit_groups[0]
             while len(group._queue) < 15:
                 assert not first.done()
             store.go.set()
@@ -817,9 +817,9 @@ async def test_likes_that_wait_for_their_turn_are_not_applied(
 def test_a_group_is_applied_with_one_call_an_item(lab: Lab) -> None:
     """And one user's two wishes keep their order; who is not known here is told apart."""
     items = [warm(lab), warm(lab), lab.item(), 404]
-    wanted = [Wanted(str(items[0]), f"u{n}", True) for n in range(300)]
-    wanted += [Wanted(str(items[1]), "u", True), Wanted(str(items[1]), "u", False)]
-    wanted += [Wanted(str(item), "u", True) for item in items[2:]]
+    wanted = [ChangeRequest(str(items[0]), f"u{n}", True) for n in range(300)]
+    wanted += [ChangeRequest(str(items[1]), "u", True), ChangeRequest(str(items[1]), "u", False)]
+    wanted += [ChangeRequest(str(item), "u", True) for item in items[2:]]
     calls: list[int] = []
     port = lab.port
 
@@ -834,7 +834,7 @@ def test_a_group_is_applied_with_one_call_an_item(lab: Lab) -> None:
     said, _, _ = run_sync(set_all(Counting(), lab.shard, lab.known, wanted))  # type: ignore[arg-type]
     assert calls == [6]  # in one write; 300 users of an item are two calls, the last claims
     assert [one.result.count for one in said if one.result] == [*range(1, 301), 1, 0]
-    assert [one.fate for one in said[-2:]] == [Fate.COLD, Fate.COLD]
+    assert [one.outcome for one in said[-2:]] == [Outcome.COLD, Outcome.COLD]
 
 
 async def test_an_item_that_fails_fails_for_its_own_callers_alone(

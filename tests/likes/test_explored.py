@@ -18,9 +18,9 @@ from fencepost._core.keys import field_of
 from fencepost.likes.protocol import durable
 from fencepost.likes.protocol import flush as flushing
 from fencepost.likes.protocol import state as protocol
-from fencepost.likes.protocol.durable import DONE, Wanted, judge
+from fencepost.likes.protocol.durable import DONE, ChangeRequest, classify
 from fencepost.likes.protocol.flush import Flush
-from fencepost.likes.protocol.state import what_to_fill
+from fencepost.likes.protocol.state import fill_arguments
 from fencepost.likes.scripts import HEADER_FIELD
 from fencepost.testing import PlayError, ScratchServer, explore, replay
 from likes import proof
@@ -111,19 +111,19 @@ def test_a_schedule_of_the_page_replays(mutant: Mutant, scratch: ScratchServer) 
 # -- what a commit may not assume
 
 
-def _assumes_absent_is_committed(shard: Any, one: Wanted, version: str, flush: Flush) -> Any:
-    verdict = judge(shard, one, version, flush)
+def _assumes_absent_is_committed(shard: Any, one: ChangeRequest, version: str, flush: Flush) -> Any:
+    verdict = classify(shard, one, version, flush)
     absent = field_of(one.user) not in dict(flush.journals[one.item].entries)
     return DONE if verdict is not None and absent else verdict
 
 
-def _takes_any_entry_for_ours(shard: Any, one: Wanted, version: str, flush: Flush) -> Any:
+def _takes_any_entry_for_ours(shard: Any, one: ChangeRequest, version: str, flush: Flush) -> Any:
     there = field_of(one.user) in dict(flush.journals[one.item].entries)
-    return DONE if there and not flush.done.orphans else judge(shard, one, version, flush)
+    return DONE if there and not flush.done.orphans else classify(shard, one, version, flush)
 
 
-def _overlooks_what_was_refused(shard: Any, one: Wanted, version: str, flush: Flush) -> Any:
-    return judge(shard, one, version, replace(flush, done=replace(flush.done, poison=())))
+def _overlooks_what_was_refused(shard: Any, one: ChangeRequest, version: str, flush: Flush) -> Any:
+    return classify(shard, one, version, replace(flush, done=replace(flush.done, poison=())))
 
 
 @pytest.mark.parametrize(
@@ -138,7 +138,7 @@ def _overlooks_what_was_refused(shard: Any, one: Wanted, version: str, flush: Fl
 def test_a_commit_that_is_only_assumed_is_missed(
     wrong: Callable[..., Any], name: str, scratch: ScratchServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(durable, "judge", wrong)
+    monkeypatch.setattr(durable, "classify", wrong)
     finding = explore(SCENARIOS[name](), server=scratch, limit=100_000).finding
     assert finding is not None
     assert "is in SQL" in finding.message
@@ -161,9 +161,9 @@ def test_a_load_of_one_pair_that_claims_to_know_all_is_missed(
     scratch: ScratchServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def claims(store: Any, snapshot: Any, token_field: str, user: str | None) -> Any:
-        return what_to_fill(store, snapshot, HEADER_FIELD, user)
+        return fill_arguments(store, snapshot, HEADER_FIELD, user)
 
-    monkeypatch.setattr(protocol, "what_to_fill", claims)
+    monkeypatch.setattr(protocol, "fill_arguments", claims)
     finding = explore(SCENARIOS["pair_of_nobody"](full=False), server=scratch).finding
     assert finding is not None
     assert "is full and lacks" in finding.message

@@ -8,7 +8,7 @@ import pytest
 
 from fencepost import AsyncClient
 from fencepost.likes import LikeOptions, SqlLikes
-from fencepost.likes.stats import FLUSH_BUCKETS, Figures
+from fencepost.likes.stats import FLUSH_BUCKETS, LikeCounters
 from fencepost.observe import DirtyDrain, Event, Flushed, FlushRefused, Hook
 from support.worlds.likes import NEVER, TABLES, add_item, open_database
 
@@ -105,7 +105,7 @@ async def test_differences_of_audits_are_counted(likes: AsyncLikes, engine: Engi
 
 
 def test_a_flush_is_in_every_bucket_that_it_fits() -> None:
-    figures = Figures(Hook())
+    figures = LikeCounters(Hook())
     hook = figures.hook()
     assert hook.listener is not None
     for seconds in (0.0005, 0.001, 0.3, 60.0):

@@ -10,7 +10,7 @@ from sqlalchemy import insert
 from fencepost import Client
 from fencepost.errors import Refused
 from fencepost.likes import LikeOptions, SqlLikes
-from fencepost.likes.protocol import lifecycle as lives
+from fencepost.likes.protocol import lifecycle
 from fencepost.likes.sql import poison as sql_poison
 from likes.test_protocol import dirty_item, play_every_order
 from support.worlds.likes import (
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 def leaving(lab: Lab, user: str = "u1") -> Actor:
-    return lambda io: lives.forget_user(io, [lab.shard], [lab.known], user)
+    return lambda io: lifecycle.forget_user(io, [lab.shard], [lab.known], user)
 
 
 def leaves_beside_a_flusher(lab: Lab, leave: Actor) -> int:
@@ -52,9 +52,9 @@ def test_control_rows_before_the_journal(lab: Lab) -> None:
 
     async def leave(io: Any) -> None:
         rows = (await io.call(lab.store.liked_by, "u1", 10, None)).rows
-        owed = await lives.owed_by(io, lab.shard, "u1")
+        owed = await lifecycle.pending_items(io, lab.shard, "u1")
         for item in {*owed, *(str(row.id) for row in rows)}:
-            await lives.forget_pair(io, lab.shard, lab.known, item, "u1")
+            await lifecycle.forget_pair(io, lab.shard, lab.known, item, "u1")
 
     with goes_wrong():
         leaves_beside_a_flusher(lab, leave)

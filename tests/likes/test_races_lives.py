@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import delete, update
 
 from fencepost.errors import OutcomeUnknown, UnknownItem
-from fencepost.likes.protocol import lifecycle as lives
+from fencepost.likes.protocol import lifecycle
 from fencepost.likes.protocol.state import LikeStatus, set_like, status
 from likes.common_design import CommonDesign
 from likes.schedules import r41, r42, warmed
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 def forget(lab: Lab, item: int) -> Actor:
-    return lambda io: lives.forget_item(io, lab.shard, lab.known, str(item), None)
+    return lambda io: lifecycle.forget_item(io, lab.shard, lab.known, str(item), None)
 
 
 def item_deleted(lab: Lab) -> None:
@@ -111,7 +111,7 @@ def test_r40_outside_writer(lab: Lab) -> None:
     """Rows were written past fencepost: ``invalidate`` drops what is cached and keeps what is owed,
     so the next reader sees both."""
     item = writes_past_us(lab)
-    lab.do(lambda io: lives.invalidate(io, lab.shard, str(item)))
+    lab.do(lambda io: lifecycle.invalidate(io, lab.shard, str(item)))
     assert len(lab.journal(item)) == 1
     lab.holds(item, {"u2"}, {"u1"})
     assert drifted(lab.engine) == []
@@ -124,7 +124,7 @@ def test_r40_a_load_from_before_the_write_fills_nothing(lab: Lab) -> None:
     with lab.engine.begin() as connection:
         connection.execute(delete(likes_table).where(likes_table.c.user_id == "u1"))
         connection.execute(update(activities).values(like_count=0))
-    lab.do(lambda io: lives.invalidate(io, lab.shard, str(item)))
+    lab.do(lambda io: lifecycle.invalidate(io, lab.shard, str(item)))
     play.run("a.fill a.*")
     assert play.result("a") == LikeStatus(False, 0)
     lab.holds(item, set(), {"u1"})

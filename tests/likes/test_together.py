@@ -11,8 +11,8 @@ import pytest
 from fencepost import AsyncClient
 from fencepost.errors import OutcomeUnknown, UnknownItem
 from fencepost.likes import LikeOptions, SqlLikes
-from fencepost.likes.batching import MOST
-from fencepost.likes.protocol.state import put_alone
+from fencepost.likes.batching import MAX_CHANGES_PER_CALL
+from fencepost.likes.protocol.state import send_change
 from support.worlds.likes import NEVER, TABLES, add_item, open_database, rows_of
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ async def likes(server_url: str, namespace: str, engine: Engine) -> AsyncIterato
 
 def calls_of(likes: AsyncLikes, lost: str = "") -> Counter[str]:
     """From now on: calls by verb; the replies of one verb are ``lost``."""
-    port, counts = likes._asking, Counter[str]()
+    port, counts = likes._request_io, Counter[str]()
     run = port._run
 
     async def counting(call: Any) -> Any:
@@ -72,7 +72,7 @@ async def test_a_crowd_needs_two_calls_and_each_gets_its_own_count(likes: AsyncL
 async def test_without_it_a_crowd_needs_a_call_each(
     likes: AsyncLikes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(likes._together, "put", put_alone)
+    monkeypatch.setattr(likes._together, "put", send_change)
     counts = calls_of(likes)
     await asyncio.gather(*(likes.like(1, f"u{n}") for n in range(50)))
     assert counts == {"set": 50}
@@ -163,6 +163,8 @@ async def test_who_is_cancelled_takes_nobody_along(likes: AsyncLikes) -> None:
 
 async def test_a_large_crowd_goes_in_parts(likes: AsyncLikes) -> None:
     counts = calls_of(likes)
-    results = await asyncio.gather(*(likes.like(1, f"u{n}") for n in range(2 * MOST + 1)))
-    assert [one.count for one in results] == list(range(2, 2 * MOST + 3))
+    results = await asyncio.gather(
+        *(likes.like(1, f"u{n}") for n in range(2 * MAX_CHANGES_PER_CALL + 1))
+    )
+    assert [one.count for one in results] == list(range(2, 2 * MAX_CHANGES_PER_CALL + 3))
     assert counts == {"set": 1, "set_many": 2}

@@ -17,8 +17,8 @@ from fencepost.journal.flusher import FlushStats, drain_all, log_unflushed
 from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.base import AuditReport, Backlog, Durability, ItemT, LikesBase
 from fencepost.likes.options import LikeOptions
-from fencepost.likes.protocol import lifecycle as lives
-from fencepost.likes.protocol.durable import Verdict, Wanted
+from fencepost.likes.protocol import lifecycle
+from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult
 from fencepost.likes.protocol.lists import Page
 from fencepost.likes.protocol.state import FlushReport, LikeResult, LikeStatus
 from fencepost.likes.store import Id, LikeStore, Poisoned
@@ -80,13 +80,13 @@ class AsyncLikes(LikesBase):
     ) -> None:
         super().__init__(client, name, store=store, options=options)
         self._io, self._client = client.port, client
-        self._asking = _Asking(client.port, self.options.load_limit)
-        self._groups_of = [
+        self._request_io = _Asking(client.port, self.options.load_limit)
+        self._commit_groups = [
             AsyncGroupCommit(partial(self._commit_group, self._io, number), _GROUP_MAX, _PATIENCE)
             for number in range(self.options.shards)
         ]
         self._openings = [
-            AsyncGroupCommit(partial(self._open_group, self._asking, number), _GROUP_MAX)
+            AsyncGroupCommit(partial(self._open_group, self._request_io, number), _GROUP_MAX)
             for number in range(self.options.shards)
         ]
         self._lookups: AsyncGroupCommit[str, bool] = AsyncGroupCommit(
@@ -115,7 +115,7 @@ class AsyncLikes(LikesBase):
             Refused, ConfigMismatch: It can't work; the message says what to change.
             Unavailable: Server or database can't be reached.
         """
-        await self._check(self._asking)
+        await self._check(self._request_io)
 
     async def set(
         self,
@@ -149,18 +149,18 @@ class AsyncLikes(LikesBase):
             Overloaded: Nothing was applied: the server is out of memory, the shard kept changing, or
                 too much waits for SQL already.
         """
-        return await self._set(self._asking, item, user, liked, durability, self._together.put)
+        return await self._set(self._request_io, item, user, liked, durability, self._together.put)
 
     async def like(self, item: Id, user: Id, *, durability: Durability = "behind") -> LikeResult:
         """``set(item, user, liked=True)``."""
-        return await self._set(self._asking, item, user, True, durability, self._together.put)
+        return await self._set(self._request_io, item, user, True, durability, self._together.put)
 
     async def unlike(self, item: Id, user: Id, *, durability: Durability = "behind") -> LikeResult:
         """``set(item, user, liked=False)``."""
-        return await self._set(self._asking, item, user, False, durability, self._together.put)
+        return await self._set(self._request_io, item, user, False, durability, self._together.put)
 
-    def _in_sql(self, number: int, verdicts: Sequence[Verdict | None]) -> None:
-        self._groups_of[number].answer(verdicts)
+    def _in_sql(self, number: int, verdicts: Sequence[ChangeResult | None]) -> None:
+        self._commit_groups[number].answer(verdicts)
 
     def _reopened(self, number: int) -> None:
         task = self._io.spawn(self._report(self._io, number))
@@ -175,8 +175,8 @@ class AsyncLikes(LikesBase):
         key = self._shards[number].keys.barrier
         await self._client.barrier(self._copies, key).confirm(server, key)
 
-    def _joined(self, number: int, wanted: Wanted) -> Awaitable[Verdict]:
-        return self._groups_of[number].join(wanted, self.options.commit_wait)
+    def _joined(self, number: int, wanted: ChangeRequest) -> Awaitable[ChangeResult]:
+        return self._commit_groups[number].join(wanted, self.options.commit_wait)
 
     async def poison(self, limit: int = 100) -> list[Poisoned]:
         """Changes that the database refuses, set aside with its words, the newest first.
@@ -198,7 +198,7 @@ class AsyncLikes(LikesBase):
             UnknownItem: There is no such item.
             Refused, Unavailable, OutcomeUnknown, Overloaded: As for ``set``; no like was changed.
         """
-        return await self._status(self._asking, item, user)
+        return await self._status(self._request_io, item, user)
 
     async def status_many(
         self, items: Iterable[ItemT], user: Id | None = None
@@ -207,7 +207,7 @@ class AsyncLikes(LikesBase):
 
         Items that do not exist are left out.
         """
-        return await self._status_many(self._asking, items, user)
+        return await self._status_many(self._request_io, items, user)
 
     async def likers(self, item: Id, limit: int = 50, after: str | None = None) -> Page[Id]:
         """Who likes an item, the newest first.
@@ -229,7 +229,7 @@ class AsyncLikes(LikesBase):
             Refused: The limit or the cursor is wrong.
             Unavailable: The database or the server can't be reached.
         """
-        return await self._likers(self._asking, item, limit, after)
+        return await self._likers(self._request_io, item, limit, after)
 
     async def liked_by(self, user: Id, limit: int = 50, after: str | None = None) -> Page[Id]:
         """What a user likes, the newest first; each is verified, so none is shown that is not liked.
@@ -238,7 +238,7 @@ class AsyncLikes(LikesBase):
         after its flush otherwise. Args, Returns and Raises as for ``likers``; a page may be shorter
         than ``limit`` where likes were just taken back.
         """
-        return await self._liked_by(self._asking, user, limit, after)
+        return await self._liked_by(self._request_io, user, limit, after)
 
     async def invalidate(self, item: Id) -> None:
         """Call this after somebody wrote an item's rows past fencepost: they are read anew.
@@ -246,7 +246,7 @@ class AsyncLikes(LikesBase):
         What is owed to SQL is kept, and flushed before the item is read.
         """
         key, number = self._find(item)
-        await lives.invalidate(self._io, self._shards[number], key)
+        await lifecycle.invalidate(self._io, self._shards[number], key)
 
     async def forget_item(self, item: Id, remove: Callable[[], Any] | None = None) -> None:
         """Delete an item with its likes, and what the database refused of it, so that nothing brings them back.
@@ -349,7 +349,7 @@ class Likes(LikesBase):
     ) -> None:
         super().__init__(client, name, store=store, options=options)
         self._io, self._client = client.port, client
-        self._groups_of = [
+        self._commit_groups = [
             GroupCommit(partial(self._commit_now, number), _GROUP_MAX, _PATIENCE)
             for number in range(self.options.shards)
         ]
@@ -370,7 +370,7 @@ class Likes(LikesBase):
     async def _is_there(self, item: str) -> bool:
         return self._lookups.join(item, self.options.load_limit)
 
-    def _commit_now(self, number: int, wanted: Sequence[Wanted]) -> Sequence[Verdict]:
+    def _commit_now(self, number: int, wanted: Sequence[ChangeRequest]) -> Sequence[ChangeResult]:
         return run_sync(self._commit_group(self._io, number, wanted))
 
     def _reopened(self, number: int) -> None:
@@ -384,8 +384,8 @@ class Likes(LikesBase):
         key = self._shards[number].keys.barrier
         self._client.barrier(self._copies, key).confirm(server, key)
 
-    async def _joined(self, number: int, wanted: Wanted) -> Verdict:
-        return self._groups_of[number].join(wanted, self.options.commit_wait)
+    async def _joined(self, number: int, wanted: ChangeRequest) -> ChangeResult:
+        return self._commit_groups[number].join(wanted, self.options.commit_wait)
 
     def check(self) -> None:
         """See ``AsyncLikes.check``."""
@@ -435,7 +435,7 @@ class Likes(LikesBase):
     def invalidate(self, item: Id) -> None:
         """See ``AsyncLikes.invalidate``."""
         key, number = self._find(item)
-        run_sync(lives.invalidate(self._io, self._shards[number], key))
+        run_sync(lifecycle.invalidate(self._io, self._shards[number], key))
 
     def forget_item(self, item: Id, remove: Callable[[], Any] | None = None) -> None:
         """See ``AsyncLikes.forget_item``."""

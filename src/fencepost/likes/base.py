@@ -23,16 +23,15 @@ from fencepost.journal.background import Work
 from fencepost.journal.backpressure import Backpressure, Level, read_level, score_of
 from fencepost.journal.flusher import FlushStats, flush_forever
 from fencepost.journal.protocol import ShardId, all_dirty, open_now
-from fencepost.likes.batching import MOST, Together
-from fencepost.likes.ledger import Knowledge, Ledger, report_lost
+from fencepost.likes.batching import MAX_CHANGES_PER_CALL, LikeBatcher
+from fencepost.likes.ledger import EpochTable, Ledger, report_lost
 from fencepost.likes.options import LikeOptions
-from fencepost.likes.protocol import audit, durable, lists
-from fencepost.likes.protocol import lifecycle as lives
+from fencepost.likes.protocol import audit, durable, lifecycle, lists
 from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.audit import Difference
-from fencepost.likes.protocol.durable import Fate, Verdict, Wanted
+from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult, Outcome
 from fencepost.likes.protocol.lists import Page
-from fencepost.likes.protocol.shard import Allowance
+from fencepost.likes.protocol.shard import RateLimiter
 from fencepost.likes.protocol.state import (
     FlushReport,
     LikeResult,
@@ -42,7 +41,7 @@ from fencepost.likes.protocol.state import (
     dirty_items,
 )
 from fencepost.likes.scripts import read_version
-from fencepost.likes.stats import Figures
+from fencepost.likes.stats import LikeCounters
 from fencepost.likes.store import Id, LikeStore, Poisoned
 from fencepost.observe import OnceAMinute
 from fencepost.wire.replication import ReplicationRequirement
@@ -98,11 +97,11 @@ class LikesBase(ABC):
         self._namespace = client.namespace
         self._store = store
         count = self.options.shards
-        self._figures = Figures(client.hook)
-        hook = self._figures.hook()
+        self._counters = LikeCounters(client.hook)
+        hook = self._counters.hook()
         # The namespace, too: where two share a database, neither may refuse what the other wrote.
         scope = f"likes:{keys.escape(client.namespace)}:{keys.escape(name)}"
-        unknown, telling = Allowance(self.options.unknown_rate), OnceAMinute()  # of all shards
+        unknown, telling = RateLimiter(self.options.unknown_rate), OnceAMinute()  # of all shards
         self._shards = [
             Shard(
                 name,
@@ -120,13 +119,13 @@ class LikesBase(ABC):
         ]
         self._tap: Sampler | None = client.taps.add(self, f"likes:{keys.escape(name)}")
         self._joins = [partial(self._joined, number) for number in range(count)]
-        self._known = Knowledge(count, self._reopened)
+        self._known = EpochTable(count, self._reopened)
         self._ledger = Ledger(count)
         self._looks_around = False
         self._reports: set[Any] = set()
         self._flushing = FlushStats(FlushReport())
         self._sets = self._changes = self._groups = 0
-        self._together = Together(MOST)
+        self._together = LikeBatcher(MAX_CHANGES_PER_CALL)
         self._pressure = Backpressure(self.options, count)
         self._copies = ReplicationRequirement(
             self.options.replicas, self.options.replicated, self.options.replicated_wait
@@ -202,7 +201,7 @@ class LikesBase(ABC):
             "oldest": self._pressure.oldest,
             "pressure": self._pressure.level.name.lower(),
         }
-        return {**mine, **flat.pop("done"), **flat, **pressure, **self._figures.told()}
+        return {**mine, **flat.pop("done"), **flat, **pressure, **self._counters.told()}
 
     async def _set(
         self,
@@ -211,7 +210,7 @@ class LikesBase(ABC):
         user: Any,
         liked: bool,
         durability: Durability,
-        put: protocol.Put = protocol.put_alone,
+        put: protocol.SendChange = protocol.send_change,
     ) -> LikeResult:
         if not isinstance(liked, bool):
             raise Refused(f"liked is True or False, got {liked!r}")
@@ -232,7 +231,7 @@ class LikesBase(ABC):
             result = None
             if self._pressure.level and self._pressure.level >= Level.JOIN:
                 result, known = await self._slow_down(
-                    io, number, known, Wanted(key, who, liked, False)
+                    io, number, known, ChangeRequest(key, who, liked, False)
                 )
             if result is None:
                 result, known = await protocol.set_like(io, shard, known, key, who, liked, put)
@@ -280,17 +279,17 @@ class LikesBase(ABC):
                 await read_level(io, self._shards, self._pressure)
 
     async def _slow_down(
-        self, io: Port, number: int, known: ShardEpoch | None, wanted: Wanted
+        self, io: Port, number: int, known: ShardEpoch | None, wanted: ChangeRequest
     ) -> tuple[LikeResult | None, ShardEpoch | None]:
         """Under pressure a caller waits for a commit; None where there is none to be had."""
         if io.now() < self._pressure.no_join_before:
             return None, known
         join, shard = self._joins[number], self._shards[number]
         try:
-            verdict, known = await durable.set_together(io, shard, known, wanted, join)
+            verdict, known = await durable.set_in_group(io, shard, known, wanted, join)
         except Overloaded:
-            verdict = Verdict(Fate.UNSURE)
-        if verdict.fate is Fate.UNSURE:
+            verdict = ChangeResult(Outcome.UNKNOWN)
+        if verdict.outcome is Outcome.UNKNOWN:
             self._pressure.no_join_before = io.now() + 1.0
         return verdict.result, known
 
@@ -303,7 +302,7 @@ class LikesBase(ABC):
         """Return when what ``server`` answered for a shard is where it shall be."""
 
     @abstractmethod
-    def _joined(self, number: int, wanted: Wanted) -> Awaitable[Verdict]:
+    def _joined(self, number: int, wanted: ChangeRequest) -> Awaitable[ChangeResult]:
         """Wait for the group commit of a shard."""
 
     async def _flush(self, io: Port, number: int, items: Sequence[str]) -> FlushReport:
@@ -319,8 +318,8 @@ class LikesBase(ABC):
         return partial(flush_forever, io, self._shards, flush, self._flushing, self._pressure)
 
     async def _commit_group(
-        self, io: Port, number: int, wanted: Sequence[Wanted]
-    ) -> Sequence[Verdict]:
+        self, io: Port, number: int, wanted: Sequence[ChangeRequest]
+    ) -> Sequence[ChangeResult]:
         verdicts, report, self._known[number] = await durable.commit_group(
             io, self._shards[number], self._known[number], wanted, partial(self._in_sql, number)
         )
@@ -328,7 +327,7 @@ class LikesBase(ABC):
         self._flushing.done += report
         return verdicts
 
-    def _in_sql(self, number: int, verdicts: Sequence[Verdict | None]) -> None:  # noqa: B027
+    def _in_sql(self, number: int, verdicts: Sequence[ChangeResult | None]) -> None:  # noqa: B027
         """Changes of a group are in SQL; what follows is for the journal, and nobody waits for it."""
 
     async def _poison(self, io: Port, limit: int) -> list[Poisoned]:
@@ -420,13 +419,15 @@ class LikesBase(ABC):
 
     async def _forget_item(self, io: Port, item: Any, remove: Callable[[], Any] | None) -> None:
         key, number = self._find(item)
-        self._known[number] = await lives.forget_item(
+        self._known[number] = await lifecycle.forget_item(
             io, self._shards[number], self._known[number], key, remove
         )
-        await lives.forget_refused(io, self._shards[number], key)
+        await lifecycle.forget_refused(io, self._shards[number], key)
 
     async def _forget_user(self, io: Port, user: Any) -> int:
-        return await lives.forget_user(io, self._shards, self._known, self._store.user_key(user))
+        return await lifecycle.forget_user(
+            io, self._shards, self._known, self._store.user_key(user)
+        )
 
     async def _audit(
         self,
@@ -448,7 +449,7 @@ class LikesBase(ABC):
                     io, self._shards[number], self._known[number], key, repair=repair
                 )
                 found += differences
-                self._figures.differences += len(differences)
+                self._counters.differences += len(differences)
                 seen += 1
                 if progress is not None:
                     progress(seen)

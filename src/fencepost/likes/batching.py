@@ -13,15 +13,15 @@ from typing import Final, NamedTuple
 from fencepost._core.port import Port
 from fencepost._core.tick_batch import TickBatcher
 from fencepost.journal.protocol import ShardEpoch
-from fencepost.likes.protocol.state import Shard, put_alone, put_together
-from fencepost.likes.scripts import SetAnswer
+from fencepost.likes.protocol.state import Shard, send_change, send_changes
+from fencepost.likes.scripts import SetReply
 
-MOST: Final = 256
+MAX_CHANGES_PER_CALL: Final = 256
 """Likes a call: the server does nothing else meanwhile."""
 
 
 class _Like(NamedTuple):
-    """What one caller wants, as ``protocol.put_alone`` takes it."""
+    """What one caller wants, as ``protocol.send_change`` takes it."""
 
     io: Port
     shard: Shard
@@ -31,21 +31,21 @@ class _Like(NamedTuple):
     want: str
 
 
-class Together(TickBatcher[tuple[str, str, str], _Like, SetAnswer]):
+class LikeBatcher(TickBatcher[tuple[str, str, str], _Like, SetReply]):
     """What the callers of one like cache want, by item, and by the shard's epoch and server as they know them."""
 
     def put(
         self, io: Port, shard: Shard, known: ShardEpoch, item: str, who: str, want: str
-    ) -> Awaitable[SetAnswer]:
-        """See ``protocol.Put``."""
+    ) -> Awaitable[SetReply]:
+        """See ``protocol.SendChange``."""
         place = (item, known.epoch, known.server)
         return self.ask(place, _Like(io, shard, known, item, who, want))
 
-    def alone(self, of: tuple[str, str, str], one: _Like) -> Awaitable[SetAnswer]:
-        return put_alone(*one)
+    def alone(self, of: tuple[str, str, str], one: _Like) -> Awaitable[SetReply]:
+        return send_change(*one)
 
     def together(
         self, of: tuple[str, str, str], batch: Sequence[_Like]
-    ) -> Awaitable[Sequence[SetAnswer]]:
+    ) -> Awaitable[Sequence[SetReply]]:
         io, shard, known, item, *_ = batch[0]
-        return put_together(io, shard, known, item, [(one.who, one.want) for one in batch])
+        return send_changes(io, shard, known, item, [(one.who, one.want) for one in batch])

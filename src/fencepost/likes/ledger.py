@@ -31,7 +31,7 @@ Told = OrderedDict[tuple[str, str], str]
 """The newest version that was answered, by item and user."""
 
 
-class Knowledge(list[ShardEpoch | None]):
+class EpochTable(list[ShardEpoch | None]):
     """What is known of each shard; tells when one was opened at another epoch than before."""
 
     def __init__(self, shards: int, reopened: Callable[[int], None]) -> None:

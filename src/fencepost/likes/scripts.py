@@ -94,7 +94,7 @@ class Evicted:
     count: int
 
 
-SetAnswer: TypeAlias = Closed | Cold | Same | Done
+SetReply: TypeAlias = Closed | Cold | Same | Done
 
 _ANSWERS: Final[dict[str, Any]] = {
     **journal.ANSWERS,
@@ -150,8 +150,8 @@ class Scripts:
 
     look: Script[Seen]
     open: Script[Opened | Other]
-    set: Script[SetAnswer]
-    set_many: Script[list[SetAnswer]]
+    set: Script[SetReply]
+    set_many: Script[list[SetReply]]
     begin: Script[Closed | Gone | Dirty | Token]
     fill: Script[Closed | Refused | Dirty | Gone | Filled]
     due: Script[Due]

@@ -17,7 +17,7 @@ FLUSH_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
 
 
 @dataclass(slots=True)
-class Figures:
+class LikeCounters:
     """Counters since the process began.
 
     Args:

@@ -29,21 +29,21 @@ from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Refused
 from fencepost.journal.protocol import ShardEpoch, gave_up, open_shard, opened
 from fencepost.journal.scripts import Claimed, Closed
 from fencepost.likes import scripts as s
-from fencepost.likes.batching import MOST
-from fencepost.likes.protocol.flush import Flush, FlushReport, claim_of, flush_batch
+from fencepost.likes.batching import MAX_CHANGES_PER_CALL
+from fencepost.likes.protocol.flush import Flush, FlushReport, claim_call, flush_batch
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.protocol.state import (
     LikeResult,
     load,
-    one_change,
-    several_changes,
+    set_call,
+    set_many_call,
     unknown_item,
 )
 from fencepost.likes.scripts import read_version
 from fencepost.likes.store import Poisoned, Snapshot
 
 
-class Fate(Enum):
+class Outcome(Enum):
     """What became of a change."""
 
     APPLIED = "in the cache, and in the journal if it changed something"
@@ -51,12 +51,12 @@ class Fate(Enum):
     GONE = "there is no such item"
     COLD = "not known here: load, then again"
     REFUSED = "the database refuses it"
-    OTHERWISE = "the row says otherwise: superseded, or lost"
-    UNSURE = "not known"
+    MISMATCH = "the row says otherwise: superseded, or lost"
+    UNKNOWN = "not known"
 
 
 @dataclass(slots=True)
-class Wanted:
+class ChangeRequest:
     """One caller's change; ``sure`` if it must be in SQL even where it changes nothing.
 
     ``told`` is what the cache said, for a caller who does not wait for the end of the group.
@@ -70,29 +70,29 @@ class Wanted:
 
 
 @dataclass(slots=True)
-class Verdict:
+class ChangeResult:
     """What a caller is told, and why; ``result`` is what the cache said, where it was asked.
 
     ``error`` is how the call for its item failed: it is raised, and tells nothing of other items.
     """
 
-    fate: Fate
+    outcome: Outcome
     why: str = ""
     result: LikeResult | None = None
     error: Exception | None = None
 
 
 # Read once a like: members of an Enum are slow to reach.
-_APPLIED: Final = Fate.APPLIED
-_DONE: Final = Fate.DONE
-DONE: Final = Verdict(_DONE)
-COLD: Final = Verdict(Fate.COLD)
-Join = Callable[[Wanted], Awaitable[Verdict]]
+_APPLIED: Final = Outcome.APPLIED
+_DONE: Final = Outcome.DONE
+DONE: Final = ChangeResult(_DONE)
+COLD: Final = ChangeResult(Outcome.COLD)
+Join = Callable[[ChangeRequest], Awaitable[ChangeResult]]
 
 
-async def set_together(
-    io: Port, shard: Shard, known: ShardEpoch | None, wanted: Wanted, join: Join
-) -> tuple[Verdict, ShardEpoch | None]:
+async def set_in_group(
+    io: Port, shard: Shard, known: ShardEpoch | None, wanted: ChangeRequest, join: Join
+) -> tuple[ChangeResult, ShardEpoch | None]:
     """Like or unlike with others who wait; ``join`` waits for what became of it.
 
     Raises:
@@ -108,14 +108,14 @@ async def set_together(
                 f"others keep the database busy, this like was {late}. Nothing was applied, try again"
             ) from None
         except TimeoutError as late:
-            return Verdict(Fate.UNSURE, str(late), wanted.told), known
-        if verdict.fate is _DONE:
+            return ChangeResult(Outcome.UNKNOWN, str(late), wanted.told), known
+        if verdict.outcome is _DONE:
             return verdict, known
         if verdict.error is not None:
             raise copy_error(verdict.error)
-        if verdict.fate is Fate.GONE:
+        if verdict.outcome is Outcome.GONE:
             raise unknown_item(wanted.item)
-        if verdict.fate is not Fate.COLD:
+        if verdict.outcome is not Outcome.COLD:
             return verdict, known
         # Alone: nobody else of the group waits for this reading.
         known = known or await opened(io, shard)
@@ -132,18 +132,18 @@ async def set_committed(
         UnknownItem: There is no such item.
         Refused: The database refuses this one; it was set aside, and nothing is liked.
         OutcomeUnknown: It may be applied here, and whether it is in SQL is not known.
-        Overloaded: See ``set_together``; nothing was applied by it.
+        Overloaded: See ``set_in_group``; nothing was applied by it.
     """
-    wanted = Wanted(item, user, liked)
+    wanted = ChangeRequest(item, user, liked)
     for _ in range(3):
-        verdict, known = await set_together(io, shard, known, wanted, join)
+        verdict, known = await set_in_group(io, shard, known, wanted, join)
         result = verdict.result
-        if verdict.fate is _DONE and result is not None:
+        if verdict.outcome is _DONE and result is not None:
             return result, known
-        match verdict.fate:
-            case Fate.REFUSED:
+        match verdict.outcome:
+            case Outcome.REFUSED:
                 raise Refused(f"the database refuses this like, it was set aside: {verdict.why}")
-            case Fate.OTHERWISE if result is not None and not result.version:
+            case Outcome.MISMATCH if result is not None and not result.version:
                 # Somebody wrote past us: the cache said that it was so already, and SQL does not.
                 await io.run(
                     shard.scripts.invalidate((shard.keys.header(item), shard.keys.tokens(item)))
@@ -152,13 +152,13 @@ async def set_committed(
                 break
     applied = "applied in the cache" if verdict.result else "perhaps applied in the cache"
     raise OutcomeUnknown(
-        f"{applied}, not confirmed by SQL; repeating it is harmless. Reason: {verdict.why or verdict.fate.value}"
+        f"{applied}, not confirmed by SQL; repeating it is harmless. Reason: {verdict.why or verdict.outcome.value}"
     )
 
 
 async def set_all(
-    io: Port, shard: Shard, known: ShardEpoch | None, wanted: Sequence[Wanted]
-) -> tuple[list[Verdict], Claimed | None, ShardEpoch | None]:
+    io: Port, shard: Shard, known: ShardEpoch | None, wanted: Sequence[ChangeRequest]
+) -> tuple[list[ChangeResult], Claimed | None, ShardEpoch | None]:
     """Set in the cache and in the journal what some callers want, and claim it: all in one write.
 
     Returns:
@@ -170,9 +170,9 @@ async def set_all(
     for n, one in enumerate(wanted):
         of_item.setdefault(one.item, []).append(n)
     parts = [
-        (item, some[start : start + MOST])
+        (item, some[start : start + MAX_CHANGES_PER_CALL])
         for item, some in of_item.items()
-        for start in range(0, len(some), MOST)
+        for start in range(0, len(some), MAX_CHANGES_PER_CALL)
     ]
     verdicts = [COLD] * len(wanted)
     waits, items = any(one.sure for one in wanted), claimable(shard, wanted)
@@ -188,7 +188,7 @@ async def set_all(
             continue
         calls: list[Call[Any]] = [_change(shard, known, wanted, *part) for part in parts]
         if waits:  # behind the changes, so that it reads them
-            calls.append(claim_of(shard, known, items))
+            calls.append(claim_call(shard, known, items))
         answers: list[Any] = await io.all(calls, return_exceptions=True)
         read = answers.pop() if waits else None
         claimed = read if isinstance(read, Claimed) else None
@@ -207,7 +207,7 @@ async def set_all(
                 if kind is s.Done or kind is s.Same:
                     changed = kind is s.Done
                     result = LikeResult(wanted[n].liked, answer.count, changed, answer.version)
-                    verdicts[n] = Verdict(_APPLIED, result=result)
+                    verdicts[n] = ChangeResult(_APPLIED, result=result)
                     wanted[n].told = result
         if not closed:
             return verdicts, claimed, known
@@ -217,32 +217,32 @@ async def set_all(
     return verdicts, claimed, known
 
 
-def claimable(shard: Shard, wanted: Sequence[Wanted]) -> list[str]:
+def claimable(shard: Shard, wanted: Sequence[ChangeRequest]) -> list[str]:
     """The items that callers want something of, as many as a transaction may hold."""
     return list(dict.fromkeys([one.item for one in wanted]))[: shard.options.batch_items]
 
 
-def _fail(verdicts: list[Verdict], some: Sequence[int], error: Exception) -> None:
+def _fail(verdicts: list[ChangeResult], some: Sequence[int], error: Exception) -> None:
     for n in some:
-        verdicts[n] = Verdict(Fate.UNSURE, str(error), error=error)
+        verdicts[n] = ChangeResult(Outcome.UNKNOWN, str(error), error=error)
 
 
 def _change(
-    shard: Shard, known: ShardEpoch, wanted: Sequence[Wanted], item: str, some: Sequence[int]
+    shard: Shard, known: ShardEpoch, wanted: Sequence[ChangeRequest], item: str, some: Sequence[int]
 ) -> Call[Any]:
     changes = [(field_of(wanted[n].user), "1" if wanted[n].liked else "0") for n in some]
     if len(changes) == 1:
-        return one_change(shard, known, item, *changes[0])
-    return several_changes(shard, known, item, changes)
+        return set_call(shard, known, item, *changes[0])
+    return set_many_call(shard, known, item, changes)
 
 
 async def commit_group(
     io: Port,
     shard: Shard,
     known: ShardEpoch | None,
-    wanted: Sequence[Wanted],
-    committed: Callable[[Sequence[Verdict | None]], None] = lambda _: None,
-) -> tuple[list[Verdict], FlushReport, ShardEpoch | None]:
+    wanted: Sequence[ChangeRequest],
+    committed: Callable[[Sequence[ChangeResult | None]], None] = lambda _: None,
+) -> tuple[list[ChangeResult], FlushReport, ShardEpoch | None]:
     """Apply and commit what a group of callers wants, in as few transactions as can hold it.
 
     Args:
@@ -273,9 +273,9 @@ async def commit_group(
         asked = [*waiting.items()]
         waiting.clear()
         for n, result in asked:
-            said = judge(shard, wanted[n], result.version, flush)
-            if isinstance(said, Verdict):
-                verdicts[n] = Verdict(said.fate, said.why, result)
+            said = classify(shard, wanted[n], result.version, flush)
+            if isinstance(said, ChangeResult):
+                verdicts[n] = ChangeResult(said.outcome, said.why, result)
             elif said is _READ or (said is _ABSENT and claimed is None):
                 to_read[n] = result
             else:
@@ -283,7 +283,7 @@ async def commit_group(
                 # that the server does not know yet is sent again, behind the others.
                 waiting[n] = result
         # Who is refused waits on: the cache has yet to forget what SQL did not take.
-        committed([one if one.fate is _DONE else None for one in verdicts])
+        committed([one if one.outcome is _DONE else None for one in verdicts])
 
     why = "many older changes wait for SQL before it"
     # What was claimed is brought into SQL, whoever wrote it: its flush was put off by the claim.
@@ -302,12 +302,12 @@ async def commit_group(
         report += flush.report
         items, claimed = [], None
     for n, result in waiting.items():
-        verdicts[n] = Verdict(Fate.UNSURE, why, result)
+        verdicts[n] = ChangeResult(Outcome.UNKNOWN, why, result)
     for n, result in sorted(to_read.items()):
         if not wanted[n].sure:
             continue
         said = await read_row(io, shard, wanted[n], result.version)
-        verdicts[n] = Verdict(said.fate, said.why, result)
+        verdicts[n] = ChangeResult(said.outcome, said.why, result)
     return verdicts, report, known
 
 
@@ -335,32 +335,32 @@ _READ: Final = _Next.READ
 _LATER: Final = _Next.LATER
 
 
-def judge(shard: Shard, one: Wanted, version: str, flush: Flush) -> Verdict | _Next:
+def classify(shard: Shard, one: ChangeRequest, version: str, flush: Flush) -> ChangeResult | _Next:
     """What a committed batch says of one caller's change, which was given this version."""
     if one.item not in flush.journals:
         return _LATER
     store, done, journal = shard.store, flush.done, flush.journals[one.item]
     entry = flush.versions[one.item].get(field_of(one.user))
     if done.orphans and one.item in map(store.item_key, done.orphans):
-        return Verdict(Fate.GONE)
+        return ChangeResult(Outcome.GONE)
     if entry is None:
         return _ABSENT if journal.whole else _LATER
     if entry != version and read_version(entry)[1] < read_version(version)[1]:
         return _ABSENT  # of an older time: ours was lost
     for poison in done.poison:
         if store.item_key(poison.item) == one.item and store.user_key(poison.user) == one.user:
-            return Verdict(Fate.REFUSED if poison.kept else Fate.UNSURE, poison.reason)
+            return ChangeResult(Outcome.REFUSED if poison.kept else Outcome.UNKNOWN, poison.reason)
     return _READ if done.skipped else DONE
 
 
-async def read_row(io: Port, shard: Shard, one: Wanted, version: str) -> Verdict:
+async def read_row(io: Port, shard: Shard, one: ChangeRequest, version: str) -> ChangeResult:
     """What SQL says of a change that the journal does not hold."""
     store = shard.store
     item, user = store.item_id(one.item), store.user_id(one.user)
     try:
         found: Snapshot = await io.call(store.snapshot, shard.place, item, user, 0)
         if found.count is None:
-            return Verdict(Fate.GONE)
+            return ChangeResult(Outcome.GONE)
         if found.liked == one.liked:
             return DONE
         # Another flush may have met it first, and set it aside.
@@ -368,7 +368,7 @@ async def read_row(io: Port, shard: Shard, one: Wanted, version: str) -> Verdict
             await io.call(store.poison, shard.place, 1, (item, user)) if version else ()
         )
     except FencepostError as error:
-        return Verdict(Fate.UNSURE, str(error))
+        return ChangeResult(Outcome.UNKNOWN, str(error))
     if aside and aside[0].version >= read_version(version)[1]:
-        return Verdict(Fate.REFUSED, aside[0].reason)
-    return Verdict(Fate.OTHERWISE)
+        return ChangeResult(Outcome.REFUSED, aside[0].reason)
+    return ChangeResult(Outcome.MISMATCH)

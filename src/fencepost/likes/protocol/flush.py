@@ -95,7 +95,7 @@ async def flush_batch(
         known: What is known of it.
         items: Which items.
         committed: Called when they are in SQL, before they leave the journal.
-        claimed: What ``claim_of`` answered, where it was asked already.
+        claimed: What ``claim_call`` answered, where it was asked already.
     """
     for _ in range(shard.options.rounds):
         if known is None:
@@ -104,7 +104,7 @@ async def flush_batch(
         started = io.now()
         if claimed is None:
             try:
-                claimed = await io.run(claim_of(shard, known, items))
+                claimed = await io.run(claim_call(shard, known, items))
             except OtherServer:
                 known = None
                 continue
@@ -156,7 +156,7 @@ async def flush_batch(
             )
             for item, ack in zip(handled, acks, strict=True):
                 if isinstance(ack, s.Acked):
-                    await evict_over(io, shard, item, ack.fields)
+                    await evict_excess(io, shard, item, ack.fields)
         except OtherServer:
             known = None  # committed all the same; the next flush finds it done
         if shard.hook.listener is not None:
@@ -175,7 +175,7 @@ async def flush_batch(
     raise gave_up(shard, "a flush")
 
 
-def claim_of(shard: Shard, known: ShardEpoch, items: Sequence[str]) -> Call[Closed | Claimed]:
+def claim_call(shard: Shard, known: ShardEpoch, items: Sequence[str]) -> Call[Closed | Claimed]:
     """The call that claims some items."""
     return claiming(
         shard,
@@ -282,7 +282,7 @@ async def flush_due(
     return report, 0.0 if len(due.items) == shard.options.batch_items else wait, known
 
 
-async def evict_over(io: Port, shard: Shard, item: str, fields: int) -> None:
+async def evict_excess(io: Port, shard: Shard, item: str, fields: int) -> None:
     """Keep an item's memory bounded: drop some clean states if it holds too many."""
     if fields <= shard.options.pairs_max:
         return

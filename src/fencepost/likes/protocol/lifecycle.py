@@ -39,7 +39,9 @@ async def invalidate(io: Port, shard: Shard, item: str) -> None:
     await io.run(shard.scripts.invalidate((shard.keys.header(item), shard.keys.tokens(item))))
 
 
-async def entomb(io: Port, shard: Shard, known: ShardEpoch | None, item: str) -> ShardEpoch:
+async def write_tombstone(
+    io: Port, shard: Shard, known: ShardEpoch | None, item: str
+) -> ShardEpoch:
     """Write an item's tombstone, and drop its journal."""
     keys = shard.keys
     for _ in range(shard.options.rounds):
@@ -79,13 +81,13 @@ async def forget_item(
         Unavailable, Overloaded: Nothing was applied.
         OutcomeUnknown: It is begun.
     """
-    known = await entomb(io, shard, known, item)
+    known = await write_tombstone(io, shard, known, item)
     try:
         if remove is None:
             await io.call(shard.store.remove_item, shard.place, shard.store.item_id(item))
         else:
             await io.call(remove)
-        return await entomb(io, shard, known, item)
+        return await write_tombstone(io, shard, known, item)
     except (Unavailable, Overloaded) as error:  # of its own step: the first one is done
         raise OutcomeUnknown(
             f"item {item!r} is half deleted: its likes that waited for SQL are dropped, its rows may still be there, "
@@ -169,7 +171,7 @@ async def forget_user(
 
     for number, shard in enumerate(shards):
         # Before the rows are read: what is flushed between the two is then one of them.
-        for item in await owed_by(io, shard, user):
+        for item in await pending_items(io, shard, user):
             await leave(number, item)
     while True:
         rows = (await io.call(store.liked_by, store.user_id(user), _ROWS, after)).rows
@@ -189,7 +191,7 @@ async def forget_user(
     return removed
 
 
-async def owed_by(io: Port, shard: Shard, user: str) -> list[str]:
+async def pending_items(io: Port, shard: Shard, user: str) -> list[str]:
     """Items of a shard for which the user has a change that is not in SQL yet."""
     items, found = await all_dirty(io, shard), []
     for start in range(0, len(items), 1000):

@@ -15,7 +15,7 @@ from fencepost.observe import Hook, OnceAMinute
 
 
 @dataclass(slots=True)
-class Allowance:
+class RateLimiter:
     """How many of something are allowed a second, a second's worth at once.
 
     It is the generic cell rate algorithm (ITU-T I.371): one time says how much is taken.
@@ -57,8 +57,8 @@ class Shard:
     options: LikeOptions
     hook: Hook = field(default_factory=Hook, compare=False, repr=False)
     scripts: s.Scripts = field(default=s.SCRIPTS, compare=False, repr=False)
-    unknown: Allowance = field(
-        default_factory=lambda: Allowance(math.inf), compare=False, repr=False
+    unknown: RateLimiter = field(
+        default_factory=lambda: RateLimiter(math.inf), compare=False, repr=False
     )
     is_there: Callable[[str], Awaitable[bool]] = field(default=_all_are, compare=False, repr=False)
     telling: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)

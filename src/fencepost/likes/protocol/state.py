@@ -49,7 +49,7 @@ from fencepost.likes.options import milliseconds
 from fencepost.likes.protocol.flush import (
     Flush,
     FlushReport,
-    evict_over,
+    evict_excess,
     flush_batch,
     flush_due,
     flush_items,
@@ -87,17 +87,15 @@ def unknown_item(item: str) -> UnknownItem:
 # -- like, unlike
 
 
-class Put(Protocol):
+class SendChange(Protocol):
     """Asks the server for one change: the user's field, and '1' or '0'."""
 
     def __call__(
         self, io: Port, shard: Shard, known: ShardEpoch, item: str, who: str, want: str, /
-    ) -> Awaitable[s.SetAnswer]: ...
+    ) -> Awaitable[s.SetReply]: ...
 
 
-def one_change(
-    shard: Shard, known: ShardEpoch, item: str, who: str, want: str
-) -> Call[s.SetAnswer]:
+def set_call(shard: Shard, known: ShardEpoch, item: str, who: str, want: str) -> Call[s.SetReply]:
     """The call that makes one change."""
     keys, delay_ms = shard.keys, milliseconds(shard.options.flush_delay)
     return shard.scripts.set(
@@ -107,9 +105,9 @@ def one_change(
     )
 
 
-def several_changes(
+def set_many_call(
     shard: Shard, known: ShardEpoch, item: str, changes: Sequence[tuple[str, str]]
-) -> Call[list[s.SetAnswer]]:
+) -> Call[list[s.SetReply]]:
     """The call that makes several changes of one item, in order; one answer may be for all."""
     keys, delay_ms = shard.keys, milliseconds(shard.options.flush_delay)
     return shard.scripts.set_many(
@@ -119,18 +117,18 @@ def several_changes(
     )
 
 
-def put_alone(
+def send_change(
     io: Port, shard: Shard, known: ShardEpoch, item: str, who: str, want: str
-) -> Awaitable[s.SetAnswer]:
+) -> Awaitable[s.SetReply]:
     """One change, one call."""
-    return io.run(one_change(shard, known, item, who, want))
+    return io.run(set_call(shard, known, item, who, want))
 
 
-async def put_together(
+async def send_changes(
     io: Port, shard: Shard, known: ShardEpoch, item: str, changes: Sequence[tuple[str, str]]
-) -> list[s.SetAnswer]:
+) -> list[s.SetReply]:
     """Several changes of one item, in order, in one call; the answers are those that each would get alone."""
-    answers = await io.run(several_changes(shard, known, item, changes))
+    answers = await io.run(set_many_call(shard, known, item, changes))
     return answers if len(answers) == len(changes) else answers * len(changes)
 
 
@@ -141,7 +139,7 @@ async def set_like(
     item: str,
     user: str,
     liked: bool,
-    put: Put = put_alone,
+    put: SendChange = send_change,
 ) -> tuple[LikeResult, ShardEpoch]:
     """Like or unlike; absolute, so that a repeated call changes nothing more.
 
@@ -282,7 +280,7 @@ async def load(
     )
     if alone and snapshot.count is not None:
         shard.unknown.give_back()
-    count, full, states = what_to_fill(shard.store, snapshot, begun.field, user)
+    count, full, states = fill_arguments(shard.store, snapshot, begun.field, user)
     try:
         filled = await io.run(
             shard.scripts.fill(
@@ -313,7 +311,7 @@ async def load(
         case s.Dirty():
             return await drain_dirty(io, shard, known, item)
         case s.Filled(fields):
-            await evict_over(io, shard, item, fields)
+            await evict_excess(io, shard, item, fields)
     return known
 
 
@@ -345,7 +343,7 @@ async def drain_dirty(io: Port, shard: Shard, known: ShardEpoch, item: str) -> S
     return after
 
 
-def what_to_fill(
+def fill_arguments(
     store: LikeStore, snapshot: Snapshot, token_field: str, user: str | None
 ) -> tuple[str, str, list[str]]:
     """Count, full and the known states, as the script takes them."""
@@ -379,3 +377,6 @@ __all__ = [
     "set_like",
     "status",
 ]
+
+
+put_alone = send_change
