@@ -1,13 +1,13 @@
-"""What a like cache asks of its database: small enough to write your own.
+"""The database interface of a like cache. Implement ``LikeStore`` to use your own storage.
 
-Every method is one transaction. A store that is given to the async face may have coroutine
-functions or plain functions (run in threads); the sync face needs plain ones. A method raises
-``Unavailable`` when nothing was applied, ``OutcomeUnknown`` when a COMMIT lost its reply.
+Each method is one transaction. The async API accepts coroutine functions and runs plain functions
+in threads. The sync API needs plain functions. A method raises ``Unavailable`` if nothing was
+applied, and ``OutcomeUnknown`` if the reply to COMMIT was lost.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID
@@ -16,18 +16,20 @@ from fencepost.journal.protocol import ShardId
 
 Id = int | str | UUID
 NO_TIME: Final = -62_135_596_800_000_000
-"""The first moment of the year 1: what has no time is the oldest of all."""
+"""The start of year 1 in Unix microseconds. Rows without a timestamp use it, so they sort last."""
+MAX_DEAD_LETTERS: Final = 10_000
+"""The maximum number of rejected changes that a store keeps per like cache."""
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """One consistent reading.
+    """A consistent read of one item.
 
     Args:
-        epoch: The shard's epoch in the same reading.
-        count: How many like the item; None if there is no such item.
-        likers: All who do, where there are few enough; else None.
-        liked: Whether the user asked about does.
+        epoch: The shard's epoch, read in the same transaction.
+        count: The like count, or None if the item does not exist.
+        likers: All users who like the item, or None if there are more than ``full_max``.
+        liked: Whether the requested user likes the item.
     """
 
     epoch: int
@@ -36,8 +38,17 @@ class Snapshot:
     liked: bool
 
 
-class Change(NamedTuple):  # made by the thousand: a third of the cost of a frozen dataclass
-    """One user's newest state of one item, as version (epoch, seq)."""
+class SnapshotRequest(NamedTuple):
+    """The arguments of one ``LikeStore.snapshot`` call."""
+
+    place: ShardId
+    item: Id
+    user: Id | None
+    full_max: int
+
+
+class Change(NamedTuple):  # Created per like, and much cheaper than a frozen dataclass.
+    """A user's latest state for one item. ``version`` is (epoch, sequence number)."""
 
     user: Id
     liked: bool
@@ -46,7 +57,7 @@ class Change(NamedTuple):  # made by the thousand: a third of the cost of a froz
 
 @dataclass(frozen=True, slots=True)
 class ItemBatch:
-    """What a claim read of one item; ``whole`` if that was all of its journal."""
+    """The claimed changes of one item. ``whole`` is True if they are its entire journal."""
 
     item: Id
     whole: bool
@@ -55,17 +66,17 @@ class ItemBatch:
 
 @dataclass(frozen=True, slots=True)
 class Poisoned:
-    """A change that the database refuses, whatever else is in its batch.
+    """A change that the database rejects even when it is applied alone.
 
     Args:
-        item: The item's id.
-        user: The user's id.
-        liked: What the user wanted.
-        version: Its place in the order of changes, (epoch, seq).
-        reason: The database's own words, shortened.
-        kept: It was set aside, in the same transaction; else there was no room for it, and it stays
-            in the journal.
-        at: When, in seconds since 1970.
+        item: The item id.
+        user: The user id.
+        liked: True for a like, False for an unlike.
+        version: The epoch and sequence number of the change.
+        reason: The database's error message, truncated.
+        kept: Whether the change was dead-lettered in the same transaction. If False, the
+            dead-letter table is full and the change stays in the journal.
+        at: The Unix time of the rejection.
     """
 
     item: Id
@@ -79,14 +90,15 @@ class Poisoned:
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """What a commit did.
+    """The result of ``LikeStore.commit``.
 
     Args:
-        refused: '' if it was applied; ``epoch`` or ``fence`` if somebody newer had been there.
-        changed: Rows inserted or deleted.
-        skipped: Changes that the database had already gone past.
-        orphans: Items that do not exist (any more); their changes were dropped.
-        poison: Changes that the database refuses by themselves; set aside where a reason was kept.
+        refused: Empty if the batch was applied. Otherwise ``"epoch"`` or ``"fence"``, naming the
+            value that was out of date.
+        changed: The number of rows inserted or deleted.
+        skipped: The number of changes that were not newer than the item's committed version.
+        orphans: Items that do not exist. Their changes were dropped.
+        poison: Changes that the database rejected.
     """
 
     refused: str = ""
@@ -98,14 +110,15 @@ class Committed:
 
 @dataclass(frozen=True, slots=True)
 class Inspected:
-    """SQL's side of one item, at a fence.
+    """The database's state of one item, as read for an audit.
 
     Args:
-        refused: '' if it could be read; ``epoch`` or ``fence`` if somebody newer had been there.
-        count: The item's own count; None if there is no such item.
-        rows: How many rows it has.
-        liked: Which of the users asked about have a row.
-        version: The item's last whole commit, (epoch, seq).
+        refused: Empty if the item was read. Otherwise ``"epoch"`` or ``"fence"``, naming the value
+            that was out of date.
+        count: The value of the count column, or None if the item does not exist.
+        rows: The number of like rows.
+        liked: The requested users who have a row.
+        version: The latest version in the last commit that held the item's entire journal.
     """
 
     refused: str = ""
@@ -117,95 +130,97 @@ class Inspected:
 
 @dataclass(frozen=True, slots=True)
 class Like:
-    """A row of a list: who (or what), and when in whole microseconds (``NO_TIME`` without a time)."""
+    """A list row: a user or item id, and its time in Unix microseconds or ``NO_TIME``."""
 
     id: Id
     at_us: int
 
 
 Cursor = Like
-"""The last row of a page: the next page begins below it."""
+"""The last row of a page. The next page starts after it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """Some rows of a list, and which of those asked about have a row anywhere in it, of one moment."""
+    """A page of ``rows``. ``there`` holds the ids from ``among`` that have a row on any page."""
 
     rows: Sequence[Like]
     there: Sequence[Id]
 
 
 class Ids(Protocol):
-    """How ids become text and back."""
+    """Converts ids to the strings used in Redis keys, and back."""
 
     def item_key(self, item: Any) -> str:
-        """An item's id as it stands in keys: escaped text (``fencepost._core.keys.bounded``).
+        """Return an item id as an escaped string, as ``fencepost._core.keys.bounded`` does.
 
         Raises:
-            Refused: It can't be an id of this store.
+            Refused: The value is not a valid item id for this store.
         """
         ...
 
     def user_key(self, user: Any) -> str:
-        """A user's id likewise."""
+        """Return a user id as an escaped string, or raise ``Refused`` if it is invalid."""
         ...
 
     def item_id(self, key: str) -> Id:
-        """The inverse of ``item_key``."""
+        """Return the item id that ``item_key`` converted to ``key``."""
         ...
 
     def user_id(self, key: str) -> Id:
-        """The inverse of ``user_key``."""
+        """Return the user id that ``user_key`` converted to ``key``."""
         ...
 
 
 class LikeStore(Ids, Protocol):
-    """The database side of a like cache; ``fencepost.likes.SqlLikes`` is one."""
+    """The database behind a like cache. ``fencepost.likes.SqlLikes`` is an implementation.
+
+    ``LikeStoreExtensions`` lists optional methods for batching and restore detection.
+    """
 
     def epoch(self, place: ShardId) -> int | Awaitable[int]:
-        """The shard's epoch; 0 if it was never opened.
+        """Return the shard's epoch, or 0 if it has never been opened.
 
         Raises:
-            ConfigMismatch: Somebody set this scope up with another number of shards.
+            ConfigMismatch: The like cache was set up with a different number of shards.
         """
         ...
 
     def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool | Awaitable[bool]:
-        """Set the shard's epoch, and its fence to 0, if it still is ``seen``; whether it was."""
+        """If the epoch is still ``seen``, set it, reset the fencing token to 0 and return True."""
         ...
 
     def snapshot(
         self, place: ShardId, item: Id, user: Id | None, full_max: int
     ) -> Snapshot | Awaitable[Snapshot]:
-        """Read epoch, count, the user's row and (up to ``full_max``) all likers in one snapshot.
+        """Read the epoch, the count, the user's row and up to ``full_max`` likers consistently.
 
-        From where ``commit`` writes, never from a replica that may lag behind it: what has left the
-        journal must be seen.
+        Read from the primary. A lagging replica would miss changes that have left the journal.
         """
         ...
 
     def likers(
         self, item: Id, limit: int, after: Cursor | None, among: Sequence[Id] = ()
     ) -> Listed | Awaitable[Listed]:
-        """Who likes an item, the newest first, below a cursor; and who of ``among`` does, in one snapshot."""
+        """List an item's likers, newest first, and look up ``among`` in the same snapshot."""
         ...
 
     def liked_by(
         self, user: Id, limit: int, after: Cursor | None, among: Sequence[Id] = ()
     ) -> Listed | Awaitable[Listed]:
-        """What a user likes, likewise."""
+        """List a user's liked items, newest first, and look up ``among`` in the same snapshot."""
         ...
 
     def existing(self, items: Sequence[Id]) -> Sequence[Id] | Awaitable[Sequence[Id]]:
-        """Which of some items there are."""
+        """Return the given items that exist."""
         ...
 
     def items(self, limit: int, after: Id | None) -> Sequence[Id] | Awaitable[Sequence[Id]]:
-        """Ids of items in their order, above ``after``."""
+        """Return up to ``limit`` item ids greater than ``after``, in ascending order."""
         ...
 
     def sample(self, count: int) -> Sequence[Id] | Awaitable[Sequence[Id]]:
-        """Some items' ids, chosen by chance."""
+        """Return up to ``count`` random item ids."""
         ...
 
     def inspect(
@@ -217,44 +232,78 @@ class LikeStore(Ids, Protocol):
         users: Sequence[Id],
         repair: bool,
     ) -> Inspected | Awaitable[Inspected]:
-        """Read one item under a fence; with ``repair`` set its count to the number of its rows.
+        """Check and advance the fencing token, unless ``fence`` is None, and then read one item.
 
-        Without a fence it is a plain reading.
-
-        What is returned is what was found, before the repair.
+        With ``repair``, also set the item's count to its number of rows. The result describes the
+        state before the repair.
         """
         ...
 
     def remove_item(self, place: ShardId, item: Id) -> int | Awaitable[int]:
-        """Delete an item's likes and its row; how many likes it had."""
+        """Delete an item and its likes. Return the number of likes deleted."""
         ...
 
     def commit(
         self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed | Awaitable[Committed]:
-        """Apply a claimed batch in one transaction, unless a newer fence or epoch stands there.
+        """Apply claimed changes in one transaction, in this order:
 
-        The fence is compared and raised first. Then, a row of each item locked before its likes are
-        read: changes not newer than the item's last whole commit are skipped, rows are inserted or
-        deleted, and the count moves by the rows *really* changed. A change that the database
-        refuses by itself must not stop the others: it is set aside, up to a bound.
+        1. Reject the batch if the stored epoch differs or the stored fencing token is greater.
+           Otherwise store ``fence``.
+        2. Lock each item's row before reading its likes.
+        3. Skip changes that are not newer than the item's last ``whole`` batch.
+        4. Insert and delete rows, and adjust each count by the rows that actually changed.
+
+        A change that the database rejects must not block the others. Dead-letter it instead.
         """
         ...
 
     def poison(
         self, place: ShardId, limit: int, pair: tuple[Id, Id] | None = None
     ) -> Sequence[Poisoned] | Awaitable[Sequence[Poisoned]]:
-        """What was set aside of a like cache (of all its shards), the newest first.
-
-        ``pair`` asks for one item and user.
-        """
+        """Return the dead letters of all shards, newest first, or those of one (item, user)."""
         ...
 
     def forget_poison(
         self, place: ShardId, item: Id | None, user: Id | None
     ) -> Awaitable[None] | None:
-        """Delete what was set aside of an item that was deleted, or of a user who left: one is None."""
+        """Delete the dead letters of an item or of a user. The other argument is None."""
         ...
+
+
+class LikeStoreExtensions(Protocol):
+    """Optional methods of a ``LikeStore``. A store may implement any subset."""
+
+    def snapshot_many(
+        self, requests: Sequence[SnapshotRequest]
+    ) -> Sequence[Snapshot] | Awaitable[Sequence[Snapshot]]:
+        """Return what ``snapshot`` would return for each request, in order."""
+        ...
+
+    def inspect_many(
+        self, place: ShardId, epoch: int, fence: int, users: Mapping[Id, Sequence[Id]], repair: bool
+    ) -> Sequence[Inspected] | Awaitable[Sequence[Inspected]]:
+        """Return what ``inspect`` would return for each item in ``users``, in order."""
+        ...
+
+    def committed_fence(self, place: ShardId) -> int | Awaitable[int]:
+        """Return the shard's stored fencing token. It reveals a database that was restored."""
+        ...
+
+
+def batch_method(store: LikeStore, name: str) -> Callable[..., Any] | None:
+    """Return the ``_many`` variant of a store method, or None if it cannot be used.
+
+    A subclass that overrides ``snapshot`` must not be bypassed by an inherited ``snapshot_many``.
+    """
+    for owner in (store, *type(store).__mro__):
+        members = getattr(owner, "__dict__", ())
+        if f"{name}_many" in members:
+            method: Callable[..., Any] = getattr(store, f"{name}_many")
+            return method
+        if name in members:
+            break
+    return None
 
 
 # Names from release 0.1.0.

@@ -32,26 +32,29 @@ def page(
         limit: Rows at most.
         after: The last row of the page before.
     """
-    query = select(what, literal(None) if at is None else at).where(where).limit(limit)
+    rows: list[Like] = []
+    if at is not None and not (at.nullable and after is not None and after.at_us == NO_TIME):
+        # Rows without a time are read separately: an ordinary index cannot serve NULLS LAST.
+        timed = select(what, at).where(where, at.is_not(None)).order_by(at.desc(), what.desc())
+        if after is not None:
+            timed = timed.where(_below(what, at, after, texts=connection.dialect.name == "sqlite"))
+        rows = [Like(id_, _micros(time)) for id_, time in connection.execute(timed.limit(limit))]
+        if len(rows) == limit or not at.nullable:
+            return rows
+        after = None
+    untimed = select(what).where(where).order_by(what.desc()).limit(limit - len(rows))
     if at is not None:
-        # Only where it is needed: an index that PostgreSQL was not told of this for can't serve it.
-        query = query.order_by(at.desc().nulls_last() if at.nullable else at.desc())
-    query = query.order_by(what.desc())
+        untimed = untimed.where(at.is_(None))
     if after is not None:
-        sqlite = connection.dialect.name == "sqlite"
-        query = query.where(_below(what, at, after, texts=sqlite))
-    return [Like(one, _micros(moment)) for one, moment in connection.execute(query)]
+        untimed = untimed.where(what < after.id)
+    return rows + [Like(id_, NO_TIME) for id_ in connection.scalars(untimed)]
 
 
 def _below(
-    what: Column[Any], at: Column[Any] | None, cursor: Cursor, *, texts: bool
+    what: Column[Any], at: Column[Any], cursor: Cursor, *, texts: bool
 ) -> ColumnElement[bool]:
-    """What comes after a row; ``texts`` where times are kept, and compared, as text."""
+    """Select the rows after a cursor. ``texts`` is True if times are stored as strings."""
     lower = what < cursor.id
-    if at is None:
-        return lower
-    if at.nullable and cursor.at_us == NO_TIME:
-        return and_(at.is_(None), lower)
     moment = _time(cursor.at_us, at)
     earlier, same = at < moment, at == moment
     if texts and not moment.microsecond:
@@ -59,15 +62,11 @@ def _below(
         short = literal(moment.replace(tzinfo=None).isoformat(" "), String())
         earlier, same = at < short, or_(at == short, same)
     below = or_(earlier, and_(same, lower))
-    if at.nullable:
-        return or_(below, at.is_(None))
     return and_(at <= moment, below)  # says nothing new, but tells an index where to begin
 
 
-def _micros(moment: datetime.datetime | None) -> int:
+def _micros(moment: datetime.datetime) -> int:
     """A time as whole microseconds; what a database gives without a zone is UTC."""
-    if moment is None:
-        return NO_TIME
     return (
         (moment if moment.tzinfo else moment.replace(tzinfo=datetime.UTC)) - _DAWN
     ) // _MICROSECOND

@@ -27,11 +27,11 @@ from sqlalchemy import (
 )
 from sqlalchemy.exc import DBAPIError
 
-from fencepost.likes.store import Change, Id, Ids, ItemBatch, Poisoned
+from fencepost.likes.store import MAX_DEAD_LETTERS, Change, Id, Ids, ItemBatch, Poisoned
 from fencepost.sql import dialects
 from fencepost.sql import fence as fencing
 
-KEPT_MAX: Final = 10_000
+KEPT_MAX: Final = MAX_DEAD_LETTERS
 """Rows a like cache; above it a refused change stays in the journal."""
 
 poisoned = Table(

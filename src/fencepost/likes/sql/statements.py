@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -31,6 +32,7 @@ from fencepost.likes.sql.ids import IdColumn
 from fencepost.likes.sql.lists import page
 from fencepost.likes.sql.postgres import Unnested, versions
 from fencepost.likes.sql.postgres_single import AtOnce, Claim
+from fencepost.likes.sql.sqlite import MIN_VERSION, NotEncodable, SqliteBatches
 from fencepost.likes.sql.tables import columns_of
 from fencepost.likes.store import (
     Change,
@@ -42,11 +44,13 @@ from fencepost.likes.store import (
     Listed,
     Poisoned,
     Snapshot,
+    SnapshotRequest,
 )
 from fencepost.sql import dialects
 from fencepost.sql import fence as fencing
 
 _PAIRS_AT_ONCE: Final = 400  # two parameters a pair; SQLite once allowed 999
+_FEW_USERS: Final = 20
 
 
 class Statements:
@@ -79,6 +83,9 @@ class Statements:
         made += [one.onupdate for one in self._items.c if one is not self._count]
         self._row_by_row = dialect.name != "postgresql" or any(map(_by_python, made))
         self._at_once = None if self._row_by_row else AtOnce(*columns)
+        has_json = getattr(dialect.dbapi, "sqlite_version_info", ()) >= MIN_VERSION
+        self._sqlite = SqliteBatches(*columns) if has_json else None
+        self._python_defaults = any(map(_by_python, made))
 
     # -- ids
 
@@ -148,6 +155,89 @@ class Statements:
         )
         return Snapshot(epoch, count, None, liked)
 
+    def _snapshot_many(
+        self, connection: Connection, requests: Sequence[SnapshotRequest]
+    ) -> list[Snapshot]:
+        """Read epochs, counts, likers and single rows for all requests, one statement for each."""
+        fences = fencing.fences.c
+        scopes = list({_scope(request.place) for request in requests})
+        epochs = dict(_rows(connection, select(fences.scope, fences.epoch), fences.scope, scopes))
+        items = list({request.item for request in requests})
+        counts = dict(_rows(connection, select(self._item, self._counted), self._item, items))
+        limits = {
+            item: full_max
+            for _, item, _, full_max in sorted(requests, key=lambda request: request.full_max)
+            if item in counts and counts[item] <= full_max
+        }
+        likers = self._all_likers(connection, limits)
+        pairs = {(item, user) for _, item, user, _ in requests if user is not None}
+        liked = self._find_likes(connection, list(pairs))
+        snapshots = []
+        for place, item, user, full_max in requests:
+            complete = item in likers and max(counts[item], len(likers[item])) <= full_max
+            snapshots.append(
+                Snapshot(
+                    epochs.get(_scope(place), 0),
+                    counts.get(item),
+                    likers[item] if complete else None,
+                    item in counts and (item, user) in liked,
+                )
+            )
+        return snapshots
+
+    def _all_likers(
+        self, connection: Connection, limits: Mapping[Id, int]
+    ) -> dict[Id, tuple[Id, ...]]:
+        """Return complete lists of likers. An item with more rows than its limit may be omitted."""
+        if not limits:
+            return {}
+        total = sum(limits.values())
+        query = select(self._like_item, self._like_user).limit(total + 1)
+        rows = _rows(connection, query, self._like_item, list(limits))
+        if len(rows) <= total:
+            likers: dict[Id, list[Id]] = {item: [] for item in limits}
+            # The foreign key column may return another Python type than the id column.
+            by_text = {str(item): users for item, users in likers.items()}
+            for item, user in rows:
+                by_text[str(item)].append(user)
+            return {item: tuple(users) for item, users in likers.items()}
+        # A count column is far too low, and the result is truncated. Read each item separately.
+        complete: dict[Id, tuple[Id, ...]] = {}
+        if len(limits) > 1:
+            for item, limit in limits.items():
+                complete |= self._all_likers(connection, {item: limit})
+        return complete
+
+    def _find_likes(
+        self, connection: Connection, pairs: Sequence[tuple[Id, Id]], *, lock: bool = False
+    ) -> set[tuple[Id, Id]]:
+        """Return the (item, user) pairs that have a row, with an index lookup for each."""
+        if pairs and self._sqlite is not None:
+            with contextlib.suppress(NotEncodable):
+                return self._sqlite.find(connection, pairs)
+        users_of: dict[Id, list[Id]] = {}
+        for item, user in pairs:
+            users_of.setdefault(item, []).append(user)
+        query = select(self._like_item, self._like_user)
+        if lock:
+            query = query.with_for_update()
+        rows, scattered = [], []
+        for item, users in users_of.items():
+            # For `(item, user) IN (...)`, SQLite scans the table and PostgreSQL plans each pair.
+            if connection.dialect.name == "sqlite" or len(users) > _FEW_USERS:
+                rows += _rows(
+                    connection, query.where(self._like_item == item), self._like_user, users
+                )
+            else:
+                scattered += [(item, user) for user in users]
+        rows += _rows(connection, query, tuple_(self._like_item, self._like_user), scattered)
+        found = {(str(item), user) for item, user in rows}
+        return {(item, user) for item, user in pairs if (str(item), user) in found}
+
+    def _committed_fence(self, connection: Connection, place: ShardId) -> int:
+        fences = fencing.fences.c
+        return connection.scalar(select(fences.fence).where(fences.scope == _scope(place))) or 0
+
     def _likers(
         self,
         connection: Connection,
@@ -200,30 +290,47 @@ class Statements:
         users: Sequence[Id],
         repair: bool,
     ) -> Inspected:
+        return self._inspect_many(connection, place, epoch, fence, {item: users}, repair)[0]
+
+    def _inspect_many(
+        self,
+        connection: Connection,
+        place: ShardId,
+        epoch: int,
+        fence: int | None,
+        users: Mapping[Id, Sequence[Id]],
+        repair: bool,
+    ) -> list[Inspected]:
         scope = _scope(place)
         if fence is not None and (refused := fencing.advance(connection, scope, epoch, fence)):
-            return Inspected(refused)
-        count = connection.execute(
-            select(self._counted).where(self._item == item).with_for_update()
-        ).scalar()
-        if count is None:
-            return Inspected()
-        of_item = self._like_item == item
-        rows = connection.execute(
-            select(func.count()).select_from(self._likes).where(of_item)
-        ).scalar_one()
-        liked: list[Id] = []
-        for start in range(0, len(users), _PAIRS_AT_ONCE):
-            some = users[start : start + _PAIRS_AT_ONCE]
-            liked += connection.execute(
-                select(self._like_user).where(of_item, self._like_user.in_(some))
-            ).scalars()
-        version = self._versions(connection, scope, [item]).get(item, (0, 0))
-        if repair and rows != count:
-            connection.execute(
-                update(self._items).where(self._item == item).values({self._count: rows})
+            return [Inspected(refused)] * len(users)
+        locked = select(self._item, self._counted).order_by(self._item).with_for_update()
+        counts = dict(_rows(connection, locked, self._item, sorted(users)))
+        grouped = select(self._like_item, func.count()).group_by(self._like_item)
+        totals = _rows(connection, grouped, self._like_item, list(counts))
+        row_counts = {str(item): total for item, total in totals}
+        liked = self._find_likes(
+            connection, [(item, user) for item in counts for user in users[item]]
+        )
+        committed = self._versions(connection, scope, counts)
+        results = {
+            item: Inspected(
+                count=count,
+                rows=row_counts.get(str(item), 0),
+                liked=tuple(user for user in users[item] if (item, user) in liked),
+                version=committed.get(item, (0, 0)),
             )
-        return Inspected("", count, rows, tuple(liked), version)
+            for item, count in counts.items()
+        }
+        wrong = [
+            {"p_item": item, "p_count": result.rows}
+            for item, result in results.items()
+            if result.rows != result.count
+        ]
+        if repair and wrong:
+            of_item = update(self._items).where(self._item == bindparam("p_item"))
+            connection.execute(of_item.values({self._count: bindparam("p_count")}), wrong)
+        return [results.get(item, Inspected()) for item in users]
 
     def _remove_item(self, connection: Connection, place: ShardId, item: Id) -> int:
         # The item's row first, as every flush does: two that wait for each other would be a deadlock.
@@ -300,6 +407,10 @@ class Statements:
         """Lock the rows of items, in order; the last whole commit of each that exists."""
         if connection.dialect.name == "postgresql":
             return self._unnested.lock(connection, scope, items, [*map(self.item_key, items)])
+        if self._sqlite is not None:
+            with contextlib.suppress(NotEncodable):
+                keys = [*map(self.item_key, items)]
+                return self._sqlite.read_versions(connection, scope, items, keys)
         locked = select(self._item).where(self._item.in_(items)).order_by(self._item)
         there = connection.execute(locked).scalars().all()
         found = self._versions(connection, scope, there)
@@ -331,6 +442,9 @@ class Statements:
             return 0
         if not self._row_by_row:
             return self._unnested.apply(connection, fresh, self._times(fresh), newest)
+        if self._sqlite is not None and not self._python_defaults:
+            with contextlib.suppress(NotEncodable):
+                return self._sqlite.apply(connection, fresh, self._times(fresh), newest)
         changed = self._apply_by_looking(connection, fresh)
         self._remember(connection, newest)
         return changed
@@ -343,15 +457,7 @@ class Statements:
         """
         times = self._times(fresh)
         pairs = [(item, one.user) for item, changes in fresh.items() for one in changes]
-        there: set[tuple[Id, Id]] = set()
-        for start in range(0, len(pairs), _PAIRS_AT_ONCE):
-            some = pairs[start : start + _PAIRS_AT_ONCE]
-            found = connection.execute(
-                select(self._like_item, self._like_user)
-                .where(tuple_(self._like_item, self._like_user).in_(some))
-                .with_for_update()
-            )
-            there.update((item, user) for item, user in found)
+        there = self._find_likes(connection, pairs, lock=True)
         added, removed, moved = [], [], []
         for item, changes in fresh.items():
             delta = 0
@@ -416,12 +522,17 @@ _MICROSECOND: Final = datetime.timedelta(microseconds=1)
 
 
 def _among(connection: Connection, query: Any, column: Column[Any], ids: Sequence[Id]) -> list[Id]:
-    """What a query of ids finds among some."""
-    found: list[Id] = []
-    for start in range(0, len(ids), _PAIRS_AT_ONCE):
-        some = ids[start : start + _PAIRS_AT_ONCE]
-        found += connection.execute(query.where(column.in_(some))).scalars()
-    return found
+    """Return the ids that a one-column query finds among ``ids``."""
+    return [row[0] for row in _rows(connection, query, column, ids)]
+
+
+def _rows(connection: Connection, query: Any, column: Any, values: Sequence[Any]) -> list[Any]:
+    """Return the rows of ``query`` whose ``column`` is in ``values``, with bounded IN lists."""
+    rows: list[Any] = []
+    for start in range(0, len(values), _PAIRS_AT_ONCE):
+        chunk = values[start : start + _PAIRS_AT_ONCE]
+        rows += connection.execute(query.where(column.in_(chunk))).all()
+    return rows
 
 
 def _by_python(default: Any) -> bool:

@@ -9,7 +9,7 @@ is too long). Its rows are for people: mend the cause, read them, delete them.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import (
@@ -31,6 +31,7 @@ from fencepost.likes.store import (
     Listed,
     Poisoned,
     Snapshot,
+    SnapshotRequest,
 )
 from fencepost.sql import dialects
 from fencepost.sql import fence as fencing
@@ -93,6 +94,24 @@ class SqlLikes(Statements):
         return transact(
             self.engine, lambda c: self._snapshot(c, place, item, user, full_max), write=False
         )
+
+    def snapshot_many(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
+        """Read several items in one snapshot. Return a result per request, in order."""
+        return transact(self.engine, lambda c: self._snapshot_many(c, requests), write=False)
+
+    def inspect_many(
+        self, place: ShardId, epoch: int, fence: int, users: Mapping[Id, Sequence[Id]], repair: bool
+    ) -> list[Inspected]:
+        """Audit the items in ``users`` under one fencing token, and optionally repair counts."""
+        return transact(
+            self.engine,
+            lambda c: self._inspect_many(c, place, epoch, fence, users, repair),
+            write=True,
+        )
+
+    def committed_fence(self, place: ShardId) -> int:
+        """Return the fencing token that the shard last committed."""
+        return transact(self.engine, lambda c: self._committed_fence(c, place), write=False)
 
     def likers(
         self, item: Id, limit: int, after: Cursor | None, among: Sequence[Id] = ()
@@ -202,6 +221,28 @@ class AsyncSqlLikes(Statements):
     async def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
         return await transact_async(
             self.engine, lambda c: self._snapshot(c, place, item, user, full_max), write=False
+        )
+
+    async def snapshot_many(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
+        """Read several items in one snapshot. Return a result per request, in order."""
+        return await transact_async(
+            self.engine, lambda c: self._snapshot_many(c, requests), write=False
+        )
+
+    async def inspect_many(
+        self, place: ShardId, epoch: int, fence: int, users: Mapping[Id, Sequence[Id]], repair: bool
+    ) -> list[Inspected]:
+        """Audit the items in ``users`` under one fencing token, and optionally repair counts."""
+        return await transact_async(
+            self.engine,
+            lambda c: self._inspect_many(c, place, epoch, fence, users, repair),
+            write=True,
+        )
+
+    async def committed_fence(self, place: ShardId) -> int:
+        """Return the fencing token that the shard last committed."""
+        return await transact_async(
+            self.engine, lambda c: self._committed_fence(c, place), write=False
         )
 
     async def likers(

@@ -1,0 +1,122 @@
+"""No statement of the like store scans a table or sorts a list, and batches equal single calls.
+
+Set PLAN_LIKES=1000000 to check the plans on a larger table.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+
+import pytest
+from sqlalchemy import create_engine, event, select
+
+from fencepost.likes import SqlLikes
+from fencepost.likes.store import Change, ItemBatch, ShardId, SnapshotRequest
+from support.worlds.likes import TABLES, activities, add_item, likes_table, metadata, rows_of
+
+LIKES = int(os.environ.get("PLAN_LIKES", "60000"))
+SHARD = ShardId("likes:plans", 0, 1)
+SCAN = re.compile(r"(SCAN|Seq Scan on) activities|SCAN fencepost|AUTOMATIC|B-TREE FOR ORDER BY")
+
+
+@pytest.fixture(params=["sqlite", "sqlite without JSON", "postgres"])
+def store(request, tmp_path):
+    if request.param == "postgres":
+        engine = create_engine(request.getfixturevalue("postgres_url"))
+    else:
+        engine = create_engine(f"sqlite:///{tmp_path / 'plans.db'}")
+    metadata.create_all(engine)
+    store = SqlLikes(engine, **TABLES)
+    if request.param == "sqlite without JSON":
+        store._sqlite = None
+    store.create_tables()
+    assert store.raise_epoch(SHARD, store.epoch(SHARD), 1)
+    yield store
+    engine.dispose()
+
+
+def populate(engine):
+    """Give item 1 a tenth of the likes, and every other item two."""
+    numbers = f"WITH RECURSIVE s(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s WHERE n < {LIKES})"
+    with engine.begin() as connection:
+        run = connection.exec_driver_sql
+        run(
+            f"INSERT INTO activities_likes {numbers} SELECT "
+            f"CASE WHEN n < {LIKES // 10} THEN 1 ELSE n / 2 END, 'u' || n, CURRENT_TIMESTAMP FROM s"
+        )
+        run("INSERT INTO activities SELECT activity_id, count(*) FROM activities_likes GROUP BY 1")
+        run("CREATE INDEX by_item ON activities_likes (activity_id, liked_at, user_id)")
+        run("CREATE INDEX by_user ON activities_likes (user_id, liked_at, activity_id)")
+        if engine.name == "postgresql":
+            run("ANALYZE")
+
+
+def record_plans(engine):
+    plans = []
+    prefix = "EXPLAIN QUERY PLAN " if engine.name == "sqlite" else "EXPLAIN "
+
+    @event.listens_for(engine, "before_cursor_execute")
+    def explain(connection, cursor, statement, parameters, context, many):
+        if statement.startswith(("SELECT", "INSERT", "UPDATE", "DELETE", "WITH")):
+            cursor.execute(prefix + statement, parameters[0] if many else parameters)
+            plans.append((statement, "\n".join(row[-1] for row in cursor.fetchall())))
+
+    return plans
+
+
+def test_every_statement_uses_an_index(store):
+    populate(store.engine)
+    plans = record_plans(store.engine)
+    small = LIKES // 4
+    for fence in (1, 2):
+        changes = (Change(f"new{fence}", True, (1, fence)), Change(f"u{fence}", False, (1, fence)))
+        batches = [ItemBatch(item, True, changes) for item in (1, small)]
+        assert store.commit(SHARD, 1, fence, batches).changed == 3
+        store._at_once = None  # The second commit uses PostgreSQL's multi-statement path.
+    for item in (1, small):
+        store.snapshot(SHARD, item, "u5", 100)
+    store.snapshot_many([SnapshotRequest(SHARD, item, "u5", 100) for item in (1, small, small + 1)])
+    store.likers(1, 20, store.likers(1, 20, None, ["u5"]).rows[-1])
+    store.liked_by("u5", 20, store.liked_by("u5", 20, None, [1]).rows[-1])
+    store.existing([1, small])
+    store.items(20, small)
+    store.inspect_many(SHARD, 1, 3, {small: ["u5"], small + 1: ["u6"]}, True)
+    store.committed_fence(SHARD)
+    store.forget_poison(SHARD, small, None)
+    store.remove_item(SHARD, small)
+
+    assert len(plans) > 30
+    assert [(statement, plan) for statement, plan in plans if SCAN.search(plan)] == []
+
+
+def test_control_an_unindexed_query_is_reported_as_a_scan(store):
+    plans = record_plans(store.engine)
+    with store.engine.connect() as connection:
+        connection.execute(select(likes_table).where(likes_table.c.liked_at.is_(None)))
+    assert SCAN.search(plans[0][1])
+
+
+@pytest.mark.parametrize("count_is_wrong", [False, True])
+def test_batched_snapshots_equal_single_snapshots(store, count_is_wrong):
+    for item, likers in enumerate((0, 1, 3, 50)):
+        add_item(store.engine, item, *(f"u{n}" for n in range(likers)))
+    if count_is_wrong:
+        with store.engine.begin() as connection:
+            connection.execute(activities.update().values(like_count=0))
+    requests = [
+        SnapshotRequest(SHARD, item, user, full_max)
+        for item in range(5)
+        for user in (None, "u0", "other")
+        for full_max in (3, 0)
+    ]
+    assert store.snapshot_many(requests) == [store.snapshot(*request) for request in requests]
+
+
+@pytest.mark.parametrize("user", ['a"\\b', "007", "[1]", "null", "\U0001fae9", "a\nb", "a\0b"])
+def test_sqlite_stores_user_ids_exactly(engine, user):
+    store = SqlLikes(engine, **TABLES)
+    store.raise_epoch(SHARD, store.epoch(SHARD), 1)
+    for fence, liked in enumerate((True, True, False), 1):
+        store.commit(SHARD, 1, fence, [ItemBatch(1, True, (Change(user, liked, (1, fence)),))])
+        assert rows_of(engine, 1) == ({user} if liked else set())
