@@ -1,4 +1,4 @@
-"""Stored values: what was written is read, and nothing else is ever anything but ``Undecodable``."""
+"""The codec reads what it wrote, and raises only ``Undecodable`` for any other bytes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Point:
 
 
 class Order(pydantic.BaseModel):
-    """Strict, so that what is read must be told from what is given."""
+    """A strict model, which rejects unconverted data."""
 
     model_config = pydantic.ConfigDict(strict=True, extra="forbid")
 
@@ -65,9 +65,9 @@ class Login(pydantic.BaseModel):
 
 @each_codec
 @given(value=plain)
-def test_what_was_written_is_read(codec: Codec[Any], value: Any) -> None:
+def test_plain_value_round_trips(codec: Codec[Any], value: Any) -> None:
     letter, packed = codec.encode(value)
-    for reader in CODECS:  # a reader with other settings reads it too
+    for reader in CODECS:  # A reader with other settings can decode it too.
         assert reader.decode(letter, packed) == value
 
 
@@ -85,7 +85,7 @@ def test_what_was_written_is_read(codec: Codec[Any], value: Any) -> None:
         (dict[int, str], {1: "a"}),
     ],
 )
-def test_type_is_given_back(format: Any, type: Any, value: Any) -> None:
+def test_typed_value_round_trips(format: Any, type: Any, value: Any) -> None:
     codec: Codec[Any] = Codec(type, format=format)
     read = codec.decode(*codec.encode(value))
     assert read == value
@@ -95,18 +95,18 @@ def test_type_is_given_back(format: Any, type: Any, value: Any) -> None:
 @pytest.mark.parametrize(
     "placed", [datetime.datetime(2026, 3, 8), datetime.datetime.now(datetime.UTC)]
 )
-def test_pydantic_models_are_given_back(placed: datetime.datetime) -> None:
+def test_pydantic_model_round_trips(placed: datetime.datetime) -> None:
     line = Order(orderNumber=1, price=decimal.Decimal("1.10"), placed=placed)
     order = line.model_copy(update={"lines": [line], "paid_by": uuid.UUID(int=7)})
     codec: Codec[Any] = Codec(list[Order])
     assert codec.as_read([order]) == codec.decode(*codec.encode([order])) == [order]
     with pytest.raises(Undecodable):
         codec.decode(*Codec().encode([{"orderNumber": 1}]))
-    assert Codec(Any).as_read(order)["lines"][0]["orderNumber"] == 1  # as of a dataclass
+    assert Codec(Any).as_read(order)["lines"][0]["orderNumber"] == 1
 
 
-def test_what_a_pydantic_model_would_hide_is_refused() -> None:
-    """Its JSON says ``**********``, and bytes in it would come back as other bytes."""
+def test_secret_fields_are_rejected() -> None:
+    """A serialized secret would come back as asterisks."""
     with pytest.raises(Refused, match="SecretStr"):
         Codec(Login).encode(Login(password=pydantic.SecretStr("x")))
     with pytest.raises(Refused, match="cannot be stored"):
@@ -155,7 +155,7 @@ def test_hostile_bytes_are_undecodable(type: Any, letter: str, packed: bytes) ->
 
 
 def test_hostile_bytes_make_the_bare_decoder_raise_other_errors() -> None:
-    """The negative control: so many kinds of error would reach a caller."""
+    """Negative control: msgspec raises several exception types for these inputs."""
     kinds = set()
     for letter, packed in HOSTILE:
         decode: Any = {"m": msgspec.msgpack.decode, "j": msgspec.json.decode}.get(letter)
@@ -193,7 +193,7 @@ def test_mutated_bytes_are_a_value_or_undecodable(
 
 
 class Bomb:
-    """Says so if it is ever unpickled."""
+    """Records whether it was unpickled."""
 
     exploded = False
 
@@ -211,7 +211,7 @@ def test_pickle_is_never_executed() -> None:
     assert Bomb.exploded
 
 
-# -- at the door
+# Input validation
 
 
 def endless() -> list[Any]:
@@ -265,7 +265,7 @@ def test_setting_that_can_not_work_is_refused(settings: Any) -> None:
 # -- compressed
 
 
-def test_compressed_values_are_read_by_everybody_and_small_ones_stay_plain() -> None:
+def test_only_large_values_are_compressed() -> None:
     pytest.importorskip("zstandard")
     codec: Codec[Any] = Codec(zstd_above=100)
     letter, packed = codec.encode("x" * 10_000)
@@ -275,7 +275,7 @@ def test_compressed_values_are_read_by_everybody_and_small_ones_stay_plain() -> 
     assert codec.encode("x" * 10)[0] == "m"
 
 
-def test_frame_that_says_it_is_huge_is_not_unpacked() -> None:
+def test_oversized_frame_is_not_decompressed() -> None:
     zstandard = pytest.importorskip("zstandard")
     frame = zstandard.ZstdCompressor(write_content_size=True).compress(b"\x00" * 50_000_000)
     assert len(frame) < 5_000

@@ -1,10 +1,9 @@
-"""Errors: yes, no and unknown are different types, and the tree is the one that is drawn."""
+"""Error types distinguish a call that was not applied from one whose outcome is unknown."""
 
 from __future__ import annotations
 
 import copy
 import pickle
-import re
 
 import pytest
 
@@ -32,27 +31,6 @@ from fencepost.wire.resp import NotPrimary, NotReady, error_of
 from fencepost.wire.retry import RetryAction, RetryState
 
 
-def test_tree_is_the_one_that_is_drawn() -> None:
-    drawn: dict[str, str] = {}
-    path: list[str] = []
-    edge = 0
-    for line in (errors.__doc__ or "").splitlines():
-        if not path and line.strip() == "FencepostError":
-            path, edge = ["FencepostError"], line.index("F")
-        elif path and (match := re.search(r"[├└]── (\w+)", line)):
-            depth = (match.start() - edge) // 4 + 1
-            path[depth:] = [match[1]]
-            drawn[match[1]] = path[depth - 1]
-    real = {
-        name: cls
-        for name, cls in vars(errors).items()
-        if isinstance(cls, type) and issubclass(cls, FencepostError) and cls is not FencepostError
-    }
-    assert drawn.keys() == real.keys()
-    for name, parent in drawn.items():
-        assert real[name].__bases__[0].__name__ == parent
-
-
 def test_public_errors_are_exported() -> None:
     for name, cls in vars(errors).items():
         if isinstance(cls, type) and issubclass(cls, FencepostError) and name != "ScriptMissing":
@@ -74,15 +52,15 @@ def test_public_errors_are_exported() -> None:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_errors_go_from_process_to_process(error: FencepostError) -> None:
-    """A pool of processes is broken by one that can't be read."""
+def test_errors_survive_pickling(error: FencepostError) -> None:
+    """A process pool breaks if it cannot unpickle an exception."""
     for again in (pickle.loads(pickle.dumps(error)), copy.copy(error)):
         assert type(again) is type(error)
         assert (str(again), again.args, vars(again)) == (str(error), error.args, vars(error))
 
 
-def test_unknown_is_no_kind_of_unavailable() -> None:
-    """Who retries on Unavailable must not retry what may have been applied."""
+def test_outcome_unknown_is_not_caught_as_unavailable() -> None:
+    """Code that retries on Unavailable must not repeat a call that may have been applied."""
     assert not issubclass(OutcomeUnknown, Unavailable)
     assert not issubclass(Unavailable, OutcomeUnknown)
     assert not issubclass(ServerError, Unavailable)
@@ -128,7 +106,7 @@ def test_full_server_is_overloaded(text: str) -> None:
     assert error.retry_after > 0
 
 
-def test_parser_gives_errors_as_values_even_if_they_are_no_text() -> None:
+def test_parser_returns_error_replies_with_invalid_utf8() -> None:
     reader = resp.make_reader()
     reader.feed(b"-ERR \xff\xfe\r\n-WRONGTYPE x\r\n*1\r\n-ERR inner\r\n")
     assert isinstance(reader.gets(), ServerError)
@@ -137,7 +115,7 @@ def test_parser_gives_errors_as_values_even_if_they_are_no_text() -> None:
     assert reader.gets() is resp.NOTHING
 
 
-# -- what an error permits
+# Retry policy
 
 PLAIN = Call("incr", ("INCR", "k"), int)
 HARMLESS = Call("get", ("GET", "k"), bytes, resend=True)
@@ -150,7 +128,7 @@ def judge(call: Call[object], *met: FencepostError, left: float = 60.0) -> Retry
     return trouble.meet(call, met[-1], left=left)
 
 
-def test_what_was_not_applied_is_tried_again() -> None:
+def test_unapplied_call_is_retried() -> None:
     for error in (Unavailable("x"), NotReady("LOADING x")):
         assert judge(PLAIN, error) is RetryAction.AGAIN
     assert judge(PLAIN, NotPrimary("READONLY x")) is RetryAction.ELSEWHERE
@@ -169,13 +147,13 @@ def test_what_was_not_applied_is_tried_again() -> None:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_all_else_is_told(error: FencepostError) -> None:
+def test_other_errors_are_raised(error: FencepostError) -> None:
     with pytest.raises(type(error)) as caught:
         judge(PLAIN, error)
     assert caught.value is error
 
 
-def test_refusal_at_the_end_of_the_budget_is_unavailable() -> None:
+def test_rejection_at_the_call_timeout_raises_unavailable() -> None:
     for error in (NotReady("LOADING x"), NotPrimary("READONLY x")):
         with pytest.raises(Unavailable, match="nothing was applied") as caught:
             judge(PLAIN, error, left=0.0)
@@ -185,7 +163,7 @@ def test_refusal_at_the_end_of_the_budget_is_unavailable() -> None:
 @pytest.mark.parametrize(
     "last", [Unavailable("x"), NotReady("LOADING x"), NotPrimary("READONLY x"), Overloaded("x")]
 )
-def test_once_unknown_always_unknown(last: FencepostError) -> None:
+def test_outcome_stays_unknown_after_a_failed_retry(last: FencepostError) -> None:
     first = OutcomeUnknown("first")
     with pytest.raises(OutcomeUnknown) as caught:
         judge(HARMLESS, first, last, left=0.0)

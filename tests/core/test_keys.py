@@ -1,4 +1,4 @@
-"""Keys: no id forges another's key, leaves its hash tag or collides."""
+"""An id cannot collide with another id or change its key's hash tag."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_escape_is_injective(one: str, other: str) -> None:
 
 
 @given(ids)
-def test_escaped_id_is_one_harmless_part_and_comes_back(part: str) -> None:
+def test_escaped_id_has_no_separators_and_round_trips(part: str) -> None:
     escaped = escape(part)
     assert not set("{}:# ~\r\n\t\0") & set(escaped)
     assert unescape(escaped) == part
@@ -40,7 +40,7 @@ def test_escaped_id_is_one_harmless_part_and_comes_back(part: str) -> None:
 
 
 @pytest.mark.parametrize("bad", ["", "\ud800", "a\udfffb", None, 5, b"bytes", ["a"]])
-def test_id_that_names_nothing_is_refused(bad: Any) -> None:
+def test_invalid_id_is_rejected(bad: Any) -> None:
     for build in (escape, shorten):
         with pytest.raises(Refused):
             build(bad)
@@ -59,7 +59,7 @@ def test_shortened_id_never_equals_a_short_one(part: str, limit: int) -> None:
     if short == escape(part):
         assert "~" not in short
     else:
-        assert "~" in short  # which escape never leaves
+        assert "~" in short  # escape() never outputs this character.
         assert len(short.encode()) <= 40 + 1 + 32
 
 
@@ -84,7 +84,7 @@ def test_keys_of_a_shard_share_one_slot(namespace: str, name: str, item: str, nu
 
 
 def test_tag_of_an_unescaped_id_would_be_shared() -> None:
-    """The negative control: what an id with braces does to a key that does not escape."""
+    """Negative control: without escaping, braces in an id change the hash tag."""
 
     def tag(key: str) -> str:
         return key[key.index("{") + 1 : key.index("}")]
@@ -100,5 +100,5 @@ def test_shard_number_is_stable_and_in_range(item: str, shards: int) -> None:
 
 
 def test_shard_numbers_never_change() -> None:
-    """These are on disk: another number would look for an item where it is not."""
+    """Shard numbers are part of the stored format."""
     assert [shard_number(item, 256) for item in ("a", "42", "ünïcode")] == [67, 136, 170]

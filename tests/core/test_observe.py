@@ -1,4 +1,4 @@
-"""Events: every listener hears every event, and a broken one harms nobody."""
+"""Event delivery, including listeners that raise."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ CONNECTED = Connected("redis://h:1/0", "a:b", 3, False)
 LOST = Disconnected("redis://h:1/0", "gone", 2)
 
 
-def test_nobody_listens_at_first() -> None:
+def test_new_hook_has_no_listener() -> None:
     assert Hook().listener is None
 
 
-def test_every_listener_hears_every_event_in_order() -> None:
+def test_every_listener_receives_every_event_in_order() -> None:
     heard: list[tuple[str, Event]] = []
     hook = Hook(lambda event: heard.append(("first", event)))
     hook.listen(lambda event: heard.append(("second", event)))
@@ -30,7 +30,7 @@ def test_every_listener_hears_every_event_in_order() -> None:
     ]  # fmt: skip
 
 
-def test_broken_listener_is_logged_once_a_kind_and_the_others_hear(
+def test_failing_listener_is_logged_once_and_does_not_affect_others(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     heard: list[Event] = []

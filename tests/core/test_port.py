@@ -1,4 +1,4 @@
-"""Ports: one protocol, two worlds, the same verbs."""
+"""The sync and async ports run the same protocols."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from fencepost._core.sync import SyncPort
 
 
 def public(cls: type) -> dict[str, list[str]]:
-    """What a verb takes beside the port; one that is no method of it takes nothing."""
+    """Return the public methods of a port with their parameters."""
     return {
         name: list(inspect.signature(member).parameters)[1:] if inspect.isfunction(member) else []
         for name, member in inspect.getmembers(cls, callable)
@@ -26,12 +26,12 @@ def public(cls: type) -> dict[str, list[str]]:
 
 
 @pytest.mark.parametrize("port", [AsyncPort, SyncPort])
-def test_port_has_every_verb_and_no_other(port: type) -> None:
+def test_port_implements_exactly_the_port_protocol(port: type) -> None:
     assert public(port) == public(Port)
 
 
 async def protocol(io: Any, log: list[str]) -> str:
-    """Uses each verb once."""
+    """Call each method of the port once."""
     log.append(await io.run("one"))
     log.extend(await io.all(["two", "three"]))
     log.append(await io.call(lambda text: text, "four"))
@@ -57,7 +57,7 @@ def sync_port() -> SyncPort:
     return SyncPort(lambda call: call, lambda calls, _: list(calls), lambda: 1.0)
 
 
-def test_one_protocol_runs_in_both_worlds() -> None:
+def test_protocol_runs_on_both_ports() -> None:
     async def run(call: Any) -> Any:
         return call
 
@@ -109,7 +109,7 @@ async def test_async_port_runs_a_plain_function_in_a_thread_and_awaits_another()
 
 @pytest.mark.parametrize("of", ["loop", "threads"])
 async def test_a_function_that_raises_stop_iteration_raises(of: str) -> None:
-    """``next`` without a default, say: no future takes it, so who awaits one would wait for ever."""
+    """A future cannot hold StopIteration, so the caller would otherwise hang."""
     port: Any = AsyncPort(None, None, lambda: 0.0) if of == "loop" else sync_port()  # type: ignore[arg-type]
     with pytest.raises(RuntimeError, match="raised StopIteration"):
         await port.call(next, iter(()))

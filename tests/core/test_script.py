@@ -1,4 +1,4 @@
-"""Scripts: contracts are read, counts are checked, snippets are spliced, flags are per server."""
+"""Script headers, argument counts, snippets and flags."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_script_without_a_first_sentence_is_refused(text: str) -> None:
         read_contract(text)
 
 
-def test_counts_that_are_not_the_contracts_are_refused() -> None:
+def test_wrong_number_of_keys_or_arguments_is_rejected() -> None:
     acquire = make(ACQUIRE)
     acquire(["l", "f"], ["o", SERVER, 1])
     for keys, args in ((["l"], ["o", SERVER, 1]), (["l", "f"], ["o", SERVER]), ([], [])):
@@ -74,7 +74,7 @@ def test_last_name_may_repeat_or_be_absent() -> None:
         many([])
 
 
-def test_words_are_the_digest_or_the_text_with_flags_where_they_are_known() -> None:
+def test_call_uses_digest_or_source_with_flags_if_supported() -> None:
     call = make(ACQUIRE)(["l", "f"], ["o", SERVER, 7])
     flagged = "#!lua flags=allow-oom,no-writes\n" + ACQUIRE
 
@@ -86,11 +86,11 @@ def test_words_are_the_digest_or_the_text_with_flags_where_they_are_known() -> N
     assert call.words("me", flagged=False) == ("EVALSHA", sha(ACQUIRE), *tail)
     assert call.words("me", whole=True) == ("EVAL", flagged, *tail)
     assert call.words("me", flagged=False, whole=True) == ("EVAL", ACQUIRE, *tail)
-    assert call.args == ("o", SERVER, 7)  # stamped when it is sent, never before
+    assert call.args == ("o", SERVER, 7)  # SERVER is replaced only when the call is sent.
     assert call.resend
 
 
-def test_script_without_flags_is_one_text() -> None:
+def test_script_without_flags_has_one_source() -> None:
     plain = make("-- one: text.\nreturn 1\n")
     assert plain.flagged == plain.plain
     assert plain([]).words(flagged=True) == plain([]).words(flagged=False)
@@ -108,7 +108,7 @@ def test_call_for_one_server_refuses_another() -> None:
         command.words("there")
 
 
-def test_other_text_keeps_the_contract() -> None:
+def test_with_text_keeps_the_contract() -> None:
     acquire = make(ACQUIRE)
     other = acquire.with_text("return 2")
     assert other.contract is acquire.contract
@@ -143,7 +143,7 @@ def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     sys.modules.pop("some_scripts", None)
 
 
-def test_snippets_are_spliced_behind_the_head_in_order(package: str) -> None:
+def test_snippets_are_included_after_the_header_in_order(package: str) -> None:
     add = load_script(package, "add", lambda reply: reply)
     assert add.plain == (
         "-- add: one.\n-- needs: now, help\n"
@@ -152,8 +152,8 @@ def test_snippets_are_spliced_behind_the_head_in_order(package: str) -> None:
     )
 
 
-def test_snippets_are_spliced_where_they_are_needed(package: str) -> None:
-    """What comes before is run without them; a snippet may need others."""
+def test_snippets_are_included_at_a_needs_line(package: str) -> None:
+    """A snippet can include other snippets."""
     assert load_script(package, "slow", lambda reply: reply).plain == (
         "-- slow: for some.\nif KEYS then return 0 end\nlocal function deep()\n"
         "local function now() return 1 end\nlocal function help() end\n"
@@ -161,7 +161,7 @@ def test_snippets_are_spliced_where_they_are_needed(package: str) -> None:
     )
 
 
-def test_file_that_is_not_what_it_says_is_refused(package: str) -> None:
+def test_wrong_script_name_or_missing_snippet_is_rejected(package: str) -> None:
     with pytest.raises(ValueError, match="opens with the verb 'right'"):
         load_script(package, "wrong", lambda reply: reply)
     with pytest.raises(FileNotFoundError):

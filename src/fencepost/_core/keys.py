@@ -43,8 +43,7 @@ def escape(part: str) -> str:
             part.encode()
         except UnicodeEncodeError:
             raise Refused(f"the id {part!r} is not valid Unicode") from None
-    # str.__str__ drops a subclass, such as an enum, that would format as something else.
-    return str.__str__(part if part.isalnum() else _UNSAFE.sub(_percent, part))
+    return part if part.isalnum() else _UNSAFE.sub(_percent, part)
 
 
 def unescape(part: str) -> str:
