@@ -1,4 +1,4 @@
-"""The command ``fencepost``; one file a noun."""
+"""The ``fencepost`` command. Each subcommand has its own module."""
 
 import sys
 from typing import Any
@@ -10,9 +10,9 @@ except ModuleNotFoundError as error:
         raise
 
     def main(**options: Any) -> None:  # type: ignore[misc]
-        """Say what is missing: whoever installed no extras has the command, too."""
+        """Name the missing extra. The entry point is installed even without it."""
         sys.exit(
-            "fencepost: its commands need more than is installed: pip install 'fencepost[cli]'"
+            "fencepost: the command line needs the cli extra; run pip install '.[cli]' in the checkout"
         )
 
 

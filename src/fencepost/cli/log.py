@@ -1,18 +1,26 @@
-"""What commands that run until they are told to stop write to standard error."""
+"""Logging for commands that run until they are stopped."""
 
 from __future__ import annotations
 
 import logging
 
+from fencepost._core.text import printable
+
+
+class _TerminalFormatter(logging.Formatter):
+    """Escapes control characters, and indents extra lines so that they cannot pass as records."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return "\n  ".join(map(printable, super().format(record).split("\n")))
+
 
 def log_to_stderr() -> None:
-    """Warnings of all, how it goes on with likes after trouble, and each try of a job that failed.
+    """Log warnings, recoveries and failed job attempts to standard error.
 
-    Where the application has set up its own logging, that is left as it is.
+    An application's own logging configuration takes precedence.
     """
-    logging.basicConfig(
-        level=logging.WARNING, format="%(asctime)s %(levelname)s %(name)s: %(message)s"
-    )
-    for part in ("likes", "jobs"):
-        logger = logging.getLogger(f"fencepost.{part}")
-        logger.setLevel(logger.level or logging.INFO)
+    handler = logging.StreamHandler()
+    handler.setFormatter(_TerminalFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+    logging.basicConfig(level=logging.WARNING, handlers=[handler])
+    logger = logging.getLogger("fencepost")
+    logger.setLevel(logger.level or logging.INFO)

@@ -1,4 +1,4 @@
-"""What the commands that ask a server share: which one, how it is shown, and errors in one line."""
+"""Options and error handling for the commands that query a server."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 import click
 
 from fencepost import Client
+from fencepost.cli.output import echo, printable
 from fencepost.errors import FencepostError, ServerError
 
 T = TypeVar("T")
@@ -19,52 +20,54 @@ namespace_option = click.option(
     default="fp",
     show_default=True,
     show_envvar=True,
-    help="The first part of every key, as the clients were given it.",
+    help="The namespace of the application's clients.",
 )
 
 
 def server_options(command: Any) -> Any:
-    """The options that say which server is asked, and how it is shown."""
-    url = click.option("--url", envvar="FENCEPOST_URL", show_envvar=True, help="The server.")
+    """Add the ``--url``, ``--namespace`` and ``--json`` options to a command."""
+    url = click.option(
+        "--url", envvar="FENCEPOST_URL", show_envvar=True, help="The Redis or Valkey URL."
+    )
     return url(namespace_option(json_option(command)))
 
 
 class ServerGroup(click.Group):
-    """Verbs whose common options may stand before the verb or behind it."""
+    """A command group whose options can appear before or after the subcommand."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        common = {name: one for one in self.params for name in one.opts}
-        before, rest, words = list[str](), list[str](), iter(args)
-        for word in words:
-            option = common.get(word.partition("=")[0])
-            if word == "--":
-                rest += [word, *words]
+        common = {name: param for param in self.params for name in param.opts}
+        before, rest, remaining = list[str](), list[str](), iter(args)
+        for arg in remaining:
+            option = common.get(arg.partition("=")[0])
+            if arg == "--":
+                rest += [arg, *remaining]
             elif not isinstance(option, click.Option):
-                rest.append(word)
-            elif option.is_flag or "=" in word:
-                before.append(word)
-            elif (value := next(words, None)) is not None:
-                before += [word, value]
+                rest.append(arg)
+            elif option.is_flag or "=" in arg:
+                before.append(arg)
+            elif (value := next(remaining, None)) is not None:
+                before += [arg, value]
             else:
-                raise click.BadOptionUsage(word, f"Option {word!r} requires an argument.", ctx)
+                raise click.BadOptionUsage(arg, f"Option {arg!r} requires an argument.", ctx)
         return super().parse_args(ctx, before + rest)
 
 
 def asked(url: str | None, namespace: str, work: Callable[[Client], Any]) -> Any:
-    """What the server answers; an error of ours becomes one line."""
+    """Call ``work`` with a client, and report any fencepost error in one line."""
     if url is None:
-        raise click.UsageError("say which server: --url, or FENCEPOST_URL")
+        raise click.UsageError("pass --url or set FENCEPOST_URL")
     try:
         with Client.from_url(url, namespace=namespace) as client:
             return work(client)
     except FencepostError as error:
-        raise click.ClickException(str(error)) from error
+        raise click.ClickException(printable(error)) from error
 
 
-def readable(name: str, look: Callable[..., T], *args: Any) -> list[T]:
-    """What one of several has; none if its keys are not ours, which is told: it hides no other."""
+def readable(name: str, read: Callable[..., T], *args: Any) -> list[T]:
+    """Return ``[read(*args)]``, or warn and return ``[]`` so that one bad key hides no others."""
     try:
-        return [look(*args)]
+        return [read(*args)]
     except ServerError as error:
-        click.echo(f"{name} is left out, since it can't be read: {error}", err=True)
+        echo(f"{name} is left out because it cannot be read: {error}", err=True)
         return []
