@@ -1,7 +1,7 @@
-# Two commands: `make serve` and `make test`. Each does its own set-up (tools/bootstrap.sh).
+# Every target installs what it needs into .venv (see tools/bootstrap.sh).
 #
-# Overrides: PYTHON=/path/to/python, FENCEPOST_INSTALLER=pip (do not use uv), ARGS="…" for pytest,
-# WORKERS=0 for a run in one process (-s and --pdb want that).
+# Variables: PYTHON=/path/to/python, FENCEPOST_INSTALLER=pip (do not use uv), ARGS="..." for pytest,
+# and WORKERS=0 to run the tests in one process, which -s and --pdb require.
 
 PORT ?= 8000
 DATA ?= .data
@@ -11,19 +11,20 @@ ifneq ($(origin HOST),command line)
 HOST := 127.0.0.1
 endif
 
-# Settings of somebody else's Python would change what we run.
+# These variables would change which code the virtual environment runs.
 unexport PYTHONHOME PYTHONPATH PYTHONOPTIMIZE PYTHONSTARTUP PYTHONWARNINGS PYTHONSAFEPATH PYTHONDONTWRITEBYTECODE
 export PYTHON
 
 BIN := .venv/bin
 SETUP := @sh tools/bootstrap.sh
 PYTEST := $(BIN)/python -m pytest
+PARALLEL := -n $(WORKERS) --maxprocesses 8 --dist worksteal
 DEEP := slow or explore or robustness or soak
 marked = $(shell grep -rlsE --include='*.py' 'mark\.$(1)\b' tests)
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help serve test lint lock bench bench-full explore robustness soak setup-serve setup-test
+.PHONY: help serve test test-extended test-all docs lint lock bench bench-full explore robustness soak setup-serve setup-test
 
 help: ## show this
 	@echo "Everything below does its own set-up; nothing but Python 3.11 or newer is needed."
@@ -40,8 +41,16 @@ setup-test:
 serve: setup-serve ## run campus on http://127.0.0.1:8000 (HOST= PORT= DATA=)
 	@exec $(BIN)/fencepost serve --host "$(HOST)" --port "$(PORT)" --data "$(DATA)"
 
-test: lint ## lint, then the whole suite (ARGS="-k likes" for a part)
-	$(PYTEST) -m "not ($(DEEP))" -n $(WORKERS) --maxprocesses 8 --dist worksteal $(ARGS)
+test: lint ## lint, then test every feature (ARGS="-k likes" selects tests)
+	$(PYTEST) -m "not (extended or $(DEEP))" $(PARALLEL) $(ARGS)
+
+test-extended: setup-test
+	$(PYTEST) -m "extended and not ($(DEEP))" $(PARALLEL) $(ARGS)
+
+test-all: test test-extended ## run make test and then the long tests
+
+docs: setup-test ## build the manual into build/site
+	$(BIN)/mkdocs build --strict
 
 lint: setup-test ## ruff, mypy, import-linter
 	$(BIN)/ruff check .
@@ -52,19 +61,19 @@ lint: setup-test ## ruff, mypy, import-linter
 lock: ## write requirements/*.txt from pyproject.toml (UPGRADE=1: newest versions)
 	@UPGRADE="$(UPGRADE)" sh tools/bootstrap.sh lock
 
-explore: setup-test ## every interleaving of the scripts, to the end, and new random examples
-	$(PYTEST) -m "explore or hypothesis" --hypothesis-profile fuzz --timeout 0 -v -n $(WORKERS) --maxprocesses 8 --dist worksteal $(ARGS)
+explore: setup-test ## explore all interleavings and try new random examples
+	$(PYTEST) -m "explore or hypothesis" --hypothesis-profile fuzz --timeout 0 -v $(PARALLEL) $(ARGS)
 
-robustness: setup-test ## servers paused, killed and cut off under traffic (pytest -m robustness)
+robustness: setup-test ## pause, kill and disconnect servers under traffic
 	$(PYTEST) -m robustness --timeout 0 $(ARGS)
 
-soak: setup-test ## minutes of load (pytest -m soak)
+soak: setup-test ## run several minutes of load
 	$(PYTEST) -m soak --timeout 0 $(ARGS)
 
-bench: setup-serve ## measure the parts and their peers, short
+bench: setup-serve ## compare fencepost with other libraries
 	$(BIN)/python -m benches $(ARGS)
 
-bench-full: setup-serve ## the same, all of it
+bench-full: setup-serve ## run all benchmarks at full size
 	$(BIN)/python -m benches --full $(ARGS)
 
 # `help` leaves out what this checkout does not hold.
