@@ -6,10 +6,10 @@
 # PYTHON=/path/to/python overrides the search. There may be no Python at all, hence sh.
 cd "$(dirname "$0")/.." || exit 1
 
-# Python's own switches would follow us into the venv; which venv is active does not matter here.
+# These variables would also affect the interpreter inside the virtual environment.
 unset PYTHONHOME PYTHONPATH PYTHONOPTIMIZE PYTHONSTARTUP PYTHONWARNINGS __PYVENV_LAUNCHER__
 
-# The usual case first: everything stands, nothing to search.
+# Skip the search if the environment is already up to date.
 if [ -z "${PYTHON:-}" ] && [ -f .venv/.ready ] && [ "$1" != lock ]; then
     .venv/bin/python -I -S tools/bootstrap.py --check "$@" 2>/dev/null && exit 0
 fi

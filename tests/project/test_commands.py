@@ -1,7 +1,4 @@
-"""The two commands on machines that are not like ours: no network is used here.
-
-A stub named ``uv`` stands for everything that would be downloaded; the venvs are real.
-"""
+"""The Makefile and the bootstrap script, tested offline with stub installers."""
 
 from __future__ import annotations
 
@@ -30,7 +27,7 @@ def load_bootstrap() -> Any:
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
-    sys.modules["bootstrap"] = module  # dataclasses look their module up
+    sys.modules["bootstrap"] = module  # Dataclasses look up their module.
     spec.loader.exec_module(module)
     return module
 
@@ -42,7 +39,7 @@ class Checkout:
     """A small checkout with the real tools, and a PATH of its own."""
 
     def __init__(self, home: Path) -> None:
-        self.root = home / "check out"  # a space, as some people have
+        self.root = home / "check out"  # The path contains a space on purpose.
         self.bin = home / "bin"
         self.log = home / "log"
         (self.root / "requirements").mkdir(parents=True)
@@ -64,11 +61,11 @@ class Checkout:
         path.chmod(0o755)
 
     def python(self) -> None:
-        """Put this Python on PATH, as itself: a venv's symlink would lead back to our venv."""
+        """Put the real interpreter on PATH. The venv's symlink would select the test environment."""
         (self.bin / "python3").symlink_to(Path(sys.executable).resolve())
 
     def uv(self, script: str = "") -> None:
-        """A uv that installs nothing: it logs its arguments, and does ``script``."""
+        """Install a stub uv that logs its arguments and runs ``script``."""
         self.stub("uv", f'echo "$*" >> "{self.log}"\n{script}')
 
     def set_up(self, which: str = "serve", **environment: str) -> subprocess.CompletedProcess[str]:
@@ -118,7 +115,7 @@ def stamp(**changed: Any) -> Any:
         (stamp(project="q"), "test", False, None, True),
     ],
 )
-def test_plan_does_what_the_stamp_lacks(
+def test_plan_contains_only_the_missing_steps(
     before: Any, which: str, remake: bool, install: str | None, project: bool
 ) -> None:
     plan = bootstrap.plan(before, stamp(), which)
@@ -135,7 +132,7 @@ def test_stamp_reads_what_it_wrote() -> None:
     assert bootstrap.Stamp.read(stamp().write()) == stamp()
 
 
-def test_settings_that_lead_pip_astray_are_dropped_and_ways_to_an_index_kept() -> None:
+def test_environment_keeps_index_settings_and_drops_install_targets() -> None:
     kept = {
         "PIP_INDEX_URL": "i",
         "PIP_CERT": "c",
@@ -187,7 +184,7 @@ def test_second_run_does_nothing_and_a_larger_set_is_added(checkout: Checkout) -
 
 @pytest.fixture
 def interruptible() -> Iterator[None]:
-    """Who starts us in the background may have told us to ignore SIGINT, which children inherit."""
+    """Restore SIGINT, which a background shell job ignores and passes on to its children."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
@@ -235,7 +232,7 @@ def test_venv_whose_python_is_gone_is_remade(checkout: Checkout) -> None:
     assert python.exists()
 
 
-def test_pip_is_tried_where_uv_fails_and_its_failure_is_not_taken_for_done(
+def test_pip_is_the_fallback_and_its_failure_leaves_no_stamp(
     checkout: Checkout,
 ) -> None:
     checkout.python()
@@ -247,14 +244,14 @@ def test_pip_is_tried_where_uv_fails_and_its_failure_is_not_taken_for_done(
     run = checkout.set_up()
     assert run.returncode == 1
     assert run.stderr.splitlines()[-3:] == [
-        "fencepost: uv could not; trying pip",
+        "fencepost: uv failed; trying pip",
         "pip: no network",
         "fencepost: could not install the serve set: the lines above say why",
     ]
     assert not (checkout.root / ".venv" / ".ready").exists()
 
 
-def test_two_at_once_take_turns(checkout: Checkout) -> None:
+def test_concurrent_setups_are_serialized(checkout: Checkout) -> None:
     checkout.python()
     checkout.uv(f'echo begin >> "{checkout.log}"; sleep 0.2; echo end >> "{checkout.log}"')
     both = [
@@ -280,18 +277,18 @@ def one_line(run: subprocess.CompletedProcess[str]) -> str:
     return line
 
 
-def test_no_python_at_all_is_one_line(checkout: Checkout) -> None:
+def test_missing_python_gives_a_one_line_error(checkout: Checkout) -> None:
     line = one_line(checkout.set_up())
     assert "needs Python 3.11 or newer (there is none on PATH)" in line
     assert "apt install python3 python3-venv" in line
 
 
-def test_old_python_is_one_line_that_says_which(checkout: Checkout) -> None:
+def test_old_python_error_names_its_version(checkout: Checkout) -> None:
     checkout.stub("python3", "echo 3.9; exit 3")
     assert "python3 is 3.9" in one_line(checkout.set_up())
 
 
-def test_debian_python_without_venv_is_one_line_that_names_the_package(checkout: Checkout) -> None:
+def test_missing_venv_error_names_the_debian_package(checkout: Checkout) -> None:
     checkout.stub("python3", "echo 3.11; exit 4")
     assert "apt install python3-venv)" in one_line(checkout.set_up())
 
@@ -302,7 +299,7 @@ def test_other_python_without_venv_names_its_own_package(checkout: Checkout) -> 
     assert "apt install python3.12-venv)" in one_line(checkout.set_up())
 
 
-def test_named_python_that_will_not_do_is_one_line(checkout: Checkout) -> None:
+def test_unusable_python_override_gives_a_one_line_error(checkout: Checkout) -> None:
     checkout.python()
     line = one_line(checkout.set_up(PYTHON="/nowhere/python"))
     assert "PYTHON=/nowhere/python will not do" in line
@@ -343,7 +340,7 @@ def test_make_lists_only_what_the_checkout_holds() -> None:
     assert ("make bench " in listed) == (ROOT / "benches" / "__main__.py").exists()
 
 
-def test_serve_passes_port_and_data_but_not_the_name_of_this_machine() -> None:
+def test_serve_passes_port_and_data_and_ignores_the_host_variable() -> None:
     line = make("-n", "serve", "DATA=some where", PORT="9001", HOST="x86_64-conda").splitlines()[-1]
     assert line.endswith('fencepost serve --host "127.0.0.1" --port "9001" --data "some where"')
     assert '--host "::1"' in make("-n", "serve", "HOST=::1")
@@ -372,9 +369,9 @@ def test_locks_have_hashes_and_the_test_set_holds_the_serve_set() -> None:
     assert {"pytest", "mypy"} <= test.keys() - serve.keys()
 
 
-def test_full_run_promises_only_what_is_known() -> None:
+def test_ci_requires_only_known_capabilities() -> None:
     script = (ROOT / ".ci" / "run").read_text(encoding="utf-8")
-    (promised,) = re.findall(r"^promised=(\S+)$", script, re.MULTILINE)
+    (promised,) = re.findall(r"^export FENCEPOST_REQUIRE=(\S+)$", script, re.MULTILINE)
     assert required(promised)
     assert os.access(ROOT / ".ci" / "run", os.X_OK)
     subprocess.run(["bash", "-n", ROOT / ".ci" / "run"], check=True)
