@@ -1,4 +1,4 @@
-"""Waiting for a condition, never for time."""
+"""Wait for a condition instead of sleeping for a fixed time."""
 
 from __future__ import annotations
 
@@ -10,20 +10,25 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 PATIENCE = 30.0
-"""Seconds after which a condition that never came true fails the test."""
+"""The number of seconds after which a wait fails the test."""
+
+
+def _pauses(condition):
+    """Yield the pause before each further check. A long wait stops using a whole core."""
+    start = time.monotonic()
+    while not condition():
+        waited = time.monotonic() - start
+        assert waited < PATIENCE, "the condition never came true"
+        yield 0 if waited < 0.1 else 0.001
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Give way to the loop until a condition is true."""
-    limit = time.monotonic() + PATIENCE
-    while not condition():
-        assert time.monotonic() < limit, "the condition never came true"
-        await asyncio.sleep(0)
+    """Run the event loop until ``condition()`` is true."""
+    for pause in _pauses(condition):
+        await asyncio.sleep(pause)
 
 
 def until_sync(condition: Callable[[], bool]) -> None:
-    """Give way to other threads until a condition is true."""
-    limit = time.monotonic() + PATIENCE
-    while not condition():
-        assert time.monotonic() < limit, "the condition never came true"
-        time.sleep(0)
+    """Block until ``condition()`` is true."""
+    for pause in _pauses(condition):
+        time.sleep(pause)
