@@ -120,7 +120,7 @@ def test_plan_contains_only_the_missing_steps(
 ) -> None:
     plan = bootstrap.plan(before, stamp(), which)
     assert (plan.remake, plan.install, plan.project) == (remake, install, project)
-    assert bool(plan) == bool(plan.why)
+    assert bool(plan) == bool(plan.reason)
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", "null", '{"python": "3.12.1"}', '{"cut": "of'])

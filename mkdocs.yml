@@ -1,0 +1,73 @@
+site_name: fencepost
+site_description: Caching and coordination for Python on Redis or Valkey
+site_dir: build/site
+use_directory_urls: false
+
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.sections]
+
+validation:
+  omitted_files: warn
+  anchors: warn
+
+markdown_extensions:
+  - mkdocs-click
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+  - toc:
+      permalink: true
+      toc_depth: 3
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [src]
+          options:
+            filters: ["!^_"]
+            inherited_members: true
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            docstring_options:
+              warn_missing_types: false
+              returns_multiple_items: false
+              returns_named_value: false
+
+nav:
+  - index.md
+  - tutorial.md
+  - Likes: [likes.md, campus.md]
+  - Caching: [cache.md, cached-functions.md, cache-writes.md, near-cache.md, hotkeys.md, eviction.md]
+  - Coordination: [locks.md, redlock.md, elections.md]
+  - Jobs: [jobs.md, workers.md, cron.md]
+  - Integrations: [django.md, fastapi.md, migrating.md]
+  - Production: [deployment.md, operations.md, observability.md, dashboard.md, benchmarks.md]
+  - Testing: [testing.md, explorer.md]
+  - Guarantees:
+      - guarantees/client.md
+      - guarantees/likes.md
+      - guarantees/cache.md
+      - guarantees/locks.md
+      - guarantees/jobs.md
+  - Reference:
+      - reference/tables.md
+      - reference/cli.md
+      - reference/client.md
+      - reference/likes.md
+      - reference/cache.md
+      - reference/locks.md
+      - reference/jobs.md
+      - reference/events.md
+      - reference/integrations.md
+      - reference/testing.md
