@@ -1,4 +1,4 @@
-"""What a caller sees: values, lifetimes, weights, what is told, and bad options refused."""
+"""LocalCache values, TTLs, weights, statistics, options and the decorator."""
 
 from __future__ import annotations
 
@@ -49,9 +49,9 @@ def test_set_get_delete_clear(policy: Any) -> None:
 @policies
 def test_lifetimes(policy: Any) -> None:
     clock = Clock()
-    told: list[Any] = []
+    removed: list[Any] = []
     cache: LocalCache[str, int] = LocalCache(
-        10, policy=policy, ttl=5, timer=clock, on_evict=lambda *one: told.append(one)
+        10, policy=policy, ttl=5, timer=clock, on_evict=lambda *event: removed.append(event)
     )
     cache.set("cache's", 1)
     cache.set("own", 2, ttl=1)
@@ -59,18 +59,18 @@ def test_lifetimes(policy: Any) -> None:
     cache.set("inf", 4, ttl=math.inf)
     clock.now += 1
     assert "own" not in cache
-    assert cache.get("own") is None  # lazily, by whoever reads it …
-    assert told == [("own", 2, "expired")]
+    assert cache.get("own") is None  # A read removes an expired entry.
+    assert removed == [("own", 2, "expired")]
     clock.now += 4
-    cache.set("other", 5)  # … or by the next change
-    assert told[1:] == [("cache's", 1, "expired")]
+    cache.set("other", 5)  # So does a write to another key.
+    assert removed[1:] == [("cache's", 1, "expired")]
     clock.now += 10**6
     assert cache.get("ever") == 3
     assert cache.get("inf") == 4
     assert cache.stats().expired == 2
 
 
-def test_a_renewed_entry_lives_on_and_a_stale_mark_is_nothing() -> None:
+def test_overwrite_replaces_expiry() -> None:
     clock = Clock()
     cache: LocalCache[str, int] = LocalCache(10, timer=clock)
     cache.set("a", 1, ttl=1)
@@ -86,18 +86,18 @@ def test_a_renewed_entry_lives_on_and_a_stale_mark_is_nothing() -> None:
 
 
 @policies
-def test_an_entry_that_is_renewed_while_a_reader_finds_it_expired_stays(policy: Any) -> None:
+def test_entry_overwritten_during_expired_read_is_kept(policy: Any) -> None:
     now = 0.0
 
     def timer() -> float:
         nonlocal now
-        if now == 2.0:  # a reader has looked at the old end, and asks for the time
+        if now == 2.0:  # The reader has read the old expiry and is now reading the clock.
             now = 3.0
             cache.set("k", "new", ttl=10)
         return now
 
     cache: LocalCache[str, str] = LocalCache(30, policy=policy, timer=timer)
-    for number in range(9):  # they go first, and no more with one change
+    for number in range(9):  # These entries use up the sweep limit of one write.
         cache.set(str(number), "", ttl=0.5)
     cache.set("k", "old", ttl=1)
     now = 2.0
@@ -105,7 +105,7 @@ def test_an_entry_that_is_renewed_while_a_reader_finds_it_expired_stays(policy: 
     assert cache.get("k") == "new"
 
 
-def test_who_reads_while_an_expired_entry_is_renewed_never_gets_its_old_value() -> None:
+def test_reader_never_sees_expired_value_during_overwrite() -> None:
     clock, seen = Clock(), list[Any]()
 
     def timer() -> float:
@@ -115,7 +115,7 @@ def test_who_reads_while_an_expired_entry_is_renewed_never_gets_its_old_value() 
     cache: LocalCache[str, str] = LocalCache(10, timer=timer)
 
     class Watched(Entry):
-        """A reader comes after each step."""
+        """Reads the cache after each attribute write."""
 
         __slots__ = ()
 
@@ -123,17 +123,16 @@ def test_who_reads_while_an_expired_entry_is_renewed_never_gets_its_old_value() 
             super().__setattr__(name, value)
             seen.append(cache.get("a"))
 
-    cache.set(
-        "a", "old", ttl=0.3
-    )  # it lives when the others are swept, and has expired when it is set
+    # The entry is live during the next write's sweep, and expired when it is overwritten.
+    cache.set("a", "old", ttl=0.3)
     cache._table["a"].__class__ = Watched
     cache.set("a", "new", ttl=100)
     assert "new" in seen
     assert "old" not in seen
 
 
-def test_one_change_takes_only_some_of_the_expired_along() -> None:
-    """A million that expire together must not hold up one caller."""
+def test_write_sweeps_a_bounded_number_of_entries() -> None:
+    """Mass expiry must not stall a single caller."""
     clock = Clock()
     cache: LocalCache[int, int] = LocalCache(1000, timer=clock)
     for key in range(1000):
@@ -145,7 +144,7 @@ def test_one_change_takes_only_some_of_the_expired_along() -> None:
     assert len(cache) == 1
 
 
-def test_the_expired_go_before_the_living() -> None:
+def test_expired_entries_are_removed_before_live_ones() -> None:
     clock = Clock()
     cache: LocalCache[int, int] = LocalCache(10, timer=clock)
     for key in range(5):
@@ -160,57 +159,57 @@ def test_the_expired_go_before_the_living() -> None:
 
 @policies
 def test_weights_bound_the_sum(policy: Any) -> None:
-    told: list[Any] = []
+    removed: list[Any] = []
     cache: LocalCache[str, str] = LocalCache(
         10,
         policy=policy,
         weigher=lambda _, value: len(value),
-        on_evict=lambda *one: told.append(one),
+        on_evict=lambda *event: removed.append(event),
     )
     cache.set("a", "xxxx")
     cache.set("b", "xxxx")
     cache.set("c", "xxxx")
     assert cache.stats().weight == 8
-    assert [cause for _, _, cause in told] == ["evicted"]
-    cache.set("d", "x" * 10)  # as heavy as may be: alone
+    assert [cause for _, _, cause in removed] == ["evicted"]
+    cache.set("d", "x" * 10)  # This entry fills the whole cache.
     assert cache.get("d") is not None
     assert cache.stats().weight == 10
-    cache.set("d", "x" * 11)  # heavier: neither it nor the value before it is kept
+    cache.set("d", "x" * 11)  # An oversized value also removes the previous one.
     assert "d" not in cache
-    assert told[-1] == ("d", "x" * 11, "evicted")
+    assert removed[-1] == ("d", "x" * 11, "evicted")
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "expected"),
     [
         ({"maxsize": 0}, "maxsize"),
         ({"maxsize": True}, "maxsize"),
         ({"maxsize": 1.5}, "maxsize"),
-        ({"maxsize": 1, "policy": "arc"}, "s3fifo, lru, lfu, wtinylfu"),
-        ({"maxsize": 1, "ttl": 0}, "above 0"),
-        ({"maxsize": 1, "ttl": float("nan")}, "above 0"),
-        ({"maxsize": 1, "ttl": "5"}, "above 0"),
+        ({"maxsize": 1, "policy": "arc"}, "policy"),
+        ({"maxsize": 1, "ttl": 0}, "ttl"),
+        ({"maxsize": 1, "ttl": float("nan")}, "ttl"),
+        ({"maxsize": 1, "ttl": "5"}, "ttl"),
     ],
 )
-def test_what_cannot_work_is_refused_at_birth(options: Any, words: str) -> None:
-    with pytest.raises(Refused, match=words):
+def test_invalid_options_are_rejected(options: Any, expected: str) -> None:
+    with pytest.raises(Refused, match=expected):
         LocalCache(**options)
 
 
-def test_what_cannot_work_is_refused_at_the_call() -> None:
+def test_invalid_arguments_are_rejected() -> None:
     cache: LocalCache[Any, Any] = LocalCache(2, weigher=lambda _, value: value)
-    with pytest.raises(Refused, match="above 0"):
+    with pytest.raises(Refused, match="ttl"):
         cache.set("a", 1, ttl=-1)
-    with pytest.raises(Refused, match="weight is an int"):
+    with pytest.raises(Refused, match="weigher"):
         cache.set("a", 0)
-    with pytest.raises(Refused, match="above 0"):
+    with pytest.raises(Refused, match="ttl"):
         cache.cached(ttl=0)
     with pytest.raises(TypeError, match="unhashable"):
         cache.set([], 1)
     assert len(cache) == 0
 
 
-def test_an_error_in_on_evict_is_logged_and_stops_nothing(
+def test_on_evict_error_is_logged_and_ignored(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     def fail(*_: object) -> None:
@@ -225,39 +224,39 @@ def test_an_error_in_on_evict_is_logged_and_stops_nothing(
 
 def test_on_evict_may_use_the_cache() -> None:
     cache: LocalCache[Any, Any]
-    cache = LocalCache(2, on_evict=lambda key, *_: key != "told" and cache.set("told", key))
+    cache = LocalCache(2, on_evict=lambda key, *_: key != "last" and cache.set("last", key))
     for key in range(5):
         cache.set(key, key)
     assert len(cache) == 2
 
 
 @policies
-def test_a_finaliser_that_uses_the_cache_waits_for_the_step_it_is_in(policy: Any) -> None:
-    """It runs wherever a last reference goes, or the collector comes by: inside a step, that is."""
+def test_finalizer_can_use_cache_during_an_update(policy: Any) -> None:
+    """Finalizers can run while the cache holds its lock."""
 
-    class Loud:
+    class UsesCacheOnDelete:
         def __del__(self) -> None:
-            cache.set("buried", cache.get("buried", 0) + 1)
+            cache.set("finalized", cache.get("finalized", 0) + 1)
             cache.delete("other")
             cache.get_or_load("loaded", lambda: 1)
 
     cache: LocalCache[Any, Any] = LocalCache(5, policy=policy)
-    cache.set("buried", 0)
+    cache.set("finalized", 0)
     for number in range(50):
-        cache.set("other", Loud())
-        cache.set("other", None)  # the one before ends inside this
-        cache.get("buried")
-        cycle: list[Any] = [Loud()]
+        cache.set("other", UsesCacheOnDelete())
+        cache.set("other", None)  # This write finalizes the previous value.
+        cache.get("finalized")
+        cycle: list[Any] = [UsesCacheOnDelete()]
         cycle.append(cycle)
         cache.set(number, cycle)
         del cycle
     gc.collect()
     store = cache._store
-    store.catch_up()
-    held = [entry for queue in store.policy.queues().values() for entry in queue]
-    assert {entry.key: entry for entry in held} == store.table
+    store.flush_hits()
+    queued = [entry for queue in store.policy.queues().values() for entry in queue]
+    assert {entry.key: entry for entry in queued} == store.table
     assert len(cache) <= 5
-    assert not store._later
+    assert not store._deferred
 
 
 def test_stats() -> None:
@@ -277,25 +276,24 @@ def test_stats() -> None:
 
 
 @policies
-def test_hits_are_counted_where_that_is_asked_for_or_costs_nothing(policy: Any) -> None:
-    for asked in (False, True):
-        cache: LocalCache[str, int] = LocalCache(10, policy=policy, count_hits=asked)
+def test_hits_are_counted_on_request_or_by_ordered_policies(policy: Any) -> None:
+    for requested in (False, True):
+        cache: LocalCache[str, int] = LocalCache(10, policy=policy, count_hits=requested)
         cache.set("a", 1)
         cache.get("a")
-        counted = asked or policy in ("lru", "wtinylfu")
+        counted = requested or policy in ("lru", "wtinylfu")
         assert cache.stats().hits == (1 if counted else None)
         assert cache.stats().hit_ratio == (1.0 if counted else None)
 
 
 @policies
-def test_a_class_of_ones_own_keeps_to_its_policy(policy: Any) -> None:
-    """Where hits are told to the policy in order, they are for a subclass, too."""
+def test_subclass_keeps_policy_behaviour(policy: Any) -> None:
 
-    class Own(LocalCache[int, int]):
+    class Subclass(LocalCache[int, int]):
         def __init__(self) -> None:
             super().__init__(40, policy, count_hits=True)
 
-    cache = Own()
+    cache = Subclass()
     for key in range(40):
         cache.set(key, key)
     for _ in range(3):
@@ -304,10 +302,10 @@ def test_a_class_of_ones_own_keeps_to_its_policy(policy: Any) -> None:
         cache.set(key, key)
     assert 0 in cache
     assert cache.stats().hits == 3
-    assert type(cache) is type(Own())  # two of a kind
+    assert type(cache) is type(Subclass())
 
 
-# -- the decorator -----------------------------------------------------------------------------------
+# The decorator
 
 
 def counting() -> tuple[Any, list[Any]]:
@@ -320,7 +318,7 @@ def counting() -> tuple[Any, list[Any]]:
     return function, calls
 
 
-def test_decorated_calls_are_one_entry_if_their_arguments_are() -> None:
+def test_equivalent_call_forms_share_an_entry() -> None:
     function, calls = counting()
     cache: LocalCache[Any, Any] = LocalCache(10)
     cached = cache.cached()(function)
@@ -340,7 +338,7 @@ def test_decorated_calls_are_one_entry_if_their_arguments_are() -> None:
         cached(1, d=1)
 
 
-def test_a_method_is_not_forgotten_without_its_object() -> None:
+def test_method_invalidation_requires_the_instance() -> None:
     cache: LocalCache[Any, int] = LocalCache(10)
 
     class Shop:
@@ -350,7 +348,7 @@ def test_a_method_is_not_forgotten_without_its_object() -> None:
 
     shop: Any = Shop()
     assert shop.price(42) == 42
-    with pytest.raises(TypeError, match="give its object first"):
+    with pytest.raises(TypeError, match="invalidate"):
         shop.price.invalidate(42)
     price: Any = Shop.price
     assert price.invalidate(shop, 42)
@@ -385,7 +383,7 @@ def test_defaults_are_filled_in_without_keywords_too() -> None:
         plain(1, 2, 3)
 
 
-def test_own_keys_and_lifetimes() -> None:
+def test_decorator_accepts_key_function_and_ttl() -> None:
     clock = Clock()
     cache: LocalCache[Any, Any] = LocalCache(10, timer=clock)
     calls: list[int] = []
@@ -440,10 +438,7 @@ async def test_a_decorated_call_is_one_read() -> None:
     assert (found.hits, found.misses, found.loads) == (2, 2, 2)
 
 
-def test_importing_it_is_light() -> None:
-    """Neither a client nor an event loop's sockets are made; redis and SQLAlchemy are not imported."""
-    words = (
-        "import sys, fencepost.local; print({'redis', 'sqlalchemy', 'click'} & set(sys.modules))"
-    )
-    done = subprocess.run([sys.executable, "-c", words], capture_output=True, text=True, check=True)
+def test_import_loads_no_optional_dependency() -> None:
+    code = "import sys, fencepost.local; print({'redis', 'sqlalchemy', 'click'} & set(sys.modules))"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "set()"

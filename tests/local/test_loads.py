@@ -1,4 +1,4 @@
-"""One load for all who ask at once; what is loaded is kept only while nothing has changed meanwhile."""
+"""Concurrent callers share a load, and invalidation prevents it from storing a stale result."""
 
 from __future__ import annotations
 
@@ -20,11 +20,13 @@ from support.traces import ALL
 from support.until import until
 
 
-def crowd(cache: LocalCache[Any, Any], load: Callable[[], Any], number: int = 8) -> list[Any]:
-    """So many threads ask for ``k`` at once; gives their results, or errors."""
+def read_concurrently(
+    cache: LocalCache[Any, Any], load: Callable[[], Any], number: int = 8
+) -> list[Any]:
+    """Read one key from several threads at once, and return their results or errors."""
     barrier = threading.Barrier(number)
 
-    def ask() -> Any:
+    def read() -> Any:
         barrier.wait()
         try:
             return cache.get_or_load("k", load)
@@ -32,7 +34,7 @@ def crowd(cache: LocalCache[Any, Any], load: Callable[[], Any], number: int = 8)
             return error
 
     with ThreadPoolExecutor(number) as pool:
-        return [one.result() for one in [pool.submit(ask) for _ in range(number)]]
+        return [future.result() for future in [pool.submit(read) for _ in range(number)]]
 
 
 def test_eight_threads_one_load() -> None:
@@ -44,11 +46,11 @@ def test_eight_threads_one_load() -> None:
             loads.append(1)
             return 7
 
-        assert crowd(cache, load) == [7] * 8
+        assert read_concurrently(cache, load) == [7] * 8
         assert len(loads) == 1
 
 
-def test_a_shared_error_does_not_grow_with_those_who_share_it() -> None:
+def test_shared_error_traceback_does_not_grow() -> None:
     cache: LocalCache[str, int] = LocalCache(10)
     flights = cache._store.flights
     flight, _ = flights.join("k", None)
@@ -77,22 +79,22 @@ def test_an_error_is_shared_and_not_kept() -> None:
         begun.wait()
         joined = threading.Event()
 
-        def ask() -> int:
+        def read() -> int:
             joined.set()
             return cache.get_or_load("k", lambda: 5)
 
-        second = pool.submit(ask)
+        second = pool.submit(read)
         joined.wait()
         go.set()
         assert isinstance(first.exception(), ZeroDivisionError)
-        # Whether it joined in time or came after: the error, or its own load; never a third thing.
+        # The second caller either joined the failing load or started its own.
         assert isinstance(second.exception(), ZeroDivisionError) or second.result() == 5
     assert cache.get_or_load("k", lambda: 6) in (5, 6)
     assert cache.stats().load_errors == 1
 
 
-class HeldLoad:
-    """A load in a thread that stands until it is let go."""
+class BlockedLoad:
+    """A load that blocks in a thread until ``end`` is called."""
 
     def __init__(self, cache: LocalCache[str, Any], value: Any) -> None:
         self.begun, self.go = threading.Event(), threading.Event()
@@ -116,8 +118,8 @@ class HeldLoad:
         return self.result
 
 
-def usual_get_or_load(cache: LocalCache[str, Any], load: Callable[[], Any]) -> Any:
-    """What is usually written: look, load, set."""
+def naive_get_or_load(cache: LocalCache[str, Any], load: Callable[[], Any]) -> Any:
+    """Get, load and set without protection against concurrent invalidation."""
     found = cache.get("k")
     if found is None:
         found = load()
@@ -126,9 +128,9 @@ def usual_get_or_load(cache: LocalCache[str, Any], load: Callable[[], Any]) -> A
 
 
 @pytest.mark.parametrize("change", ["delete", "set", "clear"])
-def test_a_load_that_was_overtaken_is_not_kept(change: str) -> None:
+def test_load_is_not_stored_after_key_changes(change: str) -> None:
     cache: LocalCache[str, Any] = LocalCache(10)
-    held = HeldLoad(cache, "old")
+    held = BlockedLoad(cache, "old")
     if change == "delete":
         cache.delete("k")
     elif change == "clear":
@@ -140,28 +142,27 @@ def test_a_load_that_was_overtaken_is_not_kept(change: str) -> None:
     assert cache.stats().unpublished == 1
 
 
-def test_the_usual_way_keeps_what_was_overtaken() -> None:
-    """The control of the test above: the same order of events, without flights."""
+def test_control_naive_load_stores_stale_value() -> None:
     cache: LocalCache[str, Any] = LocalCache(10)
 
     def load() -> str:
-        cache.delete("k")  # somebody's invalidation comes while it loads
+        cache.delete("k")  # The invalidation arrives during the load.
         return "old"
 
-    usual_get_or_load(cache, load)
+    naive_get_or_load(cache, load)
     assert cache.get("k") == "old"
 
 
-def test_who_asks_after_a_delete_does_not_join_the_load_of_before() -> None:
+def test_caller_after_delete_starts_new_load() -> None:
     cache: LocalCache[str, Any] = LocalCache(10)
-    held = HeldLoad(cache, "old")
+    held = BlockedLoad(cache, "old")
     cache.delete("k")
     assert cache.get_or_load("k", lambda: "new") == "new"
     assert held.end() == "old"
     assert cache.get("k") == "new"
 
 
-def test_an_interrupted_load_leaves_nobody_waiting() -> None:
+def test_waiter_takes_over_interrupted_load() -> None:
     cache: LocalCache[str, Any] = LocalCache(10)
     begun, go = threading.Event(), threading.Event()
 
@@ -184,7 +185,7 @@ def test_an_interrupted_load_leaves_nobody_waiting() -> None:
     first.join()
 
 
-def test_a_load_that_asks_for_itself_is_told_so() -> None:
+def test_recursive_load_raises() -> None:
     cache: LocalCache[str, Any] = LocalCache(10)
 
     def load() -> Any:
@@ -195,8 +196,8 @@ def test_a_load_that_asks_for_itself_is_told_so() -> None:
     assert cache.get_or_load("k", lambda: cache.get_or_load("other", lambda: 3)) == 3
 
 
-async def test_what_only_one_caller_could_use_is_refused() -> None:
-    """The second one would find a generator that has ended, or a coroutine that was awaited."""
+async def test_generator_and_coroutine_results_are_rejected() -> None:
+    """A second caller would get an exhausted generator or an awaited coroutine."""
     cache: LocalCache[Any, Any] = LocalCache(10)
 
     async def awaited() -> int:
@@ -206,14 +207,14 @@ async def test_what_only_one_caller_could_use_is_refused() -> None:
     def rows() -> Iterator[int]:
         yield 1
 
-    with pytest.raises(Refused, match="a generator, which only one caller could use"):
+    with pytest.raises(Refused, match="generator"):
         rows()
-    with pytest.raises(Refused, match="await a coroutine with aget_or_load"):
+    with pytest.raises(Refused, match="aget_or_load"):
         cache.get_or_load("k", awaited)
     assert await cache.aget_or_load("k", awaited) == 1
 
 
-def test_a_recursion_without_an_end_leaves_nothing_behind() -> None:
+def test_recursion_error_leaves_no_load_registered() -> None:
     cache: LocalCache[Any, Any] = LocalCache(10)
 
     @cache.cached()
@@ -228,9 +229,11 @@ def test_a_recursion_without_an_end_leaves_nothing_behind() -> None:
 def test_a_forked_child_waits_for_no_thread_of_its_parent() -> None:
     cache: LocalCache[str, Any] = LocalCache(10)
     cache.set("held", "before")
-    held = HeldLoad(cache, "parent's")
-    said = in_child(lambda: f"{cache.get_or_load('k', lambda: 'own')} {cache.get('held')}".encode())
-    assert said == b"own before"
+    held = BlockedLoad(cache, "parent's")
+    output = in_child(
+        lambda: f"{cache.get_or_load('k', lambda: 'own')} {cache.get('held')}".encode()
+    )
+    assert output == b"own before"
     assert held.end() == cache.get("k") == "parent's"
 
 
@@ -238,7 +241,7 @@ def test_a_forked_child_begins_empty_if_a_thread_was_changing_the_cache() -> Non
     begun, go = threading.Event(), threading.Event()
 
     class Slow(str):
-        """A key whose comparison stands until it is let go: so does the step that it is in."""
+        """A key whose comparison blocks, which keeps the cache's lock held."""
 
         __hash__ = str.__hash__
 
@@ -257,17 +260,17 @@ def test_a_forked_child_begins_empty_if_a_thread_was_changing_the_cache() -> Non
         cache.set("other", 1)
         return f"{cache.get('k')} {cache.get('other')} {cache.stats().weight}".encode()
 
-    said = in_child(child)
+    output = in_child(child)
     go.set()
     thread.join()
-    assert said == b"None 1 1"
+    assert output == b"None 1 1"
 
 
-# -- awaited -----------------------------------------------------------------------------------------
+# Async loads
 
 
-class Awaited:
-    """An awaited load that stands until it is let go."""
+class BlockedAsyncLoad:
+    """An async loader that blocks until ``go`` is set."""
 
     def __init__(self, value: Any = 7) -> None:
         self.begun, self.go, self.value, self.loads = asyncio.Event(), asyncio.Event(), value, 0
@@ -281,7 +284,7 @@ class Awaited:
 
 async def test_many_tasks_one_load() -> None:
     cache: LocalCache[str, Any] = LocalCache(10)
-    load = Awaited()
+    load = BlockedAsyncLoad()
     tasks = [asyncio.create_task(cache.aget_or_load("k", load)) for _ in range(100)]
     await load.begun.wait()
     load.go.set()
@@ -293,7 +296,7 @@ async def test_many_tasks_one_load() -> None:
 
 async def test_a_load_outlives_its_first_caller() -> None:
     cache: LocalCache[str, Any] = LocalCache(10)
-    load = Awaited()
+    load = BlockedAsyncLoad()
     first = asyncio.create_task(cache.aget_or_load("k", load))
     await load.begun.wait()
     second = asyncio.create_task(cache.aget_or_load("k", load))
@@ -305,7 +308,7 @@ async def test_a_load_outlives_its_first_caller() -> None:
     assert load.loads == 1
 
 
-async def test_all_callers_gone_the_error_of_the_load_is_nobodys_noise() -> None:
+async def test_load_error_without_callers_is_counted() -> None:
     cache: LocalCache[str, Any] = LocalCache(10)
     begun = asyncio.Event()
 
@@ -323,19 +326,19 @@ async def test_all_callers_gone_the_error_of_the_load_is_nobodys_noise() -> None
 
 
 @eager_too
-async def test_what_a_load_begins_beside_itself_may_wait_for_it() -> None:
+async def test_task_spawned_by_loader_can_join_the_load() -> None:
     cache: LocalCache[str, Any] = LocalCache(10)
-    beside: list[asyncio.Task[Any]] = []
+    spawned: list[asyncio.Task[Any]] = []
 
     async def load() -> Any:
-        beside.append(asyncio.create_task(cache.aget_or_load("k", load)))
+        spawned.append(asyncio.create_task(cache.aget_or_load("k", load)))
         return "loaded"
 
     assert await cache.aget_or_load("k", load) == "loaded"
-    assert await beside[0] == "loaded"
+    assert await spawned[0] == "loaded"
 
 
-async def test_a_load_that_cancels_itself_leaves_nobody_waiting() -> None:
+async def test_waiter_takes_over_cancelled_load() -> None:
     cache: LocalCache[str, Any] = LocalCache(10)
     calls = 0
 
@@ -347,14 +350,14 @@ async def test_a_load_that_cancels_itself_leaves_nobody_waiting() -> None:
             raise asyncio.CancelledError
         return "second"
 
-    asked = [cache.aget_or_load("k", load) for _ in range(3)]
-    first, *others = await asyncio.gather(*asked, return_exceptions=True)
+    reads = [cache.aget_or_load("k", load) for _ in range(3)]
+    first, *others = await asyncio.gather(*reads, return_exceptions=True)
     assert isinstance(first, asyncio.CancelledError)  # as without a cache
     assert others == ["second"] * 2
     assert calls == 2
 
 
-async def test_a_load_that_always_cancels_itself_is_begun_once_a_caller() -> None:
+async def test_self_cancelling_load_runs_once_per_caller() -> None:
     cache: LocalCache[str, Any] = LocalCache(10)
     calls = 0
 
@@ -364,19 +367,19 @@ async def test_a_load_that_always_cancels_itself_is_begun_once_a_caller() -> Non
         assert calls <= 3
         raise asyncio.CancelledError
 
-    asked = [cache.aget_or_load("k", load) for _ in range(3)]
-    for found in await asyncio.gather(*asked, return_exceptions=True):
+    reads = [cache.aget_or_load("k", load) for _ in range(3)]
+    for found in await asyncio.gather(*reads, return_exceptions=True):
         assert isinstance(found, asyncio.CancelledError)
     assert calls == 3
 
 
-async def test_an_awaited_load_that_was_overtaken_is_not_kept() -> None:
+async def test_async_load_is_not_stored_after_delete() -> None:
     cache: LocalCache[str, Any] = LocalCache(10)
-    load = Awaited("old")
+    load = BlockedAsyncLoad("old")
     task = asyncio.create_task(cache.aget_or_load("k", load))
     await load.begun.wait()
     cache.delete("k")
-    later = Awaited("new")
+    later = BlockedAsyncLoad("new")
     later.go.set()
     assert await cache.aget_or_load("k", later) == "new"
     load.go.set()
@@ -384,7 +387,7 @@ async def test_an_awaited_load_that_was_overtaken_is_not_kept() -> None:
     assert cache.get("k") == "new"
 
 
-async def test_an_awaited_load_that_asks_for_itself_is_told_so() -> None:
+async def test_recursive_async_load_raises() -> None:
     cache: LocalCache[str, Any] = LocalCache(10)
 
     async def load() -> Any:
@@ -394,10 +397,10 @@ async def test_an_awaited_load_that_asks_for_itself_is_told_so() -> None:
         await cache.aget_or_load("k", load)
 
 
-async def test_a_thread_never_waits_for_the_loop_it_may_be_running() -> None:
-    """A sync call on the loop's own thread while the loop loads the same key: it loads by itself."""
+async def test_sync_call_does_not_wait_for_async_load() -> None:
+    """Waiting would deadlock, because the sync call blocks the event loop's thread."""
     cache: LocalCache[str, Any] = LocalCache(10)
-    load = Awaited("loop's")
+    load = BlockedAsyncLoad("loop's")
     task = asyncio.create_task(cache.aget_or_load("k", load))
     await load.begun.wait()
     assert cache.get_or_load("k", lambda: "thread's") == "thread's"
@@ -405,11 +408,11 @@ async def test_a_thread_never_waits_for_the_loop_it_may_be_running() -> None:
     await task
 
 
-def test_a_loop_that_ended_leaves_no_flight_behind() -> None:
+def test_closed_loop_leaves_no_load_registered() -> None:
     cache: LocalCache[str, Any] = LocalCache(10)
 
     async def begin() -> None:
-        load = Awaited()
+        load = BlockedAsyncLoad()
         task = asyncio.ensure_future(cache.aget_or_load("k", load))
         await load.begun.wait()
         assert not task.done()
@@ -423,30 +426,27 @@ def test_a_loop_that_ended_leaves_no_flight_behind() -> None:
     assert asyncio.run(again()) == 3
 
 
-# -- threads at random -------------------------------------------------------------------------------
-
-
 @pytest.mark.parametrize("policy", ALL)
-def test_threads_at_random_leave_it_whole(policy: Any) -> None:
-    """Eight threads do everything at once; then table, policy and weights agree, and values are right."""
+def test_random_concurrent_operations_keep_invariants(policy: Any) -> None:
+    """The table, the policy and the weights must agree after eight threads have used them."""
     cache: LocalCache[int, tuple[int, int]] = LocalCache(
         60, policy=policy, weigher=lambda key, _: 1 + key % 3, on_evict=lambda *_: None
     )
     wrong: list[Any] = []
 
     def work(seed: int) -> None:
-        dice = random.Random(seed)
+        rng = random.Random(seed)
         for number in range(3000):
-            key = dice.randrange(100)
-            verb = dice.randrange(10)
-            if verb < 5:
+            key = rng.randrange(100)
+            operation = rng.randrange(10)
+            if operation < 5:
                 found = cache.get(key)
-            elif verb < 7:
+            elif operation < 7:
                 found = cache.get_or_load(key, lambda key=key, number=number: (key, number))
-            elif verb == 7:
-                cache.set(key, (key, number), ttl=dice.choice([None, 1e-4, 10]))
+            elif operation == 7:
+                cache.set(key, (key, number), ttl=rng.choice([None, 1e-4, 10]))
                 continue
-            elif verb == 8:
+            elif operation == 8:
                 cache.delete(key)
                 continue
             else:
@@ -459,7 +459,7 @@ def test_threads_at_random_leave_it_whole(policy: Any) -> None:
         list(pool.map(work, range(8)))
     assert wrong == []
     store = cache._store
-    store.catch_up()
+    store.flush_hits()
     held = [entry for queue in store.policy.queues().values() for entry in queue]
     assert {entry.key: entry for entry in held} == store.table
     assert store.weight == sum(entry.weight for entry in held) <= 60

@@ -1,4 +1,4 @@
-"""What each policy does on workloads whose outcome is known, and what holds after every step of it."""
+"""Eviction policies on workloads with known outcomes, and their invariants."""
 
 from __future__ import annotations
 
@@ -12,15 +12,14 @@ from hypothesis import strategies as st
 
 from fencepost.local import LocalCache
 from fencepost.local.cache import POLICIES, Cause
-from fencepost.local.entry import GONE, Fifo
+from fencepost.local.entry import NOT_QUEUED, Fifo
 from fencepost.local.sketch import Sketch
 from support.traces import ALL, PlainLfu, ratio, recent, scanned, shifting, zipf
 
-YIELD_WITHIN = 16  # times the cache's size: requests until today's favourites are held
+ADAPT_WITHIN = 16  # Requests until the new popular keys are cached, as a multiple of the size.
 
 
-def test_yesterdays_favourites_yield_to_todays() -> None:
-    """The trap of LFU: counts of yesterday that nothing of today can reach."""
+def test_lfu_evicts_formerly_popular_keys() -> None:
     size = 100
     cache: LocalCache[str, bool] = LocalCache(size, policy="lfu")
     plain = PlainLfu(size)
@@ -28,21 +27,21 @@ def test_yesterdays_favourites_yield_to_todays() -> None:
         for number in range(size):
             assert cache.get(f"old{number}", False) or cache.set(f"old{number}", True) is None
             plain.hit(f"old{number}")
-    dice = random.Random(7)
-    today = [f"new{dice.randrange(size // 2)}" for _ in range(YIELD_WITHIN * size)]
+    rng = random.Random(7)
+    today = [f"new{rng.randrange(size // 2)}" for _ in range(ADAPT_WITHIN * size)]
     for key in today:
         if not cache.get(key):
             cache.set(key, True)
         plain.hit(key)
     held = {f"new{number}" for number in range(size // 2)}
     assert {key for key in held if key in cache} == held
-    # The usual LFU still holds yesterday, and today's keys push each other out.
+    # Control: plain LFU keeps the old keys, and the new ones evict each other.
     assert len(held & plain.counts.keys()) <= 1
 
 
 @pytest.mark.parametrize("policy", ["s3fifo", "lfu", "wtinylfu"])
-def test_a_fresh_key_about_to_be_hot_is_not_taken_for_stale(policy: Any) -> None:
-    """A full cache of settled favourites: a key that is now asked for each tenth time gets to stay."""
+def test_newly_popular_key_is_admitted(policy: Any) -> None:
+    """A key that receives 10% of the requests stays in a cache full of popular keys."""
     cache: LocalCache[str, bool] = LocalCache(100, policy=policy)
     favourites = [f"f{number}" for number in range(90)]
     for key in favourites * 50:
@@ -61,7 +60,7 @@ def test_a_fresh_key_about_to_be_hot_is_not_taken_for_stale(policy: Any) -> None
 
 @pytest.mark.parametrize(("policy", "least"), [("s3fifo", 0.17), ("lfu", 0.15), ("wtinylfu", 0.17)])
 def test_a_scan_does_not_empty_the_cache(policy: Any, least: float) -> None:
-    """50 favourites in a cache of 100, and between any two of their turns four keys that pass once."""
+    """Each request for one of 50 popular keys is followed by four single-use keys."""
     # At most one request of five can hit.
     hot, size = 50, 100
     assert ratio(LocalCache(size, policy="lru"), scanned(hot, 4, 6000, 1)) < 0.09
@@ -70,14 +69,14 @@ def test_a_scan_does_not_empty_the_cache(policy: Any, least: float) -> None:
 
 @pytest.mark.parametrize(("policy", "least"), [("s3fifo", 0.4), ("wtinylfu", 0.6)])
 def test_a_loop_that_is_longer_than_the_cache(policy: Any, least: float) -> None:
-    """125 keys in turn through a cache of 100: least recently used is always the next one to be asked."""
+    """In a loop of 125 keys and a cache of 100, LRU always evicts a key before its reuse."""
     loop = list(range(125)) * 200
     assert ratio(LocalCache(100, policy="lru"), loop) == 0
     assert ratio(LocalCache(100, policy=policy), loop) > least
 
 
 @pytest.mark.parametrize("policy", ALL)
-def test_zipf_is_served_like_the_best_that_could_be_chosen_beforehand(policy: Any) -> None:
+def test_zipf_hit_ratio_is_close_to_static_optimum(policy: Any) -> None:
     draw = zipf(10_000, seed=3)
     trace = [draw() for _ in range(30_000)]
     best = sum(key < 500 for key in trace) / len(trace)  # the 500 most popular, held for ever
@@ -86,14 +85,13 @@ def test_zipf_is_served_like_the_best_that_could_be_chosen_beforehand(policy: An
 
 
 @pytest.mark.parametrize("policy", ALL)
-def test_favourites_that_change_are_followed(policy: Any) -> None:
+def test_policy_adapts_to_changing_popularity(policy: Any) -> None:
     steady = ratio(LocalCache(200, policy=policy), shifting(2000, 30_000, 30_000, 5))
     moving = ratio(LocalCache(200, policy=policy), shifting(2000, 30_000, 5_000, 5))
     assert moving > 0.85 * steady
 
 
-def test_plain_lfu_does_not_follow_them() -> None:
-    """What the line above would be without decay."""
+def test_control_plain_lfu_does_not_adapt() -> None:
 
     def plain(every: int) -> float:
         held = PlainLfu(200)
@@ -102,15 +100,15 @@ def test_plain_lfu_does_not_follow_them() -> None:
     assert plain(5_000) < 0.75 * plain(30_000)
 
 
-def test_wtinylfu_makes_its_window_as_large_as_the_workload_wants() -> None:
+def test_wtinylfu_adapts_window_to_recency_workload() -> None:
     trace = list(recent(30_000, within=50, seed=1))
     cache: LocalCache[int, bool] = LocalCache(100, policy="wtinylfu")
     assert ratio(cache, trace[:5000]) < 0.1
     ratio(cache, trace[5000:40_000])
-    assert ratio(cache, trace[40_000:]) > 0.48  # of the 0.5 that there is
+    assert ratio(cache, trace[40_000:]) > 0.48  # The maximum is 0.5.
 
 
-# -- after every step --------------------------------------------------------------------------------
+# Invariants
 
 STEPS = st.lists(
     st.one_of(
@@ -127,9 +125,9 @@ STEPS = st.lists(
 
 
 def check(cache: LocalCache[Any, Any]) -> None:
-    """Table, policy, weights and marks agree, and nothing is over its bound."""
+    """Assert that the table, policy, weights and expiry heap agree and respect their bounds."""
     store = cache._store
-    store.catch_up()
+    store.flush_hits()
     queues = store.policy.queues()
     held = [entry for queue in queues.values() for entry in queue]
     assert len(held) == len({id(entry) for entry in held})
@@ -137,34 +135,36 @@ def check(cache: LocalCache[Any, Any]) -> None:
     assert len(held) == len(store.table)
     assert store.weight == sum(entry.weight for entry in held) <= store.maxsize
     for entry in held:
-        assert entry.place != GONE
+        assert entry.queue_id != NOT_QUEUED
         assert 0 <= entry.freq <= store.policy.saturation
     for name in vars(store.policy).values():
         if isinstance(name, Fifo):
             assert name.weight == sum(entry.weight for entry in name)
             assert len(list(name)) == len(name)
-    marks = {id(entry): ends for ends, _, entry in store.expiry.heap}
-    assert all(id(one) in marks for one in held if one.ends is not None)
+    expiries = {id(entry): expires_at for expires_at, _, entry in store.expiry.heap}
+    assert all(id(item) in expiries for item in held if item.expires_at is not None)
 
 
 @pytest.mark.parametrize("policy", ALL)
 @given(steps=STEPS, maxsize=st.integers(1, 30), weighed=st.booleans())
-@settings(max_examples=80, deadline=None, suppress_health_check=[HealthCheck.too_slow])
-def test_what_holds_after_every_step(
+@settings(
+    max_examples=80, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
+)
+def test_invariants_hold_after_every_operation(
     policy: Any, steps: list[tuple[Any, ...]], maxsize: int, weighed: bool
 ) -> None:
     now = 0.0
-    left: list[tuple[Any, Any, Cause]] = []
+    removed: list[tuple[Any, Any, Cause]] = []
     cache: LocalCache[int, int] = LocalCache(
         maxsize,
         policy=policy,
         weigher=(lambda _, value: value) if weighed else None,
-        on_evict=lambda *one: left.append(one),
+        on_evict=lambda *item: removed.append(item),
         timer=lambda: now,
     )
-    model: dict[int, tuple[int, float]] = {}  # what was set last, and when it ends
+    model: dict[int, tuple[int, float]] = {}  # The last value and expiry of each key.
     for step in steps:
-        left.clear()
+        removed.clear()
         before = dict(model)
         match step:
             case ("set", key, value):
@@ -187,16 +187,16 @@ def test_what_holds_after_every_step(
                 now += seconds
             case ("expire",):
                 cache.expire()
-                assert all(cache._store.lives(one) for one in cache._store.table.values())
+                assert all(cache._store.is_live(item) for item in cache._store.table.values())
             case ("clear",):
                 cache.clear()
                 assert len(cache) == 0
                 model.clear()
-        for key, value, cause in left:
-            was = [one[key] for one in (before, model) if key in one]
-            assert value in [one for one, _ in was]
+        for key, value, cause in removed:
+            was = [item[key] for item in (before, model) if key in item]
+            assert value in [item for item, _ in was]
             if cause == "expired":
-                assert any(ends <= now for _, ends in was)
+                assert any(expires_at <= now for _, expires_at in was)
         check(cache)
 
 
@@ -204,30 +204,32 @@ def test_what_holds_after_every_step(
     steps=st.lists(st.tuples(st.sampled_from(["set", "get", "delete"]), st.integers(0, 12))),
     maxsize=st.integers(1, 8),
 )
-@settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(
+    max_examples=100, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
+)
 def test_lru_is_exact_although_a_hit_takes_no_lock(
     steps: list[tuple[str, int]], maxsize: int
 ) -> None:
     cache: LocalCache[int, int] = LocalCache(maxsize, policy="lru")
     model: OrderedDict[int, int] = OrderedDict()
-    for number, (verb, key) in enumerate(steps):
-        if verb == "set":
+    for number, (operation, key) in enumerate(steps):
+        if operation == "set":
             cache.set(key, number)
             model[key] = number
             model.move_to_end(key)
             if len(model) > maxsize:
                 model.popitem(last=False)
-        elif verb == "get":
+        elif operation == "get":
             assert cache.get(key) == model.get(key)
             if key in model:
                 model.move_to_end(key)
         else:
             assert cache.delete(key) == (model.pop(key, None) is not None)
-        cache._store.catch_up()
-        assert [one.key for one in cache._store.policy.queues()["all"]] == list(model)
+        cache._store.flush_hits()
+        assert [item.key for item in cache._store.policy.queues()["all"]] == list(model)
 
 
-def test_a_key_that_was_pushed_out_of_small_comes_back_to_main() -> None:
+def test_s3fifo_ghost_hit_enters_main_queue() -> None:
     cache: LocalCache[int, int] = LocalCache(20, policy="s3fifo")
     for key in range(30):
         cache.set(key, key)
@@ -242,33 +244,33 @@ def test_ghosts_are_bounded_and_hold_no_keys() -> None:
     for key in range(10_000):
         cache.set(key, key)
     ghosts: Any = cache._store.policy._ghosts  # type: ignore[attr-defined]
-    assert len(ghosts._stamps) <= 90
+    assert len(ghosts._latest) <= 90
     assert len(ghosts._order) <= 90
 
 
-def test_queues_do_not_grow_with_what_was_deleted() -> None:
+def test_deleted_entries_do_not_accumulate() -> None:
     for policy in ALL:
         cache: LocalCache[int, int] = LocalCache(1000, policy=policy)
         cache.set(-1, 0)
         for number in range(5000):
             cache.set(number, 0, ttl=1000)
             cache.delete(number)
-        queues = [one for one in vars(cache._store.policy).values() if isinstance(one, Fifo)]
-        assert all(len(one._queue) <= 3 for one in queues)
+        queues = [item for item in vars(cache._store.policy).values() if isinstance(item, Fifo)]
+        assert all(len(item._queue) <= 3 for item in queues)
         assert len(cache._store.expiry.heap) < 200
 
 
 def test_the_sketch_counts_and_forgets() -> None:
     sketch = Sketch(100)
-    hot = sketch.places("hot")
+    hot = sketch.counters("hot")
     for _ in range(12):
-        sketch.see(hot)
+        sketch.increment(hot)
     assert sketch.count(hot) == 12
     for number in range(1000):
-        sketch.see(sketch.places(number))
+        sketch.increment(sketch.counters(number))
     assert 6 <= sketch.count(hot) < 12
-    assert sketch.count(sketch.places("never")) <= 1
+    assert sketch.count(sketch.counters("never")) <= 1
 
 
-def test_policies_are_those_that_are_named() -> None:
+def test_all_policies_are_tested() -> None:
     assert tuple(POLICIES) == ALL

@@ -1,4 +1,4 @@
-"""Traces are read, played by the code that runs, held against the optimum, and judged."""
+"""Recording traces, reading them, and comparing policies on them."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from support.forks import in_child
 from support.traces import ALL, ratio, shifting, zipf
 
 
-def by_hand(trace: list[int], size: int) -> float:
-    """The optimum, looked up by searching."""
+def brute_force(trace: list[int], size: int) -> float:
+    """Compute the optimal hit ratio by searching the rest of the trace at each miss."""
     held: set[int] = set()
     hits = 0
     for at, key in enumerate(trace):
@@ -36,34 +36,35 @@ def by_hand(trace: list[int], size: int) -> float:
         if key not in held and len(held) == size:
             rest = trace[at + 1 :]
             held.remove(
-                max(held, key=lambda one: rest.index(one) if one in rest else len(trace) + one)
+                max(
+                    held,
+                    key=lambda other: rest.index(other) if other in rest else len(trace) + other,
+                )
             )
         held.add(key)
     return hits / len(trace)
 
 
-def test_the_optimum_is_the_optimum() -> None:
-    dice = random.Random(1)
+def test_belady_matches_brute_force() -> None:
+    rng = random.Random(1)
     for _ in range(30):
-        trace = [dice.randrange(12) for _ in range(150)]
+        trace = [rng.randrange(12) for _ in range(150)]
         for size in (1, 3, 7):
-            assert belady(trace, size) == pytest.approx(by_hand(trace, size))
+            assert belady(trace, size) == pytest.approx(brute_force(trace, size))
 
 
 @pytest.mark.parametrize("policy", ALL)
-def test_what_is_played_is_what_runs(policy: Any) -> None:
+def test_simulation_matches_local_cache(policy: Any) -> None:
     trace = list(shifting(500, 8000, 3000, seed=2))
     played = play(policy, trace, 60)
-    # A cache that runs brings the order of hits up to date before it next decides: the same thing.
+    # LocalCache applies hits in batches, which makes little difference.
     assert played == pytest.approx(ratio(LocalCache(60, policy=policy), trace), abs=0.01)
     assert played <= belady(trace, 60)
 
 
-def test_a_sample_of_the_keys_tells_of_the_whole(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A fifth of the keys, all their requests, and sizes in entries of the whole."""
-    monkeypatch.setattr("secrets.token_bytes", b"\1".__mul__)  # this sample lacks some favourites
+def test_sample_predicts_full_hit_ratio(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # This sample lacks some popular keys.
+    monkeypatch.setattr("secrets.token_bytes", b"\1".__mul__)
     draw = zipf(5000, seed=9, exponent=0.8)
     trace = [draw() for _ in range(80_000)]
     recorder = Recorder(tmp_path / "trace.u32le", rate=0.2)
@@ -82,15 +83,15 @@ def test_a_sample_of_the_keys_tells_of_the_whole(
     assert (tmp_path / "trace.u32le").stat().st_mode & 0o077 == 0
 
 
-def test_two_recordings_of_one_key_have_nothing_in_common(tmp_path: Path) -> None:
+def test_recordings_use_different_hashes(tmp_path: Path) -> None:
     for name in ("one", "two"):
         recorder = Recorder(tmp_path / name)
         recorder.see_all([b"user:42"] * 3)
         recorder.close()
         recorder.see("late")
-    one, two = ((tmp_path / name).read_bytes() for name in ("one", "two"))
-    assert len(one) == len(two) == 12
-    assert one != two
+    first, second = ((tmp_path / name).read_bytes() for name in ("one", "two"))
+    assert len(first) == len(second) == 12
+    assert first != second
 
 
 def test_a_recording_is_bounded(tmp_path: Path) -> None:
@@ -118,8 +119,8 @@ def test_a_forked_child_writes_nothing_into_the_recording(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("keys", [10, 20_000])
-def test_a_full_disk_ends_the_recording_and_nothing_else(keys: int) -> None:
-    """Also where so few are left that they wait in the file's own buffer."""
+def test_full_disk_stops_recording_without_raising(keys: int) -> None:
+    """A short recording fails only when the file's buffer is flushed."""
     if not Path("/dev/full").exists():
         pytest.skip("there is no /dev/full here")
     recorder = Recorder("/dev/full")
@@ -128,7 +129,7 @@ def test_a_full_disk_ends_the_recording_and_nothing_else(keys: int) -> None:
     assert recorder.written == 0
 
 
-# -- formats -----------------------------------------------------------------------------------------
+# Trace formats
 
 
 def test_formats(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,7 +155,7 @@ def test_formats(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert list(read_trace("-")) == [0, 1, 0]
 
 
-def test_keys_of_other_encodings_stay_different_and_a_mark_is_no_part_of_one(
+def test_latin1_keys_stay_distinct_and_bom_is_ignored(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "latin").write_bytes("Müller\nMöller\nMüller\n".encode("latin-1"))
@@ -164,34 +165,34 @@ def test_keys_of_other_encodings_stay_different_and_a_mark_is_no_part_of_one(
 
 
 @pytest.mark.parametrize(
-    ("name", "data", "options", "words"),
+    ("name", "data", "options", "expected"),
     [
         ("t", b"", {}, "no keys"),
         ("t.u32le", b"123", {}, "multiple of 4"),
-        ("t.u32", b"\7\0\0\0\7\0\0\0", {}, "no text.*u32le"),
-        ("t.csv", b"at,name\n1,a\n", {"column": "key"}, "there are at, name"),
-        ("t.csv", b"1,a\n", {"column": "7"}, "no column 7"),
+        ("t.u32", b"\7\0\0\0\7\0\0\0", {}, "u32le"),
+        ("t.csv", b"at,name\n1,a\n", {"column": "key"}, "at.*name"),
+        ("t.csv", b"1,a\n", {"column": "7"}, "column 7"),
         ("t.csv", b"x" * 200_000, {}, "field larger"),
-        ("t.gz", gzip.compress(b"a\n" * 99, mtime=0)[:20], {}, "can't be read to its end"),
-        ("t.xz", b"a\n", {}, "can't be read to its end"),
+        ("t.gz", gzip.compress(b"a\n" * 99, mtime=0)[:20], {}, "t.gz"),
+        ("t.xz", b"a\n", {}, "t.xz"),
     ],
 )
-def test_what_is_no_trace_is_told(
-    tmp_path: Path, name: str, data: bytes, options: Any, words: str
+def test_invalid_trace_is_rejected(
+    tmp_path: Path, name: str, data: bytes, options: Any, expected: str
 ) -> None:
     (tmp_path / name).write_bytes(data)
-    with pytest.raises(Refused, match=words):
+    with pytest.raises(Refused, match=expected):
         read_trace(tmp_path / name, **options)
 
 
-# -- what is recommended -----------------------------------------------------------------------------
+# Recommendations
 
 
-def test_a_loop_wants_another_policy_than_favourites() -> None:
+def test_recommendation_depends_on_workload() -> None:
     loop = list(range(100)) * 50
     policy, size, reason = simulate(loop, ["lru", "wtinylfu"], [90]).recommend()
     assert (policy, size) == ("wtinylfu", 90)
-    assert "first ones" in reason
+    assert "2.0%" in reason  # The share of first accesses.
     draw = zipf(2000, seed=4)
     found = simulate([draw() for _ in range(20_000)], sizes=[50, 200, 1500, 2000])
     policy, size, reason = found.recommend()
@@ -200,22 +201,22 @@ def test_a_loop_wants_another_policy_than_favourites() -> None:
     assert "2,000 would hit" in reason
 
 
-def test_sizes_that_are_not_given_are_chosen() -> None:
+def test_default_sizes_and_invalid_arguments() -> None:
     trace = list(itertools.chain.from_iterable([range(1000)] * 3))
     assert len(simulate(trace, ["lru"]).ratios) >= 5
     assert simulate(trace, ["lru"], [1000]).ceiling == pytest.approx(2 / 3)
-    with pytest.raises(Refused, match="no policy 'arc'"):
+    with pytest.raises(Refused, match="arc"):
         simulate(trace, ["arc"])
     with pytest.raises(Refused, match="too small"):
         simulate(trace, ["lru"], [3], sampled=0.1)
-    with pytest.raises(Refused, match="sampled share"):
+    with pytest.raises(Refused, match="sampled"):
         simulate(trace, sampled=0)
-    with pytest.raises(Refused, match="alone has 3,000 requests"):
+    with pytest.raises(Refused, match="3,000"):
         simulate(trace, ["lru"], [1000], sampled=0.1, requests=2999)
     assert simulate(trace, ["lru"], [1000], sampled=0.1, requests=3000).ceiling == 0
 
 
-# -- commands ----------------------------------------------------------------------------------------
+# Commands
 
 
 def test_simulate_prints_and_recommends(tmp_path: Path) -> None:
@@ -226,9 +227,9 @@ def test_simulate_prints_and_recommends(tmp_path: Path) -> None:
     assert done.exit_code == 0, done.output
     assert "belady" in done.output
     assert "█" in done.output
-    assert "Take LocalCache(" in done.output
-    words = ["simulate", str(trace), "--policy", "lru", "--size", "10", "--json"]
-    found = json.loads(runner.invoke(main, words).output)
+    assert "LocalCache(" in done.output
+    arguments = ["simulate", str(trace), "--policy", "lru", "--size", "10", "--json"]
+    found = json.loads(runner.invoke(main, arguments).output)
     assert set(found["ratios"]["10"]) == {"lru", "belady"}
     assert found["recommended"]["policy"] == "lru"
     for bad in (
@@ -239,7 +240,7 @@ def test_simulate_prints_and_recommends(tmp_path: Path) -> None:
         ["--column", "7"],
     ):
         done = runner.invoke(main, ["simulate", str(trace), *bad])
-        assert isinstance(done.exception, SystemExit), bad  # told, not a stack trace
+        assert isinstance(done.exception, SystemExit), bad  # An error message, without a traceback.
 
 
 PROGRAM = """
@@ -259,8 +260,8 @@ def test_record_runs_a_program_and_writes_what_its_clients_read(
 ) -> None:
     script, out = tmp_path / "app.py", tmp_path / "trace.u32le"
     script.write_text(PROGRAM)
-    words = ["record", "--out", str(out), "--rate", "1", "--match", "*products*", str(script)]
-    done = CliRunner().invoke(main, [*words, server_url, namespace])
+    arguments = ["record", "--out", str(out), "--rate", "1", "--match", "*products*", str(script)]
+    done = CliRunner().invoke(main, [*arguments, server_url, namespace])
     assert done.exit_code == 3, done.output  # the program's own
     trace = list(read_trace(out))
     first, second, third = trace[0], trace[1], trace[3]
@@ -271,20 +272,19 @@ def test_record_runs_a_program_and_writes_what_its_clients_read(
     assert CliRunner().invoke(main, ["record", "-m"]).exit_code == 2
     for module in ("no_such_module", "no.such.module"):
         done = CliRunner().invoke(main, ["record", "-m", module])
-        assert (done.exit_code, done.output) == (1, f"Error: there is no module {module}\n")
+        assert done.exit_code == 1
+        assert module in done.output
 
 
-def test_a_program_that_is_told_to_end_leaves_its_trace(
-    tmp_path: Path, server_url: str, namespace: str
-) -> None:
+def test_trace_is_written_on_sigterm(tmp_path: Path, server_url: str, namespace: str) -> None:
     script, out = tmp_path / "app.py", tmp_path / "trace.u32le"
     end = "os.kill(os.getpid(), signal.SIGTERM)"
     script.write_text(
         PROGRAM.replace("sys.exit(3)", end).replace("import", "import os, signal,", 1)
     )
-    words = ["record", "--out", str(out), "--rate", "1", str(script), server_url, namespace]
+    arguments = ["record", "--out", str(out), "--rate", "1", str(script), server_url, namespace]
     done = subprocess.run(
-        [sys.executable, "-m", "fencepost.cli", *words], capture_output=True, text=True
+        [sys.executable, "-m", "fencepost.cli", *arguments], capture_output=True, text=True
     )
     assert done.returncode == 143, done.stderr
     assert len(read_trace(out)) >= 5
@@ -300,7 +300,7 @@ async def test_a_running_service_can_be_recorded(
         cache = client.cache("products", ttl=60)
         await cache.get("before", lambda: 1)
         with recording(tmp_path / "trace.u32le", 1.0) as recorder:
-            with pytest.raises(Refused, match="under way"), recording(tmp_path / "x"):
+            with pytest.raises(Refused, match="recording"), recording(tmp_path / "x"):
                 pass
             for _ in range(3):
                 await cache.get("k", lambda: 1)

@@ -1,4 +1,4 @@
-"""Made-up traces whose outcome is known, and a cache that plays them."""
+"""Synthetic cache traces with known outcomes."""
 
 from __future__ import annotations
 
@@ -14,30 +14,30 @@ ALL = ("s3fifo", "lru", "lfu", "wtinylfu")
 
 
 def zipf(keys: int, seed: int, exponent: float = 1.0) -> Callable[[], int]:
-    """Draws ranks 0, 1, 2 …, the first most often."""
+    """Return a function that draws Zipf-distributed ranks, starting at 0."""
     weights = list(itertools.accumulate(1 / rank**exponent for rank in range(1, keys + 1)))
-    dice = random.Random(seed)
-    return lambda: bisect.bisect(weights, dice.random() * weights[-1])
+    rng = random.Random(seed)
+    return lambda: bisect.bisect(weights, rng.random() * weights[-1])
 
 
 def shifting(keys: int, length: int, every: int, seed: int) -> Iterator[int]:
-    """Zipf whose favourites are others after each ``every`` requests."""
+    """Yield Zipf-distributed keys, and switch to a new key set after ``every`` requests."""
     draw = zipf(keys, seed)
     for number in range(length):
         yield draw() + number // every * keys
 
 
 def scanned(hot: int, scan: int, length: int, seed: int) -> Iterator[int]:
-    """Favourites, uniformly drawn, between each two of which one key passes that never comes again."""
-    dice = random.Random(seed)
+    """Yield uniformly drawn hot keys, each followed by ``scan`` single-use keys."""
+    rng = random.Random(seed)
     for number in range(length):
-        yield dice.randrange(hot)
-        for one in range(scan):
-            yield 10**9 + number * scan + one
+        yield rng.randrange(hot)
+        for offset in range(scan):
+            yield 10**9 + number * scan + offset
 
 
 def ratio(cache: LocalCache[Any, Any], trace: Iterable[Any]) -> float:
-    """Plays a trace through the cache as a read-through; gives hits of all requests."""
+    """Replay a trace through a cache and return the hit ratio."""
     hits = requests = 0
     for key in trace:
         requests += 1
@@ -49,7 +49,7 @@ def ratio(cache: LocalCache[Any, Any], trace: Iterable[Any]) -> float:
 
 
 class PlainLfu:
-    """The usual one, for comparison: a count a key, kept for as long as the key is held."""
+    """LFU without aging, used as a negative control."""
 
     def __init__(self, maxsize: int) -> None:
         self.maxsize = maxsize
@@ -66,10 +66,10 @@ class PlainLfu:
 
 
 def recent(length: int, within: int, seed: int) -> Iterator[int]:
-    """Each key comes twice, at most ``within`` new keys apart, and never again: only recency helps."""
-    dice = random.Random(seed)
+    """Yield each key twice, at most ``within`` new keys apart, so that only recency helps."""
+    rng = random.Random(seed)
     due: dict[int, list[int]] = {}
     for number in range(length):
         yield number
-        due.setdefault(number + dice.randint(1, within), []).append(number)
+        due.setdefault(number + rng.randint(1, within), []).append(number)
         yield from due.pop(number, ())

@@ -1,4 +1,4 @@
-"""``fencepost simulate``: what each policy would have hit on your keys, and which to take."""
+"""``fencepost simulate``: compare eviction policies on a trace of keys."""
 
 from __future__ import annotations
 
@@ -8,33 +8,39 @@ from pathlib import Path
 
 import click
 
+from fencepost.cli.output import printable
 from fencepost.errors import Refused
 from fencepost.local import simulate as engine
 
-_WIDTH = 40  # characters that stand for 100 %
+_WIDTH = 40  # The length of a bar at 100%.
 
 
 @click.command()
 @click.argument("trace", type=click.Path(allow_dash=True))
-@click.option("--policy", "policies", multiple=True, help="Of LocalCache; without it all of them.")
+@click.option(
+    "--policy",
+    "policies",
+    multiple=True,
+    help="Policy to test: s3fifo, lru, lfu or wtinylfu. May be repeated. Default: all.",
+)
 @click.option(
     "--size", "sizes", multiple=True,
-    help="Entries, or a share of the keys (10%); without it some between 0.5 % and 40 %.",
+    help="Cache size in entries, or as a percentage of the keys. May be repeated. Default: 0.5% to 40%.",
 )  # fmt: skip
 @click.option(
     "--format", "kind", type=click.Choice(["text", "u32le", "csv"]),
-    help="One key a line, 4 bytes a key, or CSV; without it the name says.",
+    help="One key per line, 4 bytes per key, or a delimited table. Default: detected.",
 )  # fmt: skip
 @click.option(
-    "--column", help="Of a CSV: the name of the column with the keys, or its number from 0."
+    "--column", help="The table column with the keys: its name, or its index starting at 0."
 )
 @click.option(
     "--sampled", type=click.FloatRange(0, 1, min_open=True), default=1.0, show_default=True,
-    help="The share of the keys that the trace holds: the --rate of `fencepost record`.",
+    help="Fraction of the keys in the trace, as given to `fencepost record --rate`.",
 )  # fmt: skip
 @click.option(
     "--requests", type=click.IntRange(1),
-    help="All requests that the sample was taken from, as `fencepost record` tells: a better guess.",
+    help="Total requests before sampling, as printed by `fencepost record`. Improves the estimate.",
 )  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def simulate(
@@ -47,68 +53,71 @@ def simulate(
     requests: int | None,
     as_json: bool,
 ) -> None:
-    """Play the keys of TRACE (a file, also .gz or .xz; - is stdin) through policies at sizes.
+    """Compare eviction policies and cache sizes on the keys in TRACE.
 
-    Belady's optimum stands beside them: what somebody would hit who knew the future.
+    TRACE is a file, optionally compressed as .gz or .xz, or - for standard input. The results
+    include "belady", the optimal policy that knows all future requests.
     """
     try:
         keys = engine.read_trace(trace, kind, column)
-        number = len(set(keys))
-        told = sys.stderr.isatty() and not as_json
+        distinct = len(set(keys))
+        show_progress = sys.stderr.isatty() and not as_json
 
         def progress(policy: str, size: int) -> None:
-            if told:
+            if show_progress:
                 click.echo(f"\r\x1b[K{policy} at {size:,} …", nl=False, err=True)
 
-        found = engine.simulate(
+        result = engine.simulate(
             keys,
             policies,
-            [_size(one, number, sampled) for one in sizes],
+            [_size(text, distinct, sampled) for text in sizes],
             sampled,
             requests,
             progress,
         )
-        if told:
+        if show_progress:
             click.echo("\r\x1b[K", nl=False, err=True)
     except (Refused, OSError) as error:
-        raise click.ClickException(str(error)) from error
-    policy, size, reason = found.recommend()
+        raise click.ClickException(printable(error)) from error
+    policy, size, reason = result.recommend()
     if as_json:
         click.echo(
             json.dumps(
                 {
-                    "requests": found.requests,
-                    "keys": found.keys,
-                    "sampled": found.sampled,
-                    "ceiling": found.ceiling,
-                    "ratios": found.ratios,
+                    "requests": result.requests,
+                    "keys": result.keys,
+                    "sampled": result.sampled,
+                    "ceiling": result.ceiling,
+                    "ratios": result.ratios,
                     "recommended": {"policy": policy, "size": size, "reason": reason},
                 }
             )
         )
         return
-    name = "stdin" if trace == "-" else Path(trace).name
+    name = "stdin" if trace == "-" else printable(Path(trace).name)
     click.echo(
-        f"{name}: {found.requests:,} requests for {found.keys:,} keys; "
-        f"at most {found.ceiling:.1%} can hit\n"
+        f"{name}: {result.requests:,} requests for {result.keys:,} keys; "
+        f"at most {result.ceiling:.1%} can hit\n"
     )
-    for each, row in found.ratios.items():
-        click.echo(f"{each:,} entries")
+    for entries, row in result.ratios.items():
+        click.echo(f"{entries:,} entries")
         for label, hit in row.items():
             bar = "█" * round(hit * _WIDTH)
             click.echo(f"  {label:9} {hit:6.1%}  {bar.ljust(_WIDTH, '·')}")
-    click.echo(f'\nTake LocalCache({size}, policy="{policy}"): {reason}.')
+    click.echo(f'\nRecommended: LocalCache({size}, policy="{policy}")')
+    for line in reason.split("; "):
+        click.echo(f"  - {line}")
 
 
 def _size(text: str, keys: int, sampled: float) -> int:
-    share = text.endswith("%")
+    is_percentage = text.endswith("%")
     try:
         number = float(text.rstrip("%"))
-        size = round(number / 100 * keys / sampled) if share else round(number)
+        size = round(number / 100 * keys / sampled) if is_percentage else round(number)
     except (ValueError, OverflowError):
         size = 0
     if size < 1:
         raise click.UsageError(
-            f"--size {text}: give a number of entries above 0, or a share like 10%"
+            f"--size must be a positive number of entries or a percentage like 10%, got {text!r}"
         )
     return size

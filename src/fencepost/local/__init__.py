@@ -1,4 +1,4 @@
-"""Caches in the process: ``LocalCache``, with the eviction policy that you choose."""
+"""A bounded in-process cache with a choice of eviction policies."""
 
 from fencepost.local.cache import LocalCache, LocalStats
 

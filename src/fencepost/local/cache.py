@@ -1,10 +1,7 @@
-"""A cache in the process: bounded, thread-safe, with the eviction policy that you choose.
+"""The public interface of the in-process cache.
 
-A hit takes no lock and moves nothing: it finds the entry in a dict and counts. (Policies that need the
-order of hits get it from a short list that a hit appends to.) All else is a step of the ``Store``.
-
-Two rules hold against the usual races: a load is kept only if nobody set, deleted or cleared its key
-since it began; and who asks after such a change does not join the load of before.
+A hit takes no lock. It finds the entry in a dict and increments a counter, or appends to a buffer
+if the policy needs the order of hits. Every other operation goes through ``Store``.
 """
 
 from __future__ import annotations
@@ -38,18 +35,18 @@ POLICIES: Final[dict[str, type[Policy]]] = {
     "wtinylfu": WTinyLfu,
 }
 UNSET: Final[Any] = object()
-_BUFFER: Final = 64  # hits that are written down before their order is brought up to date
+_HIT_BUFFER_SIZE: Final = 64  # Hits to buffer before the policy receives them.
 
 
 @dataclass(frozen=True, slots=True)
 class LocalStats:
-    """What a cache did so far. Hits of threads without a common interpreter lock may be counted short."""
+    """Statistics of a ``LocalCache``. Free-threaded Python may undercount hits."""
 
-    hits: int | None  # None: they are not counted
+    hits: int | None  # None if hits are not counted.
     misses: int
-    loads: int  # that ended well
+    loads: int  # Successful loads.
     load_errors: int
-    unpublished: int  # loads whose key was set, deleted or cleared meanwhile
+    unpublished: int  # Loads whose result was not stored, for example because the key was deleted.
     evicted: int
     expired: int
     entries: int
@@ -57,30 +54,33 @@ class LocalStats:
 
     @property
     def hit_ratio(self) -> float | None:
-        """Hits of all reads, 0 before the first; None where hits are not counted."""
+        """Hits divided by reads. It is 0 before the first read, or None if hits are not counted."""
         if self.hits is None:
             return None
         return self.hits / (self.hits + self.misses) if self.hits + self.misses else 0.0
 
 
 class LocalCache(Generic[K, V]):
-    """A bounded cache in this process, for any number of threads and event loops.
+    """A bounded in-process cache that any number of threads and event loops can share.
+
+    Keys are compared as in a dict. Values are stored by reference and are not copied.
 
     Args:
-        maxsize: How many entries it holds, or how heavy they are together if there is a ``weigher``.
-        policy: Who has to go: ``"s3fifo"`` (most workloads), ``"wtinylfu"`` (the same, slower hits, adapts
-            itself), ``"lfu"`` (steady favourites), ``"lru"``. ``fencepost simulate`` tells for a trace.
-        ttl: Seconds that an entry lives, unless ``set`` says otherwise; None is for ever.
-        weigher: Gives the weight of a key and value, an int of at least 1. Who weighs more than
-            ``maxsize`` is not kept.
-        on_evict: Called with key, value and ``"evicted"`` or ``"expired"``, in the thread whose call
-            caused it, after that call has changed the cache. Errors in it are logged.
-        timer: The clock of the lifetimes, in seconds.
-        count_hits: Whether ``stats()`` knows them; they cost a fifth of a hit. (``lru`` and ``wtinylfu``
-            always do.)
+        maxsize: The maximum number of entries, or their total weight if there is a ``weigher``.
+        policy: ``"s3fifo"`` suits most workloads. ``"wtinylfu"`` adapts to the workload but has
+            slower hits. ``"lfu"`` favours steadily popular keys, and ``"lru"`` recent ones.
+            ``fencepost simulate`` compares them on a trace.
+        ttl: The default lifetime of an entry, in seconds or as a ``timedelta``. None never expires.
+        weigher: Returns the weight of a key and value as a positive integer. An entry that is
+            heavier than ``maxsize`` is not stored.
+        on_evict: Called with the key, the value and ``"evicted"`` or ``"expired"``. It runs after
+            the removal, in the thread that caused it. Its exceptions are logged.
+        timer: The clock for TTLs, in seconds.
+        count_hits: Whether to count hits, which makes them slightly slower. ``lru`` and
+            ``wtinylfu`` always count them.
 
     Raises:
-        Refused: An option can't work.
+        Refused: An option is invalid.
     """
 
     __slots__ = (
@@ -105,23 +105,26 @@ class LocalCache(Generic[K, V]):
         self._ttl = _checked_ttl(ttl)
         self._store = Store(maxsize, POLICIES[policy](maxsize), weigher, on_evict, timer)
         self._saturation = POLICIES[policy].saturation
-        # A hit looks no further than this object.
+        # Direct references save attribute lookups on a hit.
         self._table, self._buffer, self._timer = self._store.table, self._store.buffer, timer
         self._hits = self._misses = 0
         self._counts = count_hits or not self._saturation
         if self._counts:
-            kind = _Counting if self._saturation else _Ordered
-            self.__class__ = _with(kind, type(self))  # type: ignore[arg-type]  # a class is hashable
+            variant = _Counting if self._saturation else _Ordered
+            self.__class__ = _specialize(variant, type(self))  # type: ignore[arg-type]
 
     @property
     def maxsize(self) -> int:
-        """How heavy it may become."""
+        """The maximum number of entries, or their maximum total weight."""
         return self._store.maxsize
 
     @property
     def table(self) -> dict[Hashable, Entry]:
-        """Its entries, for who has a hot path of its own and does there what ``get`` does: ``ends``, then
-        ``freq`` up to ``SATURATION``, then ``value``. Empty where a policy wants more of a hit."""
+        """The entries by key, for callers that inline ``get``.
+
+        Such a caller must check ``expires_at``, increment ``freq`` up to ``SATURATION`` and then
+        read ``value``. The dict is empty if this cache needs more work than that on a hit.
+        """
         return self._table if self._saturation == SATURATION and type(self) is LocalCache else {}
 
     @overload
@@ -129,78 +132,80 @@ class LocalCache(Generic[K, V]):
     @overload
     def get(self, key: K, default: D) -> V | D: ...
     def get(self, key: K, default: Any = None) -> Any:
-        """The value of ``key``, or ``default`` if it is not there or has expired."""
+        """Return the value of ``key``, or ``default`` if it is missing or expired."""
         try:
             entry = self._table[key]
         except KeyError:
             self._misses += 1
             return default
-        # `ends` before `value`: who renews an entry writes them in the other order.
-        if entry.ends is not None and entry.ends <= self._timer():
-            return self._late(entry, default)
+        # Read the expiry before the value. Store._put writes them in the opposite order.
+        if entry.expires_at is not None and entry.expires_at <= self._timer():
+            return self._miss_expired(entry, default)
         if entry.freq < self._saturation:
             entry.freq += 1
         return entry.value
 
     def set(self, key: K, value: V, *, ttl: float | None = UNSET) -> None:
-        """Keep a value, instead of the one that is there; loads of this key under way keep nothing.
+        """Store a value, and prevent loads in progress from overwriting it.
 
         Args:
-            key: Anything hashable.
-            value: Of any kind; it is not copied.
-            ttl: Seconds that it lives, None for ever; not given, the cache's.
+            key: Any hashable object.
+            value: Any object. It is not copied.
+            ttl: The entry's lifetime, or None for no expiry. Defaults to the cache's ``ttl``.
 
         Raises:
-            Refused: The ttl is not above 0, or the weigher's answer is no weight.
+            Refused: The TTL is not positive, or the weigher returned an invalid weight.
         """
-        lasts = self._ttl if ttl is UNSET else _checked_ttl(ttl)
-        self._store.set(key, value, lasts)
+        lifetime = self._ttl if ttl is UNSET else _checked_ttl(ttl)
+        self._store.set(key, value, lifetime)
 
     def delete(self, key: K) -> bool:
-        """Forget a key; loads of it under way keep nothing. Gives whether it was there."""
+        """Remove a key and return whether it was cached. Loads in progress will not store it."""
         return self._store.delete(key)
 
     def clear(self) -> None:
-        """Forget everything; loads under way keep nothing."""
+        """Remove all entries. Loads in progress will not store their results."""
         self._store.clear()
 
     def expire(self) -> None:
-        """Let go of all that has expired. Each change does a little of this by itself."""
+        """Remove all expired entries now. Otherwise each write removes a few of them."""
         self._store.sweep()
 
     def get_or_load(self, key: K, load: Callable[[], V], *, ttl: float | None = UNSET) -> V:
-        """The value of ``key``; if it is not there, ``load()`` gives it. One thread loads, others wait.
+        """Return the value of ``key``, and load it on a miss. Concurrent threads share one load.
 
         Args:
-            key: Anything hashable.
-            load: Gives the value. If it raises, all who wait get that error, and nothing is kept.
-            ttl: As for ``set``.
+            key: Any hashable object.
+            load: Returns the value. If it raises, all waiters get the error and nothing is stored.
+            ttl: The entry's lifetime, or None for no expiry. Defaults to the cache's ``ttl``.
 
         Raises:
-            RuntimeError: The load asks for its own key.
-            Refused: It gave what only one caller could use: a generator, or a coroutine.
+            RuntimeError: The loader requested its own key.
+            Refused: The loader returned a generator or a coroutine.
         """
         found: Any = self.get(key, UNSET)
         if found is not UNSET:
             return found  # type: ignore[no-any-return]
-        lasts = self._ttl if ttl is UNSET else _checked_ttl(ttl)
-        return self._store.flights.fly(key, load, lasts)  # type: ignore[no-any-return]
+        lifetime = self._ttl if ttl is UNSET else _checked_ttl(ttl)
+        return self._store.flights.fly(key, load, lifetime)  # type: ignore[no-any-return]
 
     async def aget_or_load(
         self, key: K, load: Callable[[], Awaitable[V] | V], *, ttl: float | None = UNSET
     ) -> V:
-        """The same, awaited: one task of this event loop loads, and outlives whoever is cancelled.
+        """Return the value of ``key``, and load it on a miss. Tasks of one loop share one load.
+
+        The load runs in its own task, so cancelling one caller does not affect the others.
 
         Args:
-            key: Anything hashable.
-            load: Gives the value, or an awaitable of it.
-            ttl: As for ``set``.
+            key: Any hashable object.
+            load: Returns the value or an awaitable of it.
+            ttl: The entry's lifetime, or None for no expiry. Defaults to the cache's ``ttl``.
         """
         found: Any = self.get(key, UNSET)
         if found is not UNSET:
             return found  # type: ignore[no-any-return]
-        lasts = self._ttl if ttl is UNSET else _checked_ttl(ttl)
-        return await self._store.flights.fly_async(key, load, lasts)  # type: ignore[no-any-return]
+        lifetime = self._ttl if ttl is UNSET else _checked_ttl(ttl)
+        return await self._store.flights.fly_async(key, load, lifetime)  # type: ignore[no-any-return]
 
     def cached(
         self, *, key: Callable[..., Hashable] | None = None, ttl: float | None = UNSET
@@ -219,11 +224,11 @@ class LocalCache(Generic[K, V]):
         """
         from fencepost.local.decorator import decorate
 
-        lasts = self._ttl if ttl is UNSET else _checked_ttl(ttl)
-        return lambda fn: decorate(self, self._store.flights, fn, key, lasts)
+        lifetime = self._ttl if ttl is UNSET else _checked_ttl(ttl)
+        return lambda fn: decorate(self, self._store.flights, fn, key, lifetime)
 
     def stats(self) -> LocalStats:
-        """What it did so far, and what it holds."""
+        """Return a snapshot of the cache's counters and size."""
         store, flights = self._store, self._store.flights
         return LocalStats(
             hits=self._hits if self._counts else None,
@@ -238,27 +243,26 @@ class LocalCache(Generic[K, V]):
         )
 
     def __contains__(self, key: object) -> bool:
-        """Whether it is there and has not expired; not counted as a read."""
+        """Return whether ``key`` is cached and not expired. This does not count as a read."""
         entry = self._table.get(key)
-        return entry is not None and self._store.lives(entry)
+        return entry is not None and self._store.is_live(entry)
 
     def __len__(self) -> int:
-        """How many entries it holds, those too that have expired and are not swept yet."""
+        """Return the number of entries, including expired ones that are not yet removed."""
         return len(self._table)
 
     def __repr__(self) -> str:
         store = self._store
         return f"LocalCache({type(store.policy).__name__}, {store.weight} of {store.maxsize})"
 
-    def _late(self, entry: Entry, default: Any) -> Any:
-        """A reader found an entry that has expired."""
+    def _miss_expired(self, entry: Entry, default: Any) -> Any:
         self._misses += 1
-        self._store.bury(entry)
+        self._store.remove_expired(entry)
         return default
 
 
 class _Counting(LocalCache[K, V]):
-    """The same, and hits are counted."""
+    """The variant that counts hits."""
 
     __slots__ = ()
 
@@ -268,8 +272,8 @@ class _Counting(LocalCache[K, V]):
         except KeyError:
             self._misses += 1
             return default
-        if entry.ends is not None and entry.ends <= self._timer():
-            return self._late(entry, default)
+        if entry.expires_at is not None and entry.expires_at <= self._timer():
+            return self._miss_expired(entry, default)
         if entry.freq < self._saturation:
             entry.freq += 1
         self._hits += 1
@@ -277,7 +281,7 @@ class _Counting(LocalCache[K, V]):
 
 
 class _Ordered(LocalCache[K, V]):
-    """With a policy that needs to know in which order entries were hit."""
+    """The variant for policies that need the order of hits."""
 
     __slots__ = ()
 
@@ -287,20 +291,22 @@ class _Ordered(LocalCache[K, V]):
         except KeyError:
             self._misses += 1
             return default
-        if entry.ends is not None and entry.ends <= self._timer():
-            return self._late(entry, default)
+        if entry.expires_at is not None and entry.expires_at <= self._timer():
+            return self._miss_expired(entry, default)
         self._hits += 1
         buffer = self._buffer
         buffer.append(entry)
-        if len(buffer) >= _BUFFER:
-            self._store.catch_up()
+        if len(buffer) >= _HIT_BUFFER_SIZE:
+            self._store.flush_hits()
         return entry.value
 
 
 @functools.cache
-def _with(kind: type[Any], own: type[Any]) -> Any:
-    """The class whose hits are of this kind, also of a user's own class of caches."""
-    return kind if own is LocalCache else type(own.__name__, (own, kind), {"__slots__": ()})
+def _specialize(variant: type[Any], base: type[Any]) -> Any:
+    """Return a class that adds a ``get`` variant to ``LocalCache`` or to a user's subclass."""
+    return (
+        variant if base is LocalCache else type(base.__name__, (base, variant), {"__slots__": ()})
+    )
 
 
 def _checked_ttl(ttl: float | None) -> float | None:

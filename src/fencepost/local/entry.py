@@ -1,4 +1,4 @@
-"""What a cache and its policy share of a key, and the queue that most policies are made of."""
+"""Cache entries, the eviction policy interface, and a FIFO queue for policies."""
 
 from __future__ import annotations
 
@@ -6,32 +6,47 @@ from collections import deque
 from collections.abc import Hashable, Iterable, Iterator
 from typing import Any, ClassVar, Final, Protocol
 
-GONE: Final = 0
-"""The place of an entry that no queue holds."""
+NOT_QUEUED: Final = 0
+"""The ``queue_id`` of an entry that is not in any queue."""
 
 
 class Entry:
-    """A key and its value: the table finds it, the policy ranks it."""
+    """A key and its value, with the bookkeeping of the eviction policy."""
 
-    __slots__ = ("count", "ends", "freq", "key", "place", "places", "rank", "value", "weight")
+    __slots__ = (
+        "count",
+        "counters",
+        "expires_at",
+        "freq",
+        "key",
+        "queue_id",
+        "rank",
+        "value",
+        "weight",
+    )
 
     def __init__(self, key: Hashable, value: Any = None, weight: int = 1) -> None:
         self.key = key
         self.value = value
         self.weight = weight
-        self.ends: float | None = None  # of its life, on the cache's timer
-        self.freq = 0  # hits since its policy last looked, up to the policy's `saturation`
-        self.count = self.rank = 0  # the policy's own
-        self.places: tuple[int, int, int, int]  # of its counters in a sketch, where there is one
-        self.place = GONE  # which queue holds it
+        self.expires_at: float | None = None  # On the cache's timer.
+        self.freq = 0  # Hits that the policy has not yet processed, up to its `saturation`.
+        self.count = self.rank = 0  # Used by LFU.
+        self.counters: tuple[int, int, int, int]  # Sketch offsets, used by W-TinyLFU.
+        self.queue_id = NOT_QUEUED
+
+    @property
+    def ends(self) -> float | None:
+        """Alias of ``expires_at``."""
+        return self.expires_at
 
 
 class Policy(Protocol):
-    """Who stays and who goes. Every call is made under the cache's lock.
+    """An eviction policy. All methods are called under the cache's lock.
 
-    A hit needs no lock, and comes in two kinds. A policy with a ``saturation`` only counts: the cache
-    raises ``entry.freq`` up to it. One with saturation 0 is told in order who was hit (``touched``)
-    before it next decides anything.
+    Hits take no lock. If ``saturation`` is positive, the cache increments ``entry.freq`` up to that
+    limit. If it is 0, the cache buffers hits and passes them to ``record_hits`` before the policy's
+    next decision.
     """
 
     saturation: ClassVar[int]
@@ -39,54 +54,55 @@ class Policy(Protocol):
     def __init__(self, maxsize: int) -> None: ...
 
     def admit(self, entry: Entry) -> list[Entry]:
-        """Take in a key that is not held, at most ``maxsize`` heavy; gives who has to go for it."""
+        """Add a new entry that weighs at most ``maxsize``, and return the evicted entries."""
 
     def reweigh(self, entry: Entry, weight: int) -> list[Entry]:
-        """A held key has a new value, of this weight; gives who has to go (it itself, maybe)."""
+        """Update an overwritten entry. Return the evicted entries, which may include it."""
 
-    def forget(self, entry: Entry) -> None:
-        """A held key goes: deleted, or expired."""
+    def remove(self, entry: Entry) -> None:
+        """Remove an entry that was deleted or has expired."""
 
-    def touched(self, entries: Iterable[Entry]) -> None:
-        """These were hit, in this order; some of them may be gone by now."""
+    def record_hits(self, entries: Iterable[Entry]) -> None:
+        """Process hits in order. Some of the entries may already have been removed."""
 
     def queues(self) -> dict[str, list[Entry]]:
-        """What is held, by queue and in its order. For tests and for the curious."""
+        """Return the entries of each queue in order, for tests and debugging."""
 
 
 class Fifo:
-    """A queue by age whose members may leave from its middle: a gap stays there until its turn.
+    """A FIFO queue with removal from any position in amortized constant time.
 
-    ``deque.remove`` would search for them, and a dict finds its first key behind all those that were
-    deleted before it. Gaps are swept when they are half of the queue.
+    A removed entry leaves a gap, and the queue is compacted when half of it is gaps. This avoids
+    the linear search of ``deque.remove``, and a dict's scan past deleted slots to find its first
+    key.
     """
 
-    __slots__ = ("_gaps", "_queue", "place", "weight")
+    __slots__ = ("_gaps", "_queue", "queue_id", "weight")
 
-    def __init__(self, place: int) -> None:
-        self.place = place
+    def __init__(self, queue_id: int) -> None:
+        self.queue_id = queue_id
         self.weight = 0
         self._queue: deque[Entry] = deque()
         self._gaps = 0
 
     def push(self, entry: Entry) -> None:
-        entry.place = self.place
+        entry.queue_id = self.queue_id
         self.weight += entry.weight
         self._queue.append(entry)
 
     def pop(self) -> Entry:
-        """Take out the oldest; the queue must not be empty."""
+        """Remove and return the oldest entry. The queue must not be empty."""
         while True:
             entry = self._queue.popleft()
-            if entry.place == self.place:
-                entry.place = GONE
+            if entry.queue_id == self.queue_id:
+                entry.queue_id = NOT_QUEUED
                 self.weight -= entry.weight
                 return entry
             self._gaps -= 1
 
-    def leave(self, entry: Entry) -> None:
-        """A member goes from wherever it stands."""
-        entry.place = GONE
+    def remove(self, entry: Entry) -> None:
+        """Remove an entry from any position."""
+        entry.queue_id = NOT_QUEUED
         self.weight -= entry.weight
         self._gaps += 1
         if self._gaps * 2 > len(self._queue):
@@ -97,4 +113,4 @@ class Fifo:
         return len(self._queue) - self._gaps
 
     def __iter__(self) -> Iterator[Entry]:
-        return (entry for entry in self._queue if entry.place == self.place)
+        return (entry for entry in self._queue if entry.queue_id == self.queue_id)

@@ -1,4 +1,4 @@
-"""When entries expire: a heap of ends, in which those that were renewed leave stale marks."""
+"""Find expired entries without scanning the cache."""
 
 from __future__ import annotations
 
@@ -13,38 +13,38 @@ _SLACK: Final = 64
 
 
 class Expiry:
-    """See the module."""
+    """A heap of expiry times. Overwritten and removed entries leave stale records in it."""
 
-    __slots__ = ("_turn", "heap")
+    __slots__ = ("_sequence", "heap")
 
     def __init__(self) -> None:
         self.heap: list[tuple[float, int, Entry]] = []
-        self._turn = count()
+        self._sequence = count()
 
-    def add(self, entry: Entry, ends: float, held: int) -> None:
-        """Note the end of an entry; ``held`` is how many entries there are.
+    def add(self, entry: Entry, expires_at: float, cache_size: int) -> None:
+        """Record an entry's expiry time.
 
-        Marks of ends that were moved stay until they are due, or until they outnumber the entries.
+        Stale records are dropped when they are due, or when they outnumber the cache's entries.
         """
-        heappush(self.heap, (ends, next(self._turn), entry))
-        if len(self.heap) > 2 * held + _SLACK:
-            live = {id(mark[2]): mark for mark in self.heap if _stands(mark)}  # one an entry
+        heappush(self.heap, (expires_at, next(self._sequence), entry))
+        if len(self.heap) > 2 * cache_size + _SLACK:
+            live = {id(record[2]): record for record in self.heap if _is_current(record)}
             self.heap = list(live.values())
             heapify(self.heap)
 
-    def due(self, now: float, most: int | None) -> Iterator[Entry]:
-        """Take out those that have expired, at most so many; None is all."""
+    def due(self, now: float, limit: int | None) -> Iterator[Entry]:
+        """Remove and yield expired entries, up to ``limit`` unless it is None."""
         heap = self.heap
-        while heap and heap[0][0] <= now and (most is None or most > 0):
-            mark = heappop(heap)
-            if _stands(mark):
-                most = None if most is None else most - 1
-                yield mark[2]
+        while heap and heap[0][0] <= now and (limit is None or limit > 0):
+            record = heappop(heap)
+            if _is_current(record):
+                limit = None if limit is None else limit - 1
+                yield record[2]
 
     def clear(self) -> None:
         self.heap.clear()
 
 
-def _stands(mark: tuple[float, int, Entry]) -> bool:
-    ends, _, entry = mark
-    return bool(entry.place) and entry.ends == ends
+def _is_current(record: tuple[float, int, Entry]) -> bool:
+    expires_at, _, entry = record
+    return bool(entry.queue_id) and entry.expires_at == expires_at

@@ -1,20 +1,16 @@
-"""LFU with decay: whoever was used least goes, and old fame fades.
+"""Least-frequently-used eviction with dynamic aging (LFU-DA).
 
-Plain LFU has a trap: what was hot yesterday has counts that nothing new can reach, so today's keys push
-each other out while yesterday's stay for ever. Two things prevent it.
+In plain LFU, formerly popular keys keep counts that new keys can never reach. Two mechanisms
+prevent this:
 
-*Decay* is the dynamic aging of Arlitt, Cherkasova, Dilley, Friedrich, Jin: "Evaluating content management
-techniques for Web proxy caches" (1999, LFU-DA). A rank is a count plus the age of the cache, and the age is
-the rank of whoever left last. So a newcomer of today outranks what was not used since long ago, without
-halving counters. Counts end at ``CEILING``: the most famous key yields when the cache has aged by that
-much, and each newcomer that leaves unused ages it by one or finds another one to go.
+- Aging, from Arlitt, Cherkasova, Dilley, Friedrich and Jin, "Evaluating content management
+  techniques for Web proxy caches" (1999). An entry's rank is its count plus the cache's age, which
+  is the rank of the last victim. Counts stop at ``CEILING``, so any unused entry is evicted once
+  the cache has aged by that much. Unlike halving the counts, this needs no pass over all entries.
+- A FIFO window of 5% of the cache, where new keys collect hits before they compete.
 
-*A window* of a twentieth takes in what is new, in order of age: a key that is about to be hot gathers its hits
-there before it has to compete.
-
-Ranks are brought up to date lazily: a hit only counts, and who stands at the end of the lowest rank is
-looked at once more before it goes. Left out: the paper's sizes and costs as ranks (GDSF), and counts of
-keys that are not held (``wtinylfu`` has those).
+A hit only increments a counter, and ranks are updated when an entry is about to be evicted. Ranks
+ignore size and cost (GDSF), and evicted keys keep no counts.
 """
 
 from __future__ import annotations
@@ -27,60 +23,60 @@ from fencepost.local.entry import Entry, Fifo
 WINDOW: Final = 1
 RANKED: Final = 2
 CEILING: Final = 16
-_SHARE: Final = 20  # one in so many belongs to the window
+_WINDOW_DIVISOR: Final = 20
 
 
 class Lfu:
-    """See the module."""
+    """A FIFO window followed by one queue per rank."""
 
     saturation: ClassVar[int] = CEILING
 
     def __init__(self, maxsize: int) -> None:
         self._maxsize = maxsize
-        self._share = max(1, maxsize // _SHARE)
+        self._window_limit = max(1, maxsize // _WINDOW_DIVISOR)
         self._window = Fifo(WINDOW)
         self._ranks: dict[int, Fifo] = {}
-        self._weight = 0  # of all ranks
+        self._weight = 0  # Excludes the window.
         self._age = 0
 
     def admit(self, entry: Entry) -> list[Entry]:
-        gone = self._make_room(entry.weight)
+        evicted = self._make_room(entry.weight)
         self._window.push(entry)
-        while self._window.weight > self._share and len(self._window) > 1:
+        while self._window.weight > self._window_limit and len(self._window) > 1:
             self._rank(self._window.pop(), 1)
-        return gone
+        return evicted
 
     def reweigh(self, entry: Entry, weight: int) -> list[Entry]:
         if entry.freq < self.saturation:
             entry.freq += 1
-        more = weight - entry.weight
+        increase = weight - entry.weight
         entry.weight = weight
-        if entry.place == WINDOW:
-            self._window.weight += more
+        if entry.queue_id == WINDOW:
+            self._window.weight += increase
         else:
-            self._ranks[entry.rank].weight += more
-            self._weight += more
+            self._ranks[entry.rank].weight += increase
+            self._weight += increase
         return self._make_room(0)
 
-    def forget(self, entry: Entry) -> None:
-        if entry.place == WINDOW:
-            self._window.leave(entry)
+    def remove(self, entry: Entry) -> None:
+        if entry.queue_id == WINDOW:
+            self._window.remove(entry)
             return
         rank = self._ranks[entry.rank]
-        rank.leave(entry)
+        rank.remove(entry)
         self._weight -= entry.weight
         if not len(rank):
             del self._ranks[entry.rank]
 
-    def touched(self, entries: Iterable[Entry]) -> None:
-        """Hits are counted where they happen."""
+    def record_hits(self, entries: Iterable[Entry]) -> None:
+        """Do nothing, because the cache counts hits in ``entry.freq``."""
 
     def queues(self) -> dict[str, list[Entry]]:
         ranked = {str(rank): list(self._ranks[rank]) for rank in sorted(self._ranks)}
         return {"window": list(self._window), **ranked}
 
-    def _rank(self, entry: Entry, more: int) -> None:
-        entry.count = min(entry.count + more + entry.freq, CEILING)
+    def _rank(self, entry: Entry, increase: int) -> None:
+        entry.count = min(entry.count + increase + entry.freq, CEILING)
         entry.freq = 0
         entry.rank = self._age + entry.count
         rank = self._ranks.get(entry.rank)
@@ -90,19 +86,19 @@ class Lfu:
         self._weight += entry.weight
 
     def _make_room(self, weight: int) -> list[Entry]:
-        gone: list[Entry] = []
+        evicted: list[Entry] = []
         while self._window.weight + self._weight + weight > self._maxsize:
             if not self._ranks:
                 self._rank(self._window.pop(), 1)
-            entry = self._lowest()
-            if entry.freq:  # hit since it was ranked: it belongs higher up
+            entry = self._pop_lowest()
+            if entry.freq:  # The entry was hit after it was ranked, so its rank is out of date.
                 self._rank(entry, 0)
             else:
-                gone.append(entry)
-        return gone
+                evicted.append(entry)
+        return evicted
 
-    def _lowest(self) -> Entry:
-        while self._age not in self._ranks:  # ranks lie at most CEILING above the age
+    def _pop_lowest(self) -> Entry:
+        while self._age not in self._ranks:  # Ranks are at most CEILING above the age.
             self._age += 1
         rank = self._ranks[self._age]
         entry = rank.pop()

@@ -1,11 +1,8 @@
-"""LRU: whoever was used longest ago goes.
+"""Exact least-recently-used eviction.
 
-Exact, and here for comparison and for those who need its order. It has no memory of what left, so one
-scan through more keys than it holds empties it, and a loop over one key more than it holds hits nothing;
-``s3fifo`` and ``wtinylfu`` stand both.
-
-A hit writes down who was hit; the order is brought up to date before anybody has to go. So it is exact
-although a hit takes no lock.
+Hits are buffered without a lock and applied before any eviction, so the order is exact. A scan of
+more keys than the cache holds evicts everything, and a loop over that many keys never hits. S3-FIFO
+and W-TinyLFU handle both patterns.
 """
 
 from __future__ import annotations
@@ -14,23 +11,23 @@ from collections import OrderedDict
 from collections.abc import Hashable, Iterable
 from typing import ClassVar
 
-from fencepost.local.entry import GONE, Entry
+from fencepost.local.entry import NOT_QUEUED, Entry
 
-_HELD = 1
+_QUEUED = 1
 
 
 class Lru:
-    """See the module."""
+    """Evicts the entry that has been unused for longest."""
 
     saturation: ClassVar[int] = 0
 
     def __init__(self, maxsize: int) -> None:
         self._maxsize = maxsize
-        self._order: OrderedDict[Hashable, Entry] = OrderedDict()  # the longest unused first
+        self._order: OrderedDict[Hashable, Entry] = OrderedDict()  # Least recently used first.
         self._weight = 0
 
     def admit(self, entry: Entry) -> list[Entry]:
-        entry.place = _HELD
+        entry.queue_id = _QUEUED
         self._order[entry.key] = entry
         self._weight += entry.weight
         return self._make_room()
@@ -41,27 +38,27 @@ class Lru:
         entry.weight = weight
         return self._make_room()
 
-    def forget(self, entry: Entry) -> None:
+    def remove(self, entry: Entry) -> None:
         del self._order[entry.key]
-        self._leave(entry)
+        self._mark_removed(entry)
 
-    def touched(self, entries: Iterable[Entry]) -> None:
+    def record_hits(self, entries: Iterable[Entry]) -> None:
         move = self._order.move_to_end
         for entry in entries:
-            if entry.place:
+            if entry.queue_id:
                 move(entry.key)
 
     def queues(self) -> dict[str, list[Entry]]:
         return {"all": list(self._order.values())}
 
     def _make_room(self) -> list[Entry]:
-        gone = []
+        evicted = []
         while self._weight > self._maxsize:
             _, entry = self._order.popitem(last=False)
-            self._leave(entry)
-            gone.append(entry)
-        return gone
+            self._mark_removed(entry)
+            evicted.append(entry)
+        return evicted
 
-    def _leave(self, entry: Entry) -> None:
-        entry.place = GONE
+    def _mark_removed(self, entry: Entry) -> None:
+        entry.queue_id = NOT_QUEUED
         self._weight -= entry.weight

@@ -1,14 +1,14 @@
-"""The keys that a running process asks for, sampled into a trace for ``fencepost simulate``.
+"""Sample the keys that a process reads into a trace for ``fencepost simulate``.
 
-Nothing of it touches the server: no MONITOR, which halves a busy server and shows it everybody's data, and
-no change of its settings. The process itself writes down what it asks for.
+Recording happens in the client. ``MONITOR`` would slow the server and expose other clients' data,
+and keyspace notifications do not report hits.
 
-*Which* requests: all requests of a share of the keys (Waldspurger, Park, Garthwaite, Ahmad: "Efficient
-MRC construction with SHARDS", FAST 2015), not a share of all requests. So the distances between two requests
-of one key shrink with the share, and a cache of 1,000 entries behaves on a tenth of the keys as one of 100.
+The recorder keeps every request for a fraction of the keys, as in Waldspurger, Park, Garthwaite and
+Ahmad, "Efficient MRC construction with SHARDS" (FAST 2015). Reuse distances shrink in proportion,
+so a cache of 100 entries on 10% of the keys predicts a cache of 1,000 entries on all of them.
 
-*What* is written: 4 bytes a request, of a hash of the key under a secret that is drawn anew for each
-recording and kept nowhere. Names can't be had back, not by trying them either.
+Each request is stored as a 4-byte keyed hash. The secret is random for each recording and is never
+saved, so the keys cannot be recovered by guessing.
 """
 
 from __future__ import annotations
@@ -26,35 +26,35 @@ from typing import Final
 
 from fencepost.errors import Refused
 
-_BLOCK: Final = 8192  # requests that are kept in memory before they are written
+_BLOCK: Final = 8192  # Requests to buffer before writing.
 _RANGE: Final = 1 << 32
 
 
 class Recorder:
-    """Writes a sample of keys to a file; quick enough to stand beside each read.
+    """Writes a sample of key accesses to a file. It is thread-safe.
 
     Args:
-        path: The file, made anew, readable by its owner only.
-        rate: The share of the keys that are followed, above 0 and at most 1.
-        limit: Requests after which it stops: a trace does not fill a disk.
+        path: The output file, which is overwritten. A new file is readable only by its owner.
+        rate: The fraction of keys to sample, above 0 and at most 1.
+        limit: The maximum number of requests to write.
 
     Raises:
-        Refused: The share or the limit can't work.
-        OSError: The file can't be made.
+        Refused: ``rate`` or ``limit`` is out of range.
+        OSError: The file cannot be created.
     """
 
     def __init__(self, path: Path | str, rate: float = 1.0, limit: int = 10_000_000) -> None:
         if not 0 < rate <= 1:
-            raise Refused(f"the share of the keys is above 0 and at most 1, got {rate!r}")
+            raise Refused(f"rate must be above 0 and at most 1, got {rate!r}")
         if limit < 1:
-            raise Refused(f"the limit is at least 1 request, got {limit!r}")
+            raise Refused(f"limit must be at least 1, got {limit!r}")
         self.path, self.rate, self.limit = Path(path), rate, limit
         self.written = 0
         self.seen = 0
-        """Requests that came, for keys that are followed and others, until the last that was written."""
+        """The number of requests, sampled or not, before the limit was reached."""
         self._full = False
         self._secret = secrets.token_bytes(32)
-        self._below = int(rate * _RANGE)
+        self._threshold = int(rate * _RANGE)
         self._pending = array("I")
         self._lock = threading.Lock()
         self._pid = os.getpid()
@@ -62,36 +62,36 @@ class Recorder:
         self._file = os.fdopen(handle, "wb")
 
     def see(self, key: str | bytes) -> None:
-        """Somebody asks for this key."""
+        """Record one access to ``key``."""
         if self._full:
             return
-        self.seen += 1  # threads may lose a few: it is for a ratio
+        self.seen += 1  # Threads may lose a few increments, which barely affects the ratio.
         data = key if isinstance(key, bytes) else key.encode("utf-8", "surrogatepass")
         digest = hashlib.blake2b(data, digest_size=8, key=self._secret).digest()
-        # One half chooses, the other one is written: the sample's numbers use their whole range.
-        if int.from_bytes(digest[4:], "little") >= self._below:
+        # One half of the hash selects the sample. The other is stored, so ids use all 32 bits.
+        if int.from_bytes(digest[4:], "little") >= self._threshold:
             return
         with self._lock:
-            if self._file.closed or self._pid != os.getpid() or self._left() <= 0:
+            if self._file.closed or self._pid != os.getpid() or self._remaining() <= 0:
                 return
             self._pending.append(int.from_bytes(digest[:4], "little"))
-            self._full = self._left() <= 0
+            self._full = self._remaining() <= 0
             if len(self._pending) >= _BLOCK:
                 self._write()
 
     def see_all(self, keys: Iterable[str | bytes]) -> None:
-        """The same for several."""
+        """Record one access to each of ``keys``."""
         for key in keys:
             self.see(key)
 
     def close(self) -> None:
-        """Write the rest. Further keys are dropped."""
+        """Write the buffered requests and close the file. Later accesses are ignored."""
         with self._lock:
             if not self._file.closed and self._pid == os.getpid():
                 self._write()
                 self._file.close()
 
-    def _left(self) -> int:
+    def _remaining(self) -> int:
         return self.limit - self.written - len(self._pending)
 
     def _write(self) -> None:
@@ -102,7 +102,7 @@ class Recorder:
             self._file.write(block.tobytes())
             self._file.flush()
             self.written += len(block)
-        except OSError:  # the disk is full, say: the recording ends, the process goes on
-            with contextlib.suppress(OSError):  # it tries to write the rest once more
+        except OSError:  # A full disk stops the recording but not the application.
+            with contextlib.suppress(OSError):  # Closing tries to flush again.
                 self._file.close()
         self._pending = array("I")

@@ -1,18 +1,17 @@
-"""S3-FIFO: three queues, and a hit that only counts.
+"""S3-FIFO eviction.
 
-Yang, Zhang, Qiu, Yue, Rashmi: "FIFO queues are all you need for cache eviction" (SOSP 2023). Most keys
-of most workloads are asked for once. So a new key enters a *small* queue, a third of the cache; at its
-end it goes on to the *main* queue if it was hit at least twice, and else leaves, remembered for a while
-by a *ghost* queue of keys without values. A key that comes back while it is remembered enters main at
-once. Main is a queue with second chances: whoever was hit goes round again, with one hit less.
+See Yang, Zhang, Qiu, Yue and Rashmi, "FIFO queues are all you need for cache eviction" (SOSP 2023).
+Most keys are requested only once, so new keys enter a small queue. At its end, a key with at least
+two hits moves to the main queue. Any other key is evicted and remembered in a ghost queue, from
+which it re-enters the main queue directly. The main queue reinserts an entry that was hit and
+decrements its counter. A hit only increments that counter, so it needs no lock.
 
-Nothing moves at a hit, so a hit needs no lock: a counter that saturates at 3.
+This implementation differs from the paper in three ways:
 
-The paper gives the small queue a tenth. On caches of some hundred entries a key then leaves before it can come
-back; with a third they hit more, and large ones as much (``docs/decisions/local.md``).
-
-Left out: the lock-free ring buffers of the paper, since a miss takes the cache's lock anyway. Added:
-weights. Room is made *before* an entry is taken in, so that a heavy one is not its own first victim.
+- The small queue is a third of the cache instead of a tenth. With a tenth, a cache of a few hundred
+  entries evicts keys before their second request. Large caches do about equally well with both.
+- Entries have weights. Eviction precedes insertion, so a heavy entry does not evict itself.
+- The queues are not lock-free, because a miss takes the cache's lock anyway.
 """
 
 from __future__ import annotations
@@ -26,26 +25,27 @@ from fencepost.local.entry import Entry, Fifo
 SATURATION: Final = 3
 SMALL: Final = 1
 MAIN: Final = 2
-_SHARE: Final = 3  # one in so many belongs to the small queue
-_PROMOTED: Final = 2  # hits that take an entry from small to main
+_SMALL_DIVISOR: Final = 3
+_PROMOTION_HITS: Final = 2  # Hits needed to move from the small queue to the main queue.
 
 
 class S3Fifo:
-    """See the module."""
+    """A small queue, a main queue and a ghost queue."""
 
     saturation: ClassVar[int] = SATURATION
 
     def __init__(self, maxsize: int) -> None:
         self._maxsize = maxsize
-        self._share = max(1, maxsize // _SHARE)
+        self._small_limit = max(1, maxsize // _SMALL_DIVISOR)
         self._small, self._main = Fifo(SMALL), Fifo(MAIN)
-        self._ghosts = _Ghosts(max(1, maxsize - self._share))
+        self._ghosts = _Ghosts(max(1, maxsize - self._small_limit))
 
     def admit(self, entry: Entry) -> list[Entry]:
-        remembered = self._ghosts.recall(entry.key)  # before room is made: that pushes ghosts out
-        gone = self._make_room(entry.weight)
+        # Check first, because eviction can drop this ghost.
+        remembered = self._ghosts.recall(entry.key)
+        evicted = self._make_room(entry.weight)
         (self._main if remembered else self._small).push(entry)
-        return gone
+        return evicted
 
     def reweigh(self, entry: Entry, weight: int) -> list[Entry]:
         if entry.freq < self.saturation:
@@ -54,26 +54,26 @@ class S3Fifo:
         entry.weight = weight
         return self._make_room(0)
 
-    def forget(self, entry: Entry) -> None:
-        self._queue(entry).leave(entry)
+    def remove(self, entry: Entry) -> None:
+        self._queue(entry).remove(entry)
 
-    def touched(self, entries: Iterable[Entry]) -> None:
-        """Hits are counted where they happen."""
+    def record_hits(self, entries: Iterable[Entry]) -> None:
+        """Do nothing, because the cache counts hits in ``entry.freq``."""
 
     def queues(self) -> dict[str, list[Entry]]:
         return {"small": list(self._small), "main": list(self._main)}
 
     def _queue(self, entry: Entry) -> Fifo:
-        return self._small if entry.place == SMALL else self._main
+        return self._small if entry.queue_id == SMALL else self._main
 
     def _make_room(self, weight: int) -> list[Entry]:
         small, main = self._small, self._main
-        gone: list[Entry] = []
+        evicted: list[Entry] = []
         while small.weight + main.weight + weight > self._maxsize:
-            # Each turn lets somebody go, or takes a hit or a member of small away: it ends.
-            if small.weight >= self._share or not len(main):
+            # The loop ends because each iteration evicts, promotes or decrements a counter.
+            if small.weight >= self._small_limit or not len(main):
                 entry = small.pop()
-                if entry.freq >= _PROMOTED:
+                if entry.freq >= _PROMOTION_HITS:
                     entry.freq = 0
                     main.push(entry)
                     continue
@@ -84,33 +84,36 @@ class S3Fifo:
                     entry.freq -= 1
                     main.push(entry)
                     continue
-            gone.append(entry)
-        return gone
+            evicted.append(entry)
+        return evicted
 
 
 class _Ghosts:
-    """Hashes of keys that left small, as heavy together as main; two keys of one hash do no harm."""
+    """Hashes of keys evicted from the small queue, up to the main queue's weight.
 
-    __slots__ = ("_limit", "_order", "_stamps", "_turn", "_weight")
+    A hash collision only sends a new key to the main queue early.
+    """
+
+    __slots__ = ("_latest", "_limit", "_order", "_sequence", "_weight")
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._order: deque[tuple[int, int, int]] = deque()  # hash, stamp, weight
-        self._stamps: dict[int, int] = {}
-        self._turn = 0
-        self._weight = 0  # of all in `_order`, those that were recalled too
+        self._order: deque[tuple[int, int, int]] = deque()  # (hash, sequence number, weight)
+        self._latest: dict[int, int] = {}
+        self._sequence = 0
+        self._weight = 0  # Includes recalled keys that are still in `_order`.
 
     def remember(self, entry: Entry) -> None:
         digest = hash(entry.key)
-        self._turn += 1
-        self._stamps[digest] = self._turn
-        self._order.append((digest, self._turn, entry.weight))
+        self._sequence += 1
+        self._latest[digest] = self._sequence
+        self._order.append((digest, self._sequence, entry.weight))
         self._weight += entry.weight
         while self._weight > self._limit:
-            oldest, stamp, weight = self._order.popleft()
+            oldest, sequence, weight = self._order.popleft()
             self._weight -= weight
-            if self._stamps.get(oldest) == stamp:
-                del self._stamps[oldest]
+            if self._latest.get(oldest) == sequence:
+                del self._latest[oldest]
 
     def recall(self, key: object) -> bool:
-        return self._stamps.pop(hash(key), None) is not None
+        return self._latest.pop(hash(key), None) is not None

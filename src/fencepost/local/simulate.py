@@ -1,4 +1,4 @@
-"""What a policy would have hit: traces read, played, compared with the optimum, and judged."""
+"""Compare the hit ratios of eviction policies on a trace, and recommend one."""
 
 from __future__ import annotations
 
@@ -21,9 +21,11 @@ from fencepost.local.entry import Entry
 
 Format = Literal["text", "u32le", "csv"]
 BELADY: Final = "belady"
-_CLOSE: Final = 0.01  # of the requests: a policy this close to the best is as good
-_ENOUGH: Final = 0.9  # of what the largest size hits: a size that reaches it is enough
-_SHARES: Final = (0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.4)  # of the keys
+# Prefer the default policy if its hit ratio is this close to the best.
+_POLICY_TOLERANCE: Final = 0.01
+# Recommend the smallest size with this fraction of the largest size's hits.
+_SIZE_THRESHOLD: Final = 0.9
+_DEFAULT_SIZE_FRACTIONS: Final = (0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.4)
 
 
 def read_trace(
@@ -99,17 +101,17 @@ def _column(lines: Iterable[str], column: str | None) -> Iterator[str]:
     first = next(rows, [])
     wanted = column if column is not None else "key" if "key" in first else "0"
     if wanted in first:
-        at = first.index(wanted)
+        position = first.index(wanted)
     elif wanted.isdecimal():
-        at = int(wanted)
-        if at >= len(first):
-            raise Refused(f"there is no column {at}; the first row has {len(first)}")
-        yield first[at]
+        position = int(wanted)
+        if position >= len(first):
+            raise Refused(f"there is no column {position}; the first row has {len(first)}")
+        yield first[position]
     else:
         raise Refused(f"there is no column {wanted!r}; there are {', '.join(first)}")
     for row in rows:
-        if at < len(row):
-            yield row[at]
+        if position < len(row):
+            yield row[position]
 
 
 def _numbered(keys: Iterable[str]) -> array[int]:
@@ -118,9 +120,9 @@ def _numbered(keys: Iterable[str]) -> array[int]:
 
 
 def play(policy: str, trace: Iterable[int], size: int) -> float:
-    """Hits of all requests, by the code that a ``LocalCache`` of that policy runs."""
-    made = POLICIES[policy](size)
-    saturation, touched, admit = made.saturation, made.touched, made.admit
+    """Return a policy's hit ratio on a trace, using the same code as ``LocalCache``."""
+    instance = POLICIES[policy](size)
+    saturation, record_hits, admit = instance.saturation, instance.record_hits, instance.admit
     table: dict[int, Entry] = {}
     hits = requests = 0
     for key in trace:
@@ -128,48 +130,49 @@ def play(policy: str, trace: Iterable[int], size: int) -> float:
         entry = table.get(key)
         if entry is None:
             entry = table[key] = Entry(key)
-            for gone in admit(entry):
-                del table[gone.key]  # type: ignore[arg-type]
+            for evicted in admit(entry):
+                del table[evicted.key]  # type: ignore[arg-type]
         else:
             hits += 1
             if entry.freq < saturation:
                 entry.freq += 1
             elif not saturation:
-                touched((entry,))
+                record_hits((entry,))
     return hits / requests if requests else 0.0
 
 
 def belady(trace: Sequence[int], size: int) -> float:
-    """Hits of all requests if whoever is needed last goes: nothing that holds each new key does better.
+    """Return the optimal hit ratio for a cache that admits every key.
 
-    Belady: "A study of replacement algorithms for a virtual-storage computer" (1966).
+    The optimal policy evicts the key whose next request is furthest away. See Belady, "A study of
+    replacement algorithms for a virtual-storage computer" (1966).
     """
     never = len(trace)
     following = array("Q", bytes(8 * never))
     seen: dict[int, int] = {}
-    for at in range(never - 1, -1, -1):
-        following[at] = seen.get(trace[at], never)
-        seen[trace[at]] = at
-    held: dict[int, int] = {}  # key -> when it comes next
+    for position in range(never - 1, -1, -1):
+        following[position] = seen.get(trace[position], never)
+        seen[trace[position]] = position
+    cached: dict[int, int] = {}  # The position of each key's next request.
     latest: list[tuple[int, int]] = []
     hits = 0
-    for at, key in enumerate(trace):
-        if key in held:
+    for position, key in enumerate(trace):
+        if key in cached:
             hits += 1
-        elif len(held) >= size:
+        elif len(cached) >= size:
             while True:
-                comes, victim = heapq.heappop(latest)
-                if held.get(victim) == -comes:  # else: it was asked for since
-                    del held[victim]
+                negated_next, victim = heapq.heappop(latest)
+                if cached.get(victim) == -negated_next:  # Otherwise this heap record is stale.
+                    del cached[victim]
                     break
-        held[key] = following[at]
-        heapq.heappush(latest, (-following[at], key))
+        cached[key] = following[position]
+        heapq.heappush(latest, (-following[position], key))
     return hits / never if never else 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class Simulation:
-    """Hit ratios by size and policy, and what follows from them."""
+    """Hit ratios by cache size and policy."""
 
     requests: int
     keys: int
@@ -178,11 +181,11 @@ class Simulation:
 
     @property
     def ceiling(self) -> float:
-        """Hits of all requests with room for everything: each key is missed once."""
+        """The hit ratio of an unbounded cache, which misses each key once."""
         return max(1 - self.keys / self.requests, 0.0)
 
     def recommend(self) -> tuple[str, int, str]:
-        """Policy, size, and the reason in words."""
+        """Return the recommended policy and size, with an explanation."""
         sizes = sorted(self.ratios)
 
         def best(size: int) -> tuple[str, float]:
@@ -191,32 +194,34 @@ class Simulation:
             return name, online[name]
 
         largest = best(sizes[-1])[1]
-        size = next(one for one in sizes if best(one)[1] >= _ENOUGH * largest)
+        size = next(
+            candidate for candidate in sizes if best(candidate)[1] >= _SIZE_THRESHOLD * largest
+        )
         winner, reached = best(size)
         policy = winner
         found = self.ratios[size].get("s3fifo")
-        if found is not None and reached - found <= _CLOSE:
+        if found is not None and reached - found <= _POLICY_TOLERANCE:
             policy = "s3fifo"
-        why = [f"{size:,} entries hit {self.ratios[size][policy]:.1%} of the requests"]
+        reasons = [f"{size:,} entries hit {self.ratios[size][policy]:.1%} of the requests"]
         if size != sizes[-1]:
-            why.append(f"{sizes[-1]:,} would hit {largest:.1%}")
+            reasons.append(f"{sizes[-1]:,} would hit {largest:.1%}")
         else:
-            why.append(
-                "no smaller size that was tried comes near it, so a larger one may do better still"
-            )
+            reasons.append("this is the largest size tested, so a larger cache may do better")
         if policy != winner:
-            why.append(
-                f"{winner} would hit {reached:.1%}, which its dearer hits and locks are not worth"
+            reasons.append(
+                f"{winner} would hit {reached:.1%}, but its hits are slower"
                 if winner in ("lru", "wtinylfu")
-                else f"{winner} would hit {reached:.1%}, which is no difference"
+                else f"{winner} would hit about as often ({reached:.1%})"
             )
         elif policy != "s3fifo" and found is not None:
-            why.append(f"the default, s3fifo, {found:.1%}")
+            reasons.append(f"the default policy, s3fifo, would hit {found:.1%}")
         optimum = self.ratios[size].get(BELADY)
         if optimum:
-            why.append(f"whoever knew the future would hit {optimum:.1%}")
-        why.append(f"{1 - self.ceiling:.1%} of the requests are first ones, which nothing can hit")
-        return policy, size, "; ".join(why)
+            reasons.append(f"the optimum is {optimum:.1%}")
+        reasons.append(
+            f"{1 - self.ceiling:.1%} of the requests are first accesses, which always miss"
+        )
+        return policy, size, "; ".join(reasons)
 
 
 def simulate(
@@ -227,51 +232,52 @@ def simulate(
     requests: int | None = None,
     progress: Callable[[str, int], None] = lambda policy, size: None,
 ) -> Simulation:
-    """Play a trace through policies at sizes.
+    """Replay a trace for each combination of policy and cache size.
 
     Args:
-        trace: Keys, as ``read_trace`` gives them.
-        policies: Of ``LocalCache``; none is all. The optimum is always there.
-        sizes: In entries; none is some between 0.5 % and 40 % of the keys.
-        sampled: The share of the keys that the trace holds (``fencepost record --rate``): a cache of
-            1,000 entries is played as one of ``1,000 * sampled``.
-        requests: How many there were, also for keys that the sample does not hold. A sample with a few favourites
-            more or less has more or fewer requests than its share; as in SHARDS (see ``record``), the
-            difference is counted as hits. None: the sample has its share.
-        progress: Told what is played next.
+        trace: Key ids, as returned by ``read_trace``.
+        policies: Policy names. Defaults to all of them. Belady's optimum is always included.
+        sizes: Cache sizes in entries. Defaults to a range from 0.5% to 40% of the distinct keys.
+        sampled: The fraction of keys in the trace. Each size is scaled by it.
+        requests: The total number of requests before sampling. A sample that misses popular keys
+            has fewer requests than expected. As in SHARDS, the difference counts as hits.
+        progress: Called with the policy and size before each replay.
 
     Raises:
-        Refused: There is no such policy, a size is too small for the sample, or the trace alone has more
-            requests.
+        Refused: A policy is unknown, a size is too small for the sample, or ``requests`` is less
+            than the length of the trace.
     """
     if unknown := [name for name in policies if name not in POLICIES]:
-        raise Refused(f"there is no policy {unknown[0]!r}; there are {', '.join(POLICIES)}")
+        raise Refused(f"unknown policy {unknown[0]!r}; choose from {', '.join(POLICIES)}")
     if not 0 < sampled <= 1:
-        raise Refused(f"the sampled share is above 0 and at most 1, got {sampled:g}")
+        raise Refused(f"sampled must be above 0 and at most 1, got {sampled:g}")
     if requests is not None and requests < len(trace):
         raise Refused(
-            f"the trace alone has {len(trace):,} requests, so all together are not {requests:,}"
+            f"requests must be at least the trace's length of {len(trace):,}, got {requests:,}"
         )
-    share = len(trace) if requests is None else max(round(requests * sampled), 1)
+    expected = len(trace) if requests is None else max(round(requests * sampled), 1)
 
-    def of_all(hit: float) -> float:
-        return min(max(1 - len(trace) * (1 - hit) / share, 0.0), 1.0)
+    def adjusted(hit: float) -> float:
+        return min(max(1 - len(trace) * (1 - hit) / expected, 0.0), 1.0)
 
     keys = len(set(trace))
-    asked = sizes or sorted(
-        {max(round(keys * part / sampled), round(1 / sampled)) for part in _SHARES}
+    chosen = sizes or sorted(
+        {
+            max(round(keys * fraction / sampled), round(1 / sampled))
+            for fraction in _DEFAULT_SIZE_FRACTIONS
+        }
     )
     ratios: dict[int, dict[str, float]] = {}
-    for size in sorted(set(asked)):
-        played = round(size * sampled)
-        if played < 1:
+    for size in sorted(set(chosen)):
+        scaled = round(size * sampled)
+        if scaled < 1:
             raise Refused(
                 f"a cache of {size} entries is too small for a sample of {sampled:g} of the keys"
             )
         row = ratios[size] = {}
         for policy in policies or POLICIES:
             progress(policy, size)
-            row[policy] = of_all(play(policy, trace, played))
+            row[policy] = adjusted(play(policy, trace, scaled))
         progress(BELADY, size)
-        row[BELADY] = of_all(belady(trace, played))
-    return Simulation(share, keys, sampled, ratios)
+        row[BELADY] = adjusted(belady(trace, scaled))
+    return Simulation(expected, keys, sampled, ratios)

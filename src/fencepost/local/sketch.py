@@ -1,16 +1,16 @@
-"""How often keys were seen lately, those too that are not held, in four small counters a key.
+"""Estimate recent key frequencies, including those of keys that are not cached.
 
-A count-min sketch (Cormode, Muthukrishnan 2005) as in TinyLFU: each key has a counter in each of four
-rows, and was seen as often as the least of them says. Counters end at 15. When ten times as many keys as
-fit were seen, all are halved: that is how it forgets. Left out: the doorkeeper, and packing two counters
-into a byte (``bytes.translate`` halves whole rows at once).
+This is a count-min sketch (Cormode and Muthukrishnan, 2005) as used by TinyLFU. A key has one
+counter in each of four rows, and its estimate is their minimum. Counters stop at 15. They are all
+halved after ten accesses per unit of capacity. Each counter takes a whole byte, so that
+``bytes.translate`` can halve them in one call.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-Places = tuple[int, int, int, int]
+Counters = tuple[int, int, int, int]
 _HALVED: Final = bytes(n >> 1 for n in range(256))
 _CEILING: Final = 15
 _SAMPLE: Final = 10
@@ -23,11 +23,7 @@ _MULTIPLIERS: Final = (
 
 
 class Sketch:
-    """See the module.
-
-    Args:
-        capacity: About how many keys the cache holds.
-    """
+    """A frequency sketch for a cache of about ``capacity`` keys."""
 
     __slots__ = ("_mask", "_row", "_rows", "_sample", "_seen")
 
@@ -38,30 +34,30 @@ class Sketch:
         self._sample = _SAMPLE * max(capacity, 16)
         self._seen = 0
 
-    def places(self, key: object) -> Places:
-        """Where the four counters of a key stand; whoever asks often keeps them."""
-        # The high half of a product depends on all bits of the hash, which for ints is the int itself.
+    def counters(self, key: object) -> Counters:
+        """Return the offsets of a key's four counters."""
+        # The hash of an int is the int itself. The high half of a product mixes all of its bits.
         number = hash(key) & 0xFFFFFFFFFFFFFFFF
         number ^= number >> 32
         row, mask = self._row, self._mask
-        one, two, three, four = _MULTIPLIERS
+        first, second, third, fourth = _MULTIPLIERS
         return (
-            (number * one >> 32) & mask,
-            row + ((number * two >> 32) & mask),
-            2 * row + ((number * three >> 32) & mask),
-            3 * row + ((number * four >> 32) & mask),
+            (number * first >> 32) & mask,
+            row + ((number * second >> 32) & mask),
+            2 * row + ((number * third >> 32) & mask),
+            3 * row + ((number * fourth >> 32) & mask),
         )
 
-    def count(self, places: Places) -> int:
-        """How often a key was seen lately, at most 15."""
+    def count(self, counters: Counters) -> int:
+        """Return a key's estimated frequency, which is at most 15."""
         rows = self._rows
-        a, b, c, d = places
+        a, b, c, d = counters
         return min(rows[a], rows[b], rows[c], rows[d])
 
-    def see(self, places: Places) -> None:
-        """A key was asked for."""
+    def increment(self, counters: Counters) -> None:
+        """Count one access to a key."""
         rows = self._rows
-        a, b, c, d = places  # written out: this is most of what a hit of `wtinylfu` costs
+        a, b, c, d = counters  # Unrolled, because this dominates the cost of a W-TinyLFU hit.
         if rows[a] < _CEILING:
             rows[a] += 1
         if rows[b] < _CEILING:

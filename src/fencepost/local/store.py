@@ -1,22 +1,22 @@
-"""Everything of a cache that changes: one step at a time, under one lock, whole.
+"""The mutable state of a local cache, updated atomically under one lock.
 
-What leaves is let go of, and told to ``on_evict``, after the lock. A step that begins inside another one
-of the same thread (a finaliser or a signal handler that uses the cache) waits for its end, instead of
-meeting a half-changed cache, or itself at the lock.
+A finalizer or signal handler can use the cache in the middle of an update on the same thread. A
+plain lock would deadlock, and a reentrant lock would expose a half-updated cache. Such nested
+updates are therefore queued and applied when the outer one ends. ``on_evict`` runs after the lock
+is released.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import threading
-import weakref
 from collections import deque
 from collections.abc import Callable, Hashable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, Final, Literal
 
+from fencepost._core import forks
 from fencepost.errors import Refused
 from fencepost.local.entry import Entry
 from fencepost.local.expiry import Expiry
@@ -26,20 +26,33 @@ if TYPE_CHECKING:
     from fencepost.local.entry import Policy
 
 Cause = Literal["evicted", "expired"]
-Left = list[tuple[Entry, Cause]]
+Removed = list[tuple[Entry, Cause]]
 Scope = asyncio.AbstractEventLoop | None
 _ONCE: Final = (CoroutineType, GeneratorType, AsyncGeneratorType)
-_SWEEP: Final = 8  # expired entries that one step takes along
+_SWEEP_LIMIT: Final = 8  # Expired entries to remove per write.
 _log = logging.getLogger("fencepost")
-_all: weakref.WeakSet[Store] = weakref.WeakSet()
 
 
 class Store:
-    """The table, the policy that bounds it, the ends of its entries and the loads under way."""
+    """The entries of a cache, with their eviction policy, expiry times and loads in progress."""
 
     __slots__ = (
-        "__weakref__", "_holder", "_later", "_lock", "_on_evict", "_weigher", "buffer", "evicted", "expired", "expiry",
-        "flights", "maxsize", "policy", "table", "timer", "weight",
+        "__weakref__",
+        "_deferred",
+        "_holder",
+        "_lock",
+        "_on_evict",
+        "_weigher",
+        "buffer",
+        "evicted",
+        "expired",
+        "expiry",
+        "flights",
+        "maxsize",
+        "policy",
+        "table",
+        "timer",
+        "weight",
     )  # fmt: skip
 
     def __init__(
@@ -53,57 +66,55 @@ class Store:
         self.maxsize, self.policy, self.timer = maxsize, policy, timer
         self._weigher, self._on_evict = weigher, on_evict
         self.table: dict[Hashable, Entry] = {}
-        self.buffer: deque[Entry] = deque()  # who was hit, for policies that need to know the order
+        self.buffer: deque[Entry] = deque()  # Hits that the policy has not yet received.
         self.expiry = Expiry()
         self.flights = Flights(self)
         self.weight = self.evicted = self.expired = 0
         self._lock = threading.Lock()
         self._holder: int | None = None
-        self._later: deque[tuple[Callable[..., Left], tuple[Any, ...]]] = deque()
-        _all.add(self)
+        self._deferred: deque[tuple[Callable[..., Removed], tuple[Any, ...]]] = deque()
+        forks.after_fork(self._reset_after_fork)
 
-    # -- what others ask for --
-
-    def set(self, key: Hashable, value: Any, lasts: float | None) -> None:
-        """Keep a value; loads of its key under way keep nothing."""
+    def set(self, key: Hashable, value: Any, lifetime: float | None) -> None:
+        """Store a value and detach the key's loads."""
         weight = 1 if self._weigher is None else self._weigh(key, value)
-        self._step(self._set, key, value, lasts, weight)
+        self._update(self._set, key, value, lifetime, weight)
 
     def delete(self, key: Hashable) -> bool:
-        """Forget a key; gives whether it was there."""
-        there: list[bool] = []
-        self._step(self._delete, key, there)
-        return bool(there)
+        """Remove a key, detach its loads and return whether it was cached."""
+        existed: list[bool] = []
+        self._update(self._delete, key, existed)
+        return bool(existed)
 
     def clear(self) -> None:
-        """Forget everything."""
-        self._step(self._clear)
+        """Remove all entries and detach all loads."""
+        self._update(self._clear)
 
     def sweep(self) -> None:
-        """Let go of all that has expired."""
-        self._step(self._sweep, None)
+        """Remove all expired entries."""
+        self._update(self._sweep, None)
 
-    def bury(self, entry: Entry) -> None:
-        """A reader found that this entry has expired."""
-        self._step(self._bury, entry)
+    def remove_expired(self, entry: Entry) -> None:
+        """Remove an entry that a reader found to be expired."""
+        self._update(self._remove_expired, entry)
 
-    def catch_up(self) -> None:
-        """Tell the policy who was hit."""
-        self._step(list)
+    def flush_hits(self) -> None:
+        """Pass the buffered hits to the policy."""
+        self._update(list)
 
-    def lives(self, entry: Entry) -> bool:
-        return entry.ends is None or entry.ends > self.timer()
+    def is_live(self, entry: Entry) -> bool:
+        return entry.expires_at is None or entry.expires_at > self.timer()
 
-    def forget(self) -> None:
-        """In a forked child: the parent's other threads are not there to end their loads, or a step."""
+    def _reset_after_fork(self) -> None:
+        """Discard the loads and the lock of threads that do not exist in a forked child."""
         self._lock = threading.Lock()
         self.flights.detach_all()
         if self._holder is None:
             return
-        self._holder = None  # the step is half made: begin empty
+        self._holder = None  # The fork interrupted an update, so the contents are unreliable.
         self.policy = type(self.policy)(self.maxsize)
-        for held in (self.table, self.buffer, self._later, self.expiry):
-            held.clear()
+        for container in (self.table, self.buffer, self._deferred, self.expiry):
+            container.clear()
         self.weight = 0
 
     # -- what flights need (`flights.Home`) --
@@ -113,10 +124,10 @@ class Store:
         if self._holder == threading.get_ident():
             return None  # inside a step: a flight that is made after it would be nobody's
         found: list[Entry | tuple[Flight, bool]] = []
-        self._step(self._join, key, scope, found)
+        self._update(self._join, key, scope, found)
         return found[0]
 
-    def keep(self, flight: Flight, value: Any, lasts: float | None) -> None:
+    def keep(self, flight: Flight, value: Any, lifetime: float | None) -> None:
         """See ``flights.Home``."""
         if isinstance(value, _ONCE):
             if isinstance(value, CoroutineType):
@@ -126,73 +137,72 @@ class Store:
                 "load a list instead of a generator, await a coroutine with aget_or_load, and decorate an "
                 "`async def`"
             )
-        self._step(self._publish, flight, value, lasts, self._weigh(flight.key, value))
+        self._update(self._publish, flight, value, lifetime, self._weigh(flight.key, value))
 
     def drop(self, flight: Flight) -> None:
         """See ``flights.Home``."""
-        self._step(self._land, flight)
+        self._update(self._land, flight)
 
-    # -- steps --
-
-    def _step(self, change: Callable[..., Left], *args: Any) -> None:
-        """Make a change whole, then tell of what left. Inside another step: after that."""
-        me = threading.get_ident()
-        if self._holder == me:
-            self._later.append((change, args))
+    def _update(self, change: Callable[..., Removed], *args: Any) -> None:
+        """Apply a change under the lock, then report the removed entries to ``on_evict``."""
+        thread_id = threading.get_ident()
+        if self._holder == thread_id:
+            self._deferred.append((change, args))
             return
         with self._lock:
-            self._holder = me  # nothing may run between the two that could call us
+            # No code that could use the cache may run before this assignment.
+            self._holder = thread_id
             try:
                 if self.buffer:
                     self._drain()
-                left = change(*args)
-                while self._later:
-                    change, args = self._later.popleft()
-                    left = left + change(*args)
+                removed = change(*args)
+                while self._deferred:
+                    change, args = self._deferred.popleft()
+                    removed = removed + change(*args)
             finally:
                 self._holder = None
         if self._on_evict is not None:
-            for entry, cause in left:
+            for entry, cause in removed:
                 try:
                     self._on_evict(entry.key, entry.value, cause)
                 except Exception:
                     _log.exception("on_evict failed on %r", entry.key)
 
-    def _set(self, key: Hashable, value: Any, lasts: float | None, weight: int) -> Left:
+    def _set(self, key: Hashable, value: Any, lifetime: float | None, weight: int) -> Removed:
         if self.flights.by_key:
             self.flights.detach(key)
-        return self._put(key, value, lasts, weight)
+        return self._put(key, value, lifetime, weight)
 
-    def _put(self, key: Hashable, value: Any, lasts: float | None, weight: int) -> Left:
-        left: Left = self._sweep(_SWEEP) if self.expiry.heap else []
+    def _put(self, key: Hashable, value: Any, lifetime: float | None, weight: int) -> Removed:
+        removed: Removed = self._sweep(_SWEEP_LIMIT) if self.expiry.heap else []
         entry = self.table.get(key)
-        if weight > self.maxsize:  # not even alone
+        if weight > self.maxsize:
             if entry is not None:
                 self._remove(entry)
             self.evicted += 1
-            return [*left, (Entry(key, value, weight), "evicted")]
-        ends = None if lasts is None else self.timer() + lasts
+            return [*removed, (Entry(key, value, weight), "evicted")]
+        expires_at = None if lifetime is None else self.timer() + lifetime
         if entry is None:
             entry = Entry(key, value, weight)
-            entry.ends = ends
-            gone = self.policy.admit(entry)
-            self.table[key] = entry  # with its end: from now on it may be read
+            entry.expires_at = expires_at
+            evicted = self.policy.admit(entry)
+            self.table[key] = entry  # Readers can see the entry from here on.
             self.weight += weight
         else:
             self.weight += weight - entry.weight
-            # `value` before `ends`: between the two a reader sees the new value with the old end, which
-            # is a miss at worst; the other way round it would take an expired value for a live one.
+            # Write the value first. A concurrent reader may see the new value with the old expiry,
+            # which is at worst a miss. The opposite order could return an expired value.
             entry.value = value
-            entry.ends = ends
-            gone = self.policy.reweigh(entry, weight)
-        if ends is not None:
-            self.expiry.add(entry, ends, len(self.table))
-        for one in gone:
-            left.append(self._evict(one))
-        return left
+            entry.expires_at = expires_at
+            evicted = self.policy.reweigh(entry, weight)
+        if expires_at is not None:
+            self.expiry.add(entry, expires_at, len(self.table))
+        for victim in evicted:
+            removed.append(self._evict(victim))
+        return removed
 
     def _evict(self, entry: Entry) -> tuple[Entry, Cause]:
-        """A policy let it go."""
+        """Remove an entry that the policy has evicted."""
         del self.table[entry.key]
         self.weight -= entry.weight
         self.evicted += 1
@@ -201,63 +211,65 @@ class Store:
     def _remove(self, entry: Entry) -> None:
         del self.table[entry.key]
         self.weight -= entry.weight
-        self.policy.forget(entry)
+        self.policy.remove(entry)
 
-    def _delete(self, key: Hashable, there: list[bool]) -> Left:
+    def _delete(self, key: Hashable, existed: list[bool]) -> Removed:
         self.flights.detach(key)
         entry = self.table.get(key)
         if entry is not None:
-            if entry.ends is None or entry.ends > self.timer():
-                there.append(True)
+            if entry.expires_at is None or entry.expires_at > self.timer():
+                existed.append(True)
             self._remove(entry)
         return []
 
-    def _clear(self) -> Left:
+    def _clear(self) -> Removed:
         self.flights.detach_all()
         for entry in list(self.table.values()):
             self._remove(entry)
         self.expiry.clear()
         return []
 
-    def _publish(self, flight: Flight, value: Any, lasts: float | None, weight: int) -> Left:
+    def _publish(self, flight: Flight, value: Any, lifetime: float | None, weight: int) -> Removed:
         # The comparison and the write are one step: a delete falls before both or after both.
         if not self.flights.land(flight):
             self.flights.unpublished += 1
             return []
-        return self._put(flight.key, value, lasts, weight)
+        return self._put(flight.key, value, lifetime, weight)
 
-    def _join(self, key: Hashable, scope: Scope, found: list[Entry | tuple[Flight, bool]]) -> Left:
+    def _join(
+        self, key: Hashable, scope: Scope, found: list[Entry | tuple[Flight, bool]]
+    ) -> Removed:
         entry = self.table.get(key)
-        if entry is not None and (entry.ends is None or entry.ends > self.timer()):
+        if entry is not None and (entry.expires_at is None or entry.expires_at > self.timer()):
             found.append(entry)  # a load that was under way at our miss has ended
         else:
             found.append(self.flights.join(key, scope))
         return []
 
-    def _land(self, flight: Flight) -> Left:
+    def _land(self, flight: Flight) -> Removed:
         self.flights.land(flight)
         return []
 
-    def _sweep(self, most: int | None) -> Left:
-        left: Left = []
-        for entry in self.expiry.due(self.timer(), most):
+    def _sweep(self, limit: int | None) -> Removed:
+        removed: Removed = []
+        for entry in self.expiry.due(self.timer(), limit):
             self._remove(entry)
             self.expired += 1
-            left.append((entry, "expired"))
-        return left
+            removed.append((entry, "expired"))
+        return removed
 
-    def _bury(self, entry: Entry) -> Left:
-        # It may have gone, or have been renewed, since the reader looked.
-        if not entry.place or entry.ends is None or entry.ends > self.timer():
+    def _remove_expired(self, entry: Entry) -> Removed:
+        # The entry may have been removed or overwritten since the reader saw it.
+        if not entry.queue_id or entry.expires_at is None or entry.expires_at > self.timer():
             return []
         self._remove(entry)
         self.expired += 1
         return [(entry, "expired")]
 
     def _drain(self) -> None:
-        """Tell the policy who was hit: only those before now, others go on appending."""
+        """Process only the hits buffered so far, because other threads keep appending."""
         buffer = self.buffer
-        self.policy.touched([buffer.popleft() for _ in range(len(buffer))])
+        self.policy.record_hits([buffer.popleft() for _ in range(len(buffer))])
 
     def _weigh(self, key: Any, value: Any) -> int:
         if self._weigher is None:
@@ -265,14 +277,6 @@ class Store:
         weight = self._weigher(key, value)
         if not isinstance(weight, int) or weight < 1:
             raise Refused(
-                f"the weigher gave {weight!r} for {key!r}; a weight is an int of at least 1"
+                f"the weigher must return an integer of at least 1, got {weight!r} for {key!r}"
             )
         return weight
-
-
-def _after_fork() -> None:
-    for store in list(_all):
-        store.forget()
-
-
-os.register_at_fork(after_in_child=_after_fork)

@@ -1,15 +1,16 @@
-"""W-TinyLFU: a newcomer gets in only if it was asked for more often than whoever would go for it.
+"""W-TinyLFU eviction with an adaptive window.
 
-Einziger, Friedman, Manes: "TinyLFU: A highly efficient cache admission policy" (ACM ToS 2017), and
-Einziger, Eytan, Friedman, Manes: "Adaptive software cache management" (Middleware 2018). New keys enter a
-*window* in order of use. Who leaves it competes with the next victim of the *main* part for its place, by
-the counts of a sketch that also knows keys which are not held. Main is a segmented LRU: who is hit on
-*probation* moves up to *protected*, four fifths of it, and down again when that is full.
+See Einziger, Friedman and Manes, "TinyLFU: A highly efficient cache admission policy" (ACM ToS
+2017), and Einziger, Eytan, Friedman and Manes, "Adaptive software cache management" (Middleware
+2018).
 
-How large the window should be depends on the workload: 1 % for one of favourites, most of the cache for
-one of recent things. A hill climber moves it, looks whether the hit ratio went up, and goes on or turns.
+New keys enter an LRU window. A key that leaves the window is admitted to the main cache only if a
+sketch rates it as more frequent than the entry it would evict. The main cache is a segmented LRU. A
+hit promotes an entry from probation to the protected segment, which takes 80% of the space.
 
-Left out: the doorkeeper; striped buffers (one is enough under the interpreter's lock).
+The best window size ranges from 1% for frequency-driven workloads to most of the cache for
+recency-driven ones, so hill climbing adjusts it. This implementation has no doorkeeper filter, and
+uses a single hit buffer because the GIL makes striping unnecessary.
 """
 
 from __future__ import annotations
@@ -18,22 +19,22 @@ from collections import OrderedDict
 from collections.abc import Hashable, Iterable
 from typing import ClassVar, Final
 
-from fencepost.local.entry import GONE, Entry
+from fencepost.local.entry import NOT_QUEUED, Entry
 from fencepost.local.sketch import Sketch
 
 WINDOW: Final = 1
 PROBATION: Final = 2
 PROTECTED: Final = 3
-_WINDOW_SHARE: Final = 100  # one in so many is the window, at first
-_PROTECTED_SHARE: Final = 0.8  # of main
-_SAMPLE: Final = 10  # requests between two steps of the climber, times the capacity
-_STEP: Final = 0.0625  # of the capacity: its first step
-_DECAY: Final = 0.98  # of each next one
-_RESTART: Final = 0.05  # a change of the hit ratio by so much begins again with a full step
+_WINDOW_DIVISOR: Final = 100  # The window starts at 1% of the cache.
+_PROTECTED_SHARE: Final = 0.8  # A fraction of the main cache.
+_SAMPLE: Final = 10  # Requests between adjustments, as a multiple of the capacity.
+_STEP: Final = 0.0625  # The first adjustment, as a fraction of the capacity.
+_DECAY: Final = 0.98  # Each adjustment shrinks by this factor.
+_RESTART: Final = 0.05  # A change in hit ratio this large restores the full step size.
 
 
 class WTinyLfu:
-    """See the module."""
+    """An LRU window in front of a segmented LRU with frequency-based admission."""
 
     saturation: ClassVar[int] = 0
 
@@ -41,45 +42,45 @@ class WTinyLfu:
         self._maxsize = maxsize
         self._sketch = Sketch(min(maxsize, 1 << 20))
         self._lists: dict[int, OrderedDict[Hashable, Entry]] = {
-            place: OrderedDict() for place in (WINDOW, PROBATION, PROTECTED)
+            queue_id: OrderedDict() for queue_id in (WINDOW, PROBATION, PROTECTED)
         }
         self._weights = dict.fromkeys(self._lists, 0)
-        self._window_limit = max(1, maxsize // _WINDOW_SHARE)
+        self._window_limit = max(1, maxsize // _WINDOW_DIVISOR)
         self._climber = _Climber(maxsize)
 
     def admit(self, entry: Entry) -> list[Entry]:
-        entry.places = self._sketch.places(entry.key)
-        self._sketch.see(entry.places)
+        entry.counters = self._sketch.counters(entry.key)
+        self._sketch.increment(entry.counters)
         self._climb(0)
         self._enter(WINDOW, entry)
         return self._make_room()
 
     def reweigh(self, entry: Entry, weight: int) -> list[Entry]:
-        self._weights[entry.place] += weight - entry.weight
+        self._weights[entry.queue_id] += weight - entry.weight
         entry.weight = weight
-        self.touched((entry,))
+        self.record_hits((entry,))
         return self._make_room()
 
-    def forget(self, entry: Entry) -> None:
-        del self._lists[entry.place][entry.key]
-        self._weights[entry.place] -= entry.weight
-        entry.place = GONE
+    def remove(self, entry: Entry) -> None:
+        del self._lists[entry.queue_id][entry.key]
+        self._weights[entry.queue_id] -= entry.weight
+        entry.queue_id = NOT_QUEUED
 
-    def touched(self, entries: Iterable[Entry]) -> None:
-        see, protected = self._sketch.see, self._lists[PROTECTED]
+    def record_hits(self, entries: Iterable[Entry]) -> None:
+        increment, protected = self._sketch.increment, self._lists[PROTECTED]
         hits = 0
         for entry in entries:
-            place = entry.place
-            if not place:
+            queue_id = entry.queue_id
+            if not queue_id:
                 continue
             hits += 1
-            see(entry.places)
-            if place == PROTECTED:
+            increment(entry.counters)
+            if queue_id == PROTECTED:
                 protected.move_to_end(entry.key)
-            elif place == WINDOW:
+            elif queue_id == WINDOW:
                 self._lists[WINDOW].move_to_end(entry.key)
             else:
-                self.forget(entry)
+                self.remove(entry)
                 self._enter(PROTECTED, entry)
                 self._demote()
         if hits:
@@ -87,44 +88,45 @@ class WTinyLfu:
 
     def queues(self) -> dict[str, list[Entry]]:
         names = {WINDOW: "window", PROBATION: "probation", PROTECTED: "protected"}
-        return {name: list(self._lists[place].values()) for place, name in names.items()}
+        return {name: list(self._lists[queue_id].values()) for queue_id, name in names.items()}
 
-    def _enter(self, place: int, entry: Entry) -> None:
-        entry.place = place
-        self._lists[place][entry.key] = entry
-        self._weights[place] += entry.weight
+    def _enter(self, queue_id: int, entry: Entry) -> None:
+        entry.queue_id = queue_id
+        self._lists[queue_id][entry.key] = entry
+        self._weights[queue_id] += entry.weight
 
-    def _oldest(self, place: int) -> Entry:
-        """Take out who was used longest ago."""
-        _, entry = self._lists[place].popitem(last=False)
-        self._weights[place] -= entry.weight
-        entry.place = GONE
+    def _pop_oldest(self, queue_id: int) -> Entry:
+        """Remove and return the least recently used entry of a queue."""
+        _, entry = self._lists[queue_id].popitem(last=False)
+        self._weights[queue_id] -= entry.weight
+        entry.queue_id = NOT_QUEUED
         return entry
 
     def _demote(self) -> None:
         limit = int((self._maxsize - self._window_limit) * _PROTECTED_SHARE)
         while self._weights[PROTECTED] > limit:
-            self._enter(PROBATION, self._oldest(PROTECTED))
+            self._enter(PROBATION, self._pop_oldest(PROTECTED))
 
     def _make_room(self) -> list[Entry]:
-        """Move what the window has too much to main, each against a victim if there is no room."""
-        gone: list[Entry] = []
+        """Offer the window's overflow to the main cache, and return the evicted entries."""
+        evicted: list[Entry] = []
         while self._weights[WINDOW] > self._window_limit and len(self._lists[WINDOW]) > 1:
-            self._compete(self._oldest(WINDOW), gone)
-        while sum(self._weights.values()) > self._maxsize:  # weights, or a cache of one or two
-            place = next(one for one in (PROBATION, PROTECTED, WINDOW) if self._lists[one])
-            gone.append(self._oldest(place))
-        return gone
+            self._compete(self._pop_oldest(WINDOW), evicted)
+        # Heavy entries or a tiny cache can still exceed the limit.
+        while sum(self._weights.values()) > self._maxsize:
+            queue_id = next(queue for queue in (PROBATION, PROTECTED, WINDOW) if self._lists[queue])
+            evicted.append(self._pop_oldest(queue_id))
+        return evicted
 
-    def _compete(self, candidate: Entry, gone: list[Entry]) -> None:
-        count = self._sketch.count(candidate.places)
+    def _compete(self, candidate: Entry, evicted: list[Entry]) -> None:
+        count = self._sketch.count(candidate.counters)
         while sum(self._weights.values()) + candidate.weight > self._maxsize:
-            place = PROBATION if self._lists[PROBATION] else PROTECTED
-            victim = next(iter(self._lists[place].values()), None)
-            if victim is None or count <= self._sketch.count(victim.places):
-                gone.append(candidate)
+            queue_id = PROBATION if self._lists[PROBATION] else PROTECTED
+            victim = next(iter(self._lists[queue_id].values()), None)
+            if victim is None or count <= self._sketch.count(victim.counters):
+                evicted.append(candidate)
                 return
-            gone.append(self._oldest(place))
+            evicted.append(self._pop_oldest(queue_id))
         self._enter(PROBATION, candidate)
 
     def _climb(self, hits: int) -> None:
@@ -135,7 +137,7 @@ class WTinyLfu:
 
 
 class _Climber:
-    """Counts hits, and says now and then by how much the window should grow (or shrink, below 0)."""
+    """Adjusts the window size in whichever direction improves the hit ratio."""
 
     __slots__ = ("_capacity", "_hits", "_last", "_requests", "_sample", "_step")
 
@@ -147,12 +149,12 @@ class _Climber:
         self._last: float | None = None
 
     def count(self, hits: int) -> int:
-        """So many hits, or with 0 a miss."""
+        """Count ``hits`` hits, or one miss if it is 0. Return the change in window size."""
         self._hits += hits
         self._requests += hits or 1
         if self._requests < self._sample:
             return 0
-        if self._hits == self._requests:  # nothing to gain; and no reason to go on as before
+        if self._hits == self._requests:  # A perfect hit ratio cannot improve.
             self._hits = self._requests = 0
             return 0
         ratio = self._hits / self._requests
