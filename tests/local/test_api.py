@@ -376,7 +376,7 @@ def test_defaults_are_filled_in_without_keywords_too() -> None:
     assert other(1) == 2  # another function in the same cache
     assert [loose(1, x=2, y=3), loose(1, y=3, x=2)] == [6, 6]
     assert loose() == 0
-    assert calls == [(1, 2), (1,), ()]
+    assert calls == [(1, 2), (1,), (1,), ()]  # The order of **more is part of the key.
     with pytest.raises(TypeError):
         plain()
     with pytest.raises(TypeError):

@@ -8,6 +8,7 @@ import threading
 import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -55,8 +56,8 @@ def test_shared_error_traceback_does_not_grow() -> None:
     flights = cache._store.flights
     flight, _ = flights.join("k", None)
     with pytest.raises(ZeroDivisionError):
-        flights._load(flight, lambda: 1 // 0, None)
-    flights.by_key["k"], flight.owner = {None: flight}, 0  # as those see it who joined in time
+        flights._run(flight, lambda: 1 // 0, None)
+    flights.by_key["k"], flight.thread = {None: flight}, 0  # Simulate waiters that joined in time.
     lengths = set()
     for _ in range(5):
         with pytest.raises(ZeroDivisionError) as caught:
@@ -464,3 +465,65 @@ def test_random_concurrent_operations_keep_invariants(policy: Any) -> None:
     assert {entry.key: entry for entry in held} == store.table
     assert store.weight == sum(entry.weight for entry in held) <= 60
     assert store.flights.by_key == {}
+
+
+def test_waiting_thread_takes_over_hung_load():
+    cache = LocalCache(10, takeover_after=timedelta(milliseconds=20))
+    hung = BlockedLoad(cache, "old")
+    assert cache.get_or_load("k", lambda: "new") == "new"
+    assert hung.end() == "old"
+    assert cache.get("k") == "new"
+
+
+def test_control_without_takeover_thread_keeps_waiting():
+    cache = LocalCache(10, takeover_after=None)
+    hung = BlockedLoad(cache, "old")
+    with ThreadPoolExecutor(1) as pool:
+        waiter = pool.submit(cache.get_or_load, "k", lambda: "new")
+        with pytest.raises(TimeoutError):
+            waiter.result(0.1)
+        assert hung.end() == waiter.result() == "old"
+
+
+async def start_load(cache, loader):
+    task = asyncio.create_task(cache.aget_or_load("k", loader))
+    await loader.begun.wait()
+    return task
+
+
+async def abandon_load(cache, loader):
+    task = await start_load(cache, loader)
+    task.cancel()
+    await asyncio.wait([task])
+
+
+async def test_waiting_task_takes_over_hung_load():
+    cache, hung = LocalCache(10, takeover_after=0.02), BlockedAsyncLoad("old")
+    first = await start_load(cache, hung)
+    assert await cache.aget_or_load("k", lambda: "new") == "new"
+    hung.go.set()
+    assert await first == "old"
+    assert cache.get("k") == "new"
+
+
+@pytest.mark.parametrize("deleted", [False, True])
+async def test_abandoned_load_is_replaced_but_may_still_fill_cache(deleted):
+    cache = LocalCache(10, takeover_after=None)
+    slow, replacement = BlockedAsyncLoad("slow"), BlockedAsyncLoad("replacement")
+    await abandon_load(cache, slow)
+    second = await start_load(cache, replacement)
+    if deleted:
+        cache.delete("k")
+    slow.go.set()
+    await until(lambda: cache.stats().loads == 1)
+    replacement.go.set()
+    assert await second == "replacement"
+    assert cache.get("k") == (None if deleted else "slow")
+
+
+async def test_replaced_load_without_callers_is_cancelled():
+    cache, before = LocalCache(10, takeover_after=0.02), asyncio.all_tasks()
+    await abandon_load(cache, BlockedAsyncLoad())
+    (orphan,) = asyncio.all_tasks() - before
+    assert await cache.aget_or_load("k", lambda: "new") == "new"
+    await until(orphan.cancelled)

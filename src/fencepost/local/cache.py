@@ -10,9 +10,12 @@ import functools
 import time
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, ParamSpec, TypeVar, overload
 
+from fencepost._core import validate
+from fencepost._core.validate import Duration
 from fencepost.errors import Refused
+from fencepost.local.decorator import Cached, decorate
 from fencepost.local.lfu import Lfu
 from fencepost.local.lru import Lru
 from fencepost.local.s3fifo import SATURATION, S3Fifo
@@ -20,13 +23,13 @@ from fencepost.local.store import Cause, Store
 from fencepost.local.wtinylfu import WTinyLfu
 
 if TYPE_CHECKING:
-    from fencepost.local.decorator import Cached
     from fencepost.local.entry import Entry, Policy
 
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
 D = TypeVar("D")
-F = TypeVar("F", bound=Callable[..., Any])
+P = ParamSpec("P")
+R = TypeVar("R")
 PolicyName = Literal["s3fifo", "lru", "lfu", "wtinylfu"]
 POLICIES: Final[dict[str, type[Policy]]] = {
     "s3fifo": S3Fifo,
@@ -78,6 +81,8 @@ class LocalCache(Generic[K, V]):
         timer: The clock for TTLs, in seconds.
         count_hits: Whether to count hits, which makes them slightly slower. ``lru`` and
             ``wtinylfu`` always count them.
+        takeover_after: The age at which a load is presumed to hang. One waiting caller then
+            starts another load of the key. With None, callers wait indefinitely.
 
     Raises:
         Refused: An option is invalid.
@@ -92,18 +97,24 @@ class LocalCache(Generic[K, V]):
         maxsize: int,
         policy: PolicyName = "s3fifo",
         *,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         weigher: Callable[[K, V], int] | None = None,
         on_evict: Callable[[K, V, Cause], None] | None = None,
         timer: Callable[[], float] = time.monotonic,
         count_hits: bool = False,
+        takeover_after: Duration | None = 30.0,
     ) -> None:
-        if not isinstance(maxsize, int) or isinstance(maxsize, bool) or maxsize < 1:
-            raise Refused(f"maxsize is an int of at least 1, got {maxsize!r}")
-        if policy not in POLICIES:
-            raise Refused(f"there is no policy {policy!r}; there are {', '.join(POLICIES)}")
-        self._ttl = _checked_ttl(ttl)
-        self._store = Store(maxsize, POLICIES[policy](maxsize), weigher, on_evict, timer)
+        validate.integer("maxsize", maxsize, 1)
+        validate.choice("policy", policy, POLICIES)
+        self._ttl = _optional_seconds("ttl", ttl)
+        self._store = Store(
+            maxsize,
+            POLICIES[policy](maxsize),
+            weigher,
+            on_evict,
+            timer,
+            _optional_seconds("takeover_after", takeover_after),
+        )
         self._saturation = POLICIES[policy].saturation
         # Direct references save attribute lookups on a hit.
         self._table, self._buffer, self._timer = self._store.table, self._store.buffer, timer
@@ -145,7 +156,7 @@ class LocalCache(Generic[K, V]):
             entry.freq += 1
         return entry.value
 
-    def set(self, key: K, value: V, *, ttl: float | None = UNSET) -> None:
+    def set(self, key: K, value: V, *, ttl: Duration | None = UNSET) -> None:
         """Store a value, and prevent loads in progress from overwriting it.
 
         Args:
@@ -156,7 +167,7 @@ class LocalCache(Generic[K, V]):
         Raises:
             Refused: The TTL is not positive, or the weigher returned an invalid weight.
         """
-        lifetime = self._ttl if ttl is UNSET else _checked_ttl(ttl)
+        lifetime = self._ttl if ttl is UNSET else _optional_seconds("ttl", ttl)
         self._store.set(key, value, lifetime)
 
     def delete(self, key: K) -> bool:
@@ -171,7 +182,7 @@ class LocalCache(Generic[K, V]):
         """Remove all expired entries now. Otherwise each write removes a few of them."""
         self._store.sweep()
 
-    def get_or_load(self, key: K, load: Callable[[], V], *, ttl: float | None = UNSET) -> V:
+    def get_or_load(self, key: K, load: Callable[[], V], *, ttl: Duration | None = UNSET) -> V:
         """Return the value of ``key``, and load it on a miss. Concurrent threads share one load.
 
         Args:
@@ -186,11 +197,11 @@ class LocalCache(Generic[K, V]):
         found: Any = self.get(key, UNSET)
         if found is not UNSET:
             return found  # type: ignore[no-any-return]
-        lifetime = self._ttl if ttl is UNSET else _checked_ttl(ttl)
-        return self._store.flights.fly(key, load, lifetime)  # type: ignore[no-any-return]
+        lifetime = self._ttl if ttl is UNSET else _optional_seconds("ttl", ttl)
+        return self._store.flights.load(key, load, lifetime)  # type: ignore[no-any-return]
 
     async def aget_or_load(
-        self, key: K, load: Callable[[], Awaitable[V] | V], *, ttl: float | None = UNSET
+        self, key: K, load: Callable[[], Awaitable[V] | V], *, ttl: Duration | None = UNSET
     ) -> V:
         """Return the value of ``key``, and load it on a miss. Tasks of one loop share one load.
 
@@ -204,28 +215,31 @@ class LocalCache(Generic[K, V]):
         found: Any = self.get(key, UNSET)
         if found is not UNSET:
             return found  # type: ignore[no-any-return]
-        lifetime = self._ttl if ttl is UNSET else _checked_ttl(ttl)
-        return await self._store.flights.fly_async(key, load, lifetime)  # type: ignore[no-any-return]
+        lifetime = self._ttl if ttl is UNSET else _optional_seconds("ttl", ttl)
+        return await self._store.flights.aload(key, load, lifetime)  # type: ignore[no-any-return]
 
     def cached(
-        self, *, key: Callable[..., Hashable] | None = None, ttl: float | None = UNSET
-    ) -> Callable[[F], Cached[F]]:
-        """Keep the results of a function, or of a coroutine function, in this cache.
+        self,
+        *,
+        key: Callable[..., Hashable] | None = None,
+        ttl: Duration | None = UNSET,
+        values: Literal["shared", "copied"] = "shared",
+    ) -> Callable[[Callable[P, R]], Cached[P, R]]:
+        """Return a decorator that caches the results of a sync or async function.
 
-        Without ``key`` two calls are one entry if their arguments are equal after they are bound to the
-        signature: ``f(1)``, ``f(x=1)`` and a default filled in. (Equal as in a dict: 1, 1.0 and True are.)
+        Calls share an entry if their bound arguments have the same values and types. So ``f(1)``
+        and ``f(x=1)`` share one, while ``f(1.0)`` and ``f(True)`` each have their own. The
+        decorated function has the methods ``invalidate``, ``clear``, ``key`` and ``uncached``.
 
         Args:
-            key: Makes the key from the arguments, where they are not hashable, say.
-            ttl: As for ``set``.
-
-        Returns:
-            A decorator. What it makes has ``key(*args)``, ``invalidate(*args)`` and ``uncached``.
+            key: Computes a hashable key from the arguments. Use it for unhashable arguments.
+            ttl: A result's lifetime, or None for no expiry. Defaults to the cache's ``ttl``.
+            values: ``"shared"`` returns the same object to all callers, as ``functools.lru_cache``
+                does. Use ``"copied"`` to return deep copies if callers modify the result.
         """
-        from fencepost.local.decorator import decorate
-
-        lifetime = self._ttl if ttl is UNSET else _checked_ttl(ttl)
-        return lambda fn: decorate(self, self._store.flights, fn, key, lifetime)
+        copied = validate.choice("values", values, ("shared", "copied")) == "copied"
+        lifetime = self._ttl if ttl is UNSET else _optional_seconds("ttl", ttl)
+        return lambda fn: decorate(fn, self, self._store, key=key, lifetime=lifetime, copied=copied)
 
     def stats(self) -> LocalStats:
         """Return a snapshot of the cache's counters and size."""
@@ -309,9 +323,10 @@ def _specialize(variant: type[Any], base: type[Any]) -> Any:
     )
 
 
-def _checked_ttl(ttl: float | None) -> float | None:
-    if ttl is None:
+def _optional_seconds(name: str, duration: Duration | None) -> float | None:
+    if duration is None:
         return None
-    if not isinstance(ttl, int | float) or isinstance(ttl, bool) or not ttl > 0:
-        raise Refused(f"a ttl is a number of seconds above 0, or None for ever; got {ttl!r}")
-    return None if ttl == float("inf") else float(ttl)
+    seconds = validate.seconds(name, duration)
+    if not seconds:
+        raise Refused(f"{name} must be positive, got {duration!r}; use None for no limit")
+    return None if seconds == float("inf") else float(seconds)

@@ -1,136 +1,149 @@
-"""Functions whose results are kept in a ``LocalCache``."""
+"""The implementation of ``LocalCache.cached``."""
 
 from __future__ import annotations
 
+import copy
 import functools
 import inspect
 from collections.abc import Callable, Hashable
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, overload
 
-if TYPE_CHECKING:
-    from fencepost.local.cache import LocalCache
-    from fencepost.local.singleflight import Flights
+from fencepost.local.keys import ANY_VARIANT, PLAIN_TYPES, CallKeys, signature_of
+from fencepost.local.store import Store
 
-F = TypeVar("F", bound=Callable[..., Any])
+P = ParamSpec("P")
+Q = ParamSpec("Q")
+R = TypeVar("R", covariant=True)
 T = TypeVar("T")
-_MISSING: Final[Any] = object()
+_MISSING: Final = object()
 
 
-class Cached(Protocol[F]):
-    """A function whose results are cached."""
+class Cached(Protocol[P, R]):
+    """A function whose results are stored in a ``LocalCache``."""
 
-    __call__: F
+    __name__: str
 
-    uncached: F
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Return the cached result, or call the function."""
 
-    def key(self, *args: Any, **kwargs: Any) -> Hashable:
-        """The key of these arguments."""
+    def uncached(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call the function without using the cache."""
 
-    def invalidate(self, *args: Any, **kwargs: Any) -> bool:
-        """Forget the result for these arguments (of a method, its object first); gives whether there was one."""
+    def key(self, *args: P.args, **kwargs: P.kwargs) -> Hashable:
+        """Return the cache key of a call."""
+
+    def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
+        """Remove the results of all calls with equal arguments, and return whether any existed.
+
+        For a method, pass the instance first: ``Shop.price.invalidate(shop, 42)``.
+        """
+
+    def clear(self) -> None:
+        """Remove all results of this function. Calls in progress will not store theirs."""
+
+    @overload
+    def __get__(self, instance: None, owner: type, /) -> Self: ...
+    @overload
+    def __get__(
+        self: Cached[Concatenate[Any, Q], T], instance: object, owner: type, /
+    ) -> Callable[Q, T]: ...
+
+
+class ResultCache(Protocol):
+    """The cache methods that a decorated function uses."""
+
+    def get(self, key: Any, default: Any, /) -> Any: ...
+    def delete(self, key: Any, /) -> bool: ...
 
 
 def decorate(
-    cache: LocalCache[Any, Any],
-    flights: Flights,
     fn: Callable[..., Any],
+    cache: ResultCache,
+    store: Store,
+    *,
     key: Callable[..., Hashable] | None,
-    lasts: float | None,
+    lifetime: float | None,
+    copied: bool,
 ) -> Any:
-    """See ``LocalCache.cached``."""
-    make, full = _keys(fn) if key is None else (_marked(fn, key), -1)
-    get = cache.get
+    """Wrap a sync or async callable, and add the methods of ``Cached``."""
+    if isinstance(fn, staticmethod | classmethod):
+        return type(fn)(
+            decorate(fn.__func__, cache, store, key=key, lifetime=lifetime, copied=copied)
+        )
+    # A callable object may be unhashable, or equal to another one that behaves differently.
+    target = fn if inspect.isroutine(fn) or _has_identity(fn) else functools.partial(fn)
+    keys = CallKeys(target, key)
+    get, flights, arity = cache.get, store.flights, keys.arity
 
-    if inspect.iscoroutinefunction(fn):
+    def key_of(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Hashable:
+        if len(args) == arity and not kwargs:
+            for argument in args:
+                kind: Any = type(argument)
+                if kind not in PLAIN_TYPES and kind.__eq__ is not object.__eq__:
+                    break
+            else:
+                return target, args
+        return keys.build(*args, **kwargs)
 
-        @functools.wraps(fn)
-        async def call_async(*args: Any, **kwargs: Any) -> Any:
-            at = (fn, args) if len(args) == full and not kwargs else make(*args, **kwargs)
-            found = get(at, _MISSING)
-            if found is not _MISSING:
-                return found
-            return await flights.fly_async(at, functools.partial(fn, *args, **kwargs), lasts)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        call_key = key_of(args, kwargs)
+        result = get(call_key, _MISSING)
+        if result is _MISSING:
+            result = flights.load(call_key, functools.partial(fn, *args, **kwargs), lifetime)
+        return copy.deepcopy(result) if copied else result
 
-        face: Any = call_async
-    else:
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        call_key = key_of(args, kwargs)
+        result = get(call_key, _MISSING)
+        if result is _MISSING:
+            result = await flights.aload(call_key, functools.partial(fn, *args, **kwargs), lifetime)
+        return copy.deepcopy(result) if copied else result
 
-        @functools.wraps(fn)
-        def call(*args: Any, **kwargs: Any) -> Any:
-            at = (fn, args) if len(args) == full and not kwargs else make(*args, **kwargs)
-            found = get(at, _MISSING)
-            if found is not _MISSING:
-                return found
-            return flights.fly(at, functools.partial(fn, *args, **kwargs), lasts)
+    checked_key = object_first(fn, keys.build)
 
-        face = call
-    named = object_first(fn, make)
-    face.key, face.uncached = named, fn
-    face.invalidate = lambda *args, **kwargs: cache.delete(named(*args, **kwargs))
-    return cast("Cached[Any]", face)
+    def invalidate(*args: Any, **kwargs: Any) -> bool:
+        _, arguments, *_ = checked_key(*args, **kwargs)
+        return cache.delete((target, arguments)) | cache.delete((target, arguments, ANY_VARIANT))
+
+    def clear() -> None:
+        store.delete_matching(lambda key: isinstance(key, tuple) and key[:1] == (target,))
+
+    wrapper: Any = functools.wraps(fn)(call_async if _is_async(fn) else call)
+    wrapper.key, wrapper.uncached = checked_key, fn
+    wrapper.invalidate, wrapper.clear = invalidate, clear
+    return wrapper
 
 
-def object_first(fn: Callable[..., Any], make: Callable[..., T]) -> Callable[..., T]:
-    """Keys for who names the arguments of a call. In ``shop.price.invalidate(42)`` Python gives us no shop:
-    42 would be taken for it, and nothing forgotten.
+def object_first(fn: Callable[..., Any], make_key: Callable[..., T]) -> Callable[..., T]:
+    """Wrap a method's key function so that it rejects a call without the instance.
 
-    Args:
-        fn: The function; what is no method is left as it is.
-        make: Makes its keys.
+    Python does not pass ``shop`` to ``shop.price.invalidate(42)``. Without this check, 42 would be
+    taken as the instance and nothing would be invalidated. Other callables need no check.
     """
-    owner, name = ("", *fn.__qualname__.split("."))[-2:]
-    if not owner.isidentifier() or next(iter(inspect.signature(fn).parameters), "") not in (
-        "self",
-        "cls",
-    ):
-        return make
+    owner, name = ("", *getattr(fn, "__qualname__", "").split("."))[-2:]
+    signature = signature_of(fn) if owner.isidentifier() else None
+    if signature is None or next(iter(signature.parameters), "") not in ("self", "cls"):
+        return make_key
 
-    def named(*args: Any, **kwargs: Any) -> T:
-        # None may stand for an object that no key holds.
+    def checked(*args: Any, **kwargs: Any) -> T:
+        # None is a placeholder for an instance that is not part of the key.
         if args and args[0] is not None:
-            kinds = (*args[0].__class__.__mro__, *getattr(args[0], "__mro__", ()))
-            if all(kind.__name__ != owner for kind in kinds):
+            classes = (*args[0].__class__.__mro__, *getattr(args[0], "__mro__", ()))
+            if all(cls.__name__ != owner for cls in classes):
                 raise TypeError(
                     f"{fn.__qualname__} is a method: give its object first, as in "
-                    f"{owner}.{name}.invalidate({owner.lower()}, …); got {args[0]!r}"
+                    f"{owner}.{name}.invalidate({owner.lower()}, ...); got {args[0]!r}"
                 )
-        return make(*args, **kwargs)
+        return make_key(*args, **kwargs)
 
-    return named
-
-
-def _marked(fn: Callable[..., Any], key: Callable[..., Hashable]) -> Callable[..., Hashable]:
-    """Keys of the user's making: functions that share a cache do not share them."""
-    return lambda *args, **kwargs: (fn, key(*args, **kwargs))
+    return checked
 
 
-def _keys(fn: Callable[..., Any]) -> tuple[Callable[..., Hashable], int]:
-    """How a function's keys are made: its arguments as the signature binds them, defaults filled in.
+def _has_identity(value: object) -> bool:
+    return type(value).__eq__ is object.__eq__
 
-    Binding takes microseconds, so calls that fit the signature as they are go round it. Also gives how
-    many arguments make a call whole, with whose tuple as it is for a key; -1 is never.
-    """
-    signature = inspect.signature(fn)
-    parameters = list(signature.parameters.values())
-    fixed = all(one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD) for one in parameters)
-    defaults = tuple(one.default for one in parameters if one.default is not one.empty)
-    full = len(parameters) if fixed else -1
-    least = full - len(defaults) if fixed else full + 1  # never between, where it is not fixed
 
-    def bound(*args: Any, **kwargs: Any) -> Hashable:
-        given = signature.bind(*args, **kwargs)
-        given.apply_defaults()
-        if fixed:
-            return fn, tuple(given.arguments.values())
-        rest = tuple(sorted(given.kwargs.items()))
-        return (fn, given.args, rest)
-
-    def make(*args: Any, **kwargs: Any) -> Hashable:
-        if not kwargs:
-            count = len(args)
-            if count == full:
-                return fn, args
-            if least <= count < full:
-                return fn, args + defaults[count - full :]
-        return bound(*args, **kwargs)
-
-    return make, full
+def _is_async(fn: Callable[..., Any]) -> bool:
+    while isinstance(fn, functools.partial):
+        fn = fn.func
+    return inspect.iscoroutinefunction(fn) or inspect.iscoroutinefunction(type(fn).__call__)

@@ -1,196 +1,235 @@
-"""Loads that callers share: one a key for all threads, and one a key for each event loop.
+"""Let concurrent callers share one load per key.
 
-Threads do not wait for an event loop's load: the loop might be their own, waiting for them. A change of
-a key *detaches* its flights: who is in one gets its result, nobody else does, and it is not kept.
+All threads share one load, and each event loop has its own. A thread never waits for an event loop's
+load, because it might be the thread that runs that loop.
+
+Writing or deleting a key detaches its loads. A detached load returns its result to the callers that
+already wait for it, but it accepts no new callers and stores nothing.
+
+A load may hang, so it accepts callers only until its deadline, or until the caller that started it
+is cancelled. The next caller then starts a replacement. The first of them to succeed is stored, so a
+source that is merely slow still fills the cache.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import threading
-from collections.abc import Awaitable, Callable, Hashable
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Callable, Hashable
+from time import monotonic
+from types import TracebackType
+from typing import Any, Protocol
 
 from fencepost.local.entry import Entry
+from fencepost.local.results import is_reusable
 
-if TYPE_CHECKING:
-    from types import TracebackType
+Scope = asyncio.AbstractEventLoop | None
+"""The event loop that runs a load, or None for threads."""
 
 
 class Flight:
-    """One load under way."""
+    """One load in progress."""
 
-    __slots__ = (
-        "abandoned",
-        "ended",
-        "error",
-        "key",
-        "owner",
-        "result",
-        "scope",
-        "task",
-        "traceback",
-    )
-
-    def __init__(self, key: Hashable, scope: asyncio.AbstractEventLoop | None) -> None:
-        self.key, self.scope = key, scope
-        self.owner = threading.get_ident()
-        self.ended = threading.Event()  # for threads; tasks await the task
-        self.task: asyncio.Task[Any] | None = None
+    def __init__(self, key: Hashable, scope: Scope, deadline: float) -> None:
+        self.key, self.scope, self.deadline = key, scope, deadline
+        # A replacement inherits this token, which shows that the key has not changed in between.
+        self.generation = object()
+        self.replaced = False
+        self.thread = threading.get_ident()
+        self.task: asyncio.Task[None] | None = None
+        self.waiters = 0
+        self.finished = threading.Event()
         self.result: Any = None
+        self.reusable = False  # Whether waiters may use `result`. Otherwise they load again.
         self.error: Exception | None = None
         self.traceback: TracebackType | None = None
-        self.abandoned = False  # interrupted: one of those who wait loads
+
+    def runs_caller(self) -> bool:
+        """Return whether the calling code is this flight's own loader."""
+        if self.scope is None:
+            return self.thread == threading.get_ident()
+        return self.task is asyncio.current_task()
+
+    def time_left(self) -> float:
+        return min(max(self.deadline - monotonic(), 0), threading.TIMEOUT_MAX)
+
+    def raise_error(self) -> None:
+        if self.error is not None:
+            # Restore the loader's traceback, which would otherwise grow with each waiter.
+            raise self.error.with_traceback(self.traceback)
 
 
-class Home(Protocol):
-    """What flights need of their cache."""
+class FlightStore(Protocol):
+    """The atomic cache operations that loads need."""
 
-    def joined(
-        self, key: Hashable, scope: asyncio.AbstractEventLoop | None
-    ) -> Entry | tuple[Flight, bool] | None:
-        """What is there by now; else the flight, and whether it is the caller's own. None: neither."""
+    def get_or_join(self, key: Hashable, scope: Scope) -> Entry | tuple[Flight, bool] | None:
+        """Return a live entry, the result of ``Flights.join``, or None to load without caching."""
 
-    def keep(self, flight: Flight, value: Any, lasts: float | None) -> None:
-        """Keep what a flight has loaded, if it still stands, and end it."""
+    def publish(self, flight: Flight, lifetime: float | None) -> None:
+        """Store a flight's result unless the flight was detached."""
 
-    def drop(self, flight: Flight) -> None:
-        """End a flight that has loaded nothing."""
+    def unregister(self, flight: Flight) -> None:
+        """Stop new callers from joining a flight that has ended."""
 
 
 class Flights:
-    """The flights of a cache. Those who change ``by_key`` are inside a step of the cache."""
+    """The loads in progress of one cache."""
 
-    __slots__ = ("_home", "by_key", "errors", "loads", "unpublished")
-
-    def __init__(self, home: Home) -> None:
-        self._home = home
-        self.by_key: dict[Hashable, dict[asyncio.AbstractEventLoop | None, Flight]] = {}
+    def __init__(self, store: FlightStore, takeover_after: float | None) -> None:
+        self._store = store
+        self._takeover_after = math.inf if takeover_after is None else takeover_after
+        self.by_key: dict[Hashable, dict[Scope, Flight]] = {}
         self.loads = self.errors = self.unpublished = 0
 
-    # -- inside a step --
+    # The store calls these methods under its lock.
 
-    def join(self, key: Hashable, scope: asyncio.AbstractEventLoop | None) -> tuple[Flight, bool]:
-        """The flight of a key, and whether it is new: the caller's own."""
-        known = self.by_key.get(key, {}).get(scope)
-        if known is not None:
-            return known, False
-        made = Flight(key, scope)  # first: a recursion may end here, and leaves nothing behind
-        self.by_key.setdefault(key, {})[scope] = made
-        return made, True
+    def join(self, key: Hashable, scope: Scope) -> tuple[Flight, bool]:
+        """Return the flight for a key, and whether the caller must start it."""
+        current = self._current(key, scope)
+        if current is not None and (current.time_left() or current.runs_caller()):
+            return current, False
+        # Create the flight first, so that a RecursionError here leaves nothing registered.
+        flight = Flight(key, scope, monotonic() + self._takeover_after)
+        if current is not None:
+            flight.generation, current.replaced = current.generation, True
+        self.by_key.setdefault(key, {})[scope] = flight
+        return flight, True
 
-    def land(self, flight: Flight) -> bool:
-        """End a flight; gives whether it still stood."""
-        flights = self.by_key.get(flight.key)
-        if flights is None or flights.get(flight.scope) is not flight:
+    def claim_publication(self, flight: Flight) -> bool:
+        """Return whether a flight may store its result. If so, no replacement of it may."""
+        current = self._current(flight.key, flight.scope)
+        if current is None or current.generation is not flight.generation:
+            self.unpublished += 1
             return False
-        del flights[flight.scope]
-        if not flights:
-            del self.by_key[flight.key]
+        self.remove(current)
         return True
 
+    def remove(self, flight: Flight) -> None:
+        if self._current(flight.key, flight.scope) is flight:
+            del self.by_key[flight.key][flight.scope]
+            if not self.by_key[flight.key]:
+                del self.by_key[flight.key]
+
     def detach(self, key: Hashable) -> None:
-        """The key has changed."""
-        self.by_key.pop(key, None)
+        while key in self.by_key:  # A wildcard key can match several loads. See keys.py.
+            del self.by_key[key]
 
     def detach_all(self) -> None:
         self.by_key.clear()
 
-    # -- outside --
+    def _current(self, key: Hashable, scope: Scope) -> Flight | None:
+        return self.by_key.get(key, {}).get(scope)
 
-    def fly(self, key: Hashable, load: Callable[[], Any], lasts: float | None) -> Any:
-        """Load in this thread, or wait for the thread that does."""
+    # These methods run without the lock.
+
+    def load(self, key: Hashable, loader: Callable[[], Any], lifetime: float | None) -> Any:
+        """Run the loader in this thread, or wait for the thread that is running it."""
         while True:
-            found = self._home.joined(key, None)
+            found = self._store.get_or_join(key, None)
             if found is None:
-                return load()
+                return loader()
             if isinstance(found, Entry):
                 return found.value
-            flight, mine = found
-            if mine:
-                return self._load(flight, load, lasts)
-            if flight.owner == threading.get_ident():
-                raise _itself(key)
-            flight.ended.wait()
-            if flight.error is not None:
-                # Not with that of who raised it before: it would grow with each.
-                raise flight.error.with_traceback(flight.traceback)
-            if not flight.abandoned:
+            flight, is_new = found
+            if is_new:
+                return self._run(flight, loader, lifetime)
+            _reject_recursion(flight)
+            if flight.finished.wait(flight.time_left()):
+                flight.raise_error()
+                if flight.reusable:
+                    return flight.result
+
+    async def aload(self, key: Hashable, loader: Callable[[], Any], lifetime: float | None) -> Any:
+        """Run the loader in a new task, or wait for the task that is running it."""
+        loop = asyncio.get_running_loop()
+        while True:
+            found = self._store.get_or_join(key, loop)
+            if found is None:
+                return await _call(loader)
+            if isinstance(found, Entry):
+                return found.value
+            flight, is_new = found
+            if flight.task is None:
+                # Bypass the task factory. An eager task would start before this assignment.
+                flight.task = asyncio.Task(self._arun(flight, loader, lifetime), loop=loop)
+            _reject_recursion(flight)
+            await self._wait(flight, flight.task, is_new)
+            flight.raise_error()
+            if is_new:
+                flight.task.result()  # A cancelled loader cancels only the caller that started it.
+            if is_new or flight.reusable:
                 return flight.result
 
-    def _load(self, flight: Flight, load: Callable[[], Any], lasts: float | None) -> Any:
+    async def _wait(self, flight: Flight, task: asyncio.Task[None], started_it: bool) -> None:
+        flight.waiters += 1
         try:
-            flight.result = load()
-            self._home.keep(flight, flight.result, lasts)
-            self.loads += 1
+            await asyncio.wait([task], timeout=None if started_it else flight.time_left())
+        finally:
+            flight.waiters -= 1
+            if started_it:
+                flight.deadline = -math.inf
+            if not flight.waiters:
+                self._watch_orphan(flight, task)
+
+    def _watch_orphan(self, flight: Flight, task: asyncio.Task[None]) -> None:
+        """Let a load without callers continue, but cancel it some time after it is replaced."""
+        if task.done() or task.get_loop().is_closed():
+            return
+
+        def check() -> None:
+            if flight.replaced:
+                task.cancel()
+            else:
+                nonlocal timer
+                timer = task.get_loop().call_later(self._takeover_after, check)
+
+        # The timer also keeps the task alive, because the event loop references tasks weakly.
+        timer = task.get_loop().call_later(self._takeover_after, check)
+        task.add_done_callback(lambda _: timer.cancel())
+
+    def _run(self, flight: Flight, loader: Callable[[], Any], lifetime: float | None) -> Any:
+        try:
+            self._succeed(flight, loader(), lifetime)
             return flight.result
         except Exception as error:
-            self.errors += 1
-            flight.error, flight.traceback = error, error.__traceback__
-            raise
-        except BaseException:
-            flight.abandoned = True
+            self._fail(flight, error)
             raise
         finally:
-            self._home.drop(flight)  # before those who wait look again
-            flight.ended.set()
+            self._store.unregister(flight)  # A waiter that retries must not find this flight again.
+            flight.finished.set()
 
-    async def fly_async(
-        self, key: Hashable, load: Callable[[], Awaitable[Any] | Any], lasts: float | None
-    ) -> Any:
-        """Load in a task of its own, or wait for the one that does."""
-        loop = asyncio.get_running_loop()
-        me = asyncio.current_task()
-        while True:
-            found = self._home.joined(key, loop)
-            if found is None:
-                value = load()
-                return await value if inspect.isawaitable(value) else value
-            if isinstance(found, Entry):
-                return found.value
-            flight, mine = found
-            if mine:
-                # Not by the loop: where its tasks are eager, this one would begin before the flight has it.
-                flight.task = asyncio.Task(self._load_async(flight, load, lasts), loop=loop)
-                flight.task.add_done_callback(_taken)
-            task = flight.task
-            # (It is set in the turn of the loop that made the flight.)
-            if task is None or task is me:
-                raise _itself(key)
-            try:
-                return await asyncio.shield(task)
-            except asyncio.CancelledError:
-                # The load was cancelled, not we: somebody who waits loads. Not we, if it was ours: one that
-                # always ends like this would begin for ever.
-                if mine or not flight.abandoned or (me is not None and me.cancelling()):
-                    raise
-
-    async def _load_async(
-        self, flight: Flight, load: Callable[[], Awaitable[Any] | Any], lasts: float | None
-    ) -> Any:
+    async def _arun(
+        self, flight: Flight, loader: Callable[[], Any], lifetime: float | None
+    ) -> None:
         try:
-            value = load()
-            if inspect.isawaitable(value):
-                value = await value
-            self._home.keep(flight, value, lasts)
-            self.loads += 1
-            return value
-        except Exception:
-            self.errors += 1
-            raise
-        except BaseException:
-            flight.abandoned = True
-            raise
+            self._succeed(flight, await _call(loader), lifetime)
+        except Exception as error:
+            self._fail(flight, error)
         finally:
-            self._home.drop(flight)
+            self._store.unregister(flight)
+
+    def _succeed(self, flight: Flight, result: Any, lifetime: float | None) -> None:
+        flight.result, flight.reusable = result, is_reusable(result)
+        if flight.reusable:
+            self._store.publish(flight, lifetime)
+        else:
+            self.unpublished += 1
+        self.loads += 1
+
+    def _fail(self, flight: Flight, error: Exception) -> None:
+        self.errors += 1
+        flight.error, flight.traceback = error, error.__traceback__
 
 
-def _itself(key: Hashable) -> RuntimeError:
-    return RuntimeError(f"the load of {key!r} asks for {key!r}: it would wait for itself")
+async def _call(loader: Callable[[], Any]) -> Any:
+    result = loader()
+    return await result if inspect.isawaitable(result) else result
 
 
-def _taken(task: asyncio.Task[Any]) -> None:
-    """Nobody may be waiting for its error any more."""
-    if not task.cancelled():
-        task.exception()
+def _reject_recursion(flight: Flight) -> None:
+    if flight.runs_caller():
+        raise RuntimeError(
+            f"the loader of {flight.key!r} requested its own key and would wait for itself"
+        )

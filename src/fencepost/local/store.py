@@ -8,27 +8,23 @@ is released.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Hashable
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from fencepost._core import forks
 from fencepost.errors import Refused
 from fencepost.local.entry import Entry
 from fencepost.local.expiry import Expiry
-from fencepost.local.singleflight import Flight, Flights
+from fencepost.local.singleflight import Flight, Flights, Scope
 
 if TYPE_CHECKING:
     from fencepost.local.entry import Policy
 
 Cause = Literal["evicted", "expired"]
 Removed = list[tuple[Entry, Cause]]
-Scope = asyncio.AbstractEventLoop | None
-_ONCE: Final = (CoroutineType, GeneratorType, AsyncGeneratorType)
 _SWEEP_LIMIT: Final = 8  # Expired entries to remove per write.
 _log = logging.getLogger("fencepost")
 
@@ -62,13 +58,14 @@ class Store:
         weigher: Callable[[Any, Any], int] | None,
         on_evict: Callable[[Any, Any, Cause], None] | None,
         timer: Callable[[], float],
+        takeover_after: float | None,
     ) -> None:
         self.maxsize, self.policy, self.timer = maxsize, policy, timer
         self._weigher, self._on_evict = weigher, on_evict
         self.table: dict[Hashable, Entry] = {}
         self.buffer: deque[Entry] = deque()  # Hits that the policy has not yet received.
         self.expiry = Expiry()
-        self.flights = Flights(self)
+        self.flights = Flights(self, takeover_after)
         self.weight = self.evicted = self.expired = 0
         self._lock = threading.Lock()
         self._holder: int | None = None
@@ -117,31 +114,25 @@ class Store:
             container.clear()
         self.weight = 0
 
-    # -- what flights need (`flights.Home`) --
+    def delete_matching(self, matches: Callable[[Hashable], bool]) -> None:
+        """Remove the entries and detach the loads whose keys satisfy a predicate."""
+        self._update(self._delete_matching, matches)
 
-    def joined(self, key: Hashable, scope: Scope) -> Entry | tuple[Flight, bool] | None:
-        """See ``flights.Home``."""
+    def get_or_join(self, key: Hashable, scope: Scope) -> Entry | tuple[Flight, bool] | None:
+        """Return a live entry, the result of ``Flights.join``, or None to load without caching."""
         if self._holder == threading.get_ident():
-            return None  # inside a step: a flight that is made after it would be nobody's
+            return None  # A deferred update would register a load that no caller runs.
         found: list[Entry | tuple[Flight, bool]] = []
         self._update(self._join, key, scope, found)
         return found[0]
 
-    def keep(self, flight: Flight, value: Any, lifetime: float | None) -> None:
-        """See ``flights.Home``."""
-        if isinstance(value, _ONCE):
-            if isinstance(value, CoroutineType):
-                value.close()  # else Python says that nobody awaited it
-            raise Refused(
-                f"the load of {flight.key!r} gave a {type(value).__name__}, which only one caller could use; "
-                "load a list instead of a generator, await a coroutine with aget_or_load, and decorate an "
-                "`async def`"
-            )
-        self._update(self._publish, flight, value, lifetime, self._weigh(flight.key, value))
+    def publish(self, flight: Flight, lifetime: float | None) -> None:
+        """Store a flight's result unless the flight was detached."""
+        self._update(self._publish, flight, lifetime, self._weigh(flight.key, flight.result))
 
-    def drop(self, flight: Flight) -> None:
-        """See ``flights.Home``."""
-        self._update(self._land, flight)
+    def unregister(self, flight: Flight) -> None:
+        """Stop new callers from joining a flight that has ended."""
+        self._update(self._unregister, flight)
 
     def _update(self, change: Callable[..., Removed], *args: Any) -> None:
         """Apply a change under the lock, then report the removed entries to ``on_evict``."""
@@ -215,11 +206,16 @@ class Store:
 
     def _delete(self, key: Hashable, existed: list[bool]) -> Removed:
         self.flights.detach(key)
-        entry = self.table.get(key)
-        if entry is not None:
-            if entry.expires_at is None or entry.expires_at > self.timer():
+        # A wildcard key can match several entries. See keys.py.
+        while (entry := self.table.get(key)) is not None:
+            if self.is_live(entry):
                 existed.append(True)
             self._remove(entry)
+        return []
+
+    def _delete_matching(self, matches: Callable[[Hashable], bool]) -> Removed:
+        for key in filter(matches, [*self.table, *self.flights.by_key]):
+            self._delete(key, [])
         return []
 
     def _clear(self) -> Removed:
@@ -229,25 +225,24 @@ class Store:
         self.expiry.clear()
         return []
 
-    def _publish(self, flight: Flight, value: Any, lifetime: float | None, weight: int) -> Removed:
-        # The comparison and the write are one step: a delete falls before both or after both.
-        if not self.flights.land(flight):
-            self.flights.unpublished += 1
+    def _publish(self, flight: Flight, lifetime: float | None, weight: int) -> Removed:
+        # The check and the write are atomic, so a delete cannot come between them.
+        if not self.flights.claim_publication(flight):
             return []
-        return self._put(flight.key, value, lifetime, weight)
+        return self._put(flight.key, flight.result, lifetime, weight)
 
     def _join(
         self, key: Hashable, scope: Scope, found: list[Entry | tuple[Flight, bool]]
     ) -> Removed:
         entry = self.table.get(key)
-        if entry is not None and (entry.expires_at is None or entry.expires_at > self.timer()):
-            found.append(entry)  # a load that was under way at our miss has ended
+        if entry is not None and self.is_live(entry):
+            found.append(entry)  # Another load finished after the caller's miss.
         else:
             found.append(self.flights.join(key, scope))
         return []
 
-    def _land(self, flight: Flight) -> Removed:
-        self.flights.land(flight)
+    def _unregister(self, flight: Flight) -> Removed:
+        self.flights.remove(flight)
         return []
 
     def _sweep(self, limit: int | None) -> Removed:
