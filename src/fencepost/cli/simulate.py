@@ -8,9 +8,10 @@ from pathlib import Path
 
 import click
 
-from fencepost.cli.output import printable
+from fencepost.cli.output import echo, printable
 from fencepost.errors import Refused
 from fencepost.local import simulate as engine
+from fencepost.local.trace import Format, read_trace
 
 _WIDTH = 40  # The length of a bar at 100%.
 
@@ -47,7 +48,7 @@ def simulate(
     trace: str,
     policies: tuple[str, ...],
     sizes: tuple[str, ...],
-    kind: engine.Format | None,
+    kind: Format | None,
     column: str | None,
     sampled: float,
     requests: int | None,
@@ -59,7 +60,9 @@ def simulate(
     include "belady", the optimal policy that knows all future requests.
     """
     try:
-        keys = engine.read_trace(trace, kind, column)
+        keys = read_trace(
+            trace, kind, column, lambda message: echo(f"Warning: {message}", err=True)
+        )
         distinct = len(set(keys))
         show_progress = sys.stderr.isatty() and not as_json
 

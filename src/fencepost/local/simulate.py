@@ -2,121 +2,25 @@
 
 from __future__ import annotations
 
-import csv
-import gzip
 import heapq
-import io
-import lzma
-import sys
-import zlib
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from pathlib import Path
-from typing import IO, Final, Literal, cast
+from typing import Final
 
 from fencepost.errors import Refused
 from fencepost.local.cache import POLICIES
 from fencepost.local.entry import Entry
+from fencepost.local.trace import read_trace
 
-Format = Literal["text", "u32le", "csv"]
+__all__ = ["Simulation", "belady", "play", "read_trace", "simulate"]
+
 BELADY: Final = "belady"
 # Prefer the default policy if its hit ratio is this close to the best.
 _POLICY_TOLERANCE: Final = 0.01
 # Recommend the smallest size with this fraction of the largest size's hits.
 _SIZE_THRESHOLD: Final = 0.9
 _DEFAULT_SIZE_FRACTIONS: Final = (0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.4)
-
-
-def read_trace(
-    path: Path | str, kind: Format | None = None, column: str | None = None
-) -> array[int]:
-    """The keys of a trace in their order, as numbers (equal numbers are equal keys).
-
-    Args:
-        path: A file, also one that ends in ``.gz`` or ``.xz``; ``-`` is stdin.
-        kind: ``text`` (one key a line), ``u32le`` (4 bytes a key) or ``csv``; None goes by the name.
-        column: Of a CSV: its name in the first line, or its number from 0 where there are no names.
-
-    Raises:
-        Refused: It is empty, or not of that kind.
-        OSError: It can't be read.
-    """
-    name = str(path)
-    plain = name.removesuffix(".xz").removesuffix(".gz")
-    kind = kind or (
-        "u32le"
-        if plain.endswith(".u32le")
-        else "csv"
-        if column or plain.endswith(".csv")
-        else "text"
-    )
-    try:
-        with _open(name) as stream:
-            if kind == "u32le":
-                found = _u32le(stream.read(), name)
-            else:
-                # Spreadsheets begin with a mark, and of other encodings different keys stay different.
-                lines = io.TextIOWrapper(
-                    stream, encoding="utf-8-sig", errors="surrogateescape", newline=""
-                )
-                found = _numbered(_column(lines, column) if kind == "csv" else _lines(lines, name))
-    except (EOFError, zlib.error, lzma.LZMAError, csv.Error) as error:
-        raise Refused(f"{name} can't be read to its end: {error}") from error
-    if not found:
-        raise Refused(f"{name} holds no keys")
-    return found
-
-
-def _open(name: str) -> IO[bytes]:
-    if name == "-":
-        return sys.stdin.buffer
-    if name.endswith(".xz"):
-        return lzma.open(name)
-    if name.endswith(".gz"):
-        return cast("IO[bytes]", gzip.open(name))
-    return Path(name).open("rb")
-
-
-def _u32le(data: bytes, name: str) -> array[int]:
-    if len(data) % 4:
-        raise Refused(f"{name} is no u32le trace: its {len(data)} bytes are no multiple of 4")
-    found = array("I")
-    found.frombytes(data)
-    if sys.byteorder == "big":
-        found.byteswap()
-    return found
-
-
-def _lines(lines: Iterable[str], name: str) -> Iterator[str]:
-    for line in lines:
-        if "\0" in line:
-            raise Refused(f"{name} is no text; if it has 4 bytes a key, its format is u32le")
-        if key := line.rstrip("\r\n"):
-            yield key
-
-
-def _column(lines: Iterable[str], column: str | None) -> Iterator[str]:
-    rows = csv.reader(lines)
-    first = next(rows, [])
-    wanted = column if column is not None else "key" if "key" in first else "0"
-    if wanted in first:
-        position = first.index(wanted)
-    elif wanted.isdecimal():
-        position = int(wanted)
-        if position >= len(first):
-            raise Refused(f"there is no column {position}; the first row has {len(first)}")
-        yield first[position]
-    else:
-        raise Refused(f"there is no column {wanted!r}; there are {', '.join(first)}")
-    for row in rows:
-        if position < len(row):
-            yield row[position]
-
-
-def _numbered(keys: Iterable[str]) -> array[int]:
-    numbers: dict[str, int] = {}
-    return array("Q", (numbers.setdefault(key, len(numbers)) for key in keys))
 
 
 def play(policy: str, trace: Iterable[int], size: int) -> float:
