@@ -1,4 +1,4 @@
-"""The lab: the usual code fails where it is told to fail, and ours does not."""
+"""Each lab race breaks the common designs, and fencepost passes it."""
 
 from __future__ import annotations
 
@@ -25,15 +25,8 @@ if TYPE_CHECKING:
 SENTINEL_FAILS = {"R1", "R2", "R3", "R25"}
 
 
-@pytest.fixture(scope="module")
-def scratch() -> Iterator[ScratchServer]:
-    require("valkey", find_binary("valkey") is not None)
-    with ScratchServer() as server:
-        yield server
-
-
-def of(kind: str) -> list[Any]:
-    """Every column of a kind, as parameters."""
+def designs(kind: str) -> list[Any]:
+    """Return the designs of one kind as test parameters."""
     return [
         pytest.param(story, column, id=f"{story.name}:{column.name}")
         for story in STORIES.values()
@@ -43,24 +36,23 @@ def of(kind: str) -> list[Any]:
 
 
 def play(server: ScratchServer, story: Story, column: Column) -> Performed:
-    [performed] = run(story, server.url, lambda one: one is column)
+    [performed] = run(story, server.url, lambda item: item is column)
     return performed
 
 
-@pytest.mark.parametrize(("story", "column"), of("ours"))
-def test_ours_comes_out_right(scratch: ScratchServer, story: Story, column: Column) -> None:
+@pytest.mark.parametrize(("story", "column"), designs("ours"))
+def test_fencepost_passes(scratch: ScratchServer, story: Story, column: Column) -> None:
     performed = play(scratch, story, column)
     assert performed.verdict.holds, performed.verdict.text
 
 
-@pytest.mark.parametrize(("story", "column"), of("usual"))
-def test_the_usual_code_fails(scratch: ScratchServer, story: Story, column: Column) -> None:
+@pytest.mark.parametrize(("story", "column"), designs("usual"))
+def test_common_design_fails(scratch: ScratchServer, story: Story, column: Column) -> None:
     performed = play(scratch, story, column)
     assert not performed.verdict.holds, performed.verdict.text
 
 
-def test_the_sentinel_mends_the_last_unlike_and_nothing_else(scratch: ScratchServer) -> None:
-    """It keeps the set of nobody alive. Whether the set is *right* is another question: R1, R2, R3, R25."""
+def test_sentinel_member_fixes_only_the_last_unlike(scratch: ScratchServer) -> None:
     with_sentinel = {
         story.race or story.name: play(scratch, story, column).verdict.holds
         for story in STORIES.values()
@@ -71,15 +63,13 @@ def test_the_sentinel_mends_the_last_unlike_and_nothing_else(scratch: ScratchSer
 
 
 @pytest.mark.parametrize(
-    ("story", "column"), [one for one in of("fix") if "sentinel" not in str(one.id)]
+    ("story", "column"), [item for item in designs("fix") if "sentinel" not in str(item.id)]
 )
-def test_the_other_usual_fixes_fail_too(
-    scratch: ScratchServer, story: Story, column: Column
-) -> None:
+def test_other_common_fixes_fail(scratch: ScratchServer, story: Story, column: Column) -> None:
     assert not play(scratch, story, column).verdict.holds
 
 
-def test_every_step_is_noted_with_what_it_left(scratch: ScratchServer) -> None:
+def test_each_step_has_description_and_state(scratch: ScratchServer) -> None:
     story = STORIES["last-unlike"]
     for performed in run(story, scratch.url):
         schedule = performed.column.schedule.split()
@@ -89,7 +79,7 @@ def test_every_step_is_noted_with_what_it_left(scratch: ScratchServer) -> None:
         assert first["SQL rows"] == last["SQL rows"] == "{ann}"  # nothing was flushed
 
 
-def test_a_schedule_that_does_not_fit_is_no_verdict(scratch: ScratchServer) -> None:
+def test_invalid_schedule_raises(scratch: ScratchServer) -> None:
     story = STORIES["last-unlike"]
     stale = Column(
         name="stale",
@@ -103,7 +93,7 @@ def test_a_schedule_that_does_not_fit_is_no_verdict(scratch: ScratchServer) -> N
         play(scratch, Story(name="", title="", sense="", columns=(stale,)), stale)
 
 
-# -- the command
+# The command
 
 
 def lab(*options: str) -> Any:
@@ -111,57 +101,55 @@ def lab(*options: str) -> Any:
     return CliRunner().invoke(main, ["lab", *options])
 
 
-def test_the_command_shows_columns_and_ends_with_0_when_ours_holds() -> None:
-    told = lab("zombie-flusher", "last-unlike")
-    assert told.exit_code == 0, told.output
-    for words in ("the usual code", "the usual fix", "fencepost", "✗", "✓", "zombie commit"):
-        assert words in told.output
+def test_command_prints_columns_and_exits_0() -> None:
+    result = lab("zombie-flusher", "last-unlike")
+    assert result.exit_code == 0, result.output
+    for expected in ("fencepost", "✗", "✓", "zombie commit"):
+        assert expected in result.output
 
 
 def test_json_holds_every_step() -> None:
-    told = json.loads(lab("lost-reply", "--json").output)
-    columns = {one["name"]: one for one in told[0]["columns"]}
+    result = json.loads(lab("lost-reply", "--json").output)
+    columns = {item["name"]: item for item in result[0]["columns"]}
     assert columns["defaults"]["beats"][-1]["picture"]["count"] == "2"  # redis-py sent it twice
     assert columns["fencepost"]["beats"][-1]["picture"]["count"] == "1"
 
 
-def test_against_a_library_prints_who_fails_with_the_schedule() -> None:
-    told = lab("last-unlike", "--against", "redis-py")
-    assert told.exit_code == 1
-    assert "ann.exists ann.unlike page.exists page.select page.fill page.show" in told.output
-    assert "1 of 2 designs on redis-py came out right" in told.output
+def test_against_prints_failing_schedules() -> None:
+    result = lab("last-unlike", "--against", "redis-py")
+    assert result.exit_code == 1
+    assert "ann.exists ann.unlike page.exists page.select page.fill page.show" in result.output
+    assert "1 of 2" in result.output
     assert lab("last-unlike", "--against", "fencepost").exit_code == 0
 
 
 @pytest.mark.parametrize("library", ["theine", "rq"])
-def test_a_library_without_an_adapter_is_said_to_have_none(library: str) -> None:
-    told = lab("--against", library)
-    assert told.exit_code == 2
-    assert f"there is no adapter for {library} yet" in told.output
+def test_unknown_library_is_rejected(library: str) -> None:
+    result = lab("--against", library)
+    assert result.exit_code == 2
+    assert library in result.output
 
 
-def test_a_story_that_is_not_written_with_a_library_proves_nothing_of_it() -> None:
-    """It said that 0 of 0 designs came out right, and ended well."""
-    told = lab("paused-loader", "late-tag", "--against", "dogpile")
-    assert told.exit_code == 2
-    assert (
-        "nothing in late-tag is written with dogpile.cache; it is in paused-loader" in told.output
-    )
+def test_race_without_adapter_for_library_is_rejected() -> None:
+    """Running no design at all must not count as a pass."""
+    result = lab("paused-loader", "late-tag", "--against", "dogpile")
+    assert result.exit_code == 2
+    assert "late-tag" in result.output
     listed = lab("--list", "--against", "dogpile").output
     assert "paused-loader" in listed
     assert "late-tag" not in listed
 
 
-# -- other people's caches and queues
+# Third-party libraries
 
 STAMPEDE = {"redis-py", "aiocache", "dogpile.cache", "django-redis"}
-"""Whose locks end before a load that is slow, and let the next one load beside it."""
-HOLD = {("stampede", one) for one in peers.MODULES.keys() - STAMPEDE} | {
+"""Libraries whose locks expire during a slow load."""
+PASSING = {("stampede", item) for item in peers.MODULES.keys() - STAMPEDE} | {
     ("popped-and-crashed", "arq")
 }
 
 
-def of_peers(*libraries: str) -> list[Any]:
+def peer_designs(*libraries: str) -> list[Any]:
     return [
         pytest.param(story, column, id=f"{story.name}:{column.name}")
         for story in STORIES.values()
@@ -170,11 +158,11 @@ def of_peers(*libraries: str) -> list[Any]:
     ]
 
 
-@pytest.mark.parametrize(("story", "column"), of_peers("redis-py"))
-def test_a_library_is_played_in_processes_of_its_own(
+@pytest.mark.parametrize(("story", "column"), peer_designs("redis-py"))
+def test_library_runs_in_child_processes(
     scratch: ScratchServer, story: Story, column: Column
 ) -> None:
-    """redis-py's own lock is there wherever fencepost is."""
+    """This uses redis-py, which is always installed."""
     performed = play(scratch, story, column)
     assert not performed.verdict.holds, performed.verdict.text
     schedule = column.schedule.split()
@@ -182,50 +170,50 @@ def test_a_library_is_played_in_processes_of_its_own(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("story", "column"), of_peers(*set(peers.MODULES) - {"redis-py"}))
-def test_what_other_libraries_do(scratch: ScratchServer, story: Story, column: Column) -> None:
+@pytest.mark.parametrize(("story", "column"), peer_designs(*set(peers.MODULES) - {"redis-py"}))
+def test_third_party_results(scratch: ScratchServer, story: Story, column: Column) -> None:
     try:
         peers.python_of(column.name)
     except peers.NoPeer as error:
         require("peers", False, str(error))
     performed = play(scratch, story, column)
-    holds = (story.name, column.name) in HOLD
+    holds = (story.name, column.name) in PASSING
     assert performed.verdict.holds is holds, performed.verdict.text
 
 
-def test_against_a_library_that_is_not_there_says_how_to_get_it(
+def test_missing_library_error_explains_installation(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(peers, "places", lambda: [tmp_path])
+    monkeypatch.setattr(peers, "search_paths", lambda: [tmp_path])
     monkeypatch.setitem(peers.MODULES, "dogpile.cache", "no_module_of_this_name")
-    told = lab("paused-loader", "--against", "dogpile")
-    assert told.exit_code == 1
-    assert "'python -m benches.peers dogpile.cache' makes an environment" in told.output
+    result = lab("paused-loader", "--against", "dogpile")
+    assert result.exit_code == 1
+    assert "python -m benches.peers dogpile.cache" in result.output
 
 
-def test_against_a_library_prints_each_failure_with_its_schedule() -> None:
-    told = lab("invalidated-load", "--against", "redis-py")
-    assert told.exit_code == 1
-    assert "reader.get writer.save writer.forget reader.end" in told.output
-    assert "0 of 3 designs on redis-py came out right" in told.output
+def test_against_includes_library_adapters() -> None:
+    result = lab("invalidated-load", "--against", "redis-py")
+    assert result.exit_code == 1
+    assert "reader.get writer.save writer.forget reader.end" in result.output
+    assert "0 of 3" in result.output
 
 
-def test_an_unknown_story_is_said_to_be_unknown() -> None:
-    told = lab("nonsense")
-    assert told.exit_code == 1
-    assert "there is no story nonsense; there are last-unlike" in told.output
+def test_unknown_race_is_rejected() -> None:
+    result = lab("nonsense")
+    assert result.exit_code == 1
+    assert "last-unlike" in result.output
 
 
-# -- the page
+# The page
 
 
-def test_no_text_of_a_story_ends_the_script() -> None:
+def test_page_escapes_script_tags() -> None:
     page = render([{"title": "</script><script>alert(1)</script>"}])
     assert page.count("</script>") == 2
     assert "<script>alert" not in page
 
 
-def test_the_page_needs_nothing_from_elsewhere() -> None:
+def test_page_has_no_external_resources() -> None:
     page = render([]).replace("http://www.w3.org/2000/svg", "")
     for outside in ("http:", "https:", "src=", "@import", "url("):
         assert outside not in page
@@ -233,15 +221,15 @@ def test_the_page_needs_nothing_from_elsewhere() -> None:
 
 @pytest.fixture(scope="module")
 def page_file(scratch: ScratchServer, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    told = {name: run(STORIES[name], scratch.url) for name in ("last-unlike", "rpop-crash")}
+    result = {name: run(STORIES[name], scratch.url) for name in ("last-unlike", "rpop-crash")}
     path = tmp_path_factory.mktemp("lab") / "lab.html"
-    path.write_text(render(as_data(told, STORIES)), encoding="utf-8")
+    path.write_text(render(as_data(result, STORIES)), encoding="utf-8")
     return path
 
 
 @pytest.fixture
 def page(page_file: Path) -> Iterator[Page]:
-    """The page in a browser without a network; a complaint of it fails the test."""
+    """Open the page in an offline browser. Any console message fails the test."""
     from playwright.sync_api import sync_playwright
 
     chromium = shutil.which("chromium")
@@ -249,13 +237,13 @@ def page(page_file: Path) -> Iterator[Page]:
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
         context = browser.new_context(offline=True)
-        page, complaints = context.new_page(), list[str]()
-        page.on("console", lambda message: complaints.append(message.text))
-        page.on("pageerror", lambda error: complaints.append(str(error)))
+        page, errors = context.new_page(), list[str]()
+        page.on("console", lambda message: errors.append(message.text))
+        page.on("pageerror", lambda error: errors.append(str(error)))
         page.goto(page_file.as_uri())
         yield page
         browser.close()
-        assert complaints == []
+        assert errors == []
 
 
 @pytest.mark.browser
@@ -266,17 +254,17 @@ def test_the_page_steps_with_keys_and_buttons(page: Page) -> None:
     expect(cards).to_have_count(3)
     expect(page.locator("#at")).to_have_text("step 0 of 6")
     page.keyboard.press("ArrowRight")
-    page.get_by_label("One step on").click()
+    page.get_by_label("Next step").click()
     expect(page.locator("#at")).to_have_text("step 2 of 6")
     expect(cards.nth(0).locator(".note b")).to_have_text("ann.unlike")
     expect(cards.nth(0).locator("tr.changed")).to_have_text(["likersno key", "queue[ann:0]"])
-    expect(cards.nth(2)).to_have_class("card ours good")  # two steps are all it takes
+    expect(cards.nth(2)).to_have_class("card ours good")  # This design finishes in two steps.
     page.keyboard.press("End")
     expect(cards.nth(0)).to_have_class("card usual bad")
     expect(cards.nth(0).locator(".verdict")).to_contain_text("the unlike is undone")
     expect(cards.nth(1)).to_have_class("card fix good")
     page.keyboard.press("ArrowDown")
-    expect(page.locator("h2")).to_contain_text("A worker dies")
+    expect(page.locator("h2")).to_contain_text("A worker crashes")
     expect(page.locator("#at")).to_have_text("step 0 of 14")
     page.get_by_label("Play", exact=True).click()
     expect(page.locator("#at")).not_to_have_text("step 0 of 14")

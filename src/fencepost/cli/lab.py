@@ -1,4 +1,4 @@
-"""``fencepost lab``: the races of this field, played on a real server in columns."""
+"""``fencepost lab``: demonstrate well-known races on a real server."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING
 
 import click
 
+from fencepost.cli.output import echo
 from fencepost.errors import FencepostError
 
 if TYPE_CHECKING:
     from fencepost.testing.lab import Column, Performed, Story
 
 
-_SHORT = {"dogpile": "dogpile.cache"}
+_LIBRARY_ALIASES = {"dogpile": "dogpile.cache"}
 
 
 @click.command()
@@ -22,26 +23,25 @@ _SHORT = {"dogpile": "dogpile.cache"}
 @click.option(
     "--against",
     "library",
-    help="Only what is written with one library: redis-py, cashews, aiocache, dogpile, django-redis, arq.",
+    help="Test one library: redis-py, cashews, aiocache, dogpile, django-redis or arq.",
 )
-@click.option(
-    "--json", "as_json", is_flag=True, help="Everything as JSON, each step with what it left."
-)
+@click.option("--json", "as_json", is_flag=True, help="Print every step and its state as JSON.")
 @click.option(
     "--html",
     "page",
     type=click.Path(dir_okay=False, writable=True, path_type=Path),
-    help="Write a page that steps through it all; it needs no network.",
+    help="Write a self-contained page for stepping through the results.",
 )
-@click.option("--list", "listing", is_flag=True, help="Only name the stories.")
+@click.option("--list", "listing", is_flag=True, help="List the races without running them.")
 def lab(
     names: tuple[str, ...], library: str | None, as_json: bool, page: Path | None, listing: bool
 ) -> None:
-    """Play each STORY on a private server: the usual code, the usual fix, and ours.
+    """Run each named race against a common design, a common fix and fencepost.
 
-    The exit code is 1 if ours came out wrong; with --against, if that library did.
+    All races run by default, on a private server. Exits 1 if fencepost fails a race, or if the
+    library chosen with --against does.
     """
-    library = _SHORT.get(library or "", library)
+    library = _LIBRARY_ALIASES.get(library or "", library)
     stories = _choose(names, library)
     if listing:
         for story in stories.values():
@@ -49,16 +49,24 @@ def lab(
         return
     from fencepost.testing.lab.page import as_data, render
 
-    told = _play(stories, library)
+    results = _run_stories(stories, library)
     if page is not None:
-        page.write_text(render(as_data(told, stories)), encoding="utf-8")
-        click.echo(f"{page} steps through {', '.join(told)}; open it in a browser", err=as_json)
+        try:
+            page.write_text(render(as_data(results, stories)), encoding="utf-8")
+        except OSError as error:
+            raise click.FileError(str(page), error.strerror) from error
+        echo(f"Wrote {page}. Open it in a browser.", err=as_json)
     if as_json:
-        click.echo(json.dumps(as_data(told, stories), ensure_ascii=False, indent=2))
+        click.echo(json.dumps(as_data(results, stories), ensure_ascii=False, indent=2))
     elif page is None:
-        _print(stories, told, library)
-    judged = [one for each in told.values() for one in each if library or one.column.kind == "ours"]
-    if not all(one.verdict.holds for one in judged):
+        _print(stories, results, library)
+    checked = [
+        result
+        for columns in results.values()
+        for result in columns
+        if library or result.column.kind == "ours"
+    ]
+    if not all(result.verdict.holds for result in checked):
         raise SystemExit(1)
 
 
@@ -67,64 +75,58 @@ def _choose(names: tuple[str, ...], library: str | None) -> dict[str, Story]:
         from fencepost.testing.lab import STORIES
     except ImportError as error:
         raise click.ClickException(
-            f"{error}; install what the lab needs: 'fencepost[cli,embedded,sql]'"
+            f"{error}; the lab needs the 'embedded' and 'sql' extras"
         ) from error
     if unknown := [name for name in names if name not in STORIES]:
-        raise click.ClickException(
-            f"there is no story {', '.join(unknown)}; there are {', '.join(STORIES)}"
-        )
-    written = {
-        name: {each.by for each in (*story.columns, *story.peers)}
+        raise click.ClickException(f"unknown race {unknown[0]!r}; choose from {', '.join(STORIES)}")
+    libraries = {
+        name: {column.by for column in (*story.columns, *story.peers)}
         for name, story in STORIES.items()
     }
-    if library is not None and not any(library in by for by in written.values()):
-        there = sorted(set().union(*written.values()))
+    if library is not None and not any(library in by for by in libraries.values()):
+        available = sorted(set().union(*libraries.values()))
+        raise click.UsageError(f"no adapter for {library!r}; choose from {', '.join(available)}")
+    selected = [name for name, by in libraries.items() if library is None or library in by]
+    if unsupported := [name for name in names if name not in selected]:
         raise click.UsageError(
-            f"there is no adapter for {library} yet; there are adapters for {', '.join(there)}"
+            f"{library} is not tested in {', '.join(unsupported)}; choose from {', '.join(selected)}"
         )
-    played = [name for name, by in written.items() if library is None or library in by]
-    if strangers := [name for name in names if name not in played]:
-        raise click.UsageError(
-            f"nothing in {', '.join(strangers)} is written with {library}; it is in {', '.join(played)}"
-        )
-    return {name: STORIES[name] for name in names or played}
+    return {name: STORIES[name] for name in names or selected}
 
 
-def _play(stories: dict[str, Story], library: str | None) -> dict[str, list[Performed]]:
+def _run_stories(stories: dict[str, Story], library: str | None) -> dict[str, list[Performed]]:
     from fencepost.testing import ScratchServer
     from fencepost.testing.lab import run
 
     def wanted(column: Column) -> bool:
         return column.kind != "peer" if library is None else column.by == library
 
-    told = {}
+    results = {}
     try:
         with ScratchServer() as server:
             for name, story in stories.items():
                 columns = run(story, server.url, wanted)
                 if columns:
-                    told[name] = columns
+                    results[name] = columns
     except FencepostError as error:
         raise click.ClickException(str(error)) from error
-    return told
+    return results
 
 
 def _print(
-    stories: dict[str, Story], told: dict[str, list[Performed]], library: str | None
+    stories: dict[str, Story], results: dict[str, list[Performed]], library: str | None
 ) -> None:
     from rich.console import Console
 
     from fencepost.testing.lab import terminal
 
     console = Console(highlight=False)
-    for name, columns in told.items():
+    for name, columns in results.items():
         if library is None:
             terminal.show(console, stories[name], columns)
         else:
-            terminal.against(console, stories[name], columns)
-    played = [one for columns in told.values() for one in columns]
-    failed = sum(not one.verdict.holds for one in played)
+            terminal.show_summary(console, stories[name], columns)
+    selected = [result for columns in results.values() for result in columns]
+    failed = sum(not result.verdict.holds for result in selected)
     if library is not None:
-        console.print(
-            f"{len(played) - failed} of {len(played)} designs on {library} came out right"
-        )
+        console.print(f"{len(selected) - failed} of {len(selected)} designs on {library} passed")

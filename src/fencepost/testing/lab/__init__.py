@@ -1,11 +1,12 @@
-"""The lab: the races of this field, played on a real server for the usual code, the usual fix, and ours.
+"""Demonstrations of well-known races on a real server.
+
+Each ``Story`` runs one race against a common design, a common fix and fencepost::
 
     with ScratchServer() as server:
-        for performed in run(STORIES["last-unlike"], server.url):
-            print(performed.column.title, performed.verdict.text)
+        for result in run(STORIES["last-unlike"], server.url):
+            print(result.column.title, result.verdict.text)
 
-``fencepost lab`` prints them, or writes a page that steps through them. A column names the library
-that it is written with, so that ``--against`` is a conformance kit: who fails, with which schedule.
+``fencepost lab`` prints the results or writes them to an interactive page.
 """
 
 from __future__ import annotations
@@ -33,12 +34,12 @@ __all__ = [
 def run(
     story: Story, url: str, wanted: Callable[[Column], bool] = lambda column: column.kind != "peer"
 ) -> list[Performed]:
-    """Play a story's columns, each on a stage of its own.
+    """Run a race against each of its designs, in separate namespaces.
 
     Args:
-        story: Which.
-        url: A server that is nobody else's; see ``ScratchServer``.
-        wanted: Which columns; libraries that need an environment of their own only if asked for.
+        story: The race to run.
+        url: A disposable server, such as a ``ScratchServer``. It may be flushed and reconfigured.
+        wanted: Selects the designs. By default, third-party libraries are skipped.
     """
     performed = []
     for column in filter(wanted, (*story.columns, *story.peers)):

@@ -1,4 +1,4 @@
-"""The lab as one page: it draws each schedule as lanes and steps through it, without a network."""
+"""Render lab results as a self-contained HTML page."""
 
 from __future__ import annotations
 
@@ -9,18 +9,13 @@ from typing import Any
 
 from fencepost.testing.lab.story import Performed, Story
 
-_PLACE = "/*STORIES*/"
+_PLACEHOLDER = "/*STORIES*/"
 
 
 def as_data(
-    told: Mapping[str, Sequence[Performed]], stories: Mapping[str, Story]
+    results: Mapping[str, Sequence[Performed]], stories: Mapping[str, Story]
 ) -> list[dict[str, Any]]:
-    """What was played, for JSON.
-
-    Args:
-        told: The columns by their story's name.
-        stories: The stories.
-    """
+    """Convert results, keyed by story name, to JSON-compatible data."""
     return [
         {
             "name": name,
@@ -29,12 +24,14 @@ def as_data(
             "sense": stories[name].sense,
             "columns": [column.as_dict() for column in columns],
         }
-        for name, columns in told.items()
+        for name, columns in results.items()
     ]
 
 
 def render(data: Sequence[dict[str, Any]]) -> str:
-    """The page."""
+    """Return the HTML page for the output of ``as_data``."""
     template = resources.files(__package__).joinpath("page.html").read_text(encoding="utf-8")
-    # Inside <script> a text may say anything but "</": no text of a story can end it.
-    return template.replace(_PLACE, json.dumps(data, ensure_ascii=False).replace("<", "\\u003c"), 1)
+    # Escape "<" so that the data cannot close its <script> element.
+    return template.replace(
+        _PLACEHOLDER, json.dumps(data, ensure_ascii=False).replace("<", "\\u003c"), 1
+    )

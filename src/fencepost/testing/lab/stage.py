@@ -1,4 +1,4 @@
-"""Where a column is played: a namespace of its own on the lab's server, and a database in memory."""
+"""The server namespace and in-memory database in which one design runs."""
 
 from __future__ import annotations
 
@@ -45,10 +45,10 @@ _numbers = itertools.count(1)
 
 
 class Stage:
-    """One column's world.
+    """The resources for one design in one race. Use it as a context manager.
 
     Args:
-        url: The lab's server, which is nobody else's.
+        url: A disposable server.
     """
 
     def __init__(self, url: str) -> None:
@@ -71,35 +71,33 @@ class Stage:
 
     @cached_property
     def redis(self) -> Any:
-        """redis-py as it comes, but for text instead of bytes."""
+        """A redis-py client with default settings and decoded replies."""
         client = redis.Redis.from_url(self.url, decode_responses=True)
         self._stack.callback(client.close)
         return client
 
     @cached_property
     def proxy(self) -> Proxy:
-        """A proxy before the server."""
+        """A fault-injecting proxy in front of the server."""
         return self._stack.enter_context(Proxy(self.url))
 
     def keep(self, resource: Any) -> Any:
-        """Close something with the stage."""
+        """Return ``resource``, and close it when the stage closes."""
         self._stack.callback(resource.close)
         return resource
 
-    # -- the database, as an application uses it
-
     def item(self, *users: str) -> int:
-        """A new item that these users like, says SQL."""
+        """Insert an item with likes from ``users``, and return its id."""
         with self.engine.begin() as connection:
             added = connection.execute(insert(activities).values(like_count=len(users)))
             assert added.inserted_primary_key is not None
-            number = int(added.inserted_primary_key[0])
+            item_id = int(added.inserted_primary_key[0])
             for user in users:
-                connection.execute(insert(likes).values(activity_id=number, user_id=user))
-        return number
+                connection.execute(insert(likes).values(activity_id=item_id, user_id=user))
+        return item_id
 
     def rows(self, item: int) -> set[str]:
-        """Who likes it, says SQL."""
+        """Return the users who have a like row for an item."""
         with self.engine.connect() as connection:
             return set(
                 connection.execute(
@@ -108,7 +106,7 @@ class Stage:
             )
 
     def count(self, item: int) -> int:
-        """How many do, says SQL's counter."""
+        """Return an item's ``like_count`` column."""
         with self.engine.connect() as connection:
             return int(
                 connection.execute(
@@ -117,27 +115,27 @@ class Stage:
             )
 
     def write(self, item: int, user: str, liked: bool) -> None:
-        """Row and counter in one transaction; the counter moves by the rows that changed."""
+        """Insert or delete a like row and adjust the count, in one transaction."""
         of_user = (likes.c.activity_id == item) & (likes.c.user_id == user)
         with self.engine.begin() as connection:
-            there = connection.execute(select(likes).where(of_user)).first() is not None
-            if there == liked:
+            exists = connection.execute(select(likes).where(of_user)).first() is not None
+            if exists == liked:
                 return
             if liked:
                 connection.execute(insert(likes).values(activity_id=item, user_id=user))
             else:
                 connection.execute(delete(likes).where(of_user))
-            moved = activities.c.like_count + (1 if liked else -1)
+            new_count = activities.c.like_count + (1 if liked else -1)
             connection.execute(
-                update(activities).where(activities.c.id == item).values(like_count=moved)
+                update(activities).where(activities.c.id == item).values(like_count=new_count)
             )
 
     def in_sql(self, item: int) -> dict[str, str]:
-        """The database's part of a picture."""
-        return {"SQL rows": told(self.rows(item)), "SQL like_count": str(self.count(item))}
+        """Describe an item's rows and count for display."""
+        return {"SQL rows": format_set(self.rows(item)), "SQL like_count": str(self.count(item))}
 
     def close(self) -> None:
-        """End what was opened."""
+        """Close the clients, the database and the other resources."""
         self._stack.close()
 
     def __enter__(self) -> Self:
@@ -152,6 +150,6 @@ class Stage:
         self.close()
 
 
-def told(members: Any) -> str:
-    """Some members, for a picture."""
+def format_set(members: Any) -> str:
+    """Format strings as a set for display."""
     return "{" + ", ".join(sorted(members)) + "}" if members else "∅"

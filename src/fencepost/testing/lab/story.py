@@ -1,9 +1,4 @@
-"""A story: a race that is known to happen, told for several designs on one real server.
-
-Each design has a column: its actors, the schedule that it meets, and a verdict on what came out. A
-schedule is a line for ``Play``; performing it notes after every word what server and database hold,
-so that a reader can step through it.
-"""
+"""Define a race demonstration, run it, and record the state after each step."""
 
 from __future__ import annotations
 
@@ -20,12 +15,12 @@ if TYPE_CHECKING:
     from fencepost.testing.sim.scenario import Actor
 
 Kind = Literal["usual", "fix", "ours", "peer"]
-"""The usual code, the usual fix, ours; or a library, played only when it is asked for."""
+"""A common design, a common fix, fencepost, or a third-party library."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Whether a design came out right, and what it showed."""
+    """Whether a design behaved correctly, with an explanation."""
 
     holds: bool
     text: str
@@ -33,13 +28,14 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scene:
-    """One design, set up.
+    """A design that is ready to run.
 
     Args:
-        actors: Who acts; see ``Play``.
-        picture: What server and database hold now, a line each.
-        verdict: Judges the end.
-        notes: What some steps do, by label, where they do not say so themselves.
+        actors: The actors by name, as for ``Play``.
+        picture: Returns the current server and database state as labelled strings.
+        verdict: Checks the result after the last step.
+        notes: Step descriptions by label. The default is the first line of the script's header or
+            the function's docstring.
     """
 
     actors: Mapping[str, Actor]
@@ -50,15 +46,15 @@ class Scene:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Column:
-    """One design in one story.
+    """One design in a race demonstration, displayed as a column.
 
     Args:
-        name: For command lines and tests.
-        kind: The usual code, the usual fix, ours, or a library.
-        title: The design in a few words.
-        by: The library that it is written with: ``fencepost lab --against`` asks for it.
-        schedule: What happens, in order.
-        scene: Sets it up.
+        name: A short identifier.
+        kind: ``usual`` (a common design), ``fix``, ``ours`` (fencepost) or ``peer`` (a library).
+        title: A short description of the design.
+        by: The library that it uses, which ``fencepost lab --against`` matches.
+        schedule: The steps to run, in the syntax of ``Play``.
+        scene: Creates the design's actors and checks.
     """
 
     name: str
@@ -71,15 +67,15 @@ class Column:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Story:
-    """One race.
+    """A demonstration of one race.
 
     Args:
-        name: For command lines.
-        title: A line.
-        sense: What happens and why it matters, in two sentences.
-        columns: The designs, ours last.
-        race: Its name in the list of races that must hold.
-        peers: Libraries in the same race, each in an environment of its own.
+        name: The identifier on the command line.
+        title: A one-line summary.
+        sense: A short explanation of the race and its consequence.
+        columns: The designs to compare, with fencepost last.
+        race: The race's id in the test suite's catalogue, if any.
+        peers: Designs that use third-party libraries in separate environments.
     """
 
     name: str
@@ -92,13 +88,13 @@ class Story:
 
 @dataclass(frozen=True, slots=True)
 class Beat:
-    """One word of a schedule, and what there was after it.
+    """One executed step.
 
     Args:
-        actor: Who; '' for the beginning.
-        step: Which step.
-        note: What the step does.
-        picture: Server and database after it.
+        actor: The actor's name, or an empty string for the initial state.
+        step: The step's label.
+        note: A description of the step.
+        picture: The server and database state after the step.
     """
 
     actor: str
@@ -109,14 +105,14 @@ class Beat:
 
 @dataclass(frozen=True, slots=True)
 class Performed:
-    """A column, played to its end."""
+    """The steps and result of running one design."""
 
     column: Column
     verdict: Verdict
     beats: tuple[Beat, ...]
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return the result as JSON-compatible data."""
         shown = {
             name: getattr(self.column, name) for name in ("name", "kind", "title", "by", "schedule")
         }
@@ -124,19 +120,19 @@ class Performed:
 
 
 def perform(column: Column, stage: Stage) -> Performed:
-    """Play a column.
+    """Run a design's schedule and check its result.
 
     Raises:
-        PlayError: Its schedule does not fit its actors.
+        PlayError: The schedule names a step that cannot run next.
     """
     scene = column.scene(stage)
     play = Play(stage.port, **scene.actors)
-    beats = [Beat("", "", "how it begins", scene.picture())]
+    beats = [Beat("", "", "Initial state.", scene.picture())]
     try:
-        for word in column.schedule.split():
-            actor, _, step = word.partition(".")
+        for action in column.schedule.split():
+            actor, _, step = action.partition(".")
             note = _note(scene, play, actor, step)
-            play.run(word)
+            play.run(action)
             beats.append(Beat(actor, step, note, scene.picture()))
         return Performed(column, scene.verdict(play), tuple(beats))
     finally:
@@ -144,19 +140,18 @@ def perform(column: Column, stage: Stage) -> Performed:
 
 
 def _note(scene: Scene, play: Play, actor: str, step: str) -> str:
-    """What a step does: its script's first sentence, its command, or its function's."""
     if step == "crash":
-        return "the process is gone, with all that it held in memory"
-    waits = play.step_of(actor)
-    return scene.notes.get(step) or ("" if waits is None else describe(waits))
+        return "The process crashes and loses its memory."
+    pending = play.step_of(actor)
+    return scene.notes.get(step) or ("" if pending is None else describe(pending))
 
 
 def describe(step: Step) -> str:
-    """A step in a line."""
+    """Describe a step by its script's summary, its command, or its function's docstring."""
     if step.calls:
         call = step.calls[0]
         if call.script is not None:
             return call.script.contract.says.removesuffix(".")
-        return " ".join(str(word) for word in call.args)
+        return " ".join(str(argument) for argument in call.args)
     first = (inspect.getdoc(step.fn) or "").partition("\n")[0]
     return first or step.label

@@ -1,4 +1,4 @@
-"""A story in a terminal: its columns side by side, the schedule that each meets, and the verdict."""
+"""Print lab results in a terminal."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from rich.text import Text
 from fencepost.testing.lab.story import Performed, Story
 
 _KINDS = {
-    "usual": "the usual code",
-    "fix": "the usual fix",
+    "usual": "common design",
+    "fix": "common fix",
     "ours": "fencepost",
-    "peer": "a library",
+    "peer": "library",
 }
 _COLOURS = ("cyan", "magenta", "yellow", "blue", "green", "bright_cyan", "bright_magenta")
 
 
 def show(console: Console, story: Story, columns: Sequence[Performed]) -> None:
-    """Print one story."""
+    """Print a race's designs side by side."""
     title = Text.assemble((story.title, "bold"), (f"   {story.name} {story.race}", "dim"))
     console.print(Padding(Group(title, Text(story.sense, "dim")), (1, 1, 0, 1)))
     table = Table(box=box.ROUNDED, expand=True, padding=(0, 1), show_lines=False)
-    for one in columns:
-        heading = Text(_KINDS[one.column.kind], "bold" if one.column.kind == "ours" else "")
+    for result in columns:
+        heading = Text(_KINDS[result.column.kind], "bold" if result.column.kind == "ours" else "")
         table.add_column(
-            Group(heading, Text(f"{one.column.title} ({one.column.by})", "dim")), ratio=1
+            Group(heading, Text(f"{result.column.title} ({result.column.by})", "dim")), ratio=1
         )
     table.add_row(*map(_schedule, columns))
     table.add_section()
@@ -38,30 +38,32 @@ def show(console: Console, story: Story, columns: Sequence[Performed]) -> None:
     console.print(table)
 
 
-def _schedule(one: Performed) -> Text:
-    """The steps, a line each, a colour an actor."""
-    told = Text()
-    colours, of = cycle(_COLOURS), dict[str, str]()
-    width = max(len(beat.actor) for beat in one.beats)
-    for number, beat in enumerate(one.beats[1:], 1):
-        colour = of.setdefault(beat.actor, next(colours) if beat.actor not in of else "")
+def _schedule(result: Performed) -> Text:
+    """Format one step per line, coloured by actor."""
+    text = Text()
+    colours, actor_colours = cycle(_COLOURS), dict[str, str]()
+    width = max(len(beat.actor) for beat in result.beats)
+    for number, beat in enumerate(result.beats[1:], 1):
+        colour = actor_colours.setdefault(
+            beat.actor, next(colours) if beat.actor not in actor_colours else ""
+        )
         style = "bold red" if beat.step == "crash" or beat.actor == "world" else colour
-        told.append(f"{number:2} ", "dim").append(f"{beat.actor:{width}} ", style).append(
+        text.append(f"{number:2} ", "dim").append(f"{beat.actor:{width}} ", style).append(
             f"{beat.step}\n"
         )
-    return told
+    return text
 
 
-def _verdict(one: Performed) -> Text:
-    sign = ("✓ ", "bold green") if one.verdict.holds else ("✗ ", "bold red")
-    return Text.assemble(sign, (one.verdict.text, sign[1].removeprefix("bold ")))
+def _verdict(result: Performed) -> Text:
+    sign = ("✓ ", "bold green") if result.verdict.holds else ("✗ ", "bold red")
+    return Text.assemble(sign, (result.verdict.text, sign[1].removeprefix("bold ")))
 
 
-def against(console: Console, story: Story, columns: Sequence[Performed]) -> None:
-    """Print how one library does in a story: a line, and the schedule where it fails."""
-    for one in columns:
-        sign = "[bold green]✓[/]" if one.verdict.holds else "[bold red]✗[/]"
+def show_summary(console: Console, story: Story, columns: Sequence[Performed]) -> None:
+    """Print one line per design, followed by its schedule if it failed."""
+    for result in columns:
+        sign = "[bold green]✓[/]" if result.verdict.holds else "[bold red]✗[/]"
         console.print(f"{sign} [bold]{story.name}[/] [dim]{story.race}[/]  ", end="")
-        console.print(f"{one.column.title}: {one.verdict.text}", markup=False)
-        if not one.verdict.holds:
-            console.print(f"    {one.column.schedule}", style="dim", markup=False)
+        console.print(f"{result.column.title}: {result.verdict.text}", markup=False)
+        if not result.verdict.holds:
+            console.print(f"    {result.column.schedule}", style="dim", markup=False)

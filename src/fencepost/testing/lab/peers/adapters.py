@@ -1,6 +1,7 @@
-"""How each library is used to refresh an entry once; run in the library's own environment.
+"""Adapters for each library's stampede protection.
 
-Nothing of fencepost is imported here, and no library before it is asked for.
+This file runs in the library's environment. It must not import fencepost, and it imports each
+library only when needed.
 """
 
 from __future__ import annotations
@@ -17,16 +18,16 @@ THREADS = 512
 
 
 class Cashews:
-    """``lock=True``, its guard against a stampede; the lock lasts as long as the value would."""
+    """Uses ``lock=True``, whose lock has the same TTL as the value."""
 
     def __init__(self, path: str, ttl: float, lease: float) -> None:
         cashews: Any = import_module("cashews")
         pickles: Any = import_module("cashews.picklers")
         settings: Any = import_module("cashews.wrapper.backend_settings")
-        # Its own factory; only the scheme of a unix socket has no name there.
-        fabric = settings._redis_fabric  # noqa: SLF001
+        # Register the library's Redis backend for unix:// URLs, which it does not know.
+        factory = settings._redis_fabric  # noqa: SLF001
         kind = pickles.PicklerType.DEFAULT
-        settings.register_backend("unix", fabric, pass_uri=True, pickler=kind)
+        settings.register_backend("unix", factory, pass_uri=True, pickler=kind)
         self.cache = cashews.Cache()
         self.cache.setup(f"unix://{path}", max_connections=10_000)
         self.load: Load
@@ -129,7 +130,7 @@ class RedisPy:
 
 
 class FastApiCache:
-    """Its decorator, called as a function; it has no lock."""
+    """Uses the library's decorator, which has no lock."""
 
     def __init__(self, path: str, ttl: float, lease: float) -> None:
         redis: Any = import_module("redis.asyncio")
@@ -168,13 +169,13 @@ class FastApiCache:
 
 
 class Threaded(ABC):
-    """A library for threads: each call is a thread's."""
+    """Base class for sync libraries, which runs each call in a thread pool."""
 
     def __init__(self) -> None:
         self.threads = ThreadPoolExecutor(THREADS)
 
     async def open(self) -> None:
-        return  # threads connect when they first ask
+        return  # Threads connect on first use.
 
     async def get(self, key: str, load: Load) -> Any:
         loop = asyncio.get_running_loop()
@@ -233,13 +234,13 @@ class DjangoRedis(Threaded):
         super().__init__()
         conf: Any = import_module("django.conf")
         options = {"CONNECTION_POOL_KWARGS": {"max_connections": 10_000}}
-        place = {
+        backend = {
             "BACKEND": "django_redis.cache.RedisCache",
             "LOCATION": f"unix://{path}",
             "OPTIONS": options,
         }
         if not conf.settings.configured:
-            conf.settings.configure(CACHES={"default": place})
+            conf.settings.configure(CACHES={"default": backend})
         self.cache: Any = import_module("django.core.cache").cache
         self.ttl, self.lease = ttl, lease
 

@@ -1,8 +1,9 @@
-"""Runs in a library's own environment: ``queue_worker.py LIBRARY SOCKET LEASE``; a line of JSON a question.
+"""Drive a queue library over JSON lines: ``queue_worker.py LIBRARY SOCKET LEASE``.
 
-``send`` adds one job. ``take`` starts the library's worker, and answers when the job runs (it then
-waits). ``end`` lets it return or fail, and answers when the library is done with it. ``outcome`` is
-what the library says became of it.
+- ``send`` enqueues one job.
+- ``take`` starts a worker and replies when the job has started. The job then pauses.
+- ``end`` lets the job return or fail, and replies when the worker has finished.
+- ``outcome`` returns the result that the library has recorded.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from importlib import import_module
 from typing import Any
 
 JOB = "mail"
-LIMIT = 30.0
+TIMEOUT = 30.0
 
 
 class Arq:
@@ -49,19 +50,19 @@ class Arq:
             handle_signals=False,
         )
         self._work = asyncio.ensure_future(worker.async_run())
-        await asyncio.wait_for(self._running.wait(), LIMIT)
+        await asyncio.wait_for(self._running.wait(), TIMEOUT)
         return "running"
 
     async def end(self, error: str) -> None:
         self._error = error
         self._go.set()
-        await asyncio.wait_for(self._work, LIMIT)
+        await asyncio.wait_for(self._work, TIMEOUT)
 
     async def outcome(self) -> str | None:
-        told = await import_module("arq.jobs").Job(JOB, self._pool).result_info()
-        if told is None:
+        info = await import_module("arq.jobs").Job(JOB, self._pool).result_info()
+        if info is None:
             return None
-        return "done" if told.success else f"failed: {told.result}"
+        return "done" if info.success else f"failed: {info.result}"
 
 
 QUEUES: dict[str, Any] = {"arq": Arq}
@@ -73,8 +74,8 @@ async def main(library: str, path: str) -> None:
     await queue.open()
     loop = asyncio.get_running_loop()
     while line := await loop.run_in_executor(None, sys.stdin.readline):
-        asked = json.loads(line)
-        print(json.dumps(await getattr(queue, asked.pop("op"))(**asked)), flush=True)
+        request = json.loads(line)
+        print(json.dumps(await getattr(queue, request.pop("op"))(**request)), flush=True)
 
 
 if __name__ == "__main__":

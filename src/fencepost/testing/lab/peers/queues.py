@@ -1,4 +1,4 @@
-"""Other people's queues under the hand: one job, and workers of the library in processes of their own."""
+"""Run one job on a third-party queue, with each worker in its own process."""
 
 from __future__ import annotations
 
@@ -16,36 +16,31 @@ if TYPE_CHECKING:
 
 DESIGNS: Final = {"arq": "a worker with its defaults"}
 LEASES: Final = {"arq": "arq:in-progress:*"}
-"""The keys that say which jobs run, each with a TTL."""
+"""The key pattern of each library's job leases."""
 _WORKER: Final = Path(__file__).with_name("queue_worker.py")
 
 
-class Job:
-    """One job in a library's queue.
-
-    Args:
-        stage: Where. The lab's server is nobody else's: it is emptied first.
-        library: Which.
-    """
+class PeerQueue:
+    """One job in a third-party queue. The stage's server is flushed first."""
 
     def __init__(self, stage: Stage, library: str) -> None:
         self.stage, self.library = stage, library
         self.ended = 0
         stage.redis.flushall()
-        self._watch = Peer(stage, library, worker=_WORKER)
-        self._watch.ask("send")
+        self._observer = Peer(stage, library, worker=_WORKER)
+        self._observer.request("send")
 
     def worker(self, error: str = "") -> Actor:
-        """The library's worker: it takes the job, which then returns, or fails with ``error``."""
+        """Return an actor that runs the job, which fails if ``error`` is given."""
         peer = Peer(self.stage, self.library, worker=_WORKER)
 
         def take() -> None:
-            """the library's worker takes the job and runs it"""
-            peer.ask("take")
+            """The library's worker claims the job and starts it."""
+            peer.request("take")
 
         def end() -> None:
-            """the job ends, and the library notes that"""
-            peer.ask("end", error=error)
+            """The job finishes, and the library records the outcome."""
+            peer.request("end", error=error)
             self.ended += 1
 
         async def work(io: SimPort) -> None:
@@ -53,15 +48,15 @@ class Job:
                 await io.call(take)
                 await io.call(end)
             finally:
-                peer.close()  # SIGKILL, also where it dies
+                peer.close()  # A simulated crash also kills the real process.
 
         return work
 
     def world(self) -> Actor:
-        """The worker is silent for as long as the library bears."""
+        """Return an actor that expires the job's lease."""
 
         def lease_ends() -> None:
-            """what says that the job runs ends with its TTL"""
+            """The job's lease expires."""
             for key in self.stage.redis.scan_iter(LEASES[self.library]):
                 self.stage.redis.delete(key)
 
@@ -72,19 +67,18 @@ class Job:
 
     @property
     def outcome(self) -> str | None:
-        """What the library says became of the job."""
-        told: str | None = self._watch.ask("outcome")
-        return told
+        """The outcome that the library has recorded."""
+        reply: str | None = self._observer.request("outcome")
+        return reply
 
     def picture(self) -> dict[str, str]:
         keys = sorted(self.stage.redis.scan_iter("*"))
         return {"outcome": self.outcome or "none yet", "keys": ", ".join(keys) or "none"}
 
-    def scene(self, judge: Callable[[], Verdict], **actors: Actor) -> Scene:
-        """Itself, with actors."""
-        return Scene(actors=actors, picture=self.picture, verdict=lambda play: judge())
+    def scene(self, check_result: Callable[[], Verdict], **actors: Actor) -> Scene:
+        return Scene(actors=actors, picture=self.picture, verdict=lambda play: check_result())
 
 
 def columns(schedule: str, scene: Callable[[Stage, str], Scene]) -> tuple[Column, ...]:
-    """A column a library that has queues."""
+    """Return one column per queue library."""
     return columns_of(DESIGNS, schedule, scene)

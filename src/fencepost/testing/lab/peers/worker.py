@@ -1,8 +1,9 @@
-"""Runs in a library's own environment: ``worker.py LIBRARY SOCKET LEASE``; a line of JSON a question.
+"""Drive a cache library over JSON lines: ``worker.py LIBRARY SOCKET LEASE``.
 
-``begin`` starts a read and answers when its load has begun (it then waits), or when it has ended
-without one. ``end`` lets the load return a value, and answers when the library is done. ``callers``
-lets many read at once. ``peek`` and ``forget`` are the library's get and delete.
+- ``begin`` starts a read, and replies when it has hit or its loader has paused.
+- ``end`` lets the loader return a value, and replies when the read has finished.
+- ``callers`` makes many concurrent reads.
+- ``peek`` and ``forget`` call the library's get and delete.
 """
 
 from __future__ import annotations
@@ -13,14 +14,14 @@ import sys
 import threading
 from typing import Any
 
-from adapters import ADAPTERS  # type: ignore[import-not-found]  # it lies beside this file
+from adapters import ADAPTERS  # type: ignore[import-not-found]  # A sibling of this script.
 
 KEY = "42"
-LIMIT = 30.0
+TIMEOUT = 30.0
 
 
 class Reader:
-    """One read, whose load stops until it is told to go on."""
+    """One read whose loader pauses until ``end`` is called."""
 
     def __init__(self, cache: Any) -> None:
         self._cache = cache
@@ -36,7 +37,7 @@ class Reader:
         self._reading = asyncio.ensure_future(self._cache.get(KEY, self._load))
         loading = asyncio.ensure_future(self._loading.wait())
         await asyncio.wait(
-            [self._reading, loading], timeout=LIMIT, return_when=asyncio.FIRST_COMPLETED
+            [self._reading, loading], timeout=TIMEOUT, return_when=asyncio.FIRST_COMPLETED
         )
         loading.cancel()
         if self._loading.is_set():
@@ -46,15 +47,15 @@ class Reader:
     async def end(self, value: Any) -> dict[str, Any]:
         self._value = value
         self._go.set()
-        await asyncio.wait([self._reading], timeout=LIMIT)
+        await asyncio.wait([self._reading], timeout=TIMEOUT)
         if not self._reading.done():
-            return {"error": "it did not end"}
+            return {"error": "the read timed out"}
         error = self._reading.exception()
         return {"value": self._reading.result()} if error is None else {"error": repr(error)}
 
 
 async def callers(cache: Any, number: int, seconds: float) -> dict[str, Any]:
-    """So many callers at once, and a load of so many seconds."""
+    """Make ``number`` concurrent reads with a loader that takes ``seconds``."""
     loads = 0
 
     async def load() -> Any:
@@ -65,7 +66,7 @@ async def callers(cache: Any, number: int, seconds: float) -> dict[str, Any]:
 
     reads = (cache.get(KEY, load) for _ in range(number))
     answers = await asyncio.gather(*reads, return_exceptions=True)
-    errors = [type(one).__name__ for one in answers if isinstance(one, BaseException)]
+    errors = [type(answer).__name__ for answer in answers if isinstance(answer, BaseException)]
     return {"loads": loads, "errors": errors}
 
 
@@ -75,16 +76,16 @@ async def main(library: str, path: str, lease: float) -> None:
     reader: Reader | None = None
     loop = asyncio.get_running_loop()
     while line := await loop.run_in_executor(None, sys.stdin.readline):
-        asked = json.loads(line)
-        op = asked.pop("op")
+        request = json.loads(line)
+        op = request.pop("op")
         answer: Any
         if op == "begin":
             reader = Reader(cache)
             answer = await reader.begin()
         elif op == "end":
-            answer = await reader.end(**asked) if reader else {"error": "nothing began"}
+            answer = await reader.end(**request) if reader else {"error": "no read in progress"}
         elif op == "callers":
-            answer = await callers(cache, **asked)
+            answer = await callers(cache, **request)
         elif op == "peek":
             answer = {"value": await cache.peek(KEY)}
         else:

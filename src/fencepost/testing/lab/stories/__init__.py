@@ -1,4 +1,4 @@
-"""The stories, one a file, in the order in which they are told."""
+"""The race demonstrations, in display order."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ from fencepost.testing.lab.stories import (
 )
 
 STORIES = {
-    one.STORY.name: one.STORY
-    for one in (
+    module.STORY.name: module.STORY
+    for module in (
         last_unlike,
         expired_unlike,
         expired_like,

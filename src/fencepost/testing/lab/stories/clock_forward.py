@@ -1,11 +1,11 @@
-"""A server comes back empty with its clock set forward: what a lock on several servers rests on."""
+"""A clock jump breaks a quorum's mutual exclusion, but not its fencing tokens."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fencepost.testing.lab.designs.quorum import FencepostQuorum
 from fencepost.testing.lab.story import Column, Scene, Story, Verdict
-from fencepost.testing.lab.voters import OurVoters
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
@@ -13,23 +13,21 @@ if TYPE_CHECKING:
 
 
 def _scene(stage: Stage, *, gate: bool) -> Scene:
-    it = OurVoters(stage, 3, gate=gate)
+    design = FencepostQuorum(stage, 3, gate=gate)
 
-    def judge(play: Play) -> Verdict:
-        if it.written == ["bob", "ann"]:
-            return Verdict(
-                False, "two hold the lock at once, and ann writes over what bob has written"
-            )
-        right = it.written == ["bob"] and "ann writes" in it.said
+    def check_result(play: Play) -> Verdict:
+        if design.written == ["bob", "ann"]:
+            return Verdict(False, "both clients hold the lock, and ann overwrites bob's write")
+        passed = design.written == ["bob"] and "ann writes" in design.messages
         return Verdict(
-            right, "two hold the lock at once, and the gate lets only the newer one write"
+            passed, "both clients hold the lock, but the resource accepts only the newer token"
         )
 
-    return it.scene(
-        judge,
-        ann=it.holds("ann", (0, 1, 2)),
-        world=it.world(0, "forward"),
-        bob=it.holds("bob", (0, 2, 1), tries=2),
+    return design.scene(
+        check_result,
+        ann=design.holder("ann", (0, 1, 2)),
+        world=design.world(0, "forward"),
+        bob=design.holder("bob", (0, 2, 1), tries=2),
     )
 
 
@@ -41,16 +39,17 @@ _SCHEDULE = (
 
 STORY = Story(
     name="clock-forward",
-    title="A server comes back empty, and its clock is set forward",
+    title="A server restarts empty and its clock jumps forward",
     sense=(
-        "A server that has forgotten its votes waits until every lease from before is over; it can only wait by its "
-        "clock. One that is set forward votes too early, and a second holder gets in. A gate needs no clock."
+        "A restarted server must not vote until all earlier leases have expired. If its clock "
+        "jumps forward, it votes too early and a second client acquires the lock. A fencing check"
+        " at the resource does not depend on clocks."
     ),
     columns=(
         Column(
             name="no-gate",
             kind="fix",
-            title="a quorum with a birth record, but no gate",
+            title="restart quarantine without a fencing check",
             by="fencepost without a gate",
             schedule=_SCHEDULE,
             scene=lambda stage: _scene(stage, gate=False),
@@ -58,7 +57,7 @@ STORY = Story(
         Column(
             name="fencepost",
             kind="ours",
-            title="the same, and a gate that compares fences",
+            title="restart quarantine with a fencing check",
             by="fencepost",
             schedule=_SCHEDULE,
             scene=lambda stage: _scene(stage, gate=True),

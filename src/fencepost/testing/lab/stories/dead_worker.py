@@ -1,62 +1,65 @@
-"""A worker dies with the job that it has taken."""
+"""A worker crashes after taking a job."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fencepost.testing.lab.designs.jobs import BaselineQueue, FencepostQueue
 from fencepost.testing.lab.peers import queues
-from fencepost.testing.lab.queued import Ours, Usual
 from fencepost.testing.lab.story import Column, Scene, Story, Verdict
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
 
-LOST = "the job died with its worker: the mail was never sent"
-TWICE = "the job was put back while its worker was alive: the mail was sent twice"
+LOST = "the job was lost with its worker, so the email was never sent"
+TWICE = "the job was requeued while its worker was alive, so the email was sent twice"
 
 
 def _popped(stage: Stage) -> Scene:
-    it = Usual(stage)
-    verdict = it.once("the mail was sent", TWICE, LOST)
-    return it.scene(verdict, worker=it.worker("worker"), next=it.worker("next"))
+    design = BaselineQueue(stage)
+    verdict = design.expect_one_mail("the email was sent", TWICE, LOST)
+    return design.scene(verdict, worker=design.worker("worker"), next=design.worker("next"))
 
 
 def _recovered(stage: Stage) -> Scene:
-    it = Usual(stage)
-    return it.scene(
-        it.once("the mail was sent", TWICE, LOST),
-        worker=it.worker("worker", reliable=True),
-        world=it.world("requeue"),
-        next=it.worker("next", reliable=True),
+    design = BaselineQueue(stage)
+    return design.scene(
+        design.expect_one_mail("the email was sent", TWICE, LOST),
+        worker=design.worker("worker", reliable=True),
+        world=design.steps("requeue"),
+        next=design.worker("next", reliable=True),
     )
 
 
-def _ours(stage: Stage) -> Scene:
-    it = Ours(stage)
-    return it.scene(
-        it.once("its lease ended, and the next worker ran it; the loss is counted", TWICE, LOST),
-        worker=it.worker("worker"),
-        world=it.world("lapse"),
-        next=it.worker("next"),
+def _fencepost(stage: Stage) -> Scene:
+    design = FencepostQueue(stage)
+    return design.scene(
+        design.expect_one_mail("the lease expired and the next worker ran the job", TWICE, LOST),
+        worker=design.worker("worker"),
+        world=design.steps("lapse"),
+        next=design.worker("next"),
     )
 
 
 def _peer(stage: Stage, library: str) -> Scene:
-    it = queues.Job(stage, library)
+    design = queues.PeerQueue(stage, library)
 
-    def judge() -> Verdict:
-        sent = it.ended == 1 and it.outcome == "done"
-        return Verdict(sent, "the mail was sent, by the next worker" if sent else LOST)
+    def check_result() -> Verdict:
+        sent = design.ended == 1 and design.outcome == "done"
+        return Verdict(sent, "the email was sent, by the next worker" if sent else LOST)
 
-    return it.scene(judge, worker=it.worker(), world=it.world(), next=it.worker())
+    return design.scene(
+        check_result, worker=design.worker(), world=design.world(), next=design.worker()
+    )
 
 
 STORY = Story(
     name="popped-and-crashed",
     title="A worker takes a job and is killed",
     sense=(
-        "What was popped is in no list any more, so a job that its worker has taken dies with it. A recovery by age "
-        "brings it back, and cannot tell a dead worker from a slow one: then it runs twice at the same time."
+        "A popped job exists only in its worker's memory, so a crash loses it. Requeuing jobs "
+        "after a timeout cannot distinguish a crashed worker from a slow one, so a slow job runs "
+        "twice."
     ),
     columns=(
         Column(
@@ -70,7 +73,7 @@ STORY = Story(
         Column(
             name="by-age",
             kind="fix",
-            title="LMOVE to a second list, and a recovery by age",
+            title="LMOVE, and requeue after a timeout",
             by="redis-py",
             schedule="worker.take world.requeue next.take next.send next.end worker.send worker.end",
             scene=_recovered,
@@ -78,10 +81,10 @@ STORY = Story(
         Column(
             name="fencepost",
             kind="ours",
-            title="a lease that a living worker renews, and a script that takes back what has ended",
+            title="a renewed lease, reclaimed when it expires",
             by="fencepost",
             schedule="worker.turn worker.hset worker.crash world.lapse next.turn next.hset next.send next.turn",
-            scene=_ours,
+            scene=_fencepost,
         ),
     ),
     peers=queues.columns("worker.take worker.crash world.lease_ends next.take next.end", _peer),

@@ -1,45 +1,44 @@
-"""A writer dies between its commit and what it owes the cache."""
+"""A writer crashes between its commit and its cache invalidation."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fencepost.testing.lab.cached import TTL, Ours, Usual
+from fencepost.testing.lab.designs.cache import TTL, BaselineCache, FencepostCache
 from fencepost.testing.lab.story import Column, Scene, Story, Verdict
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
     from fencepost.testing.sim.play import Play
 
-WRONG = f"the cache holds {{held}} for {TTL} seconds: nobody knows that it is owed a DEL"
+FAILURE = f"the DEL never ran, so the cache serves '{{cached}}' for {TTL} seconds"
 
 
-def _usual(stage: Stage, *steps: str) -> Scene:
-    it = Usual(stage, held="old")
-    judge = it.agrees("the cache holds what the source has", WRONG)
-    return it.scene(judge, writer=it.writer(*steps), reader=it.reader())
+def _baseline(stage: Stage, *steps: str) -> Scene:
+    design = BaselineCache(stage, cached="old")
+    check_result = design.expect_consistent("the cache matches the source", FAILURE)
+    return design.scene(check_result, writer=design.steps(*steps), reader=design.reader())
 
 
-def _ours(stage: Stage) -> Scene:
-    it = Ours(stage, held="old")
-    intent = it.region.options.intent
+def _fencepost(stage: Stage) -> Scene:
+    design = FencepostCache(stage, cached="old")
+    intent = design.context.options.intent
 
-    def judge(play: Play) -> Verdict:
-        if it.held() == it.value or it.life_ms() <= intent * 1000:
-            return Verdict(
-                True, f"the announcement made the old entry end within {intent:g} seconds"
-            )
-        return Verdict(False, WRONG.format(held=it.held()))
+    def check_result(play: Play) -> Verdict:
+        if design.cached() == design.value or design.ttl_ms() <= intent * 1000:
+            return Verdict(True, f"the write intent limits the stale entry to {intent:g} seconds")
+        return Verdict(False, FAILURE.format(cached=design.cached()))
 
-    return it.scene(judge, writer=it.around(), reader=it.reader())
+    return design.scene(check_result, writer=design.around(), reader=design.reader())
 
 
 STORY = Story(
     name="dead-writer",
-    title="A writer dies between its commit and its DEL",
+    title="A writer crashes between its commit and its DEL",
     sense=(
-        "The source and the cache are two systems, and a process can die between them. Whoever deletes first has the "
-        "entry filled again by a reader before the commit; whoever deletes last may never come to it."
+        "The database and the cache cannot be updated atomically. If the writer deletes first, a "
+        "reader can refill the entry before the commit. If it deletes last, a crash leaves the "
+        "stale entry in place."
     ),
     columns=(
         Column(
@@ -48,7 +47,7 @@ STORY = Story(
             title="save, then DEL",
             by="redis-py",
             schedule="writer.save writer.crash reader.get",
-            scene=lambda stage: _usual(stage, "save", "delete"),
+            scene=lambda stage: _baseline(stage, "save", "delete"),
         ),
         Column(
             name="first",
@@ -56,15 +55,15 @@ STORY = Story(
             title="DEL, save, DEL again",
             by="redis-py",
             schedule="writer.delete reader.get reader.load reader.set writer.save writer.crash",
-            scene=lambda stage: _usual(stage, "delete", "save", "delete_again"),
+            scene=lambda stage: _baseline(stage, "delete", "save", "delete_again"),
         ),
         Column(
             name="fencepost",
             kind="ours",
-            title="a write announces itself before it saves",
+            title="record a write intent before saving",
             by="fencepost",
             schedule="writer.write_begin writer.save writer.crash reader.get",
-            scene=_ours,
+            scene=_fencepost,
         ),
     ),
 )

@@ -1,32 +1,35 @@
-"""R2: the set expires while a like is queued."""
+"""The cached set expires while a like is queued."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fencepost.testing.lab.designs.likes_columns import like_columns
 from fencepost.testing.lab.story import Story, Verdict
-from fencepost.testing.lab.three import three
 
 if TYPE_CHECKING:
-    from fencepost.testing.lab.ours import Ours
-    from fencepost.testing.lab.usual import Usual
+    from fencepost.testing.lab.designs.likes import FencepostLikes
+    from fencepost.testing.lab.designs.likes_baseline import BaselineLikes
     from fencepost.testing.sim.play import Play
     from fencepost.testing.sim.scenario import Actor
 
 
-def judge(play: Play) -> Verdict:
-    """Cid's page, a moment after his like."""
+def check_result(play: Play) -> Verdict:
     shown = play.result("page")
     if shown == (True, 2):
-        return Verdict(True, "cid's page shows a full heart and 2")
+        return Verdict(True, "cid's page shows the item as liked, with 2 likes")
     return Verdict(
         False,
-        f"cid's page shows an empty heart and {shown[1]}: his like is gone, so he clicks again",
+        f"cid's acknowledged like is missing, and the count is {shown[1]}",
     )
 
 
-def _cast(it: Usual | Ours) -> dict[str, Actor]:
-    return {"cid": it.click("cid", True), "world": it.world("expire"), "page": it.page("cid")}
+def _actors(design: BaselineLikes | FencepostLikes) -> dict[str, Actor]:
+    return {
+        "cid": design.click("cid", True),
+        "world": design.steps("expire"),
+        "page": design.page("cid"),
+    }
 
 
 _SCHEDULE = "cid.exists cid.like world.expire page.exists page.select page.fill page.show"
@@ -36,19 +39,19 @@ STORY = Story(
     race="R2",
     title="The cache expires while a like is queued",
     sense=(
-        "The like was acknowledged and waits in the queue, and the rebuild knows only the database. "
-        "The user sees an empty heart and clicks again, which queues a second event for one like."
+        "The like is acknowledged but still queued, so a rebuild from the database misses it. The"
+        " user sees the item as not liked and clicks again, which queues a duplicate event."
     ),
-    columns=three(
+    columns=like_columns(
         "ann",
-        cast=_cast,
-        judge=judge,
+        actors=_actors,
+        check_result=check_result,
         plain=_SCHEDULE,
         fixed=_SCHEDULE,
         ours=(
             "cid.set world.expire page.hmget page.begin page.claim page.commit page.ack "
             "page.hmget page.begin page.snapshot page.fill page.hmget"
         ),
-        title="a lost header is flushed first, then loaded",
+        title="flush the journal before reloading",
     ),
 )

@@ -1,38 +1,37 @@
-"""R1: the set expires while an unlike is queued."""
+"""The cached set expires while an unlike is queued."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fencepost.testing.lab.designs.likes_baseline import BaselineLikes
+from fencepost.testing.lab.designs.likes_columns import like_columns
 from fencepost.testing.lab.story import Story, Verdict
-from fencepost.testing.lab.three import three
-from fencepost.testing.lab.usual import Usual
 
 if TYPE_CHECKING:
-    from fencepost.testing.lab.ours import Ours
+    from fencepost.testing.lab.designs.likes import FencepostLikes
     from fencepost.testing.sim.play import Play
     from fencepost.testing.sim.scenario import Actor
 
 
-def judge(play: Play) -> Verdict:
-    """Ann's page, after everything else."""
+def check_result(play: Play) -> Verdict:
     shown = play.result("page")
     if shown == (False, 1):
-        return Verdict(True, "ann's page shows an empty heart and 1")
+        return Verdict(True, "ann's page shows the item as not liked, with 1 like")
     return Verdict(
         False,
-        f"ann's page shows a full heart and {shown[1]}, though the database has her unlike by now",
+        f"ann's page shows her like and a count of {shown[1]}, although SQL has her unlike",
     )
 
 
-def _cast(it: Usual | Ours) -> dict[str, Actor]:
-    worker = {"worker": it.worker()} if isinstance(it, Usual) else {}
+def _actors(design: BaselineLikes | FencepostLikes) -> dict[str, Actor]:
+    worker = {"worker": design.worker()} if isinstance(design, BaselineLikes) else {}
     return {
-        "ann": it.click("ann", False),
-        "world": it.world("expire"),
-        "ben": it.page("ben"),
+        "ann": design.click("ann", False),
+        "world": design.steps("expire"),
+        "ben": design.page("ben"),
         **worker,
-        "page": it.page("ann"),
+        "page": design.page("ann"),
     }
 
 
@@ -46,20 +45,20 @@ STORY = Story(
     race="R1",
     title="The cache expires while an unlike is queued",
     sense=(
-        "A rebuild reads the database, which has not heard of the queued unlike, and shows the like to everybody. "
-        "The worker then deletes the row, but nobody tells the rebuilt set: it stays wrong until it expires."
+        "The cache is rebuilt from the database before the queued unlike arrives there. The "
+        "worker then deletes the row, but the rebuilt set keeps the like until it expires."
     ),
-    columns=three(
+    columns=like_columns(
         "ann",
         "ben",
-        cast=_cast,
-        judge=judge,
+        actors=_actors,
+        check_result=check_result,
         plain=_SCHEDULE,
         fixed=_SCHEDULE,
         ours=(
             "ann.set world.expire ben.hmget ben.begin ben.claim ben.commit ben.ack "
             "ben.hmget ben.begin ben.snapshot ben.fill ben.hmget page.hmget"
         ),
-        title="a lost header is flushed first, then loaded",
+        title="flush the journal before reloading",
     ),
 )

@@ -1,43 +1,45 @@
-"""An invalidation comes while a load runs."""
+"""An invalidation arrives during a load."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fencepost.testing.lab import peers
-from fencepost.testing.lab.cached import Ours, Usual
+from fencepost.testing.lab.designs.cache import BaselineCache, FencepostCache
+from fencepost.testing.lab.peers import caches
 from fencepost.testing.lab.story import Column, Scene, Story
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
 
-WRONG = "the cache holds {held}, read before the change and written after its invalidation"
+FAILURE = "the reader cached '{cached}' after the invalidation"
 
 
-def _usual(stage: Stage, *steps: str) -> Scene:
-    it = Usual(stage)
-    judge = it.agrees("the cache holds what the source has", WRONG)
-    return it.scene(judge, reader=it.reader(), writer=it.writer("save", *steps))
+def _baseline(stage: Stage, *steps: str) -> Scene:
+    design = BaselineCache(stage)
+    check_result = design.expect_consistent("the cache matches the source", FAILURE)
+    return design.scene(check_result, reader=design.reader(), writer=design.steps("save", *steps))
 
 
-def _ours(stage: Stage) -> Scene:
-    it = Ours(stage)
-    judge = it.agrees("the invalidation took the lease away: the load published nothing", WRONG)
-    return it.scene(judge, reader=it.reader(), writer=it.invalidator())
+def _fencepost(stage: Stage) -> Scene:
+    design = FencepostCache(stage)
+    check_result = design.expect_consistent(
+        "the invalidation revoked the lease, so the reader loaded again", FAILURE
+    )
+    return design.scene(check_result, reader=design.reader(), writer=design.invalidator())
 
 
 def _peer(stage: Stage, library: str) -> Scene:
-    it = peers.Entry(stage, library)
-    return it.scene(WRONG, reader=it.reader(), writer=it.writer())
+    design = caches.PeerCache(stage, library)
+    return design.scene(FAILURE, reader=design.reader(), writer=design.writer())
 
 
 STORY = Story(
     name="invalidated-load",
     race="FusionCache#625",
-    title="An invalidation comes while a load runs",
+    title="An invalidation arrives during a load",
     sense=(
-        "A reader has read the source and not yet written the cache; a writer commits and deletes the entry, which is "
-        "not there. Then the reader writes what it read, and nobody deletes it again."
+        "A reader has loaded a value but not yet cached it. A writer commits a change and deletes"
+        " the entry, which does not exist yet. The reader then caches its stale value."
     ),
     columns=(
         Column(
@@ -46,7 +48,7 @@ STORY = Story(
             title="save, then DEL",
             by="redis-py",
             schedule="reader.get reader.load writer.save writer.delete reader.set",
-            scene=lambda stage: _usual(stage, "delete"),
+            scene=lambda stage: _baseline(stage, "delete"),
         ),
         Column(
             name="twice",
@@ -54,17 +56,17 @@ STORY = Story(
             title="DEL again, a moment later",
             by="redis-py",
             schedule="reader.get reader.load writer.save writer.delete writer.delete_again reader.set",
-            scene=lambda stage: _usual(stage, "delete", "delete_again"),
+            scene=lambda stage: _baseline(stage, "delete", "delete_again"),
         ),
         Column(
             name="fencepost",
             kind="ours",
-            title="an invalidation takes the lease away",
+            title="invalidation revokes the lease",
             by="fencepost",
             schedule="reader.get reader.claim reader.load writer.save writer.invalidate "
             "reader.publish reader.claim reader.load reader.publish",
-            scene=_ours,
+            scene=_fencepost,
         ),
     ),
-    peers=peers.columns("reader.get writer.save writer.forget reader.end", _peer),
+    peers=caches.columns("reader.get writer.save writer.forget reader.end", _peer),
 )

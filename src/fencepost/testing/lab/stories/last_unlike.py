@@ -1,43 +1,45 @@
-"""The last unlike: an empty set is no set."""
+"""Redis deletes an empty set, so removing the last like looks like a cache miss."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fencepost.testing.lab.designs.likes_columns import like_columns
 from fencepost.testing.lab.story import Story, Verdict
-from fencepost.testing.lab.three import three
 
 if TYPE_CHECKING:
-    from fencepost.testing.lab.ours import Ours
-    from fencepost.testing.lab.usual import Usual
+    from fencepost.testing.lab.designs.likes import FencepostLikes
+    from fencepost.testing.lab.designs.likes_baseline import BaselineLikes
     from fencepost.testing.sim.play import Play
     from fencepost.testing.sim.scenario import Actor
 
 
-def judge(play: Play) -> Verdict:
-    """The page of the user who has just unliked it."""
+def check_result(play: Play) -> Verdict:
     shown = play.result("page")
     if shown == (False, 0):
-        return Verdict(True, "the page shows an empty heart and 0, as it must")
-    heart = "a full heart" if shown[0] else "an empty heart"
-    return Verdict(False, f"the page shows {heart} and {shown[1]}: the unlike is undone")
+        return Verdict(True, "the page shows the item as not liked, with 0 likes")
+    state = "liked" if shown[0] else "not liked"
+    return Verdict(
+        False, f"the page shows '{state}' and a count of {shown[1]}: the unlike is undone"
+    )
 
 
-def _cast(it: Usual | Ours) -> dict[str, Actor]:
-    return {"ann": it.click("ann", False), "page": it.page("ann")}
+def _actors(design: BaselineLikes | FencepostLikes) -> dict[str, Actor]:
+    return {"ann": design.click("ann", False), "page": design.page("ann")}
 
 
 STORY = Story(
     name="last-unlike",
-    title="The last unlike comes back",
+    title="The last unlike is undone",
     sense=(
-        "The only like of an item is taken back, and an empty set is a missing set: the next page takes that for a "
-        "cache miss. It asks the database, where the unlike has not arrived yet, and the heart is full again."
+        "A user removes an item's only like, and Redis deletes the empty set. The next reader "
+        "sees a cache miss and reloads from the database. The unlike has not arrived there yet, "
+        "so the like reappears."
     ),
-    columns=three(
+    columns=like_columns(
         "ann",
-        cast=_cast,
-        judge=judge,
+        actors=_actors,
+        check_result=check_result,
         plain="ann.exists ann.unlike page.exists page.select page.fill page.show",
         fixed="ann.exists ann.unlike page.exists page.show",
         ours="ann.set page.hmget",

@@ -1,4 +1,4 @@
-"""A worker that was taken for dead says at last what became of its job."""
+"""A worker reports its result after its job has been reassigned."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from fencepost.jobs import protocol
 from fencepost.jobs.protocol import Ack, NewJob, QueueContext, WorkerIdentity
 from fencepost.jobs.record import head, pack
 from fencepost.jobs.scripts import JobStatus, PollResult
+from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.peers import queues
 from fencepost.testing.lab.story import Column, Scene, Story, Verdict
 
@@ -20,180 +21,181 @@ if TYPE_CHECKING:
     from fencepost.testing.sim.port import SimPort
     from fencepost.testing.sim.scenario import Actor
 
-WELL, ILL = "done", "failed: it took too long"
+SUCCEEDED, FAILED = "done", "failed: it took too long"
 
 
-class _Usual:
-    """One job in a list, and workers that take it.
+class _BaselineQueue(Design):
+    """A list-based queue. With ``checks_owner``, workers check ownership before reporting."""
 
-    Args:
-        stage: Where.
-        asks: Whether a worker asks if the job is still its own before it says what became of it.
-    """
-
-    def __init__(self, stage: Stage, asks: bool) -> None:
+    def __init__(self, stage: Stage, checks_owner: bool) -> None:
         self.redis = stage.redis
-        self.asks = asks
+        self.checks_owner = checks_owner
         self.queue, self.running, self.owner, self.outcome = (
             f"{stage.namespace}:{part}" for part in ("queue", "running", "owner", "outcome")
         )
         self.redis.rpush(self.queue, "job")
 
     def take(self, name: str) -> None:
-        """LMOVE the job to the list of those that run, and SET whose it is"""
+        """LMOVE the job to the running list and SET its owner."""
         if self.redis.lmove(self.queue, self.running, "LEFT", "RIGHT"):
             self.redis.set(self.owner, name)
 
     def owns(self, name: str) -> bool:
-        """GET whose it is: its own"""
+        """GET the job's owner."""
         return bool(self.redis.get(self.owner) == name)
 
-    def tell(self, outcome: str) -> None:
-        """SET what became of it"""
+    def report(self, outcome: str) -> None:
+        """SET the job's outcome."""
         self.redis.set(self.outcome, outcome)
 
     def ack(self) -> None:
-        """LREM it from the list of those that run"""
+        """LREM the job from the running list."""
         self.redis.lrem(self.running, 1, "job")
 
     def lease_ends(self) -> None:
-        """the first was silent for too long: a recovery puts the job back"""
+        """The first worker times out, and recovery requeues the job."""
         self.redis.lmove(self.running, self.queue, "LEFT", "RIGHT")
         self.redis.delete(self.owner)
 
     def worker(self, outcome: str) -> Actor:
         async def work(io: SimPort) -> None:
             await io.call(self.take, io.name)
-            if not self.asks or await io.call(self.owns, io.name):
-                await io.call(self.tell, outcome)
+            if not self.checks_owner or await io.call(self.owns, io.name):
+                await io.call(self.report, outcome)
                 await io.call(self.ack)
 
         return work
 
     def scene(self) -> Scene:
-        async def world(io: SimPort) -> None:
-            await io.call(self.lease_ends)
-
         return Scene(
-            actors={"first": self.worker(ILL), "second": self.worker(WELL), "world": world},
+            actors={
+                "first": self.worker(FAILED),
+                "second": self.worker(SUCCEEDED),
+                "world": self.steps("lease_ends"),
+            },
             picture=self.picture,
-            verdict=lambda play: _judge(self.redis.get(self.outcome)),
+            verdict=lambda play: _check_outcome(self.redis.get(self.outcome)),
         )
 
     def picture(self) -> dict[str, str]:
         return {
             "queue": " ".join(self.redis.lrange(self.queue, 0, -1)) or "∅",
             "running": " ".join(self.redis.lrange(self.running, 0, -1)) or "∅",
-            "its owner": self.redis.get(self.owner) or "nobody",
+            "owner": self.redis.get(self.owner) or "nobody",
             "outcome": self.redis.get(self.outcome) or "none yet",
         }
 
 
-class _Ours:
-    """The same job in a queue of fencepost's."""
+class _FencepostQueue(Design):
+    """The same job in a fencepost queue."""
 
     def __init__(self, stage: Stage) -> None:
         self.port = stage.port
-        self.place = QueueContext("mail", job_keys(stage.namespace, "mail"))
+        self.queue = QueueContext("mail", job_keys(stage.namespace, "mail"))
         record = head(20, 5, 3, "-", "-", 600) + pack("job", (), {}, 100)
-        run_sync(protocol.add(self.port, self.place, [NewJob("job", "+0", record, kept=True)]))
+        run_sync(protocol.add(self.port, self.queue, [NewJob("job", "+0", record, kept=True)]))
 
     def worker(self, verdict: str) -> Actor:
         async def work(io: SimPort) -> str:
-            me = WorkerIdentity(io.name)
-            answer = await protocol.turn(io, self.place, me, 1, [])
+            identity = WorkerIdentity(io.name)
+            answer = await protocol.turn(io, self.queue, identity, 1, [])
             claims = answer.claims if isinstance(answer, PollResult) else ()
-            number = 600_000 if verdict == "D" else 0
-            words = [Ack(one.id, one.epoch, verdict, number, b"\xc0") for one in claims]
-            answer = await protocol.turn(io, self.place, me, 0, words)
+            retention_ms = 600_000 if verdict == "D" else 0
+            acks = [Ack(claim.id, claim.epoch, verdict, retention_ms, b"\xc0") for claim in claims]
+            answer = await protocol.turn(io, self.queue, identity, 0, acks)
             counted = isinstance(answer, PollResult) and all(answer.applied)
             return "counted" if counted else "refused"
 
         return work
 
     def lease_ends(self) -> None:
-        """the first was silent for as long as its lease lasts"""
-        ends = commands.raw("ZADD", self.place.keys.claimed, "XX", 1, "job")
-        run_sync(self.port.run(ends))
+        """The first worker's lease expires."""
+        expire = commands.raw("ZADD", self.queue.keys.claimed, "XX", 1, "job")
+        run_sync(self.port.run(expire))
 
     def scene(self) -> Scene:
-        async def world(io: SimPort) -> None:
-            await io.call(self.lease_ends)
-
         def verdict(play: Play) -> Verdict:
-            told = _judge(WELL if self._look().state == "done" else self._look().state)
+            result = _check_outcome(
+                SUCCEEDED if self._status().state == "done" else self._status().state
+            )
             late = play.result("first")
             return Verdict(
-                told.holds and late == "refused", f"{told.text}; the late word is {late}"
+                result.holds and late == "refused",
+                f"{result.text}; the late acknowledgement was {late}",
             )
 
         return Scene(
-            actors={"first": self.worker("X"), "second": self.worker("D"), "world": world},
+            actors={
+                "first": self.worker("X"),
+                "second": self.worker("D"),
+                "world": self.steps("lease_ends"),
+            },
             picture=self.picture,
             verdict=verdict,
         )
 
-    def _look(self) -> JobStatus:
-        return run_sync(protocol.look(self.port, self.place, "job"))
+    def _status(self) -> JobStatus:
+        return run_sync(protocol.look(self.port, self.queue, "job"))
 
     def picture(self) -> dict[str, str]:
-        seen = self._look()
+        status = self._status()
         return {
-            "the job": seen.state,
-            "its claim": f"epoch {seen.epoch} of {seen.worker}" if seen.epoch else "none",
+            "job": status.state,
+            "claim": f"epoch {status.epoch} of {status.worker}" if status.epoch else "none",
         }
 
 
 def _peer(stage: Stage, library: str) -> Scene:
-    it = queues.Job(stage, library)
-    return it.scene(
-        lambda: _judge(it.outcome),
-        first=it.worker("it took too long"),
-        second=it.worker(),
-        world=it.world(),
+    design = queues.PeerQueue(stage, library)
+    return design.scene(
+        lambda: _check_outcome(design.outcome),
+        first=design.worker("it took too long"),
+        second=design.worker(),
+        world=design.world(),
     )
 
 
-def _judge(outcome: str | None) -> Verdict:
-    if outcome == WELL:
-        return Verdict(True, "the job is done, as the worker that had it last has said")
+def _check_outcome(outcome: str | None) -> Verdict:
+    if outcome == SUCCEEDED:
+        return Verdict(True, "the job keeps the result of its current owner")
     return Verdict(
-        False, f"the job was done, and {outcome!r} stands there: the word of one who had lost it"
+        False, f"the job succeeded, but its former owner overwrote the result with {outcome!r}"
     )
 
 
 STORY = Story(
     name="late-ack",
-    title="A worker that was taken for dead says at last what became of its job",
+    title="A stalled worker acknowledges a reassigned job",
     sense=(
-        "It was stopped for longer than it may be silent, another took the job and did it. Then it goes on where it "
-        "was, and its late failure stands where a success stood; to ask first is one step too early."
+        "A worker pauses for longer than its lease, and another worker completes the job. The "
+        "first worker resumes and overwrites the success with a failure. Checking ownership first"
+        " does not help, because the pause can follow the check."
     ),
     columns=(
         Column(
             name="list",
             kind="usual",
-            title="a list of what runs, and LREM",
+            title="a list of running jobs, and LREM",
             by="redis-py",
-            schedule="first.take world.lease_ends second.take second.tell second.ack first.tell first.ack",
-            scene=lambda stage: _Usual(stage, asks=False).scene(),
+            schedule="first.take world.lease_ends second.take second.report second.ack first.report first.ack",
+            scene=lambda stage: _BaselineQueue(stage, checks_owner=False).scene(),
         ),
         Column(
             name="asks",
             kind="fix",
-            title="it asks if the job is still its own, then says",
+            title="check ownership, then report",
             by="redis-py",
-            schedule="first.take first.owns world.lease_ends second.take second.owns second.tell second.ack "
-            "first.tell first.ack",
-            scene=lambda stage: _Usual(stage, asks=True).scene(),
+            schedule="first.take first.owns world.lease_ends second.take second.owns second.report second.ack "
+            "first.report first.ack",
+            scene=lambda stage: _BaselineQueue(stage, checks_owner=True).scene(),
         ),
         Column(
             name="fencepost",
             kind="ours",
-            title="every word carries the epoch of its claim",
+            title="each acknowledgement carries its claim's epoch",
             by="fencepost",
             schedule="first.turn world.lease_ends second.turn second.turn first.turn",
-            scene=lambda stage: _Ours(stage).scene(),
+            scene=lambda stage: _FencepostQueue(stage).scene(),
         ),
     ),
     peers=queues.columns("first.take world.lease_ends second.take second.end first.end", _peer),

@@ -1,31 +1,32 @@
-"""R3: a snapshot, then a write, then the fill."""
+"""A cache fill from an old snapshot races with a like."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fencepost.testing.lab.designs.likes_columns import like_columns
 from fencepost.testing.lab.story import Story, Verdict
-from fencepost.testing.lab.three import three
 
 if TYPE_CHECKING:
-    from fencepost.testing.lab.ours import Ours
-    from fencepost.testing.lab.usual import Usual
+    from fencepost.testing.lab.designs.likes import FencepostLikes
+    from fencepost.testing.lab.designs.likes_baseline import BaselineLikes
     from fencepost.testing.sim.play import Play
     from fencepost.testing.sim.scenario import Actor
 
 
-def judge(play: Play) -> Verdict:
-    """Ben's page, after both rebuilds."""
+def check_result(play: Play) -> Verdict:
     shown = play.result("page")
     if shown == (True, 2):
-        return Verdict(True, "ben's page shows a full heart and 2")
-    return Verdict(
-        False, f"ben's page shows an empty heart and {shown[1]}: the late fill wrote over his like"
-    )
+        return Verdict(True, "ben's page shows the item as liked, with 2 likes")
+    return Verdict(False, f"the late fill overwrote ben's like, and the count is {shown[1]}")
 
 
-def _cast(it: Usual | Ours) -> dict[str, Actor]:
-    return {"slow": it.page("ann"), "ben": it.click("ben", True), "page": it.page("ben")}
+def _actors(design: BaselineLikes | FencepostLikes) -> dict[str, Actor]:
+    return {
+        "slow": design.page("ann"),
+        "ben": design.click("ben", True),
+        "page": design.page("ben"),
+    }
 
 
 _SCHEDULE = "slow.exists slow.select ben.exists ben.select ben.fill ben.like slow.fill slow.show page.exists page.show"
@@ -35,20 +36,21 @@ STORY = Story(
     race="R3",
     title="A slow rebuild overwrites a newer like",
     sense=(
-        "A slow page has read the database and pauses, and meanwhile somebody rebuilds the cache and likes. "
-        "Then the slow one fills the cache with what it read, and the acknowledged like is gone."
+        "A reader loads from the database and pauses. Another user rebuilds the cache and likes "
+        "the item. The first reader then fills the cache with its old snapshot, which erases the "
+        "acknowledged like."
     ),
-    columns=three(
+    columns=like_columns(
         "ann",
-        cast=_cast,
-        judge=judge,
+        actors=_actors,
+        check_result=check_result,
         plain=_SCHEDULE,
         fixed=_SCHEDULE,
         ours=(
             "slow.hmget slow.begin slow.snapshot ben.set ben.begin ben.snapshot ben.fill ben.set "
             "slow.fill slow.hmget page.hmget"
         ),
-        title="a fill writes only what is not known",
+        title="a fill never overwrites cached state",
         warm=False,
     ),
 )

@@ -1,65 +1,74 @@
-"""A tag is invalidated while an entry that will carry it is loaded."""
+"""A tag is invalidated while one of its entries is loading."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from fencepost.cache.protocol.context import ReadOptions
-from fencepost.testing.lab.cached import TAG, Ours, Usual
+from fencepost.testing.lab.designs.cache import TAG, BaselineCache, FencepostCache
 from fencepost.testing.lab.story import Column, Scene, Story
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
 
-WRONG = "the cache holds {held}: the entry came after the tag was invalidated, and looks newer than it is"
+FAILURE = "the cache serves '{cached}', because the entry was written after the invalidation"
 
 
-def _usual(stage: Stage, stamped: bool) -> Scene:
-    it = Usual(stage)
-    steps = ("save", "raise_version" if stamped else "delete_tag")
-    judge = it.agrees("the cache holds what the source has", WRONG)
-    return it.scene(judge, reader=it.tagged_reader(stamped=stamped), writer=it.writer(*steps))
+def _baseline(stage: Stage, versioned: bool) -> Scene:
+    design = BaselineCache(stage)
+    steps = ("save", "raise_version" if versioned else "delete_tag")
+    check_result = design.expect_consistent("the cache matches the source", FAILURE)
+    return design.scene(
+        check_result, reader=design.tagged_reader(versioned=versioned), writer=design.steps(*steps)
+    )
 
 
-def _ours(stage: Stage) -> Scene:
-    it = Ours(stage)
-    judge = it.agrees("the entry carries the stamp of before its load: a miss at once", WRONG)
-    return it.scene(judge, reader=it.reader(ReadOptions(tags=(TAG,))), writer=it.tag_invalidator())
+def _fencepost(stage: Stage) -> Scene:
+    design = FencepostCache(stage)
+    check_result = design.expect_consistent(
+        "the entry has the tag version from before its load, so it is a miss", FAILURE
+    )
+    return design.scene(
+        check_result,
+        reader=design.reader(ReadOptions(tags=(TAG,))),
+        writer=design.tag_invalidator(),
+    )
 
 
 STORY = Story(
     name="late-tag",
     race="FusionCache#628",
-    title="A tag is invalidated while one of its entries is loaded",
+    title="A tag is invalidated while one of its entries is loading",
     sense=(
-        "Tags are kept as sets of keys, or as a version that entries carry. An entry that is written after the "
-        "invalidation is in no set that was deleted, and carries the version of afterwards."
+        "Tags are usually sets of keys, or versions stored in each entry. A load that finishes "
+        "after the invalidation escapes both. Its key was not in the deleted set, and it stores "
+        "the new version."
     ),
     columns=(
         Column(
             name="set",
             kind="usual",
-            title="a set of keys a tag",
+            title="one set of keys per tag",
             by="redis-py",
             schedule="reader.load writer.save writer.delete_tag reader.set_tagged",
-            scene=lambda stage: _usual(stage, stamped=False),
+            scene=lambda stage: _baseline(stage, versioned=False),
         ),
         Column(
             name="version",
             kind="fix",
-            title="a version a tag, read when the entry is written",
+            title="a tag version, read after the load",
             by="redis-py",
             schedule="reader.load writer.save writer.raise_version reader.set_stamped",
-            scene=lambda stage: _usual(stage, stamped=True),
+            scene=lambda stage: _baseline(stage, versioned=True),
         ),
         Column(
             name="fencepost",
             kind="ours",
-            title="a stamp a tag, read before the load",
+            title="a tag version, read before the load",
             by="fencepost",
             schedule="reader.get reader.claim reader.stamp reader.load writer.save "
             "writer.delete writer.delete reader.publish",
-            scene=_ours,
+            scene=_fencepost,
         ),
     ),
 )

@@ -1,48 +1,51 @@
-"""A lease ends during the load, and nobody comes after."""
+"""A lease expires during a load, and no other loader takes over."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fencepost.testing.lab import peers
-from fencepost.testing.lab.cached import Ours, Usual
+from fencepost.testing.lab.designs.cache import BaselineCache, FencepostCache
+from fencepost.testing.lab.peers import caches
 from fencepost.testing.lab.story import Column, Scene, Story
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
 
-WRONG = "the cache holds {held}: who had lost its lock published all the same"
+FAILURE = "the loader cached '{cached}' although its lock had expired"
 
 
-def _usual(stage: Stage, asks: bool) -> Scene:
-    it = Usual(stage)
-    return it.scene(
-        it.agrees("the cache holds what the source has", WRONG),
-        old=it.reader(locked=True, asks=asks),
-        world=it.world("lease_ends", "change"),
+def _baseline(stage: Stage, checks_owner: bool) -> Scene:
+    design = BaselineCache(stage)
+    return design.scene(
+        design.expect_consistent("the cache matches the source", FAILURE),
+        old=design.reader(locked=True, checks_owner=checks_owner),
+        world=design.steps("lease_ends", "change"),
     )
 
 
-def _ours(stage: Stage) -> Scene:
-    it = Ours(stage)
-    return it.scene(
-        it.agrees("an ended lease publishes nothing, successor or not: it was read again", WRONG),
-        old=it.reader(),
-        world=it.world("lease_ends", "change"),
+def _fencepost(stage: Stage) -> Scene:
+    design = FencepostCache(stage)
+    return design.scene(
+        design.expect_consistent(
+            "the expired lease could not publish, so the reader loaded again", FAILURE
+        ),
+        old=design.reader(),
+        world=design.steps("lease_ends", "change"),
     )
 
 
 def _peer(stage: Stage, library: str) -> Scene:
-    it = peers.Entry(stage, library)
-    return it.scene(WRONG, old=it.reader(), world=it.world("lease_ends", "change"))
+    design = caches.PeerCache(stage, library)
+    return design.scene(FAILURE, old=design.reader(), world=design.steps("lease_ends", "change"))
 
 
 STORY = Story(
     name="lost-lease",
-    title="A lease ends in the middle of a load, and nobody takes over",
+    title="A lease expires during a load, with no successor",
     sense=(
-        "The lock of a loader runs out while it is stopped, and no other loader shows it. What it read is as old as "
-        "its pause; and to ask for the lock before writing is one step too early."
+        "A loader pauses until its lock expires, and the source changes meanwhile. It then caches"
+        " a stale value. Checking the lock first does not help, because the pause can follow the "
+        "check."
     ),
     columns=(
         Column(
@@ -51,25 +54,25 @@ STORY = Story(
             title="a lock with a TTL",
             by="redis-py",
             schedule="old.get old.lock old.load world.lease_ends world.change old.set old.unlock",
-            scene=lambda stage: _usual(stage, asks=False),
+            scene=lambda stage: _baseline(stage, checks_owner=False),
         ),
         Column(
             name="asks",
             kind="fix",
-            title="it asks if the lock is still its own, then writes",
+            title="check the lock, then write",
             by="redis-py",
             schedule="old.get old.lock old.load old.owns world.lease_ends world.change old.set old.unlock",
-            scene=lambda stage: _usual(stage, asks=True),
+            scene=lambda stage: _baseline(stage, checks_owner=True),
         ),
         Column(
             name="fencepost",
             kind="ours",
-            title="the lease is compared in the step that writes",
+            title="check the lease and write atomically",
             by="fencepost",
             schedule="old.get old.claim old.load world.lease_ends world.change "
             "old.publish old.claim old.load old.publish",
-            scene=_ours,
+            scene=_fencepost,
         ),
     ),
-    peers=peers.columns("old.get world.lease_ends world.change old.end", _peer),
+    peers=caches.columns("old.get world.lease_ends world.change old.end", _peer),
 )

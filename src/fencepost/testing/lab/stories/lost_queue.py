@@ -1,4 +1,4 @@
-"""R25: the queue is evicted."""
+"""The server evicts the queue of pending likes."""
 
 from __future__ import annotations
 
@@ -7,36 +7,36 @@ from typing import TYPE_CHECKING, Any
 from fencepost._core import commands
 from fencepost._core.port import run_sync
 from fencepost.errors import Refused
-from fencepost.testing.lab.ours import NOTES, Ours
+from fencepost.testing.lab.designs.likes import NOTES, FencepostLikes
+from fencepost.testing.lab.designs.likes_baseline import BaselineLikes
+from fencepost.testing.lab.designs.likes_columns import baseline_columns, fencepost_column
 from fencepost.testing.lab.story import Scene, Story, Verdict
-from fencepost.testing.lab.three import our_column, usual_columns
-from fencepost.testing.lab.usual import Usual
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
     from fencepost.testing.sim.play import Play
 
 
-def _usual(stage: Stage, sentinel: bool) -> Scene:
-    it = Usual(stage, sentinel=sentinel)
+def _baseline(stage: Stage, sentinel: bool) -> Scene:
+    design = BaselineLikes(stage, sentinel=sentinel)
     actors = {
-        "ann": it.click("ann", True),
-        "world": it.world("evict", "expire"),
-        "worker": it.worker(),
-        "page": it.page("ann"),
+        "ann": design.click("ann", True),
+        "world": design.steps("evict", "expire"),
+        "worker": design.worker(),
+        "page": design.page("ann"),
     }
 
-    def judge(play: Play) -> Verdict:
+    def check_result(play: Play) -> Verdict:
         shown = play.result("page")
-        if shown == (True, 1) and stage.rows(it.item) == {"ann"}:
+        if shown == (True, 1) and stage.rows(design.item) == {"ann"}:
             return Verdict(True, "ann's like is in the database")
-        return Verdict(False, "ann's acknowledged like is nowhere any more, and nobody noticed")
+        return Verdict(False, "ann's acknowledged like was lost without an error")
 
-    return it.scene(judge, **actors)
+    return design.scene(check_result, **actors)
 
 
-class _Careless:
-    """A server that evicts whatever it likes, for a while."""
+class _EvictingServer:
+    """Switches the server to ``allkeys-lru`` until it is closed."""
 
     def __init__(self, stage: Stage) -> None:
         self._port = stage.port
@@ -49,23 +49,30 @@ class _Careless:
         self._set("noeviction")
 
 
-def _ours(stage: Stage) -> Scene:
-    it = Ours(stage, opened=False)
-    stage.keep(_Careless(stage))
+def _fencepost(stage: Stage) -> Scene:
+    design = FencepostLikes(stage, opened=False)
+    stage.keep(_EvictingServer(stage))
 
-    def judge(play: Play) -> Verdict:
+    def check_result(play: Play) -> Verdict:
         try:
             play.result("ann")
         except Refused as error:
-            return Verdict(not it.owes("ann"), f"refused before anything was acknowledged: {error}")
+            return Verdict(
+                not design.has_pending("ann"), f"refused before anything was acknowledged: {error}"
+            )
         return Verdict(False, "a like was acknowledged on a server that may evict it")
 
     def picture() -> dict[str, str]:
         policy: Any = run_sync(stage.port.run(commands.raw("CONFIG", "GET", "maxmemory-policy")))
-        told = policy[b"maxmemory-policy"] if isinstance(policy, dict) else policy[1]
-        return {"policy": told.decode(), **it.picture()}
+        name = policy[b"maxmemory-policy"] if isinstance(policy, dict) else policy[1]
+        return {"policy": name.decode(), **design.picture()}
 
-    return Scene(actors={"ann": it.click("ann", True)}, picture=picture, verdict=judge, notes=NOTES)
+    return Scene(
+        actors={"ann": design.click("ann", True)},
+        picture=picture,
+        verdict=check_result,
+        notes=NOTES,
+    )
 
 
 _SCHEDULE = "ann.exists{} ann.like world.evict worker.pop world.expire page.exists page.select page.fill page.show"
@@ -75,11 +82,15 @@ STORY = Story(
     race="R25",
     title="The queue is evicted",
     sense=(
-        "Under maxmemory with allkeys-lru a queue is a key like any other: one eviction takes every waiting event. "
-        "The set still shows the likes for a while, then it expires, and they were never there."
+        "Under allkeys-lru, a full server can evict the queue with all of its pending events. The"
+        " cached set hides the loss until it expires."
     ),
     columns=(
-        *usual_columns(_usual, _SCHEDULE.format(" ann.select ann.fill"), _SCHEDULE.format("")),
-        our_column("the policy is asked before a shard opens", _ours, "ann.epoch ann.look"),
+        *baseline_columns(
+            _baseline, _SCHEDULE.format(" ann.select ann.fill"), _SCHEDULE.format("")
+        ),
+        fencepost_column(
+            "check the eviction policy before accepting likes", _fencepost, "ann.epoch ann.look"
+        ),
     ),
 )

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from fencepost.testing.sim.play import Play
     from fencepost.testing.sim.port import SimPort
 
-VERB = "INCRBY"
+COMMAND = "INCRBY"
 
 
 class Counter:
@@ -30,72 +30,71 @@ class Counter:
         self.proxy = stage.proxy
 
     def cut_reply(self) -> None:
-        """from here on: the next reply to an increment is lost, its connection is cut"""
-        self.proxy.fault("reply", VERB, "cut")
+        """The connection will break before the next increment's reply arrives."""
+        self.proxy.fault("reply", COMMAND, "cut")
 
     async def world(self, io: SimPort) -> None:
-        """What happens to the network."""
         await io.call(self.cut_reply)
 
     def value(self) -> int:
-        """What the server holds."""
         return int(self.stage.redis.get(self.key) or 0)
 
     def picture(self) -> dict[str, str]:
-        """The server, and what the proxy has seen."""
         return {
             "count": str(self.value()),
-            f"{VERB}s that reached the server": str(self.proxy.count(VERB)),
+            f"{COMMAND}s that reached the server": str(self.proxy.count(COMMAND)),
         }
 
 
 def _redis_py(stage: Stage, retries: bool) -> Scene:
-    it = Counter(stage)
+    design = Counter(stage)
     options: dict[str, Any] = {} if retries else {"retry": Retry(NoBackoff(), 0)}
     client: Any = stage.keep(
-        redis.Redis(unix_socket_path=unquote(it.proxy.url.removeprefix("unix://")), **options)
+        redis.Redis(unix_socket_path=unquote(design.proxy.url.removeprefix("unix://")), **options)
     )
 
     def incr() -> int | str:
         """redis.incr(count), once"""
         try:
-            return int(client.incr(it.key))
+            return int(client.incr(design.key))
         except redis.ConnectionError as error:
-            return f"{type(error).__name__}: was it done or not?"
+            return f"{type(error).__name__}: the outcome is unknown"
 
     async def app(io: SimPort) -> Any:
         answer = await io.call(incr)
-        if isinstance(answer, str):  # an application that wants its click counted
+        if isinstance(answer, str):  # The application retries after an error.
             answer = await io.call(incr)
         return answer
 
-    def judge(play: Play) -> Verdict:
-        if it.value() == 1:
+    def check_result(play: Play) -> Verdict:
+        if design.value() == 1:
             return Verdict(True, "one click counted 1")
-        who = (
-            "the library sent it again by itself"
+        cause = (
+            "the library retried automatically"
             if retries
-            else "the error did not say, so it was sent again"
+            else "the application retried a request that had been applied"
         )
-        return Verdict(False, f"one click counted {it.value()}: {who}")
+        return Verdict(False, f"one click counted {design.value()}: {cause}")
 
-    return Scene(actors={"world": it.world, "app": app}, picture=it.picture, verdict=judge)
+    return Scene(
+        actors={"world": design.world, "app": app}, picture=design.picture, verdict=check_result
+    )
 
 
-def _ours(stage: Stage) -> Scene:
-    it = Counter(stage)
-    client = stage.keep(Client.from_url(it.proxy.url, namespace=stage.namespace))
+def _fencepost(stage: Stage) -> Scene:
+    design = Counter(stage)
+    client = stage.keep(Client.from_url(design.proxy.url, namespace=stage.namespace))
 
     def incr() -> int | str:
         """client.command("INCRBY", count, 1), once"""
         try:
-            return int(client.command(VERB, it.key, 1))
+            return int(client.command(COMMAND, design.key, 1))
         except OutcomeUnknown:
-            return "OutcomeUnknown: read before you decide"
+            return "OutcomeUnknown: check the state before retrying"
 
     def read() -> int:
-        """client.command("GET", count): the remedy that the error names"""
-        return int(client.command("GET", it.key) or 0)
+        """GET the counter to detect whether an increment was applied."""
+        return int(client.command("GET", design.key) or 0)
 
     async def app(io: SimPort) -> Any:
         before = await io.call(read)
@@ -104,29 +103,32 @@ def _ours(stage: Stage) -> Scene:
             answer = await io.call(incr)
         return answer
 
-    def judge(play: Play) -> Verdict:
-        if it.value() == 1 and it.proxy.count(VERB) == 1:
+    def check_result(play: Play) -> Verdict:
+        if design.value() == 1 and design.proxy.count(COMMAND) == 1:
             return Verdict(
                 True,
-                "one click counted 1: OutcomeUnknown is not Unavailable, and nothing was sent again",
+                "one click counted 1: after OutcomeUnknown, the application checked instead of retrying",
             )
-        return Verdict(False, f"one click counted {it.value()}")
+        return Verdict(False, f"one click counted {design.value()}")
 
-    return Scene(actors={"world": it.world, "app": app}, picture=it.picture, verdict=judge)
+    return Scene(
+        actors={"world": design.world, "app": app}, picture=design.picture, verdict=check_result
+    )
 
 
 STORY = Story(
     name="lost-reply",
-    title="A reply is lost, and the request goes out again",
+    title="A reply is lost and the request is retried",
     sense=(
-        "The server did it, and the connection broke before the reply: to the client that looks like a request that "
-        "never arrived. Whoever sends it again, library or application, does it twice."
+        "The server applies a command, but the connection breaks before the reply arrives. The "
+        "client cannot tell this from a request that never arrived. Any retry then applies the "
+        "command twice."
     ),
     columns=(
         Column(
             name="defaults",
             kind="usual",
-            title="redis-py as it comes: it tries again",
+            title="redis-py with its default retries",
             by="redis-py",
             schedule="world.cut_reply app.incr",
             scene=lambda stage: _redis_py(stage, retries=True),
@@ -134,7 +136,7 @@ STORY = Story(
         Column(
             name="no-retry",
             kind="fix",
-            title="retries off; the application tries again",
+            title="the application retries instead",
             by="redis-py",
             schedule="world.cut_reply app.incr app.incr",
             scene=lambda stage: _redis_py(stage, retries=False),
@@ -142,10 +144,10 @@ STORY = Story(
         Column(
             name="fencepost",
             kind="ours",
-            title="not sent and unknown are two errors",
+            title="separate errors for 'not sent' and 'outcome unknown'",
             by="fencepost",
             schedule="world.cut_reply app.read app.incr app.read",
-            scene=_ours,
+            scene=_fencepost,
         ),
     ),
 )

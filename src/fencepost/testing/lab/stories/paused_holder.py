@@ -1,4 +1,4 @@
-"""The holder of a lock is paused between its check and its write, for longer than its lease lasts."""
+"""A lock holder pauses between its check and its write until its lease expires."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 from fencepost._core.keys import lock_keys
 from fencepost.errors import FenceRefused
 from fencepost.lock.protocol import AcquireAttempt, AcquireRequest, Grant, LockTarget, acquire
+from fencepost.testing.lab.designs.quorum import FencingToken, NullWaiter
 from fencepost.testing.lab.story import Column, Scene, Story, Verdict
-from fencepost.testing.lab.voters import Deaf, Drawn
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from fencepost.testing.sim.scenario import Actor
 
 
-class _Room:
-    """A lock, and what it protects: bob writes after ann, so his word must stand."""
+class _LockedResource:
+    """A resource behind a lock. Bob acquires the lock last, so his write must remain."""
 
     def __init__(self, stage: Stage, lock: str) -> None:
         self.stage, self.redis, self.lock = stage, stage.redis, lock
@@ -28,15 +28,15 @@ class _Room:
         self.refused: list[str] = []
 
     def pause(self) -> None:
-        """ann is paused until its lease is over"""
+        """Ann pauses until her lease expires."""
         self.redis.delete(self.lock)
 
-    def scene(self, holds: Callable[[str], Actor]) -> Scene:
+    def scene(self, holder: Callable[[str], Actor]) -> Scene:
         async def world(io: SimPort) -> None:
             await io.call(self.pause)
 
-        actors = {"ann": holds("ann"), "bob": holds("bob"), "world": world}
-        return Scene(actors=actors, picture=self.picture, verdict=self.judge)
+        actors = {"ann": holder("ann"), "bob": holder("bob"), "world": world}
+        return Scene(actors=actors, picture=self.picture, verdict=self.check_result)
 
     def picture(self) -> dict[str, str]:
         return {
@@ -44,30 +44,30 @@ class _Room:
             "written by": self.redis.get(self.resource) or "nobody",
         }
 
-    def judge(self, play: Play) -> Verdict:
+    def check_result(self, play: Play) -> Verdict:
         if self.redis.get(self.resource) == "ann":
-            return Verdict(
-                False, "ann looked, was paused, and wrote over what bob had written since"
-            )
-        return Verdict(self.refused == ["ann"], "ann came too late, and the gate refused it")
+            return Verdict(False, "ann checked the lock, paused, and then overwrote bob's write")
+        return Verdict(
+            self.refused == ["ann"], "the resource rejected ann's outdated fencing token"
+        )
 
 
-def _usual(stage: Stage) -> Scene:
-    room = _Room(stage, f"{stage.namespace}:lock")
+def _baseline(stage: Stage) -> Scene:
+    locked = _LockedResource(stage, f"{stage.namespace}:lock")
 
     def take(name: str) -> None:
         """SET lock NX PX"""
-        room.redis.set(room.lock, name, nx=True, px=600_000)
+        locked.redis.set(locked.lock, name, nx=True, px=600_000)
 
     def owns(name: str) -> bool:
-        """GET lock: it is still its own"""
-        return bool(room.redis.get(room.lock) == name)
+        """GET lock to check ownership."""
+        return bool(locked.redis.get(locked.lock) == name)
 
     def write(name: str) -> None:
-        """it writes"""
-        room.redis.set(room.resource, name)
+        """Write to the resource."""
+        locked.redis.set(locked.resource, name)
 
-    def holds(name: str) -> Actor:
+    def holder(name: str) -> Actor:
         async def actor(io: SimPort) -> None:
             await io.call(take, name)
             if await io.call(owns, name):
@@ -75,72 +75,73 @@ def _usual(stage: Stage) -> Scene:
 
         return actor
 
-    return room.scene(holds)
+    return locked.scene(holder)
 
 
-def _ours(stage: Stage, *, gate: bool) -> Scene:
-    place = LockTarget("x", lock_keys(stage.namespace, "x"))
-    room = _Room(stage, place.keys.lock)
+def _fencepost(stage: Stage, *, gate: bool) -> Scene:
+    target = LockTarget("x", lock_keys(stage.namespace, "x"))
+    locked = _LockedResource(stage, target.keys.lock)
 
     def check(io: Any, grant: Grant) -> bool:
-        """its lease stands, by its own clock"""
+        """Check the lease's deadline on the local clock."""
         return bool(io.now() < grant.until)
 
     def write(name: str, grant: Grant) -> None:
-        """it writes, through the gate if there is one"""
+        """Write to the resource, with a fencing check if it has one."""
         if not gate:
-            room.redis.set(room.resource, name)
+            locked.redis.set(locked.resource, name)
             return
         try:
-            stage.client.fenced_set(room.resource, name, Drawn(grant.fence, name))
+            stage.client.fenced_set(locked.resource, name, FencingToken(grant.fence, name))
         except FenceRefused:
-            room.refused.append(name)
+            locked.refused.append(name)
 
-    def holds(name: str) -> Actor:
+    def holder(name: str) -> Actor:
         async def actor(io: SimPort) -> None:
-            ask = AcquireRequest(io.token(), name, 600.0, 0.0)
-            grant = await acquire(io, place, ask, Deaf(), AcquireAttempt())
+            request = AcquireRequest(io.token(), name, 600.0, 0.0)
+            grant = await acquire(io, target, request, NullWaiter(), AcquireAttempt())
             if await io.call(check, io, grant):
                 await io.call(write, name, grant)
 
         return actor
 
-    return room.scene(holds)
+    return locked.scene(holder)
 
 
-_LEASES = "ann.acquire ann.check world.pause bob.acquire bob.check bob.write ann.write"
+_LEASE_SCHEDULE = "ann.acquire ann.check world.pause bob.acquire bob.check bob.write ann.write"
 
 STORY = Story(
     name="paused-holder",
     title="A holder is paused between its check and its write",
     sense=(
-        "Between a look at a lock and the act that it allows lies time, and a process may be paused there for longer "
-        "than any lease lasts. No lock can close that gap, on one server or on five: only the resource can."
+        "A process can pause after checking its lock and resume after the lease has expired. No "
+        "lock can prevent this, however many servers it uses. The resource must reject the "
+        "outdated holder."
     ),
     columns=(
         Column(
             name="asks",
             kind="usual",
-            title="it asks if the lock is still its own, then writes",
+            title="check the lock, then write",
             by="redis-py",
             schedule="ann.take ann.owns world.pause bob.take bob.owns bob.write ann.write",
-            scene=_usual,
+            scene=_baseline,
         ),
         Column(
             name="no-gate",
             kind="fix",
-            title="a lease with a deadline, but no gate",
+            title="a lease deadline without a fencing check",
             by="fencepost without a gate",
-            schedule=_LEASES,
-            scene=lambda stage: _ours(stage, gate=False),
+            schedule=_LEASE_SCHEDULE,
+            scene=lambda stage: _fencepost(stage, gate=False),
         ),
         Column(
             name="fencepost",
             kind="ours",
-            title="a gate compares fences in the step that writes",
+            title="check the fencing token and write atomically",
             by="fencepost",
-            schedule=_LEASES,
-            scene=lambda stage: _ours(stage, gate=True),
+            schedule=_LEASE_SCHEDULE,
+            scene=lambda stage: _fencepost(stage, gate=True),
         ),
     ),
 )

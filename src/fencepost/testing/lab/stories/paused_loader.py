@@ -1,53 +1,59 @@
-"""A loader is paused, its lease ends, another one publishes, and the paused one wakes up."""
+"""A paused loader resumes after its successor has published a newer value."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fencepost.testing.lab import peers
-from fencepost.testing.lab.cached import Ours, Usual
+from fencepost.testing.lab.designs.cache import BaselineCache, FencepostCache
+from fencepost.testing.lab.peers import caches
 from fencepost.testing.lab.story import Column, Scene, Story
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
 
-RIGHT = "the cache holds what the source has"
-WRONG = "the paused loader wrote {held} over new, for as long as the entry lives"
+SUCCESS = "the cache matches the source"
+FAILURE = "the paused loader overwrote 'new' with '{cached}', which stays until it expires"
 
 
-def _usual(stage: Stage, locked: bool) -> Scene:
-    it = Usual(stage)
-    return it.scene(
-        it.agrees(RIGHT, WRONG),
-        old=it.reader(locked=locked),
-        world=it.world(*(["lease_ends"] if locked else []), "change"),
-        next=it.reader(locked=locked),
+def _baseline(stage: Stage, locked: bool) -> Scene:
+    design = BaselineCache(stage)
+    return design.scene(
+        design.expect_consistent(SUCCESS, FAILURE),
+        old=design.reader(locked=locked),
+        world=design.steps(*(["lease_ends"] if locked else []), "change"),
+        next=design.reader(locked=locked),
     )
 
 
-def _ours(stage: Stage) -> Scene:
-    it = Ours(stage)
-    return it.scene(
-        it.agrees("the late publication was refused: its token is no longer the lease's", WRONG),
-        old=it.reader(),
-        world=it.world("lease_ends", "change"),
-        next=it.reader(),
+def _fencepost(stage: Stage) -> Scene:
+    design = FencepostCache(stage)
+    return design.scene(
+        design.expect_consistent(
+            "the late write was rejected, because the loader no longer held the lease", FAILURE
+        ),
+        old=design.reader(),
+        world=design.steps("lease_ends", "change"),
+        next=design.reader(),
     )
 
 
 def _peer(stage: Stage, library: str) -> Scene:
-    it = peers.Entry(stage, library)
-    return it.scene(
-        WRONG, old=it.reader(), world=it.world("lease_ends", "change"), next=it.reader()
+    design = caches.PeerCache(stage, library)
+    return design.scene(
+        FAILURE,
+        old=design.reader(),
+        world=design.steps("lease_ends", "change"),
+        next=design.reader(),
     )
 
 
 STORY = Story(
     name="paused-loader",
-    title="A paused loader wakes up and publishes what it read long ago",
+    title="A paused loader overwrites a newer value",
     sense=(
-        "A process stops between reading the source and writing the cache, and meanwhile another one loads what is "
-        "new. A lock with a TTL only says who may begin: the one that wakes up does not know that it has ended."
+        "A process pauses between reading the source and writing the cache, while another process"
+        " caches a newer value. A lock with a TTL does not help, because the first process "
+        "resumes without knowing that its lock has expired."
     ),
     columns=(
         Column(
@@ -56,16 +62,16 @@ STORY = Story(
             title="get, load, set",
             by="redis-py",
             schedule="old.get old.load world.change next.get next.load next.set old.set",
-            scene=lambda stage: _usual(stage, locked=False),
+            scene=lambda stage: _baseline(stage, locked=False),
         ),
         Column(
             name="lock",
             kind="fix",
-            title="the same under a lock with a TTL",
+            title="add a lock with a TTL",
             by="redis-py",
             schedule="old.get old.lock old.load world.lease_ends world.change "
             "next.get next.lock next.load next.set next.unlock old.set old.unlock",
-            scene=lambda stage: _usual(stage, locked=True),
+            scene=lambda stage: _baseline(stage, locked=True),
         ),
         Column(
             name="fencepost",
@@ -74,8 +80,8 @@ STORY = Story(
             by="fencepost",
             schedule="old.get old.claim old.load world.lease_ends world.change "
             "next.get next.claim next.load next.publish old.publish old.claim",
-            scene=_ours,
+            scene=_fencepost,
         ),
     ),
-    peers=peers.columns("old.get world.lease_ends world.change next.get next.end old.end", _peer),
+    peers=caches.columns("old.get world.lease_ends world.change next.get next.end old.end", _peer),
 )

@@ -1,12 +1,12 @@
-"""R19 and R22: a worker dies with what it has taken."""
+"""A worker crashes after taking a like event from the queue."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fencepost.testing.lab.ours import Ours
+from fencepost.testing.lab.designs.likes import FencepostLikes
+from fencepost.testing.lab.designs.likes_baseline import BaselineLikes
 from fencepost.testing.lab.story import Column, Scene, Story, Verdict
-from fencepost.testing.lab.usual import Usual
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
@@ -14,74 +14,78 @@ if TYPE_CHECKING:
 
 
 def _popped(stage: Stage) -> Scene:
-    it = Usual(stage, "ben")
+    design = BaselineLikes(stage, "ben")
     actors = {
-        "ann": it.click("ann", True),
-        "worker": it.worker(),
-        "next": it.worker(),
-        "world": it.world("expire"),
-        "page": it.page("ann"),
+        "ann": design.click("ann", True),
+        "worker": design.worker(),
+        "next": design.worker(),
+        "world": design.steps("expire"),
+        "page": design.page("ann"),
     }
 
-    def judge(play: Play) -> Verdict:
-        if "ann" in stage.rows(it.item):
+    def check_result(play: Play) -> Verdict:
+        if "ann" in stage.rows(design.item):
             return Verdict(True, "ann's like is in the database")
         return Verdict(
             False,
-            "ann's like died with the worker: she liked it, and the database never heard of it",
+            "ann's like was lost with the worker and never reached the database",
         )
 
-    return it.scene(judge, **actors)
+    return design.scene(check_result, **actors)
 
 
 def _moved(stage: Stage) -> Scene:
-    it = Usual(stage, "ben")
+    design = BaselineLikes(stage, "ben")
     actors = {
-        "ann": it.click("ann", True),
-        "worker": it.worker(reliable=True),
-        "later": it.click("ann", False),
-        "next": it.worker(reliable=True),
-        "world": it.world("requeue"),
-        "last": it.worker(reliable=True),
+        "ann": design.click("ann", True),
+        "worker": design.worker(reliable=True),
+        "later": design.click("ann", False),
+        "next": design.worker(reliable=True),
+        "world": design.steps("requeue"),
+        "last": design.worker(reliable=True),
     }
 
-    def judge(play: Play) -> Verdict:
-        if "ann" not in stage.rows(it.item):
+    def check_result(play: Play) -> Verdict:
+        if "ann" not in stage.rows(design.item):
             return Verdict(True, "ann's unlike is in the database")
         return Verdict(
-            False, "the recovered like came after the unlike: the database says liked, for good"
+            False, "the recovered like was applied after the unlike, so the database keeps it"
         )
 
-    return it.scene(judge, **actors)
+    return design.scene(check_result, **actors)
 
 
-def _ours(stage: Stage) -> Scene:
-    it = Ours(stage, "ben")
+def _fencepost(stage: Stage) -> Scene:
+    design = FencepostLikes(stage, "ben")
     actors = {
-        "ann": it.click("ann", True),
-        "worker": it.flusher(),
-        "later": it.click("ann", False),
-        "next": it.flusher(),
-        "last": it.flusher(),
+        "ann": design.click("ann", True),
+        "worker": design.flusher(),
+        "later": design.click("ann", False),
+        "next": design.flusher(),
+        "last": design.flusher(),
     }
 
-    def judge(play: Play) -> Verdict:
-        if stage.rows(it.item) == {"ben"} and stage.count(it.item) == 1 and not it.owes("ann"):
-            return Verdict(True, "like and unlike arrived once each, in order, over a dead flusher")
+    def check_result(play: Play) -> Verdict:
+        if (
+            stage.rows(design.item) == {"ben"}
+            and stage.count(design.item) == 1
+            and not design.has_pending("ann")
+        ):
+            return Verdict(True, "the like and the unlike were applied in order, despite the crash")
         return Verdict(
-            False, f"the database says {sorted(stage.rows(it.item))}, {stage.count(it.item)}"
+            False, f"the database has {sorted(stage.rows(design.item))}, {stage.count(design.item)}"
         )
 
-    return it.scene(judge, **actors)
+    return design.scene(check_result, **actors)
 
 
 STORY = Story(
     name="rpop-crash",
     race="R19",
-    title="A worker dies with an event in its hands",
+    title="A worker crashes while processing an event",
     sense=(
-        "What was popped is in no queue any more, so a worker that is killed before its COMMIT takes it along. "
-        "The reliable queue brings it back, but behind what came later, and then the older event wins."
+        "A worker that crashes before its commit loses the event that it popped. A reliable queue"
+        " recovers the event, but may apply it after newer ones. The older event then wins."
     ),
     columns=(
         Column(
@@ -96,7 +100,7 @@ STORY = Story(
         Column(
             name="reliable-queue",
             kind="fix",
-            title="LMOVE to a second list, and a recovery",
+            title="LMOVE, and requeue after a crash",
             by="redis-py",
             schedule="ann.exists ann.like worker.move worker.apply worker.crash later.exists later.unlike "
             "next.move next.apply next.ack world.requeue last.move last.apply last.ack",
@@ -105,11 +109,11 @@ STORY = Story(
         Column(
             name="fencepost",
             kind="ours",
-            title="nothing leaves the journal before its COMMIT",
+            title="changes stay in the journal until they are committed",
             by="fencepost",
             schedule="ann.set worker.claim worker.commit worker.crash later.set "
             "next.claim next.commit next.ack last.claim",
-            scene=_ours,
+            scene=_fencepost,
         ),
     ),
 )

@@ -1,12 +1,12 @@
-"""R24: a worker stalls with what it has read, and wakes up after another one took over."""
+"""A stalled worker resumes after another worker has applied newer changes."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from fencepost.testing.lab.ours import Ours
+from fencepost.testing.lab.designs.likes import FencepostLikes
+from fencepost.testing.lab.designs.likes_baseline import BaselineLikes
 from fencepost.testing.lab.story import Column, Scene, Story, Verdict
-from fencepost.testing.lab.usual import Usual
 
 if TYPE_CHECKING:
     from fencepost.testing.lab.stage import Stage
@@ -15,11 +15,11 @@ if TYPE_CHECKING:
     from fencepost.testing.sim.scenario import Actor
 
 
-class Locked(Usual):
-    """The same, but a worker works under redis-py's lock."""
+class Locked(BaselineLikes):
+    """The baseline design with workers that hold a redis-py lock."""
 
     def locked_worker(self) -> Actor:
-        """Takes the lock, then one event to SQL, then gives the lock back."""
+        """Return an actor that applies one event while holding the lock."""
         lock: Any = self.redis.lock(f"{self.stage.namespace}:lock", timeout=30, blocking=False)
 
         def acquire() -> bool:
@@ -27,11 +27,11 @@ class Locked(Usual):
             return bool(lock.acquire())
 
         def release() -> str:
-            """Lock.release: DEL lock if it is still ours"""
+            """Lock.release: DEL lock if this worker still owns it."""
             try:
                 lock.release()
             except Exception as error:
-                return f"{type(error).__name__}: too late to matter"
+                return f"{type(error).__name__}: the write has already happened"
             return "released"
 
         async def protocol(io: SimPort) -> None:
@@ -44,49 +44,49 @@ class Locked(Usual):
         return protocol
 
     def unlock(self) -> None:
-        """the lock's TTL ends: its holder is stopped (SIGSTOP, a GC pause, a slow disk)"""
+        """The lock expires while its holder is paused."""
         self.redis.delete(f"{self.stage.namespace}:lock")
 
 
-def _usual(stage: Stage, locked: bool) -> Scene:
-    it = Locked(stage, "ben")
-    worker = it.locked_worker if locked else it.worker
+def _baseline(stage: Stage, locked: bool) -> Scene:
+    design = Locked(stage, "ben")
+    worker = design.locked_worker if locked else design.worker
     actors = {
-        "ann": it.click("ann", True),
+        "ann": design.click("ann", True),
         "zombie": worker(),
-        "later": it.click("ann", False),
-        "world": it.world("unlock"),
+        "later": design.click("ann", False),
+        "world": design.steps("unlock"),
         "next": worker(),
     }
 
-    def judge(play: Play) -> Verdict:
-        if "ann" not in stage.rows(it.item):
+    def check_result(play: Play) -> Verdict:
+        if "ann" not in stage.rows(design.item):
             return Verdict(True, "ann's unlike is in the database")
         return Verdict(
-            False, "the stalled worker wrote its old like over the unlike: liked in SQL, for good"
+            False, "the stalled worker overwrote the unlike, so the database keeps the like"
         )
 
-    return it.scene(judge, **actors)
+    return design.scene(check_result, **actors)
 
 
-def _ours(stage: Stage) -> Scene:
-    it = Ours(stage, "ben")
+def _fencepost(stage: Stage) -> Scene:
+    design = FencepostLikes(stage, "ben")
     actors = {
-        "ann": it.click("ann", True),
-        "zombie": it.flusher(),
-        "later": it.click("ann", False),
-        "next": it.flusher(),
+        "ann": design.click("ann", True),
+        "zombie": design.flusher(),
+        "later": design.click("ann", False),
+        "next": design.flusher(),
     }
 
-    def judge(play: Play) -> Verdict:
-        if stage.rows(it.item) == {"ben"} and stage.count(it.item) == 1:
+    def check_result(play: Play) -> Verdict:
+        if stage.rows(design.item) == {"ben"} and stage.count(design.item) == 1:
             return Verdict(
                 True,
-                "SQL refused the stalled flusher's fence: it read again, and found nothing to do",
+                "SQL rejected the stalled flusher's fencing token, and nothing was left to flush",
             )
-        return Verdict(False, f"the database says {sorted(stage.rows(it.item))}")
+        return Verdict(False, f"the database has {sorted(stage.rows(design.item))}")
 
-    return it.scene(judge, **actors)
+    return design.scene(check_result, **actors)
 
 
 STORY = Story(
@@ -94,8 +94,9 @@ STORY = Story(
     race="R24",
     title="A stalled worker wakes up and writes",
     sense=(
-        "A worker stops for a while between reading and writing, and another one does what came later. "
-        "A lock with a TTL does not help: it expires, the stalled one does not know, and nothing asks it."
+        "A worker pauses between reading an event and writing it, while another worker applies a "
+        "newer event. A lock with a TTL does not help, because it expires during the pause and "
+        "the database never checks it."
     ),
     columns=(
         Column(
@@ -104,24 +105,24 @@ STORY = Story(
             title="two workers on one queue",
             by="redis-py",
             schedule="ann.exists ann.like zombie.pop later.exists later.unlike next.pop next.apply zombie.apply",
-            scene=lambda stage: _usual(stage, locked=False),
+            scene=lambda stage: _baseline(stage, locked=False),
         ),
         Column(
             name="lock",
             kind="fix",
-            title="the same under a lock with a TTL",
+            title="add a lock with a TTL",
             by="redis-py",
             schedule="ann.exists ann.like zombie.acquire zombie.pop later.exists later.unlike world.unlock "
             "next.acquire next.pop next.apply next.release zombie.apply zombie.release",
-            scene=lambda stage: _usual(stage, locked=True),
+            scene=lambda stage: _baseline(stage, locked=True),
         ),
         Column(
             name="fencepost",
             kind="ours",
-            title="a fence that SQL compares in the same transaction",
+            title="SQL checks a fencing token in the same transaction",
             by="fencepost",
             schedule="ann.set zombie.claim later.set next.claim next.commit next.ack zombie.commit zombie.claim",
-            scene=_ours,
+            scene=_fencepost,
         ),
     ),
 )

@@ -1,15 +1,14 @@
-"""One cached entry and its source, for the stories of the cache: as it is usually written, and ours.
+"""One cache entry and its data source, implemented with redis-py and with fencepost.
 
-The usual code is cache-aside in redis-py: GET, read the source, SET with a TTL. The usual fixes are a
-lock with a TTL around the refresh, a second delete, a version of the tag. Ours runs the protocols of
-``fencepost.cache``, step by step.
+The baseline is cache-aside: GET, load, then SET with a TTL. Its optional fixes are a lock around
+the load, a delayed second delete, and tag versions.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from fencepost._core import commands
 from fencepost._core.codec import Codec
@@ -17,10 +16,10 @@ from fencepost._core.keys import cache_prefix
 from fencepost._core.port import run_sync
 from fencepost.cache import CacheOptions, Loaded
 from fencepost.cache.entry import decode
-from fencepost.cache.protocol import refresh as protocol
-from fencepost.cache.protocol import write
+from fencepost.cache.protocol import refresh, write
 from fencepost.cache.protocol.context import DEFAULT_READ, CacheContext, ReadOptions
 from fencepost.cache.protocol.freshness import EARLY, FRESH
+from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.story import Scene, Verdict
 
 if TYPE_CHECKING:
@@ -33,14 +32,14 @@ KEY, TAG = "42", "shop"
 TTL = 600
 NOTES = {
     "get": "GET the entry",
-    "load": "read the source",
-    "save": "write the source, COMMIT",
-    "sleep": "wait a moment for who is loading, then look again",
+    "load": "Read the value from the source.",
+    "save": "Write to the source and commit.",
+    "sleep": "Wait briefly for the other loader, then check again.",
 }
 
 
-class Source(ABC):
-    """Where the truth is: one value, and how often it was read."""
+class CacheDesign(Design, ABC):
+    """A data source with one value, and the checks that both caches share."""
 
     def __init__(self, stage: Stage) -> None:
         self.stage = stage
@@ -48,98 +47,80 @@ class Source(ABC):
         self.loads = 0
 
     def load(self) -> str:
-        """read the source"""
+        """Read the value from the source."""
         self.loads += 1
         return self.value
 
     def save(self, value: str = "new") -> None:
-        """write the source, COMMIT"""
+        """Write to the source and commit."""
         self.value = value
 
-    def world(self, *steps: str) -> Actor:
-        """What happens to the server and the source."""
-
-        async def work(io: SimPort) -> None:
-            for step in steps:
-                await io.call(getattr(self, step))
-
-        return work
-
     def change(self) -> None:
-        """somebody writes the source, past the cache"""
+        """Another process updates the source without touching the cache."""
         self.value = "new"
 
     @abstractmethod
-    def held(self) -> str:
-        """What the cache holds."""
+    def cached(self) -> str:
+        """Return the cached value, or ``"nothing"`` on a miss."""
 
     def scene(self, verdict: Callable[[Play], Verdict], **actors: Actor) -> Scene:
-        """Itself, with actors and a judge."""
         return Scene(actors=actors, picture=self.picture, verdict=verdict, notes=NOTES)
 
     def picture(self) -> dict[str, str]:
-        """Server and source."""
-        return {"cache": self.held(), **self.locks(), "source": self.value}
+        return {"cache": self.cached(), **self.locks(), "source": self.value}
 
     def locks(self) -> dict[str, str]:
-        """Who may refresh."""
+        """Describe the current lock or lease, if any."""
         return {}
 
-    def agrees(self, right: str, wrong: str) -> Callable[[Play], Verdict]:
-        """A judge: the cache holds what the source has, or nothing."""
+    def expect_consistent(self, success: str, failure: str) -> Callable[[Play], Verdict]:
+        """Return a check that the cache is empty or matches the source."""
 
-        def judge(play: Play) -> Verdict:
-            held = self.held()
-            if held in (self.value, "nothing"):
-                return Verdict(True, right)
-            return Verdict(False, wrong.format(held=held))
+        def check_result(play: Play) -> Verdict:
+            cached = self.cached()
+            if cached in (self.value, "nothing"):
+                return Verdict(True, success)
+            return Verdict(False, failure.format(cached=cached))
 
-        return judge
+        return check_result
 
-    def loaded_once(self, right: str) -> Callable[[Play], Verdict]:
-        """A judge: the source was read once."""
+    def expect_one_load(self, success: str) -> Callable[[Play], Verdict]:
+        """Return a check that the source was read exactly once."""
 
-        def judge(play: Play) -> Verdict:
+        def check_result(play: Play) -> Verdict:
             if self.loads == 1:
-                return Verdict(True, right)
+                return Verdict(True, success)
             return Verdict(False, f"the source was read {self.loads} times for one entry")
 
-        return judge
+        return check_result
 
 
-class Usual(Source):
-    """Cache-aside in redis-py.
+class BaselineCache(CacheDesign):
+    """Cache-aside with redis-py. ``cached`` is the initial entry."""
 
-    Args:
-        stage: Where.
-        held: What the cache holds at first.
-    """
-
-    def __init__(self, stage: Stage, held: str | None = None) -> None:
+    def __init__(self, stage: Stage, cached: str | None = None) -> None:
         super().__init__(stage)
         self.redis = stage.redis
         self.key, self.mutex = f"{stage.namespace}:product:42", f"{stage.namespace}:lock:42"
         self.members, self.version = f"{stage.namespace}:tag", f"{stage.namespace}:version"
-        if held is not None:
-            self.redis.set(self.key, held, ex=TTL)
+        if cached is not None:
+            self.redis.set(self.key, cached, ex=TTL)
 
-    # -- who reads
-
-    def reader(self, *, locked: bool = False, asks: bool = False, tries: int = 1) -> Actor:
-        """Reads through the cache.
+    def reader(self, *, locked: bool = False, checks_owner: bool = False, tries: int = 1) -> Actor:
+        """Return an actor that reads through the cache.
 
         Args:
-            locked: Whether a miss is loaded under a lock.
-            asks: Whether it looks before it writes if the lock is still its own.
-            tries: How often it waits for another's load, before it loads itself.
+            locked: Whether to acquire a lock before loading.
+            checks_owner: Whether to check ownership of the lock before writing.
+            tries: The number of times to wait for another loader before loading anyway.
         """
 
         async def work(io: SimPort) -> str:
             token, left = io.name, tries
             while True:
-                held = await io.call(self.get)
-                if held is not None:
-                    return str(held)
+                cached = await io.call(self.get)
+                if cached is not None:
+                    return str(cached)
                 if not locked or await io.call(self.lock, token):
                     break
                 if left == 0:
@@ -147,7 +128,7 @@ class Usual(Source):
                 left -= 1
                 await io.sleep(0.05)
             value: str = await io.call(self.load)
-            if not asks or await io.call(self.owns, token):
+            if not checks_owner or await io.call(self.owns, token):
                 await io.call(self.set, value)
             if locked:
                 await io.call(self.unlock, token)
@@ -155,12 +136,12 @@ class Usual(Source):
 
         return work
 
-    def tagged_reader(self, *, stamped: bool = False) -> Actor:
-        """Reads through the cache, and says what the entry depends on."""
+    def tagged_reader(self, *, versioned: bool = False) -> Actor:
+        """Return an actor that loads the value and caches it with a tag."""
 
         async def work(io: SimPort) -> str:
             value: str = await io.call(self.load)
-            if stamped:
+            if versioned:
                 await io.call(self.set_stamped, value)
             else:
                 await io.call(self.set_tagged, value)
@@ -170,8 +151,8 @@ class Usual(Source):
 
     def get(self) -> str | None:
         """GET product"""
-        held: str | None = self.redis.get(self.key)
-        return held
+        cached: str | None = self.redis.get(self.key)
+        return cached
 
     def set(self, value: str) -> None:
         """SET product EX 600"""
@@ -182,11 +163,11 @@ class Usual(Source):
         return bool(self.redis.set(self.mutex, token, nx=True, px=600_000))
 
     def owns(self, token: str) -> bool:
-        """GET lock: is it still mine?"""
+        """GET lock to check ownership."""
         return bool(self.redis.get(self.mutex) == token)
 
     def unlock(self, token: str) -> None:
-        """DEL lock if it is still mine"""
+        """DEL lock if this process still owns it."""
         if self.owns(token):
             self.redis.delete(self.mutex)
 
@@ -200,22 +181,11 @@ class Usual(Source):
         version = self.redis.get(self.version) or "0"
         self.redis.set(self.key, f"{value} v{version}", ex=TTL)
 
-    # -- who writes
-
-    def writer(self, *steps: str) -> Actor:
-        """Changes the source and the cache, a step after the other."""
-
-        async def work(io: SimPort) -> None:
-            for step in steps:
-                await io.call(getattr(self, step))
-
-        return work
-
     def through(self, value: str, *, locked: bool = False) -> Actor:
-        """Saves a value, and puts it into the cache."""
+        """Return a write-through actor, which saves a value and then caches it."""
 
         def save() -> None:
-            """write the source, COMMIT"""
+            """Write to the source and commit."""
             self.value = value
 
         async def work(io: SimPort) -> None:
@@ -241,110 +211,100 @@ class Usual(Source):
         self.redis.delete(self.members, *self.redis.smembers(self.members))
 
     def raise_version(self) -> None:
-        """INCR the tag's version: what carries another one is a miss"""
+        """INCR the tag's version, which turns older entries into misses."""
         self.redis.incr(self.version)
 
-    # -- the world
-
     def lease_ends(self) -> None:
-        """the lock's TTL ends: its holder is stopped (SIGSTOP, a GC pause, a slow source)"""
+        """The lock expires while its holder is paused."""
         self.redis.delete(self.mutex)
 
-    # -- what there is
-
-    def held(self) -> str:
+    def cached(self) -> str:
         value = self.redis.get(self.key)
         if value is None:
             return "nothing"
-        word, _, version = str(value).partition(" v")
+        payload, _, version = str(value).partition(" v")
         if version and version != (self.redis.get(self.version) or "0"):
-            return "nothing"  # a miss: the tag has another version by now
-        return word
+            return "nothing"  # The tag was invalidated.
+        return payload
 
     def locks(self) -> dict[str, str]:
         owner = self.redis.get(self.mutex)
         return {} if owner is None else {"lock": str(owner)}
 
 
-class Ours(Source):
-    """The same entry in fencepost's cache: the protocols that applications run.
+class FencepostCache(CacheDesign):
+    """The same entry, accessed through fencepost's cache protocols."""
 
-    Args:
-        stage: Where.
-        held: What the cache holds at first.
-        **options: Of the cache.
-    """
-
-    def __init__(self, stage: Stage, held: str | None = None, **options: Any) -> None:
+    def __init__(self, stage: Stage, cached: str | None = None) -> None:
         super().__init__(stage)
         prefix = cache_prefix(stage.namespace, "products")
-        settings = CacheOptions(**{"ttl": float(TTL), "beta": 0.0, **options})
-        # no heartbeat of its own: in a play time passes where the schedule says so
-        self.region = CacheContext("products", prefix, settings, Codec(), renews=False)
-        self.keys = self.region.keys(KEY)
-        if held is not None:
-            run_sync(write.set_value(stage.port, self.region, KEY, held, DEFAULT_READ))
+        settings = CacheOptions(ttl=float(TTL), beta=0.0)
+        # Leases are not renewed, so that the schedule decides when they expire.
+        self.context = CacheContext("products", prefix, settings, Codec(), renews=False)
+        self.keys = self.context.keys(KEY)
+        if cached is not None:
+            run_sync(write.set_value(stage.port, self.context, KEY, cached, DEFAULT_READ))
 
-    def reader(self, ask: ReadOptions = DEFAULT_READ) -> Actor:
-        """Reads through the cache."""
+    def reader(self, options: ReadOptions = DEFAULT_READ) -> Actor:
+        """Return an actor that reads through the cache."""
 
         async def work(io: SimPort) -> str:
-            found = await protocol.look(io, self.region, KEY, ask)
+            found = await refresh.look(io, self.context, KEY, options)
             if found.stored is not None and found.state in (FRESH, EARLY):
                 return str(found.stored.value)
-            entry = await protocol.refresh(io, self.region, KEY, self.load, ask, found)
+            entry = await refresh.refresh(io, self.context, KEY, self.load, options, found)
             return "nothing" if entry is None else str(entry.value)
 
         return work
 
     def invalidator(self) -> Actor:
-        """Saves, then invalidates."""
+        """Return an actor that saves a new value and invalidates the key."""
 
         async def work(io: SimPort) -> None:
             await io.call(self.save)
-            await write.invalidate(io, self.region, (KEY,), hard=True, revision=None)
+            await write.invalidate(io, self.context, (KEY,), hard=True, revision=None)
 
         return work
 
     def tag_invalidator(self) -> Actor:
-        """Saves, then invalidates the tag."""
+        """Return an actor that saves a new value and invalidates the tag."""
 
         async def work(io: SimPort) -> None:
             await io.call(self.save)
-            await write.invalidate_tags(io, self.region, (TAG,))
+            await write.invalidate_tags(io, self.context, (TAG,))
 
         return work
 
     def around(self) -> Actor:
-        """A write that announces itself, and forgets the entry."""
-        return lambda io: write.write_around(io, self.region, KEY, self.save)
+        """Return a write-around actor."""
+        return lambda io: write.write_around(io, self.context, KEY, self.save)
 
     def through(self, value: str) -> Actor:
-        """A write that announces itself, and publishes what it saved."""
+        """Return a write-through actor."""
 
         def save(_: object) -> Loaded[str]:
-            """write the source, COMMIT"""
+            """Write to the source and commit."""
             self.value = value
             return Loaded(value)
 
-        return lambda io: write.write_through(io, self.region, KEY, value, save, DEFAULT_READ)
+        return lambda io: write.write_through(io, self.context, KEY, value, save, DEFAULT_READ)
 
     def lease_ends(self) -> None:
-        """the lease's TTL ends: its holder is stopped, and does not renew"""
+        """The lease expires while its holder is paused."""
         run_sync(self.stage.port.run(commands.delete(self.keys.lease)))
 
-    def held(self) -> str:
+    def cached(self) -> str:
         raw = run_sync(self.stage.port.run(commands.get(self.keys.entry)))
         if raw is None:
             return "nothing"
-        stored = decode(raw, KEY, self.region.codec)
+        stored = decode(raw, KEY, self.context.codec)
         for tag, stamp in stored.header.stamps.items():
-            if run_sync(self.stage.port.run(commands.get_text(self.region.stamp(tag)))) != stamp:
-                return "nothing"  # a miss: the tag has another stamp by now
+            if run_sync(self.stage.port.run(commands.get_text(self.context.stamp(tag)))) != stamp:
+                return "nothing"  # The tag was invalidated.
         return str(stored.value)
 
-    def life_ms(self) -> int:
-        """For how long the entry is there."""
+    def ttl_ms(self) -> int:
+        """Return the entry's remaining TTL."""
         left: int = self.stage.redis.pttl(self.keys.entry)
         return left
 
@@ -352,4 +312,4 @@ class Ours(Source):
         owner = self.stage.redis.get(self.keys.lease)
         writes = self.stage.redis.hlen(self.keys.intents)
         shown = {} if owner is None else {"lease": str(owner).rstrip("_")}
-        return shown | ({"announced writes": str(writes)} if writes else {})
+        return shown | ({"write intents": str(writes)} if writes else {})

@@ -1,7 +1,7 @@
-"""A queue of jobs as it is usually written, with redis-py, and ours; what was done is noted beside them.
+"""A job queue, implemented with redis-py and with fencepost.
 
-The usual queue is a list of ids, a hash with what became of each, and (the reliable one) a list of what
-was taken. The effect of a job is a mail, and a mail that was sent is sent.
+The baseline has a list of ready jobs, a hash of outcomes and an optional list of jobs in progress.
+The job sends an email, which cannot be undone.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from fencepost.jobs.cron.expression import Cron
 from fencepost.jobs.cron.schedule import Schedule, Watch, look
 from fencepost.jobs.protocol import Ack, NewJob, QueueContext, WorkerIdentity
 from fencepost.jobs.record import head, pack, pack_value, unpack_value
+from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.story import Scene, Verdict
 
 if TYPE_CHECKING:
@@ -28,54 +29,52 @@ if TYPE_CHECKING:
 
 JOB = "welcome:ann"
 NOTES = {
-    "time": "TIME: the server's clock, the only one that decides",
-    "chosen": "which times have come since this schedule was looked at: 02:30 in New York",
-    "next_ms": "when it comes next",
-    "hset": "says that it knows of its claims, before it runs them",
+    "time": "Read the server's clock with TIME.",
+    "chosen": "Compute the occurrences of 02:30 in New York since the last check.",
+    "next_ms": "Compute the next occurrence.",
+    "hset": "Confirm receipt of the claim before running the job.",
 }
-"""Steps that are no scripts, and say nothing themselves."""
+"""Descriptions of the steps that are not Lua scripts."""
 
 
-class _Mails:
-    """What was sent."""
+class _QueueDesign(Design):
+    """Records which workers have sent the email."""
 
     def __init__(self) -> None:
         self.sent: list[str] = []
 
-    def send(self, who: str) -> None:
-        """the job does what it is for: a mail goes out"""
-        self.sent.append(who)
+    def send(self, sender: str) -> None:
+        """The job runs and sends an email."""
+        self.sent.append(sender)
 
-    def once(self, fine: str, twice: str, never: str) -> Callable[[Play], Verdict]:
-        """The verdict on how often it went out."""
+    def expect_one_mail(self, success: str, twice: str, never: str) -> Callable[[Play], Verdict]:
+        """Return a check that the email was sent exactly once."""
 
-        def judge(play: Play) -> Verdict:
+        def check_result(play: Play) -> Verdict:
             match len(self.sent):
                 case 1:
-                    return Verdict(True, fine)
+                    return Verdict(True, success)
                 case 0:
                     return Verdict(False, never)
                 case _:
                     return Verdict(False, f"{twice}: by {' and by '.join(self.sent)}")
 
-        return judge
+        return check_result
 
 
-class Usual(_Mails):
-    """The usual queue, with one job in it if asked for."""
+class BaselineQueue(_QueueDesign):
+    """A list-based queue, which starts with one job if ``enqueued`` is true."""
 
-    def __init__(self, stage: Stage, *, waits: bool = True) -> None:
+    def __init__(self, stage: Stage, *, enqueued: bool = True) -> None:
         super().__init__()
         self.redis = stage.redis
         self.ready, self.taken = (f"{stage.namespace}:{part}" for part in ("ready", "taken"))
         self.job, self.lock = (f"{stage.namespace}:{part}" for part in ("job", "lock"))
-        if waits:
+        if enqueued:
             self.redis.rpush(self.ready, JOB)
 
-    # -- workers
-
     def worker(self, name: str, *, reliable: bool = False) -> Actor:
-        """Takes a job, sends its mail, and says what became of it."""
+        """Return an actor that takes a job, runs it and records the outcome."""
 
         async def protocol(io: SimPort) -> None:
             job = await io.call(self.take if reliable else self.pop)
@@ -87,12 +86,12 @@ class Usual(_Mails):
         return protocol
 
     def pop(self) -> str | None:
-        """LPOP ready: it is in no list any more"""
+        """LPOP ready. The job now exists only in the worker's memory."""
         job: str | None = self.redis.lpop(self.ready)
         return job
 
     def take(self) -> str | None:
-        """LMOVE ready taken: a recovery would find it there"""
+        """LMOVE ready taken, so that the job can be recovered."""
         job: str | None = self.redis.lmove(self.ready, self.taken, "LEFT", "RIGHT")
         return job
 
@@ -102,19 +101,17 @@ class Usual(_Mails):
         self.redis.lrem(self.taken, 0, JOB)
 
     def requeue(self) -> None:
-        """a recovery puts back what was taken long ago: LMOVE taken ready"""
+        """Recovery requeues the job after a timeout: LMOVE taken ready."""
         self.redis.lmove(self.taken, self.ready, "LEFT", "LEFT")
 
-    # -- schedulers
-
     def scheduler(self, name: str, *, locks: bool = False) -> Actor:
-        """A beat: when it is 02:30, it adds the nightly job."""
+        """Return an actor that enqueues the nightly job at 02:30."""
 
         async def protocol(io: SimPort) -> None:
             await io.call(self.is_due)
             if locks:
                 while not await io.call(self.acquire):
-                    await io.call(self.waits)
+                    await io.call(self.wait)
             await io.call(self.add, name)
             if locks:
                 await io.call(self.release)
@@ -122,15 +119,15 @@ class Usual(_Mails):
         return protocol
 
     def is_due(self) -> bool:
-        """it is 02:30 by this machine's clock, and this process has not run it today"""
+        """The local clock shows 02:30, and this process has not enqueued today's job."""
         return True
 
     def acquire(self) -> bool:
         """SET lock NX PX 30000"""
         return bool(self.redis.set(self.lock, "x", nx=True, px=30_000))
 
-    def waits(self) -> None:
-        """somebody else has the lock: wait"""
+    def wait(self) -> None:
+        """Wait for the lock."""
 
     def release(self) -> None:
         """DEL lock"""
@@ -140,8 +137,8 @@ class Usual(_Mails):
         """RPUSH ready: the nightly job"""
         self.redis.rpush(self.ready, f"nightly of {name}")
 
-    def runs(self) -> Actor:
-        """A worker that runs all that is ready."""
+    def drainer(self) -> Actor:
+        """Return an actor that runs the ready jobs."""
 
         async def protocol(io: SimPort) -> None:
             for _ in range(2):
@@ -151,26 +148,14 @@ class Usual(_Mails):
 
         return protocol
 
-    # -- the stage
-
-    def world(self, step: str) -> Actor:
-        """What happens meanwhile."""
-
-        async def work(io: SimPort) -> None:
-            await io.call(getattr(self, step))
-
-        return work
-
     def outcome(self) -> str:
-        """What the queue says became of the job."""
+        """Return the job's recorded outcome."""
         return str(self.redis.hget(self.job, "outcome") or "nothing")
 
     def scene(self, verdict: Callable[[Play], Verdict], **actors: Actor) -> Scene:
-        """Itself, with actors and a judge."""
         return Scene(actors=actors, picture=self.picture, verdict=verdict)
 
     def picture(self) -> dict[str, str]:
-        """The lists, the outcome, and the mails."""
         ready, taken = (self.redis.lrange(key, 0, -1) for key in (self.ready, self.taken))
         return {
             "ready": ", ".join(ready) or "∅",
@@ -180,83 +165,73 @@ class Usual(_Mails):
         }
 
 
-class Ours(_Mails):
-    """Ours, with one job in it if asked for."""
+class FencepostQueue(_QueueDesign):
+    """A fencepost queue, which starts with one job if ``enqueued`` is true."""
 
-    def __init__(self, stage: Stage, *, waits: bool = True) -> None:
+    def __init__(self, stage: Stage, *, enqueued: bool = True) -> None:
         super().__init__()
         self.port = stage.port
-        self.place = QueueContext("mail", job_keys(stage.namespace, "mail"))
+        self.queue = QueueContext("mail", job_keys(stage.namespace, "mail"))
         self.id = "welcome"
         self.record = head(20.0, 5, 3, "-", "-", 600.0) + pack("welcome", ("ann",), {}, 100)
-        if waits:
-            run_sync(protocol.add(self.port, self.place, [NewJob(self.id, "+0", self.record)]))
+        if enqueued:
+            run_sync(protocol.add(self.port, self.queue, [NewJob(self.id, "+0", self.record)]))
 
     def worker(self, name: str) -> Actor:
-        """Turns: takes a job, sends its mail, and says what became of it."""
+        """Return an actor that claims a job, runs it and acknowledges it."""
 
         async def work(io: SimPort) -> Any:
-            me, said = WorkerIdentity(f"{name}:1"), ()
-            answer: Any = await protocol.turn(io, self.place, me, 1, [])
+            identity, applied = WorkerIdentity(f"{name}:1"), ()
+            answer: Any = await protocol.turn(io, self.queue, identity, 1, [])
             for claim in answer.claims:
-                await io.run(protocol.knowing(self.place, me))
+                await io.run(protocol.knowing(self.queue, identity))
                 await io.call(self.send, name)
                 outcome = pack_value(f"sent by {name}", "")
                 ack = Ack(claim.id, claim.epoch, "D", 600_000, outcome)
-                last: Any = await protocol.turn(io, self.place, me, 0, [ack])
-                said = last.applied
-            return said
+                last: Any = await protocol.turn(io, self.queue, identity, 0, [ack])
+                applied = last.applied
+            return applied
 
         return work
 
     def lapse(self) -> None:
-        """the lease ends: its worker has said nothing for 20 s (SIGSTOP, a GC pause, it is gone)"""
-        claimed = self.place.keys.claimed
-        words = run_sync(self.port.run(commands.read("ZRANGE", claimed, 0, -1)))
-        for job in words:
+        """The lease expires, because the worker has not renewed it for 20 seconds."""
+        claimed = self.queue.keys.claimed
+        jobs = run_sync(self.port.run(commands.read("ZRANGE", claimed, 0, -1)))
+        for job in jobs:
             run_sync(self.port.run(commands.raw("ZADD", claimed, "XX", 1, job)))
 
     def scheduler(self) -> Actor:
-        """A worker's look at its schedule, a moment after 02:30 in New York."""
+        """Return an actor that checks the cron schedule after 02:30 in New York."""
         cron = Cron("30 2 * * *", "America/New_York")
         schedule = Schedule(name="nightly", cron=cron, record=self.record)
-        mark_ms = int(time.time() * 1000) - 25 * 3_600_000  # it has come since, once at least
+        mark_ms = int(time.time() * 1000) - 25 * 3_600_000  # At least one occurrence is due.
 
         async def work(io: SimPort) -> int:
             watch = Watch(schedule, mark_ms=mark_ms)
-            await look(io, self.place, [watch])
+            await look(io, self.queue, [watch])
             return watch.added
 
         return work
 
-    def world(self, step: str) -> Actor:
-        """What happens meanwhile."""
-
-        async def work(io: SimPort) -> None:
-            await io.call(getattr(self, step))
-
-        return work
-
     def outcome(self) -> str:
-        """What the queue says became of the job."""
-        seen = run_sync(protocol.look(self.port, self.place, self.id))
-        if seen.state == "done":
-            return str(unpack_value(seen.outcome))
-        return f"{seen.state} {seen.counts.why}".strip()
+        """Return the job's recorded outcome."""
+        status = run_sync(protocol.look(self.port, self.queue, self.id))
+        if status.state == "done":
+            return str(unpack_value(status.outcome))
+        return f"{status.state} {status.counts.why}".strip()
 
     def scene(self, verdict: Callable[[Play], Verdict], **actors: Actor) -> Scene:
-        """Itself, with actors and a judge."""
         return Scene(actors=actors, picture=self.picture, verdict=verdict, notes=NOTES)
 
     def picture(self) -> dict[str, str]:
-        """Who waits, who is claimed under which epoch, what became of it, and the mails."""
-        keys = self.place.keys
+        keys = self.queue.keys
         ready = run_sync(self.port.run(commands.read("ZRANGE", keys.ready, 0, -1)))
         claims: dict[str, str] = run_sync(self.port.run(commands.hgetall(keys.claims)))
-        held = [f"{job} by {text.split()[-1]}" for job, text in claims.items()]
+        claimed = [f"{job} by {text.split()[-1]}" for job, text in claims.items()]
         return {
-            "ready": ", ".join(sorted(one.decode() for one in ready)) or "∅",
-            "claims": ", ".join(sorted(held)) or "∅",
+            "ready": ", ".join(sorted(job_id.decode() for job_id in ready)) or "∅",
+            "claims": ", ".join(sorted(claimed)) or "∅",
             "outcome": self.outcome(),
             "mails": ", ".join(self.sent) or "∅",
         }

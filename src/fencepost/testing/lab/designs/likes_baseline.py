@@ -1,8 +1,7 @@
-"""The like button that everybody begins with, in redis-py: a set of likers, and a queue to SQL.
+"""The common like button in redis-py: a set of users, and a queue of changes for SQL.
 
-A click changes the set and queues an event; a page that finds no set rebuilds it from SQL; a worker
-takes events off the queue and applies them. The usual fix adds a member that is no user, so that the
-set of nobody still exists.
+A click updates the set and enqueues an event, which a worker applies to SQL. A reader that finds no
+set rebuilds it from SQL. The common fix adds a sentinel member, so that an empty set still exists.
 """
 
 from __future__ import annotations
@@ -10,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from fencepost.testing.lab.stage import Stage, told
+from fencepost.testing.lab.designs.base import Design
+from fencepost.testing.lab.stage import Stage, format_set
 from fencepost.testing.lab.story import Scene, Verdict
 
 if TYPE_CHECKING:
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 SENTINEL = "~"
 
 
-class Usual:
-    """One item of it.
+class BaselineLikes(Design):
+    """One item's set and queue.
 
     Args:
-        stage: Where.
-        users: Who likes it at first, says SQL.
-        sentinel: Whether a member that is no user keeps an empty set alive.
-        warm: Whether the set is there at first.
+        stage: The server namespace and database.
+        users: The users whose likes are already in SQL.
+        sentinel: Whether the set has a sentinel member.
+        warm: Whether the set exists initially.
     """
 
     def __init__(
@@ -44,33 +44,31 @@ class Usual:
         if warm:
             self.fill(self.select())
 
-    # -- users
-
     def click(self, user: str, liked: bool) -> Actor:
-        """A user likes or unlikes it."""
+        """Return an actor that likes or unlikes the item."""
 
         async def protocol(io: SimPort) -> None:
-            await self._be_warm(io)
+            await self._ensure_cached(io)
             await io.call(self.like if liked else self.unlike, user)
 
         return protocol
 
     def page(self, user: str) -> Actor:
-        """A user's page: whether the heart is full, and the number beside it."""
+        """Return an actor that reads a user's like state and the count."""
 
         async def protocol(io: SimPort) -> tuple[bool, int]:
-            await self._be_warm(io)
+            await self._ensure_cached(io)
             shown: tuple[bool, int] = await io.call(self.show, user)
             return shown
 
         return protocol
 
-    async def _be_warm(self, io: SimPort) -> None:
+    async def _ensure_cached(self, io: SimPort) -> None:
         if not await io.call(self.exists):
             await io.call(self.fill, await io.call(self.select))
 
     def exists(self) -> bool:
-        """EXISTS likers: no set is a miss"""
+        """EXISTS likers. A missing set is a cache miss."""
         return bool(self.redis.exists(self.likers))
 
     def select(self) -> tuple[str, ...]:
@@ -94,9 +92,9 @@ class Usual:
         """SREM likers, RPUSH queue in one MULTI"""
         self._change("srem", user, 0)
 
-    def _change(self, verb: str, user: str, state: int) -> None:
+    def _change(self, command: str, user: str, state: int) -> None:
         with self.redis.pipeline() as pipe:
-            getattr(pipe, verb)(self.likers, user)
+            getattr(pipe, command)(self.likers, user)
             pipe.rpush(self.queue, f"{user}:{state}")
             pipe.execute()
 
@@ -107,10 +105,8 @@ class Usual:
             liked, count = pipe.execute()
         return bool(liked), max(0, count - self.sentinel)
 
-    # -- the worker
-
     def worker(self, reliable: bool = False) -> Actor:
-        """Takes one event to SQL; a reliable one forgets it only when that is done."""
+        """Return an actor that applies one event. A reliable one removes it only afterwards."""
 
         async def protocol(io: SimPort) -> None:
             event = await io.call(self.move if reliable else self.pop)
@@ -132,27 +128,16 @@ class Usual:
         return event
 
     def apply(self, event: str) -> None:
-        """INSERT or DELETE the row, move like_count if that changed something, COMMIT"""
+        """INSERT or DELETE the row, adjust like_count and commit."""
         user, _, state = event.partition(":")
         self.stage.write(self.item, user, state == "1")
 
     def ack(self, event: str) -> None:
-        """LREM taken: it is done"""
+        """LREM taken to acknowledge the event."""
         self.redis.lrem(self.taken, 1, event)
 
-    # -- the world
-
-    def world(self, *steps: str) -> Actor:
-        """What happens to the server, one step after the other."""
-
-        async def protocol(io: SimPort) -> None:
-            for step in steps:
-                await io.call(getattr(self, step))
-
-        return protocol
-
     def expire(self) -> None:
-        """the TTL of likers ends"""
+        """The set of likers expires."""
         self.redis.delete(self.likers)
 
     def evict(self) -> None:
@@ -160,20 +145,16 @@ class Usual:
         self.redis.delete(self.queue)
 
     def requeue(self) -> None:
-        """a recovery puts back what a dead worker had taken"""
+        """Recovery requeues the crashed worker's event."""
         while self.redis.lmove(self.taken, self.queue, "RIGHT", "LEFT"):
             pass
 
-    # -- what there is
-
     def scene(self, verdict: Callable[[Play], Verdict], **actors: Actor) -> Scene:
-        """Itself, with actors and a judge."""
         return Scene(actors=actors, picture=self.picture, verdict=verdict)
 
     def picture(self) -> dict[str, str]:
-        """Server and database."""
         shown = {
-            "likers": told(self.redis.smembers(self.likers))
+            "likers": format_set(self.redis.smembers(self.likers))
             if self.redis.exists(self.likers)
             else "no key",
             "queue": self._list(self.queue),

@@ -1,4 +1,4 @@
-"""The same item in fencepost's like cache: the protocols that applications run, step by step."""
+"""One item's likes, accessed through fencepost's like protocols."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from fencepost._core.keys import field_of, like_shard, user_of
 from fencepost._core.port import run_sync
 from fencepost.journal.protocol import ShardId
 from fencepost.likes import LikeOptions
-from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol import state
 from fencepost.likes.protocol.state import Shard, ShardEpoch
+from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.stage import Stage
 from fencepost.testing.lab.story import Scene, Verdict
 
@@ -21,22 +22,22 @@ if TYPE_CHECKING:
     from fencepost.testing.sim.scenario import Actor
 
 NOTES = {
-    "epoch": "SELECT the shard's epoch: SQL is asked before the server",
+    "epoch": "SELECT the shard's epoch before reading from Redis.",
     "snapshot": "SELECT rows, like_count and epoch in one snapshot",
-    "commit": "raise the fence in SQL (an older one is refused), write rows, move like_count by them, COMMIT",
-    "hmget": "HMGET header: epoch, count and this user's state; no script, no lock",
+    "commit": "Check the fencing token, write the rows and update like_count in one transaction.",
+    "hmget": "HMGET the epoch, the count and this user's state from the item's header.",
 }
-"""Steps that are no scripts."""
+"""Descriptions of the steps that are not Lua scripts."""
 
 
-class Ours:
-    """One item.
+class FencepostLikes(Design):
+    """A like button backed by a journal in Redis.
 
     Args:
-        stage: Where.
-        users: Who likes it at first, says SQL.
-        warm: Whether its header is in the cache at first.
-        opened: Whether its shard was opened before.
+        stage: The server namespace and database.
+        users: The users whose likes are already in SQL.
+        warm: Whether the item starts in the cache.
+        opened: Whether the shard is already open.
     """
 
     def __init__(self, stage: Stage, *users: str, warm: bool = True, opened: bool = True) -> None:
@@ -45,58 +46,47 @@ class Ours:
         options = LikeOptions(shards=1, claim_time=3600.0)
         self.keys = like_shard(stage.namespace, "likes", 0)
         self.shard = Shard("likes", self.keys, ShardId("likes:likes", 0, 1), stage.store, options)
-        self.known: ShardEpoch | None = None
-        while opened and self.known is None:
-            self.known = run_sync(protocol.open_shard(stage.port, self.shard))
+        self.epoch: ShardEpoch | None = None
+        while opened and self.epoch is None:
+            self.epoch = run_sync(state.open_shard(stage.port, self.shard))
         if opened and warm:
-            run_sync(protocol.status(stage.port, self.shard, self.known, str(self.item), None))
+            run_sync(state.status(stage.port, self.shard, self.epoch, str(self.item), None))
 
     def click(self, user: str, liked: bool) -> Actor:
-        """A user likes or unlikes it."""
-        return lambda io: protocol.set_like(io, self.shard, self.known, str(self.item), user, liked)
+        """Return an actor that likes or unlikes the item."""
+        return lambda io: state.set_like(io, self.shard, self.epoch, str(self.item), user, liked)
 
     def page(self, user: str) -> Actor:
-        """A user's page."""
+        """Return an actor that reads a user's like state and the count."""
 
         async def work(io: SimPort) -> tuple[bool, int]:
-            status, _ = await protocol.status(io, self.shard, self.known, str(self.item), user)
+            status, _ = await state.status(io, self.shard, self.epoch, str(self.item), user)
             return status.liked, status.count
 
         return work
 
     def flusher(self) -> Actor:
-        """Brings the item's journal into SQL."""
+        """Return an actor that flushes the item's journal to SQL."""
 
         def start(io: SimPort) -> Coroutine[Any, Any, Any]:
-            return protocol.flush_items(io, self.shard, self.known, [str(self.item)])
+            return state.flush_items(io, self.shard, self.epoch, [str(self.item)])
 
         return start
 
-    def world(self, *steps: str) -> Actor:
-        """What happens to the server."""
-
-        async def work(io: SimPort) -> None:
-            for step in steps:
-                await io.call(getattr(self, step))
-
-        return work
-
     def expire(self) -> None:
-        """the header is lost, though one with unflushed changes never expires"""
+        """The header is deleted. A header with unflushed changes would not expire by itself."""
         run_sync(self.stage.port.run(commands.delete(self.keys.header(str(self.item)))))
 
     def scene(self, verdict: Callable[[Play], Verdict], **actors: Actor) -> Scene:
-        """Itself, with actors and a judge."""
         return Scene(actors=actors, picture=self.picture, verdict=verdict, notes=NOTES)
 
     def picture(self) -> dict[str, str]:
-        """Server and database."""
         header = self._hash(self.keys.header(str(self.item)))
         journal = self._hash(self.keys.journal(str(self.item)))
-        states = {who: state for who, state in header.items() if not who.startswith("#")}
+        states = {field: liked for field, liked in header.items() if not field.startswith("#")}
         return {
-            "header": f"n={header['#n']} {_hearts(states)}" if "#n" in header else "no key",
-            "journal": _hearts({who: state[0] for who, state in journal.items()})
+            "header": f"n={header['#n']} {_format_states(states)}" if "#n" in header else "no key",
+            "journal": _format_states({field: liked[0] for field, liked in journal.items()})
             if journal
             else "∅",
             **self.stage.in_sql(self.item),
@@ -106,10 +96,12 @@ class Ours:
         found: dict[str, str] = run_sync(self.stage.port.run(commands.hgetall(key)))
         return found
 
-    def owes(self, user: str) -> bool:
-        """Whether the journal holds a change of a user that is not in SQL."""
+    def has_pending(self, user: str) -> bool:
+        """Return whether the journal has an unflushed change for a user."""
         return field_of(user) in self._hash(self.keys.journal(str(self.item)))
 
 
-def _hearts(states: dict[str, str]) -> str:
-    return " ".join(f"{user_of(who)}:{state}" for who, state in sorted(states.items())) or "nobody"
+def _format_states(states: dict[str, str]) -> str:
+    return (
+        " ".join(f"{user_of(field)}:{liked}" for field, liked in sorted(states.items())) or "nobody"
+    )

@@ -1,4 +1,7 @@
-"""A lock on several servers, as it is usually built and as ours is; one server plays them all."""
+"""A quorum lock, implemented as Redlock and with fencepost.
+
+One real server simulates all members of the quorum, each under its own key prefix.
+"""
 
 from __future__ import annotations
 
@@ -26,66 +29,66 @@ if TYPE_CHECKING:
 MAX_TTL = 30.0
 
 
-class Deaf:
-    """Nobody waits in these stories."""
+class NullWaiter:
+    """A waiter that does nothing, because the demonstrations never wait for a lock."""
 
     def listen(self) -> None: ...
     def wait(self, seconds: float) -> None: ...
     def close(self) -> None: ...
 
 
-class UsualVoters:
-    """SET NX PX at each server, a counter beside it; the highest of a majority is the fence.
+class BaselineQuorum:
+    """Redlock with a counter per server. The fencing token is the highest count in the majority.
 
     Args:
-        stage: Where.
-        servers: How many.
-        drawn: The counter of each at first.
+        stage: The server namespace.
+        servers: The number of servers.
+        initial_counts: Each server's initial counter value.
     """
 
-    def __init__(self, stage: Stage, servers: int, drawn: tuple[int, ...]) -> None:
+    def __init__(self, stage: Stage, servers: int, initial_counts: tuple[int, ...]) -> None:
         self.redis, self.servers = stage.redis, servers
         self.locks = [f"{stage.namespace}:{n}:lock" for n in range(servers)]
         self.counters = [f"{stage.namespace}:{n}:fence" for n in range(servers)]
-        for counter, fence in zip(self.counters, drawn, strict=True):
+        for counter, fence in zip(self.counters, initial_counts, strict=True):
             self.redis.set(counter, fence)
         self.holders: dict[str, int] = {}
         self.gate = 0
         self.written: list[str] = []
 
-    def holds(self, name: str, reach: tuple[int, ...]) -> Actor:
-        """Somebody who reaches these servers."""
+    def holder(self, name: str, reach: tuple[int, ...]) -> Actor:
+        """Return an actor that acquires the lock from the servers in ``reach`` and then writes."""
 
-        def ask(server: int) -> int:
+        def vote(server: int) -> int:
             """SET lock NX PX, INCR fence at one server"""
             if self.redis.set(self.locks[server], name, nx=True, px=600_000):
                 return int(self.redis.incr(self.counters[server]))
             return 0
 
         def enter(votes: list[int]) -> None:
-            """it counts its votes, and believes them"""
+            """The client holds the lock if it has a majority."""
             if sum(map(bool, votes)) > self.servers // 2:
                 self.holders[name] = max(votes)
 
         def write() -> None:
-            """it writes; the resource refuses a fence below the greatest that it has seen"""
+            """Write to the resource, which rejects a token lower than the highest it has seen."""
             fence = self.holders.get(name, 0)
             if fence and fence >= self.gate:
                 self.gate = fence
                 self.written.append(name)
 
         async def actor(io: SimPort) -> None:
-            votes = [await io.call(ask, server) for server in reach]
+            votes = [await io.call(vote, server) for server in reach]
             await io.call(enter, votes)
             await io.call(write)
 
         return actor
 
     def world(self, server: int) -> Actor:
-        """A server restarts without its data."""
+        """Return an actor that restarts a server."""
 
         def empty() -> None:
-            """a server comes back without its data"""
+            """A server restarts without its data."""
             self.redis.delete(self.locks[server], self.counters[server])
 
         async def actor(io: SimPort) -> None:
@@ -94,80 +97,84 @@ class UsualVoters:
         return actor
 
     def picture(self) -> dict[str, str]:
-        """Who has whose vote, and who believes to hold the lock."""
         votes = [self.redis.get(lock) or "–" for lock in self.locks]
-        held = ", ".join(f"{who} (fence {fence})" for who, fence in self.holders.items())
-        return {"votes": " ".join(votes), "holds": held or "nobody"}
+        holders = ", ".join(f"{owner} (fence {fence})" for owner, fence in self.holders.items())
+        return {"votes": " ".join(votes), "holds": holders or "nobody"}
 
     def scene(self, verdict: Callable[[Play], Verdict], **actors: Actor) -> Scene:
         return Scene(actors=actors, picture=self.picture, verdict=verdict)
 
 
-class OurVoters:
-    """The same with fencepost's quorum; its servers may vote at first.
+class FencepostQuorum:
+    """A fencepost quorum whose servers are initialized and may vote.
 
     Args:
-        stage: Where.
-        servers: How many.
-        gate: Whether what the lock protects compares fences.
+        stage: The server namespace.
+        servers: The number of servers.
+        gate: Whether the protected resource checks fencing tokens.
     """
 
     def __init__(self, stage: Stage, servers: int, *, gate: bool = True) -> None:
-        spaces = [f"{stage.namespace}s{n}" for n in range(servers)]
-        keys = tuple(lock_keys(space, "x") for space in spaces)
-        born = tuple(incarnation_key(space) for space in spaces)
+        namespaces = [f"{stage.namespace}s{n}" for n in range(servers)]
+        keys = tuple(lock_keys(namespace, "x") for namespace in namespaces)
+        incarnations = tuple(incarnation_key(namespace) for namespace in namespaces)
         self.stage, self.redis, self.gate = stage, stage.redis, gate
-        self.polls = Polls(keys, born, MAX_TTL)
-        self.place = QuorumTarget("x", keys[0], polls=self.polls)
-        for one in born:
-            run_sync(stage.port.run(self.polls.scripts.init((one,), (0, 0, 0, 30_000, SERVER))))
+        self.polls = Polls(keys, incarnations, MAX_TTL)
+        self.target = QuorumTarget("x", keys[0], polls=self.polls)
+        for key in incarnations:
+            run_sync(stage.port.run(self.polls.scripts.init((key,), (0, 0, 0, 30_000, SERVER))))
         self.holders: dict[str, Any] = {}
-        self.said: dict[str, str] = {}
+        self.messages: dict[str, str] = {}
         self.written: list[str] = []
 
-    def holds(
+    def holder(
         self, name: str, order: tuple[int, ...], *, renews: bool = False, tries: int = 1
     ) -> Actor:
-        """Somebody whose requests arrive in this order."""
+        """Return an actor that acquires the lock and writes. Its requests arrive in ``order``."""
 
         def enter(grant: Grant) -> None:
-            """it holds the lock"""
+            """The client now holds the lock."""
             self.holders[name] = grant
 
         def learn() -> None:
-            """it is told that its lease is lost"""
-            self.said[name] = f"{name} learned that it has lost the lock"
+            """The renewal reports that the lease is lost."""
+            self.messages[name] = f"{name} learned that it has lost the lock"
 
         def write() -> None:
-            """it writes, through a gate that compares fences if there is one"""
+            """Write to the resource, with a fencing check if it has one."""
             grant = self.holders.get(name)
             if grant is None:
                 return
             if not self.gate:
                 self.written.append(name)
                 return
-            lease = Drawn(grant.fence, name)
+            lease = FencingToken(grant.fence, name)
             try:
                 self.stage.client.fenced_set(f"{{{self.stage.namespace}}}:r", name, lease)
                 self.written.append(name)
             except FenceRefused as error:
-                self.said[f"{name} writes"] = f"refused, for {error.fence} was seen"
+                self.messages[f"{name} writes"] = (
+                    f"rejected: the resource has seen token {error.fence}"
+                )
 
         async def actor(sim: SimPort) -> None:
             io: Any = SimFanout(sim, order)
             for _ in range(tries):
-                ask, tried = AcquireRequest(sim.token(), name, 10.0, 0.0), self.place.new_tried()
+                request, tried = (
+                    AcquireRequest(sim.token(), name, 10.0, 0.0),
+                    self.target.new_tried(),
+                )
                 try:
-                    grant = await protocol.acquire(io, self.place, ask, Deaf(), tried)
+                    grant = await protocol.acquire(io, self.target, request, NullWaiter(), tried)
                 except FencepostError as error:
-                    self.said[name] = f"{type(error).__name__}: {error}"
+                    self.messages[name] = f"{type(error).__name__}: {error}"
                     continue
                 await sim.call(enter, grant)
                 break
             else:
                 return
             if renews:
-                due = Renewal(self.place, ask.attempt, 10.0, name, grant.fence)
+                due = Renewal(self.target, request.attempt, 10.0, name, grant.fence)
                 [answer] = await protocol.tend(io, [due], [])
                 if isinstance(answer, Lost):
                     await sim.call(learn)
@@ -176,20 +183,20 @@ class OurVoters:
         return actor
 
     def world(self, server: int, *then: str) -> Actor:
-        """A server restarts without its data, and ``then`` the longest lease passes, or so it believes."""
+        """Return an actor that restarts a server and then runs ``later`` or ``forward``."""
         keys, born = self.polls.keys[server], self.polls.born[server]
 
         def empty() -> None:
-            """a server comes back without its data"""
+            """A server restarts without its data."""
             self.redis.delete(keys.lock, keys.fences, born)
 
         def later() -> None:
-            """the longest lease is over: votes have ended, a newborn has waited"""
+            """The maximum TTL passes, so the votes expire and the quarantine ends."""
             self.redis.delete(*(k.lock for k in self.polls.keys))
             self.redis.hset(born, "since", 0)
 
         def forward() -> None:
-            """that server's clock is set forward: it believes that it has waited"""
+            """The restarted server's clock jumps forward, which ends its quarantine early."""
             self.redis.hset(born, "since", 0)
 
         async def actor(io: SimPort) -> None:
@@ -200,20 +207,25 @@ class OurVoters:
         return actor
 
     def picture(self) -> dict[str, str]:
-        """Who has whose vote, which servers vote, and who holds the lock."""
-        looks = [self.polls.scripts.look((k.lock, k.queue)) for k in self.polls.keys]
-        found = [run_sync(self.stage.port.run(look)) for look in looks]
-        votes = [one.owner if isinstance(one, Holder) else "–" for one in found]
-        may = ["yes" if self.redis.hget(b, "open") == "1" else "no" for b in self.polls.born]
-        held = ", ".join(f"{who} (fence {one.fence})" for who, one in self.holders.items())
-        return {"votes": " ".join(votes), "may vote": " ".join(may), "holds": held or "nobody"}
+        calls = [self.polls.scripts.look((k.lock, k.queue)) for k in self.polls.keys]
+        found = [run_sync(self.stage.port.run(look)) for look in calls]
+        votes = [state.owner if isinstance(state, Holder) else "–" for state in found]
+        voting = ["yes" if self.redis.hget(b, "open") == "1" else "no" for b in self.polls.born]
+        holders = ", ".join(
+            f"{owner} (fence {grant.fence})" for owner, grant in self.holders.items()
+        )
+        return {
+            "votes": " ".join(votes),
+            "may vote": " ".join(voting),
+            "holds": holders or "nobody",
+        }
 
     def scene(self, verdict: Callable[[Play], Verdict], **actors: Actor) -> Scene:
         return Scene(actors=actors, picture=self.picture, verdict=verdict)
 
 
-class Drawn:
-    """A fence and who drew it: what a gate asks of a holder."""
+class FencingToken:
+    """The lease attributes that a fenced write needs."""
 
     def __init__(self, fence: int, token: str) -> None:
         self.fence, self.token, self.name = fence, token, "x"

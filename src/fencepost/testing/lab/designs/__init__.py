@@ -1,0 +1,1 @@
+"""The implementations that the races compare. Step docstrings appear in the lab's output."""

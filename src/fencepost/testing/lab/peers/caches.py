@@ -1,0 +1,129 @@
+"""Run one entry of a third-party cache, with each reader in its own process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+from fencepost.testing.lab.designs.base import Design
+from fencepost.testing.lab.peers import Peer, columns_of
+from fencepost.testing.lab.story import Column, Scene, Verdict
+
+if TYPE_CHECKING:
+    from fencepost.testing.lab.stage import Stage
+    from fencepost.testing.sim.play import Play
+    from fencepost.testing.sim.port import SimPort
+    from fencepost.testing.sim.scenario import Actor
+
+DESIGNS: Final = {
+    "cashews": "@cache(lock=True)",
+    "aiocache": "get, RedLock, get, load, set",
+    "dogpile.cache": "get_or_create, a distributed lock",
+    "django-redis": "get, cache.lock, get, load, set",
+    "redis-py": "get, Lock, get, load, set",
+}
+
+
+class PeerCache(Design):
+    """One entry in a third-party cache.
+
+    Args:
+        stage: The stage, whose server is flushed first.
+        library: The library's name.
+        lease: The lock TTL for ``concurrent_readers``, in seconds.
+    """
+
+    def __init__(self, stage: Stage, library: str, lease: float = 600.0) -> None:
+        self.stage, self.library = stage, library
+        self.value = "old"
+        self.loads = 0
+        stage.redis.flushall()
+        self.observer = Peer(stage, library, lease)
+
+    def reader(self) -> Actor:
+        """Return an actor that reads through the cache in its own process."""
+        peer = Peer(self.stage, self.library)
+        read = ""
+
+        def get() -> str:
+            """Call the library's get. On a miss, the loader reads the source and pauses."""
+            nonlocal read
+            read = self.value
+            state: str = peer.request("begin")["state"]
+            self.loads += state == "loading"
+            return state
+
+        def end() -> dict[str, Any]:
+            """The loader returns its value, and the library caches it."""
+            reply: dict[str, Any] = peer.request("end", value=read)
+            return reply
+
+        async def work(io: SimPort) -> Any:
+            return await io.call(end) if await io.call(get) == "loading" else None
+
+        return work
+
+    def writer(self) -> Actor:
+        """Return an actor that saves a new value and deletes the entry."""
+
+        def save() -> None:
+            """Write to the source and commit."""
+            self.value = "new"
+
+        def forget() -> None:
+            """Call the library's delete."""
+            self.observer.request("forget")
+
+        async def work(io: SimPort) -> None:
+            await io.call(save)
+            await io.call(forget)
+
+        return work
+
+    def concurrent_readers(self, number: int, seconds: float) -> Actor:
+        """Return an actor that makes ``number`` concurrent reads with a slow loader."""
+
+        def read() -> dict[str, Any]:
+            """All callers read the key while the load is slow."""
+            reply: dict[str, Any] = self.observer.request("callers", number=number, seconds=seconds)
+            self.loads += reply["loads"]
+            return reply
+
+        async def work(io: SimPort) -> Any:
+            return await io.call(read)
+
+        return work
+
+    def lease_ends(self) -> None:
+        """The library's locks expire."""
+        for key in self.stage.redis.scan_iter():
+            self.stage.redis.delete(key)  # Nothing is cached yet, so every key is a lock.
+
+    def change(self) -> None:
+        """Another process updates the source."""
+        self.value = "new"
+
+    def cached(self) -> str:
+        """Return the cached value, or ``"nothing"`` on a miss."""
+        cached = self.observer.request("peek")["value"]
+        return "nothing" if cached is None else str(cached)
+
+    def picture(self) -> dict[str, str]:
+        keys = sorted(self.stage.redis.scan_iter())
+        return {"cache": self.cached(), "keys": ", ".join(keys) or "none", "source": self.value}
+
+    def scene(self, failure: str, **actors: Actor) -> Scene:
+        """Return a scene that passes if the cache is empty or matches the source."""
+
+        def check_result(play: Play) -> Verdict:
+            cached = self.cached()
+            if cached in (self.value, "nothing"):
+                return Verdict(True, f"the cache holds {cached}")
+            return Verdict(False, failure.format(cached=cached))
+
+        return Scene(actors=actors, picture=self.picture, verdict=check_result)
+
+
+def columns(schedule: str, scene: Callable[[Stage, str], Scene]) -> tuple[Column, ...]:
+    """Return one column per cache library, all with the same schedule."""
+    return columns_of(DESIGNS, schedule, scene)
