@@ -152,4 +152,4 @@ def _field_names(kind: type) -> Iterable[str]:
         return [field.name for field in dataclasses.fields(kind) if field.compare]
     if attributes := getattr(kind, "__attrs_attrs__", None):
         return [attribute.name for attribute in attributes if attribute.eq]
-    return getattr(kind, "__struct_fields__", None) or getattr(kind, "model_fields", ())
+    return (*getattr(kind, "__struct_fields__", ()), *getattr(kind, "model_fields", ()))

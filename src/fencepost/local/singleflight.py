@@ -178,11 +178,13 @@ class Flights:
         if task.done() or task.get_loop().is_closed():
             return
 
+        timer: asyncio.TimerHandle
+
         def check() -> None:
+            nonlocal timer
             if flight.replaced:
                 task.cancel()
             else:
-                nonlocal timer
                 timer = task.get_loop().call_later(self._takeover_after, check)
 
         # The timer also keeps the task alive, because the event loop references tasks weakly.
