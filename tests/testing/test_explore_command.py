@@ -85,7 +85,7 @@ def test_finding_replays_from_printed_command(run: Callable[..., Result]) -> Non
     assert result.exit_code == 1
     assert "✓ one_step" in result.output
     assert "✗ reads_then_writes" in result.output
-    schedule = re.search('--only reads_then_writes --replay "(.*)"', result.output)
+    schedule = re.search("--only reads_then_writes --replay '(.*)'", result.output)
     assert schedule
     again = run("--only", "reads_then_writes", "--replay", schedule[1])
     assert again.exit_code == 1
@@ -107,7 +107,7 @@ def test_reexecution_finds_and_replays_violation(run: Callable[..., Result]) -> 
     result = run("--only", "reads_then_writes", "--search", "re-execution")
     assert result.exit_code == 1
     again = re.search(
-        '--only reads_then_writes --search re-execution --replay "(.*)"', result.output
+        "--only reads_then_writes --search re-execution --replay '(.*)'", result.output
     )
     assert again
     live = run("--only", "reads_then_writes", "--search", "re-execution", "--replay", again[1])
@@ -172,3 +172,18 @@ def test_a_file_without_scenarios_is_refused(tmp_path: Path) -> None:
     result = CliRunner().invoke(main, ["explore", str(tmp_path / "nothing.py")])
     assert result.exit_code == 1
     assert "no scenario" in result.output
+
+
+def test_replay_json_has_native_values(run):
+    document = json.loads(run("--only", "one_step", "--replay", "a.* b.*", "--json").stdout)
+    assert document["result_values"] == {"a": None, "b": None}
+    assert document["key_values"] == {"n": "2"}
+
+
+def test_names_and_messages_are_printed_as_text(run, tmp_path):
+    scenario = r'SCENARIOS = {"[/x]\x1b": Scenario(actors={}, final=lambda view: "bad\x07")}'
+    (tmp_path / "counters.py").write_text(SCENARIOS + scenario)
+    output = run().output
+    assert r"[/x]\x1b" in output
+    assert r"bad\x07" in output
+    assert not set(output) & {"\x1b", "\x07"}

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import shlex
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from rich.markup import escape
 
+from fencepost.cli.output import echo, echo_json, printable
 from fencepost.errors import FencepostError
 
 if TYPE_CHECKING:
@@ -70,7 +73,8 @@ def explore(
     """
     chosen = _choose(file, names)
     if listing:
-        click.echo("\n".join(chosen))
+        for name in chosen:
+            echo(name)
         return
     if schedule is not None and len(chosen) > 1:
         raise click.UsageError(
@@ -96,7 +100,7 @@ def explore(
     except NotImplementedError as error:  # The scenario needs re-execution.
         raise click.ClickException(f"{name}: {error}: --search re-execution") from error
     except UndeclaredKey as error:
-        raise click.ClickException(f"{name}: {error}") from error
+        raise click.ClickException(printable(f"{name}: {error}")) from error
     except FencepostError as error:
         raise click.ClickException(str(error)) from error
     if found:
@@ -147,12 +151,14 @@ def _explore(
         if report.complete
         else "[bold yellow]~[/]"
     )
-    console.print(f"{sign} [bold]{name}[/]  {report}")
+    console.print(f"{sign} [bold]{escape(printable(name))}[/]  {report}")
     if report.finding is not None:
-        console.print(f"  {report.finding}", markup=False)
-        live = "--search re-execution " if report.search == "re-execution" else ""
-        again = f'fencepost explore {file} --only {name} {live}--replay "{report.finding.schedule}"'
-        console.print(f"  replay: {again}", markup=False)
+        for line in f"  {report.finding}".split("\n"):
+            echo(line)
+        search = ["--search", "re-execution"] if report.search == "re-execution" else []
+        command = ["fencepost", "explore", str(file), "--only", name, *search]
+        again = shlex.join([*command, "--replay", report.finding.schedule])
+        echo(f"  replay: {again}")
     return report.finding is not None
 
 
@@ -162,9 +168,9 @@ class _ProgressDisplay:
     def __init__(self, name: str, *, quiet: bool) -> None:
         from rich.console import Console
 
-        self._name, self._next = name, _LOG_INTERVAL
+        self._name, self._next = printable(name), _LOG_INTERVAL
         self._console = Console(stderr=True, highlight=False, soft_wrap=True, quiet=quiet)
-        self._status = self._console.status(f"{name} …")
+        self._status = self._console.status(f"{escape(self._name)} …")
 
     def __enter__(self) -> _ProgressDisplay:
         self._status.start()
@@ -176,7 +182,7 @@ class _ProgressDisplay:
     def __call__(self, progress: Progress) -> None:
         line = f"{self._name}: {progress.search}, {progress}"
         if self._console.is_terminal:
-            self._status.update(line)
+            self._status.update(escape(line))
         elif progress.seconds >= self._next:
             self._next = progress.seconds + _LOG_INTERVAL
             self._console.print(line, markup=False)
@@ -206,15 +212,18 @@ def _replay(
             "wrong": done.violation,
             "results": results,
             "keys": keys,
+            # The two fields above hold Python reprs, which existing consumers parse.
+            "result_values": dict(done.view.results),
+            "key_values": {key: stored.value for key, stored in done.view.keys.items()},
         }
-        click.echo(json.dumps(document))
+        echo_json(document)
         return bool(done.violation)
     sign = "[bold red]✗[/]" if done.violation else "[bold green]✓[/]"
-    console.print(f"{sign} [bold]{name}[/]", end="  ")
-    console.print(done.violation or "no violation", markup=False)
+    console.print(f"{sign} [bold]{escape(printable(name))}[/]", end="  ")
+    echo(done.violation or "no violation")
     for title, section in (("steps", {"": done.schedule}), ("results", results), ("server", keys)):
         for key, text in section.items():
-            console.print(f"  {title:8}{key and key + ' '}{text}", markup=False)
+            echo(f"  {title:8}{key and key + ' '}{text}")
     return bool(done.violation)
 
 
