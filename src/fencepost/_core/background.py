@@ -25,6 +25,7 @@ from typing import Final, Generic, Self, TypeVar
 from fencepost._core.aio import clock, new_task
 from fencepost._core.backoff import Backoff
 from fencepost._core.forks import PerProcess
+from fencepost._core.text import printable
 from fencepost.errors import FencepostError
 from fencepost.observe import log
 
@@ -80,7 +81,7 @@ class FailureLog:
             self._activity,
             f" {self.failures} times in a row" if self.failures > 1 else "",
             type(error).__name__,
-            "".join(char if char.isprintable() else repr(char)[1:-1] for char in str(error)),
+            printable(error),
             exc_info=None if isinstance(error, self._expected) else error,
         )
 
@@ -132,7 +133,9 @@ class BackgroundThread(_Background[float | None]):
     _closed = False
 
     def _init_process_state(self) -> None:
-        self._changed = threading.Condition()
+        # Enter the lock, not the condition: a signal can interrupt Condition.__enter__ midway.
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
         self._thread: threading.Thread | None = None
         self._woken = False
 
@@ -150,7 +153,7 @@ class BackgroundThread(_Background[float | None]):
         Raises:
             RuntimeError: The system cannot create a thread. It is safe to call again.
         """
-        with self._changed:
+        with self._lock:
             if self._closed:
                 return
             self.stopping = False
@@ -164,13 +167,13 @@ class BackgroundThread(_Background[float | None]):
 
     def wake(self) -> None:
         """Run the next step now, if the thread is running."""
-        with self._changed:
+        with self._lock:
             self._woken = True
             self._changed.notify_all()
 
     def stop(self, timeout: float | None = None) -> None:
         """Stop after the current step, and wait up to ``timeout`` seconds for that."""
-        with self._changed:
+        with self._lock:
             self.stopping = True
             self.wake()
         self.join(timeout)
@@ -210,7 +213,7 @@ class BackgroundThread(_Background[float | None]):
 
     def _wait_for_step(self, delay: float | None, *, wakeable: bool) -> bool:
         """Wait until the next step is due. Return False if the thread must exit instead."""
-        with self._changed:
+        with self._lock:
             if self._thread is not threading.current_thread():
                 return False  # start() was interrupted, or the step forked and this is the child.
             if delay is not None:

@@ -16,7 +16,7 @@ from typing import Final
 from fencepost.observe import log
 
 _Callback = Callable[[], object]
-_callbacks: Final[dict[int, Callable[[], _Callback | None]]] = {}
+_callbacks: Final[dict[int, _Callback]] = {}
 _ids: Final = itertools.count()
 _pid = os.getpid()
 
@@ -32,11 +32,18 @@ def after_fork(callback: _Callback) -> None:
     A bound method is referenced weakly, so registering it does not keep its object alive.
     """
     key = next(_ids)
-    if inspect.ismethod(callback):
-        unregister = _callbacks.pop  # Module globals may be gone at interpreter exit.
-        _callbacks[key] = weakref.WeakMethod(callback, lambda _: unregister(key, None))
-    else:
-        _callbacks[key] = lambda: callback
+    if not inspect.ismethod(callback):
+        _callbacks[key] = callback
+        return
+    # weakref.WeakMethod prints an error if the object and its class die together at exit.
+    unregister, function = _callbacks.pop, callback.__func__
+    reference = weakref.ref(callback.__self__, lambda _: unregister(key, None))
+
+    def call_if_alive() -> None:
+        if (instance := reference()) is not None:
+            function(instance)
+
+    _callbacks[key] = call_if_alive
 
 
 class PerProcess:
@@ -59,12 +66,11 @@ class PerProcess:
 def _run_callbacks() -> None:
     global _pid
     _pid = os.getpid()
-    for reference in _callbacks.copy().values():
-        if (callback := reference()) is not None:
-            try:
-                callback()
-            except Exception:  # The remaining objects must still be reset.
-                log.exception("could not reset state after a fork")
+    for callback in _callbacks.copy().values():
+        try:
+            callback()
+        except Exception:  # The remaining objects must still be reset.
+            log.exception("could not reset state after a fork")
 
 
 os.register_at_fork(after_in_child=_run_callbacks)
