@@ -197,7 +197,7 @@ def on_postgres(
     return answers, dict(connections["a"].execute("SELECT k, v FROM rows").fetchall())
 
 
-@pytest.mark.parametrize("which", PROGRAMS)
+@pytest.mark.parametrize("case", PROGRAMS)
 @pytest.mark.parametrize("isolations", list(itertools.product(BOTH, BOTH)), ids="+".join)
 def test_postgres_answers_the_same_in_every_order(
     case: str, isolations: Sequence[str], connections: dict[str, Any]
