@@ -12,11 +12,12 @@ import dataclasses
 import inspect
 import math
 from collections.abc import Callable, Hashable, Iterable, Mapping
-from datetime import datetime, time
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any, Final
+from uuid import UUID
 
-PLAIN_TYPES: Final = frozenset((int, str, bytes, type(None)))
+PLAIN_TYPES: Final = frozenset((int, str, bytes, type(None), UUID, date, timedelta))
 """Equal values of these types are interchangeable."""
 
 
@@ -126,6 +127,8 @@ def _details(value: Any, parents: tuple[int, ...] = ()) -> Hashable:
     kind: Any = type(value)
     if kind in PLAIN_TYPES or kind.__eq__ is object.__eq__ or id(value) in parents:
         return None
+    if kind is bool:
+        return bool
     parents = (*parents, id(value))
     if isinstance(value, tuple):
         items = tuple([_details(item, parents) for item in value])
