@@ -15,7 +15,7 @@ from fencepost import Client
 from fencepost._core.keys import shard_number
 from fencepost.cache import Batch, Loaded, SaveReport, Unsaveable
 from fencepost.cache.engine import base
-from fencepost.cache.write_behind import BehindBase
+from fencepost.cache.write_behind import WriteBehindBase
 from fencepost.errors import (
     ConfigMismatch,
     FenceRefused,
@@ -33,7 +33,7 @@ from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
 from support.worlds.behind import BehindWorld
-from support.worlds.cache import KEY, make_region
+from support.worlds.cache import KEY, make_context
 
 Make = Callable[..., CacheFace]
 LATER = {"flush_delay": 3600.0}
@@ -356,13 +356,13 @@ async def test_a_retry_does_not_undo_what_was_written_while_it_ran(
     await one.set("k", "poison")
     await one.drain()
     other = open_client().cache("products", shards=2, on_down="raise").behind(one.source.save)
-    read = BehindBase._value_aside
+    read = WriteBehindBase._dead_letter_value
 
     def overtaken(self: Any, key: str, packed: bytes) -> Any:
         other.set(key, "better")
         return read(self, key, packed)
 
-    monkeypatch.setattr(BehindBase, "_value_aside", overtaken)
+    monkeypatch.setattr(WriteBehindBase, "_dead_letter_value", overtaken)
     assert await one.retry("k") == 0
     assert await one.read() == "better"
 
@@ -478,7 +478,7 @@ async def test_writers_are_slowed_and_then_refused(writer: MakeWriter, kind: str
     one.source.down = ConnectionRefusedError("down")
     refused: Overloaded | None = None
     for number in range(100):
-        one.writes._pressure.next_look = 0.0
+        one.writes._backpressure.next_look = 0.0
         try:
             await one.set(f"k{number}", number)
         except Overloaded as error:
@@ -493,7 +493,7 @@ async def test_writers_are_slowed_and_then_refused(writer: MakeWriter, kind: str
     await one.set("k", "again")
     # From three quarters on, a writer saves its own value before it returns.
     for number in range(20):
-        one.writes._pressure.next_look = one.writes._pressure.no_join_before = 0.0
+        one.writes._backpressure.next_look = one.writes._backpressure.no_join_before = 0.0
         await one.set(f"k{number}", number)
     assert (await one.waiting()).values <= 6
 
@@ -547,12 +547,12 @@ async def test_another_number_of_shards_is_refused_whatever_is_asked(
             calls.append(lambda face=face: face.set(key, "newer"))
             calls.append(lambda face=face: face.write_around(key, str))
         for call in calls:
-            with pytest.raises(ConfigMismatch, match=f"Set shards={shards}"):
+            with pytest.raises(ConfigMismatch, match=f"pass shards={shards}"):
                 await call()
         assert loader.calls == 0
     assert (await one.face.peek(key)).value == "new"
     # A server that lost everything has forgotten that, too: whoever writes on tells it anew.
-    prefix = one.face._region.prefix
+    prefix = one.face._context.prefix
     await one.face.command("DEL", *await one.face.command("KEYS", f"{prefix}*"))
     for number in range(2):
         await one.set(key, number)
@@ -565,7 +565,7 @@ async def test_who_runs_on_hears_of_another_number_of_shards(
     kind: str, make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A server that lost everything is told a number by whoever comes first."""
-    monkeypatch.setattr(base, "AGREED", 0.0)
+    monkeypatch.setattr(base, "SHARD_CHECK_INTERVAL", 0.0)
     for runs_on in (0, 2):
         options: dict[str, Any] = {"on_down": "raise"} if runs_on else {}
         old, other, loader = (
@@ -574,22 +574,22 @@ async def test_who_runs_on_hears_of_another_number_of_shards(
             Loader(kind, "v"),
         )
         assert await old.get("before", loader.load) == "v"
-        await old.command("DEL", *await old.command("KEYS", f"{old._region.prefix}*"))
+        await old.command("DEL", *await old.command("KEYS", f"{old._context.prefix}*"))
         assert await other.peek("k") is None
-        with pytest.raises(ConfigMismatch, match="Set shards=3"):
+        with pytest.raises(ConfigMismatch, match="pass shards=3"):
             await old.get("k", loader.load)
         assert loader.calls == 1
-        await old.command("DEL", *await old.command("KEYS", f"{old._region.prefix}*"))
+        await old.command("DEL", *await old.command("KEYS", f"{old._context.prefix}*"))
 
 
 @every_face
 async def test_two_ways_of_writing_are_refused(writer: MakeWriter, make: Make, kind: str) -> None:
     one = writer(**LATER)
-    with pytest.raises(Refused, match="written behind"):
+    with pytest.raises(Refused, match="write-behind"):
         await one.face.set("k", 1)
-    with pytest.raises(Refused, match="written behind"):
+    with pytest.raises(Refused, match="write-behind"):
         await one.face.write_through("k", 1, Loader(kind).load)
-    with pytest.raises(Refused, match="written behind"):
+    with pytest.raises(Refused, match="write-behind"):
         await one.face.write_around("k", Loader(kind).load)
     with pytest.raises(Refused, match="shards=16"):
         make().cache.behind(one.source.save)
@@ -707,4 +707,4 @@ def test_a_server_that_may_evict_the_journal_is_refused(
 def test_a_refusal_can_be_told_by_any_source() -> None:
     error = Superseded("412 Precondition Failed", by="fence")
     assert (error.by, isinstance(error, FenceRefused)) == ("fence", True)
-    assert make_region(shards=3, on_down="raise").keys(KEY).entry.endswith("}:k:v")
+    assert make_context(shards=3, on_down="raise").keys(KEY).entry.endswith("}:k:v")

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from fencepost.cache.scripts import BEHIND, BehindScripts, Scripts
+from fencepost.cache.scripts import BEHIND, SCRIPTS, BehindScripts, Scripts
 from fencepost.testing import (
     Faults,
     Move,
@@ -26,10 +26,10 @@ from fencepost.testing import (
     failover,
     flush_all,
 )
+from support.explore import mutate
 from support.require import require
 from support.servers.valkey import find_binary
 from support.worlds.behind import BehindWorld
-from support.worlds.cache import altered
 
 
 @pytest.fixture(scope="module")
@@ -207,9 +207,12 @@ def test_the_journal_needs(run: Explored, scripts: BehindScripts, words: tuple[s
         clean(report)
 
 
-NO_JOURNAL = altered("claim", "if unsaved then return {'VALUE', unsaved} end\n", "")
-FORGETS = altered(
-    "invalidate", "if redis.call('EXISTS', journal) == 1 then return {'INVALIDATED'} end\n", ""
+NO_JOURNAL = mutate(SCRIPTS, "claim", "if unsaved then return {'VALUE', unsaved} end\n", "")
+FORGETS = mutate(
+    SCRIPTS,
+    "invalidate",
+    "if redis.call('EXISTS', journal) == 1 then return {'INVALIDATED'} end\n",
+    "",
 )
 
 

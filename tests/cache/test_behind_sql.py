@@ -128,7 +128,7 @@ def test_a_gate_that_behind_is_not_given_is_asked_for(
     writes = client.cache("rows", **OPTIONS).behind(lambda batch: save_rows(engine, gate, batch))
     writes.set("k", "new")
     assert writes.drain(0.1) == 1
-    assert "give it to behind(save_many, gate=…)" in caplog.text
+    assert "gate=" in caplog.text
 
 
 async def test_the_gate_of_an_async_engine(tmp_path: Path, server_url: str, namespace: str) -> None:

@@ -14,7 +14,7 @@ from fencepost._core import commands
 from fencepost._core.port import Port, run_sync
 from fencepost._core.script import Call
 from fencepost.cache import HotOptions
-from fencepost.cache.hot.copies import lay
+from fencepost.cache.hot.copies import write_copies
 from fencepost.errors import Refused
 from fencepost.observe import HotRead
 from fencepost.testing import Cell, Scenario, ScratchServer, explore
@@ -30,8 +30,8 @@ LONG = HotOptions(near=None, copies=COPIES, copies_ttl=3600.0)
 
 def later(cache: Any, seconds: float) -> None:
     """From now on its clock is ahead: what has to wait has waited."""
-    now = cache._hot_reads._now
-    cache._hot_reads._now = lambda: now() + seconds
+    now = cache._local.router._now
+    cache._local.router._now = lambda: now() + seconds
 
 
 def there(client: Client, names: tuple[str, ...]) -> int:
@@ -48,10 +48,10 @@ def hot(client: Client, cache: Any, *, waited: bool = True) -> Any:
     for _ in range(100):
         cache.get("hot", lambda: 1)
     merge(client)
-    names: tuple[str, ...] = cache._hot_reads.names("hot")
+    names: tuple[str, ...] = cache._local.router.copy_keys("hot")
     until_sync(lambda: there(client, names) == len(names))
     if waited:
-        cache._hot_reads.lay = nothing  # these stay as they are
+        cache._local.router.write_copies = nothing  # these stay as they are
         later(cache, 3601)
         for _ in range(100):
             cache.get("hot", lambda: 1)
@@ -88,11 +88,11 @@ def test_a_hot_key_is_read_from_all_copies_until_it_cools(
         assert cache.get("hot", lambda: 2) == 1
         assert cache.get("cold", lambda: 2) == 1
     assert {name: n for name, n in counts.items() if n < 200}.keys() == set(names)
-    assert counts[cache._region.entry("cold")] == 200
-    assert cache._region.entry("hot") not in counts
+    assert counts[cache._context.entry("cold")] == 200
+    assert cache._context.entry("hot") not in counts
     client.hotkeys.stop()
     cache.get("hot", lambda: 2)
-    assert counts[cache._region.entry("hot")] == 1
+    assert counts[cache._context.entry("hot")] == 1
     told = [event for event in events if isinstance(event, HotRead)]
     assert told == [HotRead("p", "hot", "copied"), HotRead("p", "hot", "")]
 
@@ -100,7 +100,7 @@ def test_a_hot_key_is_read_from_all_copies_until_it_cools(
 def test_copies_lie_in_slots_of_their_own(open_client: Callable[..., Client]) -> None:
     client = open_client()
     cache: Any = client.cache("p", hot=LONG)
-    names = (*cache._hot_reads.names("k"), cache._region.entry("k"))
+    names = (*cache._local.router.copy_keys("k"), cache._context.entry("k"))
     assert len({client.command("CLUSTER", "KEYSLOT", name) for name in names}) == len(names)
 
 
@@ -161,7 +161,7 @@ def test_without_that_it_would_read_what_it_has_just_replaced(
     cache = client.cache("p", hot=LONG)
     client.hotkeys.start(COUNT)
     hot(client, cache)
-    monkeypatch.setattr(cache._hot_reads, "changed", lambda key: None)
+    monkeypatch.setattr(cache._local.router, "changed", lambda key: None)
     cache.set("hot", 2)
     assert cache.get("hot", lambda: 3) == 1
 
@@ -206,7 +206,7 @@ def test_a_copy_of_an_entry_that_has_ended_is_not_taken(
     assert cache.get("hot", lambda: 3) == 1  # a copy
     now = client._server.server_ms
     client._server.server_ms = lambda: now() + 61_000.0  # type: ignore[method-assign]
-    entry, counts = cache._region.entry("hot"), asked(client)
+    entry, counts = cache._context.entry("hot"), asked(client)
     cache.get("hot", lambda: 3)
     assert counts[entry] == 1
 
@@ -227,11 +227,11 @@ def test_a_copy_that_is_written_late_is_over(open_client: Callable[..., Client])
     client = open_client()
     cache: Any = client.cache("p", hot=LONG)
     cache.set("k", 1)
-    names, entry = cache._hot_reads.names("k"), cache._region.entry("k")
+    names, entry = cache._local.router.copy_keys("k"), cache._context.entry("k")
     paused_ms = int(client.port.server_ms()) - 10_000
-    assert run_sync(lay(client.port, entry, names, paused_ms, 9_000))
+    assert run_sync(write_copies(client.port, entry, names, paused_ms, 9_000))
     assert there(client, names) == 0
-    assert run_sync(lay(client.port, entry, names, paused_ms, 3_600_000))
+    assert run_sync(write_copies(client.port, entry, names, paused_ms, 3_600_000))
     assert there(client, names) == COPIES
 
 
@@ -276,7 +276,7 @@ def scenario(*, naive: bool = False) -> Scenario:
         if naive:
             await late(io, clock)
         else:
-            await lay(io, ENTRY, NAMES, await io.call(clock.get), TTL, write)
+            await write_copies(io, ENTRY, NAMES, await io.call(clock.get), TTL, write)
 
     async def changes(io: Port) -> None:
         await io.run(commands.raw("SET", ENTRY, "new"))

@@ -8,7 +8,10 @@ import random
 import pytest
 
 from fencepost._core.codec import Codec
-from fencepost.cache.entry import Header, Unreadable, decode, encode
+from fencepost.cache.format import Header, Unreadable, decode, encode
+from fencepost.cache.header_cache import CachedHeader
+from fencepost.cache.protocol.result import Result
+from support.worlds.cache import packed
 
 CODEC: Codec[object] = Codec()
 HEADER = Header("k", 1, 1, 1, False, "m", {"tag": "stamp"})
@@ -36,4 +39,38 @@ def test_damaged_entry_is_unreadable_or_whole() -> None:
             where = dice.randrange(len(damaged))
             damaged[where : where + dice.randint(0, 2)] = dice.randbytes(dice.randint(0, 2))
         with contextlib.suppress(Unreadable):
-            decode(bytes(damaged), "k", CODEC).shown("hit")
+            stored = decode(bytes(damaged), "k", CODEC)
+            assert Result.from_stored(stored, "hit", 0.0).to_entry("k").published
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"token": "new"},
+        {"revision": 3},
+        {"fresh_until": 0},
+        {"key": "m"},
+        {"cost_ms": 11},
+        {"stale_ms": 1},
+        {"stamps": {"g": "s"}},
+    ],
+)
+def test_cached_header_matches_only_the_same_fresh_entry(change):
+    fields = {"fresh_until": 1_000_000, "cost_ms": 10}
+    header, raw = CachedHeader(None), packed("v", **fields)
+    assert not header.matches(raw, 0)
+    header.update(decode(raw, "k", CODEC), beta=1.0)
+    assert header.snapshot.early_refresh_start == 1_000_000 - 400
+    assert raw.removeprefix(header.snapshot.prefix) == CODEC.encode("v")[1]
+    assert header.matches(raw, 0)
+    assert not header.matches(raw, 1_000_000)
+    assert not header.matches(packed("v", **fields | change), 0)
+
+
+@pytest.mark.parametrize(
+    "raw", [packed(None), packed("v", stamps={"g": "s"})], ids=["negative", "tagged"]
+)
+def test_negative_and_tagged_entries_never_take_the_fast_path(raw):
+    header = CachedHeader(None)
+    header.update(decode(raw, "k", CODEC), beta=1.0)
+    assert not header.matches(raw, 0)

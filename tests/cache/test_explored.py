@@ -6,16 +6,14 @@ cache holds what the source has, or nothing. Each guard is taken out once, and m
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-from fencepost.cache.protocol import publish as loading
-from fencepost.cache.protocol import refresh as protocol
-from fencepost.cache.protocol import write
-from fencepost.cache.protocol.context import ReadOptions
-from fencepost.cache.protocol.freshness import judge
+from fencepost.cache.arguments import ReadOptions
+from fencepost.cache.protocol import publish, write
+from fencepost.cache.protocol.context import TAG_EPOCH
+from fencepost.cache.protocol.freshness import classify_age
 from fencepost.cache.scripts import SCRIPTS, Scripts
 from fencepost.testing import (
     Faults,
@@ -27,18 +25,10 @@ from fencepost.testing import (
     explore,
     restart_empty,
 )
-from support.require import require
-from support.servers.valkey import find_binary
-from support.worlds.cache import KEY, CacheWorld, altered, make_region, packed
+from support.explore import clean, found, mutate
+from support.worlds.cache import KEY, CacheWorld, make_context, packed
 
 TAGGED = ReadOptions(tags=("g",))
-
-
-@pytest.fixture(scope="module")
-def scratch() -> Iterator[ScratchServer]:
-    require("valkey", find_binary("valkey") is not None)
-    with ScratchServer(None) as server:
-        yield server
 
 
 class Explored:
@@ -69,19 +59,6 @@ def run(scratch: ScratchServer) -> Explored:
     return Explored(scratch)
 
 
-def clean(report: Report) -> Report:
-    """Nothing was found, and every order was tried."""
-    report.check()
-    assert not report.bounded_by, report
-    return report
-
-
-def found(report: Report, *words: str) -> None:
-    """Something was found, and it says so."""
-    assert report.finding is not None, "the guard is not missed"
-    assert any(word in report.finding.message for word in words), report.finding.message
-
-
 def own(*letters: str) -> Any:
     """Which keys may expire."""
     return lambda key: key.rpartition(":")[2] in letters
@@ -97,8 +74,8 @@ def test_two_readers_a_writer_and_expiry(run: Explored) -> None:
     assert report.states > 1_000
 
 
-NO_TOKEN = altered("publish", "writing or older or owner ~= token", "writing or older")
-KEEPS_LEASE = altered("invalidate", "  redis.call('DEL', lease)\n", "")
+NO_TOKEN = mutate(SCRIPTS, "publish", "writing or older or owner ~= token", "writing or older")
+KEEPS_LEASE = mutate(SCRIPTS, "invalidate", "  redis.call('DEL', lease)\n", "")
 
 
 @pytest.mark.parametrize(
@@ -109,7 +86,7 @@ KEEPS_LEASE = altered("invalidate", "  redis.call('DEL', lease)\n", "")
     ],
 )
 def test_two_readers_a_writer_and_expiry_need(run: Explored, scripts: Scripts) -> None:
-    world = CacheWorld(make_region(scripts=scripts, rounds=2, wait=0))
+    world = CacheWorld(make_context(scripts=scripts, rounds=2, wait=0))
     actors = {"a": world.reads(), "b": world.reads(), "w": world.changes()}
     found(run(world, actors, {"x": expiry(1, own("v", "l", "m"))}), "holds 1", "read 1")
 
@@ -123,11 +100,11 @@ def test_replies_of_claim_publish_and_release_are_lost(run: Explored) -> None:
 
 def test_a_repeated_claim_is_one_claim(run: Explored) -> None:
     """Without that, the request whose reply was lost locks its own sender out."""
-    scripts = altered(
-        "claim", "if owner and owner:sub(1, #token) == token then return {'WON'} end\n", ""
+    scripts = mutate(
+        SCRIPTS, "claim", "if owner and owner:sub(1, #token) == token then return {'WON'} end\n", ""
     )
     for guarded in (True, False):
-        world = CacheWorld(make_region(scripts=SCRIPTS if guarded else scripts, wait=0))
+        world = CacheWorld(make_context(scripts=SCRIPTS if guarded else scripts, wait=0))
 
         def final(view: Any) -> str | None:
             late = [one for one in view.results.values() if isinstance(one, Exception)]
@@ -168,12 +145,13 @@ def test_renewals_are_lost_and_come_late(run: Explored) -> None:
 
 
 def test_a_renewal_that_makes_a_lease_anew_brings_the_old_load_back(run: Explored) -> None:
-    renewing = altered(
+    renewing = mutate(
+        SCRIPTS,
         "renew",
         "  return {'LOST', why_lost(token, redis.call('EXISTS', lease) == 1, entry, seen, marks)}",
         "  redis.call('SET', lease, token, 'PX', lease_ms)",
     )
-    world = CacheWorld(make_region(scripts=renewing, rounds=2, wait=0))
+    world = CacheWorld(make_context(scripts=renewing, rounds=2, wait=0))
     actors = {"a": world.reads(), "w": world.changes(), "n": world.renews("a.1")}
     found(run(world, actors), "holds 1", "read 1")
 
@@ -182,8 +160,8 @@ def test_a_set_stops_the_loads_from_before(run: Explored) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"a": world.reads(), "b": world.reads(), "s": world.sets()}
     clean(run(world, actors, {"x": expiry(1, own("v", "l"))}))
-    keeps = altered("set", "  redis.call('DEL', lease)\n", "")
-    world = CacheWorld(make_region(scripts=keeps, rounds=2, wait=0))
+    keeps = mutate(SCRIPTS, "set", "  redis.call('DEL', lease)\n", "")
+    world = CacheWorld(make_context(scripts=keeps, rounds=2, wait=0))
     actors = {"a": world.reads(), "s": world.sets()}
     found(run(world, actors), "holds 1", "read 1")
 
@@ -212,23 +190,24 @@ def test_loads_rise_without_the_second_look_and_values_stay_right(run: Explored)
     guarded = CacheWorld(wait=4)
     actors = {"a": guarded.reads(patience=5), "b": guarded.reads(patience=5)}
     clean(run(guarded, actors, final=final(guarded)))
-    blind = altered("claim", "  if there then return {'VALUE', there} end\n", "")
-    world = CacheWorld(make_region(scripts=blind, wait=4))
+    blind = mutate(SCRIPTS, "claim", "  if there then return {'VALUE', there} end\n", "")
+    world = CacheWorld(make_context(scripts=blind, wait=4))
     actors = {"a": world.reads(patience=5), "b": world.reads(patience=5)}
     found(run(world, actors, final=final(world)), "loads 2")
-    world = CacheWorld(make_region(scripts=blind, wait=0))
+    world = CacheWorld(make_context(scripts=blind, wait=0))
     actors = {"a": world.reads(), "b": world.reads(), "w": world.changes()}
     clean(run(world, actors))
 
 
 def test_loads_rise_where_a_claim_does_not_wait_and_values_stay_right(run: Explored) -> None:
     """Admission is the claim's: whose lease is overwritten publishes nothing, so only loads rise."""
-    greedy = altered(
+    greedy = mutate(
+        SCRIPTS,
         "claim",
         "if owner then return {'WAIT', redis.call('PTTL', lease), owner:sub(1, 22)} end\n",
         "",
     )
-    world = CacheWorld(make_region(scripts=greedy, wait=4))
+    world = CacheWorld(make_context(scripts=greedy, wait=4))
 
     def final(view: Any) -> str | None:
         loads = world.truth.state.loads
@@ -236,7 +215,7 @@ def test_loads_rise_where_a_claim_does_not_wait_and_values_stay_right(run: Explo
 
     actors = {"a": world.reads(patience=5), "b": world.reads(patience=5)}
     found(run(world, actors, final=final), "loads 2")
-    world = CacheWorld(make_region(scripts=greedy, rounds=2, wait=0))
+    world = CacheWorld(make_context(scripts=greedy, rounds=2, wait=0))
     actors = {"a": world.reads(), "b": world.reads(), "w": world.changes()}
     clean(run(world, actors))
 
@@ -244,15 +223,15 @@ def test_loads_rise_where_a_claim_does_not_wait_and_values_stay_right(run: Explo
 # -- early and stale
 
 
-def seeded(raw: bytes, region: Any, *more: tuple[Any, ...]) -> list[tuple[Any, ...]]:
-    return [("SET", region.keys(KEY).entry, raw, "PX", 60_000), *more]
+def seeded(raw: bytes, ctx: Any, *more: tuple[Any, ...]) -> list[tuple[Any, ...]]:
+    return [("SET", ctx.keys(KEY).entry, raw, "PX", 60_000), *more]
 
 
 def test_early_refresh_and_invalidate(run: Explored) -> None:
     old = packed(1, fresh_until=1_000_001, cost_ms=1_000)
     world = CacheWorld(rounds=2, wait=0)
     actors = {"e": world.refreshes(old), "w": world.changes(), "a": world.reads()}
-    clean(run(world, actors, {"x": expiry(1, own("v", "l"))}, setup=seeded(old, world.region)))
+    clean(run(world, actors, {"x": expiry(1, own("v", "l"))}, setup=seeded(old, world.ctx)))
 
 
 def test_early_refresh_happens_once_a_fleet(run: Explored) -> None:
@@ -264,20 +243,20 @@ def test_early_refresh_happens_once_a_fleet(run: Explored) -> None:
         return None if loads == 1 else f"{loads} loads"
 
     actors = {name: world.refreshes(old) for name in "abc"}
-    clean(run(world, actors, setup=seeded(old, world.region), final=final))
+    clean(run(world, actors, setup=seeded(old, world.ctx), final=final))
 
 
 def test_early_refresh_needs_the_lease_taken_by_invalidate(run: Explored) -> None:
     old = packed(1, fresh_until=1_000_001, cost_ms=1_000)
-    world = CacheWorld(make_region(scripts=KEEPS_LEASE, rounds=2, wait=0))
+    world = CacheWorld(make_context(scripts=KEEPS_LEASE, rounds=2, wait=0))
     actors = {"e": world.refreshes(old), "w": world.changes()}
-    found(run(world, actors, setup=seeded(old, world.region)), "holds 1")
+    found(run(world, actors, setup=seeded(old, world.ctx)), "holds 1")
 
 
 # -- tags
 
 
-def tag_writer(world: CacheWorld, region: Any = None) -> Any:
+def tag_writer(world: CacheWorld, ctx: Any = None) -> Any:
     source = world.source
 
     def save() -> None:
@@ -285,7 +264,7 @@ def tag_writer(world: CacheWorld, region: Any = None) -> Any:
 
     async def work(io: Any) -> None:
         await io.call(save)
-        await write.invalidate_tags(io, region or world.region, ("g",))
+        await write.invalidate_tags(io, ctx or world.ctx, ("g",))
         await io.call(world.known(2))
 
     return work
@@ -300,47 +279,32 @@ def test_tag_invalidate_and_readers(run: Explored) -> None:
 def test_tag_invalidate_and_background_refresh(run: Explored) -> None:
     world = CacheWorld(rounds=2, wait=0)
     old = packed(1, fresh_until=1_000_001, cost_ms=1_000, stamps={"g": "first"})
-    stamp = ("SET", world.region.stamp("g"), "first", "PX", 60_000)
+    stamp = ("SET", world.ctx.tag_key("g"), "first", "PX", 60_000)
     actors = {
         "e": world.refreshes(old, ask=TAGGED),
         "w": tag_writer(world),
         "a": world.reads(ask=TAGGED),
     }
-    setup = seeded(old, world.region, stamp)
+    setup = seeded(old, world.ctx, stamp)
     clean(run(world, actors, {"x": expiry(1, lambda key: True)}, setup=setup))
 
 
 def test_tags_are_compared_by_every_read(run: Explored, monkeypatch: pytest.MonkeyPatch) -> None:
-    def blind(io: Any, region: Any, stored: Any, ask: ReadOptions, stamps: Any) -> str:
-        return judge(stored, io.server_ms(), ask.stale)
+    def blind(io, stored, ask, versions, beta) -> str:
+        return classify_age(stored, io.server_ms(), ask.stale)
 
-    monkeypatch.setattr(protocol, "state_of", blind)
+    monkeypatch.setattr("fencepost.cache.protocol.lookup.classify", blind)
     world = CacheWorld(rounds=2, wait=0)
     actors = {"a": world.reads(ask=TAGGED), "b": world.reads(ask=TAGGED), "w": tag_writer(world)}
     found(run(world, actors), "read 1")
 
 
 def test_stamps_are_read_before_the_load(run: Explored, monkeypatch: pytest.MonkeyPatch) -> None:
-    real, read = loading.stamps_of, loading._read
+    async def read_after_load(io, ctx, tags, versions):
+        versions.update(await publish.tag_versions(io, ctx, tags))
+        return True
 
-    async def nothing(io: Any, region: Any, tags: Any) -> dict[str, str]:
-        return dict.fromkeys(tags, "")
-
-    async def late(*args: Any) -> Any:
-        done = await read(*args)
-        stamps = await real(args[0], args[1], ("g",))
-        object.__setattr__(done.said, "tags", ("g",))
-        late_stamps.update(stamps)
-        return done
-
-    late_stamps: dict[str, str] = {}
-
-    async def of_load(io: Any, region: Any, said: Any, given: Any, stamps: Any) -> dict[str, str]:
-        return dict(late_stamps)
-
-    monkeypatch.setattr(loading, "stamps_of", nothing)
-    monkeypatch.setattr(loading, "_read", late)
-    monkeypatch.setattr(loading, "with_tags_of_load", of_load)
+    monkeypatch.setattr(publish, "add_loader_tags", read_after_load)
     world = CacheWorld(rounds=2, wait=0)
     actors = {"a": world.reads(ask=TAGGED), "b": world.reads(ask=TAGGED), "w": tag_writer(world)}
     found(run(world, actors), "read 1", "holds 1")
@@ -348,9 +312,9 @@ def test_stamps_are_read_before_the_load(run: Explored, monkeypatch: pytest.Monk
 
 def test_tags_named_by_the_load(run: Explored) -> None:
     """Tags that only the loader knows: the epoch tells whether their stamps can be trusted."""
-    region = make_region(rounds=2, wait=0)
-    region.tagging[0] = True
-    world = CacheWorld(region)
+    ctx = make_context(rounds=2, wait=0)
+    ctx.implicit_tags.add(TAG_EPOCH)
+    world = CacheWorld(ctx)
     actors = {"a": _loader_tags(world), "b": _loader_tags(world), "w": tag_writer(world)}
     clean(run(world, actors))
 
@@ -360,16 +324,16 @@ def test_tags_named_by_the_load_need_the_epoch(
 ) -> None:
     real = write.invalidate_tags
 
-    async def without_epoch(io: Any, region: Any, tags: tuple[str, ...]) -> None:
+    async def without_epoch(io: Any, ctx: Any, tags: tuple[str, ...]) -> None:
         from fencepost._core import commands
 
-        await io.all([commands.delete(region.stamp(tag)) for tag in tags])
+        await io.all([commands.delete(ctx.tag_key(tag)) for tag in tags])
 
     assert real is not without_epoch
     monkeypatch.setattr(write, "invalidate_tags", without_epoch)
-    region = make_region(rounds=2, wait=0)
-    region.tagging[0] = True
-    world = CacheWorld(region)
+    ctx = make_context(rounds=2, wait=0)
+    ctx.implicit_tags.add(TAG_EPOCH)
+    world = CacheWorld(ctx)
     actors = {"a": _loader_tags(world), "b": _loader_tags(world), "w": tag_writer(world)}
     found(run(world, actors), "read 1", "holds 1")
 
@@ -388,7 +352,7 @@ def _loader_tags(world: CacheWorld) -> Any:
 
     async def work(io: Any) -> Any:
         floor = await io.call(begin)
-        entry = await read_through(io, world.region, load)
+        entry = await read_through(io, world.ctx, load)
         assert entry.value >= floor, f"read {entry.value}, {floor} was known before"
         return entry.value
 
@@ -412,7 +376,8 @@ def test_a_lagging_replica_does_not_bring_an_older_revision_back(run: Explored) 
     "scripts",
     [
         pytest.param(
-            altered(
+            mutate(
+                SCRIPTS,
                 "publish",
                 "local floor = redis.call('HGET', marks, 'revision')",
                 "local floor = nil",
@@ -420,7 +385,8 @@ def test_a_lagging_replica_does_not_bring_an_older_revision_back(run: Explored) 
             id="publish asks the marks",
         ),
         pytest.param(
-            altered(
+            mutate(
+                SCRIPTS,
                 "invalidate",
                 "  if revision:match('^%d') then redis.call('HSET', marks, 'revision', revision) end\n",
                 "",
@@ -428,13 +394,13 @@ def test_a_lagging_replica_does_not_bring_an_older_revision_back(run: Explored) 
             id="invalidate leaves the mark",
         ),
         pytest.param(
-            altered("publish", "if writing or older or owner", "if writing or owner"),
+            mutate(SCRIPTS, "publish", "if writing or older or owner", "if writing or owner"),
             id="publish compares",
         ),
     ],
 )
 def test_a_lagging_replica_needs(run: Explored, scripts: Scripts) -> None:
-    world = CacheWorld(make_region(scripts=scripts, rounds=2, wait=0))
+    world = CacheWorld(make_context(scripts=scripts, rounds=2, wait=0))
     actors = {"a": world.reads(lagging=True, revisions=True), "w": world.changes(revision=True)}
     found(run(world, actors), "read 1", "holds 1")
 
@@ -509,10 +475,10 @@ def test_an_announcement_runs_out_after_its_writer_died(run: Explored) -> None:
 def test_a_load_that_began_beside_a_writer_who_died_is_not_published(run: Explored) -> None:
     """It may have read before the save, and the announcement has run out when it comes: its lease
     says that it was taken while somebody wrote."""
-    scripts = altered(
-        "claim", "redis.call('EXISTS', intents) == 1 and token .. '!' or token", "token"
+    scripts = mutate(
+        SCRIPTS, "claim", "redis.call('EXISTS', intents) == 1 and token .. '!' or token", "token"
     )
-    world = CacheWorld(make_region(scripts=scripts, rounds=2, wait=0))
+    world = CacheWorld(make_context(scripts=scripts, rounds=2, wait=0))
     actors = {"p": world.dies_after_save(), "a": world.reads()}
     found(run(world, actors, **with_deaths(world)), "the cache holds 1")
 
@@ -528,7 +494,8 @@ def test_a_writer_that_outlives_its_announcement_and_dies(run: Explored) -> None
     "scripts",
     [
         pytest.param(
-            altered(
+            mutate(
+                SCRIPTS,
                 "write_begin",
                 "  for _, writer in ipairs(redis.call('HKEYS', intents)) do"
                 " redis.call('HSET', intents, writer, 'shared') end\n",
@@ -537,7 +504,8 @@ def test_a_writer_that_outlives_its_announcement_and_dies(run: Explored) -> None
             id="begin marks the others",
         ),
         pytest.param(
-            altered(
+            mutate(
+                SCRIPTS,
                 "write_begin",
                 "redis.call('EXISTS', intents) == 0 and 'alone' or 'shared'",
                 "'alone'",
@@ -545,45 +513,50 @@ def test_a_writer_that_outlives_its_announcement_and_dies(run: Explored) -> None
             id="begin sees the others",
         ),
         pytest.param(
-            altered(
-                "write_end", "redis.call('HGET', intents, token) == 'alone' and value", "value"
+            mutate(
+                SCRIPTS,
+                "write_end",
+                "redis.call('HGET', intents, token) == 'alone' and value",
+                "value",
             ),
             id="end publishes only alone",
         ),
     ],
 )
 def test_writers_need(run: Explored, scripts: Scripts) -> None:
-    world = CacheWorld(make_region(scripts=scripts, rounds=2, wait=0))
+    world = CacheWorld(make_context(scripts=scripts, rounds=2, wait=0))
     actors = {"p": world.writes_through(), "q": world.writes_through(), "a": world.reads()}
     found(run(world, actors, **with_deaths(world)), "the cache holds")
 
 
 def test_a_begin_takes_the_lease_of_loads_from_before(run: Explored) -> None:
-    scripts = altered("write_begin", "  redis.call('DEL', lease)\n", "")
-    world = CacheWorld(make_region(scripts=scripts, rounds=2, wait=0))
+    scripts = mutate(SCRIPTS, "write_begin", "  redis.call('DEL', lease)\n", "")
+    world = CacheWorld(make_context(scripts=scripts, rounds=2, wait=0))
     actors = {"p": world.writes_through(), "a": world.reads()}
     found(run(world, actors, **with_deaths(world)), "the cache holds")
 
 
 def test_an_end_that_outlived_its_intent_marks_the_others(run: Explored) -> None:
-    scripts = altered(
+    scripts = mutate(
+        SCRIPTS,
         "write_end",
         "  for _, writer in ipairs(redis.call('HKEYS', intents)) do"
         " redis.call('HSET', intents, writer, 'shared') end\n",
         "",
     )
-    world = CacheWorld(make_region(scripts=scripts, rounds=2, wait=0))
+    world = CacheWorld(make_context(scripts=scripts, rounds=2, wait=0))
     actors = {"p": world.writes_through(), "q": world.writes_through()}
     found(run(world, actors, {"x": expiry(1, own("w"))}), "the cache holds")
 
 
 def test_an_invalidate_marks_the_writers(run: Explored) -> None:
-    scripts = altered(
+    scripts = mutate(
+        SCRIPTS,
         "invalidate",
         "  for _, writer in ipairs(redis.call('HKEYS', intents)) do"
         " redis.call('HSET', intents, writer, 'shared') end\n",
         "",
     )
-    world = CacheWorld(make_region(scripts=scripts, rounds=2, wait=0))
+    world = CacheWorld(make_context(scripts=scripts, rounds=2, wait=0))
     actors = {"p": world.writes_through(), "w": world.changes(9)}
     found(run(world, actors), "the cache holds")

@@ -80,13 +80,13 @@ async def test_who_waits_for_a_permit_for_too_long_is_told(make: Make, kind: str
     loader = Loader(kind, held=True)
     running = asyncio.ensure_future(first.get("a", loader.load))
     await loader.wait_began()
-    second.cache._region.gate._limit = 0.01
-    with pytest.raises(Overloaded, match="raise max_loads_total"):
+    second.cache._context.limiter._timeout = 0.01
+    with pytest.raises(Overloaded, match="max_loads_total"):
         await second.get("b", loader.load)
     assert await second.command("EXISTS", second.key("b").lease) == 0  # nobody waits for it
     loader.go.set()
     assert await running == "v"
-    second.cache._region.gate._limit = 60
+    second.cache._context.limiter._timeout = 60
     assert await second.get("b", loader.load) == "v"
 
 
@@ -130,7 +130,7 @@ def test_who_can_not_ask_for_a_permit_keeps_no_lease(
         monkeypatch.setattr(threading.Thread, "start", none_left)
         with pytest.raises(RuntimeError, match="can't start"):
             cache.get("a", lambda: "v")
-        assert client.command("EXISTS", cache._region.keys("a").lease) == 0
+        assert client.command("EXISTS", cache._context.keys("a").lease) == 0
 
 
 async def test_a_load_that_is_cancelled_gives_its_permit_back(
@@ -157,7 +157,7 @@ async def test_a_thread_that_takes_too_long_keeps_its_permit(
 ) -> None:
     """It can't be stopped, and the source is at work for it."""
     face = make_async(max_loads_total=1, lease=0.2, load_limit=0.2)
-    semaphore = face.cache._region.gate._semaphore
+    semaphore = face.cache._context.limiter._semaphore
     semaphore.options = replace(semaphore.options, ttl=60, max_hold=3600)  # none is lost by chance
     stuck = Loader("threads", "late", held=True)
     with pytest.raises(WaitTimeout, match="took longer"):
@@ -168,7 +168,7 @@ async def test_a_thread_that_takes_too_long_keeps_its_permit(
     stuck.go.set()
     while await out(face):
         pass
-    face.cache._region.gate._limit = 60
+    face.cache._context.limiter._timeout = 60
     assert await face.get("b", lambda: "room") == "room"
 
 
@@ -237,7 +237,7 @@ async def test_or_raises_by_policy_before_it_loads(
         def gone(*_: Any, **__: Any) -> Any:
             raise Unavailable("a test says so")
 
-        face.cache._region.gate._semaphore._take = gone
+        face.cache._context.limiter._semaphore._take = gone
         with pytest.raises(Unavailable):
             await face.get("k", loader.load)
         assert loader.calls == 0

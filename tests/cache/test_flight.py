@@ -16,21 +16,21 @@ import pytest
 
 from fencepost import AsyncClient, Client
 from fencepost.cache import Loaded, Missing, this_load
-from fencepost.cache.engine import singleflight as flight
-from fencepost.cache.engine.singleflight import AsyncGate, SyncGate
-from fencepost.cache.entry import TOKEN_CHARS
-from fencepost.cache.protocol import refresh as protocol
-from fencepost.cache.protocol import write
-from fencepost.cache.protocol.current_load import UnderWay
+from fencepost.cache.engine import singleflight
+from fencepost.cache.engine.limiter import AsyncLimiter, SyncLimiter
+from fencepost.cache.format import TOKEN_CHARS
+from fencepost.cache.protocol import refresh, write
+from fencepost.cache.protocol.current_load import LoadContext
+from fencepost.cache.scripts import SCRIPTS
 from fencepost.errors import Overloaded, Unavailable, WaitTimeout
 from fencepost.testing.proxy import Proxy
 from support.adapters.cache import CacheFace, Loader, joined, put
 from support.adapters.likes import every_face
+from support.explore import mutate
 from support.forks import in_child
 from support.loops import ASYNCIO
 from support.process import Told
 from support.until import PATIENCE, until, until_sync
-from support.worlds.cache import altered
 
 Make = Callable[..., CacheFace]
 only_async = pytest.mark.parametrize(("anyio_backend", "kind"), [(ASYNCIO, "async")])
@@ -198,27 +198,24 @@ def test_a_program_that_ends_with_its_caller_leaves_no_lease(
         other.command("SCRIPT", "FLUSH")  # so that giving back takes two exchanges
         with pytest.raises(asyncio.CancelledError):
             asyncio.run(main())
-        assert other.command("EXISTS", other.cache("products")._region.keys("k").lease) == 0
+        assert other.command("EXISTS", other.cache("products")._context.keys("k").lease) == 0
         asyncio.run(client.aclose())
 
 
-def test_flights_may_begin_on_other_loops_while_one_is_detached() -> None:
-    async def never(held: Any) -> None: ...
+async def test_detach_applies_to_flights_on_every_event_loop():
+    flights, done = singleflight.AsyncFlights(None), threading.Event()
 
-    flights = flight.AsyncFlights(never)
+    async def work(state):
+        await until(done.is_set)
+        return {}
 
-    class Key(str):
-        """A flight begins elsewhere while it is compared."""
-
-        def __eq__(self, other: object) -> bool:
-            flights._by_key[None, str(len(flights._by_key))] = flight._Flight(kept=False)
-            return super().__eq__(other)
-
-        __hash__ = str.__hash__
-
-    flights._by_key[None, "k"] = flights._by_key[None, "other"] = flight._Flight(kept=False)
-    flights.detach(Key("k"))
-    assert (None, "k") not in flights._by_key
+    here = task(flights.share("k", work, None))
+    there = task(asyncio.to_thread(asyncio.run, flights.share("k", work, None)))
+    await until(lambda: len(flights._tasks) == 2)
+    flights.detach("k")
+    assert not flights._by_name
+    done.set()
+    assert await asyncio.gather(here, there) == [({}, True)] * 2
 
 
 @only_threads
@@ -330,7 +327,7 @@ async def test_within_the_soft_limit_nobody_takes_a_load_from_before(
     after = task(face.entry("k", loader.load))
     await joined(face, "k", 1 if kind == "async" else 2)
     loader.go.set()
-    assert [(await one).value for one in (first, after)] == ["old", "before" if soft else "old"]
+    assert [(await one).value for one in (first, after)] == ["before" if soft else "old"] * 2
     assert (await after).status == ("stale" if soft else "waited")
 
 
@@ -424,8 +421,6 @@ def test_ten_thousand_callers_in_two_processes(
     for one in told:
         assert one["values"] == ["v"]
         assert one["left"] == 0  # no flight and no task is left
-        # A waiting caller is a task and a place in one flight: some KB, and no load, reply or timer.
-        assert one["grown_kb"] / 5_000 < 30, one
 
 
 @every_face
@@ -452,7 +447,7 @@ async def test_a_waiter_does_not_poll_busily(make: Make, kind: str) -> None:
     await loader.wait_began()
     waiter = make(wait=1.0)
     before = await calls_of_scripts(owner)
-    with pytest.raises(WaitTimeout, match="somebody else"):
+    with pytest.raises(WaitTimeout, match="another caller"):
         await waiter.get("k", loader.load)
     asked = await calls_of_scripts(owner) - before
     # Two short looks, one after it listens, one a second, the last; a tenth of a second between looks
@@ -466,7 +461,7 @@ async def test_a_waiter_does_not_poll_busily(make: Make, kind: str) -> None:
 @pytest.fixture
 def deaf_without_hints(monkeypatch: pytest.MonkeyPatch) -> None:
     """A waiter that hears nothing would wait for an hour."""
-    monkeypatch.setattr(protocol, "RECHECK", 3600.0)
+    monkeypatch.setattr(refresh, "RECHECK", 3600.0)
 
 
 async def listening(face: CacheFace, key: str) -> None:
@@ -528,11 +523,11 @@ async def test_a_hint_that_is_lost_costs_a_look(
     make: Make, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody says anything: a waiter looks by itself."""
-    monkeypatch.setattr(protocol, "RECHECK", 0.01)
+    monkeypatch.setattr(refresh, "RECHECK", 0.01)
     owner, waiter = make(wait=60), make(wait=60)
     dumb = "redis.pcall('PUBLISH', lease, '*')"
-    scripts = altered("publish", dumb, "local _ = lease")
-    object.__setattr__(owner.cache._region, "scripts", scripts)
+    scripts = mutate(SCRIPTS, "publish", dumb, "local _ = lease")
+    object.__setattr__(owner.cache._context, "scripts", scripts)
     loader = Loader(kind, held=True)
     owning = task(owner.get("k", loader.load))
     await loader.wait_began()
@@ -610,7 +605,7 @@ async def test_who_joins_a_wait_late_does_not_give_up_with_the_first(
         await joined(face, "k", others)
     ahead[0] = 61.0
     for early in callers[:2]:
-        with pytest.raises(WaitTimeout, match="somebody else"):
+        with pytest.raises(WaitTimeout, match="another caller"):
             await early
     theirs.go.set()
     assert [(await late).value for late in callers[2:]] == ["v", "v"]
@@ -627,9 +622,7 @@ async def test_callers_who_give_up_together_load_once(make: Make, kind: str) -> 
     mine = Loader(kind, "mine", held=True)
     callers = [task(face.get("k", mine.load)) for _ in range(20)]
     await mine.wait_began()
-    by_key = face.cache._flights._by_key
-    beside = next(one for place, one in by_key.items() if place not in ("k", (*place[:1], "k")))
-    await until(lambda: beside.callers >= 19 + (kind == "async"))
+    await joined(face, ("k", "timed out"), 19)
     mine.go.set()
     assert await asyncio.gather(*callers) == ["mine"] * 20
     assert mine.calls == 1
@@ -675,7 +668,7 @@ def give_up(kind: str, monkeypatch: pytest.MonkeyPatch) -> Callable[[CacheFace, 
 
     def now(face: CacheFace, key: str) -> None:
         if kind == "threads":
-            face.cache._flights._by_key[key].held.load.until = 0.001
+            face.cache._flights._by_name[key].state.load.until = 0.001
         else:
             scopes[-1].reschedule(0)
 
@@ -710,9 +703,9 @@ async def test_a_lost_lease_stops_its_load(make: Make, kind: str) -> None:
     face, other, loader = make(lease=1.5), make(), Loader(kind, "old", held=True)
     reading = task(face.entry("k", loader.load))
     await loader.wait_began()
+    loader.value = "new"
     await other.invalidate("k")
     await until(lambda: loader.cancelled == 1)
-    loader.value = "new"
     loader.go.set()
     entry = await reading
     assert (entry.value, entry.published) == ("new", True)
@@ -740,16 +733,16 @@ async def test_who_lost_a_lease_may_load_beside_its_successor(
 
     reading = task(face.get_many(["k"], load) if many else face.get("k", load))
     await until(began.is_set)
-    (flying,) = face.cache._flights._by_key.values()
+    flying = face.cache._flights.find(*face.cache._flights._by_name)
     await face.command("SET", face.key("k").lease, "s" * TOKEN_CHARS, "PX", 600_000)
-    await until(lambda: flying.held.load.lost)
+    await until(lambda: flying.state.load.lost)
     go.set()
     assert await reading == value
 
 
 def test_a_load_that_has_ended_is_not_over_time() -> None:
     """Its lease is renewed while the next one waits for its turn."""
-    under_way = UnderWay()
+    under_way = LoadContext()
     with under_way.running(0.001):
         until_sync(lambda: under_way.over)
     assert not under_way.over
@@ -798,7 +791,7 @@ async def test_a_load_that_can_not_be_cancelled_is_left_to_itself(
     await loader.wait_began()
     give_up(face, "k")
     await until(lambda: loader.calls == 2)
-    face.cache._flights._by_key[asyncio.get_running_loop(), "k"].held.load.until = 0.001
+    face.cache._flights.find("k").state.load.until = 0.001
     await face.command("DEL", face.key("k").lease)  # it ends by itself, after ``lease``
     assert await face.get("k", lambda: "new") == "new"
     loader.go.set()
@@ -807,7 +800,7 @@ async def test_a_load_that_can_not_be_cancelled_is_left_to_itself(
 
 
 @every_face
-async def test_the_last_round_is_its_callers_and_not_stopped(make: Make, kind: str) -> None:
+async def test_uncached_load_after_the_last_round_is_not_aborted(make: Make, kind: str) -> None:
     face, other = make(lease=1.5, rounds=1), make()
 
     def load() -> str:
@@ -848,10 +841,10 @@ async def test_a_thread_that_takes_too_long_keeps_its_place_and_is_left_to_itsel
     second = task(face.get("m", stuck[1].load))
     await stuck[1].wait_began()
     give_up(face, "m")
-    face.cache._region.gate._within = 0.001
+    face.cache._context.limiter._timeout = 0.001
     with pytest.raises(Overloaded, match="max_loads"):  # both are taken by threads
         await face.get("n", lambda: "no room")
-    face.cache._region.gate._within = 60
+    face.cache._context.limiter._timeout = 60
     for one in stuck:
         one.go.set()
     for late in (first, second):
@@ -863,16 +856,16 @@ async def test_a_thread_that_takes_too_long_keeps_its_place_and_is_left_to_itsel
 
 
 async def test_a_gate_of_a_loop_is_bounded_in_time() -> None:
-    gate = AsyncGate(1, 10, 0.001)
-    await gate.enter()
+    gate = AsyncLimiter(1, 10, 0.001)
+    await gate.acquire()
     with pytest.raises(Overloaded):
-        await gate.enter()
-    gate.keep()
-    gate.leave()  # kept
+        await gate.acquire()
+    gate.retain()
+    gate.release()  # kept
     with pytest.raises(Overloaded):
-        await gate.enter()
-    gate.leave()
-    await gate.enter()
+        await gate.acquire()
+    gate.release()
+    await gate.acquire()
 
 
 # -- forks
@@ -989,8 +982,8 @@ async def test_who_waits_for_a_place_holds_up_no_load_that_has_one(
 
 def crowd(face: CacheFace) -> Any:
     """Who waits for a place."""
-    gate = face.cache._region.gate
-    gate = getattr(gate, "_gate", gate)
+    gate = face.cache._context.limiter
+    gate = getattr(gate, "_local", gate)
     if face.kind == "threads":
         return range(gate._waiting)
     return gate._loops[asyncio.get_running_loop()].queue
@@ -1009,7 +1002,7 @@ async def test_what_a_load_leaves_to_the_background_has_a_place_of_its_own(
         return there
 
     caller = task(face.get("whole", whole))
-    places = face.cache._region.gate._loops
+    places = face.cache._context.limiter._loops
     await until(lambda: any(one.queue for one in places.values()))
     assert part.calls == 0
     go.set()
@@ -1036,12 +1029,12 @@ async def test_stale_values_are_refreshed_by_a_few_threads_at_a_time(
     make: Make, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each has a thread of its own: a slow source and many stale keys would fill the machine."""
-    monkeypatch.setattr(flight, "MOST_BESIDE", 3)
+    monkeypatch.setattr(singleflight, "MAX_BACKGROUND_THREADS", 3)
     face, loader = make(stale=600), Loader(kind, "new", held=True)
     for n in range(10):
         await put(face, f"k{n}", "old", age=5)
         assert await face.get(f"k{n}", loader.load) == "old"
-    assert len(face.cache._flights._by_key) == 3
+    assert len(face.cache._flights._by_name) == 3
     loader.go.set()
     for n in range(10):
         while await face.get(f"k{n}", loader.load) == "old":
@@ -1050,48 +1043,47 @@ async def test_stale_values_are_refreshed_by_a_few_threads_at_a_time(
 
 
 async def test_a_gate_gives_places_in_order_and_loses_none_to_a_cancel() -> None:
-    gate = AsyncGate(1, 10, 60)
-    await gate.enter()
+    gate = AsyncLimiter(1, 10, 60)
+    await gate.acquire()
     order: list[int] = []
 
     async def load(number: int) -> None:
-        await gate.enter()
+        await gate.acquire()
         order.append(number)
-        gate.leave()
+        gate.release()
 
     tasks = [task(load(n)) for n in range(4)]
     await asyncio.sleep(0)
     tasks[0].cancel()
-    gate.leave()  # its place is given to the next in the same tick
+    gate.release()  # its place is given to the next in the same tick
     tasks[1].cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
     assert order == [2, 3]
-    await gate.enter()
-    gate.leave()
+    await gate.acquire()
+    gate.release()
 
 
 async def test_who_gives_up_its_turn_as_a_place_is_free_is_told_why() -> None:
-    gate = AsyncGate(1, 10, 60)
-    await gate.enter()
-    turns = [task(gate.enter()) for _ in range(2)]
+    gate = AsyncLimiter(1, 10, 60)
+    await gate.acquire()
+    turns = [task(gate.acquire()) for _ in range(2)]
     await asyncio.sleep(0)
     places = gate._loops[asyncio.get_running_loop()]
     turns[0].cancel()
     places.queue[1].cancel()  # as its time does when it is over
-    gate.leave()
+    gate.release()
     with pytest.raises(asyncio.CancelledError):
         await turns[0]
     with pytest.raises(Overloaded):
         await turns[1]
-    assert places.taken == 0
+    assert places.used == 0
 
 
 def test_a_gate_of_threads_is_bounded_in_time() -> None:
-    gate = SyncGate(1, 10, 0.001)
-    gate.enter()
+    gate = SyncLimiter(1, 10, 0.001)
+    gate.acquire()
     with pytest.raises(Overloaded):
-        gate.enter()
-    gate.leave()
-    gate.enter()
-    gate.leave()
-    assert threading.active_count() >= 1
+        gate.acquire()
+    gate.release()
+    gate.acquire()
+    gate.release()

@@ -9,7 +9,7 @@ import pytest
 
 from fencepost import Client
 from fencepost.cache import HotOptions, NearOptions
-from fencepost.cache.hot.near import HotNear
+from fencepost.cache.hot.near import HotNearCache
 from fencepost.errors import Refused
 from fencepost.observe import HotHeld
 from support.until import until_sync
@@ -19,7 +19,7 @@ LONG = HotOptions(near=NearOptions(ttl=3600.0, values="shared"))
 
 
 def held(cache: Any) -> set[str]:
-    return {key for key in ("hot", "cold") if key in cache._near.held}
+    return {key for key in ("hot", "cold") if key in cache._local.near.entries}
 
 
 def test_a_key_is_held_while_it_is_hot_and_that_is_told(open_client: Callable[..., Client]) -> None:
@@ -43,7 +43,7 @@ def test_a_key_is_held_while_it_is_hot_and_that_is_told(open_client: Callable[..
     assert [event for event in events if isinstance(event, HotHeld)] == [HotHeld("p", "hot", True)]
     client.hotkeys.stop()
     assert held(cache) == set()
-    assert [event.held for event in events if isinstance(event, HotHeld)] == [True, False]
+    assert [event.entries for event in events if isinstance(event, HotHeld)] == [True, False]
     cache.get("hot", lambda: 1)
     assert held(cache) == set()
 
@@ -76,27 +76,27 @@ def test_what_is_written_all_the_time_is_not_held(open_client: Callable[..., Cli
         cache.set("hot", 1)
     merge(client)
     assert [one.name for one in client.hotkeys.hot()] == ["cache:p:hot"]
-    assert cache._near is not None
-    assert cache._near.mark("hot") is None
+    assert cache._local.near is not None
+    assert cache._local.near.reserve("hot") is None
 
 
 def test_an_answer_that_was_under_way_when_its_key_cooled_is_not_held() -> None:
-    near = HotNear(LONG, lambda key: key)
-    near.found()
-    near.heat({"k": (9, 0)})
-    near.mark("k")
-    near.found()
-    mark = near.mark("k")
+    near = HotNearCache(LONG, lambda key: key)
+    near.on_connect()
+    near.set_hot({"k": (9, 0)})
+    near.reserve("k")
+    near.on_connect()
+    mark = near.reserve("k")
     assert mark is not None
-    assert near.heat({}) == (set(), {"k"})
-    assert not near.keep("k", mark, 1, near._now(), 10.0)
+    assert near.set_hot({}) == (set(), {"k"})
+    assert not near.store("k", mark, 1, near._now(), 10.0)
     # The control: hot still, it is held.
-    near.heat({"k": (9, 0)})
-    mark = near.mark("k")
+    near.set_hot({"k": (9, 0)})
+    mark = near.reserve("k")
     assert mark is not None
-    assert near.keep("k", mark, 1, near._now(), 10.0)
-    near._begin()
-    assert near.mark("k") is None
+    assert near.store("k", mark, 1, near._now(), 10.0)
+    near._init_process_state()
+    assert near.reserve("k") is None
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def test_options_that_cannot_work_are_refused(options: dict[str, Any]) -> None:
 
 
 def test_near_and_hot_are_refused_together(open_client: Callable[..., Client]) -> None:
-    with pytest.raises(Refused, match="one of them"):
+    with pytest.raises(Refused, match="near"):
         open_client().cache("p", hot=LONG, near=NearOptions())
     with pytest.raises(Refused):
         open_client().cache("p", hot=True)

@@ -13,24 +13,26 @@ import pytest
 
 from fencepost import Client
 from fencepost.cache import Loaded
-from fencepost.cache.protocol import refresh as protocol
-from fencepost.cache.protocol import write
-from fencepost.cache.protocol.context import DEFAULT_READ, CacheContext, ReadOptions
-from fencepost.cache.protocol.refresh import Look
-from fencepost.errors import WaitTimeout
+from fencepost.cache.arguments import DEFAULT_READ, ReadOptions
+from fencepost.cache.protocol import refresh, write
+from fencepost.cache.protocol.context import CacheContext
+from fencepost.cache.protocol.lookup import Lookup
+from fencepost.cache.scripts import SCRIPTS
+from fencepost.errors import OutcomeUnknown, Unavailable, WaitTimeout
 from fencepost.testing import Play, SimPort
-from support.worlds.cache import KEY, Actor, altered, make_region, packed, read_through, unpacked
+from support.explore import mutate
+from support.worlds.cache import KEY, Actor, make_context, packed, read_through, unpacked
 
 TAGGED = ReadOptions(tags=("g",))
 LOAD = "{0}.get {0}.claim {0}.load {0}.publish"
 
 
 class Stage:
-    """One key of one region, a source, and plays on them."""
+    """One key of one ctx, a source, and plays on them."""
 
-    def __init__(self, client: Client, region: CacheContext) -> None:
-        self.client, self.region = client, region
-        self.keys = region.keys(KEY)
+    def __init__(self, client: Client, ctx: CacheContext) -> None:
+        self.client, self.ctx = client, ctx
+        self.keys = ctx.keys(KEY)
         self.value: Any = "old"
         self.loads = 0
 
@@ -39,7 +41,7 @@ class Stage:
             self.loads += 1
             return self.value
 
-        return lambda io: read_through(io, self.region, load, ask)
+        return lambda io: read_through(io, self.ctx, load, ask)
 
     def refreshes(self, ask: ReadOptions = DEFAULT_READ) -> Actor:
         """A background refresh of what is stored now."""
@@ -48,15 +50,15 @@ class Stage:
             self.loads += 1
             return self.value
 
-        seen = Look("early", self.stored)
-        quiet = ReadOptions(ask.tags, background=True)
-        return lambda io: protocol.refresh(io, self.region, KEY, load, quiet, seen)
+        seen = Lookup("early", self.stored)
+        quiet = ReadOptions(ask.tags, optional=True, background=True)
+        return lambda io: refresh.refresh(io, self.ctx, KEY, load, quiet, seen)
 
     def invalidates(self, hard: bool = True, revision: int | None = None) -> Actor:
-        return lambda io: write.invalidate(io, self.region, (KEY,), hard=hard, revision=revision)
+        return lambda io: write.invalidate(io, self.ctx, (KEY,), hard=hard, revision=revision)
 
     def drops_tag(self) -> Actor:
-        return lambda io: write.invalidate_tags(io, self.region, ("g",))
+        return lambda io: write.invalidate_tags(io, self.ctx, ("g",))
 
     def play(self, schedule: str, **actors: Actor) -> Play:
         play = Play(self.client.port, **actors)
@@ -83,17 +85,17 @@ def client(server_url: str) -> Iterator[Client]:
 
 @pytest.fixture
 def stage(client: Client, namespace: str) -> Stage:
-    return Stage(client, make_region(namespace, wait=0))
+    return Stage(client, make_context(namespace, wait=0))
 
 
-KEEPS_LEASE = altered("invalidate", "  redis.call('DEL', lease)\n", "")
-UNCONDITIONAL = altered("publish", "writing or older or owner ~= token", "false")
+KEEPS_LEASE = mutate(SCRIPTS, "invalidate", "  redis.call('DEL', lease)\n", "")
+UNCONDITIONAL = mutate(SCRIPTS, "publish", "writing or older or owner ~= token", "false")
 
 
 def other(stage: Stage, **changes: Any) -> Stage:
     """The same without a guard, under another name."""
-    region = make_region(stage.region.prefix[1:9], "other", wait=0, **changes)
-    return Stage(stage.client, region)
+    ctx = make_context(stage.ctx.prefix[1:9], "other", wait=0, **changes)
+    return Stage(stage.client, ctx)
 
 
 # -- a paused owner
@@ -228,7 +230,7 @@ def test_a_loader_that_fails_gives_its_lease_back(stage: Stage) -> None:
 
     play = stage.play(
         "a.get a.claim b.get b.claim",
-        a=lambda io: read_through(io, stage.region, fails),
+        a=lambda io: read_through(io, stage.ctx, fails),
         b=stage.reads(),
     )
     with pytest.raises(WaitTimeout):
@@ -266,7 +268,7 @@ def test_a_holder_that_dies_blocks_nobody_for_longer_than_its_lease(stage: Stage
 def test_a_lease_that_is_heard_of_too_late_is_claimed_anew(stage: Stage) -> None:
     """Ten thousand callers on one loop: by the time it had read that the lease is its own, that had run out. What
     it loaded was refused, and it loaded again."""
-    taken = stage.region.options.lease
+    taken = stage.ctx.options.lease
 
     async def late(io: SimPort) -> Any:
         io.clock = lambda: taken * stage.client.command("EXISTS", stage.keys.lease)
@@ -281,15 +283,15 @@ def test_a_lease_that_is_heard_of_too_late_is_claimed_anew(stage: Stage) -> None
 def test_a_claim_whose_reply_is_lost_for_good(stage: Stage, fault: str) -> None:
     """Beyond what the link repeats: the caller is told, and the key is free after a lease."""
     play = stage.play(f"a.get a.claim!{fault}", a=stage.reads())
-    with pytest.raises(Exception, match=r"lost|cut"):
+    with pytest.raises((OutcomeUnknown, Unavailable)):
         play.result("a")
 
 
 def test_a_publication_whose_reply_is_lost_for_good(stage: Stage) -> None:
-    play = stage.play("a.get a.claim a.load a.publish!lost", a=stage.reads())
+    play = stage.play("a.get a.claim a.load a.publish!lost a.*", a=stage.reads())
     entry = play.result("a")
-    assert (entry.value, entry.status, entry.reason) == ("old", "loaded_unpublished", "unreachable")
-    assert stage.held == "old"  # it was applied, and says only that nobody knows
+    assert (entry.value, entry.status, stage.loads) == ("old", "reread", 1)
+    assert stage.held == "old"
 
 
 # -- revisions, PROTOCOL C3

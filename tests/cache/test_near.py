@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import math
 import random
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
@@ -15,26 +15,51 @@ import pytest
 from fencepost import AsyncClient, Client
 from fencepost._core.aio import clock
 from fencepost.cache import Cache, Loaded, NearOptions
-from fencepost.cache.near import Copy, Near
-from fencepost.cache.reader import Ticks
+from fencepost.cache.engine.local_state import NearEntry
+from fencepost.cache.near import NearCache
+from fencepost.cache.protocol.result import Result
 from fencepost.errors import Refused, Unavailable
-from fencepost.local.s3fifo import SATURATION
 from fencepost.wire.address import parse_url
 from fencepost.wire.cluster.slots import slot_of
+from fencepost.wire.factory import open_tracker
 from fencepost.wire.options import WireOptions
 from fencepost.wire.push.tracking import Tracker
 from support.servers.cluster import ClusterProcess
 from support.servers.proxy import Proxy
 from support.servers.valkey import ServerProcess
 from support.until import until, until_sync
+from support.worlds.cache import packed, unpacked
 
 LONG = NearOptions(ttl=3600.0, values="shared")
 
 
-def near_of(cache: Any) -> Near:
-    near = cache._near
+def near_of(cache: Any) -> NearCache:
+    near = cache._local.near
     assert near is not None
     return near
+
+
+def plant(cache, key, value, original=None):
+    """Put a value that the server does not have into the near cache, to identify near hits."""
+    near = near_of(cache)
+    result = original or Result.from_stored(unpacked(packed(0)), "hit", 0.0)
+    result = replace(result, value=value, payload=cache._codec.encode(value))
+    near.on_invalidate = lambda names: None  # A late invalidation would remove the value.
+    near.entries.set(
+        key, NearEntry(result, cache._codec if near.options.values == "shared" else None)
+    )
+
+
+def track_through(client, url):
+    """Make the client's tracking connections use another address than its commands."""
+
+    def track(prefix, listener):
+        tracker = open_tracker(parse_url(url), client.wire_options, prefix, listener)
+        client._trackers.append(tracker)
+        tracker.start()
+        return tracker.close
+
+    client.track = track
 
 
 def hold(cache: Cache[Any], key: str) -> Any:
@@ -44,7 +69,7 @@ def hold(cache: Cache[Any], key: str) -> Any:
     def held() -> bool:
         nonlocal found
         found = cache.get(key, lambda: 1)
-        return key in near_of(cache).held
+        return key in near_of(cache).entries
 
     until_sync(held)
     return found
@@ -76,14 +101,14 @@ def test_changes_are_heard_of_on_every_node_of_a_cluster(
     """Who listens at one node hears of a third, and holds the rest for good."""
     client = open_client(cluster.url)
     if usual:
-        client.lock_services()._locate = parse_url(cluster.nodes[0].url)
+        track_through(client, cluster.nodes[0].url)
     mine, other = client.cache("products", near=LONG), open_client(cluster.url).cache("products")
     keys = [f"k{number}" for number in range(30)]
     for key in keys:
         hold(mine, key)
     for key in keys:
         other.set(key, 2)
-    owners = {key: cluster.owner(slot_of(mine._region.entry(key))) for key in keys}
+    owners = {key: cluster.owner(slot_of(mine._context.entry(key))) for key in keys}
     heard = [key for key in keys if not usual or owners[key] == 0]
     until_sync(lambda: all(mine.get(key, lambda: 0) == 2 for key in heard))
     assert [key for key in keys if mine.get(key, lambda: 0) == 1] == [
@@ -100,19 +125,19 @@ async def test_the_async_face_holds_and_hears_too(
         mine = client.cache("products", near=LONG)
         near = near_of(mine)
         values = []
-        while "k" not in near.held:
+        while "k" not in near.entries:
             values.append(await mine.get("k", lambda: 1))
         other.set("k", 2)
-        await until(lambda: "k" not in near.held)
+        await until(lambda: "k" not in near.entries)
         assert await mine.get("k", lambda: 1) == 2
         assert set(values) == {1}
         await mine.set("k", 3)
         assert await mine.get("k", lambda: 1) == 3
-        near.held.set("k", Copy("wrong", b"", 0.0))
+        plant(mine, "k", "wrong")
         assert await mine.get("k", lambda: 1) == "wrong"  # it is asked first …
         assert await mine.get("k", lambda: 1, consistency="server") == 3  # … unless it may not be
     assert not near.listening
-    assert len(near.held) == 0
+    assert len(near.entries) == 0
 
 
 def test_own_changes_are_seen_at_once(server_url: str, open_client: Callable[..., Client]) -> None:
@@ -142,7 +167,7 @@ def test_redisson_6065_a_read_may_be_forced(
     """redisson#6065: "some invalidations are missed, how do I force a read?"."""
     cache = open_client(server_url).cache("products", near=LONG)
     hold(cache, "k")
-    near_of(cache).held.set("k", Copy("missed", b"", 0.0))
+    plant(cache, "k", "missed")
     assert cache.get("k", lambda: 0) == "missed"
     assert cache.get("k", lambda: 0, consistency="server") == 1
 
@@ -161,7 +186,7 @@ def test_redisson_4653_a_lost_link_empties_it_and_it_hears_again(
             proxy.cut()
             until_sync(lambda round_=round_: near.losses == round_)
             until_sync(lambda: near.listening)
-            assert len(near.held) == 0
+            assert len(near.entries) == 0
             other.set("3", round_ * 100)
             hold(mine, "3")
             until_sync(lambda round_=round_: mine.get("3", lambda: 0) == round_ * 100)
@@ -199,11 +224,11 @@ def test_redis_py_3600_an_invalidation_on_another_connection_holds_nobody_up(
 class Usual:
     """The usual client: what was read is held."""
 
-    def __init__(self, near: Near) -> None:
+    def __init__(self, near: NearCache) -> None:
         self._near = near
 
-    def keep(self, key: str, mark: object, value: Any, asked: float, fresh: float) -> bool:
-        self._near.held.set(key, value)
+    def store(self, key: str, mark: object, value: Any, asked: float, fresh: float) -> bool:
+        self._near.entries.set(key, value)
         return True
 
     def __getattr__(self, name: str) -> Any:
@@ -217,16 +242,14 @@ def test_an_answer_that_was_overtaken_on_its_way(
     """The answer is kept back until its invalidation was heard; the usual client then holds it for good."""
     with Proxy(server) as proxy:
         client = open_client(proxy.url)
-        client.lock_services()._locate = lambda: parse_url(
-            server.url
-        )  # its tracker comes round the proxy
+        track_through(client, server.url)
         mine = client.cache("products", near=LONG)
         other = open_client(server.url).cache("products")
         near = near_of(mine)
         hold(mine, "k")
         if usual:
-            mine._near = Usual(near)  # type: ignore[assignment]
-        near.held.delete("k")
+            mine._local.near = Usual(near)  # type: ignore[assignment]
+        near.entries.delete("k")
         drops = near.drops
         proxy.hold("reply", "GET")
         with ThreadPoolExecutor(1) as pool:
@@ -237,13 +260,13 @@ def test_an_answer_that_was_overtaken_on_its_way(
             proxy.release("reply")
             assert reading.result() == 1  # it began before
         held = near.get("k")
-        assert (held.value if held else None) == (1 if usual else None)
+        assert (held.result.value if held else None) == (1 if usual else None)
         assert mine.get("k", lambda: 0, consistency="server") == 2
 
 
 def test_a_silent_connection_is_given_up(server: ServerProcess) -> None:
     """Nothing ends it, and nothing comes: it is asked, and does not answer."""
-    near = Near(LONG, lambda key: key)
+    near = NearCache(LONG, lambda key: key)
     with Proxy(server) as proxy:
         tracker = Tracker(lambda: parse_url(proxy.url), WireOptions(), "p:", near, beat=0.2)
         tracker.start()
@@ -313,7 +336,7 @@ def test_a_server_that_will_not_track_is_told_once_and_asked_each_time(
     for _ in range(3):
         mine.get("k", lambda: 1)
     assert not near.listening
-    assert len(near.held) == 0
+    assert len(near.entries) == 0
 
 
 def test_flushed_data_is_heard_of(own: ServerProcess, open_client: Callable[..., Client]) -> None:
@@ -321,7 +344,7 @@ def test_flushed_data_is_heard_of(own: ServerProcess, open_client: Callable[...,
     mine = client.cache("products", near=LONG)
     hold(mine, "k")
     client.command("FLUSHALL")
-    until_sync(lambda: len(near_of(mine).held) == 0)
+    until_sync(lambda: len(near_of(mine).entries) == 0)
     assert mine.get("k", lambda: 9) == 9
 
 
@@ -338,7 +361,7 @@ def test_only_what_needs_no_judging_is_held(
         cache.get("tagged", lambda: 1, tags=["t"])
         cache.get("tagged by its loader", lambda: Loaded(1, tags=("t",)))
     # Word of its own publication may come late, and drop it once more.
-    until_sync(lambda: (hold(cache, "plain"), set(near_of(cache).held._table) == {"plain"})[1])
+    until_sync(lambda: (hold(cache, "plain"), set(near_of(cache).entries._table) == {"plain"})[1])
     with pytest.raises(Refused):
         cache.get("", lambda: 1)
 
@@ -350,7 +373,9 @@ def test_values_are_copied_unless_they_may_be_shared(
     for values in ("copied", "shared"):
         near = NearOptions(ttl=3600.0, values=values)  # type: ignore[arg-type]
         cache: Any = client.cache(values, near=near)
-        until_sync(lambda cache=cache: (cache.get("k", lambda: [1]), "k" in near_of(cache).held)[1])
+        until_sync(
+            lambda cache=cache: (cache.get("k", lambda: [1]), "k" in near_of(cache).entries)[1]
+        )
         first, second = cache.get("k", lambda: [1]), cache.get("k", lambda: [1])
         assert first == second == [1]
         assert (first is second) == (values == "shared")
@@ -359,24 +384,24 @@ def test_values_are_copied_unless_they_may_be_shared(
 def test_nothing_is_given_that_was_not_current_within_its_ttl() -> None:
     """Counted from before the server was asked, whatever is heard."""
     now = 100.0
-    near = Near(NearOptions(ttl=5.0), lambda key: key, now=lambda: now)
-    near.found()
-    mark = near.mark("k")
+    near = NearCache(NearOptions(ttl=5.0), lambda key: key, now=lambda: now)
+    near.on_connect()
+    mark = near.reserve("k")
     asked = now
     now += 3  # a slow answer
     assert mark is not None
-    assert near.keep("k", mark, "v", asked, fresh=60.0)
+    assert near.store("k", mark, "v", asked, ttl=60.0)
     now += 1.9
     assert near.get("k") == "v"
     now += 0.2
     assert near.get("k") is None
-    late = near.mark("k")
+    late = near.reserve("k")
     assert late is not None
     now += 6
-    assert not near.keep("k", late, "v", now - 6, fresh=60.0)
-    ended = near.mark("k")
+    assert not near.store("k", late, "v", now - 6, ttl=60.0)
+    ended = near.reserve("k")
     assert ended is not None
-    assert near.keep("k", ended, "v", now, fresh=1.0)  # the entry's own end comes first
+    assert near.store("k", ended, "v", now, ttl=1.0)  # the entry's own end comes first
     now += 1.1
     assert near.get("k") is None
 
@@ -384,12 +409,12 @@ def test_nothing_is_given_that_was_not_current_within_its_ttl() -> None:
 def test_many_who_ask_first_begin_one_tracker() -> None:
     for _ in range(50):
         started: list[int] = []
-        near = Near(LONG, lambda key: key, lambda started=started: started.append(1))
+        near = NearCache(LONG, lambda key: key, lambda started=started: started.append(1))
         barrier = threading.Barrier(4)
 
-        def ask(near: Near = near, barrier: threading.Barrier = barrier) -> None:
+        def ask(near: NearCache = near, barrier: threading.Barrier = barrier) -> None:
             barrier.wait()
-            near.mark("k")
+            near.reserve("k")
 
         with ThreadPoolExecutor(4) as pool:
             for one in [pool.submit(ask) for _ in range(4)]:
@@ -399,12 +424,12 @@ def test_many_who_ask_first_begin_one_tracker() -> None:
 
 def test_a_forked_child_holds_nothing_until_it_listens_itself() -> None:
     started: list[int] = []
-    near = Near(LONG, lambda key: key, lambda: started.append(1))
-    near.mark("k")
-    near.found()
-    near._begin()  # what a fork does
+    near = NearCache(LONG, lambda key: key, lambda: started.append(1))
+    near.reserve("k")
+    near.on_connect()
+    near._init_process_state()  # what a fork does
     assert not near.listening
-    assert near.mark("k") is None
+    assert near.reserve("k") is None
     assert len(started) == 2
 
 
@@ -414,7 +439,7 @@ def test_a_forked_child_holds_nothing_until_it_listens_itself() -> None:
      {"values": "mine"}],
 )  # fmt: skip
 def test_what_cannot_work_is_refused(options: Any, open_client: Callable[..., Client]) -> None:
-    with pytest.raises(Refused, match="near"):
+    with pytest.raises(Refused, match=next(iter(options))):
         NearOptions(**options)
     with pytest.raises(Refused, match="NearOptions"):
         open_client("redis://127.0.0.1:1").cache("products", near={"ttl": 5})
@@ -429,12 +454,10 @@ def test_every_read_finds_what_is_held(server_url: str, open_client: Callable[..
         hold(cache, "k")
         entry = cache.entry("k", lambda: 0)
         assert cache.peek("k", consistency="server") == entry
-        held = near_of(cache).held
-        copy = held.get("k")
-        here = Copy(b"\x07" if values == "copied" else 7, copy.head, copy.as_of)
-
-        def put(held: Any = held, here: Copy = here) -> None:
-            held.set("k", here)
+        original = Result.from_stored(
+            unpacked(cache._client.command("GET", cache._context.entry("k"))), "hit", 0.0
+        )
+        put = partial(plant, cache, "k", 7, original)
 
         put()
         assert cache.get("k", lambda: 0) == 7
@@ -456,6 +479,7 @@ def test_every_read_finds_what_is_held(server_url: str, open_client: Callable[..
         ):
             put()
             assert read() == 1
+        del near_of(cache).on_invalidate
         other.set("k", 3)
         until_sync(lambda cache=cache: cache.peek("k").value == 3)
 
@@ -475,9 +499,9 @@ def test_a_read_whose_options_are_misspelled_is_refused(
     ):
         with pytest.raises(TypeError, match="tgas"):
             read(tgas=["t"])
-        with pytest.raises(Refused, match="near or server"):
+        with pytest.raises(Refused, match="consistency"):
             read(consistency="sever")
-        with pytest.raises(Refused, match="list of texts"):
+        with pytest.raises(Refused, match="tags"):
             read(tags="shop")
 
 
@@ -491,7 +515,7 @@ def test_what_is_loaded_without_the_server_stands_in_order_too(
     async def away() -> None:
         raise Unavailable("the server died in the middle")
 
-    cache._agree = away
+    cache._check_shards = away
     found = cache.get_many(["a", "b", "c"], lambda keys: dict.fromkeys(keys, 2))
     assert list(found.items()) == [("a", 2), ("b", 1), ("c", 2)]
 
@@ -515,7 +539,7 @@ def test_every_read_leaves_a_mark_and_holds_what_the_server_said(
     """The answer is kept back until its invalidation was heard: then it is not held, else it is."""
     with Proxy(server) as proxy:
         client = open_client(proxy.url)
-        client.lock_services()._locate = lambda: parse_url(server.url)
+        track_through(client, server.url)
         mine = client.cache("products", near=LONG)
         other = open_client(server.url).cache("products")
         near = near_of(mine)
@@ -526,7 +550,7 @@ def test_every_read_leaves_a_mark_and_holds_what_the_server_said(
             """What was changed before is heard of: words come in order."""
             hold(mine, "other")
             other.set("other", 1)
-            until_sync(lambda: "other" not in near.held)
+            until_sync(lambda: "other" not in near.entries)
 
         def read() -> Any:
             match way:
@@ -551,10 +575,10 @@ def test_every_read_leaves_a_mark_and_holds_what_the_server_said(
             until_sync(lambda: near.drops > drops)
             proxy.release("reply")
             assert reading.result() == 1
-        assert "k" not in near.held
+        assert "k" not in near.entries
         settle()
         assert read() == 2
-        assert "k" in near.held  # at its first read
+        assert "k" in near.entries  # at its first read
         other.set("k", 3)
         until_sync(lambda: read() == 3)
 
@@ -576,69 +600,24 @@ async def test_a_reader_reads_as_get_does(
             assert asked == ["a", "b"]
             asked.clear()
         near = near_of(cache)
-        while "a" not in near.held:
+        while "a" not in near.entries:
             await read("a")
-        near.held.set("a", Copy("here", b"", 0.0))
+        plant(cache, "a", "here")
         assert await read("a") == "here"
         with pytest.raises(Refused):
-            await read(1)
+            await read(1.5)
 
 
-class Unset(Ticks):
-    """Only the test sets it."""
-
-    def start(self) -> None: ...
-
-
-def test_a_reader_gives_nothing_after_its_end_while_its_clock_is_set(
-    server_url: str, open_client: Callable[..., Client], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """And where that ends: nobody sets it, for the process was stopped. `get` has the machine's clock."""
-    ticks = Unset()
-    monkeypatch.setattr("fencepost.cache.reader.TICKS", ticks)
-    cache = open_client(server_url).cache("products", near=LONG)
+def test_reader_never_returns_an_expired_near_entry(open_client):
+    cache = open_client().cache("products", near=LONG)
+    near, now = near_of(cache), [clock()]
+    near._now = lambda: now[0]
+    near._init_process_state()
     read = cache.reader(lambda key: 0)
     hold(cache, "k")
-    near = near_of(cache)
-
-    def given(ends: float, soon: float) -> Any:
-        """What a reader gives, by when the entry ends and what its clock says, both from now."""
-        near.held.set("k", Copy("held", b"", 0.0))
-        near.held.table["k"].ends = clock() + ends
-        ticks.soon = clock() + soon
-        near.look_again()
-        return read("k")
-
-    assert given(ends=1000, soon=math.inf) == "held"  # by the machine's clock
-    assert given(ends=-1, soon=math.inf) == 1
-    assert given(ends=1000, soon=0) == "held"
-    assert given(ends=-1, soon=0) == 1
-    assert given(ends=-1, soon=-2000) == "held"
-    assert cache.get("k", lambda: 0) == 1
-
-
-def test_what_is_ready_is_given_until_a_tick(
-    server_url: str, open_client: Callable[..., Client], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Only what was hit often enough, and what ends after the next tick; each tick looks at it once more."""
-    ticks = Unset()
-    monkeypatch.setattr("fencepost.cache.reader.TICKS", ticks)
-    cache = open_client(server_url).cache("products", near=LONG)
-    near, read = near_of(cache), cache.reader(lambda key: 0)
-    hold(cache, "k")
-    near.held.clear()
-    near.held.set("k", Copy("held", b"", 0.0), ttl=1000)
-    ticks.soon = clock()
-    for _ in range(SATURATION):
-        assert not near.ready
-        assert read("k") == "held"
-    assert read("k") == "held"
-    assert near.ready == {"k": "held"}
-    near.held.table["k"].ends = clock() - 1
-    assert read("k") == "held"
-    ticks.tick()
-    assert not near.ready
-    assert not ticks.trusting
+    plant(cache, "k", "near")
+    assert [read("k") for _ in range(10)] == ["near"] * 10
+    now[0] += LONG.ttl + 1
     assert read("k") == 1
 
 
@@ -646,68 +625,32 @@ def test_what_is_ready_is_given_until_a_tick(
     "change",
     [
         lambda near: near.drop("k"),
-        lambda near: near.heard([near._entry("k")]),
-        lambda near: near.heard(None),
-        lambda near: near.lost(),
-        lambda near: near.found(),
-        lambda near: near._begin(),
-        lambda near: near.keep("k", near.mark("k"), Copy("new", b"", 0.0), clock(), 100),
+        lambda near: near.on_invalidate([near._redis_key("k")]),
+        lambda near: near.on_invalidate(None),
+        lambda near: near.on_disconnect(),
+        lambda near: near.on_connect(),
+        lambda near: near._init_process_state(),
+        lambda near: near.store("k", near.reserve("k"), "new", clock(), 100),
     ],
     ids=["own", "heard", "flushed", "lost", "found", "forked", "read anew"],
 )
-@pytest.mark.parametrize("overtaken", [False, True])
-def test_a_change_takes_out_what_is_ready(change: Callable[[Near], Any], overtaken: bool) -> None:
-    """Also one that comes after a reader has found it, and before it is made ready."""
-    near, ticks = Near(LONG, lambda key: f"entry:{key}"), Unset()
-    ticks.soon = 0.0
-    near.found()
-    assert near.keep("k", near.mark("k"), Copy("old", b"", 0.0), clock(), 100)
-    if not overtaken:
-        near.trust("k", ticks)
-        assert near.ready == {"k": "old"}
+def test_each_kind_of_change_removes_the_near_entry(change):
+    near = NearCache(LONG, lambda key: f"entry:{key}")
+    near.on_connect()
+    assert near.store("k", near.reserve("k"), "old", clock(), 100)
     change(near)
-    if overtaken:
-        near.trust("k", ticks)
-    assert near.ready.get("k") != "old"
-
-
-def test_no_change_goes_unheard_of_what_is_ready_and_was_evicted() -> None:
-    """Names of what is not held are forgotten at times; then what is ready without being held goes."""
-    near, ticks = Near(replace(LONG, maxsize=4), lambda key: f"entry:{key}"), Unset()
-    ticks.soon = 0.0
-    near.found()
-    assert near.keep("k", near.mark("k"), Copy("old", b"", 0.0), clock(), 100)
-    near.trust("k", ticks)
-    for number in range(40):
-        mark = near.mark(f"other{number}")
-        assert near.keep(f"other{number}", mark, Copy("x", b"", 0.0), clock(), 100)
-        near.trust("k", ticks)
-    assert "k" not in near.held
-    near.heard(["entry:k"])
-    assert "k" not in near.ready
+    assert near.get("k") != "old"
 
 
 def test_readers_who_never_come_back_leave_few_marks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fencepost.cache.near._MARKS", 4)
-    near = Near(replace(LONG, maxsize=4), lambda key: f"entry:{key}")
-    near.found()
+    monkeypatch.setattr("fencepost.cache.near._MAX_RESERVATIONS", 4)
+    near = NearCache(replace(LONG, maxsize=4), lambda key: f"entry:{key}")
+    near.on_connect()
     for number in range(100):
-        mark = near.mark(f"k{number}")
-        assert len(near._marks) <= 4
-        assert len(near._names) <= 2 * (4 + 4)
-    assert near.keep("k99", mark, Copy("x", b"", 0.0), clock(), 100)
-
-
-def test_a_readers_clock_is_set_and_begins_anew_after_a_fork() -> None:
-    ticks = Ticks()
-    assert ticks.soon == math.inf
-    for _ in range(2):
-        ticks.start()
-        first = ticks.soon
-        assert first > clock()
-        until_sync(lambda first=first: ticks.soon > first)
-        ticks._begin()
-        assert ticks.soon == math.inf
+        mark = near.reserve(f"k{number}")
+        assert len(near._reservations) <= 4
+        assert len(near._cache_keys) <= 2 * (4 + 4)
+    assert near.store("k99", mark, "x", clock(), 100)
 
 
 # -- staleness under writes and cuts -----------------------------------------------------------------
@@ -727,7 +670,7 @@ def stale_reads(
     stop = threading.Event()
     with Proxy(server) as proxy:
         client = open_client(server.url)
-        client.lock_services()._locate = lambda: parse_url(proxy.url)  # only its tracker is cut off
+        track_through(client, proxy.url)
         mine = client.cache("products", near=NearOptions(ttl=ttl, values="shared"))
         other = open_client(server.url).cache("products")
         reader = mine.reader(lambda key: source[key])

@@ -1,4 +1,4 @@
-"""A fetch against an invalidation, and against a lost link: every order of their steps, with the real ``Near``.
+"""A fetch against an invalidation, and against a lost link: every order of their steps, with the real ``NearCache``.
 
 A network of three parts that each keep their own order: the reader's connection, the tracker's, the writer's.
 What is held when all is quiet must be what the server has. The server is a model of one key, for many orders,
@@ -16,7 +16,7 @@ import pytest
 from hiredis import pack_command
 
 from fencepost import Client
-from fencepost.cache.near import Near, NearOptions
+from fencepost.cache.near import NearCache, NearOptions
 from fencepost.wire.address import parse_url
 from fencepost.wire.sync.connection import Connection, open_connection
 
@@ -95,19 +95,19 @@ class Real:
 class World:
     """A server, who is told of its changes, and the steps of everybody."""
 
-    def __init__(self, make: Callable[[], Near], server: Model | Real) -> None:
+    def __init__(self, make: Callable[[], NearCache], server: Model | Real) -> None:
         self.server = server
         self.near = make()
-        self.near.found()
+        self.near.on_connect()
 
     def reader(self) -> Iterator[None]:
         if self.near.get("k") is None:
-            mark = self.near.mark("k")
+            mark = self.near.reserve("k")
             yield
             answer = self.server.value
             yield
             if mark is not None:
-                self.near.keep("k", mark, answer, 0.0, math.inf)
+                self.near.store("k", mark, answer, 0.0, math.inf)
         yield
 
     def writer(self) -> Iterator[None]:
@@ -126,19 +126,19 @@ class World:
     def cutter(self) -> Iterator[None]:
         self.server.cut()
         yield
-        self.near.lost()
+        self.near.on_disconnect()
         yield
         self.server.track()
         yield
-        self.near.found()
+        self.near.on_connect()
         yield
 
     def deliver(self) -> None:
-        self.near.heard([self.server.pushes.popleft()])
+        self.near.on_invalidate([self.server.pushes.popleft()])
 
 
 def play(
-    make: Callable[[], Near],
+    make: Callable[[], NearCache],
     actors: tuple[str, ...],
     choices: list[int],
     serve: Callable[[], Model | Real],
@@ -171,7 +171,7 @@ def play(
 
 
 def explore(
-    make: Callable[[], Near],
+    make: Callable[[], NearCache],
     actors: tuple[str, ...],
     most: int,
     *,
@@ -190,53 +190,45 @@ def explore(
     raise AssertionError(f"more than {most:,} orders")
 
 
-def ours() -> Near:
-    return Near(OPTIONS, lambda key: key, now=lambda: 0.0)
+def ours() -> NearCache:
+    return NearCache(OPTIONS, lambda key: key, now=lambda: 0.0)
 
 
-class Unmarked(Near):
+class Unmarked(NearCache):
     """The usual client: what was read is held."""
 
-    __slots__ = ()
-
-    def keep(self, key: str, mark: object, value: Any, asked: float, fresh: float) -> bool:
-        self.held.set(key, value)
+    def store(self, key: str, mark: object, value: Any, asked: float, fresh: float) -> bool:
+        self.entries.set(key, value)
         return True
 
 
-class OldMarks(Near):
+class OldMarks(NearCache):
     """A loss empties what is held, and forgets that reads are under way."""
 
-    __slots__ = ()
-
-    def lost(self) -> None:
+    def on_disconnect(self) -> None:
         self.listening = False
-        self.held.clear()
+        self.entries.clear()
 
-    def found(self) -> None:
+    def on_connect(self) -> None:
         self.listening = True
 
 
-class Unemptied(Near):
+class Unemptied(NearCache):
     """A loss is not noticed."""
 
-    __slots__ = ()
+    def on_disconnect(self) -> None: ...
 
-    def lost(self) -> None: ...
-
-    def found(self) -> None:
+    def on_connect(self) -> None:
         self.listening = True
 
 
-class OnlyBefore(Near):
+class OnlyBefore(NearCache):
     """Own changes are not dropped, since the server will tell of them."""
-
-    __slots__ = ()
 
     def drop(self, key: str) -> None: ...
 
 
-def made(kind: type[Near]) -> Callable[[], Near]:
+def made(kind: type[NearCache]) -> Callable[[], NearCache]:
     return lambda: kind(OPTIONS, lambda key: key, now=lambda: 0.0)
 
 
@@ -278,7 +270,7 @@ def test_fetch_against_invalidate_in_every_order_deep(actors: tuple[str, ...]) -
     ids=lambda one: one.__name__ if isinstance(one, type) else "-".join(one),
 )
 def test_without_a_guard_some_order_leaves_something_old(
-    kind: type[Near], actors: tuple[str, ...]
+    kind: type[NearCache], actors: tuple[str, ...]
 ) -> None:
     """The controls: the usual client among them."""
     orders, wrong = explore(made(kind), actors, 60_000, first=True)
@@ -322,7 +314,7 @@ def test_a_real_server_leaves_something_old_with_the_usual_client(
 def test_who_writes_reads_it_next_whatever_is_heard() -> None:
     """Nothing is delivered: what this process changed is gone from it all the same."""
 
-    def after(kind: type[Near]) -> Any:
+    def after(kind: type[NearCache]) -> Any:
         world = World(made(kind), Model())
         for _ in world.reader():
             pass
@@ -330,7 +322,7 @@ def test_who_writes_reads_it_next_whatever_is_heard() -> None:
             pass
         return world.near.get("k")
 
-    assert after(Near) is None
+    assert after(NearCache) is None
     assert after(OnlyBefore) == 1  # the control
 
 
@@ -351,16 +343,16 @@ def test_lettuce_3481_an_invalidation_between_the_get_and_the_local_put() -> Non
 
 def test_a_bound_on_marks_only_keeps_answers_out() -> None:
     near = ours()
-    near.found()
-    first = near.mark("first")
+    near.on_connect()
+    first = near.reserve("first")
     for number in range(70_000):
-        near.mark(f"k{number}")
+        near.reserve(f"k{number}")
     assert first is not None
-    assert not near.keep("first", first, 1, 0.0, 10.0)
-    assert len(near._marks) <= 65_536
-    assert len(near._names) <= 2 * (near.options.maxsize + len(near._marks)) + 1
-    last = near.mark("last")
+    assert not near.store("first", first, 1, 0.0, 10.0)
+    assert len(near._reservations) <= 65_536
+    assert len(near._cache_keys) <= 2 * (near.options.maxsize + len(near._reservations)) + 1
+    last = near.reserve("last")
     assert last is not None
-    assert near.keep("last", last, 1, 0.0, 10.0)
-    near.heard(["last"])
+    assert near.store("last", last, 1, 0.0, 10.0)
+    near.on_invalidate(["last"])
     assert near.get("last") is None

@@ -51,8 +51,8 @@ class Reader(CacheFace):
     def __init__(self, kind: str, url: str, namespace: str, lag: float = LONG, **more: Any) -> None:
         hot = HotOptions(near=None, replica_lag=lag)
         super().__init__(kind, url, namespace, hot=hot, **more)
-        reads = self.cache._hot_reads
-        self._follow, reads.follow = reads.follow, nothing
+        reads = self.cache._local.router
+        self._follow, reads.check_replicas = reads.check_replicas, nothing
 
     async def _drive(self, work: Any) -> None:
         await (work if self.kind == "async" else asyncio.to_thread(run_sync, work))
@@ -176,8 +176,8 @@ async def test_without_the_beat_it_would_give_what_it_has(pair: Pair, opened: Op
     await other.set("hot", 2)
     for one in (face, careless):
         assert await one.read() == 1  # within the bound
-        one.cache._hot_reads._replicas.now = lambda: clock() + LONG + 1
-    careless.cache._hot_reads._replicas.lag = math.inf
+        one.cache._local.router._replicas.now = lambda: clock() + LONG + 1
+    careless.cache._local.router._replicas.lag = math.inf
     assert await face.read() == 2
     assert await careless.read() == 1
 
@@ -201,7 +201,7 @@ async def test_the_primary_answers_for_a_replica_that_does_not(
     before = face.answers
     assert await face.read() == 1
     await face.merge()
-    assert face.cache._known["hot"].there == ()  # nobody waits for it again
+    assert face.cache._local.headers["hot"].addresses == ()  # nobody waits for it again
     assert await face.read() == 1
     assert face.answers == before
 
@@ -224,7 +224,7 @@ async def test_without_that_it_would_read_what_it_has_just_replaced(
     face = opened(pair.url)
     await face.heat()
     pair.fall_behind()
-    face.cache._hot_reads.changed = face.cache._told.changed = lambda key: None
+    face.cache._local.router.changed = lambda key: None
     await face.set("hot", 2)
     assert await face.read() == 1
 
@@ -236,16 +236,16 @@ async def test_a_read_that_was_under_way_during_a_change_brings_nothing_back(
     """It remembers the entry from before, after the change; then a merge finds the key hot."""
     face = opened(pair.url)
     await face.heat()
-    known = face.cache._known["hot"]
-    before, there = known.seen, known.there
+    known = face.cache._local.headers["hot"]
+    before, there = known.snapshot, known.addresses
     pair.fall_behind()
     await face.set("hot", 2)
     await face.merge()
-    known = face.cache._known["hot"]
-    known.seen, known.there = before, there
+    known = face.cache._local.headers["hot"]
+    known.snapshot, known.addresses = before, there
     assert await face.read() == 2
     # The control: a beat from before the change is as good as any.
-    known.seen, known.there, known.since = before, there, 0.0
+    known.snapshot, known.addresses, known.first_heartbeat = before, there, 0.0
     assert await face.read() == 1
 
 

@@ -40,7 +40,7 @@ async def test_who_comes_as_a_load_ends_is_answered(make: Make, kind: str) -> No
             await asyncio.sleep(0)
         assert set(await asyncio.gather(first, *late)) == {round_}
         assert loader.calls == 1
-    assert not face.cache._flights._by_key
+    assert not face.cache._flights._by_name
 
 
 @only_async

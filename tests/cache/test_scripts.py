@@ -19,9 +19,10 @@ from fencepost.cache import scripts as s
 from fencepost.cache.protocol.context import CacheContext
 from fencepost.cache.scripts import SCRIPTS, Scripts
 from fencepost.errors import ServerError
+from support.explore import mutate
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
-from support.worlds.cache import altered, make_region, packed, unpacked
+from support.worlds.cache import make_context, packed, unpacked
 
 OLD, CURRENT, OTHER = "OLD".ljust(22, "_"), "CURRENT".ljust(22, "_"), "OTHER".ljust(22, "_")
 NONE = "-" * 19
@@ -35,10 +36,10 @@ def rev(number: int) -> str:
 class Key:
     """One key of one cache, and its scripts, called one at a time."""
 
-    def __init__(self, client: Client, region: CacheContext) -> None:
+    def __init__(self, client: Client, ctx: CacheContext) -> None:
         self.client = client
-        self.scripts = region.scripts
-        self.keys = region.keys("k")
+        self.scripts = ctx.scripts
+        self.keys = ctx.keys("k")
 
     def run(self, call: Call[Any]) -> Any:
         return run_sync(self.client.port.run(call))
@@ -134,11 +135,11 @@ def client(request: pytest.FixtureRequest, server_url: str) -> Iterator[Client]:
 
 @pytest.fixture
 def key(client: Client, namespace: str) -> Key:
-    return Key(client, make_region(namespace))
+    return Key(client, make_context(namespace))
 
 
 def with_scripts(client: Client, namespace: str, scripts: Scripts) -> Key:
-    return Key(client, make_region(namespace, scripts=scripts))
+    return Key(client, make_context(namespace, scripts=scripts))
 
 
 # -- 1: normal publication
@@ -206,7 +207,7 @@ def test_a_token_that_begins_like_the_owners_is_another(key: Key) -> None:
 
 # -- 4: OLD is paused, CURRENT takes over
 
-UNCONDITIONAL = altered("publish", "writing or older or owner ~= token", "false")
+UNCONDITIONAL = mutate(SCRIPTS, "publish", "writing or older or owner ~= token", "false")
 
 
 def paused(key: Key) -> tuple[Any, Any]:

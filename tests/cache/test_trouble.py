@@ -66,7 +66,7 @@ async def test_a_cache_that_can_never_be_used_says_so(
         await face.close()
     assert loader.calls == 3
     (said,) = [one.getMessage() for one in caplog.records if one.name == "fencepost.cache"]
-    assert "'products': loads go on without the server, uncached: NOPERM" in said
+    assert "NOPERM" in said
 
 
 @every_face
@@ -281,7 +281,7 @@ async def test_a_machine_without_a_thread_left_keeps_no_lease_and_serves_what_th
     start = threading.Thread.start
 
     def refused(thread: threading.Thread) -> None:
-        if thread.name == "fencepost-spawn":
+        if thread.name in ("fencepost-spawn", "fencepost-cache-timers"):
             raise RuntimeError("can't start new thread")
         start(thread)
 

@@ -1,380 +1,384 @@
-"""The cache of an event loop; the docstrings of both faces stand here."""
+"""The async cache API."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
-from time import monotonic
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack
+from functools import partial
+from typing import Any, Protocol, TypeVar, Unpack
 
-from fencepost._core.aio import clock
-from fencepost._core.codec import BROKEN, Codec
-from fencepost.cache.decorator import KeyOf, decorate_async
-from fencepost.cache.engine.bulk import ManyReads
-from fencepost.cache.engine.limiter import AsyncFleetGate, permits
-from fencepost.cache.engine.singleflight import AsyncFlights, AsyncGate
-from fencepost.cache.engine.timeout import Limits
-from fencepost.cache.engine.writes import Changes
+from fencepost._context import AsyncContext
+from fencepost._core.codec import Codec
+from fencepost._core.script import Call
+from fencepost._core.validate import Duration, Key
+from fencepost.cache.arguments import (
+    DEFAULT_READ,
+    Consistency,
+    ReadKwargs,
+    cache_key,
+    read_options,
+)
+from fencepost.cache.decorator import (
+    AsyncDecorator,
+    KeyOf,
+    decorate_async,
+)
+from fencepost.cache.engine.bulk import BulkReads
+from fencepost.cache.engine.fleet_limiter import AsyncFleetLimiter, load_semaphore
+from fencepost.cache.engine.limiter import AsyncLimiter
+from fencepost.cache.engine.singleflight import AsyncFlights
+from fencepost.cache.engine.timeout import AsyncLoadRunner
+from fencepost.cache.engine.timers import call_later_on_loop
+from fencepost.cache.engine.writes import Writes
 from fencepost.cache.entry import Entry
-from fencepost.cache.options import Asking, BehindOptions, CacheOptions, Consistency, asks
-from fencepost.cache.protocol.context import DEFAULT_READ, Load
-from fencepost.cache.protocol.current_load import UnderWay
-from fencepost.cache.protocol.explain import Explained
-from fencepost.cache.protocol.lease import UNREACHABLE
-from fencepost.cache.protocol.write import Written
-from fencepost.cache.reader import read_async
-from fencepost.cache.write_behind import AsyncBehind
-from fencepost.errors import FencepostError, Overloaded, ServerError
-from fencepost.local.s3fifo import SATURATION
+from fencepost.cache.options import BehindKwargs, BehindOptions, CacheOptions
+from fencepost.cache.protocol import write
+from fencepost.cache.protocol.behind import Batch
+from fencepost.cache.protocol.context import Loader
+from fencepost.cache.protocol.current_load import LoadContext
+from fencepost.cache.protocol.explain import Explanation, explain
+from fencepost.cache.protocol.write import WriteResult
+from fencepost.cache.write_behind import AsyncWriteBehind
+from fencepost.journal.protocol import Epochs
+from fencepost.lock import AsyncSemaphore
+from fencepost.lock.factories import SemaphoreFactory
 from fencepost.wire.push.waiter import AsyncWaiter
 
-if TYPE_CHECKING:
-    from fencepost.cache.protocol.behind import Batch
-    from fencepost.client import AsyncClient
-    from fencepost.journal.protocol import Epochs
-
 T = TypeVar("T")
+K = TypeVar("K", bound=Key)
 
 
-class AsyncCache(ManyReads[T], Changes[T]):
-    """A read-through cache, as ``AsyncClient.cache`` makes it.
+class _Client(AsyncContext, SemaphoreFactory[AsyncSemaphore], Protocol):
+    """The client, as a cache uses it."""
 
-    A refresh publishes only while its lease stands; an invalidation stops every load that began
-    before it; waiting, staleness and the load of the source are bounded. Where these promises end
-    is written in ``docs/guarantees.md``.
+
+class AsyncCache(BulkReads[T], Writes[T]):
+    """A read-through cache with stampede protection. Create it with ``AsyncClient.cache()``.
+
+    Concurrent misses in all processes share one load. A load that began before an invalidation or a
+    write cannot store its result.
     """
 
     def __init__(
-        self, client: AsyncClient, name: str, *, codec: Codec[T], options: CacheOptions
+        self, client: _Client, name: str, *, codec: Codec[T], options: CacheOptions
     ) -> None:
-        gate: AsyncGate | AsyncFleetGate
-        gate = places = AsyncGate(options.max_loads, options.max_queue, options.load_limit)
-        if (semaphore := permits(client, name, options)) is not None:
-            gate = AsyncFleetGate(places, semaphore, options, self._is_down)
+        local = AsyncLimiter(options.max_loads, options.max_queue, options.load_limit)
+        limiter: AsyncLimiter | AsyncFleetLimiter = local
+        if (semaphore := load_semaphore(client, name, options)) is not None:
+            limiter = AsyncFleetLimiter(local, semaphore, options, self._server_down)
         super().__init__(
             client,
             name,
             codec,
             options,
-            gate,
-            AsyncFlights,
-            lambda channel, word: AsyncWaiter(client.subscriber, channel, word),
+            limiter=limiter,
+            make_flights=AsyncFlights,
+            make_waiter=lambda channel, token: AsyncWaiter(client.subscriber, channel, token),
+            call_later=call_later_on_loop,
         )
         self._client = client
-        self._limits = Limits(name, options.load_limit, options.max_loads, gate)
+        self._runner = AsyncLoadRunner(name, options, limiter)
 
-    def _limited(self, load: Load, under_way: UnderWay) -> Load:
-        return self._limits.of(load, under_way)
-
-    async def get(
-        self,
-        key: str,
-        load: Callable[..., Awaitable[Any]] | Callable[..., Any],
-        **how: Unpack[Asking],
-    ) -> T | None:
-        """The value of ``key``: from the cache, or loaded.
+    async def get(self, key: Key, load: Loader, **options: Unpack[ReadKwargs]) -> T | None:
+        """Return the cached value of ``key``, and call ``load`` on a miss.
 
         Args:
-            key: A text.
-            load: Reads the source: a coroutine function, or a plain one, which runs in a thread. It
-                returns the value, None (or raises ``Missing``) if there is none, or a ``Loaded``.
-            **how: ``tags``: what the value depends on; give the same ones at each call. ``ttl``: seconds
-                that a value loaded by this call is fresh; None is the cache's. ``stale``: seconds of
-                staleness that this caller takes: less than the cache's, or None. ``conditional``:
-                ``load`` is given the previous ``Entry`` (or None), and may answer ``NotModified``.
-                ``consistency``: ``"server"`` asks the server though the entry is held near (``near=``).
+            key: A string, integer or UUID. ``1`` and ``"1"`` are the same key.
+            load: Takes no arguments and returns the value or a ``Loaded``. It returns None or raises
+                ``Missing`` if the source has no value. A plain function runs in a thread.
+            **options: ``tags`` names the groups of the entry; pass the same tags on every call.
+                ``ttl`` overrides the cache's TTL, and ``stale`` shortens its stale period.
+                ``conditional=True`` passes the previous ``Entry`` or None to ``load``, which may
+                return ``NotModified``. ``consistency="server"`` bypasses the near cache.
 
         Returns:
-            The value; None if the source has none.
+            The value, or None if the source has none.
 
         Raises:
-            WaitTimeout: Somebody else's load took longer than ``wait``, or ours than ``load_limit``.
-            RefreshRejected: The load was refused, and ``on_rejected`` is ``raise``.
-            Overloaded: More loads wait than ``max_queue``.
-            Unavailable: The server can't be reached, and ``on_down`` is ``raise``.
-            Exception: Whatever ``load`` raised; all callers who share it get the same.
+            WaitTimeout: Another caller's load exceeded ``wait``, or this one exceeded ``load_limit``.
+            RefreshRejected: The loaded value was rejected and ``on_rejected`` allows no retry, or the
+                source keeps returning an outdated revision.
+            Overloaded: Too many loads are running or queued.
+            Unavailable: The server is down and ``on_down`` is ``"raise"``.
+            Exception: Any exception from ``load``. All callers that share the load receive it.
         """
-        if (tap := self._tap) is not None:
-            tap.left = left = tap.left - 1
-            if left < 0:
-                tap.take(key)
-        if (near := self._near) is not None and not how:
-            held = near.shared.get(key)
-            if held is not None and held.ends > clock():
-                if held.freq < SATURATION:
-                    held.freq += 1
-                return held.value.value  # type: ignore[no-any-return]
-        tagged, here = asks(**how) if how else (False, True)
-        mark = None
-        if near is not None and not tagged:
-            if here and (copy := near.get(key)) is not None:
-                return self._value(copy)
-            mark = self._mark(key)
-        raw, down, asked, missed = None, None, None, False
-        if not tagged and not self._breaker.failing:
-            # The hit path: one GET, and nothing that is not needed to answer from it.
-            known = self._known.get(key) or self._know(key)
-            server = self._client.transport()
-            asked = clock()
-            try:
-                if not known.plain:
-                    raw = await known.ask(server, here)
-                elif known.big or (sent := server.begin(known.call, shared=True)) is None:
-                    raw = await server.run(known.call)
-                else:  # the same without a coroutine of its own
-                    try:
-                        raw = await sent
-                    except FencepostError as error:
-                        start = monotonic() - (clock() - asked)
-                        raw = await server.carry_on(known.call, error, start)
-                missed = raw is None
-                if raw is not None:
-                    head, end, until_ms = seen = known.seen
-                    if raw.startswith(head) and server.server_ms() < until_ms:
-                        value: T = self._decode(raw[end:])
-                        self._hits += 1
-                        if mark is not None:
-                            self._hold(key, mark, asked, seen, raw, value)
-                        return value
-            except (*UNREACHABLE, Overloaded) as error:
-                self._note_failure(error, key)
-                down = error
-            except (ServerError, *BROKEN):
-                raw = None  # it is not even a string, or no value: the long way drops it
-        ask = self._ask(**how) if how else DEFAULT_READ
-        return (await self._entry(key, load, ask, mark, raw, down, asked, missed)).value
+        name, read = cache_key(key), read_options(**options) if options else DEFAULT_READ
+        entry = self._near_entry(name, read)
+        value: T | None = None if entry is None else entry.value(self._codec)
+        if value is None:
+            value = await self._get(name, load, read)
+        return value
 
     def reader(
-        self,
-        load: Callable[..., Awaitable[Any]] | Callable[..., Any],
-        **how: Unpack[Asking],
-    ) -> Callable[[str], Coroutine[Any, Any, T | None]]:
-        """A function that is ``get`` with a loader of its own; where values are held near and shared, the
-        quickest way to read them.
-
-        For such hits a thread looks at the machine's clock, 20 times a second. So when this whole process was
-        stopped (a suspended machine, SIGSTOP), reads may be given what has ended meanwhile until that thread
-        has run; ``get`` looks at that clock itself.
+        self, load: Loader, **options: Unpack[ReadKwargs]
+    ) -> Callable[[Key], Coroutine[Any, Any, T | None]]:
+        """Return a function that reads a key like ``get()``, with a fixed loader and options.
 
         Args:
-            load: Is given the key.
-            **how: As for ``get``.
-
-        Returns:
-            A coroutine function of a key: ``product = products.reader(fetch); await product("42")``.
+            load: Called with the key on a miss.
+            **options: ``tags``, ``ttl``, ``stale``, ``conditional`` and ``consistency``. They are
+                validated once, not on each read.
         """
-        return read_async(self, load, how)
+        read, codec = read_options(**options), self._codec
+
+        async def get(key: Key) -> T | None:
+            name = cache_key(key)
+            entry = self._near_entry(name, read)
+            value: T | None = None if entry is None else entry.value(codec)
+            if value is None:
+                value = await self._get(name, partial(load, key), read)
+            return value
+
+        return get
 
     async def entry(
         self,
-        key: str,
-        load: Callable[..., Awaitable[Any]] | Callable[..., Any],
+        key: Key,
+        load: Loader,
         *,
         tags: Iterable[str] = (),
-        ttl: float | None = None,
-        stale: float | None = None,
+        ttl: Duration | None = None,
+        stale: Duration | None = None,
         conditional: bool = False,
         consistency: Consistency = "near",
     ) -> Entry[T]:
-        """Like ``get``, and how it came about: status, age, revision, whether it was published."""
-        ask = self._ask(tags, ttl, stale, conditional)
-        return await self._get_entry(key, load, ask, consistency)
+        """Read a key like ``get()``, and return the value with its status, age and revision."""
+        read = read_options(tags, ttl, stale, conditional, consistency)
+        return await self._entry(key, load, read)
 
     async def refresh(
         self,
-        key: str,
-        load: Callable[..., Awaitable[Any]] | Callable[..., Any],
+        key: Key,
+        load: Loader,
         *,
         tags: Iterable[str] = (),
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         conditional: bool = False,
     ) -> Entry[T]:
-        """Load ``key`` now, though it may be fresh; fenced and admitted as ever."""
-        return await self._force(key, load, self._ask(tags, ttl, None, conditional))
+        """Load and cache a key even if its entry is fresh, and return the new entry.
+
+        Another caller's load is used instead if it began after this call.
+        """
+        return await self._force_refresh(key, load, read_options(tags, ttl, None, conditional))
 
     async def get_many(
         self,
-        keys: Iterable[str],
-        load_many: Callable[[list[str]], Awaitable[Mapping[str, Any]]]
-        | Callable[[list[str]], Mapping[str, Any]],
+        keys: Iterable[K],
+        load_many: Callable[[list[K]], Awaitable[Mapping[K, Any]] | Mapping[K, Any]],
         *,
         tags: Iterable[str] = (),
-        ttl: float | None = None,
-        stale: float | None = None,
+        ttl: Duration | None = None,
+        stale: Duration | None = None,
         consistency: Consistency = "near",
-    ) -> dict[str, T]:
-        """The values of many keys: read in one write, what is missing loaded by one call.
+    ) -> dict[K, T]:
+        """Read many keys in one round trip, and load the missing ones together.
 
         Args:
-            keys: Any number.
-            load_many: Is given the keys to load; returns a mapping of what there is. Its values may
-                be ``Loaded``.
-            tags: As for ``get``; of all of them.
-            ttl: As for ``get``.
-            stale: As for ``get``.
-            consistency: As for ``get``.
+            keys: Strings, integers or UUIDs.
+            load_many: Takes a list of keys and returns a mapping from key to value or ``Loaded``.
+                Keys that it omits are cached as missing.
+            tags: Tags for all the entries.
+            ttl: Overrides the cache's TTL for loaded values.
+            stale: Shortens the stale period for this call.
+            consistency: ``"server"`` bypasses the near cache.
 
         Returns:
-            What there is, in the order of ``keys``; what the source does not have is left out.
+            The values in the order of ``keys``. Keys without a value are omitted.
         """
-        return await self._get_many(keys, load_many, self._ask(tags, ttl, stale), consistency)
+        read = read_options(tags, ttl, stale, False, consistency)
+        return await self._get_many(keys, load_many, read)
 
     async def peek(
         self,
-        key: str,
+        key: Key,
         *,
-        stale: float | None = None,
+        stale: Duration | None = None,
         tags: Iterable[str] = (),
         consistency: Consistency = "near",
     ) -> Entry[T] | None:
-        """What the cache has, without a load; None if it has nothing. A cached "there is none" is
-        an ``Entry`` whose value is None."""
-        return await self._peek(key, self._ask(tags, None, stale), consistency)
+        """Return the cached entry without loading, or None on a miss.
+
+        A negative entry is returned as an ``Entry`` whose value is None.
+        """
+        return await self._peek(key, read_options(tags, None, stale, False, consistency))
 
     async def set(
-        self, key: str, value: Any, *, tags: Iterable[str] = (), ttl: float | None = None
+        self, key: Key, value: Any, *, tags: Iterable[str] = (), ttl: Duration | None = None
     ) -> Entry[T]:
-        """Write a value that you know to be the newest; loads that began before are refused.
+        """Store a value that is known to be current. Loads in progress cannot overwrite it.
 
         Args:
-            key: Its key.
-            value: The value, None for "there is none", or a ``Loaded`` with a revision.
-            tags: What it depends on.
-            ttl: Seconds that it is fresh.
+            key: A string, integer or UUID.
+            value: The value, None for a negative entry, or a ``Loaded`` with a revision.
+            tags: Tags of the entry.
+            ttl: Overrides the cache's TTL.
 
         Raises:
-            RefreshRejected: The source has been seen at a newer revision.
-            OutcomeUnknown: The reply was lost; a set is never repeated, since it could undo a newer.
+            RefreshRejected: The cache has seen a newer revision.
+            OutcomeUnknown: The reply was lost. A retry could overwrite a newer value.
         """
-        return await self._set(key, value, self._ask(tags, ttl, None))
+        return await self._set(key, value, read_options(tags, ttl))
 
-    async def touch(self, key: str, *, ttl: float | None = None) -> bool:
-        """Let an entry live anew from now; False if it is not there, was invalidated, or changed meanwhile."""
-        return await self._touch(key, ttl)
-
-    async def invalidate(self, *keys: str, hard: bool = True, revision: int | None = None) -> None:
-        """Forget entries. A load that began before can't publish; a read that begins after does not
-        join it, in this process or another.
+    async def set_many(
+        self, values: Mapping[K, Any], *, tags: Iterable[str] = (), ttl: Duration | None = None
+    ) -> None:
+        """Store many values in a pipeline. Each key is written atomically, but the batch is not.
 
         Args:
-            *keys: Any number.
-            hard: False keeps them for who may be served stale.
-            revision: The source's version after the change: nothing older is published for
-                ``remember`` seconds.
+            values: Maps each key to a value, None or a ``Loaded``.
+            tags: Tags for all the entries.
+            ttl: Overrides the cache's TTL.
 
         Raises:
-            Unavailable: The server can't be reached; the entries stand.
-            OutcomeUnknown: The replies were lost; do it again.
+            Refused: A key or value is invalid. No value was stored.
+            RefreshRejected: A value has an outdated revision. The other values were stored.
+            Unavailable: The server could not be reached. Some values may have been stored.
+            OutcomeUnknown: A reply was lost. Some values may have been stored.
+        """
+        await self._set_many(values, read_options(tags, ttl))
+
+    async def touch(self, key: Key, *, ttl: Duration | None = None) -> bool:
+        """Restart an entry's TTL. Returns False if it is missing, invalidated or being written."""
+        return await self._touch(key, read_options(ttl=ttl))
+
+    async def invalidate(self, *keys: Key, hard: bool = True, revision: int | None = None) -> None:
+        """Remove entries and prevent loads in progress from caching their result.
+
+        Call this after the database transaction has committed.
+
+        Args:
+            *keys: Keys to remove. Unknown keys are ignored.
+            hard: If false, the entries are marked stale instead of removed.
+            revision: The source's revision after the change. Older revisions are rejected for the
+                next ``remember`` seconds.
+
+        Raises:
+            Unavailable: The server could not be reached.
+            OutcomeUnknown: The reply was lost. It is safe to call again.
         """
         await self._invalidate(keys, hard, revision)
 
     async def invalidate_tags(self, *tags: str) -> None:
-        """Make every entry that carries one of these tags a miss, at once, whoever publishes later."""
+        """Invalidate every entry that has one of the tags, including entries being loaded."""
         await self._invalidate_tags(tags)
+
+    async def clear(self, prefix: str = "") -> None:
+        """Remove all entries and prevent loads in progress from caching their result.
+
+        This scans the server's whole keyspace twice, so use tags for frequent invalidation. Unsaved
+        write-behind values are kept.
+
+        Args:
+            prefix: Removes only the keys that start with this string.
+
+        Raises:
+            Unavailable: The server could not be reached. Some entries may remain; call again.
+            OutcomeUnknown: A reply was lost. It is safe to call again.
+        """
+        await self._clear(prefix=prefix)
 
     async def write_through(
         self,
-        key: str,
+        key: Key,
         value: Any,
-        save: Callable[[Any], Awaitable[Any]] | Callable[[Any], Any],
+        save: Callable[[Any], Any],
         *,
         tags: Iterable[str] = (),
-        ttl: float | None = None,
-    ) -> Written:
-        """Save a value to the source, and publish it, unless other writes of the key overlapped.
+        ttl: Duration | None = None,
+    ) -> WriteResult:
+        """Save a value to the source, and cache it unless another write of the key overlapped.
 
         Args:
-            key: Its key.
-            value: The value; ``save`` is given it.
-            save: Writes the source. If it returns a ``Loaded``, that is published instead.
-            tags: What it depends on.
-            ttl: Seconds that it is fresh.
+            key: A string, integer or UUID.
+            value: The value to save.
+            save: Called with ``value``; it must commit before it returns. If it returns a ``Loaded``,
+                that is cached instead of ``value``.
+            tags: Tags of the entry.
+            ttl: Overrides the cache's TTL.
+
+        Returns:
+            Whether the value was cached. Failures after a successful save are reported here.
 
         Raises:
-            Unavailable: The write could not be announced; nothing was saved.
-            OutcomeUnknown: Likewise.
-            Exception: Whatever ``save`` raised; the entry is forgotten then. Once it has saved, nothing is
-                raised: ``Written`` says what the cache made of it.
+            Unavailable: The server could not be reached, and ``save`` was not called.
+            OutcomeUnknown: The server did not reply, and ``save`` was not called.
+            Exception: Any exception from ``save``. The entry is removed.
         """
-        return await self._write_through(key, value, save, self._ask(tags, ttl, None))
+        read = read_options(tags, ttl)
+        return await self._write_source(key, write.write_through, value, save, read)
 
-    async def write_around(
-        self, key: str, save: Callable[[], Awaitable[Any]] | Callable[[], Any]
-    ) -> Written:
-        """Write the source, and forget the entry; a reader loads it when it is asked for.
+    async def write_around(self, key: Key, save: Callable[[], Any]) -> WriteResult:
+        """Call ``save()`` to change the source, and remove the entry.
+
+        If the process crashes after the save, the old entry expires within ``intent`` seconds.
 
         Raises:
-            Unavailable: The write could not be announced; nothing was saved.
-            OutcomeUnknown: Likewise.
-            Exception: Whatever ``save`` raised; the entry is forgotten then.
+            Unavailable: The server could not be reached, and ``save`` was not called.
+            OutcomeUnknown: The server did not reply, and ``save`` was not called.
+            Exception: Any exception from ``save``. The entry is removed.
         """
-        return await self._write_around(key, save)
+        return await self._write_source(key, write.write_around, save)
 
     def behind(
         self,
-        save_many: Callable[[Batch[T]], Awaitable[None]] | Callable[[Batch[T]], None],
+        save_many: Callable[[Batch[T]], Awaitable[None] | None],
         *,
         gate: Epochs | None = None,
-        **options: Any,
-    ) -> AsyncBehind[T]:
-        """Write values behind: they are in the cache at once, and saved in batches a moment later.
+        **options: Unpack[BehindKwargs],
+    ) -> AsyncWriteBehind[T]:
+        """Return a writer that caches values immediately and saves them later in batches.
 
-        The cache must have been made with ``shards``, and then this is the only way to write it.
+        The cache must have ``shards``, and at least one process must run the writer's ``flusher()``.
 
         Args:
-            save_many: Is given a ``Batch`` of different keys, one newest value each, and saves all of
-                them or raises. It may be given the same values again, and by two flushers at once:
-                let the ``gate`` say in the same transaction what is to be saved, or compare
-                ``Batch.order`` or ``Unsaved.version`` where you write. What it raises for one
-                value alone sets that one aside in the end; ``Superseded`` means that a newer batch
-                was there.
-            gate: Where the source keeps epoch and fence: ``fencepost.sql.gate.SqlGate(engine)``;
-                None where it can't.
-            **options: See ``BehindOptions``: ``flush_delay``, ``batch_items``, ``tries`` …
-
-        Returns:
-            What writes: its ``set``, and its ``flusher``, which some process must run.
+            save_many: Saves a whole ``Batch`` or raises. Batches can be repeated or arrive out of
+                order, so it must use ``gate.admit()`` or compare ``Unsaved.version`` when it writes.
+            gate: The fencing check at the source, such as ``fencepost.sql.gate.SqlGate``.
+            **options: The fields of ``BehindOptions``.
 
         Raises:
-            Refused: The cache has no ``shards``, or an option can't work.
+            Refused: The cache has no ``shards``, or an option is invalid.
         """
-        return AsyncBehind(self, save_many, gate, BehindOptions(**options))
+        return AsyncWriteBehind(self, save_many, gate, BehindOptions(**options))
 
     def cached(
         self,
         key: str | KeyOf | None = None,
         *,
         tags: Iterable[str] | Callable[..., Iterable[str]] = (),
-        ttl: float | None = None,
-        stale: float | None = None,
-    ) -> Callable[[Any], Any]:
-        """Decorate a function: its result is cached by its arguments.
+        ttl: Duration | None = None,
+        stale: Duration | None = None,
+    ) -> AsyncDecorator:
+        """Return a decorator that caches the results of an async function.
+
+        The decorated function gains ``key()``, ``invalidate()`` and ``refresh()``, which take its
+        arguments, as well as ``clear()`` and ``uncached``.
 
         Args:
-            key: A template over its parameters (``"{product_id}"``; calls that differ in others alone
-                share a result), a function of all its arguments, or None: module, name and every
-                argument. Equal keys mean equal values of what they name: defaults are filled in,
-                ``1``, ``"1"``, ``True``, ``None`` and ``""`` differ, and what can't be told apart is
-                refused.
-            tags: Tags, or a function of all its arguments that gives them.
-            ttl: Seconds that a value is fresh.
-            stale: As for ``get``.
-
-        Returns:
-            A decorator. The function gets ``invalidate``, ``refresh`` and ``key``, which take its
-            arguments (of a method, its object first: ``Shop.price.invalidate(shop, 42)``), and ``uncached``,
-            which is the function as it was.
+            key: A template such as ``"price:{product_id}"``, or a function of the arguments. By
+                default the key consists of the function's name and all its arguments.
+            tags: Tags for each entry, or a function of the arguments that returns them.
+            ttl: Overrides the cache's TTL.
+            stale: Shortens the cache's stale period.
         """
-        return decorate_async(self, key, tags, ttl, stale)
+        read = read_options(ttl=ttl, stale=stale)
+        return decorate_async(self, key, tags, read.ttl, read.stale)
 
-    async def explain(self, key: str) -> Explained:
-        """Why a read of ``key`` is a hit or a miss, and what its refreshes met."""
-        return await self._explain(key)
+    async def explain(self, key: Key) -> Explanation:
+        """Return a key's stored state and its recent refreshes in this process, for debugging."""
+        return await explain(self._io, self._context, cache_key(key))
+
+    def _fetch(self, call: Call[bytes | None], large: bool) -> Awaitable[bytes | None]:
+        transport = self._client.transport()
+        return transport.run(call) if large else transport.run_shared(call)
+
+    def _with_timeout(self, load: Loader, context: LoadContext) -> Loader:
+        return self._runner.with_timeout(load, context)
 
     def _open_again(self) -> None:
-        if self._near is not None:
-            self._near.open_again()
+        if self._local.near is not None:
+            self._local.near.reopen()
 
     async def _aclose(self) -> None:
         if isinstance(self._flights, AsyncFlights):
             await self._flights.aclose()
-        self._limits.close()
+        self._runner.close()

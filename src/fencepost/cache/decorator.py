@@ -1,377 +1,351 @@
-"""Keys from arguments, and functions whose results are cached by them.
-
-A key is injective: equal keys mean equal arguments (those that a template names). Arguments are bound to
-the signature first, so ``f(1)``, ``f(x=1)`` and a default filled in are one key. Each value is written so
-that it can be read back in only one way: texts that look like another kind get a mark, and what separates
-values is escaped inside them. What can't be told apart for good (an object that is equal to nothing but
-itself) is refused.
-"""
+"""The ``@cached`` decorator, which caches a function's results by its arguments."""
 
 from __future__ import annotations
 
-import datetime
-import decimal
-import enum
 import functools
 import inspect
-import os
-import string
-import sys
-import uuid
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, overload
 
-from fencepost.cache.protocol.freshness import tag_names
+from fencepost._core.codec import Codec
+from fencepost._core.port import run_sync
+from fencepost._core.validate import Duration
+from fencepost.cache.arguments import tag_names
+from fencepost.cache.entry import Entry, Loaded
+from fencepost.cache.functions.annotations import return_type
+from fencepost.cache.functions.keys import FunctionKeys, KeyRegistry, with_all_arguments
+from fencepost.cache.functions.keys import KeyOf as KeyOf
+from fencepost.cache.options import CacheOptions
 from fencepost.errors import Refused
 from fencepost.local.decorator import object_first
 
-if TYPE_CHECKING:
-    from fencepost.cache.aio import AsyncCache
-    from fencepost.cache.engine.base import CacheBase
-    from fencepost.cache.entry import Entry
-    from fencepost.cache.options import Asking
-    from fencepost.cache.sync import Cache
-
 P = ParamSpec("P")
+Q = ParamSpec("Q")
 R = TypeVar("R")
-KeyOf = Callable[..., str]
-_PLAIN: Final = frozenset(string.ascii_letters + string.digits + "_.")
-_ANY_NUMBER: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
-_APART: Final = ":/|,;= "
-"""What may stand between two fields: values never hold it unescaped."""
-
-
-class AsyncCached(Protocol[P, R]):
-    """A coroutine function whose results are cached."""
-
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Awaitable[R]:
-        """The cached result, or that of the function."""
-
-    def key(self, *args: P.args, **kwargs: P.kwargs) -> str:
-        """The key of these arguments."""
-
-    def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Awaitable[None]:
-        """Forget the result for these arguments (of a method, its object first)."""
-
-    def refresh(self, *args: P.args, **kwargs: P.kwargs) -> Awaitable[Entry[R]]:
-        """Call the function now and publish its result."""
-
-    uncached: Callable[P, Awaitable[R]]
+S = TypeVar("S")
+Tags = Iterable[str] | Callable[..., Iterable[str]]
 
 
 class Cached(Protocol[P, R]):
-    """A function whose results are cached."""
+    """A function whose results are cached.
+
+    For a method, pass the instance explicitly to ``key``, ``invalidate``, ``refresh`` and
+    ``uncached``, as in ``Shop.price.invalidate(shop, 42)``.
+    """
+
+    __name__: str
+    uncached: Callable[P, R]
+    """The original function."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        """The cached result, or that of the function."""
+        """Return the cached result, or call the function and cache its result."""
+
+    @overload
+    def __get__(self, instance: None, owner: type, /) -> Self: ...
+
+    @overload
+    def __get__(
+        self: Cached[Concatenate[S, Q], R], instance: S, owner: type, /
+    ) -> Callable[Q, R]: ...
+
+    @overload
+    def __get__(self, instance: object, owner: type, /) -> Self: ...
 
     def key(self, *args: P.args, **kwargs: P.kwargs) -> str:
-        """The key of these arguments."""
+        """Return the cache key for these arguments."""
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> None:
-        """Forget the result for these arguments (of a method, its object first)."""
+        """Remove the result for these arguments, and fence any load of it in progress."""
 
     def refresh(self, *args: P.args, **kwargs: P.kwargs) -> Entry[R]:
-        """Call the function now and publish its result."""
+        """Call the function now, cache its result and return the new entry."""
 
-    uncached: Callable[P, R]
+    def clear(self) -> None:
+        """Remove all results of this function, and fence its loads in progress.
+
+        A key function can produce any key, so with one this clears the whole cache.
+        """
 
 
-def part(value: Any) -> str:
-    """One value as a part of a key; two different values never become the same part.
+class SyncDecorator(Protocol):
+    """The decorator that ``Cache.cached`` returns."""
 
-    Raises:
-        Refused: Nothing tells it from another of its kind.
+    @overload
+    def __call__(self, function: Callable[P, Loaded[R]], /) -> Cached[P, R]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> Cached[P, R]: ...
+
+
+class AsyncCached(Protocol[P, R]):
+    """A coroutine function whose results are cached.
+
+    For a method, pass the instance explicitly to ``key``, ``invalidate``, ``refresh`` and
+    ``uncached``, as in ``Shop.price.invalidate(shop, 42)``.
     """
-    if value is None or value is True or value is False:
-        return f"!{value}"
-    if isinstance(value, enum.Enum):
-        # Flags by their value: bits without a member have no name.
-        member = str(value.value if isinstance(value, enum.Flag) else value.name)
-        return f"!{type(value).__module__}.{type(value).__qualname__}.{_escape(member)}"
-    if isinstance(value, str):
-        plain = _escape(value)
-        # A text that begins like a number, or is empty, is marked: 42 is not "42".
-        return f"'{plain}" if not plain or not (plain[0].isalpha() or plain[0] == "_") else plain
+
+    __name__: str
+    uncached: Callable[P, Coroutine[Any, Any, R]]
+    """The original function."""
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
+        """Return the cached result, or call the function and cache its result."""
+
+    @overload
+    def __get__(self, instance: None, owner: type, /) -> Self: ...
+
+    @overload
+    def __get__(
+        self: AsyncCached[Concatenate[S, Q], R], instance: S, owner: type, /
+    ) -> Callable[Q, Coroutine[Any, Any, R]]: ...
+
+    @overload
+    def __get__(self, instance: object, owner: type, /) -> Self: ...
+
+    def key(self, *args: P.args, **kwargs: P.kwargs) -> str:
+        """Return the cache key for these arguments."""
+
+    def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, None]:
+        """Remove the result for these arguments, and fence any load of it in progress."""
+
+    def refresh(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, Entry[R]]:
+        """Call the function now, cache its result and return the new entry."""
+
+    def clear(self) -> Coroutine[Any, Any, None]:
+        """Remove all results of this function, and fence its loads in progress.
+
+        A key function can produce any key, so with one this clears the whole cache.
+        """
+
+
+class AsyncDecorator(Protocol):
+    """The decorator that ``AsyncCache.cached`` returns."""
+
+    @overload
+    def __call__(
+        self, function: Callable[P, Coroutine[Any, Any, Loaded[R]]], /
+    ) -> AsyncCached[P, R]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncCached[P, R]: ...
+
+
+class _Cache(Protocol):
+    """The members of the sync and async caches that the decorator uses."""
+
+    options: CacheOptions
+    _codec: Codec[Any]
+    _function_keys: KeyRegistry
+
+    def invalidate(self, *keys: str) -> Any: ...
+    def _with_codec(self, codec: Codec[Any]) -> Any: ...
+    async def _clear(self, match: Callable[[str], bool], prefix: str = "") -> Any: ...
+
+
+class _CachedFunction:
+    """The keys, codec and options of one decorated function."""
+
+    def __init__(
+        self,
+        cache: _Cache,
+        function: Callable[..., Any],
+        key: str | KeyOf | None,
+        tags: Tags,
+        ttl: Duration | None,
+        stale: Duration | None,
+    ) -> None:
+        self._base = cache
+        self.function = function
+        self.keys = FunctionKeys(function, key, cache._function_keys)  # noqa: SLF001
+        self.key = self.keys.build
+        if inspect.isfunction(function):
+            self.key = object_first(function, self.key)
+        self.refreshes_in_background = bool(stale or cache.options.stale)
+        self.tags_of = with_all_arguments(self.keys.signature, tags) if callable(tags) else None
+        fixed_tags = None if callable(tags) else tag_names(tags) or None
+        options = {"ttl": ttl, "stale": stale, "tags": fixed_tags}
+        self.options: dict[str, Any] = {k: v for k, v in options.items() if v is not None}
+
+    @functools.cached_property
+    def cache(self) -> Any:
+        """The cache with this function's codec. It is lazy so that forward references resolve."""
+        identity, codec = self.keys.identity, self._base._codec  # noqa: SLF001
+        codec = codec.for_function(identity.name, return_type(self.function), identity.origin)
+        return self._base._with_codec(codec)  # noqa: SLF001
+
+    def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, asynchronous: bool) -> Any:
+        if not self.keys.may_use(self.key(*args, **kwargs)):
+            raise Refused(f"the key of {self.keys.identity.name} belongs to another function")
+        call = _Call(self, args, kwargs)
+        options = {name: value for name, value in call.options().items() if name != "stale"}
+        return self.cache.refresh(
+            call.key, call.load_async if asynchronous else call.load, **options
+        )
+
+    async def clear(self) -> None:
+        await self._base._clear(self.keys.matches, self.keys.prefix)  # noqa: SLF001
+
+
+class _Call:
+    """One call to a cached function.
+
+    A background refresh runs after the call has returned, when the caller may have changed an
+    argument. Containers are therefore copied. Other objects cannot be copied safely, so the load fails
+    if they no longer produce the same key.
+    """
+
+    __slots__ = ("_args", "_cached", "_kwargs", "key", "returned")
+
+    def __init__(
+        self, cached: _CachedFunction, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> None:
+        self._cached, self._args, self._kwargs = cached, args, kwargs
+        self.key = cached.keys.build(*args, **kwargs)
+        self.returned = False
+        if cached.refreshes_in_background:
+            self._args, self._kwargs = self._copy_arguments()
+
+    def options(self) -> dict[str, Any]:
+        cached = self._cached
+        if cached.tags_of is None:
+            return cached.options
+        return {**cached.options, "tags": cached.tags_of(*self._args, **self._kwargs)}
+
+    def load(self) -> Any:
+        result = self._invoke()
+        self._check_key()
+        return result
+
+    async def load_async(self) -> Any:
+        result = await self._invoke()
+        self._check_key()
+        return result
+
+    def _invoke(self) -> Any:
+        self._check_key()
+        # The function may change its arguments, and a rejected load calls it a second time.
+        args, kwargs = self._copy_arguments()
+        return self._cached.function(*args, **kwargs)
+
+    def _check_key(self) -> None:
+        keys = self._cached.keys
+        if self.returned and keys.build(*self._args, **self._kwargs) != self.key:
+            raise Refused(
+                f"an argument of {keys.identity.name} changed during a background load, so the "
+                "result was discarded; pass immutable arguments"
+            )
+
+    def _copy_arguments(self) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        if all(type(value) in (int, str) for value in (*self._args, *self._kwargs.values())):
+            return self._args, self._kwargs
+        keys = self._cached.keys
+        bound = keys.signature.signature.bind(*self._args, **self._kwargs)
+        changed = False
+        for name in bound.arguments.keys() & keys.parameters:
+            original = bound.arguments[name]
+            try:
+                bound.arguments[name] = _copy_containers(original)
+            except RecursionError:  # A key function can accept a cyclic argument.
+                continue
+            changed |= bound.arguments[name] is not original
+        if not changed:
+            return self._args, self._kwargs
+        # An inner decorator may depend on which arguments were passed by keyword.
+        by_name = bound.arguments | bound.kwargs
+        return bound.args[: len(self._args)], {name: by_name[name] for name in self._kwargs}
+
+
+def _copy_containers(value: Any) -> Any:
+    """Copy nested builtin containers, and share every other object."""
     kind = type(value)
-    if kind is int:
-        return str(value)
-    if kind is float:
-        return f"~{_escape(repr(value))}"
-    if kind is bytes:
-        return f"!b.{value.hex()}"
-    if kind in (datetime.datetime, datetime.date, datetime.time):
-        return f"!{kind.__name__}.{_escape(value.isoformat())}"
-    if kind in (uuid.UUID, decimal.Decimal):
-        return f"!{kind.__name__}.{_escape(str(value))}"
-    if kind in (tuple, list):
-        return (
-            f"({','.join(map(part, value))})"
-            if kind is tuple
-            else f"[{','.join(map(part, value))}]"
+    if kind in (list, tuple):
+        return kind([_copy_containers(item) for item in value])
+    if kind is dict:
+        return {name: _copy_containers(item) for name, item in value.items()}
+    return value.copy() if kind is set else value
+
+
+def _value_of(result: Any) -> Any:
+    return result.value if isinstance(result, Loaded) else result
+
+
+def _check_kind(function: Any, *, asynchronous: bool) -> None:
+    if isinstance(function, classmethod | property):
+        raise Refused(f"put @cached() below @{type(function).__name__}")
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise Refused(f"{function!r} is a generator, which cannot be cached; let it return a list")
+    if any(map(inspect.iscoroutinefunction, (function, type(function).__call__))) != asynchronous:
+        client = "sync" if asynchronous else "async"
+        raise Refused(f"{function!r} is {client}; use the {client} client's cache for it")
+
+
+def decorate_sync(
+    cache: _Cache, key: str | KeyOf | None, tags: Tags, ttl: Duration | None, stale: Duration | None
+) -> SyncDecorator:
+    """Return the decorator of ``Cache.cached``."""
+
+    def decorate(function: Callable[..., Any]) -> Any:
+        _check_kind(function, asynchronous=False)
+        cached = _CachedFunction(cache, function, key, tags, ttl, stale)
+
+        @functools.wraps(function)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            call = _Call(cached, args, kwargs)
+            if not cached.keys.may_use(call.key):
+                return _value_of(function(*args, **kwargs))
+            try:
+                return cached.cache.get(call.key, call.load, **call.options())
+            finally:
+                call.returned = True
+
+        def invalidate(*args: Any, **kwargs: Any) -> None:
+            cache.invalidate(*cached.keys.aliases(cached.key(*args, **kwargs)))
+
+        def refresh(*args: Any, **kwargs: Any) -> Any:
+            return cached.refresh(args, kwargs, asynchronous=False)
+
+        def clear() -> None:
+            run_sync(cached.clear())
+
+        vars(wrapper).update(
+            key=cached.key, invalidate=invalidate, refresh=refresh, clear=clear, uncached=function
         )
-    if kind in (set, frozenset):
-        return f"<{','.join(sorted(map(part, value)))}>"
-    if isinstance(value, Mapping):
-        items = sorted(f"{part(name)}={part(one)}" for name, one in value.items())
-        return f"*({','.join(items)})"
-    own = getattr(value, "__cache_key__", None)
-    if callable(own) and not isinstance(value, type):
-        return f"@{kind.__module__}.{kind.__qualname__}.{part(own())}"
-    raise Refused(
-        f"a {kind.__qualname__} can't be part of a key: nothing tells it from another one; "
-        "give a template or a function as key, or let its class have __cache_key__()"
-    )
-
-
-def _escape(text: str) -> str:
-    if text.isascii() and text.isalnum():
-        return text
-    return "".join(one if one in _PLAIN else f"%{ord(one):X}." for one in text)
-
-
-def key_maker(fn: Callable[..., Any], key: str | KeyOf | None) -> Callable[..., str]:
-    """How keys of a function are made.
-
-    Raises:
-        Refused: The template names no parameter of it, or can't tell two calls apart; or the function takes
-            other arguments.
-    """
-    if callable(key):
-        return _of_all(fn, key)
-    signature = inspect.signature(fn)
-
-    def bound(args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
-        return _bound(fn, signature, args, kwargs).arguments
-
-    if key is None:
-        names = tuple(signature.parameters)
-        head = f"{_module(fn)}.{fn.__qualname__}"
-
-        def whole(*args: Any, **kwargs: Any) -> str:
-            values = bound(args, kwargs)
-            return f"{head}({','.join(f'{name}={part(values[name])}' for name in names)})"
-
-        return whole
-
-    fields = _fields(fn, key, signature)
-
-    def filled(*args: Any, **kwargs: Any) -> str:
-        values = bound(args, kwargs)
-        return "".join(text + (part(values[name]) if name else "") for text, name in fields)
-
-    return filled
-
-
-def _bound(
-    fn: Callable[..., Any], signature: inspect.Signature, args: Any, kwargs: Any
-) -> inspect.BoundArguments:
-    try:
-        given = signature.bind(*args, **kwargs)
-    except TypeError as error:
-        raise TypeError(f"{fn.__qualname__}: {error}") from None
-    given.apply_defaults()
-    return given
-
-
-def _of_all(fn: Callable[..., Any], of: Callable[..., R]) -> Callable[..., R]:
-    """``of`` the arguments of ``fn``: given all of them, defaults filled in, however a call passes them.
-
-    Raises:
-        Refused: It takes others.
-    """
-    signature = inspect.signature(fn)
-    named = [one for one in signature.parameters.values() if one.kind not in _ANY_NUMBER]
-    apart = {one.name: one for one in named if one.kind is one.KEYWORD_ONLY}
-    try:
-        inspect.signature(of).bind(*named[: len(named) - len(apart)], **apart)
-    except ValueError:
-        pass  # a builtin may not say what it takes
-    except TypeError as error:
-        raise Refused(
-            f"a function for key or tags is given all arguments of {fn.__qualname__}{signature}, and "
-            f"{of!r} does not take them: {error}; let it end in *_ if it needs the first ones alone"
-        ) from None
-
-    all_by_place = not apart and len(named) == len(signature.parameters)
-
-    def whole(*args: Any, **kwargs: Any) -> R:
-        if all_by_place and not kwargs and len(args) == len(named):
-            return of(*args)  # there is nothing to fill in
-        given = _bound(fn, signature, args, kwargs)
-        return of(*given.args, **given.kwargs)
-
-    return whole
-
-
-def _module(fn: Callable[..., Any]) -> str:
-    """The name by which others import it: every script is ``__main__`` to itself."""
-    if fn.__module__ not in ("__main__", "__mp_main__"):
-        return fn.__module__
-    main = sys.modules.get(fn.__module__)
-    if (spec := getattr(main, "__spec__", None)) is not None:
-        return str(spec.name)
-    return Path(getattr(main, "__file__", None) or fn.__module__).stem
-
-
-def _fields(
-    fn: Callable[..., Any], template: str, signature: inspect.Signature
-) -> list[tuple[str, str]]:
-    fields = []
-    for text, name, spec, conversion in string.Formatter().parse(template):
-        if name is None:
-            fields.append((text, ""))
-            continue
-        if spec or conversion or name not in signature.parameters:
-            raise Refused(
-                f"the key template {template!r} of {fn.__qualname__} holds {{{name}}}; a field is the "
-                f"bare name of a parameter: {', '.join(signature.parameters)}"
-            )
-        if fields and not any(one in _APART for one in text):
-            raise Refused(
-                f"in the key template {template!r} nothing parts {{{name}}} from the field before it, "
-                f"so two calls could share a key; put one of {_APART!r} between them"
-            )
-        fields.append((text, name))
-    if not template or not any(name for _, name in fields):
-        takes = [name for name in signature.parameters if name not in ("self", "cls")]
-        if takes or not template:
-            raise Refused(
-                f"the key template {template!r} of {fn.__qualname__} names none of its parameters, so "
-                "all calls would share one result"
-            )
-    return fields
-
-
-def _claim_keys(cache: CacheBase[Any], fn: Callable[..., Any], key: str | KeyOf | None) -> None:
-    """Two functions whose templates make the same keys would be given each other's results.
-
-    Raises:
-        Refused: The cache has such a function already.
-    """
-    if not isinstance(key, str):
-        return
-    shape = "".join(
-        text if name is None else f"{text}{{}}" for text, name, *_ in string.Formatter().parse(key)
-    )
-    mine = f"{fn.__module__}.{fn.__qualname__}"
-    # A main module that is imported as well (`uvicorn.run("main:app")`) has two names, and one file.
-    file = getattr(fn, "__globals__", {}).get("__file__") or fn.__module__
-    place = f"{os.path.realpath(file)}:{fn.__qualname__}"
-    other, there = cache._templates.setdefault(shape, (mine, place))  # noqa: SLF001  # one part, two files
-    if other != mine and there != place:
-        raise Refused(
-            f"{mine} and {other} would share their results in the cache {cache.name!r}: the keys of both are "
-            f'like {key!r}; begin one with a word of its own ("price:{{id}}"), or give it another cache'
-        )
-
-
-def _asker(
-    fn: Callable[..., Any],
-    tags: Iterable[str] | Callable[..., Iterable[str]],
-    ttl: float | None,
-    stale: float | None,
-) -> Callable[..., Asking]:
-    """How a call asks, from its arguments: only what is not the cache's own."""
-    fixed: Asking = {}
-    if ttl is not None:
-        fixed["ttl"] = ttl
-    if stale is not None:
-        fixed["stale"] = stale
-    if callable(tags):
-        of = _of_all(fn, tags)
-
-        def tagged(*args: Any, **kwargs: Any) -> Asking:
-            return {**fixed, "tags": of(*args, **kwargs)}
-
-        return tagged
-    if always := tag_names(tags):
-        fixed["tags"] = always
-    return lambda *args, **kwargs: fixed
-
-
-def decorate_async(
-    cache: AsyncCache[Any],
-    key: str | KeyOf | None,
-    tags: Iterable[str] | Callable[..., Iterable[str]],
-    ttl: float | None,
-    stale: float | None,
-) -> Callable[[Callable[P, Awaitable[R]]], AsyncCached[P, R]]:
-    """See ``AsyncCache.cached``."""
-
-    def decorate(fn: Callable[P, Awaitable[R]]) -> AsyncCached[P, R]:
-        if not inspect.iscoroutinefunction(fn):
-            yields = inspect.isasyncgenfunction(fn)
-            do = "let it return a list" if yields else "use the sync client's cache for it"
-            raise Refused(f"{fn!r} is no coroutine function: {do}")
-        make, how = key_maker(fn, key), _asker(fn, tags, ttl, stale)
-        named = object_first(fn, make)
-        _claim_keys(cache, fn, key)
-
-        @functools.wraps(fn)
-        async def call(*args: P.args, **kwargs: P.kwargs) -> Any:
-            return await cache.get(
-                make(*args, **kwargs),
-                functools.partial(fn, *args, **kwargs),
-                **how(*args, **kwargs),
-            )
-
-        async def invalidate(*args: P.args, **kwargs: P.kwargs) -> None:
-            await cache.invalidate(named(*args, **kwargs))
-
-        async def refresh(*args: P.args, **kwargs: P.kwargs) -> Entry[Any]:
-            return await cache.refresh(
-                named(*args, **kwargs),
-                functools.partial(fn, *args, **kwargs),
-                tags=how(*args, **kwargs).get("tags", ()),
-                ttl=ttl,
-            )
-
-        face: Any = call
-        face.key, face.invalidate, face.refresh, face.uncached = named, invalidate, refresh, fn
-        return cast("AsyncCached[P, R]", face)
+        return wrapper
 
     return decorate
 
 
-def decorate_sync(
-    cache: Cache[Any],
-    key: str | KeyOf | None,
-    tags: Iterable[str] | Callable[..., Iterable[str]],
-    ttl: float | None,
-    stale: float | None,
-) -> Callable[[Callable[P, R]], Cached[P, R]]:
-    """See ``AsyncCache.cached``."""
+def decorate_async(
+    cache: _Cache, key: str | KeyOf | None, tags: Tags, ttl: Duration | None, stale: Duration | None
+) -> AsyncDecorator:
+    """Return the decorator of ``AsyncCache.cached``."""
 
-    def decorate(fn: Callable[P, R]) -> Cached[P, R]:
-        if inspect.iscoroutinefunction(fn):
-            raise Refused(f"{fn!r} is a coroutine function: use the async client's cache for it")
-        make, how = key_maker(fn, key), _asker(fn, tags, ttl, stale)
-        named = object_first(fn, make)
-        _claim_keys(cache, fn, key)
+    def decorate(function: Callable[..., Any]) -> Any:
+        _check_kind(function, asynchronous=True)
+        cached = _CachedFunction(cache, function, key, tags, ttl, stale)
 
-        @functools.wraps(fn)
-        def call(*args: P.args, **kwargs: P.kwargs) -> Any:
-            return cache.get(
-                make(*args, **kwargs),
-                functools.partial(fn, *args, **kwargs),
-                **how(*args, **kwargs),
-            )
+        @functools.wraps(function)
+        async def wrapper(*args: Any, **kwargs: Any) -> Any:
+            call = _Call(cached, args, kwargs)
+            if not cached.keys.may_use(call.key):
+                return _value_of(await function(*args, **kwargs))
+            try:
+                return await cached.cache.get(call.key, call.load_async, **call.options())
+            finally:
+                call.returned = True
 
-        def invalidate(*args: P.args, **kwargs: P.kwargs) -> None:
-            cache.invalidate(named(*args, **kwargs))
+        async def invalidate(*args: Any, **kwargs: Any) -> None:
+            await cache.invalidate(*cached.keys.aliases(cached.key(*args, **kwargs)))
 
-        def refresh(*args: P.args, **kwargs: P.kwargs) -> Entry[Any]:
-            return cache.refresh(
-                named(*args, **kwargs),
-                functools.partial(fn, *args, **kwargs),
-                tags=how(*args, **kwargs).get("tags", ()),
-                ttl=ttl,
-            )
+        async def refresh(*args: Any, **kwargs: Any) -> Any:
+            return await cached.refresh(args, kwargs, asynchronous=True)
 
-        face: Any = call
-        face.key, face.invalidate, face.refresh, face.uncached = named, invalidate, refresh, fn
-        return cast("Cached[P, R]", face)
+        async def clear() -> None:
+            await cached.clear()
+
+        vars(wrapper).update(
+            key=cached.key, invalidate=invalidate, refresh=refresh, clear=clear, uncached=function
+        )
+        return wrapper
 
     return decorate

@@ -1,246 +1,162 @@
-"""A near cache: a ``LocalCache`` in front of the server's, kept right by what the server says of changes.
+"""The near cache: an in-process ``LocalCache`` that the server invalidates.
 
-A tracker (``fencepost.wire.push.tracking``) hears of every change under the cache's prefix. Five rules make what
-is held here right, or soon gone:
+A tracking connection receives the name of every changed key under the cache's prefix. It has its own
+thread, so that a busy event loop cannot delay invalidations. Replies and invalidations therefore
+arrive in no particular order, and these rules keep the cache correct:
 
-- **Marks.** Who asks the server first leaves a mark, and its answer is held only while that mark stands. A
-  change that is heard of between the two takes the mark away: the answer may have been read before it, and
-  nobody will tell again. (Clients that hold whatever they read keep such an answer for its whole life.)
-- **Epochs.** While the tracker is not listening nothing is held. When it is lost, all goes at once, with all
-  marks; what was asked before is not held after.
-- **Own changes.** What this process sets, publishes or invalidates goes before and after the request: its
-  own next read asks the server, whenever the server's word arrives.
-- **Ends.** An entry lives ``ttl`` seconds from *before* it was asked for, whatever is heard or not: a value is
-  never given that was not current within the last ``ttl`` seconds, though the network lies.
-- **Only plain entries.** Nothing but their age has to be judged. Tagged ones, stale ones, negatives and those
-  that may be refreshed early are left to the server.
-
-What is *ready* (``fencepost.cache.reader``) is a part of what is held, and goes with it.
+1. A reader reserves the key before it sends its request, and stores the reply only if its reservation
+   still exists. An invalidation removes the reservation, since the reply may predate the change.
+2. Nothing is stored while the tracking connection is down. Losing it removes all entries and
+   reservations.
+3. A write by this process drops the key before and after its request, so the next read sees it.
+4. An entry expires ``ttl`` seconds after its request was *sent*. This bounds staleness even if
+   invalidations are silently lost.
+5. Tagged, negative and stale entries are not stored.
 """
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final
 
 from fencepost._core.aio import clock
 from fencepost._core.forks import PerProcess
-from fencepost.errors import Refused
+from fencepost.cache.options import NearOptions
 from fencepost.local import LocalCache
-from fencepost.local.cache import POLICIES, PolicyName
 
-if TYPE_CHECKING:
-    from fencepost.cache.reader import Ticks
+__all__ = ["NearCache", "NearOptions"]
 
-_MARKS: Final = 65_536  # more are dropped: their answers are then not held
+_MAX_RESERVATIONS: Final = 65_536
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NearOptions:
-    """How a cache is held in the process too; keyword-only and frozen.
+class NearCache(PerProcess):
+    """The near cache of one cache in one process. It is thread-safe.
 
     Args:
-        maxsize: Entries that are held.
-        ttl: Seconds that one is held at most: the bound of its staleness when the server's word is lost.
-        policy: Who has to go: see ``fencepost.local.LocalCache``.
-        values: ``"copied"``: each caller gets its own, decoded anew. ``"shared"``: all get the same object,
-            which nobody may change; a hit is several times as quick.
-
-    Raises:
-        Refused: A value that can't work.
+        options: Size, TTL and eviction policy.
+        redis_key: Maps a cache key to the Redis key of its entry.
+        start_tracking: Opens the tracking connection. It is called on the first reservation.
+        now: Monotonic clock.
     """
-
-    maxsize: int = 10_000
-    ttl: float = 5.0
-    policy: PolicyName = "s3fifo"
-    values: Literal["copied", "shared"] = "copied"
-
-    def __post_init__(self) -> None:
-        if type(self.maxsize) is not int or self.maxsize < 1:
-            raise Refused(f"near maxsize is a whole number of at least 1, got {self.maxsize!r}")
-        if isinstance(self.ttl, bool) or not isinstance(self.ttl, int | float):
-            raise Refused(f"near ttl is in seconds, got {self.ttl!r}")
-        if not 0.001 <= self.ttl <= 3600:
-            raise Refused(f"near ttl is 0.001 to 3600 seconds, got {self.ttl!r}")
-        if self.policy not in POLICIES:
-            raise Refused(f"near policy is one of {', '.join(POLICIES)}, got {self.policy!r}")
-        if self.values not in ("copied", "shared"):
-            raise Refused(f"near values are copied or shared, got {self.values!r}")
-
-
-class Copy:
-    """What is held of an entry; never changed.
-
-    Args:
-        value: Its value, or the bytes of it where each caller gets its own.
-        head: What stands before them on the server: which entry it is.
-        as_of: When the server was asked.
-    """
-
-    __slots__ = ("as_of", "head", "value")
-
-    def __init__(self, value: Any, head: bytes, as_of: float) -> None:
-        self.value, self.head, self.as_of = value, head, as_of
-
-
-class Near(PerProcess):
-    """What one process holds of one cache; any thread or loop may use it.
-
-    Args:
-        options: How much, and for how long.
-        entry: The server's name of a key's entry.
-        start: Makes the tracker listen; called with the first mark.
-        now: The clock of its lifetimes.
-    """
-
-    __slots__ = (
-        "_entry", "_lock", "_marks", "_names", "_now", "_start", "_started", "drops",
-        "get", "held", "listening", "losses", "options", "ready", "shared",
-    )  # fmt: skip
 
     def __init__(
         self,
         options: NearOptions,
-        entry: Callable[[str], str],
-        start: Callable[[], None] = lambda: None,
+        redis_key: Callable[[str], str],
+        start_tracking: Callable[[], None] = lambda: None,
         now: Callable[[], float] = clock,
     ) -> None:
         self.options = options
-        self._entry, self._start, self._now = entry, start, now
+        self._redis_key, self._start_tracking, self._now = redis_key, start_tracking, now
         self.drops = self.losses = 0
-        self.ready: dict[str, Any] = {}  # values that readers give with no look at anything else
         super().__init__()
 
-    def _begin(self) -> None:
+    def _init_process_state(self) -> None:
         options = self.options
-        self.ready.clear()  # the same one for ever: readers have it
-        self.held: LocalCache[str, Any] = LocalCache(
+        self.entries: LocalCache[str, Any] = LocalCache(
             options.maxsize, options.policy, ttl=options.ttl, timer=self._now
         )
-        self.get = self.held.get
-        # What may be given as it is: a reader looks here by itself, and comes to `get` if it finds nothing.
-        self.shared: dict[Any, Any] = self.held.table if options.values == "shared" else {}
+        self.get = self.entries.get
         self._lock = threading.Lock()
-        self._marks: dict[str, object] = {}
-        self._names: dict[str, str] = {}  # the server's names of what is marked or held
+        self._reservations: dict[str, object] = {}
+        self._cache_keys: dict[str, str] = {}  # By Redis key, for entries and reservations.
         self.listening = self._started = False
 
-    # -- readers
-
-    def mark(self, key: str) -> object | None:
-        """Before the server is asked; None: its answer can't be held."""
+    def reserve(self, key: str) -> object | None:
+        """Reserve a key before reading it. Returns None if the reply cannot be stored."""
         if not self._started:
             with self._lock:
-                begun, self._started = self._started, True
-            if not begun:  # one tracker, however many ask first
-                self._start()
+                started, self._started = self._started, True
+            if not started:
+                self._start_tracking()
         if not self.listening:
             return None
-        mark = object()
+        reservation = object()
         with self._lock:
-            if len(self._marks) >= _MARKS:
-                self._marks.clear()  # of readers who never came back; others hold nothing, once
-            self._marks[key] = mark
-            self._names[self._entry(key)] = key
-            if len(self._names) > 2 * (self.options.maxsize + len(self._marks)):
-                self._names = {
-                    name: one
-                    for name, one in self._names.items()
-                    if one in self._marks or one in self.held
+            if len(self._reservations) >= _MAX_RESERVATIONS:
+                self._reservations.clear()  # Misses and failed reads leave reservations behind.
+            self._reservations[key] = reservation
+            self._cache_keys[self._redis_key(key)] = key
+            if len(self._cache_keys) > 2 * (self.options.maxsize + len(self._reservations)):
+                self._cache_keys = {
+                    redis_key: cache_key
+                    for redis_key, cache_key in self._cache_keys.items()
+                    if cache_key in self._reservations or cache_key in self.entries
                 }
-                self.ready.clear()  # of what was evicted no name is known any more
-        return mark
+        return reservation
 
-    def keep(self, key: str, mark: object, value: Any, asked: float, fresh: float) -> bool:
-        """Hold an answer, if its mark still stands.
+    def store(self, key: str, reservation: object, value: Any, sent: float, ttl: float) -> bool:
+        """Store a reply if its reservation still exists, and return whether it was stored.
 
-        Args:
-            key: Its key.
-            mark: From before the server was asked.
-            value: What it said.
-            asked: When it was asked, on our clock.
-            fresh: Seconds from now that the entry is fresh.
+        ``sent`` is the time of the request. The entry is kept for at most ``ttl`` more seconds.
         """
         with self._lock:
-            if self._marks.get(key) is not mark:
+            if self._reservations.get(key) is not reservation:
                 return False
-            del self._marks[key]
-            left = min(asked + self.options.ttl - self._now(), fresh)
-            if left <= 0:
+            del self._reservations[key]
+            ttl = min(sent + self.options.ttl - self._now(), ttl)
+            if ttl <= 0:
                 return False
-            # Under the lock: a change that is heard of now waits, and then drops it.
-            self.held.set(key, value, ttl=left)
-            self.ready.pop(key, None)
+            # A concurrent invalidation waits for the lock and then removes this entry.
+            self.entries.set(key, value, ttl=ttl)
             return True
 
-    def trust(self, key: str, ticks: Ticks) -> None:
-        """Readers give this value with no further look, until the next tick."""
-        with self._lock:
-            held = self.shared.get(key)  # again: it may have changed, or gone, since it was found
-            if held is not None and held.ends > ticks.soon:
-                if not self.ready:
-                    ticks.trusting.append(self)
-                self.ready[key] = held.value.value
-
-    def look_again(self) -> None:
-        """A tick: nothing is ready."""
-        with self._lock:
-            self.ready.clear()
-
-    def open_again(self) -> None:
-        """Its client was closed, and is not any more: the next mark begins to listen."""
+    def reopen(self) -> None:
+        """Start tracking again on the next reservation, after the client was reopened."""
         self._started = False
 
-    # -- changes
-
     def drop(self, key: str) -> None:
-        """This process changes a key."""
+        """Remove a key that this process is changing."""
         with self._lock:
-            self._forget(key)
+            self._remove(key)
 
-    def _forget(self, key: str) -> None:
-        self._marks.pop(key, None)
-        self.held.delete(key)
-        self.ready.pop(key, None)
+    def clear(self) -> None:
+        """Remove all entries and reservations."""
+        with self._lock:
+            self._remove_all()
 
-    def _forget_all(self) -> None:
-        self._marks.clear()
-        self.held.clear()
-        self.ready.clear()
+    def _remove(self, key: str) -> None:
+        self._reservations.pop(key, None)
+        self.entries.delete(key)
 
-    def heard(self, names: Iterable[str] | None) -> None:
-        """The server says that these changed, by its names; None: everything."""
+    def _remove_all(self) -> None:
+        self._reservations.clear()
+        self.entries.clear()
+
+    def on_invalidate(self, names: Iterable[str] | None) -> None:
+        """Remove the entries of changed Redis keys. None means that every key changed."""
         with self._lock:
             if names is None:
                 self.drops += 1
-                self._forget_all()
+                self._remove_all()
                 return
             for name in names:
-                key = self._names.get(name)
+                key = self._cache_keys.get(name)
                 if key is not None:
                     self.drops += 1
-                    self._forget(key)
+                    self._remove(key)
 
-    def found(self) -> None:
-        """From now on changes are heard of."""
+    def on_connect(self) -> None:
+        """Start storing entries, because invalidations are now delivered."""
         with self._lock:
-            self._forget_all()
+            self._remove_all()
             self.listening = True
 
-    def lost(self) -> None:
-        """Changes may go unheard."""
+    def on_disconnect(self) -> None:
+        """Remove all entries and stop storing, because invalidations may be lost."""
         with self._lock:
             self.losses += self.listening
             self.listening = False
-            self._forget_all()
-            self._names.clear()
+            self._remove_all()
+            self._cache_keys.clear()
+
+    heard, found, lost = on_invalidate, on_connect, on_disconnect  # old name
 
     def stats(self) -> dict[str, Any]:
-        """What is held, and how often changes were heard of, or the tracker was lost."""
+        """Return the size, the tracking status, and counts of invalidations and disconnects."""
         return {
-            "entries": len(self.held),
+            "entries": len(self.entries),
             "listening": self.listening,
             "drops": self.drops,
             "losses": self.losses,

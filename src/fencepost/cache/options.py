@@ -1,31 +1,24 @@
-"""How a cache behaves; checked at birth."""
+"""Cache options, validated on construction.
+
+Durations are accepted as seconds or ``timedelta`` and stored as seconds. Each class declares its
+constructor for type checkers, because its parameters have wider types than its attributes.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass
-from typing import Literal, TypedDict
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Literal, TypedDict, Unpack
 
+from fencepost._core import validate
 from fencepost._core.validate import Duration
-from fencepost.cache.hot.near import HotOptions
-from fencepost.cache.near import NearOptions
+from fencepost.cache.arguments import MAX_SECONDS
 from fencepost.errors import Refused
+from fencepost.local.cache import POLICIES, PolicyName
 
 OnTimeout = Literal["raise", "stale", "load"]
 OnRejected = Literal["reread", "stale", "raise"]
 Coalesce = Literal["fleet", "process", "none"]
 OnDown = Literal["load", "raise"]
-Consistency = Literal["near", "server"]
-
-
-class Asking(TypedDict, total=False):
-    """How one ``get`` asks, by name. (Named parameters cost a hit in the process half as much again.)"""
-
-    tags: Iterable[str]
-    ttl: float | None
-    stale: float | None
-    conditional: bool
-    consistency: Consistency
 
 
 class CacheKwargs(TypedDict, total=False):
@@ -56,84 +49,50 @@ class CacheKwargs(TypedDict, total=False):
     hot: HotOptions | None
 
 
-def near_will_do(consistency: Consistency) -> bool:
-    """Whether a caller takes what is held in the process.
-
-    Raises:
-        Refused: It is neither ``"near"`` nor ``"server"``.
-    """
-    if consistency not in ("near", "server"):
-        raise Refused(f"consistency is near or server, got {consistency!r}")
-    return consistency == "near"
-
-
-def asks(
-    tags: Iterable[str] = (),
-    ttl: float | None = None,
-    stale: float | None = None,
-    conditional: bool = False,
-    consistency: Consistency = "near",
-) -> tuple[bool, bool]:
-    """Whether a call names tags, and whether what is held near will do for it."""
-    return bool(tags), near_will_do(consistency)
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CacheOptions:
-    """Options of a cache; keyword-only and frozen.
+    """Options of a cache. Durations are seconds or ``timedelta``, up to 366 days.
 
     Args:
-        ttl: Seconds that an entry is fresh.
-        stale: Seconds beyond ``ttl`` that it may be served while it is refreshed, or when that
-            fails. Then it is gone: nothing moves that deadline.
-        negative_ttl: Seconds that "there is none" is fresh; None does not cache it.
-        jitter: Fraction of ``ttl`` by which entries' lives differ, so that they don't end at once.
-        beta: How eagerly an entry is refreshed before its end, in units of its load time (XFetch;
-            Vattani, Chierichetti, Lowenstein, "Optimal Probabilistic Cache Stampede Prevention",
-            VLDB 2015). 0 never does.
-        lease: Seconds that a loader's right lasts without a sign of life; it is renewed while it runs.
-        load_limit: Seconds after which a load is given up: a coroutine is cancelled, what a thread
-            brings is dropped when it comes.
-        soft_limit: Seconds that a caller with a stale value at hand gives the refresh, before it
-            takes that value while the load goes on; 0 waits for nothing.
-        error_ttl: Seconds after a failed load in which callers of this process get the same error
-            without another try; 0 tries each time. A load of many that fails counts for each of its
-            keys. With a stale value at hand they take that, and it is refreshed no sooner than after
-            a second.
-        wait: Seconds that a caller waits for somebody else's load. Callers of one process wait for
-            another one together: who came later gives up with the first, after half of it at least.
-        on_timeout: Then: ``raise`` ``WaitTimeout``, take a ``stale`` value (or raise), or ``load``
-            without a lease, under ``max_loads``, once for all in this process who gave up.
-        on_rejected: What the owner of a refused load does: ``reread`` (and load again, ``rounds``
-            times at most), take a ``stale`` value, or ``raise`` ``RefreshRejected``.
-        on_down: What a caller does when the server can't be reached: ``load`` under ``max_loads``
-            (nothing is cached then), or ``raise``.
-        max_loads: Loads of this cache that one process runs at once (one event loop, where a process
-            has several); others wait their turn, ``load_limit`` seconds at most. A thread that takes
-            too long keeps its place until it returns. A load that a loader of this cache waits for
-            shares its place.
-        max_loads_total: Loads of this cache that all processes together run at once: each takes a
-            permit of a semaphore, and waits for it within ``load_limit``. A process that dies gives
-            its permits back within ``lease``. None: ``max_loads`` a process alone. While the server
-            can't be reached it is that, too, unless ``on_down`` is ``raise``.
-        max_queue: Loads that wait their turn; one more gets ``Overloaded``.
-        coalesce: Who shares a load: the whole ``fleet``, one ``process``, or ``none``.
-        remember: Seconds that an invalidation is remembered: the longest that a replica of the
-            source lags, and longer than any load.
-        intent: Seconds that an announced write may take (``write_through``, ``write_around``). Until
-            then nothing is published but by its end; a writer that dies leaves no older value
-            behind for longer.
-        rounds: How often a call may be refused before it gives up.
-        shards: 0: each entry has a slot of its own. More: entries share so many slots, so that what
-            is not saved yet can stand beside them; ``behind`` needs it, and then that is the only way to
-            write. It must be the same in every process, and can't be changed later.
-        near: Hold what is read in this process too, kept right by what the server says of changes: see
-            ``NearOptions``. None holds nothing.
-        hot: What is done about keys that are hot, while ``client.hotkeys`` counts: see ``HotOptions``.
-            None does nothing.
+        ttl: How long an entry is fresh, counted from the start of its load.
+        stale: How long after ``ttl`` an entry may be served while it is refreshed in the background.
+            A failed refresh does not extend this deadline.
+        negative_ttl: How long the absence of a value is cached. None disables negative caching.
+        jitter: Largest fraction by which each TTL is shortened at random, to spread out expiries.
+        beta: How eagerly entries are refreshed before they expire, in multiples of the load time.
+            0 disables early refresh. The algorithm is XFetch (Vattani, Chierichetti and Lowenstein,
+            "Optimal Probabilistic Cache Stampede Prevention", VLDB 2015).
+        lease: How long a crashed loader blocks its key. The lease is renewed while the load runs.
+        load_limit: Time limit of a load. A coroutine is cancelled; a thread's result is discarded.
+        soft_limit: How long a caller waits for a refresh before it accepts a stale value.
+        error_ttl: How long this process raises a loader's exception again instead of retrying.
+            A failed bulk load counts for each of its keys.
+        wait: How long a caller waits for another caller's load. Callers in one process share their
+            wait for another process, so a later caller may time out after half of this time.
+        on_timeout: What happens after ``wait``: ``"raise"`` raises ``WaitTimeout``, ``"stale"``
+            returns a stale value if there is one, and ``"load"`` loads without caching.
+        on_rejected: What happens when the server rejects a loaded value: ``"reread"`` tries again,
+            ``"stale"`` returns a stale value if there is one, ``"raise"`` raises ``RefreshRejected``.
+        on_down: What happens when the server is down: ``"load"`` without caching, or ``"raise"``.
+        max_loads: Maximum concurrent loads per process, or per event loop in the async API. Further
+            loads queue for up to ``load_limit``. A nested load shares the slot of the outer load.
+        max_loads_total: Maximum concurrent loads across all processes, or None for no limit. It is
+            not enforced while the server is down.
+        max_queue: Maximum queued loads. Further loads raise ``Overloaded``.
+        coalesce: Which callers share a load: those in all processes (``"fleet"``), those in one
+            ``"process"``, or ``"none"``.
+        remember: How long the newest revision of a removed entry is kept. It must cover
+            ``load_limit`` and the replication lag of the source.
+        intent: Longest expected ``save`` in ``write_through`` and ``write_around``. If a writer
+            crashes, the old entry expires within this time.
+        rounds: Number of rejected loads after which a call stops trying to cache its value.
+        shards: Number of hash slots for write-behind, or 0 to give each entry its own slot. It must
+            be the same in every process and cannot be changed later.
+        near: Enables an in-process near cache for all keys.
+        hot: Spreads the reads of the keys that ``client.hotkeys`` reports as hot.
 
     Raises:
-        Refused: A value that can't work, and what to do.
+        Refused: An option is invalid.
     """
 
     ttl: float = 60.0
@@ -160,75 +119,166 @@ class CacheOptions:
     near: NearOptions | None = None
     hot: HotOptions | None = None
 
+    if TYPE_CHECKING:
+
+        def __init__(self, **options: Unpack[CacheKwargs]) -> None: ...
+
     def __post_init__(self) -> None:
-        for name in ("ttl", "lease", "load_limit", "remember", "intent"):
-            seconds(name, getattr(self, name), least=0.001)
-        for name in ("stale", "wait", "soft_limit", "error_ttl"):
-            seconds(name, getattr(self, name), least=0)
+        _store_seconds(self, "ttl", "lease", "load_limit", "remember", "intent")
+        _store_seconds(self, "stale", "wait", "soft_limit", "error_ttl", minimum=0)
         if self.negative_ttl is not None:
-            seconds("negative_ttl", self.negative_ttl, least=0.001)
-        if not _number(self.jitter) or not 0 <= self.jitter <= 1:
-            raise Refused(f"jitter is a fraction of ttl, 0 to 1, got {self.jitter!r}")
-        if not _number(self.beta) or not 0 <= self.beta <= 100:
-            raise Refused(f"beta is 0 (never early) to 100, got {self.beta!r}")
-        for name, allowed in (
-            ("on_timeout", ("raise", "stale", "load")),
-            ("on_rejected", ("reread", "stale", "raise")),
-            ("coalesce", ("fleet", "process", "none")),
-            ("on_down", ("load", "raise")),
-        ):
-            if getattr(self, name) not in allowed:
-                raise Refused(f"{name} is one of {', '.join(allowed)}, got {getattr(self, name)!r}")
-        for name in ("max_loads", "max_loads_total", "max_queue", "rounds"):
-            value = getattr(self, name)
-            if name == "max_loads_total" and value is None:
-                continue
-            if type(value) is not int or not 1 <= value <= 100_000:
-                raise Refused(f"{name} is a whole number from 1 to 100,000, got {value!r}")
-        if type(self.shards) is not int or not 0 <= self.shards <= 999:
-            raise Refused(f"shards is a whole number from 0 to 999, got {self.shards!r}")
+            _store_seconds(self, "negative_ttl")
+        validate.number("jitter", self.jitter, 0, 1)
+        validate.number("beta", self.beta, 0, 100)
+        validate.choice("on_timeout", self.on_timeout, ("raise", "stale", "load"))
+        validate.choice("on_rejected", self.on_rejected, ("reread", "stale", "raise"))
+        validate.choice("coalesce", self.coalesce, ("fleet", "process", "none"))
+        validate.choice("on_down", self.on_down, ("load", "raise"))
+        for name in ("max_loads", "max_queue", "rounds"):
+            validate.integer(name, getattr(self, name), 1, 100_000)
+        if self.max_loads_total is not None:
+            validate.integer("max_loads_total", self.max_loads_total, 1, 100_000)
+        validate.integer("shards", self.shards, 0, 999)
+        _check_optional("near", self.near, NearOptions)
+        _check_optional("hot", self.hot, HotOptions)
         if self.shards and self.on_down != "raise":
             raise Refused(
-                "a cache with shards holds what the source does not have yet: without the server a "
-                "loader would bring older values back; give on_down='raise'"
+                "shards requires on_down='raise', since loaders cannot see unsaved writes"
             )
-        if self.near is not None and not isinstance(self.near, NearOptions):
-            raise Refused(f"near is a NearOptions or None, got {self.near!r}")
-        if self.hot is not None and not isinstance(self.hot, HotOptions):
-            raise Refused(f"hot is a HotOptions or None, got {self.hot!r}")
         if self.hot is not None and self.near is not None:
-            raise Refused("near holds every key, hot the hot ones alone: give one of them")
+            raise Refused("pass either near (for all keys) or hot (for hot keys only), not both")
         if self.lease > self.load_limit:
             raise Refused(
-                f"lease {self.lease:g} s is longer than load_limit {self.load_limit:g} s: a loader that "
-                "died would be waited for longer than one that works; lower lease"
+                f"lease must not exceed load_limit ({self.load_limit:g} s), got {self.lease:g} s"
             )
         if self.remember < self.load_limit:
             raise Refused(
-                f"remember {self.remember:g} s is shorter than load_limit {self.load_limit:g} s: a load "
-                "could outlive the memory of what stopped it; raise remember"
+                f"remember must be at least load_limit ({self.load_limit:g} s), "
+                f"got {self.remember:g} s"
             )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BehindOptions:
-    """How values are written behind; keyword-only and frozen.
+class NearOptions:
+    """Options of a near cache, which keeps entries in the memory of each process.
 
     Args:
-        flush_delay: Seconds from a write to its flush; what comes between is coalesced.
-        claim_time: Seconds after which another flusher takes over from one that died: longer than
-            ``save_many`` takes, or two save the same (which is harmless, and work for nothing).
-        batch_items: Values a ``save_many``, at most.
-        max_age_dirty: Seconds that a value may wait for the source. From half of it on values are
-            flushed eagerly, from three quarters writers wait for their own flush, and at it writes
-            are refused.
-        max_dirty: Values that may wait for the source; likewise.
-        tries: How often a value that fails by itself is tried before it is set aside.
-        max_aside: Values that a shard keeps set aside; more stay in the journal.
-        rounds: How often a call may meet a closed shard before it gives up with ``Overloaded``.
+        maxsize: Maximum number of entries.
+        ttl: How long an entry is kept, up to an hour. This bounds staleness if an invalidation
+            message is lost.
+        policy: Eviction policy, as for ``fencepost.local.LocalCache``.
+        values: ``"copied"`` decodes a new object for each caller. ``"shared"`` is faster and returns
+            the same object to all callers, which must not modify it.
 
     Raises:
-        Refused: A value that can't work, and what to do.
+        Refused: An option is invalid.
+    """
+
+    maxsize: int = 10_000
+    ttl: float = 5.0
+    policy: PolicyName = "s3fifo"
+    values: Literal["copied", "shared"] = "copied"
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            maxsize: int = ...,
+            ttl: Duration = ...,
+            policy: PolicyName = ...,
+            values: Literal["copied", "shared"] = ...,
+        ) -> None: ...
+
+    def __post_init__(self) -> None:
+        validate.integer("maxsize", self.maxsize, 1)
+        _store_seconds(self, "ttl", maximum=3600)
+        validate.choice("policy", self.policy, POLICIES)
+        validate.choice("values", self.values, ("copied", "shared"))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HotOptions:
+    """How a cache reads hot keys. Use exactly one of ``near``, ``copies`` and ``replica_lag``.
+
+    Args:
+        near: Keeps hot keys in a near cache. Pass None to use ``copies`` or ``replica_lag``.
+        copies: Number of copies of each hot entry, up to 64. Copies have different hash slots, which
+            spreads reads over the nodes of a cluster.
+        copies_ttl: How far a copy may lag behind its entry. It should exceed twice the ``interval``
+            of ``client.hotkeys``.
+        replica_lag: Reads hot keys from replicas that lag by at most this time. It should exceed
+            twice the ``interval`` of ``client.hotkeys``.
+        read_share: Minimum fraction of a key's calls that must be reads. Copies of a frequently
+            written key would be invalidated too often to help.
+
+    Raises:
+        Refused: An option is invalid.
+    """
+
+    near: NearOptions | None = field(default_factory=lambda: NearOptions(maxsize=1_000))
+    copies: int = 0
+    copies_ttl: float = 3.0
+    replica_lag: float | None = None
+    read_share: float = 0.8
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            near: NearOptions | None = ...,
+            copies: int = ...,
+            copies_ttl: Duration = ...,
+            replica_lag: Duration | None = ...,
+            read_share: float = ...,
+        ) -> None: ...
+
+    def __post_init__(self) -> None:
+        _check_optional("near", self.near, NearOptions)
+        validate.integer("copies", self.copies, 0, 64)
+        validate.number("read_share", self.read_share, 0, 1)
+        _store_seconds(self, "copies_ttl", minimum=0.1, maximum=3600)
+        if self.replica_lag is not None:
+            _store_seconds(self, "replica_lag", minimum=0.1, maximum=3600)
+        if sum(map(bool, (self.near, self.copies, self.replica_lag))) != 1:
+            raise Refused(
+                "use exactly one of near, copies and replica_lag; "
+                "pass near=None together with copies or replica_lag"
+            )
+
+
+class BehindKwargs(TypedDict, total=False):
+    """Keyword arguments of ``cache.behind()``. ``BehindOptions`` describes each one."""
+
+    flush_delay: Duration
+    claim_time: Duration
+    batch_items: int
+    max_age_dirty: Duration
+    max_dirty: int
+    tries: int
+    max_aside: int
+    rounds: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BehindOptions:
+    """Options of write-behind. Durations are seconds or ``timedelta``.
+
+    Args:
+        flush_delay: Time from a write to its flush. Later writes of the key are merged into it.
+        claim_time: Time after which another flusher takes over a batch. If ``save_many`` takes
+            longer, the batch is submitted twice.
+        batch_items: Maximum values per call of ``save_many``.
+        max_age_dirty: Maximum age of an unsaved value. At 50% of this limit flushing is immediate,
+            at 75% writers wait for their flush, and at 100% writes raise ``Overloaded``.
+        max_dirty: Maximum number of unsaved values, with the same three thresholds.
+        tries: Attempts to save a value that the source rejects before it is dead-lettered.
+        max_aside: Maximum dead letters per shard. Further rejected values stay in the journal.
+        rounds: Attempts to open a shard before a call raises ``Overloaded``.
+
+    Raises:
+        Refused: An option is invalid.
     """
 
     flush_delay: float = 0.25
@@ -240,36 +290,33 @@ class BehindOptions:
     max_aside: int = 1_000
     rounds: int = 16
 
+    if TYPE_CHECKING:
+
+        def __init__(self, **options: Unpack[BehindKwargs]) -> None: ...
+
     def __post_init__(self) -> None:
-        seconds("flush_delay", self.flush_delay, least=0)
-        for name in ("claim_time", "max_age_dirty"):
-            seconds(name, getattr(self, name), least=0.001)
-        for name, least, most in (
-            ("batch_items", 1, 1_000),
-            ("max_dirty", 1, 100_000_000),
-            ("tries", 1, 1_000),
-            ("max_aside", 0, 100_000),
-            ("rounds", 4, 10_000),
-        ):
-            value = getattr(self, name)
-            if type(value) is not int or not least <= value <= most:
-                raise Refused(f"{name} is a whole number from {least} to {most:,}, got {value!r}")
+        _store_seconds(self, "flush_delay", minimum=0)
+        _store_seconds(self, "claim_time", "max_age_dirty")
+        validate.integer("batch_items", self.batch_items, 1, 1_000)
+        validate.integer("max_dirty", self.max_dirty, 1, 100_000_000)
+        validate.integer("tries", self.tries, 1, 1_000)
+        validate.integer("max_aside", self.max_aside, 0, 100_000)
+        validate.integer("rounds", self.rounds, 4, 10_000)
 
     @property
     def batch_changes(self) -> int:
-        """A key has one value."""
+        """Maximum changes per batch. Each key has one unsaved value, so this is ``batch_items``."""
         return self.batch_items
 
 
-def seconds(name: str, value: object, *, least: float) -> None:
-    """Refuse what is no number of seconds.
-
-    Raises:
-        Refused: It is no number, infinite, below ``least`` or above a year.
-    """
-    if not _number(value) or not least <= value <= 366 * 86_400:  # type: ignore[operator]
-        raise Refused(f"{name} is in seconds, {least:g} to a year, got {value!r}")
+def _store_seconds(
+    options: object, *names: str, minimum: float = 0.001, maximum: float = MAX_SECONDS
+) -> None:
+    for name in names:
+        seconds = validate.seconds(name, getattr(options, name), minimum, maximum)
+        object.__setattr__(options, name, seconds)
 
 
-def _number(value: object) -> bool:
-    return isinstance(value, int | float) and not isinstance(value, bool)
+def _check_optional(name: str, value: object, expected: type) -> None:
+    if value is not None and not isinstance(value, expected):
+        raise Refused(f"{name} must be a {expected.__name__} or None, got {value!r}")

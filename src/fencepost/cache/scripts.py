@@ -1,4 +1,4 @@
-"""The scripts of the cache: what each answers, as values."""
+"""The cache's Lua scripts and their parsed replies. Each class is named after its reply code."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from fencepost.journal.scripts import Claimed, Closed, Due, Opened, Other, Seen
 
 @dataclass(frozen=True, slots=True)
 class Won:
-    """The right to refresh is ours."""
+    """The lease was granted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Value:
-    """There is another entry than was seen."""
+    """The entry has changed since the caller read it."""
 
     entry: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Somebody else (``owner``, a token) is loading, for ``left_ms`` without a sign of life."""
+    """The load with the token ``owner`` has the lease, which expires in ``left_ms``."""
 
     left_ms: int
     owner: str
@@ -32,104 +32,104 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class Renewed:
-    """The lease was prolonged."""
+    """The lease was renewed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Released:
-    """The lease was given back."""
+    """The lease was released."""
 
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """The lease is not ours any more; ``renew`` says why."""
+    """The caller no longer owns the lease. Only ``renew`` gives a reason."""
 
     reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """Written; everybody reads it now."""
+    """The entry was stored."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
-    """Not written: ``invalidated``, ``expired`` (alone), ``successor`` or ``writing``."""
+    """The entry was not stored: ``invalidated``, ``expired``, ``successor`` or ``writing``."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Older:
-    """Not written: the source has been seen at a newer revision."""
+    """The entry was not stored, because the cache has seen this newer revision."""
 
     revision: str
 
 
 @dataclass(frozen=True, slots=True)
 class Invalidated:
-    """Forgotten, and every load that was under way is refused."""
+    """The entry was invalidated and its lease was revoked."""
 
 
 @dataclass(frozen=True, slots=True)
 class Begun:
-    """A write is announced: ``alone`` or ``shared`` with others."""
+    """A write intent was registered. ``state`` is ``alone``, or ``shared`` if writes overlap."""
 
     state: str
 
 
 @dataclass(frozen=True, slots=True)
 class Forgotten:
-    """Written by several at once: nobody's value is published."""
+    """A write ended by removing the entry."""
 
 
 @dataclass(frozen=True, slots=True)
 class Discarded:
-    """What could not be read is gone."""
+    """The unreadable entry was deleted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """Written, and in the journal, as ``version``: ``epoch.seq``."""
+    """The value was cached and journaled. ``version`` has the form ``epoch.sequence``."""
 
     version: str
 
 
 @dataclass(frozen=True, slots=True)
 class Acked:
-    """What was saved has left the journal; ``left`` is 1 if a newer value came meanwhile."""
+    """A save was acknowledged. ``left`` is 1 if a newer value remains in the journal."""
 
     left: int
 
 
 @dataclass(frozen=True, slots=True)
 class Deferred:
-    """It could not be saved by itself, so many times by now."""
+    """The value was scheduled for a retry after ``tries`` failed saves."""
 
     tries: int
 
 
 @dataclass(frozen=True, slots=True)
 class Aside:
-    """It is kept beside the journal."""
+    """The value was dead-lettered."""
 
 
 @dataclass(frozen=True, slots=True)
 class Full:
-    """As many as may be are kept beside the journal."""
+    """The shard has no room for another dead letter."""
 
 
 @dataclass(frozen=True, slots=True)
 class Touched:
-    """The entry lives anew."""
+    """The entry's TTL was restarted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Changed:
-    """Something else is there than was seen, or nothing; it was left as it is."""
+    """Nothing was done, because the stored data is no longer what the caller saw."""
 
 
-_ANSWERS: Final[dict[bytes, Any]] = {
+_REPLY_TYPES: Final[dict[bytes, Any]] = {
     kind.__name__.upper().encode(): kind
     for kind in (
         *(Won, Value, Wait, Renewed, Released, Lost, Published, Rejected, Older),
@@ -139,21 +139,21 @@ _ANSWERS: Final[dict[bytes, Any]] = {
 }
 
 
-def _answer(reply: list[Any]) -> Any:
-    kind = _ANSWERS[reply[0]]
-    words = reply[1 : 1 + len(fields(kind))]
+def _parse_reply(reply: list[Any]) -> Any:
+    kind = _REPLY_TYPES[reply[0]]
+    values = reply[1 : 1 + len(fields(kind))]
     if kind is Value:
-        return Value(*words)
-    return kind(*(word.decode() if isinstance(word, bytes) else word for word in words))
+        return Value(*values)
+    return kind(*(value.decode() if isinstance(value, bytes) else value for value in values))
 
 
-def _load(verb: str) -> Script[Any]:
-    return load_script(__package__, verb, _answer, journal.PACKAGE)
+def _load(name: str) -> Script[Any]:
+    return load_script(__package__, name, _parse_reply, journal.PACKAGE)
 
 
 @dataclass(frozen=True, slots=True)
 class Scripts:
-    """All scripts of a cache; tests put others in their place to see a guard matter."""
+    """The scripts of a cache. Tests substitute mutants to show that each check is needed."""
 
     claim: Script[Won | Value | Wait]
     renew: Script[Renewed | Lost]
@@ -169,14 +169,14 @@ class Scripts:
 
 
 SCRIPTS: Final = Scripts(
-    **{verb: _load(verb) for verb in Scripts.__dataclass_fields__ if verb != "stamp"},
+    **{name: _load(name) for name in Scripts.__dataclass_fields__ if name != "stamp"},
     stamp=load_script(__package__, "stamp", lambda reply: reply.decode()),
 )
 
 
 @dataclass(frozen=True, slots=True)
 class BehindScripts:
-    """The scripts of a journal of writes; tests put others in their place to see a guard matter."""
+    """The scripts of write-behind. Tests substitute mutants to show that each check is needed."""
 
     look: Script[Seen]
     open: Script[Opened | Other]
@@ -193,5 +193,5 @@ BEHIND: Final = BehindScripts(
     open=journal.OPEN,
     due=journal.DUE,
     claim=load_script(journal.PACKAGE, "claim", journal.claim_reader(bytes)),
-    **{verb: _load(verb) for verb in ("put", "ack", "defer", "set_aside")},
+    **{name: _load(name) for name in ("put", "ack", "defer", "set_aside")},
 )

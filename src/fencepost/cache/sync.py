@@ -1,210 +1,373 @@
-"""The cache of threads; see ``AsyncCache``, which says what each part is."""
+"""The sync cache API."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack
+from functools import partial
+from typing import Any, Protocol, TypeVar, Unpack
 
-from fencepost._core.aio import clock
-from fencepost._core.codec import BROKEN, Codec
+from fencepost._context import SyncContext
+from fencepost._core.codec import Codec
 from fencepost._core.port import run_sync
-from fencepost.cache.decorator import KeyOf, decorate_sync
-from fencepost.cache.engine.bulk import ManyReads
-from fencepost.cache.engine.limiter import SyncFleetGate, permits
-from fencepost.cache.engine.singleflight import SyncFlights, SyncGate
-from fencepost.cache.engine.timeout import limited
-from fencepost.cache.engine.writes import Changes
+from fencepost._core.script import Call
+from fencepost._core.validate import Duration, Key
+from fencepost.cache.arguments import (
+    DEFAULT_READ,
+    Consistency,
+    ReadKwargs,
+    cache_key,
+    read_options,
+)
+from fencepost.cache.decorator import (
+    KeyOf,
+    SyncDecorator,
+    decorate_sync,
+)
+from fencepost.cache.engine.bulk import BulkReads
+from fencepost.cache.engine.fleet_limiter import SyncFleetLimiter, load_semaphore
+from fencepost.cache.engine.limiter import SyncLimiter
+from fencepost.cache.engine.singleflight import SyncFlights
+from fencepost.cache.engine.timeout import with_sync_timeout
+from fencepost.cache.engine.timers import ThreadTimers
+from fencepost.cache.engine.writes import Writes
 from fencepost.cache.entry import Entry
-from fencepost.cache.options import Asking, BehindOptions, CacheOptions, Consistency, asks
-from fencepost.cache.protocol.context import DEFAULT_READ, Load
-from fencepost.cache.protocol.current_load import UnderWay
-from fencepost.cache.protocol.explain import Explained
-from fencepost.cache.protocol.lease import UNREACHABLE
-from fencepost.cache.protocol.write import Written
-from fencepost.cache.reader import read_sync
-from fencepost.cache.write_behind import Behind
-from fencepost.errors import Overloaded, ServerError
-from fencepost.local.s3fifo import SATURATION
+from fencepost.cache.options import BehindKwargs, BehindOptions, CacheOptions
+from fencepost.cache.protocol import write
+from fencepost.cache.protocol.behind import Batch
+from fencepost.cache.protocol.context import Loader
+from fencepost.cache.protocol.current_load import LoadContext
+from fencepost.cache.protocol.explain import Explanation, explain
+from fencepost.cache.protocol.write import WriteResult
+from fencepost.cache.write_behind import WriteBehind
+from fencepost.journal.protocol import Epochs
+from fencepost.lock import Semaphore
+from fencepost.lock.factories import SemaphoreFactory
 from fencepost.wire.push.waiter import SyncWaiter
 
-if TYPE_CHECKING:
-    from fencepost.cache.protocol.behind import Batch
-    from fencepost.client import Client
-    from fencepost.journal.protocol import Epochs
-
 T = TypeVar("T")
+K = TypeVar("K", bound=Key)
 
 
-class Cache(ManyReads[T], Changes[T]):
-    """A read-through cache for threads; see ``AsyncCache``."""
+class _Client(SyncContext, SemaphoreFactory[Semaphore], Protocol):
+    """The client, as a cache uses it."""
+
+
+class Cache(BulkReads[T], Writes[T]):
+    """A read-through cache with stampede protection. Create it with ``Client.cache()``.
+
+    Concurrent misses in all processes share one load. A load that began before an invalidation or a
+    write cannot store its result. All methods are thread-safe.
+    """
 
     def __init__(
-        self, client: Client, name: str, *, codec: Codec[T], options: CacheOptions
+        self, client: _Client, name: str, *, codec: Codec[T], options: CacheOptions
     ) -> None:
-        port = client.port
-        gate: SyncGate | SyncFleetGate
-        gate = places = SyncGate(options.max_loads, options.max_queue, options.load_limit)
-        if (semaphore := permits(client, name, options)) is not None:
-            gate = SyncFleetGate(places, semaphore, options, self._is_down)
+        local = SyncLimiter(options.max_loads, options.max_queue, options.load_limit)
+        limiter: SyncLimiter | SyncFleetLimiter = local
+        if (semaphore := load_semaphore(client, name, options)) is not None:
+            limiter = SyncFleetLimiter(local, semaphore, options, self._server_down)
         super().__init__(
             client,
             name,
             codec,
             options,
-            gate,
-            lambda give_back: SyncFlights(give_back, port.spawn),
-            lambda channel, word: SyncWaiter(client.subscriber, channel, word),
+            limiter=limiter,
+            make_flights=partial(SyncFlights, spawn=client.port.spawn),
+            make_waiter=lambda channel, token: SyncWaiter(client.subscriber, channel, token),
+            call_later=ThreadTimers().call_later,
         )
         self._client = client
 
-    def _limited(self, load: Load, under_way: UnderWay) -> Load:
-        return limited(load, under_way, self.options.load_limit)
+    def get(self, key: Key, load: Loader, **options: Unpack[ReadKwargs]) -> T | None:
+        """Return the cached value of ``key``, and call ``load`` on a miss.
 
-    def get(
-        self,
-        key: str,
-        load: Callable[..., Any],
-        **how: Unpack[Asking],
-    ) -> T | None:
-        if (tap := self._tap) is not None:
-            tap.left = left = tap.left - 1
-            if left < 0:
-                tap.take(key)
-        if (near := self._near) is not None and not how:
-            held = near.shared.get(key)
-            if held is not None and held.ends > clock():
-                if held.freq < SATURATION:
-                    held.freq += 1
-                return held.value.value  # type: ignore[no-any-return]
-        tagged, here = asks(**how) if how else (False, True)
-        mark = None
-        if near is not None and not tagged:
-            if here and (copy := near.get(key)) is not None:
-                return self._value(copy)
-            mark = self._mark(key)
-        raw, down, asked, missed = None, None, None, False
-        if not tagged and not self._breaker.failing:
-            known = self._known.get(key) or self._know(key)
-            server = self._client.transport()
-            asked = clock()
-            try:
-                if not known.plain:
-                    raw = known.ask_now(server, here)
-                else:
-                    raw = server.run(known.call) if known.big else server.run_shared(known.call)
-                missed = raw is None
-                if raw is not None:
-                    head, end, until_ms = seen = known.seen
-                    if raw.startswith(head) and server.server_ms() < until_ms:
-                        value: T = self._decode(raw[end:])
-                        self._hits += 1
-                        if mark is not None:
-                            self._hold(key, mark, asked, seen, raw, value)
-                        return value
-            except (*UNREACHABLE, Overloaded) as error:
-                self._note_failure(error, key)
-                down = error
-            except (ServerError, *BROKEN):
-                raw = None  # it is not even a string, or no value: the long way drops it
-        ask = self._ask(**how) if how else DEFAULT_READ
-        return run_sync(self._entry(key, load, ask, mark, raw, down, asked, missed)).value
+        Args:
+            key: A string, integer or UUID. ``1`` and ``"1"`` are the same key.
+            load: Takes no arguments and returns the value or a ``Loaded``. It returns None or raises
+                ``Missing`` if the source has no value.
+            **options: ``tags`` names the groups of the entry; pass the same tags on every call.
+                ``ttl`` overrides the cache's TTL, and ``stale`` shortens its stale period.
+                ``conditional=True`` passes the previous ``Entry`` or None to ``load``, which may
+                return ``NotModified``. ``consistency="server"`` bypasses the near cache.
 
-    def reader(self, load: Callable[..., Any], **how: Unpack[Asking]) -> Callable[[str], T | None]:
-        return read_sync(self, load, how)
+        Returns:
+            The value, or None if the source has none.
+
+        Raises:
+            WaitTimeout: Another caller's load exceeded ``wait``, or this one exceeded ``load_limit``.
+            RefreshRejected: The loaded value was rejected and ``on_rejected`` allows no retry, or the
+                source keeps returning an outdated revision.
+            Overloaded: Too many loads are running or queued.
+            Unavailable: The server is down and ``on_down`` is ``"raise"``.
+            Exception: Any exception from ``load``. All callers that share the load receive it.
+        """
+        name, read = cache_key(key), read_options(**options) if options else DEFAULT_READ
+        entry = self._near_entry(name, read)
+        value: T | None = None if entry is None else entry.value(self._codec)
+        if value is None:
+            value = run_sync(self._get(name, load, read))
+        return value
+
+    def reader(self, load: Loader, **options: Unpack[ReadKwargs]) -> Callable[[Key], T | None]:
+        """Return a function that reads a key like ``get()``, with a fixed loader and options.
+
+        Args:
+            load: Called with the key on a miss.
+            **options: ``tags``, ``ttl``, ``stale``, ``conditional`` and ``consistency``. They are
+                validated once, not on each read.
+        """
+        read, codec = read_options(**options), self._codec
+
+        def get(key: Key) -> T | None:
+            name = cache_key(key)
+            entry = self._near_entry(name, read)
+            value: T | None = None if entry is None else entry.value(codec)
+            if value is None:
+                value = run_sync(self._get(name, partial(load, key), read))
+            return value
+
+        return get
 
     def entry(
         self,
-        key: str,
-        load: Callable[..., Any],
+        key: Key,
+        load: Loader,
         *,
         tags: Iterable[str] = (),
-        ttl: float | None = None,
-        stale: float | None = None,
+        ttl: Duration | None = None,
+        stale: Duration | None = None,
         conditional: bool = False,
         consistency: Consistency = "near",
     ) -> Entry[T]:
-        ask = self._ask(tags, ttl, stale, conditional)
-        return run_sync(self._get_entry(key, load, ask, consistency))
+        """Read a key like ``get()``, and return the value with its status, age and revision."""
+        read = read_options(tags, ttl, stale, conditional, consistency)
+        return run_sync(self._entry(key, load, read))
 
     def refresh(
         self,
-        key: str,
-        load: Callable[..., Any],
+        key: Key,
+        load: Loader,
         *,
         tags: Iterable[str] = (),
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         conditional: bool = False,
     ) -> Entry[T]:
-        return run_sync(self._force(key, load, self._ask(tags, ttl, None, conditional)))
+        """Load and cache a key even if its entry is fresh, and return the new entry.
+
+        Another caller's load is used instead if it began after this call.
+        """
+        return run_sync(self._force_refresh(key, load, read_options(tags, ttl, None, conditional)))
 
     def get_many(
         self,
-        keys: Iterable[str],
-        load_many: Callable[[list[str]], Mapping[str, Any]],
+        keys: Iterable[K],
+        load_many: Callable[[list[K]], Mapping[K, Any]],
         *,
         tags: Iterable[str] = (),
-        ttl: float | None = None,
-        stale: float | None = None,
+        ttl: Duration | None = None,
+        stale: Duration | None = None,
         consistency: Consistency = "near",
-    ) -> dict[str, T]:
-        return run_sync(self._get_many(keys, load_many, self._ask(tags, ttl, stale), consistency))
+    ) -> dict[K, T]:
+        """Read many keys in one round trip, and load the missing ones together.
+
+        Args:
+            keys: Strings, integers or UUIDs.
+            load_many: Takes a list of keys and returns a mapping from key to value or ``Loaded``.
+                Keys that it omits are cached as missing.
+            tags: Tags for all the entries.
+            ttl: Overrides the cache's TTL for loaded values.
+            stale: Shortens the stale period for this call.
+            consistency: ``"server"`` bypasses the near cache.
+
+        Returns:
+            The values in the order of ``keys``. Keys without a value are omitted.
+        """
+        read = read_options(tags, ttl, stale, False, consistency)
+        return run_sync(self._get_many(keys, load_many, read))
 
     def peek(
         self,
-        key: str,
+        key: Key,
         *,
-        stale: float | None = None,
+        stale: Duration | None = None,
         tags: Iterable[str] = (),
         consistency: Consistency = "near",
     ) -> Entry[T] | None:
-        return run_sync(self._peek(key, self._ask(tags, None, stale), consistency))
+        """Return the cached entry without loading, or None on a miss.
+
+        A negative entry is returned as an ``Entry`` whose value is None.
+        """
+        return run_sync(self._peek(key, read_options(tags, None, stale, False, consistency)))
 
     def set(
-        self, key: str, value: Any, *, tags: Iterable[str] = (), ttl: float | None = None
+        self, key: Key, value: Any, *, tags: Iterable[str] = (), ttl: Duration | None = None
     ) -> Entry[T]:
-        return run_sync(self._set(key, value, self._ask(tags, ttl, None)))
+        """Store a value that is known to be current. Loads in progress cannot overwrite it.
 
-    def touch(self, key: str, *, ttl: float | None = None) -> bool:
-        return run_sync(self._touch(key, ttl))
+        Args:
+            key: A string, integer or UUID.
+            value: The value, None for a negative entry, or a ``Loaded`` with a revision.
+            tags: Tags of the entry.
+            ttl: Overrides the cache's TTL.
 
-    def invalidate(self, *keys: str, hard: bool = True, revision: int | None = None) -> None:
+        Raises:
+            RefreshRejected: The cache has seen a newer revision.
+            OutcomeUnknown: The reply was lost. A retry could overwrite a newer value.
+        """
+        return run_sync(self._set(key, value, read_options(tags, ttl)))
+
+    def set_many(
+        self, values: Mapping[K, Any], *, tags: Iterable[str] = (), ttl: Duration | None = None
+    ) -> None:
+        """Store many values in a pipeline. Each key is written atomically, but the batch is not.
+
+        Args:
+            values: Maps each key to a value, None or a ``Loaded``.
+            tags: Tags for all the entries.
+            ttl: Overrides the cache's TTL.
+
+        Raises:
+            Refused: A key or value is invalid. No value was stored.
+            RefreshRejected: A value has an outdated revision. The other values were stored.
+            Unavailable: The server could not be reached. Some values may have been stored.
+            OutcomeUnknown: A reply was lost. Some values may have been stored.
+        """
+        run_sync(self._set_many(values, read_options(tags, ttl)))
+
+    def touch(self, key: Key, *, ttl: Duration | None = None) -> bool:
+        """Restart an entry's TTL. Returns False if it is missing, invalidated or being written."""
+        return run_sync(self._touch(key, read_options(ttl=ttl)))
+
+    def invalidate(self, *keys: Key, hard: bool = True, revision: int | None = None) -> None:
+        """Remove entries and prevent loads in progress from caching their result.
+
+        Call this after the database transaction has committed.
+
+        Args:
+            *keys: Keys to remove. Unknown keys are ignored.
+            hard: If false, the entries are marked stale instead of removed.
+            revision: The source's revision after the change. Older revisions are rejected for the
+                next ``remember`` seconds.
+
+        Raises:
+            Unavailable: The server could not be reached.
+            OutcomeUnknown: The reply was lost. It is safe to call again.
+        """
         run_sync(self._invalidate(keys, hard, revision))
 
     def invalidate_tags(self, *tags: str) -> None:
+        """Invalidate every entry that has one of the tags, including entries being loaded."""
         run_sync(self._invalidate_tags(tags))
+
+    def clear(self, prefix: str = "") -> None:
+        """Remove all entries and prevent loads in progress from caching their result.
+
+        This scans the server's whole keyspace twice, so use tags for frequent invalidation. Unsaved
+        write-behind values are kept.
+
+        Args:
+            prefix: Removes only the keys that start with this string.
+
+        Raises:
+            Unavailable: The server could not be reached. Some entries may remain; call again.
+            OutcomeUnknown: A reply was lost. It is safe to call again.
+        """
+        run_sync(self._clear(prefix=prefix))
 
     def write_through(
         self,
-        key: str,
+        key: Key,
         value: Any,
         save: Callable[[Any], Any],
         *,
         tags: Iterable[str] = (),
-        ttl: float | None = None,
-    ) -> Written:
-        return run_sync(self._write_through(key, value, save, self._ask(tags, ttl, None)))
+        ttl: Duration | None = None,
+    ) -> WriteResult:
+        """Save a value to the source, and cache it unless another write of the key overlapped.
 
-    def write_around(self, key: str, save: Callable[[], Any]) -> Written:
-        return run_sync(self._write_around(key, save))
+        Args:
+            key: A string, integer or UUID.
+            value: The value to save.
+            save: Called with ``value``; it must commit before it returns. If it returns a ``Loaded``,
+                that is cached instead of ``value``.
+            tags: Tags of the entry.
+            ttl: Overrides the cache's TTL.
+
+        Returns:
+            Whether the value was cached. Failures after a successful save are reported here.
+
+        Raises:
+            Unavailable: The server could not be reached, and ``save`` was not called.
+            OutcomeUnknown: The server did not reply, and ``save`` was not called.
+            Exception: Any exception from ``save``. The entry is removed.
+        """
+        read = read_options(tags, ttl)
+        return run_sync(self._write_source(key, write.write_through, value, save, read))
+
+    def write_around(self, key: Key, save: Callable[[], Any]) -> WriteResult:
+        """Call ``save()`` to change the source, and remove the entry.
+
+        If the process crashes after the save, the old entry expires within ``intent`` seconds.
+
+        Raises:
+            Unavailable: The server could not be reached, and ``save`` was not called.
+            OutcomeUnknown: The server did not reply, and ``save`` was not called.
+            Exception: Any exception from ``save``. The entry is removed.
+        """
+        return run_sync(self._write_source(key, write.write_around, save))
 
     def behind(
         self,
         save_many: Callable[[Batch[T]], None],
         *,
         gate: Epochs | None = None,
-        **options: Any,
-    ) -> Behind[T]:
-        return Behind(self, save_many, gate, BehindOptions(**options))
+        **options: Unpack[BehindKwargs],
+    ) -> WriteBehind[T]:
+        """Return a writer that caches values immediately and saves them later in batches.
+
+        The cache must have ``shards``, and at least one process must run the writer's ``flusher()``.
+
+        Args:
+            save_many: Saves a whole ``Batch`` or raises. Batches can be repeated or arrive out of
+                order, so it must use ``gate.admit()`` or compare ``Unsaved.version`` when it writes.
+            gate: The fencing check at the source, such as ``fencepost.sql.gate.SqlGate``.
+            **options: The fields of ``BehindOptions``.
+
+        Raises:
+            Refused: The cache has no ``shards``, or an option is invalid.
+        """
+        return WriteBehind(self, save_many, gate, BehindOptions(**options))
 
     def cached(
         self,
         key: str | KeyOf | None = None,
         *,
         tags: Iterable[str] | Callable[..., Iterable[str]] = (),
-        ttl: float | None = None,
-        stale: float | None = None,
-    ) -> Callable[[Any], Any]:
-        return decorate_sync(self, key, tags, ttl, stale)
+        ttl: Duration | None = None,
+        stale: Duration | None = None,
+    ) -> SyncDecorator:
+        """Return a decorator that caches the results of a function.
 
-    def explain(self, key: str) -> Explained:
-        return run_sync(self._explain(key))
+        The decorated function gains ``key()``, ``invalidate()`` and ``refresh()``, which take its
+        arguments, as well as ``clear()`` and ``uncached``.
+
+        Args:
+            key: A template such as ``"price:{product_id}"``, or a function of the arguments. By
+                default the key consists of the function's name and all its arguments.
+            tags: Tags for each entry, or a function of the arguments that returns them.
+            ttl: Overrides the cache's TTL.
+            stale: Shortens the cache's stale period.
+        """
+        read = read_options(ttl=ttl, stale=stale)
+        return decorate_sync(self, key, tags, read.ttl, read.stale)
+
+    def explain(self, key: Key) -> Explanation:
+        """Return a key's stored state and its recent refreshes in this process, for debugging."""
+        return run_sync(explain(self._io, self._context, cache_key(key)))
+
+    async def _fetch(self, call: Call[bytes | None], large: bool) -> bytes | None:
+        transport = self._client.transport()
+        return transport.run(call) if large else transport.run_shared(call)
+
+    def _with_timeout(self, load: Loader, context: LoadContext) -> Loader:
+        return with_sync_timeout(load, context, self.options.load_limit)

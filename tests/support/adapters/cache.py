@@ -44,7 +44,7 @@ class CacheFace:
 
     def __getattr__(self, verb: str) -> Any:
         method = getattr(self.cache, verb)
-        if self.kind == "async" or verb in ("stats", "cached", "options", "_region"):
+        if self.kind == "async" or verb in ("stats", "cached", "options", "_context"):
             return method
 
         async def call(*args: Any, **kwargs: Any) -> Any:
@@ -60,7 +60,7 @@ class CacheFace:
 
     def key(self, key: str) -> Any:
         """The server's keys of an entry."""
-        return self.cache._region.keys(key)
+        return self.cache._context.keys(key)
 
     @property
     def count(self) -> Any:
@@ -146,16 +146,10 @@ class Loader:
         await until(self.began.is_set)
 
 
-async def joined(face: CacheFace, key: str, others: int) -> None:
-    """Return when so many callers wait for the flight that another one began."""
-    by_key = face.cache._flights._by_key
-    place: Any = (asyncio.get_running_loop(), key) if face.kind == "async" else key
-    first = 1 if face.kind == "async" else 0
-    while True:
-        flight = by_key.get(place)
-        if flight is not None and flight.callers >= others + first:
-            return
-        await asyncio.sleep(0)
+async def joined(face: CacheFace, key: Any, others: int) -> None:
+    """Wait until ``others`` callers have joined the flight of ``key``."""
+    flights, callers = face.cache._flights, others + (face.kind == "async")
+    await until(lambda: (flight := flights.find(key)) is not None and flight.callers >= callers)
 
 
 async def put(face: CacheFace, key: str, value: Any, age: float = 0.0, **more: Any) -> None:

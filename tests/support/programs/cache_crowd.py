@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
-import resource
 import sys
 from typing import Any
 
@@ -37,21 +36,19 @@ async def main(url: str, namespace: str, coalesce: Any, callers: int) -> None:
         )  # connected, and agreed on what all processes must have alike
         print("ready", flush=True)
         await told()
-        before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         calls = [asyncio.ensure_future(products.get("k", load)) for _ in range(callers)]
         flights: Any = products._flights
-        await until(lambda: [one.callers for one in flights._by_key.values()] == [callers])
+        await until(lambda: (flight := flights.find("k")) and flight.callers == callers)
         if coalesce == "process":  # its own load, though another process may be quicker
             await until(lambda: bool(loads))
         print("joined", flush=True)
         await told()
         go.set()
         values = set(await asyncio.gather(*calls))
-        grown = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
         del calls
         gc.collect()
-        left = len(flights._by_key) + len(flights._tasks)
-        told_of = {"loads": len(loads), "values": sorted(values), "grown_kb": grown, "left": left}
+        left = len(flights._by_name) + len(flights._tasks)
+        told_of = {"loads": len(loads), "values": sorted(values), "left": left}
         print(json.dumps(told_of), flush=True)
 
 

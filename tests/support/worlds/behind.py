@@ -8,16 +8,16 @@ from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple
 
 from fencepost._core.keys import cache_shard
-from fencepost.cache.entry import Unreadable
+from fencepost.cache.arguments import DEFAULT_READ
+from fencepost.cache.format import Unreadable
 from fencepost.cache.options import BehindOptions
 from fencepost.cache.protocol import behind, flush, write
-from fencepost.cache.protocol.behind import Batch, Unsaveable, Writes
-from fencepost.cache.protocol.context import DEFAULT_READ
+from fencepost.cache.protocol.behind import Batch, JournalShard, Unsaveable
 from fencepost.cache.scripts import BEHIND, SCRIPTS, BehindScripts, Put, Scripts
 from fencepost.errors import OutcomeUnknown, Superseded, Unavailable
 from fencepost.journal.protocol import ShardEpoch, ShardId
 from fencepost.testing import Cell, SimPort, View
-from support.worlds.cache import KEY, make_region, read_through, unpacked
+from support.worlds.cache import KEY, make_context, read_through, unpacked
 
 Actor = Callable[[SimPort], Coroutine[Any, Any, Any]]
 IDENTITY = "a0:b0"  # of the server that an exploration begins with
@@ -112,20 +112,20 @@ class BehindWorld:
         namespace: str = "t",
         **options: Any,
     ) -> None:
-        self.region = make_region(
+        self.ctx = make_context(
             namespace,
             scripts=scripts,
             **{"shards": 1, "on_down": "raise", "rounds": 2, "wait": 0, **options},
         )
-        self.keys = self.region.keys(KEY)
-        self.shard_keys = cache_shard(self.region.prefix, 0)
+        self.keys = self.ctx.keys(KEY)
+        self.shard_keys = cache_shard(self.ctx.prefix, 0)
         self.db, self.truth = Cell(Db()), Cell(Truth())
         self.source = Source(self.db, **(source or {}))
         settings = BehindOptions()
         # Fewer than one would run with: a call that gives up is right too, and each round is a space.
         object.__setattr__(settings, "rounds", rounds)
-        self.shard = Writes(
-            self.region,
+        self.shard = JournalShard(
+            self.ctx,
             self.shard_keys,
             ShardId("cache:c", 0, 1),
             gate or self.source,
@@ -174,7 +174,7 @@ class BehindWorld:
             stored = unpacked(call.args[2])
             assert stored is not None
             assert stored.value is not None
-            version = behind.number(answer.version)
+            version = behind.parse_version(answer.version)
             pairs = dict(self.truth.state.versions) | {stored.value: version}
             self.truth.state = self.truth.state._replace(versions=tuple(sorted(pairs.items())))
 
@@ -195,7 +195,7 @@ class BehindWorld:
             seen = []
             for _ in range(times):
                 floor = await io.call(begin)
-                entry = await read_through(io, self.region, load)
+                entry = await read_through(io, self.ctx, load)
                 version = await io.call(version_of, entry.value)
                 assert version >= floor, f"read version {version}, {floor} was answered before"
                 seen.append(entry.value)
@@ -224,7 +224,7 @@ class BehindWorld:
 
     def invalidates(self) -> Actor:
         async def work(io: SimPort) -> None:
-            await write.invalidate(io, self.region, (KEY,), hard=True, revision=None)
+            await write.invalidate(io, self.ctx, (KEY,), hard=True, revision=None)
 
         return work
 

@@ -1,4 +1,4 @@
-"""A cache under the hand: its region without a client, actors for plays and for the explorer, altered scripts."""
+"""A cache under the hand: its ctx without a client, actors for plays and for the explorer, altered scripts."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ from fencepost._core.codec import Codec
 from fencepost._core.keys import CacheKeys, cache_prefix
 from fencepost._core.port import Port
 from fencepost.cache import Loaded
-from fencepost.cache.entry import Entry, Header, Stored, decode, encode, revision_text
+from fencepost.cache.arguments import DEFAULT_READ, ReadOptions
+from fencepost.cache.format import Header, StoredEntry, decode, encode, revision_text
 from fencepost.cache.options import CacheOptions
-from fencepost.cache.protocol import refresh as protocol
-from fencepost.cache.protocol import write
-from fencepost.cache.protocol.context import DEFAULT_READ, CacheContext, ReadOptions
+from fencepost.cache.protocol import refresh, write
+from fencepost.cache.protocol.context import CacheContext
 from fencepost.cache.protocol.freshness import GONE, STALE
+from fencepost.cache.protocol.lookup import Lookup, lookup
+from fencepost.cache.protocol.result import Result
 from fencepost.cache.scripts import SCRIPTS, Published, Scripts
 from fencepost.testing import Cell, SimPort, View
 
@@ -25,21 +27,13 @@ KEY = "k"
 FAR_MS = 9_999_999_999_999
 
 
-def altered(verb: str, old: str, new: str, scripts: Scripts = SCRIPTS) -> Scripts:
-    """The scripts with one line of one of them changed: a guard taken out."""
-    script = getattr(scripts, verb)
-    assert script.plain.count(old) == 1, f"{verb}.lua has {script.plain.count(old)} × {old!r}"
-    change = {verb: script.with_text(script.plain.replace(old, new))}
-    return dataclasses.replace(scripts, **change)
-
-
-def make_region(
+def make_context(
     namespace: str = "t", name: str = "c", *, scripts: Scripts = SCRIPTS, **options: Any
 ) -> CacheContext:
     """A cache without a client: no renewal, no gate, early refresh only where it is asked for."""
     settings = CacheOptions(**{"beta": 0.0, **options})
     prefix = cache_prefix(namespace, name)
-    return CacheContext(name, prefix, settings, Codec(), scripts=scripts, renews=False)
+    return CacheContext(name, prefix, settings, Codec(), scripts=scripts)
 
 
 def packed(
@@ -59,7 +53,7 @@ def packed(
     return encode(token.ljust(22, "_"), revision_text(revision), fresh_until, header, payload)
 
 
-def unpacked(raw: bytes | str | None, key: str = KEY) -> Stored[Any] | None:
+def unpacked(raw: bytes | str | None, key: str = KEY) -> StoredEntry[Any] | None:
     """A stored entry, read."""
     if isinstance(raw, str):
         raw = raw.encode(errors="surrogateescape")
@@ -68,16 +62,16 @@ def unpacked(raw: bytes | str | None, key: str = KEY) -> Stored[Any] | None:
 
 async def read_through(
     io: Port,
-    region: CacheContext,
+    ctx: CacheContext,
     load: Callable[..., Any],
     ask: ReadOptions = DEFAULT_READ,
     key: str = KEY,
-) -> Entry[Any]:
+) -> Result:
     """What a face does, without flights: look, then refresh."""
-    found = await protocol.look(io, region, key, ask)
+    found = await lookup(io, ctx, key, ask)
     if found.stored is not None and found.state not in (GONE, STALE):
-        return found.stored.shown("hit", io.now())
-    entry = await protocol.refresh(io, region, key, load, ask, found)
+        return found.result()
+    entry = await refresh.refresh(io, ctx, key, load, ask, found)
     assert entry is not None
     return entry
 
@@ -112,12 +106,12 @@ class CacheWorld:
     """One key, its source, and actors on it for the explorer.
 
     Args:
-        region: The cache.
+        ctx: The cache.
     """
 
-    def __init__(self, region: CacheContext | None = None, **options: Any) -> None:
-        self.region = region or make_region(**options)
-        self.keys: CacheKeys = self.region.keys(KEY)
+    def __init__(self, ctx: CacheContext | None = None, **options: Any) -> None:
+        self.ctx = ctx or make_context(**options)
+        self.keys: CacheKeys = self.ctx.keys(KEY)
         self.source = Cell(Source())
         self.truth = Cell(Truth())
 
@@ -153,7 +147,7 @@ class CacheWorld:
             seen = []
             for _ in range(times):
                 floor = await io.call(begin)
-                entry = await read_through(io, self.region, load, ask)
+                entry = await read_through(io, self.ctx, load, ask)
                 assert entry.value >= floor, f"read {entry.value}, {floor} was known before"
                 seen.append((entry.value, entry.status, entry.published))
             return tuple(seen)
@@ -168,11 +162,11 @@ class CacheWorld:
             truth.state = truth.state._replace(loads=truth.state.loads + 1)
             return source.state.value
 
-        quiet = dataclasses.replace(ask, background=True)
+        quiet = ask._replace(optional=True, background=True)
 
         async def work(io: SimPort) -> Any:
-            old = protocol.Look("early", unpacked(seen))
-            entry = await protocol.refresh(io, self.region, KEY, load, quiet, old)
+            old = Lookup("early", unpacked(seen))
+            entry = await refresh.refresh(io, self.ctx, KEY, load, quiet, old)
             return None if entry is None else (entry.value, entry.published)
 
         return work
@@ -188,7 +182,7 @@ class CacheWorld:
         async def work(io: SimPort) -> None:
             await io.call(save)
             number = value if revision else None
-            await write.invalidate(io, self.region, (KEY,), hard=True, revision=number)
+            await write.invalidate(io, self.ctx, (KEY,), hard=True, revision=number)
             await io.call(self.known(value))
 
         return work
@@ -199,7 +193,7 @@ class CacheWorld:
         async def work(io: SimPort) -> tuple[Any, ...]:
             keys, said = self.keys, []
             for _ in range(times):
-                call = self.region.scripts.renew(
+                call = self.ctx.scripts.renew(
                     (keys.entry, keys.lease, keys.marks), (token.ljust(22, "_"), 5_000, "")
                 )
                 said.append(type(await io.run(call)).__name__)
@@ -216,7 +210,7 @@ class CacheWorld:
 
         async def work(io: SimPort) -> None:
             await io.call(save)
-            await write.set_value(io, self.region, KEY, value, DEFAULT_READ)
+            await write.set_value(io, self.ctx, KEY, value, DEFAULT_READ)
             await io.call(self.known(value))
 
         return work
@@ -240,7 +234,7 @@ class CacheWorld:
             return _loaded(up, False, always=True)
 
         async def work(io: SimPort) -> tuple[bool, str]:
-            written = await write.write_through(io, self.region, KEY, None, save, DEFAULT_READ)
+            written = await write.write_through(io, self.ctx, KEY, None, save, DEFAULT_READ)
             return (written.published, written.reason)
 
         return work
@@ -253,7 +247,7 @@ class CacheWorld:
             source.state = Source(source.state.value + 1, source.state.lagging)
 
         async def work(io: SimPort) -> str:
-            return (await write.write_around(io, self.region, KEY, save)).reason
+            return (await write.write_around(io, self.ctx, KEY, save)).reason
 
         return work
 
@@ -265,8 +259,7 @@ class CacheWorld:
             source.state = Source(source.state.value + 1, source.state.lagging)
 
         async def work(io: SimPort) -> None:
-            await write._begin(io, self.region, KEY)
-            await io.call(save)
+            await write._save(io, self.ctx, KEY, save)
             await io.run(commands.delete(self.keys.intents))
 
         return work
@@ -282,7 +275,7 @@ class CacheWorld:
         if isinstance(answer, Published):
             self.truth.state = self.truth.state._replace(short=False)
 
-    def stored(self, view: View) -> Stored[Any] | None:
+    def stored(self, view: View) -> StoredEntry[Any] | None:
         """The entry there."""
         return unpacked(view.value(self.keys.entry))
 
@@ -292,8 +285,8 @@ class CacheWorld:
         stored = self.stored(view)
         if stored is None or self.truth.state.short:
             return None
-        carried = stored.header.stamps
-        if any(view.value(self.region.stamp(tag)) != stamp for tag, stamp in carried.items()):
+        carried = stored.header.tag_versions
+        if any(view.value(self.ctx.tag_key(tag)) != stamp for tag, stamp in carried.items()):
             return None  # a miss for every reader
         if stored.value != self.source.state.value:
             return f"the cache holds {stored.value}, the source {self.source.state.value}"

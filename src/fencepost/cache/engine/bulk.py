@@ -1,193 +1,198 @@
-"""Reading many at once: one text for loops and threads, over the port and the flights of each."""
+"""``get_many``: one pipeline reads the keys, and one loader call supplies the missing ones."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Sequence
+import inspect
+from collections.abc import Awaitable, Iterable, Mapping
+from functools import partial
 from typing import Any, TypeVar
 
-from fencepost._core.codec import BROKEN
-from fencepost.cache.engine.base import DOWN, must_be_key
-from fencepost.cache.engine.reads import Reads
-from fencepost.cache.engine.singleflight import Crowded, Ended
-from fencepost.cache.entry import Entry
-from fencepost.cache.options import Consistency
-from fencepost.cache.protocol import bulk as many
-from fencepost.cache.protocol.context import DEFAULT_READ, Load, ReadOptions
-from fencepost.cache.protocol.current_load import UnderWay
-from fencepost.cache.protocol.freshness import FRESH, GONE, STALE
-from fencepost.cache.protocol.lease import RefreshState
-from fencepost.errors import ServerError, Unavailable
+from fencepost._core.validate import Key
+from fencepost.cache.arguments import ReadOptions, cache_key
+from fencepost.cache.engine.base import SERVER_FAILURES
+from fencepost.cache.engine.reads import Reads, breaker_open, is_wrong_type, refreshes_in_background
+from fencepost.cache.entry import Missing
+from fencepost.cache.protocol.context import Loader
+from fencepost.cache.protocol.freshness import FRESH
+from fencepost.cache.protocol.lookup import NOT_FOUND, Lookup, evaluate, lookup, still_usable
+from fencepost.errors import Refused
 
 T = TypeVar("T")
+K = TypeVar("K", bound=Key)
 
 
-class ManyReads(Reads[T]):
-    """A cache, as far as it is read: one entry at a time, or many."""
+class BulkReads(Reads[T]):
+    """Reads of many keys. The steps add their results to a common ``values`` dictionary."""
 
     async def _get_many(
-        self, wanted: Iterable[str], load_many: Load, ask: ReadOptions, consistency: Consistency
-    ) -> dict[str, Any]:
-        names = list(dict.fromkeys(wanted))
-        seen: dict[str, Any] = {}
-        for name in names:
-            must_be_key(name)
-            self._reads(name)
-            if (copy := self._held(name, ask, consistency)) is not None:
-                seen[name] = self._value(copy)
-        if len(seen) == len(names):
-            return seen
-        away: list[str] = []
-        if self._breaker.failing:
-            now = self._io.now()
-            left = [name for name in names if name not in seen]
-            away = [name for name in left if not self._breaker.admits(name, now)]
-        if not away:
-            return await self._read_many(names, seen, load_many, ask)
-        limited = self._limited(load_many, UnderWay(self._region.gate))
-        values = seen | await self._many_without(away, limited, ask, None)
-        if rest := [name for name in left if name not in set(away)]:
-            values |= await self._read_many(rest, {}, load_many, ask)
-        return _in_order(names, values)
+        self, keys: Iterable[K], load_many: Loader, read: ReadOptions
+    ) -> dict[K, T]:
+        names = [(cache_key(key), key) for key in keys]
+        originals = dict(names)
+        values: dict[str, Any] = {}
+        for name in originals:
+            entry = self._near_entry(name, read)
+            if entry is not None and (value := entry.value(self._codec)) is not None:
+                values[name] = value
+        if remaining := [name for name in originals if name not in values]:
+            load = _translate_keys(load_many, originals)
+            await self._read_many(remaining, load, read._replace(bulk=True), values)
+        return {key: values[name] for name, key in names if values[name] is not None}
 
     async def _read_many(
-        self, names: Sequence[str], seen: dict[str, Any], load_many: Load, ask: ReadOptions
-    ) -> dict[str, Any]:
-        """What is not ``seen`` yet, from the server or the source."""
-        io, region, under_way = self._io, self._region, UnderWay(self._region.gate)
-        limited = self._limited(load_many, under_way)
-        near = len(seen)
-        found: dict[str, Entry[Any]] = {}
-        lost: list[str] = []  # names whose server did not answer the first look
-        try:
-            left = [name for name in names if name not in seen] if seen else names
-            asked = io.now()
-            marks = {name: self._mark(name, ask) for name in left} if self._near else {}
-            raws = (
-                await self._glance(left, seen, marks, asked, lost) if ask is DEFAULT_READ else None
-            )
-            left = [name for name in left if name not in seen] if seen else names
-            looks = await many.look_many(io, region, left, ask, raws) if left else {}
-            for name in names if self._breaker.failing else ():
-                self._note_answer(name)
-            old: many.Seen = {}
-            pending: many.Seen = {}
-            for name, look in looks.items():
-                if look.stored is None or look.state is GONE:
-                    pending[name] = look
-                    continue
-                found[name] = look.stored.shown("stale" if look.state is STALE else "hit")
-                if look.state is not FRESH:
-                    old[name] = look
-                elif ask is DEFAULT_READ:
-                    self._learn(name, look.stored, marks.get(name), asked)
-            self._hits += len(seen) - near + len(found) - len(old)
-            self._told.counts["misses"] += len(pending)
-            if old:
-                await self._refresh_old(old, load_many, ask)
-            if pending:
-                await self._agree()
-                for name in pending:
-                    self._raise_recent_failure(name)
-
-                def work(held: RefreshState) -> Any:
-                    held.load = under_way
-                    return self._refresh_many(pending, limited, ask, held)
-
-                # A flight of its own: if its caller is cancelled, its leases are given back.
-                found.update(await self._flights.share(f"many {io.token()}", work, None))
-        except DOWN as error:
-            if error is under_way.error or isinstance(error, Crowded | Ended):
-                raise
-            if lost:
-                self._hits += len(seen) - near
-            self._note_failure(error, *(lost or names))
-            missing = [name for name in names if name not in found and name not in seen]
-            rest = await self._many_without(missing, limited, ask, error)
-            return _in_order(names, seen | many.values(found, names) | rest)
-        if not seen:
-            return many.values(found, names)
-        return _in_order(names, seen | many.values(found, names))
-
-    async def _glance(
-        self,
-        names: Sequence[str],
-        seen: dict[str, Any],
-        marks: dict[str, object | None],
-        asked: float,
-        lost: list[str],
-    ) -> dict[str, bytes | None] | None:
-        """Read many as ``get`` reads one: what is still the entry that this process knows goes into
-        ``seen`` at once; all that was read is returned, None if it has to be read with more care. Raises the
-        first error when all others are ``seen``; ``lost`` are those that have one."""
-        known = [self._known.get(name) or self._know(name) for name in names]
-        raws: list[Any] = await self._io.all([one.call for one in known], return_exceptions=True)
-        now_ms, first = self._io.server_ms(), None
-        for name, one, raw in zip(names, known, raws, strict=True):
-            if isinstance(raw, Exception):
-                if isinstance(raw, ServerError) and raw.code == "WRONGTYPE":
-                    return None
-                first = first or raw
-                lost.append(name)
+        self, keys: list[str], load: Loader, read: ReadOptions, values: dict[str, Any]
+    ) -> None:
+        found, failure = await self._lookup_many(keys, read, values)
+        missing, due = {}, {}
+        for key, entry in found.items():
+            if (result := entry.result()) is None:
+                missing[key] = entry
                 continue
-            head, end, until_ms = known_head = one.seen
-            if raw is not None and raw.startswith(head) and now_ms < until_ms:
-                with contextlib.suppress(*BROKEN):
-                    value = seen[name] = self._decode(raw[end:])
-                    if (mark := marks.get(name)) is not None:
-                        self._hold(name, mark, asked, known_head, raw, value)
-        if first is not None:
-            raise first
-        return dict(zip(names, raws, strict=True))
-
-    async def _many_without(
-        self, names: Sequence[str], load_many: Load, ask: ReadOptions, error: Exception | None
-    ) -> dict[str, Any]:
-        if self.options.on_down == "raise":
-            raise error or Unavailable("the server does not answer; it is probed now and then")
-        entries = await many.load_many_only(
-            self._io, self._region, names, load_many, ask, "unreachable"
-        )
-        return many.values(entries, names)
-
-    async def _refresh_old(self, old: many.Seen, load_many: Load, ask: ReadOptions) -> None:
-        old = {name: look for name, look in old.items() if not self._failed_lately(name)}
-        if not old:
+            self._count_served(entry, result)
+            values[key] = result.value
+            if entry.state is not FRESH:
+                due[key] = entry
+        failed = {key: NOT_FOUND for key in keys if key not in values and key not in found}
+        waited = bool(due) and await self._refresh_due(due, load, read, values)
+        await self._load_missing(failed, load, read, failure, values)
+        await self._load_missing(missing, load, read, None, values)
+        if not (waited or failed or missing):
             return
-        quiet, under_way = (
-            ReadOptions(ask.tags, ask.ttl, background=True),
-            UnderWay(self._region.gate),
-        )
-        limited = self._limited(load_many, under_way)
+        for key, entry in due.items():
+            if (result := await still_usable(self._io, self._context, key, entry, read)) is None:
+                # One deadline passed during the wait. The others could pass during the next load.
+                await self._load_missing(due, load, read._replace(stale=0), None, values)
+                return
+            values[key] = result.value
 
-        def work(held: RefreshState) -> Any:
-            held.load = under_way
-            return self._refresh_many(old, limited, quiet, held)
+    async def _lookup_many(
+        self, keys: list[str], read: ReadOptions, values: dict[str, Any]
+    ) -> tuple[dict[str, Lookup], Exception | None]:
+        """Add fast-path hits to ``values``, and return the other lookups and any server failure.
 
-        place, cut = f"many {self._io.token()}", self._flights.cut
-        self._flights.start(place, work)
-        if cut:  # or this one would be, too
-            with contextlib.suppress(Exception):  # told as an event
-                await self._flights.share(place, None, self.options.wait)
-
-    async def _refresh_many(
-        self, pending: many.Seen, load_many: Load, ask: ReadOptions, held: RefreshState
-    ) -> dict[str, Entry[Any]]:
+        Keys on a failing node are left out. They do not affect the keys on other nodes.
+        """
+        io, ctx, local = self._io, self._context, self._local
+        sent = io.now()
+        failure: Exception | None = None
+        if self._breaker.failing:
+            failure, keys = breaker_open(), [key for key in keys if self._breaker.admits(key, sent)]
+        headers = [local.header(key) for key in keys]
+        reservations = {key: local.reserve(key, read) for key in keys} if local.near else {}
+        found, unparsed = {}, {}
         try:
-            done = await many.refresh_many(self._io, self._region, pending, load_many, ask, held)
-        except Exception as error:
-            failed = held.load is not None and error is held.load.error
-            if ask.background:
-                self._log_failure(next(iter(pending)), error)
-            for name in pending:
-                self._remember_failure(name, error if failed else None)
-            raise
-        finally:
-            held.leave()
-        for name, entry in done.items():
-            self._note_end(name, entry)
-        return done
+            replies = await io.all([header.call for header in headers], True) if keys else []
+            for key, header, reply in zip(keys, headers, replies, strict=True):
+                if isinstance(reply, Exception):
+                    if is_wrong_type(reply):
+                        found[key] = await lookup(io, ctx, key, read)  # Deletes the foreign key.
+                    else:
+                        failure = reply
+                    continue
+                self._server_replied(key)
+                if (
+                    reply is None
+                    or read.tags
+                    or (value := self._fast_hit(header, reply, reservations.get(key), sent)) is None
+                ):
+                    unparsed[key] = reply
+                else:
+                    values[key] = value
+            found |= await evaluate(io, ctx, unparsed, read, sent)
+        except SERVER_FAILURES as error:
+            failure = error
+        for key, entry in found.items():
+            self._remember(entry, reservations.get(key))
+        if failure is not None and (failed := set(keys) - values.keys() - found.keys()):
+            if not isinstance(failure, SERVER_FAILURES):
+                raise failure
+            self._server_failed(failure, *failed)
+        return found, failure
+
+    async def _load_missing(
+        self,
+        found: dict[str, Lookup],
+        load: Loader,
+        read: ReadOptions,
+        failure: Exception | None,
+        values: dict[str, Any],
+    ) -> None:
+        if not found:
+            return
+        self._counts["misses"] += len(found)
+        for key in found:
+            self._failures.raise_recent(key, self._io.now())
+        results = await self._run_unshared(partial(self._refresh, found, load, read, failure, 0.0))
+        values.update((key, result.value) for key, result in results.items())
+
+    async def _refresh_due(
+        self, due: dict[str, Lookup], load: Loader, read: ReadOptions, values: dict[str, Any]
+    ) -> bool:
+        """Refresh early and stale entries, and return whether the caller had to wait.
+
+        Entries that were refreshed in time move from ``due`` to ``values``.
+        """
+        waited = False
+        for background in (True, False):
+            group = {
+                key: found
+                for key, found in due.items()
+                if refreshes_in_background(found, read) is background
+            }
+            if (work := self._optional_refresh(group, load, read, background)) is None:
+                continue
+            name = object()
+            if background:
+                self._flights.start_background(name, work)
+                if not self._flights.background_cancelled:
+                    continue
+            waited = True
+            with contextlib.suppress(Exception):  # The refresh has logged it.
+                results, _ = await self._flights.share(
+                    name, None if background else work, self.options.wait
+                )
+                for key, result in (results or {}).items():
+                    if result.status != "stale":
+                        values[key] = result.value
+                        del due[key]
+        return waited
 
 
-def _in_order(names: Sequence[str], values: dict[str, Any]) -> dict[str, Any]:
-    return {name: values[name] for name in names if name in values}
+def _translate_keys(load_many: Loader, originals: Mapping[str, Key]) -> Loader:
+    """Wrap a bulk loader so that it receives and returns keys as the caller passed them."""
+
+    def by_name(names: list[str], loaded: object) -> dict[str, Any]:
+        if not isinstance(loaded, Mapping):
+            raise Refused(
+                f"load_many must return a mapping of keys to values, got {type(loaded).__name__}"
+            )
+        # 1 and "1" are the same key, so the loader may use either form.
+        normalized = {
+            cache_key(key): value
+            for key, value in loaded.items()
+            if isinstance(key, Key) and not isinstance(key, str | bool)
+        }
+        values = {
+            name: loaded.get(originals[name], loaded.get(name, normalized.get(name)))
+            for name in names
+        }
+        return {
+            name: value
+            for name, value in values.items()
+            if value is not Missing and not isinstance(value, Missing)
+        }
+
+    async def by_name_later(names: list[str], loading: Awaitable[object]) -> dict[str, Any]:
+        return by_name(names, await loading)
+
+    def load(names: list[str]) -> Any:
+        loaded = load_many([originals[name] for name in names])
+        return (
+            by_name_later(names, loaded) if inspect.isawaitable(loaded) else by_name(names, loaded)
+        )
+
+    async def load_async(names: list[str]) -> Any:
+        return await load(names)
+
+    return load_async if inspect.iscoroutinefunction(load_many) else load

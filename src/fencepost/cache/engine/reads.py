@@ -1,313 +1,396 @@
-"""Reading through: one text for loops and threads, over the port and the flights of each."""
+"""The read path for one key: near cache, server, and a shared refresh on a miss."""
 
 from __future__ import annotations
 
 import contextlib
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Hashable, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
-from fencepost._core import commands
-from fencepost.cache.engine.base import DOWN, CacheBase, must_be_key
-from fencepost.cache.engine.singleflight import LATE, Crowded
-from fencepost.cache.entry import TOKEN_CHARS, Entry, Head, Stored, shown
-from fencepost.cache.near import Copy
-from fencepost.cache.options import Consistency, near_will_do
-from fencepost.cache.protocol import publish as loading
-from fencepost.cache.protocol import refresh as protocol
-from fencepost.cache.protocol.context import DEFAULT_READ, Load, ReadOptions
-from fencepost.cache.protocol.current_load import UnderWay, gate_of
-from fencepost.cache.protocol.freshness import EARLY, FRESH, GONE, STALE
+from fencepost._core import commands, validate
+from fencepost._core.codec import Undecodable
+from fencepost._core.script import Call
+from fencepost._core.validate import Key
+from fencepost.cache.arguments import ReadOptions, cache_key
+from fencepost.cache.engine.base import SERVER_FAILURES, CacheBase, log
+from fencepost.cache.engine.limiter import TooManyLoads
+from fencepost.cache.engine.local_state import NearEntry
+from fencepost.cache.engine.singleflight import Outcome, Work
+from fencepost.cache.entry import Entry
+from fencepost.cache.format import TOKEN_CHARS, decode_metadata
+from fencepost.cache.header_cache import CachedHeader
+from fencepost.cache.protocol.context import Loader
+from fencepost.cache.protocol.current_load import LoadContext, limiter_for
+from fencepost.cache.protocol.fallback import fresh_result, load_without_waiting
+from fencepost.cache.protocol.freshness import EARLY, FRESH, GONE
 from fencepost.cache.protocol.lease import RefreshState
-from fencepost.cache.protocol.refresh import NOTHING, Look
-from fencepost.errors import (
-    RefreshRejected,
-    Unavailable,
-    WaitTimeout,
-)
+from fencepost.cache.protocol.load import load_uncached
+from fencepost.cache.protocol.lookup import NOT_FOUND, Lookup, evaluate, lookup, still_usable
+from fencepost.cache.protocol.refresh import refresh_keys
+from fencepost.cache.protocol.result import Result
+from fencepost.errors import RefreshRejected, ServerError, Unavailable, WaitTimeout
 
 T = TypeVar("T")
 
 
-class Reads(CacheBase[T]):
-    """A cache, as far as it is read."""
+class Reads(CacheBase[T], ABC):
+    """Single-key reads. The sync API runs these coroutines with ``run_sync``.
 
-    # -- what is held near
+    A ``failure`` argument is the error that prevented a lookup, or None if the server replied.
+    """
 
-    def _value(self, copy: Copy) -> T:
-        value: T = self._decode(copy.value) if self._copied else copy.value
+    @abstractmethod
+    def _fetch(self, call: Call[Any], large: bool) -> Awaitable[bytes | None]:
+        """Run a ``GET``. Concurrent reads share a round trip, unless the reply is ``large``."""
+
+    @abstractmethod
+    def _with_timeout(self, load: Loader, context: LoadContext) -> Loader:
+        """Wrap a loader to enforce ``load_limit``."""
+
+    # Hits
+
+    def _near_entry(self, key: str, read: ReadOptions) -> NearEntry | None:
+        """Sample a read, and return its near-cache entry if the read may use it."""
+        self._sample(key)
+        near = self._local.near
+        return near.get(key) if near is not None and read.allow_copies and not read.tags else None
+
+    def _near_result(self, key: str, read: ReadOptions) -> Result | None:
+        entry = self._near_entry(key, read)
+        if entry is None or (value := entry.value(self._codec)) is None:
+            return None
+        return replace(entry.result, value=value)
+
+    async def _get(self, key: str, load: Loader, read: ReadOptions) -> Any:
+        """Return the value of a key that is not in the near cache."""
+        io, local = self._io, self._local
+        began = io.now()
+        if read.tags or self._breaker.failing:
+            return (await self._read_through(key, load, read, began)).value
+        header, reservation = local.header(key), local.reserve(key, read)
+        found, failure = NOT_FOUND, None
+        try:
+            if header.direct or not read.allow_copies:
+                raw = await self._fetch(header.call, header.large)
+            else:
+                raw = await header.read(self._fetch, io.server_ms)
+            if raw is not None:
+                if (value := self._fast_hit(header, raw, reservation, began)) is not None:
+                    return value
+                found = (await evaluate(io, self._context, {key: raw}, read, began))[key]
+                self._remember(found, reservation)
+        except SERVER_FAILURES as error:
+            if is_wrong_type(error):
+                found, failure = await self._lookup(key, read)  # This deletes the foreign key.
+            else:
+                self._server_failed(error, key)
+                failure = error
+        return (await self._read_through(key, load, read, began, found, failure)).value
+
+    def _fast_hit(self, header: CachedHeader, raw: bytes, reservation: object, sent: float) -> Any:
+        """Return the value if ``raw`` is the entry that was last seen and needs no refresh yet."""
+        prefix, letter, early_refresh_start, _ = header.snapshot
+        if not raw.startswith(prefix) or self._io.server_ms() >= early_refresh_start:
+            return None
+        try:
+            value = self._codec.decode(letter, raw[len(prefix) :])
+        except Undecodable:
+            return None  # The slow path discards the entry.
+        self._counts["hits"] += 1
+        if reservation is not None:
+            stored = decode_metadata(raw)
+            stored.value = value
+            self._local.remember(stored, self._codec, reservation, sent)
         return value
 
-    def _held(self, key: str, ask: ReadOptions, consistency: Consistency) -> Copy | None:
-        if not near_will_do(consistency) or self._near is None or ask.tags:
-            return None
-        copy: Copy | None = self._near.get(key)
-        return copy
-
-    def _mark(self, key: str, ask: ReadOptions = DEFAULT_READ) -> object | None:
-        """Before the server is asked: what it says may be held while this stands."""
-        must_be_key(key)
-        return None if self._near is None or ask.tags else self._near.mark(key)
-
-    def _hold(
-        self, key: str, mark: object, asked: float, seen: Head, raw: bytes, value: T | None
-    ) -> None:
-        """Hold what the server gave."""
-        if self._near is not None:
-            head, end, until_ms = seen
-            copy = Copy(raw[end:] if self._copied else value, head, asked)
-            fresh = (until_ms - self._io.server_ms()) / 1000
-            self._near.keep(key, mark, copy, asked, fresh)
-
-    def _learn(self, key: str, stored: Stored[T], mark: object | None, asked: float) -> None:
-        """Remember a fresh entry for the short way, and hold it near if it was asked for with a mark."""
-        known = self._known.get(key)
-        if known is None and mark is None:
-            return
-        seen = (known or self._know(key)).learn(stored, self._region.codec, self._early)
-        if mark is not None and seen is not None:
-            self._hold(key, mark, asked, seen, stored.raw, stored.value)
-
-    # -- one entry
-
-    async def _get_entry(
-        self, key: str, load: Load, ask: ReadOptions, consistency: Consistency
-    ) -> Entry[T]:
-        self._reads(key)
-        copy = self._held(key, ask, consistency)
-        if copy is not None:
-            return shown(copy.head, self._value(copy), copy.as_of)
-        return await self._entry(key, load, ask, self._mark(key, ask))
-
-    async def _entry(
-        self,
-        key: str,
-        load: Load,
-        ask: ReadOptions,
-        mark: object | None = None,
-        raw: bytes | None = None,
-        down: Exception | None = None,
-        asked: float | None = None,
-        missed: bool = False,
-    ) -> Entry[T]:
-        """Read through. ``mark`` is from before the server was asked, ``raw`` what was read already
-        (``missed``: that there is nothing), ``down`` why it can't be asked, ``asked`` when the call began."""
-        must_be_key(key)
-        io, options = self._io, self.options
-        asked = io.now() if asked is None else asked
-        until = asked + options.wait
-        for _ in range(options.rounds):
-            found = NOTHING
-            if down is None and not missed:
-                found, down = await self._look(key, ask, raw, asked)
-            if found.state is FRESH and found.stored is not None:
-                self._hits += 1
-                self._learn(key, found.stored, mark, asked)
-                return found.stored.shown("hit", io.now())
-            if found.state in (EARLY, STALE) and found.stored is not None:
-                return await self._serve(key, load, ask, found, found.stored, asked)
-            raw, missed, mark = None, False, None
-            self._told.counts["misses"] += 1
-            self._raise_recent_failure(key)
-            place = self._flight(key, ask) if options.coalesce != "none" else f"{key} {io.token()}"
-            work, down = partial(self._refresh, key, load, ask, found, down, until), None
-            try:
-                entry = await self._flights.share(place, work, max(until - io.now(), 0.0))
-            except (RefreshRejected, WaitTimeout) as error:
-                if error.as_of >= asked:
-                    raise
-                continue
-            if entry is LATE:
-                return await self._late(key, load, ask, asked)
-            if entry is not None and entry.as_of >= asked and self._takes(ask, entry):
-                return _checked(entry)
-            # It was read, or refused, before this call began: somebody else's answer.
-        place = f"{key} {io.token()}"
-        work = partial(self._refresh, key, load, ask, NOTHING, None, until)
-        entry = await self._flights.share(place, work, None)
-        return _checked(entry)
-
-    def _flight(self, key: str, ask: ReadOptions, how: str = "") -> str:
-        """The name of a flight that callers share. Who reads within a load shares none with others, which may
-        wait for the place that it has."""
-        inside = " inside" if gate_of(self._region, ask) is None else ""
-        return f"{key} {self._apart}{inside}{how}" if inside or how else key
-
-    async def _look(
-        self, key: str, ask: ReadOptions, raw: bytes | None = None, asked: float = 0.0
-    ) -> tuple[Look, Exception | None]:
-        """Read an entry, or judge what was ``raw`` already when it was ``asked`` for."""
-        io = self._io
-        if not self._breaker.admits(key, io.now()):
-            return NOTHING, Unavailable(
-                "the server did not answer several times; it is probed now and then"
-            )
+    async def _lookup(self, key: str, read: ReadOptions) -> tuple[Lookup, Exception | None]:
+        """Read an entry through the circuit breaker, and return it or the failure."""
+        if self._breaker.failing and not self._breaker.admits(key, self._io.now()):
+            return NOT_FOUND, breaker_open()
+        reservation = self._local.reserve(key, read)
         try:
-            if raw is not None:
-                found = await protocol.judged(io, self._region, key, ask, raw, {}, asked)
-            else:
-                found = await protocol.look(io, self._region, key, ask)
-        except DOWN as error:
-            self._note_failure(error, key)
-            return NOTHING, error
-        self._note_answer(key)
+            found = await lookup(self._io, self._context, key, read)
+        except SERVER_FAILURES as error:
+            self._server_failed(error, key)
+            return NOT_FOUND, error
+        self._server_replied(key)
+        self._remember(found, reservation)
         return found, None
 
-    async def _serve(
-        self, key: str, load: Load, ask: ReadOptions, found: Look, stored: Stored[T], asked: float
-    ) -> Entry[T]:
-        """An entry that may be served at once, and is refreshed: it is early or stale."""
-        io, options, state = self._io, self.options, found.state
-        patience = options.wait if self._flights.cut else options.soft_limit
-        if not self._failed_lately(key):
-            quiet = ReadOptions(ask.tags, ask.ttl, None, ask.conditional, background=True)
-            self._flights.start(key, partial(self._refresh, key, load, quiet, found, None, 0.0))
-        if state is EARLY:
-            self._hits += 1
-            self._told.counts["early"] += 1
-            return stored.shown("hit", io.now())
-        if patience:
-            entry = await self._soon(key, ask, asked, patience)
-            if entry is not None:
-                return entry
-        self._told.counts["stale"] += 1
-        return stored.shown("stale", io.now())
+    def _remember(self, found: Lookup, reservation: object) -> None:
+        if found.state is FRESH and found.stored is not None:
+            self._local.remember(found.stored, self._codec, reservation, found.as_of)
 
-    async def _soon(
-        self, key: str, ask: ReadOptions, asked: float, patience: float
-    ) -> Entry[T] | None:
-        """What the refresh that was just begun brings within so many seconds. If that is left to another
-        process, nobody waits for it: a stale value is at hand."""
-        try:
-            entry: Entry[T] | None = await self._flights.share(key, None, patience)
-        except Exception:
-            return None  # told as an event; the stale value is at hand
-        if entry is LATE or entry is None:
-            return None
-        if entry.as_of >= asked:
-            return entry
-        found, _ = await self._look(key, ask)  # it was read before this call began
-        if found.state not in (FRESH, EARLY) or found.stored is None:
-            return None
-        return found.stored.shown("waited", self._io.now())
+    # Misses
+
+    async def _read_through(
+        self,
+        key: str,
+        load: Loader,
+        read: ReadOptions,
+        began: float,
+        found: Lookup | None = None,
+        failure: Exception | None = None,
+    ) -> Result:
+        """Serve the cached entry, or join or start a refresh. ``found`` is an earlier lookup."""
+        io, options = self._io, self.options
+        deadline = began + options.wait
+        for _ in range(options.rounds):
+            if found is None:
+                found, failure = await self._lookup(key, read)
+            if found.state is not GONE and (
+                result := await self._serve(key, load, read, found, began)
+            ):
+                return result
+            self._counts["misses"] += 1
+            self._failures.raise_recent(key, io.now())
+            if failure is not None:
+                # Without the server, nothing proves that a load from before this call is current.
+                # The caller may need the next load too, so each load gets the full wait.
+                deadline = io.now() + options.wait
+            name = object() if options.coalesce == "none" else self._flight_name(key, read)
+            work = partial(self._refresh, {key: found}, load, read, failure, deadline)
+            found = None
+            try:
+                results, started = await self._flights.share(
+                    name, work, max(deadline - io.now(), 0)
+                )
+            except (RefreshRejected, WaitTimeout) as error:
+                if error.as_of >= began:
+                    raise
+                continue  # The error concerns only earlier callers.
+            if results is None:
+                return await self._after_wait_timeout(key, load, read, began)
+            if result := self._accept((results, started), key, read, began):
+                return result
+            if key in results and not results[key].published:
+                deadline = io.now() + options.wait
+        work = partial(self._refresh, {key: NOT_FOUND}, load, read, failure, deadline)
+        return (await self._run_unshared(work))[key]
 
     async def _refresh(
         self,
-        key: str,
-        load: Load,
-        ask: ReadOptions,
-        found: Look,
-        down: Exception | None,
-        until: float,
-        held: RefreshState,
-    ) -> Entry[T] | None:
-        """Refresh, or load without the server where it can't be reached; ``until`` is that of ``RefreshState``."""
-        under_way = held.load = UnderWay(self._region.gate)
-        held.until = until
-        limited = self._limited(load, under_way)
+        found: Mapping[str, Lookup],
+        load: Loader,
+        read: ReadOptions,
+        failure: Exception | None,
+        wait_until: float,
+        state: RefreshState,
+    ) -> dict[str, Result]:
+        """Run the refresh protocol as a flight, and apply ``on_down`` if the server fails."""
+        io, ctx = self._io, self._context
+        state.load, state.wait_until = LoadContext(ctx.limiter), wait_until
+        load = self._with_timeout(load, state.load)
         try:
-            if down is None:
+            if failure is None:
                 try:
-                    await self._agree()
-                    entry = await protocol.refresh(
-                        self._io, self._region, key, limited, ask, found, held
-                    )
-                except DOWN as error:
-                    if error is under_way.error or isinstance(error, Crowded):
+                    await self._check_shards()
+                    results = await refresh_keys(io, ctx, found, load, read, state)
+                except SERVER_FAILURES as error:
+                    if state.raised_by_loader(error) or isinstance(error, TooManyLoads):
                         raise
-                    self._note_failure(error, key)
-                    if ask.background:
-                        return None
-                    down = error
+                    self._server_failed(error, *found)
+                    failure = error
                 else:
-                    if entry is not None and entry.reason == "unreachable":
-                        self._note_failure(
-                            Unavailable("the server did not answer a publication"), key
-                        )
-                    self._note_end(key, entry)
-                    return entry
-                finally:
-                    held.leave()
+                    self._record_results(found, results, state)
+                    return results
+            if read.optional:
+                return {}
             if self.options.on_down == "raise":
-                raise down
-            return await loading.load_only(
-                self._io, self._region, key, limited, ask, found.stored, "unreachable"
-            )
+                raise failure
+            return await load_uncached(io, ctx, found, load, read, "unreachable")
         except Exception as error:
-            if ask.background:
-                self._log_failure(key, error)
-            self._remember_failure(key, error if error is under_way.error else None)
+            if read.optional:
+                self._log_refresh_failure(next(iter(found)), error)
+            for key in found:
+                self._failures.add(key, io.now(), error if state.raised_by_loader(error) else None)
             raise
 
-    async def _late(self, key: str, load: Load, ask: ReadOptions, asked: float) -> Entry[T]:
-        """A flight of this process took longer than its caller waits."""
-        self._told.counts["wait_timeouts"] += 1
-        if self.options.on_timeout != "load":
-            raise WaitTimeout(
-                f"{key!r} was being loaded by this process for {self.options.wait:g} s; "
-                "raise wait, or choose on_timeout='load'"
-            )
+    def _record_results(
+        self, found: Mapping[str, Lookup], results: dict[str, Result], state: RefreshState
+    ) -> None:
+        unreachable = []
+        for key in found:
+            result = results.get(key)
+            if result is not None and result.published and result.status != "stale":
+                self._failures.discard(key)
+            elif state.loads:
+                self._failures.add(key, self._io.now())
+            if result is not None and result.reason == "unreachable":
+                unreachable.append(key)
+        if unreachable:
+            self._server_failed(Unavailable("a loaded value could not be stored"), *unreachable)
 
-        async def work(held: RefreshState) -> Entry[Any]:
-            held.load = UnderWay(self._region.gate)
-            limited, owner = self._limited(load, held.load), ""
-            if not self._is_down():
-                with contextlib.suppress(*DOWN):
-                    lease = self._region.keys(key).lease
-                    holder = await self._io.run(commands.get_text(lease))
-                    owner = holder or ""
-            return await loading.load_only(
-                *(self._io, self._region, key, limited, ask, None, "unpublished"),
-                owner[:TOKEN_CHARS],
-            )
+    def _log_refresh_failure(self, key: str, error: Exception) -> None:
+        if not isinstance(error, RefreshRejected) and self._refresh_warning.due(self._io.now()):
+            message = "cache %r failed to refresh %r; the cached value is served until it expires"
+            log.warning(message, self.name, key, exc_info=error)
 
-        # Those who give up share a load, too: together they would overrun the source.
-        place, limit = self._flight(key, ask, " late"), self.options.load_limit
-        for _ in range(2):  # the first one may have begun before this call
-            entry = await self._flights.share(place, work, limit)
-            if entry is not LATE and entry.as_of >= asked:
-                return _checked(entry)
-        raise WaitTimeout(
-            f"{key!r} took others of this process longer than load_limit, {limit:g} s"
-        )
+    def _flight_name(self, key: str, read: ReadOptions) -> Hashable:
+        # A nested load must not join an ordinary flight, which may be queuing for the outer slot.
+        return (key, "nested") if limiter_for(self._context, read) is None else key
 
-    async def _force(self, key: str, load: Load, ask: ReadOptions) -> Entry[T]:
-        """Load now, whatever is there; somebody's load that began after this call will do."""
-        must_be_key(key)
-        self._reads(key)
-        io = self._io
-        found, down = await self._look(key, ask)
-        newer = ReadOptions(
-            ask.tags, ask.ttl, ask.stale, ask.conditional, newer_than=io.server_ms()
-        )
-        self._flights.detach(key)
-        entry = await self._flights.share(
-            f"{key} {io.token()}", partial(self._refresh, key, load, newer, found, down, 0.0), None
-        )
-        return _checked(entry)
+    async def _run_unshared(self, work: Work) -> dict[str, Result]:
+        """Run a private flight, which releases its leases if the caller is interrupted."""
+        results, _ = await self._flights.share(object(), work, None)
+        return results or {}
 
-    async def _peek(self, key: str, ask: ReadOptions, consistency: Consistency) -> Entry[T] | None:
-        self._reads(key)
-        copy = self._held(key, ask, consistency)
-        if copy is not None:
-            return shown(copy.head, self._value(copy), copy.as_of)
-        mark, asked = self._mark(key, ask), self._io.now()
-        found = await protocol.look(self._io, self._region, key, ask)
-        if found.stored is None or found.state is GONE:
-            await self._agree()
+    def _accept(self, outcome: Outcome, key: str, read: ReadOptions, began: float) -> Result | None:
+        """Return this caller's own copy of a flight's result, if the result is valid for its call."""
+        results, started = outcome
+        result = results.get(key) if results else None
+        if result is None or started:
+            return result
+        if result.as_of < began:
+            return None  # The key may have been invalidated before this call.
+        if (
+            result.status == "stale"
+            and read.stale is not None
+            and self._io.server_ms() / 1000 >= result.fresh_until + read.stale
+        ):
             return None
-        if found.state is FRESH:
-            self._learn(key, found.stored, mark, asked)
-        return found.stored.shown("stale" if found.state is STALE else "hit", self._io.now())
+        try:
+            return result.copy(self._codec)
+        except Undecodable:  # The flight used another codec.
+            return None
 
-    def _takes(self, ask: ReadOptions, entry: Entry[Any]) -> bool:
-        """Whether a stale answer of a shared flight is fresh enough for this caller."""
-        if entry.status != "stale" or ask.stale is None:
-            return True
-        return self._io.server_ms() / 1000 - entry.fresh_until < ask.stale
+    async def _after_wait_timeout(
+        self, key: str, load: Loader, read: ReadOptions, began: float
+    ) -> Result:
+        """Apply ``on_timeout`` after waiting too long for a flight of this process."""
+        io, ctx, options = self._io, self._context, self.options
+        self._counts["wait_timeouts"] += 1
+        if options.on_timeout != "load":
+            raise WaitTimeout(
+                f"timed out after {options.wait:g} s waiting for this process to load {key!r}; "
+                "increase wait or use on_timeout='load'"
+            )
+
+        async def work(state: RefreshState) -> dict[str, Result]:
+            state.load, owner = LoadContext(ctx.limiter), ""
+            if not self._server_down():
+                with contextlib.suppress(*SERVER_FAILURES):
+                    token = await io.run(commands.get_text(ctx.keys(key).lease))
+                    owner = token or ""
+            loader = self._with_timeout(load, state.load)
+            return await load_without_waiting(
+                io, ctx, {key: NOT_FOUND}, loader, read, owner[:TOKEN_CHARS]
+            )
+
+        # Callers that time out share this load too, or they would overwhelm a slow source.
+        name = (self._flight_name(key, read), "timed out")
+        for _ in range(2):  # The first flight may predate this call.
+            outcome = await self._flights.share(name, work, options.load_limit)
+            if result := self._accept(outcome, key, read, began):
+                return result
+        raise WaitTimeout(f"loading {key!r} took longer than load_limit ({options.load_limit:g} s)")
+
+    # Early refresh and stale-while-revalidate
+
+    async def _serve(
+        self, key: str, load: Loader, read: ReadOptions, found: Lookup, began: float
+    ) -> Result | None:
+        """Serve a usable entry and refresh it if that is due. Returns None if it expires first."""
+        result = found.result()
+        if found.state is not FRESH:
+            background = refreshes_in_background(found, read)
+            work = self._optional_refresh({key: found}, load, read, background)
+            max_wait = 0.0
+            if background:
+                if found.state is not EARLY:
+                    cancelled = self._flights.background_cancelled
+                    max_wait = self.options.wait if cancelled else self.options.soft_limit
+                if work is not None:
+                    self._flights.start_background(key, work)
+                    work = None
+            if work is not None or max_wait:
+                result = await self._await_refresh(key, work, max_wait, read, began)
+                result = result or await still_usable(self._io, self._context, key, found, read)
+        if result is not None:
+            self._count_served(found, result)
+        return result
+
+    def _optional_refresh(
+        self, found: Mapping[str, Lookup], load: Loader, read: ReadOptions, background: bool
+    ) -> Work | None:
+        """Prepare a refresh of usable entries, except those whose last refresh has just failed."""
+        now = self._io.now()
+        due = {key: found[key] for key in found if not self._failures.backing_off(key, now)}
+        read = read._replace(optional=True, background=background)
+        return partial(self._refresh, due, load, read, None, 0.0) if due else None
+
+    async def _await_refresh(
+        self, key: str, work: Work | None, max_wait: float, read: ReadOptions, began: float
+    ) -> Result | None:
+        """Return the result of an optional refresh, or None if it fails or takes too long."""
+        try:
+            results, started = await self._flights.share(key, work, max_wait)
+        except Exception:
+            return None  # The refresh has logged it.
+        if not results:
+            return None
+        if result := self._accept((results, started), key, read, began):
+            return result
+        found, _ = await self._lookup(key, read)
+        return fresh_result(found, read, "waited")
+
+    def _count_served(self, found: Lookup, result: Result) -> None:
+        if result.status == "stale":
+            self._counts["stale"] += 1
+        elif found.state in (FRESH, EARLY):
+            self._counts["hits"] += 1
+            self._counts["early"] += found.state is EARLY
+
+    # Reads that return an Entry
+
+    async def _entry(self, key: Key, load: Loader, read: ReadOptions) -> Entry[T]:
+        name = cache_key(key)
+        result = self._near_result(name, read) or await self._read_through(
+            name, load, read, self._io.now()
+        )
+        return result.to_entry(validate.key("key", key))
+
+    async def _force_refresh(self, key: Key, load: Loader, read: ReadOptions) -> Entry[T]:
+        name = cache_key(key)
+        self._sample(name)
+        found, failure = await self._lookup(name, read)
+        read = read._replace(newer_than=self._io.server_ms())
+        self._flights.detach(name)
+        self._local.drop(name)  # The lookup may have stored the old entry in the near cache.
+        results = await self._run_unshared(
+            partial(self._refresh, {name: found}, load, read, failure, 0.0)
+        )
+        return results[name].to_entry(validate.key("key", key))
+
+    async def _peek(self, key: Key, read: ReadOptions) -> Entry[T] | None:
+        name = cache_key(key)
+        result = self._near_result(name, read)
+        if result is None:
+            reservation = self._local.reserve(name, read)
+            found = await lookup(self._io, self._context, name, read)
+            self._remember(found, reservation)
+            result = found.result()
+        if result is None:
+            await self._check_shards()
+            return None
+        return result.to_entry(validate.key("key", key))
 
 
-def _checked(entry: Any) -> Entry[Any]:
-    if entry is None:
-        raise Unavailable("the load ended without an answer")
-    known: Entry[Any] = entry
-    return known
+def refreshes_in_background(found: Lookup, read: ReadOptions) -> bool:
+    """Return whether an entry opted in to background refresh by having a stale period.
+
+    Other entries are refreshed by the caller, so their loaders can use its request or session.
+    """
+    return found.stored is not None and found.stored.header.stale_ms > 0 and read.stale != 0
+
+
+def is_wrong_type(error: object) -> bool:
+    """Return whether a ``GET`` failed because the Redis key is not a string."""
+    return isinstance(error, ServerError) and error.code == "WRONGTYPE"
+
+
+def breaker_open() -> Unavailable:
+    """Build the error for a read that the circuit breaker blocked."""
+    return Unavailable("the server failed repeatedly and is bypassed until a probe succeeds")

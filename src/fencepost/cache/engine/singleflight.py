@@ -1,10 +1,8 @@
-"""One load for all callers of a process: flights, and the gate that all loads pass.
+"""Single-flight: concurrent callers in one process share one refresh, called a *flight*.
 
-On a loop a flight is a task of its own: cancelling a caller cancels nobody else, and with its last
-caller the load is cancelled too. A thread can't hand its work to another (the loader may need what
-belongs to its thread: a connection, a request), so there the first caller flies and the others wait;
-if it is interrupted, one of them takes over. A caller is given a result only if that was known to
-be right after the caller came; otherwise it asks anew (see ``Entry.as_of``).
+In the async API a flight is a task. Cancelling one caller does not affect the others, and the task is
+cancelled when its last caller leaves. In the sync API the first caller runs the flight, because the
+loader may use that thread's connection or request. If that caller is interrupted, another takes over.
 """
 
 from __future__ import annotations
@@ -13,404 +11,280 @@ import asyncio
 import contextlib
 import contextvars
 import threading
-from collections import deque
-from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final
-from weakref import WeakKeyDictionary
+from collections.abc import Callable, Coroutine, Hashable
+from functools import partial
+from types import TracebackType
+from typing import Any, Final
 
 from fencepost._core.aio import new_task
 from fencepost._core.forks import PerProcess
 from fencepost._core.port import run_sync
 from fencepost.cache.protocol.lease import RefreshState
-from fencepost.errors import Overloaded, Unavailable
+from fencepost.cache.protocol.result import Result
+from fencepost.errors import Unavailable
 
-if TYPE_CHECKING:
-    from types import TracebackType
+Work = Callable[[RefreshState], Coroutine[Any, Any, dict[str, Result]]]
+Release = Callable[[RefreshState], Coroutine[Any, Any, None]]
+Outcome = tuple[dict[str, Result] | None, bool]
+"""The results of a flight, or None after a timeout, and whether this caller started the flight."""
 
-Work = Callable[[RefreshState], Coroutine[Any, Any, Any]]
-GiveBack = Callable[[RefreshState], Coroutine[Any, Any, None]]
-LATE: Final = object()
-"""The result of a flight that took longer than a caller waits."""
-MOST_BESIDE: Final = 64
-"""Threads that refresh what is stale or about to be, for one cache; what is more is left to a later read."""
-
-
-class Crowded(Overloaded):
-    """The gate is full: not the server, but this process has too much to do."""
+MAX_BACKGROUND_THREADS: Final = 64
+"""Background refreshes per sync cache. Further refreshes are left to later reads."""
 
 
-class Ended(Unavailable):
-    """A load was cancelled, not by who waits for it: that is nothing of the server's, and no reason to load anew."""
-
-
-def _full(limit: int, queue: int) -> Overloaded:
-    return Crowded(
-        f"{limit} loads run and {queue} wait their turn; raise max_loads if the source can take it"
-    )
-
-
-class AsyncGate:
-    """At most so many loads at once on a loop, and so many that wait, in order."""
-
-    def __init__(self, limit: int, queue: int, within: float) -> None:
-        self._limit, self._most, self._within = limit, queue, within
-        self._loops: WeakKeyDictionary[Any, _Places] = WeakKeyDictionary()
-
-    async def enter(self, wait: bool = True) -> bool:
-        """Take a place, or wait for one; False if there is none and nobody waits.
-
-        Raises:
-            Overloaded: Too many wait already, or it took too long.
-        """
-        loop = asyncio.get_running_loop()
-        places = self._loops.get(loop)
-        if places is None:
-            places = self._loops[loop] = _Places()
-        if places.taken < self._limit:
-            places.taken += 1
-            return True
-        if not wait:
-            return False
-        if len(places.queue) >= self._most:
-            raise _full(self._limit, self._most)
-        turn: asyncio.Future[None] = loop.create_future()
-        places.queue.append(turn)
-        late = loop.call_later(self._within, turn.cancel)
-        try:
-            await turn
-        except BaseException as error:
-            if turn.done() and not turn.cancelled():
-                places.leave()  # given a place and cancelled at the same time: the next one's
-            elif turn in places.queue:  # if nobody who left has passed it over
-                places.queue.remove(turn)
-            task = asyncio.current_task()
-            if turn.cancelled() and task is not None and not task.cancelling():
-                raise _full(self._limit, len(places.queue)) from error  # it was ``late``
-            raise
-        finally:
-            late.cancel()
-        return True
-
-    def leave(self) -> bool:
-        """Give the place to the next; False if it is kept."""
-        return self._loops[asyncio.get_running_loop()].leave()
-
-    def keep(self) -> None:
-        """The next ``leave`` gives no place back: a thread that can't be stopped has it yet."""
-        self._loops[asyncio.get_running_loop()].kept += 1
-
-
-class _Places:
-    """The places of one loop."""
-
-    __slots__ = ("__weakref__", "kept", "queue", "taken")
-
+class _Flight:
     def __init__(self) -> None:
-        self.taken = self.kept = 0
-        self.queue: deque[asyncio.Future[None]] = deque()
-
-    def leave(self) -> bool:
-        if self.kept:
-            self.kept -= 1
-            return False
-        while self.queue:
-            turn = self.queue.popleft()
-            if not turn.done():
-                turn.set_result(None)
-                return True
-        self.taken -= 1
-        return True
-
-
-class SyncGate(PerProcess):
-    """At most so many loads at once in a process, and so many threads that wait."""
-
-    def __init__(self, limit: int, queue: int, within: float) -> None:
-        self._limit, self._most, self._within = limit, queue, within
-        super().__init__()
-
-    def _begin(self) -> None:
-        self._places = threading.BoundedSemaphore(self._limit)
-        self._lock = threading.Lock()
-        self._waiting = 0
-
-    def enter(self, wait: bool = True) -> bool:
-        """See ``AsyncGate.enter``.
-
-        Raises:
-            Overloaded: Too many wait already, or it took too long.
-        """
-        if self._places.acquire(blocking=False):
-            return True
-        if not wait:
-            return False
-        with self._lock:
-            if self._waiting >= self._most:
-                raise _full(self._limit, self._most)
-            self._waiting += 1
-        try:
-            if not self._places.acquire(timeout=self._within):
-                raise _full(self._limit, self._waiting)
-        finally:
-            with self._lock:
-                self._waiting -= 1
-        return True
-
-    def leave(self) -> None:
-        """Give the place back."""
-        self._places.release()
-
-
-class _UnderWay:
-    """What flights of loops and of threads have in common."""
-
-    __slots__ = ("callers", "held")
-
-    def __init__(self) -> None:
-        self.held = RefreshState()
-        self.callers = 0  # those that wait; in threads its own is not counted
+        self.state = RefreshState()
 
     @property
-    def over(self) -> bool:
-        """Whether its load takes longer than it may: it is left to itself."""
-        return self.held.load is not None and self.held.load.over
+    def overdue(self) -> bool:
+        """Whether the loader has exceeded ``load_limit``. New callers then start a new flight."""
+        return self.state.load is not None and self.state.load.over
 
 
-class _Flight(_UnderWay):
-    """A load that is under way on a loop."""
+class _AsyncFlight(_Flight):
+    task: asyncio.Task[dict[str, Result]]
 
-    __slots__ = ("kept", "task")
-
-    task: asyncio.Task[Any]
-
-    def __init__(self, kept: bool) -> None:
+    def __init__(self, name: Hashable, background: bool) -> None:
         super().__init__()
-        self.kept = kept  # it goes on without callers
+        self.name, self.background = name, background
+        self.waiters: dict[asyncio.Future[None], None] = {}  # An ordered set.
+
+    @property
+    def callers(self) -> int:
+        return len(self.waiters)
+
+
+def _wake(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
 
 
 class AsyncFlights:
-    """The flights of a cache, on all loops that use it.
+    """The flights of an async cache. ``release`` releases the leases of a cancelled flight.
 
-    Args:
-        give_back: Releases the lease of a flight that was cancelled.
+    Attributes:
+        background_cancelled: Whether the last background flight was cancelled. If each request has
+            its own event loop (Flask, ``async_to_sync``), a refresh finishes only if a caller waits.
     """
 
-    def __init__(self, give_back: GiveBack) -> None:
-        self._give_back = give_back
-        self._by_key: dict[tuple[Any, str], _Flight] = {}
-        self._tasks: set[asyncio.Task[Any]] = set()  # detached ones too
-        self.cut = False
-        """Whether the last flight without callers was cut off. Where each request has a loop of its own (Flask,
-        ``async_to_sync``) all are, and nothing would be refreshed: who has a stale value waits, too."""
+    def __init__(self, release: Release) -> None:
+        self._release = release
+        # Loops in other threads use this without a lock. A race can only make a flight unjoinable.
+        self._by_name: dict[Hashable, dict[asyncio.AbstractEventLoop, _AsyncFlight]] = {}
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self.background_cancelled = False
 
-    async def share(self, key: str, work: Work | None, within: float | None) -> Any:
-        """The result of the flight of ``key``, begun if there is none.
+    def find(self, name: Hashable) -> _AsyncFlight | None:
+        """Return the flight that a new caller on the running loop would join."""
+        by_loop = self._by_name.get(name)
+        flight = by_loop.get(asyncio.get_running_loop()) if by_loop else None
+        return None if flight is None or flight.overdue else flight
 
-        Args:
-            key: Of the entry.
-            work: Begins a load; None begins none.
-            within: Seconds that a caller waits for a flight that another one began.
-
-        Returns:
-            What the flight returned; ``LATE`` if it took too long, or there is none.
-        """
-        place = (asyncio.get_running_loop(), key)
-        flight = self._by_key.get(place)
-        if flight is not None and flight.over:
-            flight = None
-        mine = flight is None
+    async def share(self, name: Hashable, work: Work | None, max_wait: float | None) -> Outcome:
+        """Wait up to ``max_wait`` seconds for an existing flight, or else run ``work``, if given."""
+        loop, flight = asyncio.get_running_loop(), self.find(name)
+        started = flight is None
         if flight is None:
             if work is None:
-                return LATE
-            flight = self._start(place, work, kept=False)
-        task = flight.task
-        flight.callers += 1
+                return None, False
+            flight = self._start(name, work, background=False)
+        # Awaiting the task itself would pass this caller's cancellation on to it.
+        task, waiter = flight.task, loop.create_future()
+        timer = None if started or max_wait is None else loop.call_later(max_wait, _wake, waiter)
+        flight.waiters[waiter] = None
         try:
-            # Not awaited itself: a cancel of this caller must not reach it.
-            await asyncio.wait((task,), timeout=None if mine else within)
+            await waiter
         finally:
-            flight.callers -= 1
-            if not flight.callers and not flight.kept and not task.done():
-                self._forget(place, flight)
+            del flight.waiters[waiter]
+            if timer is not None:
+                timer.cancel()
+            if not task.done() and not flight.callers and not flight.background:
+                self._remove(flight)
                 task.cancel()
         if not task.done():
-            return LATE
+            return None, False
         if task.cancelled():
-            raise Ended("the load was cancelled: by its loader, or since its client or loop ended")
-        return task.result()
+            raise Unavailable("the load was cancelled by its loader or by a closing client or loop")
+        return task.result(), started
 
-    def start(self, key: str, work: Work) -> None:
-        """Begin a flight that nobody waits for, unless there is one."""
-        place = (asyncio.get_running_loop(), key)
-        known = self._by_key.get(place)
-        if known is None or known.over:
-            self._start(place, work, kept=True)
+    def start_background(self, name: Hashable, work: Work) -> None:
+        """Start a flight that runs without callers, unless the flight already exists."""
+        if self.find(name) is None:
+            self._start(name, work, background=True)
 
-    def _start(self, place: tuple[Any, str], work: Work, *, kept: bool) -> _Flight:
-        flight = self._by_key[place] = _Flight(kept)
-        task = new_task(self._fly(place, flight, work), "fencepost-load")
-        flight.task = task
+    def _start(self, name: Hashable, work: Work, *, background: bool) -> _AsyncFlight:
+        flight = _AsyncFlight(name, background)
+        flight.task = task = new_task(self._run(flight, work), "fencepost-load")
+        self._by_name.setdefault(name, {})[task.get_loop()] = flight
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(partial(self._finished, flight))
         return flight
 
-    async def _fly(self, place: tuple[Any, str], flight: _Flight, work: Work) -> Any:
-        held = flight.held
+    async def _run(self, flight: _AsyncFlight, work: Work) -> dict[str, Result]:
         try:
-            result = await work(held)
-            if flight.kept:
-                self.cut = False
-            return result
+            results = await work(flight.state)
+            if flight.background:
+                self.background_cancelled = False
+            return results
         except asyncio.CancelledError:
-            task = asyncio.current_task()
-            if flight.kept and task is not None and task.cancelling():
-                self.cut = True
-            self._forget(place, flight)  # before the wait: nobody may join it
-            if held.token or held.many:
-                # Not in a task beside: a loop that ends waits for those that it has cancelled, and no other.
-                try:
-                    await self._give_back(held)
-                except asyncio.CancelledError:  # by that end, after its last caller did
-                    await self._give_back(held)
+            self._remove(flight)  # No caller may join during the release.
+            # Release in this task: a closing loop waits only for the tasks that it cancelled.
+            try:
+                await self._release(flight.state)
+            except asyncio.CancelledError:  # Cancelled by the last caller, and again by the loop.
+                await self._release(flight.state)
             raise
         finally:
-            held.hush()
-            self._forget(place, flight)
+            flight.state.unsubscribe()
+            self._remove(flight)
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _finished(self, flight: _AsyncFlight, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
-        if not task.cancelled():
-            task.exception()  # taken: nobody may be waiting any more
+        if task.cancelled():
+            self._remove(flight)  # The task may have been cancelled before it ran.
+            if flight.background and task.cancelling():
+                self.background_cancelled = True
+        else:
+            task.exception()  # Mark it as retrieved, since there may be no caller.
+        for waiter in flight.waiters:
+            _wake(waiter)
 
-    def _forget(self, place: tuple[Any, str], flight: _Flight) -> None:
-        if self._by_key.get(place) is flight:
-            self._by_key.pop(place, None)
+    def _remove(self, flight: _AsyncFlight) -> None:
+        by_loop, loop = self._by_name.get(flight.name), flight.task.get_loop()
+        if by_loop is not None and by_loop.get(loop) is flight:
+            del by_loop[loop]
+            if not by_loop:
+                self._by_name.pop(flight.name, None)
 
-    def detach(self, key: str) -> None:
-        """Who comes from now on does not join the flight of ``key``; who is in it stays."""
-        for place in list(self._by_key):  # a copy, since loops of other threads change it
-            if place[1] == key:
-                self._by_key.pop(place, None)
+    def detach(self, name: Hashable) -> None:
+        """Stop new callers from joining a flight. Its current callers keep waiting."""
+        self._by_name.pop(name, None)
+
+    def detach_all(self) -> None:
+        """Stop new callers from joining any existing flight."""
+        self._by_name.clear()
 
     async def aclose(self) -> None:
-        """Cancel what is under way on this loop, and wait until it has ended."""
+        """Cancel the flights of the running loop and wait for them to release their leases."""
         loop = asyncio.get_running_loop()
         tasks = [task for task in list(self._tasks) if task.get_loop() is loop]
         for task in tasks:
-            if not task.cancelling():  # else it gives back its lease
+            if not task.cancelling():
                 task.cancel()
         if tasks:
             await asyncio.wait(tasks)
-        self.cut = False
+        self.background_cancelled = False
 
 
-class _Shared(_UnderWay):
-    """A load that a thread runs for others."""
-
-    __slots__ = ("abandoned", "ended", "error", "result", "traceback")
-
+class _SyncFlight(_Flight):
     def __init__(self) -> None:
         super().__init__()
-        self.ended = threading.Event()
-        self.result: Any = None
+        self.callers = 0  # Excludes the thread that runs the flight.
+        self.finished = threading.Event()
+        self.results: dict[str, Result] | None = None
         self.error: Exception | None = None
         self.traceback: TracebackType | None = None
-        self.abandoned = False
 
 
 class SyncFlights(PerProcess):
-    """The flights of a cache that threads use; its coroutines never suspend.
+    """The flights of a sync cache. Its coroutines never suspend.
 
     Args:
-        give_back: Releases the lease of a flight that was interrupted.
-        spawn: Runs a protocol in a thread beside.
+        release: Releases the leases of an interrupted flight.
+        spawn: Runs a coroutine in a new thread.
     """
 
-    def __init__(
-        self, give_back: GiveBack, spawn: Callable[[Coroutine[Any, Any, Any]], Any]
-    ) -> None:
-        self._give_back = give_back
-        self._spawn = spawn
-        self.cut = False  # threads outlive who began them
+    background_cancelled = False
+
+    def __init__(self, release: Release, spawn: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
+        self._release, self._spawn = release, spawn
         super().__init__()
 
-    def _begin(self) -> None:
+    def _init_process_state(self) -> None:
         self._lock = threading.Lock()
-        self._by_key: dict[str, _Shared] = {}
-        self._beside = 0
+        self._by_name: dict[Hashable, _SyncFlight] = {}
+        self._background_threads = 0
 
-    async def share(self, key: str, work: Work | None, within: float | None) -> Any:
-        """See ``AsyncFlights.share``."""
-        while True:
+    def find(self, name: Hashable) -> _SyncFlight | None:
+        """Return the flight that a new caller would join."""
+        flight = self._by_name.get(name)
+        return None if flight is None or flight.overdue else flight
+
+    async def share(self, name: Hashable, work: Work | None, max_wait: float | None) -> Outcome:
+        """Wait up to ``max_wait`` seconds for an existing flight, or else run ``work``, if given."""
+        while True:  # Repeats only if the thread that ran the flight was interrupted.
             with self._lock:
-                flight = self._by_key.get(key)
-                if flight is not None and flight.over:
-                    flight = None
+                flight = self.find(name)
                 if flight is not None:
                     flight.callers += 1
                 elif work is not None:
-                    mine = self._by_key[key] = _Shared()
+                    own = self._by_name[name] = _SyncFlight()
             if flight is None:
-                return LATE if work is None else await self._fly(key, mine, work)
-            if not flight.ended.wait(within):
-                return LATE
+                return (None, False) if work is None else (await self._run(name, own, work), True)
+            if not flight.finished.wait(max_wait):
+                return None, False
             if flight.error is not None:
-                # Not with the traceback of who raised it before.
+                # Restore the original traceback, which would otherwise grow with each caller.
                 raise flight.error.with_traceback(flight.traceback)
-            if not flight.abandoned:
-                return flight.result
+            if flight.results is not None:
+                return flight.results, False
 
-    async def _fly(self, key: str, flight: _Shared, work: Work) -> Any:
-        held = flight.held
+    async def _run(self, name: Hashable, flight: _SyncFlight, work: Work) -> dict[str, Result]:
         try:
-            flight.result = await work(held)
+            flight.results = await work(flight.state)
         except Exception as error:
             flight.error, flight.traceback = error, error.__traceback__
             raise
-        except BaseException:  # interrupted: one of those who wait flies on
-            flight.abandoned = True
-            if held.token or held.many:
-                self._spawn(self._give_back(held))
+        except BaseException:
+            if flight.state.leases:
+                self._spawn(self._release(flight.state))
             raise
         finally:
-            held.hush()
-            with self._lock:
-                if self._by_key.get(key) is flight:
-                    del self._by_key[key]
-            flight.ended.set()
-        return flight.result
+            self._finish(name, flight)
+        return flight.results
 
-    def start(self, key: str, work: Work) -> None:
-        """See ``AsyncFlights.start``."""
+    def _finish(self, name: Hashable, flight: _SyncFlight) -> None:
+        flight.state.unsubscribe()
         with self._lock:
-            known = self._by_key.get(key)
-            if (known is not None and not known.over) or self._beside >= MOST_BESIDE:
+            if self._by_name.get(name) is flight:
+                del self._by_name[name]
+        flight.finished.set()
+
+    def start_background(self, name: Hashable, work: Work) -> None:
+        """Run a flight in a thread with the caller's context variables, unless it already exists."""
+        with self._lock:
+            if self.find(name) is not None or self._background_threads >= MAX_BACKGROUND_THREADS:
                 return
-            flight = self._by_key[key] = _Shared()
-            self._beside += 1
+            flight = self._by_name[name] = _SyncFlight()
+            self._background_threads += 1
+        variables = contextvars.copy_context()
 
-        variables = contextvars.copy_context()  # A new thread starts with none.
-
-        async def quietly() -> None:
+        async def run() -> None:
             try:
-                with contextlib.suppress(Exception):  # told as an event
-                    variables.run(run_sync, self._fly(key, flight, work))
+                with contextlib.suppress(Exception):  # The refresh has logged it.
+                    variables.run(run_sync, self._run(name, flight, work))
             finally:
                 with self._lock:
-                    self._beside -= 1
+                    self._background_threads -= 1
 
         try:
-            self._spawn(quietly())
+            self._spawn(run())
         except BaseException as error:
             with self._lock:
-                self._by_key.pop(key, None)
-                self._beside -= 1
-            flight.abandoned = True
-            flight.ended.set()
-            if not isinstance(error, RuntimeError):  # no thread is left: a later read begins it
+                self._background_threads -= 1
+            self._finish(name, flight)
+            if not isinstance(
+                error, RuntimeError
+            ):  # If no thread is available, a later read retries.
                 raise
 
-    def detach(self, key: str) -> None:
-        """See ``AsyncFlights.detach``."""
+    def detach(self, name: Hashable) -> None:
+        """Stop new callers from joining a flight. Its current callers keep waiting."""
         with self._lock:
-            self._by_key.pop(key, None)
+            self._by_name.pop(name, None)
+
+    def detach_all(self) -> None:
+        """Stop new callers from joining any existing flight."""
+        with self._lock:
+            self._by_name.clear()

@@ -1,4 +1,4 @@
-"""The hard limit of a load: what is cancelled, and what can only be left to itself."""
+"""Enforcement of ``load_limit``. Coroutines are cancelled, but threads can only be abandoned."""
 
 from __future__ import annotations
 
@@ -12,105 +12,93 @@ from typing import Any
 
 from fencepost._core.aio import call_function
 from fencepost._core.forks import PerProcess
-from fencepost.cache.engine.limiter import AsyncFleetGate
-from fencepost.cache.engine.singleflight import AsyncGate
-from fencepost.cache.protocol.context import Load
-from fencepost.cache.protocol.current_load import UnderWay
+from fencepost.cache.engine.fleet_limiter import AsyncFleetLimiter
+from fencepost.cache.engine.limiter import AsyncLimiter
+from fencepost.cache.options import CacheOptions
+from fencepost.cache.protocol.context import Loader
+from fencepost.cache.protocol.current_load import LoadContext
 from fencepost.errors import WaitTimeout
 
 
-class Limits(PerProcess):
-    """The loads of a cache on loops: a coroutine function is awaited, a plain one runs in a thread.
+class AsyncLoadRunner(PerProcess):
+    """Runs the loaders of an async cache.
 
-    Args:
-        name: Of the cache.
-        limit: Seconds that a load may take.
-        threads: So many plain loads run at once.
-        gate: Which they have passed.
+    Plain functions run in the cache's own thread pool. A few hung loaders in the loop's small default
+    pool would block everything else that uses it.
     """
 
     def __init__(
-        self, name: str, limit: float, threads: int, gate: AsyncGate | AsyncFleetGate
+        self, name: str, options: CacheOptions, limiter: AsyncLimiter | AsyncFleetLimiter
     ) -> None:
-        self._name, self._limit, self._most, self._gate = name, limit, threads, gate
+        self._name, self._options, self._limiter = name, options, limiter
         super().__init__()
 
-    def _begin(self) -> None:
+    def _init_process_state(self) -> None:
         self._threads: ThreadPoolExecutor | None = None
 
-    def of(self, load: Load, under_way: UnderWay) -> Load:
-        """The loader, stopped at its limit and when its lease is lost."""
-        limit = self._limit
+    def with_timeout(self, load: Loader, context: LoadContext) -> Loader:
+        """Wrap a loader so that it is cancelled at ``load_limit`` or when it loses its lease."""
+        limit = self._options.load_limit
 
-        async def limited(*shown: Any) -> Any:
-            loop = asyncio.get_running_loop()
-            with under_way.running(limit):
+        async def loader(*args: Any) -> Any:
+            with context.running(limit):
                 try:
                     async with asyncio.timeout(limit) as scope:
-                        under_way.stop = partial(_end, scope, loop)
+                        context.stop = partial(_expire, scope)
                         if inspect.iscoroutinefunction(load):
-                            return await load(*shown)
-                        answer = await self._in_thread(load, shown)
-                        return await answer if inspect.isawaitable(answer) else answer
+                            return await load(*args)
+                        value = await self._in_thread(load, args)
+                        return await value if inspect.isawaitable(value) else value
                 except TimeoutError as error:
                     if not scope.expired():
                         raise
-                    under_way.check_lease()
-                    raise WaitTimeout(f"the load took longer than {limit:g} s") from error
+                    context.check_lease()
+                    raise _timed_out(limit) from error
 
-        limited.__name__ = getattr(load, "__name__", "load")
-        return limited
+        return loader
 
-    async def _in_thread(self, load: Load, shown: tuple[Any, ...]) -> Any:
-        """Call a plain loader. If nobody waits for it any more it goes on, and keeps its place at the
-        gate until it returns: the source is at work for it."""
+    async def _in_thread(self, load: Loader, args: tuple[Any, ...]) -> Any:
         if self._threads is None:
-            self._threads = ThreadPoolExecutor(self._most, f"fencepost-{self._name}")
-        loop, gate = asyncio.get_running_loop(), self._gate
-        running = self._threads.submit(contextvars.copy_context().run, call_function, load, *shown)
+            self._threads = ThreadPoolExecutor(self._options.max_loads, f"fencepost-{self._name}")
+        loop = asyncio.get_running_loop()
+        future = self._threads.submit(contextvars.copy_context().run, call_function, load, *args)
         try:
-            return await asyncio.wrap_future(running)
+            return await asyncio.wrap_future(future)
         except asyncio.CancelledError:
-            if running.running():
-                gate.keep()
-                running.add_done_callback(lambda _: _give_back(loop, gate))
+            if future.running():  # The thread still uses the source, so it keeps its slot.
+                self._limiter.retain()
+                future.add_done_callback(lambda _: self._release_slot(loop))
             raise
 
+    def _release_slot(self, loop: asyncio.AbstractEventLoop) -> None:
+        with contextlib.suppress(RuntimeError):  # The loop is closed.
+            loop.call_soon_threadsafe(self._limiter.release)
+
     def close(self) -> None:
-        """Begin no more; what runs goes on to its end."""
+        """Shut down the thread pool without waiting for running loaders."""
         threads, self._threads = self._threads, None
         if threads is not None:
             threads.shutdown(wait=False, cancel_futures=True)
 
 
-def _end(scope: asyncio.Timeout, loop: asyncio.AbstractEventLoop) -> None:
-    with contextlib.suppress(RuntimeError):  # it ends already
-        scope.reschedule(loop.time())
+def with_sync_timeout(load: Loader, context: LoadContext, limit: float) -> Loader:
+    """Wrap a sync loader so that a result after ``limit`` seconds is discarded."""
 
-
-def _give_back(loop: asyncio.AbstractEventLoop, gate: AsyncGate | AsyncFleetGate) -> None:
-    with contextlib.suppress(RuntimeError):  # the loop is closed: nobody waits at its gate
-        loop.call_soon_threadsafe(gate.leave)
-
-
-def limited(load: Load, under_way: UnderWay, limit: float) -> Load:
-    """The loader of a thread. It can't be stopped: what it brings too late is dropped.
-
-    Args:
-        load: The loader.
-        under_way: What it may ask.
-        limit: Seconds that it may take.
-    """
-
-    def in_time(*shown: Any) -> Any:
-        with under_way.running(limit):
-            value = load(*shown)
-            if under_way.over:
-                raise WaitTimeout(
-                    f"the load took longer than {limit:g} s; a thread can't be stopped, so it "
-                    "went on to its end, and what it brought was dropped"
-                )
+    def loader(*args: Any) -> Any:
+        with context.running(limit):
+            value = load(*args)
+            if context.over:
+                raise _timed_out(limit)
             return value
 
-    in_time.__name__ = in_time.__qualname__ = getattr(load, "__name__", "load")
-    return in_time
+    loader.__qualname__ = getattr(load, "__name__", "load")  # Shown in error messages.
+    return loader
+
+
+def _expire(scope: asyncio.Timeout) -> None:
+    with contextlib.suppress(RuntimeError):  # The timeout is already expiring.
+        scope.reschedule(0)
+
+
+def _timed_out(limit: float) -> WaitTimeout:
+    return WaitTimeout(f"the load took longer than load_limit ({limit:g} s) and was discarded")

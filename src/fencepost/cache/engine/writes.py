@@ -1,85 +1,104 @@
-"""Changing what is cached: one text for loops and threads. What a change makes old, nobody joins any more."""
+"""Operations that change entries, and their effect on the state of this process."""
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Any, TypeVar
 
-from fencepost.cache.engine.base import CacheBase, must_be_key
+from fencepost._core import validate
+from fencepost._core.validate import Key
+from fencepost.cache.arguments import MAX_KEY_CHARS, ReadOptions, cache_key, tag_names
+from fencepost.cache.engine.base import CacheBase
 from fencepost.cache.entry import Entry
 from fencepost.cache.protocol import write
-from fencepost.cache.protocol.context import Load, ReadOptions
-from fencepost.cache.protocol.freshness import tag_names
-from fencepost.cache.protocol.write import Written
-from fencepost.errors import Refused
+from fencepost.cache.protocol.clear import clear
+from fencepost.cache.protocol.write import WriteResult
+from fencepost.errors import FencepostError, Refused
 
 T = TypeVar("T")
+R = TypeVar("R")
 
 
-class Changes(CacheBase[T]):
-    """A cache, as far as it is changed."""
+class Writes(CacheBase[T]):
+    """Cache writes. The sync API runs these coroutines with ``run_sync``."""
 
-    def _must_not_be_behind(self) -> None:
+    async def _change(
+        self,
+        names: Collection[str],
+        operation: Callable[..., Awaitable[R]],
+        *args: Any,
+        **kwargs: Any,
+    ) -> R:
+        """Run a write protocol, and drop the local state of its keys before and after."""
+        for name in names:
+            self._sample(name, write=True)
+            self._drop_local(name)
+        try:
+            await self._check_shards()
+            return await operation(self._io, self._context, *args, **kwargs)
+        finally:
+            for name in names:  # A concurrent read may have seen the old value.
+                self._drop_local(name)
+
+    def _forbid_write_behind(self) -> None:
         if self.options.shards:
             raise Refused(
-                f"values of {self.name!r} are written behind (it has shards), and two ways of writing "
-                "would overtake each other; use what behind(save_many) gives"
+                f"cache {self.name!r} uses write-behind (it has shards), and a direct write could "
+                "be reordered with unsaved writes; use behind(save_many).set()"
             )
 
-    async def _set(self, key: str, value: Any, ask: ReadOptions) -> Entry[T]:
-        must_be_key(key)
-        self._must_not_be_behind()
-        await self._agree()
-        self._writes(key)
-        self._forget_here(key)
-        try:
-            return await write.set_value(self._io, self._region, key, value, ask)
-        finally:
-            self._detach(key)
+    async def _set(self, key: Key, value: Any, read: ReadOptions) -> Entry[T]:
+        name = cache_key(key)
+        self._forbid_write_behind()
+        result = await self._change((name,), write.set_value, name, value, read)
+        return result.to_entry(validate.key("key", key))
 
-    async def _touch(self, key: str, ttl: float | None) -> bool:
-        must_be_key(key)
-        self._writes(key)
-        self._ask((), ttl, None)
-        await self._agree()
-        try:
-            return await write.touch(self._io, self._region, key, ttl)
-        finally:
-            self._detach(key)
+    async def _set_many(self, values: Mapping[Any, Any], read: ReadOptions) -> None:
+        if not isinstance(values, Mapping):
+            raise Refused(
+                f"values must be a mapping of keys to values, got {type(values).__name__}"
+            )
+        self._forbid_write_behind()
+        if by_name := {cache_key(key): value for key, value in values.items()}:
+            await self._change(by_name, write.set_values, by_name, read)
 
-    async def _invalidate(self, names: tuple[str, ...], hard: bool, revision: int | None) -> None:
-        for name in names:
-            must_be_key(name)
-            self._writes(name)
-            self._forget_here(name)
-        try:
-            if names:
-                await self._agree()
-                await write.invalidate(self._io, self._region, names, hard=hard, revision=revision)
-        finally:
-            for name in names:  # a flight that began meanwhile may have read before
-                self._detach(name)
+    async def _touch(self, key: Key, read: ReadOptions) -> bool:
+        name = cache_key(key)
+        return await self._change((name,), write.touch, name, read.ttl)
 
-    async def _invalidate_tags(self, tags: tuple[str, ...]) -> None:
-        await write.invalidate_tags(self._io, self._region, tag_names(tags))
+    async def _invalidate(self, keys: Iterable[Key], hard: bool, revision: int | None) -> None:
+        if names := [cache_key(key) for key in keys]:
+            await self._change(names, write.invalidate, names, hard=hard, revision=revision)
 
-    async def _write_through(self, key: str, value: Any, save: Load, ask: ReadOptions) -> Written:
-        must_be_key(key)
-        self._must_not_be_behind()
-        await self._agree()
-        self._writes(key)
-        self._forget_here(key)
-        try:
-            return await write.write_through(self._io, self._region, key, value, save, ask)
-        finally:
-            self._detach(key)
+    async def _invalidate_tags(self, tags: Iterable[str]) -> None:
+        await write.invalidate_tags(self._io, self._context, tag_names(tags))
 
-    async def _write_around(self, key: str, save: Load) -> Written:
-        must_be_key(key)
-        self._must_not_be_behind()
-        await self._agree()
-        self._writes(key)
-        self._forget_here(key)
+    async def _clear(self, match: Callable[[str], bool] | None = None, prefix: str = "") -> None:
+        """Invalidate the keys that start with ``prefix`` and satisfy ``match``."""
+        if not isinstance(prefix, str) or len(prefix) > MAX_KEY_CHARS:
+            raise Refused(f"prefix must be a string of at most {MAX_KEY_CHARS} characters")
         try:
-            return await write.write_around(self._io, self._region, key, save)
+            await self._check_shards()
+            await clear(self._io, self._context, prefix, match)
         finally:
-            self._detach(key)
+            self._flights.detach_all()
+            self._failures.clear()
+            self._local.drop_all()
+
+    async def _write_source(
+        self, key: Key, operation: Callable[..., Awaitable[WriteResult]], *args: Any
+    ) -> WriteResult:
+        """Run ``write_through`` or ``write_around``."""
+        name = cache_key(key)
+        self._forbid_write_behind()
+        try:
+            return await self._change((name,), operation, name, *args)
+        except (Exception, GeneratorExit):
+            raise
+        except BaseException:
+            # The caller was cancelled or interrupted, but its save may commit. Remove the entry and
+            # leave the write intent, which blocks publication until it expires.
+            with contextlib.suppress(FencepostError):
+                await self._invalidate((key,), True, None)
+            raise

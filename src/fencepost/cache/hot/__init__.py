@@ -1,5 +1,5 @@
-"""Ways to spread the reads of hot keys."""
+"""Strategies that spread the reads of hot keys."""
 
-from fencepost.cache.hot.near import HotOptions
+from fencepost.cache.options import HotOptions
 
 __all__ = ["HotOptions"]

@@ -1,88 +1,72 @@
-"""Copies of a hot entry over several slots, so that its readers do not all ask one node.
+"""Copies of a hot entry in several hash slots, which spread its reads over a cluster.
 
-What holds:
+1. A copy expires at most ``copies_ttl`` after its entry was read. The absolute expiry is chosen before
+   that read, so delayed, repeated or reordered writes of a copy are harmless.
+2. After changing a key, a process reads the entry itself until all older copies have expired. It does
+   the same when a key becomes hot, since it may have just changed the key.
+3. A copy is used only if it is fresh and matches the header that this process last read from the
+   entry. Otherwise the entry is read.
 
-1. *A copy is never given more than ``ttl`` seconds after its entry was read.* Its end is a moment on the server's
-   clock that is chosen before the entry is read; a copy that is written late is written with an end that is near, or
-   over. So it does not matter who writes when, in which order, or how often.
-2. *Who changes a key reads its entry afterwards*, and no copy, until every copy from before has ended by rule 1. So
-   does a process for which a key has just become hot: it may have changed it a moment before.
-3. *A copy is taken only where it is the very entry that the process knows*, byte by byte up to the value, and only
-   while that is fresh. Where it is not, or there is none, the entry itself is read: it is the truth, and all that the
-   cache promises holds of it.
-
-What is not: other processes hear of no change; they may be given what was there before for up to ``ttl`` seconds.
-Where copies live on several nodes, the difference of their clocks comes on top.
+Other processes can return the previous value for up to ``copies_ttl``, plus the clock difference
+between nodes.
 """
 
 from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost._core.script import Call
-from fencepost.cache.entry import HEAD_BYTES, CachedHeader
+from fencepost.cache.format import FINGERPRINT_BYTES
+from fencepost.cache.header_cache import CachedHeader, Fetch
 
-T = TypeVar("T")
-_AGAIN: Final = 0.75  # of its life: a copy that has less is laid anew
-_MARGIN: Final = 0.1  # seconds: the server's clock is known by an estimate
+_REWRITE_BELOW: Final = 0.75  # Copies are rewritten when less than this share of their TTL is left.
 
 
-class Copied(CachedHeader[T]):
-    """An entry that has copies: a read asks one of them, by chance, and the entry where that is not the known one."""
+class CopyReader(CachedHeader):
+    """Reads a random copy, and falls back to the entry."""
 
     __slots__ = ("_copies",)
-    plain = False
+    direct = False
 
     def __init__(self, entry: Call[Any], copies: tuple[Call[Any], ...]) -> None:
         self._copies = copies
         super().__init__(entry)
 
-    async def ask(self, server: Any, here: bool) -> bytes | None:
-        run = server.run if self.big else server.run_shared
-        raw: bytes | None = await run(random.choice(self._copies)) if here else None
-        return raw if self.knows(raw, server.server_ms()) else await run(self.call)
-
-    def ask_now(self, server: Any, here: bool) -> bytes | None:
-        run = server.run if self.big else server.run_shared
-        raw: bytes | None = run(random.choice(self._copies)) if here else None
-        return raw if self.knows(raw, server.server_ms()) else run(self.call)
+    async def read(self, fetch: Fetch, server_ms: Callable[[], float]) -> bytes | None:
+        raw = await fetch(random.choice(self._copies), self.large)
+        return raw if self.matches(raw, server_ms()) else await super().read(fetch, server_ms)
 
 
-def until(copy: str, raw: bytes, end_ms: int) -> Call[Any]:
-    """Write a copy that ends at a moment of the server's clock; one that is over is gone at once."""
-    return Call("copy", ("SET", copy, raw, "PXAT", end_ms), commands.same, (copy,), None, True)
+def _set_until(copy: str, raw: bytes, expires_ms: int) -> Call[Any]:
+    return Call("copy", ("SET", copy, raw, "PXAT", expires_ms), commands.same, (copy,), resend=True)
 
 
-async def lay(
+async def write_copies(
     io: Port,
     entry: str,
     copies: tuple[str, ...],
     now_ms: int,
     ttl_ms: int,
-    write: Callable[[str, bytes, int], Call[Any]] = until,
+    write: Callable[[str, bytes, int], Call[Any]] = _set_until,
 ) -> bool:
-    """Write an entry's copies, unless somebody did so lately; whether it did.
+    """Copy an entry unless its copies are recent, and return whether it was copied.
 
-    Args:
-        io: The port.
-        entry: The entry.
-        copies: Its copies.
-        now_ms: The server's clock *before* this: what is written late must not live longer for it.
-        ttl_ms: How long after that a copy may be read.
-        write: Makes the call that writes a copy.
+    ``now_ms`` is the server time *before* this call. ``write`` builds the command for one copy.
     """
-    raw, head, left_ms = await io.all(
+    raw, fingerprint, left_ms = await io.all(
         [
             commands.get(entry),
-            commands.read("GETRANGE", copies[0], 0, HEAD_BYTES - 1),
+            commands.read("GETRANGE", copies[0], 0, FINGERPRINT_BYTES - 1),
             commands.read("PTTL", copies[0]),
         ]
     )
-    if raw is None or (raw[:HEAD_BYTES] == head and left_ms > _AGAIN * ttl_ms):
+    if raw is None or (
+        raw[:FINGERPRINT_BYTES] == fingerprint and left_ms > _REWRITE_BELOW * ttl_ms
+    ):
         return False
     await io.all([write(copy, raw, now_ms + ttl_ms) for copy in copies])
     return True

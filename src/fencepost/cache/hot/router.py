@@ -1,112 +1,112 @@
-"""How hot keys are read that are not held in the process: from copies, or from replicas."""
+"""Routes the reads of hot keys to copies or replicas."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from fencepost._core import commands
 from fencepost._core.aio import clock
 from fencepost._core.keys import cache_copies
 from fencepost._core.port import Port
-from fencepost.cache.entry import CachedHeader
-from fencepost.cache.hot.copies import Copied, lay
-from fencepost.cache.hot.near import HotOptions, mostly_read
-from fencepost.cache.hot.replicas import Followed, Replicas, follow
+from fencepost.cache.header_cache import CachedHeader
+from fencepost.cache.hot.copies import CopyReader, write_copies
+from fencepost.cache.hot.near import Rates, mostly_read
+from fencepost.cache.hot.replicas import ReplicaReader, Replicas, check_replicas
+from fencepost.cache.options import HotOptions
 from fencepost.errors import FencepostError
 
-_MARGIN: Final = 0.1  # seconds: the server's clock is known by an estimate
+_CLOCK_MARGIN: Final = 0.1  # Seconds of error allowed in the estimate of the server's clock.
 
 
-class HotReads:
-    """The hot keys of a cache, and how this process reads them.
+class HotRouter:
+    """Replaces the cached header of each hot key with a reader of copies or replicas.
 
     Args:
-        options: See ``HotOptions``.
-        prefix: What the cache's keys begin with.
-        known: What the process knows of entries: how it reads them stands there.
-        entry: A key's entry on the server.
-        replica: The way to a replica.
-        now: A clock that never goes back.
+        options: Selects copies or replicas.
+        prefix: Common prefix of the cache's Redis keys.
+        headers: The cache's headers by key, which this class modifies.
+        redis_key: Maps a cache key to the Redis key of its entry.
+        replica: Returns the I/O port of a replica.
+        now: Monotonic clock.
     """
 
     def __init__(
         self,
         options: HotOptions,
         prefix: str,
-        known: dict[str, CachedHeader[Any]],
-        entry: Callable[[str], str],
+        headers: dict[str, CachedHeader],
+        redis_key: Callable[[str], str],
         replica: Callable[[str, int], Port],
         now: Callable[[], float] = clock,
     ) -> None:
         self._options, self._prefix = options, prefix
-        self._known, self._entry, self._now = known, entry, now
-        self._not_before: dict[str, float] = {}  # of each hot key: when its copies may be read
+        self._headers, self._redis_key, self._now = headers, redis_key, now
+        self._not_before: dict[str, float] = {}  # When each hot key may be routed again.
         self._replicas: Replicas | None = None
-        self.how = "copied"
+        self.strategy = "copied"
         if options.replica_lag is not None:
             self._replicas = Replicas(options.replica_lag, replica, now)
-            self.how = "replica"
+            self.strategy = "replica"
         self.hot: frozenset[str] = frozenset()
 
-    def heat(self, calls: dict[str, tuple[int, int]]) -> dict[str, str]:
-        """These are hot now, with their reads and writes a second. Of those that came, how they are read; of
-        those that went, ''."""
-        hot = mostly_read(calls, self._options.read_share)
+    def set_hot(self, rates: Rates) -> dict[str, str]:
+        """Replace the hot keys. Returns the strategy of each added key, and "" for removed keys."""
+        hot = mostly_read(rates, self._options.read_share)
         before, self.hot = self.hot, hot
         for key in before - hot:
             del self._not_before[key]
-            self._known.pop(key, None)
+            self._headers.pop(key, None)
         for key in hot - before:
-            self._wait(key)
+            self._suspend(key)
         now = self._now()
         for key in hot:
-            known = self._known.get(key)
-            if self._not_before[key] <= now and (known is None or known.plain):
-                made = self._make(key)
-                if known is not None:
-                    made.seen, made.big = known.seen, known.big
-                self._known[key] = made
-                # After that: a thread that changes the key now takes it away by itself.
+            header = self._headers.get(key)
+            if self._not_before[key] <= now and (header is None or header.direct):
+                reader = self._make_reader(key)
+                if header is not None:
+                    reader.snapshot, reader.large = header.snapshot, header.large
+                self._headers[key] = reader
+                # Check again: another thread may have changed the key just before the assignment.
                 if self._not_before[key] > now:
-                    self._known.pop(key, None)
-        return {key: self.how if key in hot else "" for key in sorted(hot ^ before)}
+                    self._headers.pop(key, None)
+        return {key: self.strategy if key in hot else "" for key in sorted(hot ^ before)}
 
-    def _make(self, key: str) -> CachedHeader[Any]:
-        entry = self._entry(key)
+    def _make_reader(self, key: str) -> CachedHeader:
+        entry = self._redis_key(key)
         if self._replicas is not None:
-            return Followed(entry, self._replicas)
-        return Copied(commands.get(entry), tuple(commands.get(name) for name in self.names(key)))
+            return ReplicaReader(entry, self._replicas)
+        return CopyReader(commands.get(entry), tuple(map(commands.get, self.copy_keys(key))))
 
-    def names(self, key: str) -> tuple[str, ...]:
-        """Of a key's copies."""
+    def copy_keys(self, key: str) -> tuple[str, ...]:
+        """Return the Redis keys of an entry's copies."""
         return cache_copies(self._prefix, key, self._options.copies)
 
-    async def lay(self, io: Port, key: str) -> None:
-        """Lay the copies of a key, if that is due; who can't be reached is asked again with the next merge."""
+    async def write_copies(self, io: Port, key: str) -> None:
+        """Update the copies of a key. A failure is retried in the next hot-key interval."""
         with contextlib.suppress(FencepostError):
             now_ms, ttl_ms = int(io.server_ms()), int(self._options.copies_ttl * 1000)
-            await lay(io, self._entry(key), self.names(key), now_ms, ttl_ms)
+            await write_copies(io, self._redis_key(key), self.copy_keys(key), now_ms, ttl_ms)
 
-    async def follow(self, io: Port) -> None:
-        """Find out which replicas follow closely; who can't be reached is asked again with the next merge."""
-        known = [one for key in self.hot if isinstance(one := self._known.get(key), Followed)]
-        if known and self._replicas is not None:
+    async def check_replicas(self, io: Port) -> None:
+        """Write heartbeats and find replicas. A failure is retried in the next hot-key interval."""
+        headers = map(self._headers.get, self.hot)
+        readers = [header for header in headers if isinstance(header, ReplicaReader)]
+        if readers and self._replicas is not None:
             with contextlib.suppress(FencepostError):
-                await follow(io, known, self._replicas)
+                await check_replicas(io, readers, self._replicas)
 
     def changed(self, key: str) -> None:
-        """This process changes a key: copies from before may live for ``copies_ttl`` seconds yet, and replicas
-        may not have it."""
+        """Read a key directly until its copies or replicas include a change by this process."""
         if key in self._not_before:
-            self._wait(key)
-            self._known.pop(key, None)
+            self._suspend(key)
+            self._headers.pop(key, None)
 
-    def _wait(self, key: str) -> None:
-        copies = self._options.copies
-        self._not_before[key] = self._now() + (self._options.copies_ttl + _MARGIN if copies else 0)
+    def _suspend(self, key: str) -> None:
+        delay = self._options.copies_ttl + _CLOCK_MARGIN if self._options.copies else 0
+        self._not_before[key] = self._now() + delay
 
     def stats(self) -> dict[str, int]:
-        """How many reads replicas answered."""
-        return {"replica_reads": 0 if self._replicas is None else self._replicas.answers}
+        """Return the number of reads that replicas served."""
+        return {"replica_reads": 0 if self._replicas is None else self._replicas.reads}

@@ -1,21 +1,23 @@
-"""Write-behind: a value is in the cache and in a journal at once, and at the source a moment later.
+"""Write-behind: a value enters the cache and a journal atomically, and reaches the source later.
 
-What holds, whatever pauses, crashes or loses a reply:
+These properties hold even if processes pause or crash and replies are lost:
 
-1. Who reads after a ``put`` was answered is given its value or a newer one, never what the source
-   has meanwhile: the entry has no end while its value is unsaved, no load is granted beside a
-   journal (``claim``), and a load from before has lost its lease.
-2. The source gets each key's newest value, in order. Fences are drawn where the journal is read and
-   compared where it is saved; a flusher that was paused meanwhile is refused (``Superseded``).
-3. Only the exact version that was saved leaves the journal; what came meanwhile is for the next flush.
-4. A flusher owns nothing: it may die, pause or be doubled at any point.
-5. A value that the source refuses by itself is set aside with the reason, and stops nobody else.
+1. A read after an acknowledged write returns that value or a newer one. An unsaved entry has no
+   TTL, no lease is granted while its journal exists, and earlier leases are revoked. The value is
+   stored twice, so that a hit is one ``GET`` and losing the entry alone loses nothing.
+2. The source receives the values of a key in order. Reading the journal issues a fencing token,
+   which the source checks to reject a paused flusher. It checks versions too, because a failover
+   can restore an older journal.
+3. Only the exact version that was saved is removed from the journal.
+4. A flusher may crash, pause or run twice at any point.
+5. A value that the source rejects is dead-lettered and does not block other keys.
 
-Where it ends. The source must compare: a ``gate`` in its own transaction, or whatever ``save_many``
-does with ``Batch.order`` and ``Unsaved.version``; without that a paused flusher may write an older
-value over a newer one. And what the server loses before it is saved is lost: ``flush_delay`` and the
-server's own durability bound it. Without a gate, a server that loses its data in the second in which a
-shard was opened, or while its clock goes back, may let a flusher of the time before save once more.
+The entry, its journal and the list of due keys change in one script, so they must share a hash
+slot. This is why write-behind needs ``shards``.
+
+Property 2 requires a gate, or a ``save_many`` that compares versions itself. Without a gate, epochs
+come from the server's clock. An epoch can then repeat if the server loses its data within a second
+of opening a shard, or while its clock goes back. Unsaved values are lost if the server loses them.
 """
 
 from __future__ import annotations
@@ -26,38 +28,37 @@ from typing import Any, Final, Generic, TypeVar
 
 from fencepost._core.keys import CacheShard
 from fencepost._core.port import OtherServer, Port
-from fencepost.cache.entry import (
-    NO_REVISION,
-    UNSAVED,
-    Header,
-    Loaded,
-    encode,
-)
+from fencepost.cache.arguments import ReadOptions
+from fencepost.cache.entry import Loaded
+from fencepost.cache.format import UNSAVED
 from fencepost.cache.options import BehindOptions
-from fencepost.cache.protocol.context import CacheContext, ReadOptions, new_token, remember_ms
-from fencepost.cache.protocol.freshness import Candidate, as_read, life
-from fencepost.cache.protocol.tags import outlive, stamps_of
+from fencepost.cache.protocol.candidate import Candidate
+from fencepost.cache.protocol.context import CacheContext, new_token
+from fencepost.cache.protocol.tags import tag_versions
 from fencepost.cache.scripts import BEHIND, BehindScripts, Changed, Put
 from fencepost.errors import FencepostError, Refused
 from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, gave_up, open_shard
 from fencepost.observe import Hook
 
 T = TypeVar("T")
-_BEGAN: Final = 1_735_689_600  # 2025: epochs count the seconds from here
+_EPOCH_ORIGIN: Final = 1_735_689_600  # Epochs count the seconds since the start of 2025.
 
 
 class Unsaveable(FencepostError):
-    """Raised by a ``save_many``: a value of its batch can never be saved; alone, it is set aside."""
+    """Raised by ``save_many`` for a value that can never be saved.
+
+    The batch is split to find the value, which is then dead-lettered without further retries.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Unsaved(Generic[T]):
-    """A value that the source does not have yet.
+    """A write-behind value that has not reached the source.
 
     Args:
-        key: Its key.
-        value: The value; None for "there is none": delete it.
-        version: Grows with every write of the key, and is never used again.
+        key: The cache key, as a string.
+        value: The value to save. None means that the key must be deleted.
+        version: Increases with each write of the key. It fits a ``BIGINT``.
     """
 
     key: str
@@ -67,13 +68,13 @@ class Unsaved(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Batch(Generic[T]):
-    """What one ``save_many`` is given; iterate over it for its entries.
+    """The argument of ``save_many``. Iterate over it to get the ``Unsaved`` values.
 
     Args:
-        scope: Names the journal's shard at the source.
-        epoch: Raised when the server lost its data.
-        fence: Greater for each later reading of the shard's journal, in one epoch.
-        entries: Different keys, one newest value each.
+        scope: Identifies the cache and the shard.
+        epoch: Increases when the server may have lost its data.
+        fence: Fencing token that increases with each flush of the shard within an epoch.
+        entries: The newest value of each key.
     """
 
     scope: str
@@ -83,9 +84,11 @@ class Batch(Generic[T]):
 
     @property
     def order(self) -> int:
-        """Epoch and fence in one number (see ``in_order``): a source that has seen a greater one of this scope must
-        refuse the batch (raise ``Superseded``)."""
-        return in_order(self.epoch, self.fence)
+        """The epoch and the fencing token as one increasing number.
+
+        A source that has seen a higher number for this ``scope`` must raise ``Superseded``.
+        """
+        return _combine(self.epoch, self.fence)
 
     def __iter__(self) -> Iterator[Unsaved[T]]:
         return iter(self.entries)
@@ -95,7 +98,7 @@ class Batch(Generic[T]):
 
 
 class NoGate:
-    """The source holds no epoch."""
+    """The epoch store for a source that does not record epochs."""
 
     def epoch(self, place: ShardId) -> int | None:
         return None
@@ -105,10 +108,10 @@ class NoGate:
 
 
 @dataclass(frozen=True, slots=True)
-class Writes:
-    """One shard of the writes of a cache: where it is, and how it behaves."""
+class JournalShard:
+    """One shard of a write-behind journal, with the settings to write and flush it."""
 
-    region: CacheContext
+    ctx: CacheContext
     keys: CacheShard
     place: ShardId
     store: Epochs
@@ -123,46 +126,44 @@ class Writes:
 
     @property
     def name(self) -> str:
-        return self.region.name
+        return self.ctx.name
 
     @property
     def scope(self) -> str:
         return f"{self.place.scope}/{self.place.shard}"
 
 
-def second(io: Port) -> int:
-    """No epoch is less than the second in which it began, with a gate or without: ``in_order`` rests on
-    that, and a gate may come later."""
-    return int(io.server_ms() / 1000) - _BEGAN
-
-
-# -- write
+def minimum_epoch(io: Port) -> int:
+    """Return the lowest epoch that may start now. Adding a gate later then keeps versions in order."""
+    return int(io.server_ms() / 1000) - _EPOCH_ORIGIN
 
 
 async def put(
     io: Port,
-    shard: Writes,
-    known: ShardEpoch | None,
+    shard: JournalShard,
+    opened: ShardEpoch | None,
     key: str,
     value: Any,
-    ask: ReadOptions,
+    read: ReadOptions,
     retried: str = "",
 ) -> tuple[int, ShardEpoch]:
-    """Write a value; its version. One that is ``retried`` is not written (0) if that version of it is set
-    aside no more.
+    """Write a value, and return its version and the shard's epoch.
+
+    ``retried`` is the version of a dead letter to restore. If a newer write has replaced that dead
+    letter, nothing is written and the version is 0.
 
     Raises:
-        OutcomeUnknown: The reply was lost. It is never repeated: that could undo a newer one.
-        Overloaded: The shard kept being opened anew.
+        OutcomeUnknown: The reply was lost. Resending could overwrite a newer value.
+        Overloaded: The shard's epoch kept changing.
     """
-    region, keys, options = shard.region, shard.region.keys(key), shard.options
-    entry, fresh_ms, ttl_ms = await _packed(io, region, key, value, ask)
+    ctx, keys, options = shard.ctx, shard.ctx.keys(key), shard.options
+    entry, fresh_ms, ttl_ms = await _encode_unsaved(io, ctx, key, value, read)
     for _ in range(options.rounds):
-        if known is None:
-            known = await open_shard(io, shard)
+        if opened is None:
+            opened = await open_shard(io, shard)
             continue
         try:
-            answer = await io.run(
+            reply = await io.run(
                 shard.scripts.put(
                     (
                         shard.keys.opening,
@@ -173,56 +174,50 @@ async def put(
                         shard.keys.aside,
                     ),
                     (
-                        known.epoch,
+                        opened.epoch,
                         key,
                         entry,
                         fresh_ms,
                         ttl_ms,
                         int(options.flush_delay * 1000),
-                        remember_ms(region),
+                        ctx.remember_ms,
                         retried,
                     ),
-                    known.server,
+                    opened.server,
                 )
             )
         except OtherServer:
-            known = None
+            opened = None
             continue
-        if isinstance(answer, Put):
-            return number(answer.version), known
-        if isinstance(answer, Changed):
-            return 0, known
-        known = None
+        if isinstance(reply, Put):
+            return parse_version(reply.version), opened
+        if isinstance(reply, Changed):
+            return 0, opened
+        opened = None
     raise gave_up(shard, "a write")
 
 
-def number(version: str) -> int:
-    """A version as one number."""
-    epoch, _, seq = version.partition(".")
-    return in_order(int(epoch), int(seq))
+def parse_version(version: str) -> int:
+    """Convert the journal's ``epoch.sequence`` form to one number."""
+    epoch, _, sequence = version.partition(".")
+    return _combine(int(epoch), int(sequence))
 
 
-def in_order(epoch: int, count: int) -> int:
-    """One number that grows with both and fits into a BIGINT: epochs are seconds, and nobody writes four
-    billion values in one."""
+def _combine(epoch: int, count: int) -> int:
+    """Combine an epoch and a counter. Epochs are seconds, so 32 bits per epoch are enough."""
     return (epoch << 32) + count
 
 
-async def _packed(
-    io: Port, region: CacheContext, key: str, value: Any, ask: ReadOptions
+async def _encode_unsaved(
+    io: Port, ctx: CacheContext, key: str, value: Any, read: ReadOptions
 ) -> tuple[bytes, int, int]:
-    """The entry of an unsaved value, and for how long it is fresh and lives once it is saved."""
+    """Return the unsaved entry, and the fresh time and TTL in milliseconds that follow its save."""
     if isinstance(value, Loaded):
         raise Refused(
-            "a value that is written behind has no revision; give ttl and tags to the call"
+            "write-behind has no revisions; pass a plain value, with ttl and tags as arguments"
         )
-    stamps = {tag: stamp for tag, stamp in (await stamps_of(io, region, ask.tags)).items() if tag}
-    now_ms = io.server_ms()
-    ends = life(region.options, Candidate(value), ask, now_ms, now_ms, io.chance())
-    await outlive(io, region, ask.tags, ends.ttl_ms)
-    negative = value is None
-    said = as_read(Candidate(value), region.codec)
-    letter, payload = ("-", b"") if negative else region.codec.encode(said.value)
-    header = Header(key, int(now_ms), 0, ends.stale_ms, negative, letter, stamps)
-    entry = encode(new_token(io), NO_REVISION, UNSAVED, header, payload)
-    return entry, max(int(ends.fresh_until - now_ms), 0), ends.ttl_ms
+    candidate = Candidate.now(io, read).fill(ctx, value)
+    expiry = candidate.expiry(io, ctx, read)
+    versions = await tag_versions(io, ctx, read.tags, expiry.ttl_ms)
+    entry = candidate.encode(key, new_token(io), expiry._replace(fresh_until=UNSAVED), versions)
+    return entry, max(int(expiry.fresh_until - candidate.began_ms), 0), expiry.ttl_ms

@@ -1,78 +1,79 @@
-"""A load that is under way, as its loader may see it: how long it may take, and whether it is for nothing."""
+"""The deadline and lease status of a running load, as its loader sees them."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
 
 from fencepost._core.aio import clock
+from fencepost.cache.arguments import ReadOptions
+from fencepost.cache.protocol.context import CacheContext, Limiter
 from fencepost.errors import FencepostError, LeaseLost, WaitTimeout
 
-if TYPE_CHECKING:
-    from fencepost.cache.protocol.context import CacheContext, Gate, ReadOptions
-
-_current: ContextVar[UnderWay | None] = ContextVar("fencepost_load", default=None)
+_current: ContextVar[LoadContext | None] = ContextVar("fencepost_load", default=None)
 
 
 class Stopped(FencepostError):
-    """A load was stopped since its lease was lost: what it brings could not be published.
-
-    Args:
-        reason: As in ``RefreshRejected``.
-    """
+    """A load was aborted because it lost its lease. ``reason`` is as in ``RefreshRejected``."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"the lease was lost ({reason})")
         self.reason = reason
 
 
-class UnderWay:
-    """One load. ``this_load()`` gives it to the loader.
+class LoadContext:
+    """A running load, as returned by ``this_load()``.
 
-    A coroutine that loads is cancelled when its lease is lost or ``load_limit`` is over. A thread can't
-    be: it goes on until it returns, and what it returns is dropped. One that takes long should look.
+    An async loader is cancelled when it loses its lease or exceeds ``load_limit``. A thread cannot
+    be cancelled, so a slow sync loader should call ``check()`` between steps.
+
+    Attributes:
+        lost: Why the lease was lost, or an empty string if no loss has been detected.
     """
 
     __slots__ = ("error", "gate", "lost", "outer", "stop", "stoppable", "until")
 
-    def __init__(self, gate: Gate | None = None) -> None:
-        self.gate = gate  # which it has passed when it runs
-        self.outer: UnderWay | None = None  # whose loader waits for this one
-        self.error: BaseException | None = None  # what the loader raised
+    def __init__(self, gate: Limiter | None = None) -> None:
+        self.gate = gate  # The limiter in which the load occupies a slot.
+        self.outer: LoadContext | None = None  # The load whose loader started this load.
+        self.error: BaseException | None = None  # The exception that the loader raised.
         self.lost = ""
-        """Why the lease was lost, one word; '' while it stands, as far as this process knows."""
-        self.until = 0.0
-        self.stoppable = True  # False: its own caller takes what it brings, published or not
+        self.until = 0.0  # The deadline, or 0 while the loader is not running.
+        self.stoppable = True  # False once the load no longer depends on a lease.
         self.stop: Callable[[], None] | None = None
 
     def left(self) -> float:
-        """Seconds until it is given up."""
+        """Return the seconds until ``load_limit`` is reached."""
         return self.until - clock()
 
+    @property
+    def over(self) -> bool:
+        """Whether the loader is still running after ``load_limit``."""
+        return self.until > 0 and self.left() < 0
+
     def check(self) -> None:
-        """Return if what is loaded may still be of use.
+        """Raise if the result of this load would be discarded. Let the exception propagate.
 
         Raises:
-            LeaseLost: The key was invalidated, or this process lost its lease otherwise.
-            WaitTimeout: ``load_limit`` is over.
+            LeaseLost: The key was invalidated or the lease expired.
+            WaitTimeout: The load has exceeded ``load_limit``.
         """
         self.check_lease()
         if self.over:
-            raise WaitTimeout("the load took longer than load_limit, and looked")
+            raise WaitTimeout("the load took longer than load_limit")
 
     def check_lease(self) -> None:
-        """The same, of the lease alone."""
+        """Raise ``LeaseLost`` if the key was invalidated or the lease expired."""
         if self.lost and self.stoppable:
-            raise LeaseLost(f"the load is for nothing: its lease was lost ({self.lost})")
+            raise LeaseLost(f"the load lost its lease ({self.lost}) and cannot be cached")
 
     @contextmanager
     def running(self, limit: float) -> Iterator[None]:
-        """The loader runs in the block, for so many seconds at most."""
+        """Make this the current load within the block, with a limit of ``limit`` seconds."""
         self.until = clock() + limit
         self.outer = _current.get()
-        before = _current.set(self)
+        token = _current.set(self)
         try:
             yield
         except LeaseLost as error:
@@ -84,35 +85,32 @@ class UnderWay:
             raise
         finally:
             self.stop, self.until, self.outer = None, 0.0, None
-            _current.reset(before)
+            _current.reset(token)
 
     def lose(self, reason: str) -> None:
-        """Its lease is lost: stop it, if nobody would take what it brings."""
+        """Record the loss of the lease, and cancel the loader if that is possible."""
         self.lost = reason
         if self.stoppable and self.stop is not None:
             self.stop()
 
-    @property
-    def over(self) -> bool:
-        """Whether it runs for longer than it may: nobody should wait for it any more."""
-        return self.until > 0 and self.left() < 0
+
+UnderWay = LoadContext  # The name in earlier releases.
 
 
-def gate_of(region: CacheContext, ask: ReadOptions) -> Gate | None:
-    """The gate that a load has to pass. One that a load of the same cache waits for shares its place: with
-    a place for each, loads that wait for others could take them all."""
-    outer = None if ask.background else _current.get()
+def limiter_for(ctx: CacheContext, read: ReadOptions) -> Limiter | None:
+    """Return the limiter that a new load must acquire, or None for a nested load.
+
+    A nested load shares the slot of its outer load. Otherwise outer loads could occupy every slot
+    and deadlock while they wait for their nested loads.
+    """
+    outer = None if read.background else _current.get()
     while outer is not None:
-        if outer.gate is region.gate and outer.until:
+        if outer.gate is ctx.limiter and outer.until:
             return None
         outer = outer.outer
-    return region.gate
+    return ctx.limiter
 
 
-def this_load() -> UnderWay | None:
-    """The load in which a loader is called: ask it now and then with ``check()`` if that takes long.
-
-    Returns:
-        None outside of a loader, and in a thread that the loader began itself.
-    """
+def this_load() -> LoadContext | None:
+    """Return the running load, or None outside a loader or in a thread that the loader started."""
     return _current.get()

@@ -1,4 +1,4 @@
-"""Why a read of a key is a hit or a miss, and what its refreshes met."""
+"""Diagnostics for one key: its stored state and its recent refreshes."""
 
 from __future__ import annotations
 
@@ -8,34 +8,35 @@ from typing import Any
 
 from fencepost._core import commands
 from fencepost._core.port import Port
-from fencepost.cache.entry import TOKEN_CHARS
-from fencepost.cache.protocol.behind import number
-from fencepost.cache.protocol.context import DEFAULT_READ, CacheContext
-from fencepost.cache.protocol.freshness import EARLY, FRESH, GONE
-from fencepost.cache.protocol.refresh import judged, look
+from fencepost.cache.arguments import DEFAULT_READ
+from fencepost.cache.format import TOKEN_CHARS
+from fencepost.cache.protocol.behind import parse_version
+from fencepost.cache.protocol.context import CacheContext
+from fencepost.cache.protocol.freshness import EARLY, FRESH
+from fencepost.cache.protocol.lookup import evaluate, lookup
 from fencepost.observe import Refresh
 
 
 @dataclass(frozen=True, slots=True)
-class Explained:
-    """What is known of a key.
+class Explanation:
+    """The state of one cache key, as returned by ``explain()``.
 
     Args:
-        key: The key.
-        state: ``fresh``, ``stale``, or ``gone`` (not there, unreadable, or a tag was invalidated).
-        fresh_for: Seconds until it is stale; below 0 it is.
-        ends_in: Seconds until it is gone whatever happens; None if there is none.
-        revision: Of the entry.
-        revision_floor: Below it nothing is published; remembered for a while.
-        tags: Of the entry, each with whether it still holds.
-        lease: The token of who is loading now, '' if nobody is.
-        lease_left: Seconds that this lease lasts without a sign of life.
-        writers: How many writes are under way (``write_through``, ``write_around``).
-        unsaved: The version of a value that was written behind and is not saved yet; None if it is.
-        load_p50: Seconds, of the loads of this cache in this process.
-        load_p99: Likewise.
-        refreshes: The last 16 of this key in this process, oldest first.
-        advice: What the refusals mean, and what to do.
+        key: The cache key.
+        state: ``fresh``, ``stale`` or ``gone`` (missing, unreadable or with an invalidated tag).
+        fresh_for: Seconds until the entry becomes stale. It is negative for a stale entry.
+        ends_in: Seconds until the entry expires, or None if it is missing or unsaved.
+        revision: The entry's revision.
+        revision_floor: The remembered revision below which values are rejected.
+        tags: Whether each of the entry's tags is still valid.
+        lease: Token of the load in progress, or an empty string.
+        lease_left: Seconds until that lease expires unless it is renewed.
+        writers: Number of ``write_through`` and ``write_around`` calls in progress.
+        unsaved: Version of the unsaved write-behind value, if there is one.
+        load_p50: Median load time of this cache in this process, in seconds.
+        load_p99: 99th percentile of those load times.
+        refreshes: The last 16 refreshes of the key in this process, oldest first.
+        advice: Likely causes of rejected or slow loads, and remedies.
     """
 
     key: str
@@ -55,10 +56,13 @@ class Explained:
     advice: tuple[str, ...]
 
 
-async def explain(io: Port, region: CacheContext, key: str) -> Explained:
-    """Look at everything that is stored for a key; changes nothing that can be read."""
-    keys = region.keys(key)
-    await look(io, region, key, DEFAULT_READ)  # drops what is no entry
+Explained = Explanation  # The name in earlier releases.
+
+
+async def explain(io: Port, ctx: CacheContext, key: str) -> Explanation:
+    """Read everything that is stored for a key. Only an unreadable entry is changed."""
+    keys = ctx.keys(key)
+    await lookup(io, ctx, key, DEFAULT_READ)  # Deletes a key of the wrong Redis type.
     calls: list[Any] = [
         commands.get(keys.entry),
         commands.read("PTTL", keys.entry),
@@ -68,60 +72,53 @@ async def explain(io: Port, region: CacheContext, key: str) -> Explained:
         commands.read("HLEN", keys.intents),
         commands.read("HGET", keys.journal, "version"),
     ]
-    raw, ends_ms, lease, lease_ms, marks, writers, version = await io.all(calls)
-    stored, state, tags = None, GONE, {}
-    if raw is not None:
-        found = await judged(io, region, key, DEFAULT_READ, raw, {})
-        stored, state = found.stored, FRESH if found.state is EARLY else found.state
-    if stored is not None and stored.header.stamps:
-        carried = stored.header.stamps
-        now = await io.all([commands.get_text(region.stamp(tag)) for tag in carried])
-        tags = {
-            tag: stamp == there for (tag, stamp), there in zip(carried.items(), now, strict=True)
-        }
-    told = region.told
-    refreshes = told.timeline(key)
+    raw, ttl_ms, lease, lease_ms, marks, writers, version = await io.all(calls)
+    found = (await evaluate(io, ctx, {key: raw}, DEFAULT_READ, io.now()))[key]
+    stored, state, tags = found.stored, FRESH if found.state is EARLY else found.state, {}
+    if stored is not None and (versions := stored.header.tag_versions):
+        current = await io.all([commands.get_text(ctx.tag_key(tag)) for tag in versions])
+        tags = {tag: versions[tag] == value for tag, value in zip(versions, current, strict=True)}
+    recorder = ctx.recorder
+    refreshes = recorder.history(key)
     floor = marks.get("revision", "")
-    return Explained(
+    return Explanation(
         key=key,
         state=state,
         fresh_for=None if stored is None else (stored.fresh_until - io.server_ms()) / 1000,
-        ends_in=ends_ms / 1000 if ends_ms >= 0 else None,
+        ends_in=ttl_ms / 1000 if ttl_ms >= 0 else None,
         revision=None if stored is None else stored.revision,
         revision_floor=int(floor) if floor.isdigit() else None,
         tags=tags,
-        lease=(lease or "")[:TOKEN_CHARS],  # without the mark of one that was taken beside a writer
+        lease=(lease or "")[:TOKEN_CHARS],  # Removes the suffix that marks an overlapping write.
         lease_left=max(lease_ms, 0) / 1000,
         writers=writers,
-        unsaved=None if version is None else number(version.decode()),
-        load_p50=told.cost(0.5),
-        load_p99=told.cost(0.99),
+        unsaved=None if version is None else parse_version(version.decode()),
+        load_p50=recorder.load_time(0.5),
+        load_p99=recorder.load_time(0.99),
         refreshes=refreshes,
-        advice=tuple(_advice(region, refreshes)),
+        advice=tuple(_advice(ctx, refreshes)),
     )
 
 
-_MEANING = {
-    "expired": "leases ran out with nobody after them: the process paused, or its renewal did not "
-    "get through; raise lease if pauses of this length are normal",
-    "successor": "leases ran out and others took over: the process pauses for longer than lease",
-    "invalidated": "the key was invalidated or set while it was loaded: writers and readers meet "
-    "here; a shorter load, or write_through, helps",
-    "writing": "loads met an announced write: the writer publishes at its end",
-    "older": "the source gave an older revision than was seen: loads read a replica that lags",
+_ADVICE = {
+    "expired": "the lease expired because the process paused or its renewals failed; "
+    "increase lease if such pauses are normal",
+    "successor": "the lease expired and another caller took over; increase lease",
+    "invalidated": "the key was invalidated or set during the load; "
+    "a faster load or write_through reduces this",
+    "writing": "the load overlapped a write_through or write_around; this is normal",
+    "older": "the source returned an outdated revision; the loader may be reading a lagging replica",
 }
 
 
-def _advice(region: CacheContext, refreshes: tuple[Refresh, ...]) -> list[str]:
-    reasons = Counter(one.reason for one in refreshes if one.verdict == "rejected")
-    lines = [f"{count} × {reason}: {_MEANING[reason]}" for reason, count in reasons.most_common()]
-    p99, options = region.told.cost(0.99), region.options
+def _advice(ctx: CacheContext, refreshes: tuple[Refresh, ...]) -> list[str]:
+    reasons = Counter(event.reason for event in refreshes if event.verdict == "rejected")
+    lines = [f"{count} × {reason}: {_ADVICE[reason]}" for reason, count in reasons.most_common()]
+    p99, options = ctx.recorder.load_time(0.99), ctx.options
     if p99 > options.load_limit / 2:
         lines.append(
-            f"the slowest loads take {p99:.3g} s of a load_limit of {options.load_limit:g} s"
+            f"the slowest loads take {p99:.3g} s, and load_limit is {options.load_limit:g} s"
         )
     if p99 > options.ttl:
-        lines.append(
-            f"loads take longer ({p99:.3g} s) than their values are fresh ({options.ttl:g} s)"
-        )
+        lines.append(f"the slowest loads take {p99:.3g} s, which exceeds ttl ({options.ttl:g} s)")
     return lines

@@ -1,4 +1,4 @@
-"""The flush of what was written behind: claim, save, acknowledge; see ``behind`` for what holds."""
+"""The write-behind flush: claim, save, acknowledge. The safety argument is in ``behind``."""
 
 from __future__ import annotations
 
@@ -8,28 +8,36 @@ from typing import Any, Final
 
 from fencepost._core.backoff import Backoff
 from fencepost._core.port import OtherServer, Port
-from fencepost.cache.entry import Unreadable, decode
-from fencepost.cache.protocol.behind import Batch, NoGate, Unsaveable, Unsaved, Writes, number
+from fencepost.cache.format import Unreadable, decode
+from fencepost.cache.protocol.behind import (
+    Batch,
+    JournalShard,
+    NoGate,
+    Unsaveable,
+    Unsaved,
+    parse_version,
+)
+from fencepost.cache.save_errors import is_source_failure, is_value_failure
 from fencepost.cache.scripts import Aside, Deferred
-from fencepost.errors import FenceRefused, OutcomeUnknown, Refused, Superseded, Unavailable
+from fencepost.errors import FenceRefused, Refused, Superseded
 from fencepost.journal.protocol import ShardEpoch, claim, gave_up, open_shard
 from fencepost.journal.scripts import Claimed, Closed
 from fencepost.observe import FlushRefused, WriteSetAside, WritesSaved
 
-_AGAIN: Final = Backoff(0.5, 60.0)
-_BARREN: Final = 16  # saves that failed one after the other, with none between that did not
-_FIELDS: Final = 8  # more than a journal has
+_RETRY_BACKOFF: Final = Backoff(0.5, 60.0)
+_MAX_FAILED_SAVES: Final = 16  # This many failed saves without a success are blamed on the source.
+_MAX_JOURNAL_FIELDS: Final = 8  # Upper bound on the hash fields of one key's journal.
 
 
 @dataclass(frozen=True, slots=True)
 class SaveReport:
-    """What a flush did.
+    """The outcome of write-behind flushes.
 
     Args:
-        entries: Values that were read from the journal.
-        saved: Values that the source has now.
-        deferred: Values that could not be saved by themselves, and are tried again.
-        aside: Values that were set aside.
+        entries: Number of values read from the journal.
+        saved: Number of values saved to the source.
+        deferred: Number of rejected values that will be retried.
+        aside: Number of values that were dead-lettered.
     """
 
     entries: int = 0
@@ -47,13 +55,13 @@ class SaveReport:
 
     @property
     def stuck(self) -> int:
-        """Values that are still in the journal."""
+        """Number of values that remain in the journal."""
         return self.entries - self.saved - self.aside
 
 
 @dataclass(slots=True)
 class _Outcome:
-    """What became of a claimed batch: versions by key, as the journal has them."""
+    """The result of saving a batch. ``refused`` names the fencing check that failed, if any."""
 
     saved: list[Unsaved[Any]] = field(default_factory=list)
     failed: list[tuple[Unsaved[Any], Exception]] = field(default_factory=list)
@@ -62,61 +70,64 @@ class _Outcome:
 
 
 async def flush_keys(
-    io: Port, shard: Writes, known: ShardEpoch | None, names: Sequence[str]
+    io: Port, shard: JournalShard, opened: ShardEpoch | None, names: Sequence[str]
 ) -> tuple[SaveReport, ShardEpoch | None]:
-    """Bring some keys' values to the source, once each: what comes meanwhile is for the next flush.
+    """Save the current values of some keys. Values written meanwhile wait for the next flush.
 
     Raises:
-        Overloaded: Other flushers and epochs kept coming between.
-        Exception: What ``save_many`` raised, if that was about the source and not about a value;
-            what was saved before has left the journal.
+        Overloaded: Other flushers or new epochs kept superseding this flush.
+        Exception: ``save_many`` failed for a reason other than a bad value. The values that it had
+            already saved were acknowledged, and the others remain in the journal.
     """
-    region, options = shard.region, shard.options
+    ctx, options = shard.ctx, shard.options
     for _ in range(options.rounds):
-        if known is None:
-            known = await open_shard(io, shard)
+        if opened is None:
+            opened = await open_shard(io, shard)
             continue
         started = io.now()
         claimed = await claim(
             io,
             shard,
-            known,
+            opened,
             shard.scripts.claim,
-            [region.keys(name).journal for name in names],
+            [ctx.keys(name).journal for name in names],
             names,
             int(options.claim_time * 1000),
-            _FIELDS * len(names),
+            _MAX_JOURNAL_FIELDS * len(names),
         )
         if claimed is None:
-            known = None
+            opened = None
             continue
         journals = {
-            name: dict(one.entries) for name, one in zip(names, claimed.journals, strict=True)
+            name: dict(journal.entries)
+            for name, journal in zip(names, claimed.journals, strict=True)
         }
-        versions = {name: one.get("version", b"").decode() for name, one in journals.items()}
-        outcome = await _save(io, shard, int(known.epoch), claimed.fence, journals)
+        versions = {
+            name: journal.get("version", b"").decode() for name, journal in journals.items()
+        }
+        outcome = await _save(io, shard, int(opened.epoch), claimed.fence, journals)
         if outcome.refused:
             if shard.hook.listener is not None:
                 shard.hook.listener(FlushRefused(shard.name, shard.place.shard, outcome.refused))
             if outcome.refused == "epoch":
                 if isinstance(shard.store, NoGate):
                     raise Refused(
-                        "save_many asks a gate that this process did not open: give it to "
-                        "behind(save_many, gate=…), too"
+                        "save_many uses a gate that this writer does not have; "
+                        "pass it as behind(save_many, gate=...)"
                     )
-                known = None
+                opened = None
             continue
-        # Only now, and only the exact versions that were saved, may leave the journal. One without
-        # a journal was lost alone, and is due for nothing.
-        done = [one.key for one in outcome.saved]
+        # Acknowledge only after the save, and only the saved versions. A due key whose journal was
+        # lost has nothing to save, so it is acknowledged too.
+        done = [entry.key for entry in outcome.saved]
         done += [name for name, version in versions.items() if not version]
         try:
-            acks = await io.all([_ack(shard, known, one, versions[one], claimed) for one in done])
-            deferred, aside = await _refused_values(io, shard, known, versions, outcome)
+            acks = await io.all([_ack(shard, opened, key, versions[key], claimed) for key in done])
+            deferred, aside = await _handle_failed_values(io, shard, opened, versions, outcome)
             if any(isinstance(ack, Closed) for ack in acks):
-                known = None  # saved all the same; the next flush finds it done
+                opened = None  # The values were saved, and the next flush acknowledges them.
         except OtherServer:
-            known, deferred, aside = None, 0, 0
+            opened, deferred, aside = None, 0, 0
         report = SaveReport(len(journals), len(outcome.saved), deferred, aside)
         if shard.hook.listener is not None:
             shard.hook.listener(
@@ -132,88 +143,89 @@ async def flush_keys(
             )
         if outcome.error is not None:
             raise outcome.error
-        return report, known
+        return report, opened
     raise gave_up(shard, "a flush")
 
 
-def _ack(shard: Writes, known: ShardEpoch, key: str, version: str, claimed: Claimed) -> Any:
-    keys = shard.region.keys(key)
+def _ack(shard: JournalShard, opened: ShardEpoch, key: str, version: str, claimed: Claimed) -> Any:
+    keys = shard.ctx.keys(key)
     return shard.scripts.ack(
         (shard.keys.opening, keys.entry, keys.journal, shard.keys.due, shard.keys.since),
         (
-            known.epoch,
+            opened.epoch,
             key,
             version,
             claimed.at_ms,
             int(shard.options.flush_delay * 1000),
         ),
-        known.server,
+        opened.server,
     )
 
 
 async def _save(
-    io: Port, shard: Writes, epoch: int, fence: int, journals: dict[str, dict[str, bytes]]
+    io: Port, shard: JournalShard, epoch: int, fence: int, journals: dict[str, dict[str, bytes]]
 ) -> _Outcome:
-    """Save what was claimed. A batch that fails is halved until the value is found that it fails by."""
+    """Save the claimed values. A failing batch is bisected to find the values that cause it."""
     outcome, entries = _Outcome(), []
     for key, journal in journals.items():
         if "version" not in journal:
             continue
-        version = number(journal["version"].decode())
+        version = parse_version(journal["version"].decode())
         try:
-            stored = decode(journal["entry"], key, shard.region.codec)
+            stored = decode(journal["entry"], key, shard.ctx.codec)
         except Unreadable as error:
-            reason = Unsaveable(f"it can't be read as a value of this cache: {error}")
+            reason = Unsaveable(f"the value cannot be decoded with this cache's codec: {error}")
             outcome.failed.append((Unsaved(key, None, version), reason))
             continue
         entries.append(Unsaved(key, stored.value, version))
-    todo, barren = [tuple(entries)] if entries else [], 0
-    while todo:
-        part = todo.pop()
+    chunks, failures = [tuple(entries)] if entries else [], 0
+    while chunks:
+        chunk = chunks.pop()
         try:
-            await io.call(shard.save, Batch(shard.scope, epoch, fence, part))
+            await io.call(shard.save, Batch(shard.scope, epoch, fence, chunk))
         except FenceRefused as error:
             outcome.refused = error.by if isinstance(error, Superseded) else "fence"
             break
         except Exception as error:
-            barren += 1
-            if of_the_source(error) or (barren >= _BARREN and not outcome.saved):
+            failures += 1
+            if is_source_failure(error) or (failures >= _MAX_FAILED_SAVES and not outcome.saved):
                 outcome.error = error
                 break
-            if len(part) == 1:
-                outcome.failed.append((part[0], error))
+            if len(chunk) == 1:
+                outcome.failed.append((chunk[0], error))
             else:
-                middle = len(part) // 2
-                todo += [part[middle:], part[:middle]]
+                middle = len(chunk) // 2
+                chunks += [chunk[middle:], chunk[:middle]]
         else:
-            outcome.saved += part
+            outcome.saved += chunk
     return outcome
 
 
-async def _refused_values(
-    io: Port, shard: Writes, known: ShardEpoch, versions: dict[str, str], outcome: _Outcome
+async def _handle_failed_values(
+    io: Port, shard: JournalShard, opened: ShardEpoch, versions: dict[str, str], outcome: _Outcome
 ) -> tuple[int, int]:
-    """Try values that failed alone again later, or set them aside; how many of each."""
+    """Defer or dead-letter the values that failed individually, and return both counts."""
     deferred = aside = 0
-    for one, error in outcome.failed:
-        version, keys = versions[one.key], shard.region.keys(one.key)
+    for entry, error in outcome.failed:
+        version, keys = versions[entry.key], shard.ctx.keys(entry.key)
         if not isinstance(error, Unsaveable):
-            if not outcome.saved and not of_the_value(error):
-                outcome.error = error  # nothing was saved: it may as well be the source
+            if not outcome.saved and not is_value_failure(error):
+                outcome.error = error  # Nothing was saved, so the source itself may be failing.
                 continue
-            answer: Any = await io.run(
+            reply: Any = await io.run(
                 shard.scripts.defer(
                     (shard.keys.opening, keys.journal, shard.keys.due),
-                    (known.epoch, one.key, version, _wait_ms(io, shard)),
-                    known.server,
+                    (opened.epoch, entry.key, version, _retry_delay_ms(io, shard)),
+                    opened.server,
                 )
             )
-            deferred += isinstance(answer, Deferred)
-            if not isinstance(answer, Deferred) or answer.tries < shard.options.tries:
+            deferred += isinstance(reply, Deferred)
+            if not isinstance(reply, Deferred) or reply.tries < shard.options.tries:
                 continue
             deferred -= 1
-        reason = " ".join(f"{type(error).__name__}: {error}"[:1000].split())  # one line
-        answer = await io.run(
+        # It must fit on one line.
+        reason = " ".join(f"{type(error).__name__}: {error}"[:1000].split())
+        reply = await io.run(
             shard.scripts.set_aside(
                 (
                     shard.keys.opening,
@@ -223,34 +235,16 @@ async def _refused_values(
                     shard.keys.since,
                     shard.keys.aside,
                 ),
-                (known.epoch, one.key, version, reason, shard.options.max_aside),
-                known.server,
+                (opened.epoch, entry.key, version, reason, shard.options.max_aside),
+                opened.server,
             )
         )
-        aside += isinstance(answer, Aside)
-        if shard.hook.listener is not None and not isinstance(answer, Closed):
-            kept = isinstance(answer, Aside)
-            shard.hook.listener(WriteSetAside(shard.name, one.key, reason, kept))
+        aside += isinstance(reply, Aside)
+        if shard.hook.listener is not None and not isinstance(reply, Closed):
+            kept = isinstance(reply, Aside)
+            shard.hook.listener(WriteSetAside(shard.name, entry.key, reason, kept))
     return deferred, aside
 
 
-def _wait_ms(io: Port, shard: Writes) -> int:
-    return int(max(_AGAIN.delay(1, io.chance()), shard.options.flush_delay) * 1000)
-
-
-def _names(error: BaseException) -> set[str]:
-    return {kind.__name__ for kind in type(error).__mro__}
-
-
-def of_the_source(error: BaseException) -> bool:
-    """Whether the source was away, busy or gave up: no value is to blame.
-
-    Errors of database drivers are known by the names that PEP 249 gives them.
-    """
-    away = (Unavailable, OutcomeUnknown, OSError, TimeoutError)
-    return isinstance(error, away) or bool(_names(error) & {"OperationalError", "InterfaceError"})
-
-
-def of_the_value(error: BaseException) -> bool:
-    """Whether the source objects to a value, so that others may pass."""
-    return bool(_names(error) & {"IntegrityError", "DataError"})
+def _retry_delay_ms(io: Port, shard: JournalShard) -> int:
+    return int(max(_RETRY_BACKOFF.delay(1, io.chance()), shard.options.flush_delay) * 1000)

@@ -1,158 +1,163 @@
-"""What a refresh holds while it runs: leases, and a place among ``max_loads``; and how it is given back."""
+"""The resources of a refresh: its leases, their renewal, and a slot of the load limiter."""
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import AsyncIterator
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
-from fencepost._core.port import Port, Waiter
-from fencepost.cache.protocol.context import CacheContext, Gate, ReadOptions
-from fencepost.cache.protocol.current_load import UnderWay, gate_of
+from fencepost._core.keys import CacheKeys
+from fencepost._core.port import Port, Task, Waiter
+from fencepost.cache.arguments import ReadOptions
+from fencepost.cache.protocol.context import UNREACHABLE, CacheContext, CallLater, Limiter, run_all
+from fencepost.cache.protocol.current_load import LoadContext, limiter_for
 from fencepost.cache.scripts import Lost
-from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
+from fencepost.errors import FencepostError
 
-UNREACHABLE: Final = (Unavailable, OutcomeUnknown)
+_RENEWALS_PER_LEASE = 3
+
+
+class Lease(NamedTuple):
+    """The right to publish one key. ``seen`` is the token of the entry to replace, if any."""
+
+    key: str
+    keys: CacheKeys
+    token: str
+    seen: str
 
 
 @dataclass(slots=True)
 class RefreshState:
-    """The leases that a refresh may hold: whoever stops it in the middle gives them back.
+    """The progress of a refresh. Code that interrupts the refresh uses it to clean up.
 
-    ``load`` is what its loader knows of itself; a lost lease stops it. ``bell`` hears on ``channel``.
-    ``gate`` has given it a place.
+    Attributes:
+        leases: Leases that the refresh owns or has requested.
+        renewed_at: Local time when the last successful claim or renewal was sent.
+        wait_until: Local deadline for waiting on other loads. 0 means ``wait`` seconds from now.
+        loads: Number of loads that were started under a lease.
+        load: The context that the loader sees.
+        limiter: The limiter in which the refresh occupies a slot.
+        waiter: The subscription to ``channel``, while the refresh waits for another load.
+        reclaimed: Whether leases were already released once because a claim's reply was slow.
     """
 
-    token: str = ""
-    lease: str = ""
-    many: tuple[tuple[str, str], ...] = ()
-    load: UnderWay | None = None
-    bell: Waiter | None = None
+    leases: tuple[Lease, ...] = ()
+    renewed_at: float = field(default=0.0, compare=False)
+    wait_until: float = 0.0
+    loads: int = 0
+    load: LoadContext | None = None
+    limiter: Limiter | None = None
+    waiter: Waiter | None = None
     channel: str = ""
-    gate: Gate | None = None
-    late: bool = False
-    """Whether it has once heard too late that it holds a lease."""
-    until: float = 0.0
-    """When who began this has waited long enough for others; 0: as long from now on as ever."""
+    reclaimed: bool = False
 
-    def hush(self) -> None:
-        """Hear no more; called when the refresh has ended, however that was."""
-        bell, self.bell = self.bell, None
-        if bell is not None:
-            bell.close()
+    def unsubscribe(self) -> None:
+        """Close the pub/sub waiter, if there is one."""
+        waiter, self.waiter = self.waiter, None
+        if waiter is not None:
+            waiter.close()
 
-    def leave(self) -> None:
-        """Give its place back, if it has one."""
-        gate, self.gate = self.gate, None
-        if gate is not None:
-            gate.leave()
+    def release_slot(self) -> None:
+        """Release the limiter slot, if there is one."""
+        limiter, self.limiter = self.limiter, None
+        if limiter is not None:
+            limiter.release()
 
-
-async def admitted(
-    io: Port, region: CacheContext, ask: ReadOptions, held: RefreshState, sent: float
-) -> bool:
-    """Whether a load may begin whose leases are held. If not, they are given back, and a place is waited for:
-    claim them anew then. Those who have all places may wait for this very load, here or elsewhere.
-
-    ``sent`` is when the leases were claimed. If that is long ago (a loop that thousands ask at once hears late),
-    they may end before they are renewed, and what is loaded would be refused."""
-    if not held.late and io.now() - sent > region.options.lease / 2:
-        held.late = True  # once, since a server may always be as slow
-        await give_back(io, region, held)
-        return False
-    gate = gate_of(region, ask)
-    if gate is None or held.gate is not None:
-        return True
-    try:
-        at_once = await io.call(gate.enter, False)
-    except Exception as error:
-        if not isinstance(error, UNREACHABLE):  # else it would be waited for once more
-            await give_back(io, region, held)
-        raise
-    if not at_once:
-        await give_back(io, region, held)
-        await io.call(gate.enter)
-    held.gate = gate
-    return bool(at_once)
+    def raised_by_loader(self, error: Exception) -> bool:
+        """Return whether the loader raised ``error``. Loaders can raise fencepost errors too."""
+        return self.load is not None and error is self.load.error
 
 
-@contextlib.asynccontextmanager
-async def a_place(io: Port, region: CacheContext, ask: ReadOptions) -> AsyncIterator[None]:
-    """For a load without a lease."""
-    gate = gate_of(region, ask)
-    if gate is not None:
-        await io.call(gate.enter)
-    try:
-        yield
-    finally:
-        if gate is not None:
-            gate.leave()
+async def admit(io: Port, ctx: CacheContext, read: ReadOptions, state: RefreshState) -> bool:
+    """Acquire a slot for a load. If this returns False, the leases have been released.
 
-
-async def renew(
-    io: Port, region: CacheContext, leases: tuple[tuple[str, str, str], ...], load: UnderWay | None
-) -> None:
-    """Prolong leases while their load runs, until its hard limit. A lost one is left alone; when all
-    are lost, the load is for nothing, and is stopped if it can be.
-
-    Args:
-        io: The port.
-        region: The cache.
-        leases: Keys, each with its token and the name of the entry that was seen.
-        load: What is stopped.
+    A refresh never queues for a slot while it owns a lease, because the loads that occupy the slots
+    may be waiting for that key.
     """
-    options = region.options
-    # A load that names tags of its own may run twice.
-    until, lease_ms = io.now() + 2 * options.load_limit, int(options.lease * 1000)
-    while io.now() < until and not (load is not None and load.over):
-        await io.sleep(options.lease / 3)
+    if not state.reclaimed and io.now() - state.renewed_at > ctx.options.lease / 2:
+        # The reply was so slow that the leases could expire before their first renewal.
+        state.reclaimed = True  # Only once, since the server may always be this slow.
+        await release_leases(io, ctx, state)
+        return False
+    limiter = limiter_for(ctx, read)
+    if limiter is None or state.limiter is not None:
+        return True
+    acquired = bool(await io.call(limiter.acquire, False))
+    if not acquired:
+        await release_leases(io, ctx, state)
+        if read.optional and not read.background:
+            return False  # An early refresh is not worth making its caller queue.
+        await io.call(limiter.acquire)
+    state.limiter = limiter
+    return acquired
+
+
+async def release_leases(io: Port, ctx: CacheContext, state: RefreshState) -> None:
+    """Release the leases of a refresh. If that fails, they expire. It is safe to call again."""
+    calls = [ctx.scripts.release((lease.keys.lease,), (lease.token,)) for lease in state.leases]
+    if calls:
+        try:
+            await run_all(io, calls)
+        except FencepostError:
+            ctx.recorder.counts["release_failed"] += 1
+        state.leases = ()
+
+
+async def release_after(io: Port, ctx: CacheContext, state: RefreshState, error: Exception) -> None:
+    """Release the leases after an error, unless that means waiting for an unreachable server."""
+    if isinstance(error, UNREACHABLE) and not state.raised_by_loader(error):
+        state.leases = ()
+    await release_leases(io, ctx, state)
+
+
+class Renewal:
+    """Renews the leases of a load until it is cancelled or the load exceeds its limit.
+
+    Most loads finish before the first renewal is due, so no task or thread is started until then.
+    When every lease is lost, the load is aborted.
+    """
+
+    def __init__(
+        self, io: Port, ctx: CacheContext, state: RefreshState, call_later: CallLater
+    ) -> None:
+        self._io, self._ctx, self._state = io, ctx, state
+        self._leases = state.leases
+        self._active = True
+        self._task: Task | None = None
+        self._timer = call_later(ctx.options.lease / _RENEWALS_PER_LEASE, self._start)
+
+    def cancel(self) -> None:
+        """Stop renewing."""
+        self._active = False  # Also stops a task that the timer thread is starting right now.
+        self._timer.cancel()
+        if self._task is not None:
+            self._task.cancel()
+
+    def _start(self) -> None:
+        self._task = self._io.spawn(self._run())
+
+    async def _run(self) -> None:
+        io, options, load = self._io, self._ctx.options, self._state.load
+        deadline = io.now() + 2 * options.load_limit  # A loader that adds tags may run twice.
+        while self._active and io.now() < deadline and not (load is not None and load.over):
+            await self._renew()
+            await io.sleep(options.lease / _RENEWALS_PER_LEASE)
+
+    async def _renew(self) -> None:
+        sent, lease_ms = self._io.now(), int(self._ctx.options.lease * 1000)
         calls = [
-            region.scripts.renew(
-                (region.keys(key).entry, region.keys(key).lease, region.keys(key).marks),
-                (token, lease_ms, seen),
-            )
-            for key, token, seen in leases
+            self._ctx.scripts.renew((keys.entry, keys.lease, keys.marks), (token, lease_ms, seen))
+            for _, keys, token, seen in self._leases
         ]
         try:
-            answers = await io.all(calls)
+            replies = await self._io.all(calls)
         except FencepostError:
-            continue  # perhaps the next one arrives in time
-        lost = [answer.reason for answer in answers if isinstance(answer, Lost)]
-        kept = zip(leases, answers, strict=True)
-        leases = tuple(one for one, answer in kept if not isinstance(answer, Lost))
-        if not leases:
-            if load is not None:
-                load.lose(lost[0])
+            return  # The next attempt may still be in time.
+        if not self._active:
             return
-
-
-def is_silent(error: Exception, held: RefreshState) -> bool:
-    """Whether this is the server's silence, and not the loader's error. Then no lease is given back: who has
-    waited for the server once would wait again."""
-    return isinstance(error, UNREACHABLE) and (held.load is None or error is not held.load.error)
-
-
-async def give_back(io: Port, region: CacheContext, held: RefreshState) -> None:
-    """Release whatever a refresh holds; who is cancelled meanwhile does it again."""
-    if held.token:
-        await release(io, region, held)
-    if held.many:
-        await release_many(io, region, held.many)
-        held.many = ()
-
-
-async def release_many(io: Port, region: CacheContext, leases: tuple[tuple[str, str], ...]) -> None:
-    """Give leases back; those that can't be end by themselves."""
-    try:
-        await io.all([region.scripts.release((lease,), (token,)) for lease, token in leases])
-    except FencepostError:
-        region.told.counts["release_failed"] += 1
-
-
-async def release(io: Port, region: CacheContext, held: RefreshState) -> None:
-    try:
-        await io.run(region.scripts.release((held.lease,), (held.token,)))
-    except FencepostError:
-        region.told.counts["release_failed"] += 1  # it ends by itself
-    held.token = ""
+        reasons = [reply.reason for reply in replies if isinstance(reply, Lost)]
+        if not reasons:
+            self._state.renewed_at = sent
+        elif len(reasons) == len(replies):
+            self._active = False
+            if self._state.load is not None:
+                self._state.load.lose(reasons[0])

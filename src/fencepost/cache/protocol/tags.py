@@ -1,61 +1,59 @@
-"""The stamps of tags: each in its own slot, read before a load, compared by every read."""
+"""Tag versions.
+
+Each tag has a random version in its own hash slot, and invalidating the tag deletes it. Versions are
+read *before* a load, stored in the entry and compared on every read. A load that overlaps an
+invalidation may still publish, but its entry carries the old version and is a miss.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from fencepost._core import commands
 from fencepost._core.port import Port
-from fencepost.cache.protocol.context import CacheContext, new_token
-from fencepost.cache.protocol.freshness import Candidate
+from fencepost.cache.protocol.context import TAG_EPOCH, CacheContext, new_token
 
 
-async def stamps_of(io: Port, region: CacheContext, tags: tuple[str, ...]) -> dict[str, str]:
-    """The stamps of tags, made where there are none: before the load, so that a tag that is
-    invalidated while it runs has another one by then."""
-    return await kept(io, region, (*tags, "") if region.tagging[0] else tags)
-
-
-async def kept(
-    io: Port, region: CacheContext, tags: tuple[str, ...], entry_ms: int = 0
+async def tag_versions(
+    io: Port, ctx: CacheContext, tags: Collection[str], entry_ms: int = 0
 ) -> dict[str, str]:
-    """The stamps of tags, made where there are none. They live twice as long as an entry of the cache's own
-    ``ttl``, or as one that lives for ``entry_ms``: an entry without its stamps is a miss."""
+    """Return the versions of tags, and create the missing ones.
+
+    An entry is a miss once a version expires, so versions are kept for at least twice the lifetime
+    of a default entry, or twice ``entry_ms``.
+    """
     if not tags:
         return {}
-    life_ms = max(_life_ms(region), 2 * entry_ms)
-    calls = [region.scripts.stamp((region.stamp(tag),), (new_token(io), life_ms)) for tag in tags]
-    return dict(zip(tags, await io.all(calls), strict=True))
+    names, ttl_ms = tuple(dict.fromkeys(tags)), max(_default_ttl_ms(ctx), 2 * entry_ms)
+    calls = [ctx.scripts.stamp((ctx.tag_key(tag),), (new_token(io), ttl_ms)) for tag in names]
+    return dict(zip(names, await io.all(calls), strict=True))
 
 
-async def outlive(io: Port, region: CacheContext, tags: tuple[str, ...], entry_ms: int) -> None:
-    """Before an entry is published: let the stamps that were read for it live longer than it will."""
-    if 2 * entry_ms > _life_ms(region):
-        await kept(io, region, tags, entry_ms)
+async def extend_tags(io: Port, ctx: CacheContext, tags: Collection[str], entry_ms: int) -> None:
+    """Make versions that were just read outlive an entry with an unusually long TTL."""
+    if tags and 2 * entry_ms > _default_ttl_ms(ctx):
+        await tag_versions(io, ctx, tags, entry_ms)
 
 
-def _life_ms(region: CacheContext) -> int:
-    options = region.options
-    return int(max((options.ttl + options.stale) * 2, options.remember, 3600) * 1000)
+async def add_loader_tags(
+    io: Port, ctx: CacheContext, tags: Collection[str], versions: dict[str, str]
+) -> bool:
+    """Add the versions of tags that a loader returned, and return whether they can be trusted.
 
-
-async def with_tags_of_load(
-    io: Port, region: CacheContext, said: Candidate, given: tuple[str, ...], stamps: dict[str, str]
-) -> dict[str, str] | None:
-    """The stamps that an entry carries; None if those of tags that the load named can't be trusted.
-
-    A stamp that is read after the load may be that of a later invalidation. It is as good as one
-    from before if no tag of the whole cache was invalidated in between: the epoch tells.
+    A version that is read after the load may follow an invalidation that the load missed. It is
+    trusted only if the tag epoch shows that no tag of the cache was invalidated meanwhile.
     """
-    more = tuple(tag for tag in said.tags if tag not in stamps)
-    tags = (*given, *(tag for tag in said.tags if tag not in given))
-    if said.unchanged:
-        tags = tuple(tag for tag in stamps if tag)
-    if not more:
-        return {tag: stamps[tag] for tag in tags}
-    if "" not in stamps:
-        region.tagging[0] = True
-        return None
-    late = await kept(io, region, more)
-    epoch = await io.run(commands.get_text(region.stamp("")))  # after the stamps were read
-    if epoch != stamps[""]:
-        return None
-    return {tag: stamps.get(tag) or late[tag] for tag in tags}
+    missing = [tag for tag in tags if tag not in versions]
+    if not missing:
+        return True
+    if TAG_EPOCH not in versions:
+        ctx.implicit_tags.add(TAG_EPOCH)
+        return False
+    versions.update(await tag_versions(io, ctx, missing))
+    # The epoch must be read after the versions.
+    return await io.run(commands.get_text(ctx.tag_key(TAG_EPOCH))) == versions[TAG_EPOCH]
+
+
+def _default_ttl_ms(ctx: CacheContext) -> int:
+    options = ctx.options
+    return int(max((options.ttl + options.stale) * 2, options.remember, 3600) * 1000)

@@ -1,0 +1,105 @@
+"""Validation of the keys, tags and options that are passed to a single call."""
+
+from __future__ import annotations
+
+import hashlib
+import reprlib
+from collections.abc import Iterable
+from typing import Final, Literal, NamedTuple, TypedDict
+
+from fencepost._core import keys, validate
+from fencepost._core.validate import Duration
+from fencepost.errors import Refused
+
+MAX_KEY_CHARS: Final = 4096
+MAX_TAG_CHARS: Final = 1000
+MAX_SECONDS: Final = 366 * 86_400
+
+Consistency = Literal["near", "server"]
+
+
+class ReadKwargs(TypedDict, total=False):
+    """Keyword arguments of ``get()`` and ``reader()``."""
+
+    tags: Iterable[str]
+    ttl: Duration | None
+    stale: Duration | None
+    conditional: bool
+    consistency: Consistency
+
+
+class ReadOptions(NamedTuple):
+    """The validated options of one call.
+
+    Attributes:
+        tags: Tags that the entry must carry.
+        ttl: Seconds that a new entry is fresh. None uses the cache's TTL.
+        stale: Seconds of staleness that the caller accepts. None uses the entry's limit.
+        conditional: The loader receives the previous entry.
+        allow_copies: The read may use the near cache, a hot-key copy or a replica.
+        bulk: The loader takes a list of keys and returns a mapping.
+        newer_than: Ignore entries whose load began before this server time, in milliseconds.
+        optional: The caller already has a usable value, so the refresh may be skipped.
+        background: The refresh runs independently of its caller.
+    """
+
+    tags: tuple[str, ...] = ()
+    ttl: float | None = None
+    stale: float | None = None
+    conditional: bool = False
+    allow_copies: bool = True
+    bulk: bool = False
+    newer_than: float = 0.0
+    optional: bool = False
+    background: bool = False
+
+
+DEFAULT_READ: Final = ReadOptions()
+
+
+def read_options(
+    tags: Iterable[str] = (),
+    ttl: Duration | None = None,
+    stale: Duration | None = None,
+    conditional: bool = False,
+    consistency: Consistency = "near",
+) -> ReadOptions:
+    """Validate the options of one call."""
+    if consistency != "near":
+        validate.choice("consistency", consistency, ("near", "server"))
+    return ReadOptions(
+        tag_names(tags) if tags else (),
+        None if ttl is None else validate.seconds("ttl", ttl, 0.001, MAX_SECONDS),
+        None if stale is None else validate.seconds("stale", stale, 0, MAX_SECONDS),
+        conditional,
+        consistency == "near",
+    )
+
+
+def cache_key(key: object) -> str:
+    """Validate a key and return the string that identifies its entry.
+
+    A long key is truncated and followed by its hash. The result is longer than any unhashed key, so
+    the two kinds cannot collide. Apply this function only once to a key.
+    """
+    name = key if type(key) is str else validate.key("cache key", key)
+    if not name:
+        raise Refused("cache key must not be empty")
+    if not name.isascii():
+        keys.escape(name)  # Rejects lone surrogates.
+    if len(name) > MAX_KEY_CHARS:
+        return f"{name[:MAX_KEY_CHARS]}#{hashlib.sha256(name.encode()).hexdigest()}"
+    return name
+
+
+def tag_names(tags: Iterable[str]) -> tuple[str, ...]:
+    """Validate tags and remove duplicates."""
+    if isinstance(tags, str):
+        raise Refused(f"tags must be a list of strings, got the string {reprlib.repr(tags)}")
+    names = tuple(tags)
+    for name in names:
+        if not isinstance(name, str) or not 0 < len(name) <= MAX_TAG_CHARS:
+            raise Refused(
+                f"a tag must be a string of 1 to {MAX_TAG_CHARS} characters, got {reprlib.repr(name)}"
+            )
+    return tuple(dict.fromkeys(validate.key("tag", name) for name in names))

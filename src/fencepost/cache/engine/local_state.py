@@ -1,0 +1,154 @@
+"""What one process keeps of a cache's entries: parsed headers, the near cache and hot-key routes."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from fencepost._context import ClientContext
+from fencepost._core import commands, keys
+from fencepost._core.background import BackgroundThread
+from fencepost._core.codec import Codec, Undecodable
+from fencepost.cache.arguments import ReadOptions
+from fencepost.cache.format import StoredEntry
+from fencepost.cache.header_cache import CachedHeader
+from fencepost.cache.hot.near import HotNearCache, Rates
+from fencepost.cache.hot.router import HotRouter
+from fencepost.cache.near import NearCache
+from fencepost.cache.options import CacheOptions
+from fencepost.cache.protocol.context import CacheContext
+from fencepost.cache.protocol.freshness import early_refresh_start
+from fencepost.cache.protocol.result import Result
+from fencepost.errors import ClientClosed
+from fencepost.observe import HotHeld, HotRead
+
+_MAX_HEADERS: Final = 8192
+_EARLY_WINDOW_SHARE: Final = 0.25
+
+
+class NearEntry(NamedTuple):
+    """A near-cache entry. Only readers that use ``shared_with`` receive ``result.value`` itself."""
+
+    result: Result
+    shared_with: Codec[Any] | None
+
+    def value(self, codec: Codec[Any]) -> Any:
+        """Return the value for one caller, or None if it is not of the codec's type."""
+        if codec is self.shared_with:
+            return self.result.value
+        try:
+            return codec.decode(*self.result.payload)
+        except Undecodable:
+            return None
+
+
+class LocalState:
+    """The in-process data that speeds up the reads of one cache."""
+
+    def __init__(self, client: ClientContext, prefix: str, options: CacheOptions) -> None:
+        self._client, self._prefix, self._beta = client, prefix, options.beta
+        self._redis_key = partial(keys.cache_entry, prefix, shards=options.shards)
+        self._stop_tracker: Callable[[], None] | None = None
+        self.headers: dict[str, CachedHeader] = {}
+        self.near: NearCache | None = None
+        self.router: HotRouter | None = None
+        if options.near is not None:
+            self.near = NearCache(options.near, self._redis_key, self._start_tracking)
+        elif options.hot is not None and options.hot.near is not None:
+            self.near = HotNearCache(options.hot, self._redis_key, self._start_tracking)
+        elif options.hot is not None:
+            self.router = HotRouter(
+                options.hot, prefix, self.headers, self._redis_key, client.replica
+            )
+
+    def _start_tracking(self) -> None:
+        if self.near is not None:
+            with contextlib.suppress(ClientClosed):  # The read that follows raises it.
+                self._stop_tracker = self._client.track(self._prefix, self.near)
+
+    def stop_tracking(self) -> None:
+        """Close the tracking connection of a cache that is being garbage collected."""
+        if self._stop_tracker is not None and not self._client.closed:
+            # The collector may have interrupted a thread that holds a lock which closing needs.
+            with contextlib.suppress(RuntimeError):  # No thread is available.
+                BackgroundThread("fencepost-near-close", self._stop_tracker).start()
+
+    def header(self, key: str) -> CachedHeader:
+        """Return the cached header of a key, or a new empty one."""
+        header = self.headers.get(key)
+        if header is None:
+            if len(self.headers) >= _MAX_HEADERS:
+                self.headers.clear()
+            header = self.headers[key] = CachedHeader(commands.get(self._redis_key(key)))
+        return header
+
+    def reserve(self, key: str, read: ReadOptions) -> object | None:
+        """Reserve a key in the near cache. Call this before reading from the server."""
+        return None if self.near is None or read.tags else self.near.reserve(key)
+
+    def remember(
+        self, stored: StoredEntry[Any], codec: Codec[Any], reservation: object, sent: float
+    ) -> None:
+        """Keep a fresh entry for the fast path, and in the near cache if it was reserved."""
+        header = stored.header
+        if (cached := self.headers.get(header.key)) is not None:
+            cached.update(stored, self._beta)
+        if self.near is None or reservation is None or header.tag_versions or header.negative:
+            return
+        # Only reads from the server trigger an early refresh. Once that is possible, the entry is
+        # kept for a share of its remaining time, so these reads get more frequent towards expiry.
+        now_ms = self._client.port.server_ms()
+        ttl_ms = max(
+            early_refresh_start(stored, self._beta) - now_ms,
+            (stored.fresh_until - now_ms) * _EARLY_WINDOW_SHARE,
+        )
+        result, shared = (
+            Result.from_stored(stored, "hit", sent),
+            self.near.options.values == "shared",
+        )
+        if not shared:
+            result.value = None  # The decoded object belongs to the caller.
+        entry = NearEntry(result, codec if shared else None)
+        self.near.store(header.key, reservation, entry, sent, ttl_ms / 1000)
+
+    def drop(self, key: str) -> None:
+        """Send the next read of a key to the primary, because this process changed the key."""
+        if self.near is not None:
+            self.near.drop(key)
+        if self.router is not None:
+            self.router.changed(key)
+
+    def drop_all(self) -> None:
+        """Send the next read of every key to the primary."""
+        if self.near is not None:
+            self.near.clear()
+        if self.router is not None:
+            for key in self.router.hot:
+                self.router.changed(key)
+
+    def set_hot(self, ctx: CacheContext, rates: Rates) -> dict[str, str]:
+        """Replace the set of hot keys, and return the strategy that is used for each."""
+        if (router := self.router) is not None:
+            for key, strategy in router.set_hot(rates).items():
+                ctx.recorder.emit(HotRead(ctx.name, key, strategy))
+            io = self._client.port
+            if router.strategy == "copied":
+                for key in router.hot:
+                    io.spawn(router.write_copies(io, key))
+            elif router.hot:
+                io.spawn(router.check_replicas(io))
+            return dict.fromkeys(router.hot, router.strategy)
+        if not isinstance(self.near, HotNearCache):
+            return {}
+        added, removed = self.near.set_hot(rates)
+        for key in sorted(added | removed):
+            ctx.recorder.emit(HotHeld(ctx.name, key, key in added))
+        return dict.fromkeys(self.near.hot, "held")
+
+    def stats(self) -> dict[str, Any]:
+        """Return the statistics of the near cache or of the hot-key router."""
+        if self.near is not None:
+            return {"near": self.near.stats()}
+        return {} if self.router is None else self.router.stats()

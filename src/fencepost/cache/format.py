@@ -1,0 +1,153 @@
+"""The stored format of a cache entry.
+
+An entry is one Redis string. It starts with fixed-width ASCII fields, which scripts read with
+``GETRANGE`` without copying the value. The Lua files use the same offsets.
+
+    offset  field
+    0       "F1", the format version
+    2       token of the lease that published the entry (22 characters)
+    24      revision in the source (19 digits, or 19 dashes for none)
+    43      fresh_until, in milliseconds of server time (13 digits)
+    56      length of the header (4 hex digits)
+    60      ``Header`` as a msgpack array, followed by the encoded value
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeVar
+
+import msgspec
+
+from fencepost._core import validate
+from fencepost._core.codec import BROKEN, Codec, Undecodable
+from fencepost.errors import Refused
+
+T = TypeVar("T")
+
+_TOKEN: Final = slice(2, 24)
+_REVISION: Final = slice(24, 43)
+_FRESH_UNTIL: Final = slice(43, 56)
+_HEADER_LENGTH: Final = slice(56, 60)
+_HEADER_START: Final = 60
+_MAX_HEADER_BYTES: Final = 0xFFFF
+
+TOKEN_CHARS: Final = 22
+TOKEN_RANGE: Final = (_TOKEN.start, _TOKEN.stop - 1)
+"""The ``GETRANGE`` arguments that select the token."""
+MAX_VALUE_OFFSET: Final = _HEADER_START + _MAX_HEADER_BYTES
+FINGERPRINT_BYTES: Final = 100
+"""Number of leading bytes that are compared to identify a stored string."""
+UNSAVED: Final = 9_999_999_999_999
+"""The ``fresh_until`` of a write-behind value that has not reached the source."""
+NO_REVISION: Final = "-" * 19
+MAX_REVISION: Final = 10**19 - 1
+
+Payload = tuple[str, bytes]
+"""The codec's format letter and the encoded value."""
+NO_PAYLOAD: Final[Payload] = ("-", b"")
+
+
+class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Entry metadata that scripts do not need. The field order is part of the format."""
+
+    key: str
+    created_ms: int
+    cost_ms: int
+    stale_ms: int
+    negative: bool
+    format: str
+    tag_versions: dict[str, str]
+    stamps = property(lambda self: self.tag_versions)  # old name
+
+
+_decode_header: Final = msgspec.msgpack.Decoder(Header).decode
+_encode_header: Final = msgspec.msgpack.Encoder().encode
+
+
+class Unreadable(Exception):
+    """A string is not a valid entry. The message is ``corrupt``, ``foreign`` or ``oversized``."""
+
+
+@dataclass(slots=True)
+class StoredEntry(Generic[T]):
+    """An entry as read from the server. The encoded value starts at ``raw[offset]``."""
+
+    raw: bytes
+    fresh_until: int
+    header: Header
+    offset: int
+    value: T | None = None
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, StoredEntry) and self.raw == other.raw
+
+    def __hash__(self) -> int:
+        return hash(self.raw)
+
+    @property
+    def token(self) -> str:
+        """Unique id of this version of the entry."""
+        return self.raw[_TOKEN].decode()
+
+    @property
+    def revision(self) -> int | None:
+        """The value's version in the source."""
+        digits = self.raw[_REVISION]
+        return int(digits) if digits.isdigit() else None
+
+    @property
+    def payload(self) -> Payload:
+        """The value in encoded form."""
+        return self.header.format, self.raw[self.offset :]
+
+
+def decode_metadata(raw: bytes) -> StoredEntry[Any]:
+    """Parse everything before the value, or raise ``Unreadable``."""
+    if not raw.startswith(b"F1"):
+        raise Unreadable("foreign")
+    if not raw[:_HEADER_START].isascii():
+        raise Unreadable("corrupt")
+    try:
+        offset = _HEADER_START + int(raw[_HEADER_LENGTH], 16)
+        header = _decode_header(raw[_HEADER_START:offset])
+        return StoredEntry(raw, int(raw[_FRESH_UNTIL]), header, offset)
+    except BROKEN as error:
+        raise Unreadable("corrupt") from error
+
+
+def decode(raw: bytes, key: str, codec: Codec[T]) -> StoredEntry[T]:
+    """Parse the entry of ``key`` and decode its value, or raise ``Unreadable``."""
+    stored = decode_metadata(raw)
+    if stored.header.key != key:
+        raise Unreadable("foreign")
+    if len(raw) > codec.max_bytes + MAX_VALUE_OFFSET:
+        raise Unreadable("oversized")
+    if not stored.header.negative:
+        try:
+            stored.value = codec.decode(*stored.payload)
+        except Undecodable as error:
+            raise Unreadable("corrupt") from error
+    return stored
+
+
+def encode(token: str, revision: str, fresh_until: int, header: Header, value: bytes) -> bytes:
+    """Build the stored string. Raises ``Refused`` if the key and tags do not fit the header."""
+    packed = _encode_header(header)
+    if len(packed) > _MAX_HEADER_BYTES:
+        raise Refused(
+            f"an entry's key and tags must fit in {_MAX_HEADER_BYTES} bytes, got {len(packed)}"
+        )
+    return f"F1{token}{revision}{fresh_until:013d}{len(packed):04x}".encode() + packed + value
+
+
+def is_unsaved(raw: bytes) -> bool:
+    """Return whether the entry holds a write-behind value that has not been flushed."""
+    return raw[_FRESH_UNTIL] == b"%d" % UNSAVED
+
+
+def revision_text(revision: object) -> str:
+    """Validate a revision and pad it so that scripts can compare it as a string."""
+    if revision is None:
+        return NO_REVISION
+    return f"{validate.integer('revision', revision, 0, MAX_REVISION):019d}"

@@ -1,0 +1,66 @@
+"""The fast path of a hit: recognizing an entry that this process has already parsed."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, ClassVar, Final, NamedTuple
+
+from fencepost._core.script import Call
+from fencepost.cache.format import StoredEntry
+from fencepost.cache.protocol.freshness import early_refresh_start
+
+Fetch = Callable[[Call[Any], bool], Awaitable[bytes | None]]
+"""Runs a ``GET``. The second argument states whether a large reply is expected."""
+
+_LARGE_BYTES: Final = 64 * 1024
+
+
+class Snapshot(NamedTuple):
+    """The bytes before an entry's value, its format letter, and two deadlines in server time."""
+
+    prefix: bytes
+    format: str
+    early_refresh_start: float
+    fresh_until: int
+
+
+NO_SNAPSHOT: Final = Snapshot(b"?", "", 0.0, 0)  # No entry has this prefix.
+
+
+class CachedHeader:
+    """The prepared ``GET`` of a key, and the header that it last returned.
+
+    The bytes before the value are the same for as long as the entry is. A hit therefore only has to
+    compare them, check the clock and decode the value.
+    """
+
+    __slots__ = ("call", "large", "snapshot")
+    direct: ClassVar[bool] = True  # False in subclasses that first try a copy or a replica.
+
+    def __init__(self, call: Call[Any]) -> None:
+        self.call = call
+        self.large = False  # A large reply would delay the reads that it is batched with.
+        self.snapshot = NO_SNAPSHOT  # Replaced as a whole, because other threads read it.
+
+    def update(self, stored: StoredEntry[Any], beta: float) -> None:
+        """Remember an entry, unless its tags or its missing value require the slow path."""
+        header = stored.header
+        self.large = len(stored.raw) > _LARGE_BYTES
+        if header.tag_versions or header.negative:
+            self.snapshot = NO_SNAPSHOT
+        else:
+            self.snapshot = Snapshot(
+                stored.raw[: stored.offset],
+                header.format,
+                early_refresh_start(stored, beta),
+                stored.fresh_until,
+            )
+
+    def matches(self, raw: bytes | None, now_ms: float) -> bool:
+        """Return whether ``raw`` is the remembered entry and is still fresh."""
+        snapshot = self.snapshot
+        return raw is not None and raw.startswith(snapshot.prefix) and now_ms < snapshot.fresh_until
+
+    async def read(self, fetch: Fetch, server_ms: Callable[[], float]) -> bytes | None:
+        """Read the entry. Subclasses for hot keys try another location first."""
+        return await fetch(self.call, self.large)
