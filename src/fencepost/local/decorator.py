@@ -6,7 +6,7 @@ import copy
 import functools
 import inspect
 from collections.abc import Callable, Hashable
-from typing import Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, overload
 
 from fencepost.local.keys import ANY_VARIANT, PLAIN_TYPES, CallKeys, signature_of
 from fencepost.local.store import Store
@@ -42,7 +42,9 @@ class Cached(Protocol[P, R]):
         """Remove all results of this function. Calls in progress will not store theirs."""
 
     @overload
-    def __get__(self, instance: None, owner: type, /) -> Self: ...
+    def __get__(self, instance: None, owner: type, /) -> Cached[..., R]:
+        """Accept any arguments, because the type cannot tell a method from a class method."""
+
     @overload
     def __get__(
         self: Cached[Concatenate[Any, Q], T], instance: object, owner: type, /
