@@ -15,10 +15,12 @@ from fencepost._core.codec import Codec
 from fencepost._core.keys import cache_prefix
 from fencepost._core.port import run_sync
 from fencepost.cache import CacheOptions, Loaded
-from fencepost.cache.entry import decode
+from fencepost.cache.arguments import DEFAULT_READ, ReadOptions
+from fencepost.cache.format import decode
 from fencepost.cache.protocol import refresh, write
-from fencepost.cache.protocol.context import DEFAULT_READ, CacheContext, ReadOptions
+from fencepost.cache.protocol.context import CacheContext
 from fencepost.cache.protocol.freshness import EARLY, FRESH
+from fencepost.cache.protocol.lookup import lookup
 from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.story import Scene, Verdict
 
@@ -240,7 +242,7 @@ class FencepostCache(CacheDesign):
         prefix = cache_prefix(stage.namespace, "products")
         settings = CacheOptions(ttl=float(TTL), beta=0.0)
         # Leases are not renewed, so that the schedule decides when they expire.
-        self.context = CacheContext("products", prefix, settings, Codec(), renews=False)
+        self.context = CacheContext("products", prefix, settings, Codec())
         self.keys = self.context.keys(KEY)
         if cached is not None:
             run_sync(write.set_value(stage.port, self.context, KEY, cached, DEFAULT_READ))
@@ -249,7 +251,7 @@ class FencepostCache(CacheDesign):
         """Return an actor that reads through the cache."""
 
         async def work(io: SimPort) -> str:
-            found = await refresh.look(io, self.context, KEY, options)
+            found = await lookup(io, self.context, KEY, options)
             if found.stored is not None and found.state in (FRESH, EARLY):
                 return str(found.stored.value)
             entry = await refresh.refresh(io, self.context, KEY, self.load, options, found)
@@ -298,8 +300,11 @@ class FencepostCache(CacheDesign):
         if raw is None:
             return "nothing"
         stored = decode(raw, KEY, self.context.codec)
-        for tag, stamp in stored.header.stamps.items():
-            if run_sync(self.stage.port.run(commands.get_text(self.context.stamp(tag)))) != stamp:
+        for tag, version in stored.header.tag_versions.items():
+            if (
+                run_sync(self.stage.port.run(commands.get_text(self.context.tag_key(tag))))
+                != version
+            ):
                 return "nothing"  # The tag was invalidated.
         return str(stored.value)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fencepost.cache.protocol.context import ReadOptions
+from fencepost.cache.arguments import ReadOptions
 from fencepost.testing.lab.designs.cache import TAG, BaselineCache, FencepostCache
 from fencepost.testing.lab.story import Column, Scene, Story
 
