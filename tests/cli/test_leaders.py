@@ -1,4 +1,4 @@
-"""``fencepost leaders``: who leads, as everybody can see it."""
+"""The ``fencepost leaders`` command."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from fencepost.cli import main
 
 @pytest.fixture
 def client(server_url: str) -> Iterator[Client]:
-    # A namespace with signs that mean something in a pattern.
+    # The namespace contains glob characters.
     with Client.from_url(server_url, namespace=f"t[{secrets.token_hex(4)}]*") as client:
         yield client
 
@@ -30,7 +30,7 @@ def run(client: Client, server_url: str) -> Any:
     return one
 
 
-def test_who_leads_what(client: Client, run: Any) -> None:
+def test_lists_leaders(client: Client, run: Any) -> None:
     assert run().output == "nobody leads in this namespace\n"
     assert json.loads(run(json=True).output) == []
     one = client.election("nightly", identity="db1", metadata={"version": "3", "port": "80"})
@@ -47,7 +47,7 @@ def test_who_leads_what(client: Client, run: Any) -> None:
         assert [row["name"] for row in rows][:2] == ["a{:", "nightly"]
         assert rows[2]["name"].startswith("nnnn")
         assert [row["fence"] for row in rows][:2] == [other.fence, term.fence]
-        assert [row["ttl"] for row in rows] == [600, 15, 15]  # each as its own leader has it
+        assert [row["ttl"] for row in rows] == [600, 15, 15]  # Each leader reports its own ttl.
         assert rows[1]["metadata"] == {"version": "3", "port": "80"}
         for row in rows:
             assert row["since"] <= row["until"]
@@ -55,18 +55,18 @@ def test_who_leads_what(client: Client, run: Any) -> None:
         text = run().output
         assert f"nightly: db1, fence {term.fence}, since 20" in text
         assert "s, port=80, version=3\n" in text
-        # Among the locks it is shown by who it is, not by its card.
+        # The lock listing shows the identity instead of the encoded metadata.
         assert f"election:nightly: db1, fence {term.fence}" in run("locks").output
     assert run().output == "nobody leads in this namespace\n"
 
 
-def test_somebody_without_a_card_is_shown_too(client: Client, run: Any) -> None:
+def test_plain_lock_holder_is_listed(client: Client, run: Any) -> None:
     with client.lock("election:x", owner="maintenance"):
         [row] = json.loads(run(json=True).output)
         assert (row["name"], row["identity"], row["metadata"]) == ("x", "maintenance", {})
 
 
-def test_what_does_not_work_is_one_line() -> None:
+def test_errors_are_reported_without_a_traceback() -> None:
     told = CliRunner().invoke(main, ["leaders", "--url", "nonsense://"])
     assert told.exit_code == 1
     assert told.output.startswith("Error: a server URL begins with")

@@ -1,4 +1,4 @@
-"""``fencepost locks``: what it lists, and what an operator may take away."""
+"""The ``fencepost locks`` command."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from fencepost.lock.protocol import AcquireRequest
 
 @pytest.fixture
 def client(server_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
-    monkeypatch.setattr(protocol, "_STAY_MS", 600_000)  # who waits is not forgotten meanwhile
-    # A namespace with signs that mean something in a pattern.
+    monkeypatch.setattr(protocol, "_STAY_MS", 600_000)  # Keep waiters queued for the whole test.
+    # The namespace contains glob characters.
     with Client.from_url(server_url, namespace=f"t[{secrets.token_hex(4)}]*") as client:
         yield client
 
@@ -34,7 +34,7 @@ def run(client: Client, server_url: str) -> Any:
     return one
 
 
-def test_who_holds_what(client: Client, run: Any) -> None:
+def test_lists_lock_holders(client: Client, run: Any) -> None:
     assert run().output == "nobody holds a lock in this namespace\n"
     long = "n" * 500
     leases = [
@@ -56,7 +56,7 @@ def test_who_holds_what(client: Client, run: Any) -> None:
         lease.release()
 
 
-def test_a_lock_is_taken_away(client: Client, run: Any) -> None:
+def test_release_removes_the_holder(client: Client, run: Any) -> None:
     assert run("release", "x").exit_code == 1
     assert json.loads(run("release", "x", json=True).output) is None
     lease = client.lock("x", owner="me").acquire()
@@ -66,7 +66,7 @@ def test_a_lock_is_taken_away(client: Client, run: Any) -> None:
     assert not lease.release()
 
 
-def test_who_holds_permits_who_reads_and_who_writes(client: Client, run: Any) -> None:
+def test_lists_and_releases_semaphores_and_rwlocks(client: Client, run: Any) -> None:
     semaphore = client.semaphore("s", permits=5, owner="exporter")
     three, one = semaphore.acquire(weight=3), semaphore.acquire()
     readers = [client.rwlock("r", owner="reader").read().acquire() for _ in range(2)]
@@ -80,7 +80,7 @@ def test_who_holds_permits_who_reads_and_who_writes(client: Client, run: Any) ->
         ("semaphore", "s", 1, ""),
         ("semaphore", "s", 3, ""),
     ]
-    # Each name draws fences of its own: two names may draw the same one in the same millisecond.
+    # Tokens are per name, so two names can have the same token.
     waiters = {(row["name"], row["fence"]): row["waiters"] for row in rows}
     assert waiters == {
         ("s", three.fence): 1,
@@ -103,7 +103,7 @@ def test_who_holds_permits_who_reads_and_who_writes(client: Client, run: Any) ->
     assert writer.release()
 
 
-def test_what_does_not_work_is_one_line(server_url: str) -> None:
+def test_errors_are_reported_without_a_traceback(server_url: str) -> None:
     told = CliRunner().invoke(main, ["locks", "--url", "nonsense://"])
     assert told.exit_code == 1
     assert told.output.startswith("Error: a server URL begins with")
@@ -111,7 +111,7 @@ def test_what_does_not_work_is_one_line(server_url: str) -> None:
     assert told.exit_code == 2
 
 
-def test_help_needs_no_server_and_a_verb_without_one_says_so() -> None:
+def test_url_is_required_except_for_help() -> None:
     for words in (["locks", "release", "--help"], ["jobs", "stats", "--help"]):
         told = CliRunner().invoke(main, words, env={"FENCEPOST_URL": None})
         assert (told.exit_code, told.output.startswith("Usage:")) == (0, True)
@@ -121,7 +121,7 @@ def test_help_needs_no_server_and_a_verb_without_one_says_so() -> None:
         assert "say which server: --url, or FENCEPOST_URL" in told.output
 
 
-def test_common_options_may_stand_behind_the_verb(client: Client, server_url: str) -> None:
+def test_common_options_can_follow_the_subcommand(client: Client, server_url: str) -> None:
     lease = client.lock("--json", owner="me").acquire()
     where = [f"--url={server_url}", "--namespace", client.namespace, "--json"]
     told = CliRunner().invoke(main, ["locks", "release", *where, "--", "--json"])
@@ -141,7 +141,7 @@ def test_a_long_name_is_released_as_it_is_shown(client: Client, run: Any) -> Non
     assert not any(lease.release() for lease in leases)
 
 
-def test_a_key_that_is_not_ours_hides_no_lock(client: Client, run: Any, server_url: str) -> None:
+def test_foreign_key_does_not_hide_other_locks(client: Client, run: Any, server_url: str) -> None:
     for foreign in ("x", "election:x"):
         client.command("RPUSH", lock_keys(client.namespace, foreign).lock, "theirs")
     where = ["--url", server_url, "--namespace", client.namespace]

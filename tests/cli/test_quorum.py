@@ -1,4 +1,4 @@
-"""``fencepost quorum``: who votes, and an operator's word that all may."""
+"""The ``fencepost quorum`` command."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def run(servers: list[ServerProcess], namespace: str) -> Any:
     return one
 
 
-def test_who_votes_is_told_and_init_lets_them(
+def test_init_ends_the_quarantine_after_confirmation(
     run: Any, servers: list[ServerProcess], namespace: str
 ) -> None:
     told = run("status")
@@ -41,7 +41,7 @@ def test_who_votes_is_told_and_init_lets_them(
     assert told.output.count("no vote: came back and may have forgotten votes, for ") == 3
     asked = run("init", answer="n\n")
     assert asked.exit_code == 1
-    assert run("status").exit_code == 1  # nothing was changed
+    assert run("status").exit_code == 1  # Nothing was changed.
     told = run("init", answer="y\n")
     assert told.exit_code == 0, told.output
     assert told.output.count(": votes, fence 1") == 3
@@ -51,7 +51,7 @@ def test_who_votes_is_told_and_init_lets_them(
         assert quorum.lock("x").acquire(wait=0).release()
 
 
-def test_another_longest_lease_is_told_and_changed_only_on_demand(run: Any) -> None:
+def test_max_ttl_changes_only_on_request(run: Any) -> None:
     assert run("init", "--yes").exit_code == 0
     told = run("init", "--yes", "--max-ttl", "60")
     assert told.exit_code == 1
@@ -60,11 +60,11 @@ def test_another_longest_lease_is_told_and_changed_only_on_demand(run: Any) -> N
     assert run("status", "--max-ttl", "60").exit_code == 0
 
 
-def test_one_server_is_for_locks_that_wait(run: Any) -> None:
+def test_init_accepts_a_single_server(run: Any) -> None:
     assert run("init", "--yes", urls=1).exit_code == 0
 
 
-def test_what_does_not_work_is_one_line(run: Any, servers: list[ServerProcess]) -> None:
+def test_errors_are_reported_without_a_traceback(run: Any, servers: list[ServerProcess]) -> None:
     told = CliRunner().invoke(main, ["quorum", "status", "nonsense://"])
     assert told.exit_code == 1
     assert told.output.startswith("Error: a server URL begins with")

@@ -1,4 +1,4 @@
-"""``fencepost top``: what it shows of the hot keys."""
+"""The ``fencepost top`` command."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def run(client: Client, server_url: str) -> Any:
     return one
 
 
-def say(client: Client) -> Any:
+def submit_report(client: Client) -> Any:
     rows = (Row("cache:p:[red]x\x1b[2J", 5000, 1000), Row("likes:a:7", 40, 40))
     options = HotKeysOptions(interval=60.0)
     return run_sync(
@@ -38,7 +38,7 @@ def say(client: Client) -> Any:
     )
 
 
-def test_nobody_counts(run: Any) -> None:
+def test_no_reporting_process(run: Any) -> None:
     assert (
         run("--once").output
         == "no process counts in this namespace; in each: client.hotkeys.start()\n"
@@ -46,25 +46,25 @@ def test_nobody_counts(run: Any) -> None:
     assert json.loads(run("--json").output)["keys"] == []
 
 
-def test_somebody_counts_and_nothing_is_asked_for(client: Client, run: Any) -> None:
+def test_no_traffic(client: Client, run: Any) -> None:
     options = HotKeysOptions(interval=60.0)
     run_sync(tracker_context(client.namespace).merge(client.port, "a", Report(3, ()), options, 9))
     assert run("--once").output == "no key is asked for just now\n"
 
 
-def test_one_look(client: Client, run: Any) -> None:
-    say(client)
+def test_text_snapshot(client: Client, run: Any) -> None:
+    submit_report(client)
     lines = run("--once").output.splitlines()
     assert lines[0].startswith(
         "cache:p:[red]x\ufffd[2J: 5,000 (+3) calls a second, 4,000 reads, 1,000 writes, hot for "
     )
     assert lines[1] == "likes:a:7: 40 (+3) calls a second, 0 reads, 40 writes"
     assert len(run("--once", "-n", "1").output.splitlines()) == 1
-    assert len(run("-n", "1").output.splitlines()) == 1  # into a pipe
+    assert len(run("-n", "1").output.splitlines()) == 1  # Piped output is a snapshot too.
 
 
-def test_one_look_for_machines(client: Client, run: Any) -> None:
-    at = say(client).at
+def test_json_snapshot(client: Client, run: Any) -> None:
+    at = submit_report(client).at
     shown = json.loads(run("--once", "--json").output)
     assert shown["processes"] == 1
     assert shown["keys"][0] == {
@@ -79,23 +79,23 @@ def test_one_look_for_machines(client: Client, run: Any) -> None:
     assert shown["keys"][1]["since"] is None
 
 
-def test_the_table_shows_names_as_they_are_and_no_control_signs(client: Client) -> None:
+def test_table_escapes_markup_and_control_characters(client: Client) -> None:
     console = Console(width=100, record=True, file=io.StringIO())
-    console.print(table(say(client)))
+    console.print(table(submit_report(client)))
     text = console.export_text()
     assert "1 processes count" in text
     assert "cache:p:[red]x\ufffd[2J" in text
     assert "5,003" in text
 
 
-def test_a_server_that_is_not_there_is_one_line(run: Any) -> None:
+def test_unreachable_server_prints_one_line(run: Any) -> None:
     result = CliRunner().invoke(main, ["top", "--url", "redis://127.0.0.1:1", "--once"])
     assert result.exit_code == 1
     assert result.output.startswith("Error: ")
     assert len(result.output.splitlines()) == 1
 
 
-def test_the_server_is_asked_itself() -> None:
+def test_server_option_reads_lfu_counters() -> None:
     with ServerProcess("valkey") as server, Client.from_url(server.url) as client:
         words = ["top", "--url", server.url, "--server", "--every", "0.1"]
         result = CliRunner().invoke(main, words)

@@ -1,4 +1,4 @@
-"""Elections on the shared server, in a namespace of their own, and behind a proxy."""
+"""Fixtures for election tests: clients on the shared server and a fault-injecting proxy."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 async def open_face(server_url: str, namespace: str) -> AsyncIterator[Callable[..., ElectionFace]]:
-    """Makes clients of either face, all on the same keys."""
+    """A factory for sync or async clients that share one namespace."""
     made: list[ElectionFace] = []
 
     def one(kind: str = "async", url: str = server_url, **wire: Any) -> ElectionFace:
-        if url == server_url:  # nobody harms that one: who can't reach it waits for the machine
+        if url == server_url:  # No faults are injected here, so allow for a slow machine.
             wire = {"budget": 20.0, **wire}
         made.append(ElectionFace(kind, url, namespace, **wire))
         return made[-1]
@@ -33,18 +33,18 @@ async def open_face(server_url: str, namespace: str) -> AsyncIterator[Callable[.
 
 @pytest.fixture
 def face(kind: str, open_face: Callable[..., ElectionFace]) -> ElectionFace:
-    """A client of the face under test."""
+    """A client of the API under test, sync or async."""
     return open_face(kind)
 
 
 @pytest.fixture
 def rival(open_face: Callable[..., ElectionFace]) -> ElectionFace:
-    """Somebody else."""
+    """A second, async client."""
     return open_face()
 
 
 @pytest.fixture
 def proxy(server: ServerProcess) -> Iterator[Proxy]:
-    """A proxy before the shared server."""
+    """A proxy in front of the shared server."""
     with Proxy(server) as proxy:
         yield proxy

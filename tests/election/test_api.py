@@ -1,4 +1,4 @@
-"""Both faces of an election: who leads, how it is told, how a term is held, ended and given back."""
+"""The sync and async election APIs."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from support.worlds.election import Diary, ElectionFace, Failure, ended, overrun
 
 OpenFace = Callable[..., ElectionFace]
 LONG = {"ttl": 600.0, "renew_deadline": 400.0, "retry": 100.0}
-"""Nothing of it comes true by waiting."""
+"""Durations that never elapse during a test."""
 
 
-# -- a block that leads
+# lead()
 
 
 @every_face
-async def test_one_leads_and_the_next_has_a_greater_fence(
+async def test_leadership_is_exclusive_and_fences_increase(
     face: ElectionFace, rival: ElectionFace
 ) -> None:
     first = face.election(identity="first", **LONG)
@@ -72,11 +72,11 @@ async def test_a_term_ends_before_its_lease(face: ElectionFace) -> None:
             term.check(at_least=math.nan)
         overrun(term)
         assert term.lost
-        assert not term.lease.lost  # time that is left for the work to stop in
+        assert not term.lease.lost  # The work has the rest of the lease to stop.
         with pytest.raises(LeaseLost, match="not renewed for 10 s"):
             term.check()
-        term.lease.until += 100  # a renewal that was on its way
-        assert term.lost  # what was seen to be over stays over
+        term.lease.until += 100  # Simulate a late renewal reply.
+        assert term.lost  # A lost term stays lost.
         assert term.remaining() == 0
 
     with pytest.raises(LeaseLost):
@@ -86,7 +86,7 @@ async def test_a_term_ends_before_its_lease(face: ElectionFace) -> None:
 
 
 @every_face
-async def test_a_body_that_was_not_elected_never_runs(
+async def test_block_does_not_run_after_timeout(
     face: ElectionFace, rival: ElectionFace
 ) -> None:
     async with rival.election(**LONG).lead():
@@ -95,7 +95,7 @@ async def test_a_body_that_was_not_elected_never_runs(
 
 
 @every_face
-async def test_a_block_is_entered_once(face: ElectionFace) -> None:
+async def test_block_cannot_be_entered_twice(face: ElectionFace) -> None:
     block = face.election().lead()
     enter, leave = (
         (block.__aenter__, block.__aexit__)
@@ -109,7 +109,7 @@ async def test_a_block_is_entered_once(face: ElectionFace) -> None:
 
 
 @every_face
-async def test_what_a_block_raises_is_never_masked(face: ElectionFace) -> None:
+async def test_error_from_the_block_is_not_masked(face: ElectionFace) -> None:
     def body(term: Any) -> None:
         overrun(term)
         raise Failure("mine")
@@ -132,11 +132,11 @@ async def test_a_block_is_cancelled_when_its_term_is_over(rival: ElectionFace) -
     assert task.cancelling() == 0
 
 
-async def test_in_a_timeout_a_timeout_is_a_timeout(rival: ElectionFace) -> None:
+async def test_asyncio_timeout_raises_timeout_error(rival: ElectionFace) -> None:
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.01), rival.election(**LONG).lead():
             await asyncio.Event().wait()
-    await rival.settled()  # it may have been cut short before it led
+    await rival.settled()  # The timeout may have interrupted the campaign.
     assert await rival.holder() is None
 
 
@@ -158,12 +158,12 @@ async def test_term_sleep_ends_with_the_term(face: ElectionFace) -> None:
     await campaign
 
 
-# -- a campaign without an end
+# run()
 
 
 @every_face
 async def test_callbacks_are_paired_whatever_ends_a_term(face: ElectionFace) -> None:
-    """Lost, taken away, resigned, stopped: each time started, work, its end, stopped."""
+    """The four terms end by expiry, force release, ``resign()`` and ``stop()``."""
     diary = Diary(face)
     election = face.election(identity="me", ttl=30, renew_deadline=20, retry=0.01)
     campaign = face.start(election.run, diary.work, **diary.callbacks)
@@ -185,7 +185,7 @@ async def test_callbacks_are_paired_whatever_ends_a_term(face: ElectionFace) -> 
 
 @every_face
 @pytest.mark.parametrize("where", ["new me", "started", "work", "stopped"])
-async def test_what_is_raised_leaves_nobody_leading(
+async def test_error_in_work_or_callback_releases_the_term(
     face: ElectionFace, rival: ElectionFace, where: str
 ) -> None:
     diary = Diary(face, fails=where)
@@ -212,7 +212,7 @@ async def test_without_started_each_work_is_paired_with_stopped(face: ElectionFa
 
 
 @every_face
-async def test_work_that_returns_steps_down_and_stands_again(face: ElectionFace) -> None:
+async def test_work_that_returns_starts_a_new_campaign(face: ElectionFace) -> None:
     fences: list[int] = []
     election = face.election(ttl=30, renew_deadline=20, retry=0.01)
 
@@ -228,10 +228,9 @@ async def test_work_that_returns_steps_down_and_stands_again(face: ElectionFace)
 
 
 @every_face
-async def test_a_term_is_given_back_only_when_the_work_has_stopped(
+async def test_term_is_released_only_after_the_work_stops(
     face: ElectionFace, rival: ElectionFace
 ) -> None:
-    """Whatever the reason; until then the lease is kept, so that nobody else is let in."""
     diary = Diary(face, slow=True)
     election = face.election(drain=500, **LONG)
     campaign = face.start(election.run, diary.work, **diary.callbacks)
@@ -249,7 +248,7 @@ async def test_a_term_is_given_back_only_when_the_work_has_stopped(
     await campaign
 
 
-async def test_work_that_does_not_heed_is_cancelled_after_its_drain(rival: ElectionFace) -> None:
+async def test_work_is_cancelled_after_drain(rival: ElectionFace) -> None:
     words: list[str] = []
 
     async def work(term: Any) -> None:
@@ -272,7 +271,7 @@ async def test_a_campaign_that_is_cancelled_stops_its_work_first(rival: Election
     diary = Diary(rival, slow=True)
     campaign = asyncio.create_task(rival.election(**LONG).run(diary.work, **diary.callbacks))
     await diary.says("work")
-    for _ in range(3):  # and again, and again
+    for _ in range(3):  # Repeated cancellation must not skip the wait.
         campaign.cancel()
         for _ in range(3):
             await asyncio.sleep(0)
@@ -287,7 +286,7 @@ async def test_a_campaign_that_is_cancelled_stops_its_work_first(rival: Election
 
 
 @every_face
-async def test_the_work_itself_can_not_wait_for_its_own_end(face: ElectionFace) -> None:
+async def test_resign_from_the_work_is_rejected(face: ElectionFace) -> None:
     election = face.election(**LONG)
 
     async def waits(term: Any) -> None:
@@ -303,7 +302,7 @@ async def test_the_work_itself_can_not_wait_for_its_own_end(face: ElectionFace) 
 
 
 @eager_too
-async def test_work_is_known_as_such_from_its_first_step(rival: ElectionFace) -> None:
+async def test_resign_from_the_first_step_of_the_work_is_rejected(rival: ElectionFace) -> None:
     election = rival.election(**LONG)
     async with asyncio.timeout(PATIENCE):
         with pytest.raises(Refused, match="return"):
@@ -311,7 +310,7 @@ async def test_work_is_known_as_such_from_its_first_step(rival: ElectionFace) ->
 
 
 @every_face
-async def test_who_waits_to_lead_can_be_told_to_stop(
+async def test_stop_ends_a_waiting_campaign(
     face: ElectionFace, rival: ElectionFace
 ) -> None:
     async with rival.election(**LONG).lead():
@@ -328,19 +327,19 @@ async def test_who_waits_to_lead_can_be_told_to_stop(
         assert isinstance(await ended(waits), LockTimeout)
 
 
-# -- who leads
+# Observers
 
 
 @every_face
-async def test_observers_are_told_of_each_leader(face: ElectionFace, rival: ElectionFace) -> None:
-    """By a word: nobody of them looks by itself for the next 100 seconds."""
+async def test_observer_is_notified_of_each_leader(face: ElectionFace, rival: ElectionFace) -> None:
+    """The poll interval is 100 seconds, so only notifications can deliver these changes."""
     seen: list[Leader | None] = []
     watching = rival.election(ttl=0.5, renew_deadline=0.3, retry=0.2)
     watching.options = ElectionOptions(**LONG)
 
     async def watch() -> None:
         async for leader in watching.observe():
-            seen.append(leader)  # noqa: PERF401  # it never ends
+            seen.append(leader)  # noqa: PERF401  # noqa: PERF401
 
     task = asyncio.create_task(watch())
     await until(lambda: len(seen) == 1)
@@ -377,7 +376,7 @@ async def test_an_observer_in_a_thread(open_face: OpenFace, rival: ElectionFace)
 
 
 @every_face
-async def test_a_candidate_is_told_who_leads(face: ElectionFace, rival: ElectionFace) -> None:
+async def test_new_leader_callback_reports_each_leader(face: ElectionFace, rival: ElectionFace) -> None:
     diary = Diary(face)
     election = face.election(identity="me", retry=0.05)
     async with rival.election(identity="other", **LONG).lead():
@@ -389,8 +388,8 @@ async def test_a_candidate_is_told_who_leads(face: ElectionFace, rival: Election
     assert diary.words == ["new other", "new me", "started", "work", "ended", "stopped"]
 
 
-async def test_somebody_who_holds_the_lock_without_a_card_is_its_owner(rival: ElectionFace) -> None:
-    """An operator may keep an election from being won."""
+async def test_plain_lock_holder_appears_as_leader(rival: ElectionFace) -> None:
+    """An operator can hold the lock to block the election."""
     async with rival.lock("election:x", owner="maintenance") as lease:
         async for leader in rival.election().observe():
             assert leader is not None
@@ -401,7 +400,7 @@ async def test_somebody_who_holds_the_lock_without_a_card_is_its_owner(rival: El
                 pytest.fail("it does not lead")
 
 
-# -- what can't work
+# Validation
 
 
 @pytest.mark.parametrize(
@@ -424,7 +423,7 @@ async def test_somebody_who_holds_the_lock_without_a_card_is_its_owner(rival: El
     ],
 )
 @every_face
-async def test_what_can_not_work_is_refused_at_birth(
+async def test_invalid_options_are_rejected(
     face: ElectionFace, options: dict[str, Any], says: str
 ) -> None:
     with pytest.raises(Refused, match=says):
@@ -432,14 +431,14 @@ async def test_what_can_not_work_is_refused_at_birth(
 
 
 @every_face
-async def test_a_wait_that_is_none_is_refused(face: ElectionFace) -> None:
+async def test_invalid_name_or_wait_is_rejected(face: ElectionFace) -> None:
     with pytest.raises(Refused):
         face.election("")
     with pytest.raises(Refused):
         face.election().lead(wait=-1)
 
 
-async def test_a_coroutine_function_is_no_work_for_a_thread(open_face: OpenFace) -> None:
+async def test_sync_election_rejects_coroutine_functions(open_face: OpenFace) -> None:
     face = open_face("threads")
 
     async def work(term: Any) -> None: ...
@@ -447,14 +446,14 @@ async def test_a_coroutine_function_is_no_work_for_a_thread(open_face: OpenFace)
     with pytest.raises(Refused, match="AsyncClient"):
         await face.call(face.election(**LONG).run, work)
     ran = list[Any]()
-    with pytest.raises(Refused, match="AsyncClient"):  # not when it has led
+    with pytest.raises(Refused, match="AsyncClient"):  # It is rejected before the campaign.
         await face.call(lambda: face.election(**LONG).run(ran.append, stopped=work))
     assert ran == []
     assert await face.holder() is None
 
 
-async def test_a_signal_handler_may_stop_it_at_any_moment(rival: ElectionFace) -> None:
-    """Also when it interrupts work that begins to wait for the end of its term."""
+async def test_stop_is_safe_in_a_signal_handler(rival: ElectionFace) -> None:
+    """The handler interrupts work that is registering a watcher on its term."""
     election = rival.election(**LONG)
 
     class Interrupted(list[Any]):
@@ -464,7 +463,7 @@ async def test_a_signal_handler_may_stop_it_at_any_moment(rival: ElectionFace) -
 
     async with election.lead() as leads:
         term = election._term = AsyncTerm(leads.lease, leads.leader, election.options)
-        leads.lease._unwatch(term._tell)  # should it stand still, it holds up nobody else
+        leads.lease._unwatch(term._tell)  # A deadlock here must not block the teardown.
         term._watchers = Interrupted()
         waits = threading.Thread(target=term._watch, args=(lambda: None,), daemon=True)
         waits.start()

@@ -1,8 +1,8 @@
-"""Campaigns in every order: leaders, candidates, keepers, operators, expiry, lost replies, crashes.
+"""Every interleaving of candidates, renewals, force releases, expiry, lost replies and crashes.
 
-What must hold: two never lead while nothing ends their leases; who is at work holds the lock, until it
-has stopped; fences increase from term to term, whatever ends them; ``started`` and ``stopped`` are
-paired; and when all have ended, nobody leads. Each guard is taken out once, and must be missed.
+There must be at most one leader while no lease expires, and it must hold the lock until its work
+stops. Tokens must increase, ``started`` and ``stopped`` must be paired, and no leader may be left
+over. Each safeguard has a negative control.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ def of_the_lease(key: str) -> bool:
     return key.endswith(":l")
 
 
-# -- one leads
+# Guarantees
 
 
 def test_three_candidates_and_one_leads(run: Run) -> None:
@@ -88,19 +88,19 @@ def test_three_candidates_and_one_leads(run: Run) -> None:
     clean(run(world, {"a": world.stands(), "b": world.stands(), "c": world.stands()}))
 
 
-def test_two_campaigns_that_stand_again(run: Run) -> None:
+def test_two_candidates_with_two_terms_each(run: Run) -> None:
     world = ElectionWorld()
     report = clean(run(world, {"a": world.stands(terms=2), "b": world.stands(terms=2)}))
     assert report.states > 300
 
 
-def test_whatever_replies_are_lost_nobody_leads_when_all_have_ended(run: Run) -> None:
+def test_lost_messages_leave_no_leader(run: Run) -> None:
     world = ElectionWorld()
     clean(run(world, {"a": world.stands(), "b": world.stands()}, faults=LOST))
 
 
 @pytest.mark.parametrize("where", ["started", "work"])
-def test_what_is_raised_leaves_nobody_leading(run: Run, where: str) -> None:
+def test_error_releases_the_term(run: Run, where: str) -> None:
     world = ElectionWorld()
     clean(run(world, {"a": world.stands(fails=where), "b": world.stands()}, faults=LOST))
 
@@ -139,14 +139,14 @@ def test_campaigns_renewals_an_operator_expiry_lost_replies_and_crashes_at_once(
     assert report.states > 10_000
 
 
-def test_a_server_that_comes_back_empty_draws_greater_fences(run: Run) -> None:
+def test_fences_increase_over_an_empty_restart(run: Run) -> None:
     world = ElectionWorld(alone=False)
     actors = {"a": world.stands(), "b": world.stands()}
     clean(run(world, actors, {"x": empty_restart_a_moment_later()}))
 
 
-def test_a_gates_floor_lifts_the_next_term_over_a_clock_that_is_behind(run: Run) -> None:
-    """T6: an empty restart and a clock that steps back; the gate refused, and said how far it was."""
+def test_fence_refusal_raises_the_floor_of_the_next_term(run: Run) -> None:
+    """After an empty restart and a backward clock step, only the resource knows the highest token."""
     world = ElectionWorld(alone=False)
     gate = 1_000_000 * 1000 + 70
     actors = {"a": world.stands(terms=2, refused_at=gate)}
@@ -162,7 +162,7 @@ def test_a_gates_floor_lifts_the_next_term_over_a_clock_that_is_behind(run: Run)
 
 
 def test_after_a_crash_at_any_step_the_next_one_leads(run: Run) -> None:
-    """From every state there is, as if all had died there and the lease had ended."""
+    """From every reachable state, all actors crash and the lease expires."""
     world = ElectionWorld()
 
     def led(view: Any) -> str | None:
@@ -177,11 +177,11 @@ def test_after_a_crash_at_any_step_the_next_one_leads(run: Run) -> None:
     assert report.states > 100
 
 
-# -- what is missed
+# Negative controls
 
 
 class ResignsEarly(SimSeat):
-    """Gives the term back while its work goes on."""
+    """Releases the term while its work is still running."""
 
     async def reign(self, term: Any) -> BaseException | None:
         await self.begin(term)
@@ -190,19 +190,19 @@ class ResignsEarly(SimSeat):
         return None
 
 
-class SaysStoppedAnyway(SimSeat):
-    """Tells who never led that it has stopped."""
+class UnpairedStop(SimSeat):
+    """Calls ``stopped`` without having led."""
 
     async def take(self, floor: int) -> Any:
         try:
             return await super().take(floor)
         except Exception:
-            await self.io.call(self.world.says, self.io.name, "stopped")
+            await self.io.call(self.world.record_callback, self.io.name, "stopped")
             raise
 
 
-class KeepsWhatFailed(SimSeat):
-    """Lets what work raises pass by the giving back."""
+class NoReleaseOnError(SimSeat):
+    """Skips the release when the work raises."""
 
     async def reign(self, term: Any) -> BaseException | None:
         error = await super().reign(term)
@@ -211,8 +211,8 @@ class KeepsWhatFailed(SimSeat):
         return None
 
 
-class GivesUpNothing(SimSeat):
-    """Leaves behind what a lost reply may have taken."""
+class NoCleanup(SimSeat):
+    """Skips the cleanup after a lost reply."""
 
     undoes = False
 
@@ -221,17 +221,17 @@ class GivesUpNothing(SimSeat):
     ("seat", "options", "faults", "says"),
     [
         pytest.param(ResignsEarly, {}, Faults(times=0), ("does not hold", "beside"), id="stop, then resign"),
-        pytest.param(SaysStoppedAnyway, {}, Faults(times=0), ("not paired",), id="stopped only if started"),
-        pytest.param(KeepsWhatFailed, {"fails": "work"}, Faults(times=0), ("held by nobody",), id="resign always"),
-        pytest.param(GivesUpNothing, {}, LOST, ("held by nobody",), id="undo what was given up"),
+        pytest.param(UnpairedStop, {}, Faults(times=0), ("not paired",), id="stopped only if started"),
+        pytest.param(NoReleaseOnError, {"fails": "work"}, Faults(times=0), ("held by nobody",), id="resign always"),
+        pytest.param(NoCleanup, {}, LOST, ("held by nobody",), id="undo what was given up"),
     ],
 )  # fmt: skip
-def test_it_needs(
-    run: Run, seat: type[SimSeat], options: dict[str, Any], faults: Faults, says: tuple[str, ...]
+def test_control_faulty_candidate(
+    run: Run, seat: type[SimSeat], options: dict[str, Any], faults: Faults, phrases: tuple[str, ...]
 ) -> None:
     world = ElectionWorld()
     actors = {"a": world.stands(seat=seat, **options), "b": world.stands()}
-    found(run(world, actors, faults=faults), *says)
+    found(run(world, actors, faults=faults), *phrases)
 
 
 LOOKS_AWAY = altered("acquire", "if by or overtaken", "if overtaken")
@@ -247,12 +247,12 @@ NO_FLOOR = altered("acquire", "now_ms * 1000, tonumber(floor))", "now_ms * 1000)
         pytest.param(NO_COUNTER, ("drew fence",), id="the counter of fences"),
     ],
 )
-def test_it_needs_in_the_script(run: Run, scripts: Scripts, says: tuple[str, ...]) -> None:
+def test_control_mutated_script(run: Run, scripts: Scripts, phrases: tuple[str, ...]) -> None:
     world = ElectionWorld(scripts)
-    found(run(world, {"a": world.stands(), "b": world.stands()}), *says)
+    found(run(world, {"a": world.stands(), "b": world.stands()}), *phrases)
 
 
-def test_it_needs_the_floor_in_the_script(run: Run) -> None:
+def test_control_script_without_floor(run: Run) -> None:
     world = ElectionWorld(NO_FLOOR, alone=False)
     gate = 1_000_000 * 1000 + 70
     report = run(
@@ -264,13 +264,12 @@ def test_it_needs_the_floor_in_the_script(run: Run) -> None:
     found(report, "below the gate")
 
 
-def test_resigning_needs_the_attempt(run: Run) -> None:
-    """Who was overtaken must not give back the term of who leads now."""
+def test_expired_leader_cannot_release_the_next_term(run: Run) -> None:
     for scripts in (SCRIPTS, RELEASES_ANY):
         world = ElectionWorld(scripts, alone=False)
 
         def robbed(view: Any, world: ElectionWorld = world) -> str | None:
-            """The only expiry struck a while it led; so the lock of b, who came after, stands."""
+            """Only a's lease expires, so b must still hold the lock."""
             at_work = world.now()
             if world.seen.state.both and at_work == ("b",) and world.keys.lock not in view.keys:
                 return "the term of b was given back under it"

@@ -1,8 +1,4 @@
-"""Real concurrent campaigns have an order: at most one valid term, and fences increase in it.
-
-Candidates of both faces stand, resign, are robbed, and die at once on a real server; each is recorded,
-and the checker looks for an order in which the answers make sense.
-"""
+"""Concurrent campaigns, resignations and force releases on a real server are linearizable."""
 
 from __future__ import annotations
 
@@ -22,12 +18,11 @@ from support.worlds.lock import altered
 
 OpenFace = Callable[..., ElectionFace]
 State = tuple[str, int]
-"""Who leads, and the last fence."""
+"""The current leader and the last fencing token."""
 
 
 def step(state: State, request: tuple[Any, ...], answer: Any) -> State | None:
-    """``elect`` answers the fence, or None if somebody else leads; ``resign`` whether it led till then;
-    ``rob`` whether anybody led."""
+    """The sequential model. ``elect`` returns a token or None, the others whether a term ended."""
     leader, last = state
     verb, who = request
     match verb:
@@ -45,8 +40,8 @@ def step(state: State, request: tuple[Any, ...], answer: Any) -> State | None:
 MODEL: Model[State] = Model(("", 0), step)
 
 
-async def stand(face: ElectionFace, history: History, dice: random.Random, me: str) -> None:
-    """One candidate; each of its turns is a term of its own, or none."""
+async def campaign(face: ElectionFace, history: History, dice: random.Random, me: str) -> None:
+    """Run one candidate's random operations and record them."""
     election = face.election(identity=me, ttl=600, renew_deadline=400, retry=100)
     make, scripts = election._lock, face.scripts  # type: ignore[attr-defined]
 
@@ -80,7 +75,7 @@ async def stand(face: ElectionFace, history: History, dice: random.Random, me: s
 
 
 def _take(election: Any) -> Callable[[], Any]:
-    """One try: what ``lead`` and ``run`` do for each."""
+    """Return a function that makes one attempt, as ``lead`` and ``run`` do."""
     if asyncio.iscoroutinefunction(election._take):
 
         async def one() -> Any:
@@ -98,12 +93,12 @@ async def record(open_face: OpenFace, seed: int, scripts: Scripts = SCRIPTS) -> 
             face.scripts = scripts  # type: ignore[attr-defined]
             for twin in range(2):
                 mine = random.Random(dice.random())
-                group.create_task(stand(face, history, mine, f"{number}{twin}"))
+                group.create_task(campaign(face, history, mine, f"{number}{twin}"))
     return history
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_concurrent_campaigns_have_an_order(open_face: OpenFace, seed: int) -> None:
+async def test_election_history_is_linearizable(open_face: OpenFace, seed: int) -> None:
     history = await record(open_face, seed)
     assert len([call for call in history.calls if call.request[0] == "elect"]) > 20
     why = check(history.calls, MODEL)
@@ -121,6 +116,6 @@ FALLS = altered("acquire", "tonumber(last) + 1, near_us or now_ms * 1000", "0, 5
         pytest.param(FALLS, id="whose fences do not increase"),
     ],
 )
-async def test_campaigns_have_none(open_face: OpenFace, scripts: Scripts) -> None:
+async def test_control_mutant_history_is_not_linearizable(open_face: OpenFace, scripts: Scripts) -> None:
     history = await record(open_face, 1, scripts)
     assert check(history.calls, MODEL) is not None

@@ -1,4 +1,4 @@
-"""Real processes that stand in one election: told to end, killed, and paused beyond their term."""
+"""Candidates in real processes that are terminated, killed or paused."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ Start = Callable[..., "Candidate"]
 class Candidate(Told):
     """A process of ``support.programs.election_worker``."""
 
-    def tell(self, number: signal.Signals) -> None:
+    def send_signal(self, number: signal.Signals) -> None:
         os.kill(self.process.pid, number)
 
     def leads(self) -> int:
-        """Wait until it leads; its fence."""
+        """Wait until the process leads, and return its fencing token."""
         while True:
             word, *rest = self.says().split()
             assert word in ("ready", "leads", "refused", "ended", "lost"), word
@@ -34,7 +34,7 @@ class Candidate(Told):
                 return int(rest[0])
 
     def rest(self) -> list[str]:
-        """All that it says until its end."""
+        """Return the remaining output lines."""
         assert self.process.stdout is not None
         return self.process.stdout.read().split("\n")[:-1]
 
@@ -53,7 +53,7 @@ def start(server_url: str, namespace: str) -> Iterator[Start]:
 
 
 def one_leads(client: Client, one: Candidate, two: Candidate) -> tuple[Candidate, Candidate, int]:
-    """Who leads, who waits, and the leader's fence, once both are there."""
+    """Return the leader, the follower and the leader's fencing token."""
     for each in (one, two):
         assert each.says() == "ready"
     until_sync(lambda: client.lock("election:x").locked_by() is not None)
@@ -72,27 +72,27 @@ def written(client: Client) -> int:
 
 
 @pytest.mark.parametrize("kind", ["async", "threads", "daemon"])
-def test_told_to_end_it_drains_stops_and_resigns_and_another_leads(
+def test_sigterm_drains_and_hands_over(
     client: Client, start: Start, kind: str
 ) -> None:
-    """By its lease nobody else would lead for ten minutes."""
+    """Without the resignation, the lease would last ten minutes."""
     first, second = start("first", 600, kind), start("second", 600, kind)
     first, second, fence = one_leads(client, first, second)
-    first.tell(signal.SIGTERM)
+    first.send_signal(signal.SIGTERM)
     assert second.leads() > fence
-    said = first.rest()
-    assert said[:3] == ["draining", "ended", "stopped"]
-    assert said[3:] == ["over"] or kind == "daemon"  # that thread goes with its process
+    lines = first.rest()
+    assert lines[:3] == ["draining", "ended", "stopped"]
+    assert lines[3:] == ["over"] or kind == "daemon"  # A daemon thread ends with its process.
     assert first.process.wait() == 0
     until_sync(lambda: acts(client)[-1] > fence)
     done = acts(client)
-    assert done == sorted(done)  # one after the other
+    assert done == sorted(done)  # The terms did not overlap.
 
 
-def test_killed_and_another_leads_when_its_lease_has_ended(client: Client, start: Start) -> None:
+def test_killed_leader_is_replaced_after_ttl(client: Client, start: Start) -> None:
     first, second, fence = one_leads(client, start("first", 3.0), start("second", 3.0))
     until_sync(lambda: fence in acts(client))
-    first.tell(signal.SIGKILL)
+    first.send_signal(signal.SIGKILL)
     assert second.leads() > fence
     until_sync(lambda: acts(client)[-1] > fence)
     done = acts(client)
@@ -100,22 +100,22 @@ def test_killed_and_another_leads_when_its_lease_has_ended(client: Client, start
 
 
 @pytest.mark.parametrize("kind", ["async", "threads"])
-def test_paused_beyond_its_term_it_acts_no_more_and_stands_again(
+def test_paused_leader_stops_working_and_campaigns_again(
     client: Client, start: Start, kind: str
 ) -> None:
     first, second, fence = one_leads(client, start("first", 3.0, kind), start("second", 3.0, kind))
     until_sync(lambda: fence in acts(client))
     pause(first.process.pid)
     newer = second.leads()
-    until_sync(lambda: written(client) == newer)  # from now on the gate knows
-    first.tell(signal.SIGCONT)
-    said = [first.says(), first.says()]
-    # What it did between its check and the pause comes too late: the gate has refused that, if anything.
-    assert said in (["ended", "lost"], ["refused", "ended"])
-    second.tell(signal.SIGKILL)
-    assert first.leads() > newer  # it has stood again
+    until_sync(lambda: written(client) == newer)  # The resource now has the newer token.
+    first.send_signal(signal.SIGCONT)
+    lines = [first.says(), first.says()]
+    # If the pause fell between the check and the write, fencing rejects that write.
+    assert lines in (["ended", "lost"], ["refused", "ended"])
+    second.send_signal(signal.SIGKILL)
+    assert first.leads() > newer
     late = [one for one in acts(client)[acts(client).index(newer) :] if one == fence]
-    assert len(late) <= 1  # the push that stood between its check and the pause
+    assert len(late) <= 1  # At most one unfenced push can follow the check.
     assert written(client) >= newer
 
 
@@ -126,8 +126,8 @@ def test_paused_beyond_its_term_it_acts_no_more_and_stands_again(
         pytest.param(False, id="without", marks=pytest.mark.slow),
     ],
 )
-def test_the_example_shows_it(server_url: str, gate: bool) -> None:
-    """Two processes start one batch; the one that was paused is refused. Without a gate it pays again."""
+def test_nightly_batch_example(server_url: str, gate: bool) -> None:
+    """The paused leader is rejected. Without fencing, it pays a second time."""
     told = subprocess.run(
         [
             sys.executable,

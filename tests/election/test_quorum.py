@@ -1,4 +1,4 @@
-"""An election on a quorum of real servers: the same candidates, on a majority."""
+"""Elections on a quorum of real servers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LONG = {"ttl": 30.0, "renew_deadline": 20.0, "retry": 10.0}
 
 
 class QuorumElectionFace(QuorumFace, ElectionFace):
-    """A quorum of either face, and how to call its elections."""
+    """Adapts the elections of a sync or async quorum."""
 
 
 Open = Callable[..., QuorumElectionFace]
@@ -37,7 +37,7 @@ def servers() -> Iterator[list[ServerProcess]]:
 
 @pytest.fixture(scope="module")
 def three() -> Iterator[list[ServerProcess]]:
-    """Three servers that no test harms."""
+    """Three shared servers. Tests must not stop them."""
     with servers() as them:
         yield them
 
@@ -63,10 +63,9 @@ async def open_quorum(namespace: str) -> AsyncIterator[Open]:
 
 
 @every_face
-async def test_one_leads_on_a_majority_and_all_are_told(
+async def test_quorum_elects_one_leader_and_notifies_observers(
     three: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
-    """By a word of the majority: nobody of them looks by itself for the next ten seconds."""
     face, rival = open_quorum(three, kind), open_quorum(three)
     await face.init()
     seen: list[Any] = []
@@ -96,7 +95,7 @@ async def test_one_leads_on_a_majority_and_all_are_told(
 
 
 @every_face
-async def test_one_server_less_is_no_loss_and_without_a_majority_it_steps_down(
+async def test_leader_steps_down_only_without_a_majority(
     mortal: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
     face = open_quorum(mortal, kind)
@@ -108,7 +107,7 @@ async def test_one_server_less_is_no_loss_and_without_a_majority_it_steps_down(
     term = diary.terms[0]
     mortal[0].pause()
     until_then = term.lease.until
-    await until(lambda: term.lease.until > until_then + 3)  # two go on prolonging it
+    await until(lambda: term.lease.until > until_then + 3)  # Two servers keep renewing it.
     assert not term.lost
     mortal[1].pause()
     await diary.says("ended")
@@ -116,7 +115,7 @@ async def test_one_server_less_is_no_loss_and_without_a_majority_it_steps_down(
     assert term.why.startswith("it was not renewed for 3 s")
     for server in mortal[:2]:
         server.resume()
-    await diary.says("work", 2)  # it has stood again, on the same quorum
+    await diary.says("work", 2)  # The candidate was elected again.
     assert diary.terms[1].fence > term.fence
     election.stop()
     await campaign
@@ -124,7 +123,7 @@ async def test_one_server_less_is_no_loss_and_without_a_majority_it_steps_down(
 
 
 @every_face
-async def test_a_body_on_a_quorum_ends_with_its_term(
+async def test_block_ends_with_its_term(
     three: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
     face = open_quorum(three, kind)
@@ -140,7 +139,7 @@ async def test_a_body_on_a_quorum_ends_with_its_term(
 
 
 @every_face
-async def test_a_ttl_beyond_that_of_the_quorum_is_refused_at_birth(
+async def test_ttl_above_max_ttl_is_rejected(
     three: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
     with pytest.raises(Refused, match="max_ttl"):

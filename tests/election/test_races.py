@@ -1,4 +1,4 @@
-"""Races that elections have had in the field, each by its name: what happened, and what must happen."""
+"""Known races of leader elections."""
 
 from __future__ import annotations
 
@@ -37,20 +37,20 @@ SHORT = {"ttl": 3.0, "renew_deadline": 2.0, "retry": 0.05}
 
 @pytest.fixture
 async def far(kind: str, open_face: OpenFace, proxy: Proxy) -> AsyncIterator[ElectionFace]:
-    """A client of the face under test, behind the proxy."""
+    """A client of the API under test that connects through the proxy."""
     face = open_face(kind, proxy.url)
     yield face
-    await face.settled()  # while the proxy is there
+    await face.settled()  # Finish cleanups before the proxy closes.
 
 
-# -- a leader that can't reach the server
+# A partitioned leader
 
 
 @every_face
-async def test_a_leader_that_can_not_reach_the_server_steps_down_before_its_lease_ends(
+async def test_partitioned_leader_steps_down_before_its_lease_expires(
     far: ElectionFace, rival: ElectionFace, proxy: Proxy
 ) -> None:
-    """Its work was told, and had ended, when the next one got in. The control trusts nothing of it."""
+    """The negative control, ``trusting``, ignores the local deadline."""
     diary = Diary(far)
     election = far.election(**SHORT)
     campaign = far.start(election.run, diary.work, **diary.callbacks)
@@ -66,13 +66,12 @@ async def test_a_leader_that_can_not_reach_the_server_steps_down_before_its_leas
         if taking.done():
             came = came or clock()
         trusting.append(clock())
-        # time itself: the link stays frozen until the lease is over
         await asyncio.sleep(0.001)
     proxy.release("request")
     proxy.release("reply")
     lease = await taking
     assert max(acts) < came
-    assert max(trusting) >= came  # the control
+    assert max(trusting) >= came
     assert diary.words[2:4] == ["work", "ended"]
     assert lease.fence > term.fence
     election.stop()
@@ -81,10 +80,9 @@ async def test_a_leader_that_can_not_reach_the_server_steps_down_before_its_leas
 
 
 @every_face
-async def test_the_work_of_a_lost_term_has_the_rest_of_the_lease_to_stop_in(
+async def test_lost_term_keeps_its_lease_without_renewal_while_work_stops(
     face: ElectionFace, rival: ElectionFace
 ) -> None:
-    """The lease is kept while it stops, and prolonged no more: a hard end."""
     diary = Diary(face, slow=True)
     election = face.election(ttl=600, renew_deadline=300, retry=100)
     campaign = face.start(election.run, diary.work, **diary.callbacks)
@@ -103,10 +101,9 @@ async def test_the_work_of_a_lost_term_has_the_rest_of_the_lease_to_stop_in(
 
 
 @every_face
-async def test_work_that_never_stops_keeps_its_lease_no_longer_than_its_drain_and_one_ttl(
+async def test_hung_work_loses_its_lease_after_drain_plus_ttl(
     face: ElectionFace, rival: ElectionFace
 ) -> None:
-    """Slow hooks at the end ran past the lease, or kept it for ever."""
     diary = Diary(face, slow=True)
     election = face.election(drain=0.05, **SHORT)
     campaign = face.start(election.run, diary.work, **diary.callbacks)
@@ -120,11 +117,11 @@ async def test_work_that_never_stops_keeps_its_lease_no_longer_than_its_drain_an
     assert diary.words[-2:] == ["ended", "stopped"]
 
 
-# -- a leader that dies
+# A crashed leader
 
 
 async def dead_leader(face: ElectionFace, **options: Any) -> Any:
-    """The lease of a leader that died: nobody prolongs it."""
+    """Return a leader's lease that is never renewed."""
     lease = await face.call(face.election(identity="dead", **options)._lock().acquire)
     lease._keeper.drop(lease)
     return lease
@@ -134,7 +131,7 @@ async def dead_leader(face: ElectionFace, **options: Any) -> Any:
 async def test_after_a_crash_another_leads_when_the_lease_has_ended(
     face: ElectionFace, rival: ElectionFace
 ) -> None:
-    """Nobody tells it: the candidate looks by itself when that lease would end."""
+    """An expiry sends no notification, so the candidate must poll."""
     dead = await dead_leader(rival, **SHORT)
     fences: list[int] = []
     await face.lead(face.election(retry=2.0), lambda term: fences.append(term.fence))
@@ -143,32 +140,32 @@ async def test_after_a_crash_another_leads_when_the_lease_has_ended(
 
 
 @every_face
-async def test_candidates_go_by_the_leaders_ttl_and_not_by_their_own(
+async def test_candidates_respect_the_leaders_ttl(
     face: ElectionFace, rival: ElectionFace
 ) -> None:
     dead = await dead_leader(rival, **LONG)
     impatient = face.election(ttl=0.2, renew_deadline=0.1, retry=0.001)
-    seat_takes, take = 0, impatient._take
+    attempts, take = 0, impatient._take
 
     if face.kind == "async":
 
         async def counted(floor: int) -> Any:
-            nonlocal seat_takes
-            seat_takes += 1
+            nonlocal attempts
+            attempts += 1
             return await take(floor)
 
         impatient._take = counted
     else:
 
         def counted_too(floor: int) -> Any:
-            nonlocal seat_takes
-            seat_takes += 1
+            nonlocal attempts
+            attempts += 1
             return take(floor)
 
         impatient._take = counted_too
     began = clock()
     campaign = face.start(impatient.run, pytest.fail)
-    await until(lambda: seat_takes > 30 and clock() > began + 0.4)  # two of its own ttls
+    await until(lambda: attempts > 30 and clock() > began + 0.4)  # Twice its own ttl.
     impatient.stop()
     await campaign
     left = await rival.command("PTTL", dead.place.keys.lock)
@@ -179,20 +176,19 @@ async def test_candidates_go_by_the_leaders_ttl_and_not_by_their_own(
         break
 
 
-def test_who_does_not_lead_looks_when_the_leaders_lease_ends_and_every_retry() -> None:
+def test_poll_delay_is_bounded_by_lease_and_retry() -> None:
     for chance in (0.0, 0.999):
         assert 40 < pause(40.0, 100.0, chance) < 40.01
         assert pause(40.0, 2.0, chance) == 2.0
         assert 0 < pause(0.0, 2.0, chance) < 0.01
-        assert 0 < pause(-1.0, 2.0, chance) < 0.01  # never a pause of nothing
+        assert 0 < pause(-1.0, 2.0, chance) < 0.01  # It never spins.
 
 
-# -- elected, or not
+# Races at the start and end of a term
 
 
 @every_face
-async def test_elected_although_its_time_has_run_out_is_not_elected(face: ElectionFace) -> None:
-    """Others' campaigns returned a success whose session had died."""
+async def test_term_that_expired_during_acquire_runs_no_work(face: ElectionFace) -> None:
     election = face.election(ttl=30, renew_deadline=20, retry=0.05)
     won = election._won
 
@@ -217,12 +213,12 @@ async def test_elected_although_its_time_has_run_out_is_not_elected(face: Electi
     await diary.says("work")
     election.stop()
     await campaign
-    assert diary.words.count("started") == 1  # the first time nothing was begun
+    assert diary.words.count("started") == 1  # The first term started nothing.
     assert not diary.terms[0].lost
 
 
 @every_face
-async def test_a_term_that_ends_while_its_leader_is_made_known_begins_no_work(
+async def test_term_that_expires_during_new_leader_callback_runs_no_work(
     face: ElectionFace,
 ) -> None:
     diary, known = Diary(face), []
@@ -240,8 +236,7 @@ async def test_a_term_that_ends_while_its_leader_is_made_known_begins_no_work(
     assert [term.fence for term in diary.terms] == known[1:]
 
 
-async def test_a_thousand_candidates_that_give_up_leave_nothing_behind(rival: ElectionFace) -> None:
-    """Cancelled wherever they stand: trying, elected, working, stopping."""
+async def test_random_cancels_leave_no_leader(rival: ElectionFace) -> None:
     dice = random.Random(7)
     words: list[str] = []
 
@@ -254,7 +249,7 @@ async def test_a_thousand_candidates_that_give_up_leave_nothing_behind(rival: El
         )
 
     number = 0
-    while number < 1000 or len(words) < 60:  # some shall have led
+    while number < 1000 or len(words) < 60:  # Continue until enough candidates have led.
         number += 4
         tasks = [asyncio.create_task(candidate(number + one)) for one in range(4)]
         for _ in range(dice.randrange(90)):
@@ -266,14 +261,14 @@ async def test_a_thousand_candidates_that_give_up_leave_nothing_behind(rival: El
         for task in tasks:
             assert isinstance(await ended(task), asyncio.CancelledError)
     for began, over in zip(words[::2], words[1::2], strict=True):
-        assert began.replace("started", "stopped") == over  # one at a time, and strictly paired
+        assert began.replace("started", "stopped") == over  # The callbacks are strictly paired.
     await rival.settled()
     assert await rival.keys() == set()
     assert rival.client.lock_services().keeper._held == set()
 
 
 @every_face
-async def test_replies_that_are_lost_leave_no_leader_that_nobody_is(
+async def test_lost_replies_leave_no_orphaned_term(
     far: ElectionFace, rival: ElectionFace, proxy: Proxy
 ) -> None:
     await far.lead(far.election("warm"), lambda term: None)
@@ -292,7 +287,7 @@ async def test_replies_that_are_lost_leave_no_leader_that_nobody_is(
 
 
 @every_face
-async def test_who_never_led_is_not_told_that_it_stopped(
+async def test_stopped_is_not_called_without_a_term(
     face: ElectionFace, rival: ElectionFace
 ) -> None:
     diary = Diary(face)
@@ -306,24 +301,22 @@ async def test_who_never_led_is_not_told_that_it_stopped(
 
 
 @every_face
-async def test_told_to_stop_between_its_try_and_its_term_it_stops(face: ElectionFace) -> None:
-    """Who tells it finds no term yet, so the term must find that it was told."""
+async def test_stop_between_acquire_and_term_creation_is_not_lost(face: ElectionFace) -> None:
     election, diary = face.election(**LONG), Diary(face)
     won = election._won
 
-    def told_meanwhile(*args: Any) -> Any:
+    def stop_first(*args: Any) -> Any:
         election.stopping = True
         return won(*args)
 
-    election._won = told_meanwhile
+    election._won = stop_first
     await face.call(election.run, diary.work, started=diary.started, stopped=diary.stopped)
     assert diary.words == ["started", "work", "ended", "stopped"]
     assert await face.holder() is None
 
 
 @every_face
-async def test_a_candidate_stands_again_after_every_loss(face: ElectionFace) -> None:
-    """Others' electors ended for ever after the first."""
+async def test_candidate_campaigns_again_after_every_loss(face: ElectionFace) -> None:
     diary = Diary(face)
     election = face.election(ttl=30, renew_deadline=20, retry=0.01)
     campaign = face.start(election.run, diary.work, **diary.callbacks)
@@ -339,7 +332,7 @@ async def test_a_candidate_stands_again_after_every_loss(face: ElectionFace) -> 
     assert diary.words.count("started") == diary.words.count("stopped") == 11
 
 
-async def test_a_loss_while_started_is_under_way_is_told_too(rival: ElectionFace) -> None:
+async def test_loss_cancels_the_started_callback(rival: ElectionFace) -> None:
     words: list[str] = []
     election = rival.election(ttl=30, renew_deadline=20, retry=0.05)
 
@@ -361,10 +354,9 @@ async def test_a_loss_while_started_is_under_way_is_told_too(rival: ElectionFace
 
 
 @every_face
-async def test_a_link_that_comes_back_elects_nobody(
+async def test_reconnect_does_not_elect_the_candidate(
     far: ElectionFace, rival: ElectionFace, proxy: Proxy
 ) -> None:
-    """Elsewhere to subscribe again was to acquire again, silently."""
     async with rival.election(identity="other", **LONG).lead() as term:
         diary = Diary(far)
         election = far.election(ttl=600, renew_deadline=400, retry=0.05)
@@ -381,15 +373,14 @@ async def test_a_link_that_comes_back_elects_nobody(
         await campaign
 
 
-async def test_a_loss_interrupts_nobody_but_the_work(open_face: OpenFace) -> None:
-    """Elsewhere the main thread was interrupted, and those who waited there died of it."""
+async def test_loss_interrupts_only_the_work(open_face: OpenFace) -> None:
     face = open_face("threads")
     leads, waits = face.election(**LONG), face.election(ttl=30, renew_deadline=20, retry=0.05)
     first, second = Diary(face), Diary(face)
     one = face.start(leads.run, first.work, **first.callbacks)
     await first.says("work")
     two = face.start(waits.run, second.work, **second.callbacks)
-    leads.stopping = True  # it stands no more, but its work was not told
+    leads.stopping = True  # End the campaign without notifying the work.
     await rob(face, first.terms[0])
     await second.says("work")
     assert threading.main_thread() is threading.current_thread()
@@ -399,10 +390,10 @@ async def test_a_loss_interrupts_nobody_but_the_work(open_face: OpenFace) -> Non
     assert second.words[-4:] == ["started", "work", "ended", "stopped"]
 
 
-# -- what is not swallowed, and what is outlasted
+# Errors
 
 
-async def test_a_cancel_is_never_taken_for_a_loss(rival: ElectionFace) -> None:
+async def test_cancel_takes_precedence_over_loss(rival: ElectionFace) -> None:
     diary = Diary(rival)
     campaign = asyncio.create_task(rival.election(**LONG).run(diary.work, **diary.callbacks))
     await diary.says("work")
@@ -416,7 +407,7 @@ async def test_a_cancel_is_never_taken_for_a_loss(rival: ElectionFace) -> None:
 
 
 @pytest.mark.parametrize("loss", [LeaseLost("over"), FenceRefused("a newer one", fence=7)])
-async def test_a_cancel_of_work_that_answers_with_a_loss_is_a_cancel(
+async def test_cancel_takes_precedence_over_loss_raised_by_the_work(
     rival: ElectionFace, loss: Exception
 ) -> None:
     working = asyncio.Event()
@@ -436,10 +427,10 @@ async def test_a_cancel_of_work_that_answers_with_a_loss_is_a_cancel(
 
 
 @every_face
-async def test_a_gate_that_has_seen_a_newer_one_ends_the_term_and_not_the_campaign(
+async def test_fence_refusal_ends_the_term_but_not_the_campaign(
     face: ElectionFace,
 ) -> None:
-    """T6: a server that lost its data, with a clock behind, must be told how far fences had come."""
+    """The next term must get a token above the one that the resource has seen."""
     fences: list[int] = []
     election = face.election(ttl=30, renew_deadline=20, retry=0.01)
 
@@ -453,11 +444,11 @@ async def test_a_gate_that_has_seen_a_newer_one_ends_the_term_and_not_the_campai
     assert fences[1] > fences[0] + 10**9
 
 
-class Tries:
-    """A seat whose tries are given."""
+class ScriptedCandidate:
+    """A candidate with scripted results."""
 
     def __init__(self, *answers: Any) -> None:
-        self.answers, self.told, self.stopping = list(answers), 0, False
+        self.answers, self.reported_fence, self.stopping = list(answers), 0, False
 
     async def take(self, floor: int) -> Any:
         answer = self.answers.pop(0)
@@ -480,25 +471,24 @@ def drive(work: Any) -> tuple[Any, list[str]]:
         return stop.value, steps
 
 
-def test_a_candidate_listens_then_tries_again_and_outlasts_what_passes() -> None:
+def test_campaign_retries_transient_errors() -> None:
     held = LockTimeout("held", owner="o", fence=5, remaining=3.0)
-    seat = Tries(Unavailable("x"), OutcomeUnknown("x"), Overloaded("x"), held, "the term")
+    seat = ScriptedCandidate(Unavailable("x"), OutcomeUnknown("x"), Overloaded("x"), held, "the term")
     answer, steps = drive(campaign(SimPort(), seat, Deaf(), 2.0))  # type: ignore[arg-type]
     assert answer == "the term"
-    assert steps == ["listen", "wait", "wait", "wait"]  # nothing between listening and the next try
+    assert steps == ["listen", "wait", "wait", "wait"]  # It retries right after subscribing.
 
 
 @pytest.mark.parametrize("error", [ClientClosed("closed"), ValueError("no answer of ours")])
-def test_a_candidate_does_not_outlast(error: Exception) -> None:
+def test_campaign_raises_permanent_errors(error: Exception) -> None:
     with pytest.raises(type(error)):
-        drive(campaign(SimPort(), Tries(error), Deaf(), 2.0))  # type: ignore[arg-type]
+        drive(campaign(SimPort(), ScriptedCandidate(error), Deaf(), 2.0))  # type: ignore[arg-type]
 
 
 @every_face
-async def test_words_that_are_never_heard_cost_a_retry(
+async def test_polling_replaces_lost_notifications(
     face: ElectionFace, rival: ElectionFace
 ) -> None:
-    """A word on the channel is a hint: without it candidates and observers look by themselves."""
     for election in (
         leader := rival.election(identity="first", **LONG),
         candidate := face.election(identity="second", ttl=30, renew_deadline=20, retry=0.05),
@@ -508,7 +498,7 @@ async def test_words_that_are_never_heard_cost_a_retry(
 
     async def watch() -> None:
         async for one in rival.election(retry=0.05).observe():
-            seen.append(one and one.identity)  # noqa: PERF401  # it never ends
+            seen.append(one and one.identity)  # noqa: PERF401  # noqa: PERF401
 
     watching = asyncio.create_task(watch())
     await until(lambda: seen == [None])
@@ -526,8 +516,7 @@ async def test_words_that_are_never_heard_cost_a_retry(
 
 
 @every_face
-async def test_a_loop_or_thread_that_its_work_holds_up_leads_on(face: ElectionFace) -> None:
-    """Renewal is another thread's."""
+async def test_blocking_work_does_not_stop_renewal(face: ElectionFace) -> None:
     turns: list[int] = []
     election = face.election(ttl=600, renew_deadline=400, retry=0.01)
 

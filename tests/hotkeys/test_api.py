@@ -1,4 +1,4 @@
-"""Hot keys of clients, from the calls of their caches to what is told."""
+"""Hot key detection, from cache calls to results and events."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from support.scripted import ScriptedServer, bulk
 from support.servers.valkey import ServerProcess, find_binary
 from support.until import until, until_sync
 
-# Thresholds are low and all calls are counted: what is tested is who is hot, not how quick a machine is.
+# Low thresholds and no sampling make the results independent of machine speed.
 ALL = HotKeysOptions(every=1, interval=0.1, enter=20.0, leave=1.0)
 NEVER = HotKeysOptions(every=1, interval=60.0)
 
@@ -47,8 +47,8 @@ def sync(server_url: str, namespace: str) -> Iterator[Client]:
         yield client
 
 
-def told(hot: HotKeysBase) -> dict[str, tuple[int, int]]:
-    """What was counted since it began."""
+def counted(hot: HotKeysBase) -> dict[str, tuple[int, int]]:
+    """Return the reads and writes that were counted for each key."""
     assert hot._meter is not None
     hot._meter._feed()
     counts = hot._meter._sketch.counts
@@ -57,7 +57,7 @@ def told(hot: HotKeysBase) -> dict[str, tuple[int, int]]:
     }
 
 
-async def test_a_key_becomes_hot_and_cools_and_both_are_told(
+async def test_key_emits_hot_and_cooled_events(
     client: AsyncClient, events: list[Any]
 ) -> None:
     cache = client.cache("products")
@@ -76,7 +76,7 @@ async def test_a_key_becomes_hot_and_cools_and_both_are_told(
     assert seen[1].seconds > 0
 
 
-def test_threads_count_likewise_and_two_clients_are_added(sync: Client, server_url: str) -> None:
+def test_counts_of_two_sync_clients_are_merged(sync: Client, server_url: str) -> None:
     with Client.from_url(server_url, namespace=sync.namespace) as other:
         for one in (sync, other):
             one.hotkeys.start(ALL)
@@ -96,7 +96,7 @@ def test_threads_count_likewise_and_two_clients_are_added(sync: Client, server_u
         until_sync(both)
 
 
-def test_the_next_loop_counts_anew_though_nobody_stopped_it(
+def test_tracking_can_restart_on_a_new_event_loop(
     server_url: str, namespace: str
 ) -> None:
     client = AsyncClient.from_url(server_url, namespace=namespace)
@@ -113,17 +113,17 @@ def test_the_next_loop_counts_anew_though_nobody_stopped_it(
     asyncio.run(client.aclose())
 
 
-def test_a_key_that_is_not_ours_is_told_in_the_log(
+def test_foreign_key_is_logged_once(
     sync: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     sync.command("SET", f"{{{sync.namespace}:hotkeys}}:h", "theirs")
     sync.hotkeys.start(ALL)
     until_sync(lambda: sync.hotkeys.stats()["failures"] > 1)
-    [said] = [one for one in caplog.messages if "hot keys are not heard of" in one]
-    assert "WRONGTYPE" in said
+    [recorded] = [one for one in caplog.messages if "hot keys are not heard of" in one]
+    assert "WRONGTYPE" in recorded
 
 
-def test_who_found_no_thread_to_count_with_may_try_again(
+def test_start_can_be_retried_after_thread_start_failure(
     sync: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def none_left(thread: threading.Thread) -> None:
@@ -146,8 +146,8 @@ async def test_a_closed_client_counts_nothing(server_url: str) -> None:
         await aclosed.hotkeys.start()
 
 
-async def test_what_a_merge_brings_back_after_the_stop_is_not_hot(client: AsyncClient) -> None:
-    """It was under way: nothing would ever take it back."""
+async def test_merge_that_finishes_after_stop_marks_nothing_hot(client: AsyncClient) -> None:
+    """No later merge would cool the key."""
     cache, hot = client.cache("products"), client.hotkeys
     await hot.start(HotKeysOptions(every=1, interval=60.0, enter=1.0, leave=0.5))
     for _ in range(100):
@@ -166,7 +166,7 @@ async def test_what_a_merge_brings_back_after_the_stop_is_not_hot(client: AsyncC
     assert hot.hot() == []
 
 
-async def test_each_verb_is_a_read_or_a_write_once(client: AsyncClient) -> None:
+async def test_each_cache_method_counts_as_one_read_or_write(client: AsyncClient) -> None:
     cache = client.cache("products")
     await client.hotkeys.start(NEVER)
 
@@ -183,7 +183,7 @@ async def test_each_verb_is_a_read_or_a_write_once(client: AsyncClient) -> None:
     await cache.invalidate("i1", "i2")
     await cache.write_through("through", 1, save)
     await cache.write_around("around", save)
-    found = told(client.hotkeys)
+    found = counted(client.hotkeys)
     reads = {"get", "entry", "refresh", "peek", "m1", "m2"}
     writes = {"set", "touch", "i1", "i2", "through", "around"}
     assert found == {
@@ -202,7 +202,7 @@ def test_hits_of_a_near_cache_are_counted(sync: Client) -> None:
     sync.hotkeys.start(NEVER)
     for _ in range(5):
         cache.get("x", lambda: 1)
-    assert told(sync.hotkeys) == {"cache:products:x": (5, 0)}
+    assert counted(sync.hotkeys) == {"cache:products:x": (5, 0)}
 
 
 async def test_caches_made_before_and_after_are_counted_and_none_when_it_stopped(
@@ -214,7 +214,7 @@ async def test_caches_made_before_and_after_are_counted_and_none_when_it_stopped
     after = client.cache("after")
     for cache in (before, after):
         await cache.get("k", lambda: 1)
-    assert set(told(client.hotkeys)) == {"cache:before:k", "cache:after:k"}
+    assert set(counted(client.hotkeys)) == {"cache:before:k", "cache:after:k"}
     with pytest.raises(Refused, match="already"):
         await client.hotkeys.start()
     await client.hotkeys.stop()
@@ -223,28 +223,28 @@ async def test_caches_made_before_and_after_are_counted_and_none_when_it_stopped
     assert client.hotkeys.stats()["counting"] is False
     await client.hotkeys.start(NEVER)
     await before.get("k", lambda: 1)
-    assert set(told(client.hotkeys)) == {"cache:before:k"}
+    assert set(counted(client.hotkeys)) == {"cache:before:k"}
 
 
-async def test_a_cache_that_nobody_holds_any_more_is_not_kept(client: AsyncClient) -> None:
+async def test_tracking_does_not_keep_caches_alive(client: AsyncClient) -> None:
     for name in [
         "gone",
         *map(str, range(100)),
-    ]:  # a name that comes from outside is kept for a while
+    ]:  # The client keeps a bounded number of caches.
         client.cache(name)
     gc.collect()
     assert "cache:gone" not in client.taps._parts.values()
 
 
-async def test_what_is_no_key_is_refused_and_not_counted(client: AsyncClient) -> None:
+async def test_invalid_key_is_not_counted(client: AsyncClient) -> None:
     cache: Any = client.cache("products")
     await client.hotkeys.start(NEVER)
     with pytest.raises(Refused):
         await cache.get(b"x", lambda: 1)
-    assert told(client.hotkeys) == {}
+    assert counted(client.hotkeys) == {}
 
 
-async def test_a_server_that_is_away_costs_merges_and_nothing_else() -> None:
+async def test_merging_resumes_after_an_outage() -> None:
     with ServerProcess("valkey") as server:
         async with AsyncClient.from_url(server.url) as client:
             hot = client.hotkeys
@@ -259,7 +259,7 @@ async def test_a_server_that_is_away_costs_merges_and_nothing_else() -> None:
             await until(lambda: hot.stats()["merges"] > merges)
 
 
-def test_a_child_counts_nothing_until_it_begins_anew(sync: Client) -> None:
+def test_forked_child_does_not_count(sync: Client) -> None:
     cache = sync.cache("products")
     sync.hotkeys.start(NEVER)
     own = sync.hotkeys
@@ -278,7 +278,7 @@ def lfu() -> Iterator[Callable[..., Client]]:
         yield lambda: client
 
 
-def test_the_servers_own_counters(lfu: Callable[[], Client]) -> None:
+def test_server_top_reads_lfu_counters(lfu: Callable[[], Client]) -> None:
     client = lfu()
     with pytest.raises(Refused, match="maxmemory-policy is noeviction"):
         client.hotkeys.server_top()
@@ -297,8 +297,8 @@ def test_the_servers_own_counters(lfu: Callable[[], Client]) -> None:
             client.hotkeys.server_top(**wrong)
 
 
-def test_what_a_redis_measures_by_itself() -> None:
-    """With ``HOTKEYS``, from 8.6 on; one that is older has to count for its eviction."""
+def test_server_top_uses_the_hotkeys_command() -> None:
+    """Redis has ``HOTKEYS`` from 8.6. Older servers need an LFU policy."""
     require("redis", find_binary("redis") is not None)
     with ServerProcess("redis") as server, Client.from_url(server.url) as client:
         cache = client.cache("products")
@@ -320,14 +320,14 @@ def test_what_a_redis_measures_by_itself() -> None:
                 assert ":k7" in first.key
                 assert 0 < (first.cpu or 0) < 1
                 assert all(one.key.startswith("{fp:") for one in others)
-                assert client.command("HOTKEYS", "GET") is None  # nothing is left there
+                assert client.command("HOTKEYS", "GET") is None  # The session was reset.
             finally:
                 ends.set()
                 reading.result()
 
 
 def measured(maps: bool) -> bytes:
-    """What Redis 8.6 says to ``HOTKEYS GET``, by RESP3 or RESP2."""
+    """Return the Redis 8.6 reply to ``HOTKEYS GET`` in RESP3 or RESP2."""
     key, other = bulk("{fp:cache:products:7}:v"), bulk("of somebody else")
     fields = [
         *(
@@ -346,7 +346,7 @@ def measured(maps: bool) -> bytes:
 
 @pytest.mark.parametrize("maps", [True, False])
 @pytest.mark.parametrize("busy", [True, False])
-def test_a_measurement_of_somebody_else_is_read_and_left_alone(maps: bool, busy: bool) -> None:
+def test_existing_hotkeys_session_is_read_but_not_stopped(maps: bool, busy: bool) -> None:
     def hotkeys(words: tuple[bytes, ...]) -> bytes | str:
         if words[1] == b"GET":
             return measured(maps)
@@ -360,11 +360,11 @@ def test_a_measurement_of_somebody_else_is_read_and_left_alone(maps: bool, busy:
         assert client.hotkeys.server_top(seconds=0.001) == [
             ("{fp:cache:products:7}:v", 0.25, 0.75, None)
         ]
-        said = [words[1] for words in server.requests if words[0] == b"HOTKEYS"]
-        assert said == [b"GET", b"START", b"GET", *([] if busy else [b"STOP", b"RESET"])]
+        recorded = [words[1] for words in server.requests if words[0] == b"HOTKEYS"]
+        assert recorded == [b"GET", b"START", b"GET", *([] if busy else [b"STOP", b"RESET"])]
 
 
 @pytest.mark.parametrize("n", [0, 1001, True, "5"])
-async def test_top_refuses_what_is_no_number(client: AsyncClient, n: Any) -> None:
+async def test_top_rejects_invalid_n(client: AsyncClient, n: Any) -> None:
     with pytest.raises(Refused):
         await client.hotkeys.top(n)

@@ -1,4 +1,4 @@
-"""Merges of two processes in every order, with replies lost, requests dropped and sent twice."""
+"""Every interleaving of two merging processes, with lost and repeated requests."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from support.require import require
 from support.servers.valkey import find_binary
 
 OPTIONS = HotKeysOptions(interval=60.0, enter=10.0, leave=5.0)
-PLACE = tracker_context("fp")
+CONTEXT = tracker_context("fp")
 
 
 @pytest.fixture(scope="module")
@@ -42,8 +42,8 @@ REPORTS = {
 
 
 def wrong(view: Any) -> str | None:
-    """The sums against the reports that the server has."""
-    sure, writes, reports, _, hot = PLACE.keys
+    """Check that the totals equal the sum of the stored reports."""
+    sure, writes, reports, _, hot = CONTEXT.keys
     calls: Counter[str] = Counter()
     written: Counter[str] = Counter()
     for text in (view.value(reports) or {}).values():
@@ -61,16 +61,16 @@ def wrong(view: Any) -> str | None:
     return None
 
 
-def scenario(place: TrackerContext) -> Scenario:
+def scenario(context: TrackerContext) -> Scenario:
     def process(name: str) -> Any:
-        async def says(io: Port) -> None:
+        async def actor(io: Port) -> None:
             for one in REPORTS[name]:
                 try:
-                    await place.merge(io, name, one, OPTIONS, 8)
+                    await context.merge(io, name, one, OPTIONS, 8)
                 except FencepostError:
-                    continue  # as the loop does: the next one takes its place
+                    continue  # The next report replaces this one.
 
-        return says
+        return actor
 
     return Scenario(
         actors={name: process(name) for name in REPORTS},
@@ -80,14 +80,13 @@ def scenario(place: TrackerContext) -> Scenario:
 
 
 def test_sums_are_those_of_the_last_reports_in_every_order(scratch: ScratchServer) -> None:
-    report = explore(scenario(PLACE), server=scratch)
+    report = explore(scenario(CONTEXT), server=scratch)
     report.check()
     assert not report.bounded_by, report
 
 
-def test_sums_need_the_old_report_taken_away(scratch: ScratchServer) -> None:
-    """The control."""
+def test_control_merge_without_subtracting_the_previous_report(scratch: ScratchServer) -> None:
     text = MERGE.plain.replace("redis.call('HGET', reports, process) or '[0]'", "'[0]'")
     assert text != MERGE.plain
-    found = explore(scenario(replace(PLACE, script=MERGE.with_text(text))), server=scratch)
+    found = explore(scenario(replace(CONTEXT, script=MERGE.with_text(text))), server=scratch)
     assert found.finding is not None

@@ -1,4 +1,4 @@
-"""Space-Saving: its bounds on any stream, and how much of the true top it finds."""
+"""The error bounds and the recall of the Space-Saving sketch."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fencepost.hotkeys.sketch import SpaceSaving
 
 
 def faults(sketch: SpaceSaving, events: list[tuple[str, bool]]) -> list[str]:
-    """Which of the paper's bounds do not hold."""
+    """Return the violated error bounds."""
     true = Counter(key for key, _ in events)
     writes = Counter(key for key, write in events if write)
     found = []
@@ -56,20 +56,19 @@ def test_the_bounds_hold_for_events_in_batches(
 
 
 @given(EVENTS, st.integers(1, 8), st.integers(1, 8))
-def test_what_is_told_bounds_what_is_not(
+def test_floor_bounds_the_unreported_counts(
     events: list[tuple[str, bool]], size: int, rows: int
 ) -> None:
     sketch = SpaceSaving(size)
     for key, write in events:
         sketch.add(key, write)
     true = Counter(key for key, _ in events)
-    told, floor = sketch.top(rows)
-    sure = {key: one.sure for key, one in told}
+    reported, floor = sketch.top(rows)
+    sure = {key: one.sure for key, one in reported}
     assert all(sure.get(key, 0) <= times <= sure.get(key, 0) + floor for key, times in true.items())
 
 
-def test_the_bounds_object_to_what_was_inherited_and_is_taken_for_seen() -> None:
-    """The control."""
+def test_control_sketch_without_error_tracking() -> None:
 
     class Trusts(SpaceSaving):
         __slots__ = ()
@@ -103,13 +102,12 @@ def test_of_the_true_top_20_at_least_19_are_found(skew: float) -> None:
             sketch.add(key)
         true = Counter(calls)
         least = sorted(true.values(), reverse=True)[19]
-        told = [key for key, _ in sketch.top(20)[0]]
-        found += sum(true[key] >= least for key in told)
+        reported = [key for key, _ in sketch.top(20)[0]]
+        found += sum(true[key] >= least for key in reported)
     assert found >= 0.95 * 60
 
 
-def test_few_counters_find_less() -> None:
-    """The control: what finds the top is the counters, not the ease of the stream."""
+def test_control_too_few_counters_lower_recall() -> None:
     calls = zipf(60_000, 5_000, 0.9, 1)
     sketch = SpaceSaving(24)
     for key in calls:

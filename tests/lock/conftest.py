@@ -1,4 +1,4 @@
-"""Locks on the shared server, in a namespace of their own, and behind a proxy."""
+"""Fixtures for lock tests: clients on the shared server and a fault-injecting proxy."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture(scope="session", params=["valkey", "redis"])
 def either_url(request: pytest.FixtureRequest) -> Iterator[str]:
-    """An empty server of each kind that scripts must run on; share it, as ``server_url``."""
+    """The URL of a shared server, once for Valkey and once for Redis."""
     require(request.param, find_binary(request.param) is not None)
     with ServerProcess(request.param) as server:
         yield server.url
@@ -26,11 +26,11 @@ def either_url(request: pytest.FixtureRequest) -> Iterator[str]:
 
 @pytest.fixture
 async def open_face(server_url: str, namespace: str) -> AsyncIterator[Callable[..., LockFace]]:
-    """Makes clients of either face, all on the same keys."""
+    """A factory for sync or async clients that share one namespace."""
     made: list[LockFace] = []
 
     def one(kind: str = "async", url: str = server_url, **wire: Any) -> LockFace:
-        if url == server_url:  # nobody harms that one: who can't reach it waits for the machine
+        if url == server_url:  # No faults are injected here, so allow for a slow machine.
             wire = {"budget": 20.0, **wire}
         made.append(LockFace(kind, url, namespace, **wire))
         return made[-1]
@@ -42,26 +42,25 @@ async def open_face(server_url: str, namespace: str) -> AsyncIterator[Callable[.
 
 @pytest.fixture
 def face(kind: str, open_face: Callable[..., LockFace]) -> LockFace:
-    """A client of the face under test."""
+    """A client of the API under test, sync or async."""
     return open_face(kind)
 
 
 @pytest.fixture
 def rival(open_face: Callable[..., LockFace]) -> LockFace:
-    """Somebody else."""
+    """A second, async client."""
     return open_face()
 
 
 @pytest.fixture
 def proxy(server: ServerProcess) -> Iterator[Proxy]:
-    """A proxy before the shared server."""
+    """A proxy in front of the shared server."""
     with Proxy(server) as proxy:
         yield proxy
 
 
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A waiter may be silent for as long as any test takes, and looks by itself as seldom: what
-    happens sooner, happens because it was called."""
+    """Disable polling and waiter expiry, so that only a notification can wake a waiter."""
     monkeypatch.setattr(protocol, "STAY", 600.0)
     monkeypatch.setattr(protocol, "_STAY_MS", 600_000)

@@ -1,4 +1,4 @@
-"""Both faces of a lock: what they give, what they refuse, how a lease is held and given back."""
+"""The sync and async lock APIs: validation, acquisition, renewal and release."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OpenFace = Callable[..., LockFace]
 
 
 @every_face
-async def test_one_holds_it_and_the_next_gets_a_greater_fence(
+async def test_lock_is_exclusive_and_fences_increase(
     face: LockFace, rival: LockFace
 ) -> None:
     first = await face.call(face.lock().acquire)
@@ -40,7 +40,7 @@ async def test_one_holds_it_and_the_next_gets_a_greater_fence(
 
 
 @every_face
-async def test_a_timeout_names_the_holder_and_what_is_left(face: LockFace, rival: LockFace) -> None:
+async def test_timeout_reports_holder_and_remaining_time(face: LockFace, rival: LockFace) -> None:
     async with rival.lock(owner="nightly@db1", ttl=30) as lease:
         with pytest.raises(LockTimeout, match="nightly@db1") as caught:
             await face.call(face.lock().acquire, wait=0)
@@ -50,15 +50,15 @@ async def test_a_timeout_names_the_holder_and_what_is_left(face: LockFace, rival
         with pytest.raises(LockTimeout, match=r"waited for 0\.01 s"):
             await face.call(face.lock(wait=0.01).acquire)
     await face.settled()
-    assert await face.keys() == set()  # nobody waits any more
+    assert await face.keys() == set()  # The queue is empty.
 
 
 @every_face
-async def test_wait_zero_asks_once(kind: str, open_face: OpenFace, proxy: Proxy) -> None:
+async def test_zero_wait_sends_one_request(kind: str, open_face: OpenFace, proxy: Proxy) -> None:
     face, rival = open_face(kind, proxy.url), open_face()
     await face.command("PING")
     async with rival.lock():
-        for _ in range(2):  # the first one may have to send the script's text
+        for _ in range(2):  # The first call may have to load the script.
             before = proxy.count("EVALSHA")
             assert await face.call(face.lock().try_acquire) is None
         assert proxy.count("EVALSHA") == before + 1
@@ -75,18 +75,18 @@ async def test_wait_zero_asks_once(kind: str, open_face: OpenFace, proxy: Proxy)
     ],
     ids=str,
 )
-def test_what_can_not_work_is_refused_at_the_door(make: Any, options: dict[str, Any]) -> None:
+def test_invalid_options_are_rejected(make: Any, options: dict[str, Any]) -> None:
     with pytest.raises(Refused):
         make("redis://localhost").lock("x", **options)
 
 
 @pytest.mark.parametrize("name", ["", None, 7])
-def test_a_lock_has_a_name(name: Any) -> None:
+def test_invalid_name_is_rejected(name: Any) -> None:
     with pytest.raises(Refused):
         Client.from_url("redis://localhost").lock(name)
 
 
-def test_what_can_not_work_is_refused_at_a_call_too() -> None:
+def test_invalid_acquire_arguments_are_rejected() -> None:
     lock = Client.from_url("redis://localhost").lock("x")
     for bad in ({"wait": -1}, {"wait": math.nan}, {"floor": -1}, {"floor": 1.5}, {"floor": 2**60}):
         with pytest.raises(Refused):
@@ -94,8 +94,7 @@ def test_what_can_not_work_is_refused_at_a_call_too() -> None:
 
 
 @every_face
-async def test_fractions_of_a_second_are_meant(face: LockFace, rival: LockFace) -> None:
-    """``wait=0.5`` is no 0, and a ttl of 0.25 s is no "no TTL" and no whole second."""
+async def test_fractional_seconds_are_not_rounded(face: LockFace, rival: LockFace) -> None:
     lease = await face.call(face.lock(ttl=0.25).acquire)
     left = await face.command("PTTL", lease.place.keys.lock)
     assert left == -2 or 0 < left <= 250
@@ -107,7 +106,7 @@ async def test_fractions_of_a_second_are_meant(face: LockFace, rival: LockFace) 
 
 
 @every_face
-async def test_a_block_gives_back_whatever_its_body_does(face: LockFace) -> None:
+async def test_block_releases_on_success_and_on_error(face: LockFace) -> None:
     assert await face.within(face.lock(), lambda lease: lease.fence) > 0
 
     def fails(lease: Any) -> None:
@@ -118,7 +117,7 @@ async def test_a_block_gives_back_whatever_its_body_does(face: LockFace) -> None
     assert await face.keys() == set()
 
 
-async def test_a_body_that_did_not_get_the_lock_never_runs(rival: LockFace) -> None:
+async def test_block_does_not_run_after_timeout(rival: LockFace) -> None:
     async with rival.lock():
         with pytest.raises(LockTimeout):
             async with rival.lock(wait=0):
@@ -159,12 +158,12 @@ async def test_decorated_functions_hold_the_lock(open_face: OpenFace) -> None:
     for made, generator in ((threads, rows), (threads, later), (face, later)):
         with pytest.raises(
             Refused, match="is a generator"
-        ):  # it would run when the lock is free again
+        ):  # Its body would run after the release.
             made.lock("job")(generator)
 
 
 @every_face
-async def test_a_lease_is_prolonged(face: LockFace) -> None:
+async def test_lease_is_renewed(face: LockFace) -> None:
     lease = await face.call(face.lock(ttl=60).acquire)
     key, until = lease.place.keys.lock, lease.until
     await face.command("PEXPIRE", key, 20_000)
@@ -176,7 +175,7 @@ async def test_a_lease_is_prolonged(face: LockFace) -> None:
 
 
 @every_face
-async def test_a_renewal_never_shortens(face: LockFace) -> None:
+async def test_renewal_never_shortens_the_lease(face: LockFace) -> None:
     lease = await face.call(face.lock(ttl=10).acquire)
     await face.command("PEXPIRE", lease.place.keys.lock, 60_000)
     await renewed(lease)
@@ -185,22 +184,20 @@ async def test_a_renewal_never_shortens(face: LockFace) -> None:
 
 
 @every_face
-async def test_held_for_longer_than_max_hold_it_runs_out(
+async def test_lease_expires_after_max_hold(
     face: LockFace, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A holder that hangs is not prolonged for ever."""
     lease = await face.call(face.lock(ttl=0.2, max_hold=0.5).acquire)
     began = lease.until
     assert await face.call(lease.wait_lost)
     assert lease.until < began + 0.5
     assert lease.why == "max_hold is reached" or "not prolonged in time" in lease.why
-    # Nothing else tells a thread that works on.
+    # The log is the only signal for a thread that never checks its lease.
     await until(lambda: f"was lost while it was held: {lease.why}" in caplog.text)
     assert not await face.call(lease.release)
 
 
-async def test_max_hold_is_reached_by_renewals_that_grow_shorter() -> None:
-    """Nothing is prolonged beyond it, and nothing is ever asked to end sooner than it would."""
+async def test_renewals_shrink_as_max_hold_approaches() -> None:
     from fencepost.lock.lease.state import LeaseState
     from fencepost.lock.protocol import AcquireAttempt, Grant, drift
     from support.worlds.lock import make_place
@@ -222,7 +219,7 @@ async def test_max_hold_is_reached_by_renewals_that_grow_shorter() -> None:
         AcquireAttempt(),  # type: ignore[arg-type]
     )
     spans, at = [], now + 10 / 3
-    assert lease.prolonged_by(now) == 0  # nothing to win
+    assert lease.prolonged_by(now) == 0  # A renewal would not extend the lease yet.
     while span := lease.prolonged_by(at):
         before = lease.until
         lease.renewed(at, span)
@@ -235,7 +232,7 @@ async def test_max_hold_is_reached_by_renewals_that_grow_shorter() -> None:
 
 
 @every_face
-async def test_a_lease_that_was_taken_away_is_lost_at_its_next_renewal(
+async def test_force_released_lease_is_lost_at_next_renewal(
     face: LockFace, rival: LockFace
 ) -> None:
     lease = await face.call(face.lock().acquire)
@@ -255,7 +252,7 @@ async def test_a_lease_that_was_taken_away_is_lost_at_its_next_renewal(
 
 
 @every_face
-async def test_check_asks_the_clock_and_nobody_else(
+async def test_check_does_no_io(
     kind: str, open_face: OpenFace, proxy: Proxy
 ) -> None:
     face = open_face(kind, proxy.url)
@@ -271,11 +268,11 @@ async def test_check_asks_the_clock_and_nobody_else(
     await face.call(lease.release)
     with pytest.raises(LeaseLost, match="released"):
         lease.check()
-    assert not lease.lost  # it was given back
+    assert not lease.lost  # A released lease is not lost.
 
 
 @every_face
-async def test_wait_lost_ends_with_the_lease(face: LockFace) -> None:
+async def test_wait_lost_returns_false_on_timeout_or_release(face: LockFace) -> None:
     lease = await face.call(face.lock().acquire)
     assert not await face.call(lease.wait_lost, within=0.01)
     waiting = asyncio.ensure_future(face.call(lease.wait_lost))
@@ -285,7 +282,7 @@ async def test_wait_lost_ends_with_the_lease(face: LockFace) -> None:
 
 
 @every_face
-async def test_who_holds_a_lock_is_told_whoever_asks(face: LockFace, rival: LockFace) -> None:
+async def test_locked_by_reports_the_holder(face: LockFace, rival: LockFace) -> None:
     assert await face.call(face.lock().locked_by) is None
     async with rival.lock(owner="me") as lease:
         found = await face.call(face.lock().locked_by)
@@ -295,7 +292,7 @@ async def test_who_holds_a_lock_is_told_whoever_asks(face: LockFace, rival: Lock
 
 
 @every_face
-async def test_released_twice_is_released(face: LockFace, rival: LockFace) -> None:
+async def test_second_release_does_not_affect_the_next_holder(face: LockFace, rival: LockFace) -> None:
     lease = await face.call(face.lock().acquire)
     assert await face.call(lease.release)
     async with rival.lock():
@@ -303,7 +300,7 @@ async def test_released_twice_is_released(face: LockFace, rival: LockFace) -> No
         assert await rival.lock().locked_by() is not None
 
 
-async def test_released_in_another_thread(open_face: OpenFace) -> None:
+async def test_release_from_another_thread_or_task(open_face: OpenFace) -> None:
     threads = open_face("threads")
     lease = await asyncio.to_thread(threads.lock().acquire)
     done: list[bool] = []
@@ -317,7 +314,7 @@ async def test_released_in_another_thread(open_face: OpenFace) -> None:
     assert await face.keys() == set()
 
 
-async def test_a_lease_guards_one_body_at_a_time(open_face: OpenFace) -> None:
+async def test_lease_cannot_be_entered_twice(open_face: OpenFace) -> None:
     face, threads = open_face(), open_face("threads")
     lease = await face.lock().acquire()
     async with lease:
@@ -330,7 +327,7 @@ async def test_a_lease_guards_one_body_at_a_time(open_face: OpenFace) -> None:
         with lease:
             with pytest.raises(Refused, match="guard"), lease:
                 pytest.fail("it ran")
-            assert lease.check()  # the inner block gave nothing back
+            assert lease.check()  # The inner block did not release the lease.
         with pytest.raises(LeaseLost), lease:
             pytest.fail("it ran")
 
@@ -338,15 +335,15 @@ async def test_a_lease_guards_one_body_at_a_time(open_face: OpenFace) -> None:
         await threads.call(block, await threads.call(lock.acquire))
 
 
-async def test_a_client_that_is_closed_prolongs_nothing_and_says_so(open_face: OpenFace) -> None:
+async def test_closed_client_stops_renewing(open_face: OpenFace) -> None:
     face = open_face()
-    lease = await face.lock(ttl=0.3).acquire()  # time itself: it must run out
+    lease = await face.lock(ttl=0.3).acquire()  # The test waits for this lease to expire.
     await face.client.aclose()
     assert await lease.wait_lost()
     assert "client was closed" in lease.why
 
 
-async def test_who_holds_it_would_wait_for_itself(open_face: OpenFace) -> None:
+async def test_self_deadlock_is_rejected(open_face: OpenFace) -> None:
     face, threads = open_face(), open_face("threads")
     lock = face.lock(wait=math.inf)
     async with lock:
@@ -368,18 +365,18 @@ async def test_who_holds_it_would_wait_for_itself(open_face: OpenFace) -> None:
     assert await face.keys() == set()
 
 
-async def test_entered_again_only_where_that_was_asked_for(open_face: OpenFace) -> None:
+async def test_reentrant_lock_reuses_the_lease(open_face: OpenFace) -> None:
     face, threads = open_face(), open_face("threads")
     lock = face.lock(reentrant=True)
     async with lock as outer:
         async with lock as inner:
             assert inner is outer
-        assert not outer.released  # the inner block gave nothing back
+        assert not outer.released  # The inner block did not release the lease.
 
         async def other() -> bool:
             return await lock.try_acquire() is None
 
-        assert await asyncio.create_task(other())  # another task is another holder
+        assert await asyncio.create_task(other())  # Another task is a different holder.
     assert outer.released
 
     def block() -> bool:
@@ -432,7 +429,7 @@ async def test_one_lock_object_serves_many_threads(open_face: OpenFace) -> None:
 
 
 @every_face
-async def test_a_closed_client_locks_nothing(face: LockFace) -> None:
+async def test_closed_client_cannot_acquire(face: LockFace) -> None:
     lock = face.lock()
     lease = await face.call(lock.acquire)
     await face.call(lease.release)

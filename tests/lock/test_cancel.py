@@ -1,4 +1,4 @@
-"""Cancels: a body is cancelled when its lease is lost, and a cancel from outside leaves nothing behind."""
+"""Lease loss cancels the block, and an external cancellation leaves no lock behind."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def mine(open_face: OpenFace) -> LockFace:
 
 
 async def lose(face: LockFace, lease: Any) -> None:
-    """The lease is taken away, and the keeper learns of it."""
+    """Force-release the lease and wait until the renewer notices."""
     await face.lock(lease.name).force_release()
     await renewed(lease)
 
@@ -40,10 +40,10 @@ def cancels() -> int:
     return task.cancelling()
 
 
-# -- the body is cancelled, and nobody else
+# Cancellation on lease loss
 
 
-async def test_a_body_is_cancelled_when_its_lease_is_lost(mine: LockFace, rival: LockFace) -> None:
+async def test_block_is_cancelled_when_its_lease_is_lost(mine: LockFace, rival: LockFace) -> None:
     seen: list[str] = []
     with pytest.raises(LeaseLost, match="its work was cancelled") as caught:  # noqa: PT012
         async with mine.lock() as lease:
@@ -56,11 +56,11 @@ async def test_a_body_is_cancelled_when_its_lease_is_lost(mine: LockFace, rival:
     await loser
     assert seen == ["cancelled"]
     assert isinstance(caught.value.__cause__, asyncio.CancelledError)
-    assert cancels() == 0  # the task may go on
+    assert cancels() == 0  # The task can continue.
     await asyncio.sleep(0)
 
 
-async def test_a_body_that_keeps_the_cancel_to_itself_is_told_at_its_end(
+async def test_block_that_swallows_the_cancel_still_raises_lease_lost(
     mine: LockFace, rival: LockFace
 ) -> None:
     with pytest.raises(LeaseLost, match="before its work had ended"):  # noqa: PT012
@@ -72,7 +72,7 @@ async def test_a_body_that_keeps_the_cancel_to_itself_is_told_at_its_end(
     assert cancels() == 0
 
 
-async def test_what_the_body_raises_is_never_masked(mine: LockFace, rival: LockFace) -> None:
+async def test_error_from_the_block_is_not_masked(mine: LockFace, rival: LockFace) -> None:
     with pytest.raises(KeyError, match="mine") as caught:  # noqa: PT012
         async with mine.lock() as lease:
             loser = asyncio.create_task(lose(rival, lease))
@@ -85,17 +85,17 @@ async def test_what_the_body_raises_is_never_masked(mine: LockFace, rival: LockF
     assert cancels() == 0
 
 
-async def test_a_short_lease_ends_its_body_beside_a_long_one(mine: LockFace) -> None:
-    """One timer looks after all bodies of a loop: it must not wait for the lease that came first."""
+async def test_short_lease_expires_while_a_long_one_is_held(mine: LockFace) -> None:
+    """All blocks of a loop share one timer, which must follow the earliest deadline."""
     async with mine.lock("long", ttl=600):
         with pytest.raises(LeaseLost):  # noqa: PT012
             async with mine.lock("short", ttl=0.5) as lease:
-                lease._keeper.drop(lease)  # nobody prolongs it, and only the clock tells its end
+                lease._keeper.drop(lease)  # Only the timer can now detect the expiry.
                 await asyncio.Event().wait()
     assert cancels() == 0
 
 
-async def test_in_a_timeout_a_loss_is_a_loss(mine: LockFace, rival: LockFace) -> None:
+async def test_loss_inside_asyncio_timeout_raises_lease_lost(mine: LockFace, rival: LockFace) -> None:
     with pytest.raises(LeaseLost):  # noqa: PT012
         async with asyncio.timeout(60), mine.lock() as lease:
             loser = asyncio.create_task(lose(rival, lease))
@@ -105,7 +105,7 @@ async def test_in_a_timeout_a_loss_is_a_loss(mine: LockFace, rival: LockFace) ->
     assert cancels() == 0
 
 
-async def test_in_a_timeout_a_timeout_is_a_timeout(mine: LockFace) -> None:
+async def test_asyncio_timeout_raises_timeout_error(mine: LockFace) -> None:
     with pytest.raises(TimeoutError) as caught:
         async with asyncio.timeout(0.05), mine.lock():
             await asyncio.Event().wait()
@@ -118,7 +118,7 @@ async def test_in_a_timeout_a_timeout_is_a_timeout(mine: LockFace) -> None:
     assert cancels() == 0
 
 
-async def test_a_task_group_in_the_body_ends_with_it(mine: LockFace, rival: LockFace) -> None:
+async def test_loss_cancels_an_inner_task_group(mine: LockFace, rival: LockFace) -> None:
     ended: list[str] = []
 
     async def child() -> None:
@@ -137,7 +137,7 @@ async def test_a_task_group_in_the_body_ends_with_it(mine: LockFace, rival: Lock
     assert cancels() == 0
 
 
-async def test_a_task_group_around_the_body_sees_the_loss(mine: LockFace, rival: LockFace) -> None:
+async def test_outer_task_group_receives_lease_lost(mine: LockFace, rival: LockFace) -> None:
     ended: list[str] = []
 
     async def sibling() -> None:
@@ -157,7 +157,7 @@ async def test_a_task_group_around_the_body_sees_the_loss(mine: LockFace, rival:
     assert ended == ["sibling"]
 
 
-async def test_a_child_that_fails_in_the_body_fails_the_body(mine: LockFace) -> None:
+async def test_failing_child_task_releases_the_lock(mine: LockFace) -> None:
     async def child() -> None:
         raise KeyError("mine")
 
@@ -169,7 +169,7 @@ async def test_a_child_that_fails_in_the_body_fails_the_body(mine: LockFace) -> 
     assert await mine.keys() == set()
 
 
-async def test_in_anyio(mine: LockFace, rival: LockFace) -> None:
+async def test_anyio_task_groups_and_cancel_scopes(mine: LockFace, rival: LockFace) -> None:
     with pytest.raises(LeaseLost):  # noqa: PT012
         async with mine.lock() as lease:
             loser = asyncio.create_task(lose(rival, lease))
@@ -186,12 +186,12 @@ async def test_in_anyio(mine: LockFace, rival: LockFace) -> None:
             scope.cancel()
             await anyio.sleep_forever()
     assert scope.cancelled_caught
-    await mine.settled()  # a scope cancels the release too: it is done in the background
+    await mine.settled()  # The scope also cancels the release, so the renewer finishes it.
     assert await mine.keys() == set()
     assert cancels() == 0
 
 
-async def test_a_cancel_from_outside_and_a_loss_at_once_is_a_cancel(
+async def test_external_cancel_takes_precedence_over_loss(
     mine: LockFace, rival: LockFace
 ) -> None:
     began = asyncio.Event()
@@ -215,14 +215,13 @@ async def test_a_cancel_from_outside_and_a_loss_at_once_is_a_cancel(
     await began.wait()
     leases[1].lose("a test says so")
     leases[1]._watchers.clear()
-    await asyncio.sleep(0)  # the guard strikes first
+    await asyncio.sleep(0)  # Let the loss cancel the task first.
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
 
 
-async def test_a_body_that_ends_is_not_struck_any_more(mine: LockFace) -> None:
-    """A loss that is told while the lock is given back cancels nobody."""
+async def test_loss_after_the_block_cancels_nothing(mine: LockFace) -> None:
     async with mine.lock() as lease:
         pass
     lease.lose("a test says so")
@@ -233,14 +232,13 @@ async def test_a_body_that_ends_is_not_struck_any_more(mine: LockFace) -> None:
     assert cancels() == 0
 
 
-# -- nothing is left behind
+# Cleanup after an external cancellation
 
 
-async def test_cancelled_after_the_server_took_it(open_face: OpenFace, proxy: Proxy) -> None:
-    """The lock is taken, and nobody is there to hear of it."""
+async def test_cancel_after_server_granted_releases_the_lock(open_face: OpenFace, proxy: Proxy) -> None:
     face, rival = open_face("async", proxy.url), open_face()
     async with face.lock():
-        pass  # the server knows the script
+        pass  # Load the script.
     proxy.hold("reply", "EVALSHA")
     task = asyncio.create_task(face.lock().acquire())
     await proxy.seen(lambda: proxy.waiting == 1)
@@ -254,8 +252,7 @@ async def test_cancelled_after_the_server_took_it(open_face: OpenFace, proxy: Pr
     assert await rival.keys() == set()
 
 
-async def test_cancelled_before_the_server_heard_of_it(open_face: OpenFace, proxy: Proxy) -> None:
-    """The request is still on its way when the attempt is ended: it takes the lock for nobody."""
+async def test_delayed_request_of_cancelled_attempt_does_not_acquire(open_face: OpenFace, proxy: Proxy) -> None:
     face, rival = open_face("async", proxy.url), open_face()
     async with face.lock():
         pass
@@ -266,19 +263,19 @@ async def test_cancelled_before_the_server_heard_of_it(open_face: OpenFace, prox
     with pytest.raises(asyncio.CancelledError):
         await task
     [undone] = face.keeper._endings.values()
-    # Another way is quicker: the end comes first, then the request that it ends.
+    # The cleanup uses another connection and overtakes the acquire request.
     place, attempt = undone.ending.place, undone.ending.attempt
 
     await rival.client.port.run(place.end(attempt))
     proxy.release("request")
     await proxy.seen(lambda: proxy.waiting == 0)
-    await face.command("PING")  # behind it on the same connection
+    await face.command("PING")  # This follows the delayed request on its connection.
     assert await rival.lock().locked_by() is None
     await face.settled()
     assert await rival.keys() == set()
 
 
-async def test_cancelled_while_it_gives_the_lock_back(open_face: OpenFace, proxy: Proxy) -> None:
+async def test_cancel_during_release_still_releases(open_face: OpenFace, proxy: Proxy) -> None:
     face, rival = open_face("async", proxy.url), open_face()
     async with face.lock():
         pass
@@ -298,7 +295,7 @@ async def test_cancelled_while_it_gives_the_lock_back(open_face: OpenFace, proxy
     assert await rival.keys() == set()
 
 
-async def test_a_waiter_that_is_cancelled_waits_no_more(mine: LockFace, rival: LockFace) -> None:
+async def test_cancelled_waiter_leaves_the_queue(mine: LockFace, rival: LockFace) -> None:
     async with rival.lock():
         task = asyncio.create_task(mine.lock(wait=60).acquire())
         await rival.queued("x", 1)
@@ -310,7 +307,7 @@ async def test_a_waiter_that_is_cancelled_waits_no_more(mine: LockFace, rival: L
 
 
 async def cancelled_at_random(face: LockFace, times: int, seed: int) -> int:
-    """Tasks that take and release a few locks, cancelled at any await; how many got one."""
+    """Cancel competing tasks at random points. Return how many acquired a lock."""
     dice, got = random.Random(seed), 0
 
     async def work(name: str) -> None:
@@ -325,7 +322,7 @@ async def cancelled_at_random(face: LockFace, times: int, seed: int) -> int:
         for _ in range(dice.randrange(12)):
             await asyncio.sleep(0)
         for task in tasks:
-            # Some at once, some after a reply or two, some of those that wait.
+            # Vary the moment: immediately, after some replies, or while waiting.
             if dice.random() < 0.3:
                 await face.command("PING")
             task.cancel()
@@ -336,7 +333,7 @@ async def cancelled_at_random(face: LockFace, times: int, seed: int) -> int:
     return got
 
 
-async def test_a_thousand_random_cancels_leave_nothing_behind(mine: LockFace) -> None:
+async def test_random_cancels_leave_no_keys(mine: LockFace) -> None:
     got = await cancelled_at_random(mine, 1000, seed=1)
     assert got > 10
     await mine.settled()
@@ -344,18 +341,17 @@ async def test_a_thousand_random_cancels_leave_nothing_behind(mine: LockFace) ->
     assert mine.keeper._held == set()
 
 
-async def test_and_would_leave_locks_behind_without_the_undoing(
+async def test_control_random_cancels_leave_keys_without_cleanup(
     mine: LockFace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(AsyncLock, "_give_up", lambda *args: None)
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(3):  # they soon wait for each other's leftovers
+        async with asyncio.timeout(3):  # The tasks soon block on leaked locks.
             await cancelled_at_random(mine, 300, seed=1)
     assert await mine.keys() != set()
 
 
-async def test_the_loop_may_end_at_once(server_url: str, namespace: str) -> None:
-    """What must be undone is not left to a loop that is about to close."""
+async def test_cleanup_survives_event_loop_shutdown(server_url: str, namespace: str) -> None:
     from fencepost import AsyncClient
 
     client = AsyncClient.from_url(server_url, namespace=namespace)
@@ -379,8 +375,8 @@ async def test_the_loop_may_end_at_once(server_url: str, namespace: str) -> None
     await until(lambda: keeper._thread is None)
 
 
-class Prolonged:
-    """A lease that is prolonged just as its guard asks how long it lasts."""
+class RacingLease:
+    """A lease that is renewed between the reads of ``remaining()`` and ``lost``."""
 
     name, why = "x", "it ran out"
     released = False
@@ -397,13 +393,13 @@ class Prolonged:
     def _unwatch(self, watcher: Callable[[], None]) -> None: ...
 
 
-async def test_a_guard_watches_on_though_its_lease_was_prolonged_as_it_looked() -> None:
-    lease = Prolonged()
+async def test_guard_keeps_watching_after_a_concurrent_renewal() -> None:
+    lease = RacingLease()
     guard = CancelOnLoss(lease)
-    await until(lambda: not lease.left)  # it looked again
+    await until(lambda: not lease.left)  # The guard has checked again.
     lease.lost = True
-    with pytest.raises(asyncio.CancelledError) as struck:
+    with pytest.raises(asyncio.CancelledError) as cancelled:
         await asyncio.Event().wait()
     with pytest.raises(LeaseLost):
-        guard.settle(struck.value)
+        guard.settle(cancelled.value)
     guard.close()

@@ -1,8 +1,7 @@
-"""The lock's protocols and scripts in every order: holders, waiters, operators, expiry, lost replies.
+"""Every interleaving of lock holders, waiters, force releases, expiry and lost replies.
 
-What must hold: two are never inside while nothing ends their leases; fences increase in the order in
-which the lock is taken, whatever happens to the leases; when all have ended, nothing of them is left.
-Each guard is taken out once, and must be missed.
+The invariants are mutual exclusion while no lease expires, increasing fencing tokens, and no
+leftover keys. Each safeguard has a negative control that removes it.
 """
 
 from __future__ import annotations
@@ -85,15 +84,15 @@ def of_the_lease(key: str) -> bool:
     return key.endswith(":l")
 
 
-# -- who is inside
+# Mutual exclusion
 
 
-def test_three_holders_one_at_a_time(run: Run) -> None:
+def test_three_holders_exclude_each_other(run: Run) -> None:
     world = LockWorld()
     clean(run(world, {"a": world.holds(), "b": world.holds(), "c": world.holds()}))
 
 
-def test_two_who_wait_and_one_who_does_not(run: Run) -> None:
+def test_two_waiters_and_a_single_try_exclude_each_other(run: Run) -> None:
     world = LockWorld()
     actors = {"a": world.holds(wait=5.0), "b": world.holds(wait=5.0), "c": world.holds()}
     report = clean(run(world, actors))
@@ -103,7 +102,7 @@ def test_two_who_wait_and_one_who_does_not(run: Run) -> None:
 LOOKS_AWAY = altered("acquire", "if by or overtaken", "if overtaken")
 
 
-def test_taking_needs_the_look_at_the_holder(run: Run) -> None:
+def test_control_acquire_without_holder_check(run: Run) -> None:
     world = LockWorld(LOOKS_AWAY)
     found(run(world, {"a": world.holds(), "b": world.holds()}), "entered beside")
 
@@ -111,19 +110,18 @@ def test_taking_needs_the_look_at_the_holder(run: Run) -> None:
 RELEASES_ANY = altered("release", "if not ours(lock, attempt) then return {'LOST'} end\n", "")
 
 
-def test_releasing_needs_the_attempt(run: Run) -> None:
-    """One whose lease has ended must not give back the lock of the next."""
+def test_expired_holder_cannot_release_the_next_lease(run: Run) -> None:
     for scripts in (SCRIPTS, RELEASES_ANY):
         world = LockWorld(scripts, alone=False)
 
         def robbed(view: Any, world: LockWorld = world) -> str | None:
-            """The only expiry struck a while it was inside; b came in, so b's lock stands."""
+            """Only a's lease expires, so b must still hold the lock."""
             seen = world.seen.state
             if seen.both and seen.inside == ("b",) and world.keys.lock not in view.keys:
                 return "the lock of b was given back under it"
             return None
 
-        # b begins after a was inside, so the expiry was a's.
+        # b starts after a has entered, so the lease that expires is a's.
         actors = {"a": world.holds(), "b": world.holds(after="a")}
         report = run(world, actors, {"x": expiry(1, of_the_lease)}, invariant=robbed)
         if scripts is SCRIPTS:
@@ -132,10 +130,10 @@ def test_releasing_needs_the_attempt(run: Run) -> None:
             found(report, "given back")
 
 
-# -- fences
+# Fencing tokens
 
 
-def test_fences_increase_whatever_ends_the_leases(run: Run) -> None:
+def test_fences_increase_despite_expiry_and_clock_steps(run: Run) -> None:
     world = LockWorld(alone=False)
     actors = {"a": world.holds(), "b": world.holds(), "c": world.holds()}
     clean(run(world, actors, {"x": expiry(2, of_the_lease), "o": tick(-5, 2)}))
@@ -147,7 +145,7 @@ def test_fences_increase_over_empty_restarts(run: Run) -> None:
     clean(run(world, actors, {"x": empty_restart_a_moment_later(2)}))
 
 
-def test_fences_increase_under_an_operator_and_lost_replies(run: Run) -> None:
+def test_fences_increase_despite_force_release_and_lost_replies(run: Run) -> None:
     world = LockWorld(alone=False)
     actors = {"a": world.holds(), "b": world.holds(), "op": world.steals()}
     faults = Faults(times=2, on=frozenset({"acquire", "release"}))
@@ -165,15 +163,15 @@ NO_CLOCK = altered("acquire", "near_us or now_ms * 1000, tonumber(floor))", "ton
         pytest.param(NO_CLOCK, {"x": empty_restart_a_moment_later()}, id="the clock"),
     ],
 )
-def test_fences_need(run: Run, scripts: Scripts, environment: dict[str, Move]) -> None:
+def test_control_fence_without_counter_or_clock(run: Run, scripts: Scripts, environment: dict[str, Move]) -> None:
     world = LockWorld(scripts, alone=False)
     found(run(world, {"a": world.holds(), "b": world.holds()}, environment), "drew fence")
 
 
-def test_a_clock_behind_after_an_empty_restart_repeats_a_fence_and_a_floor_mends_it(
+def test_floor_recovers_from_empty_restart_with_clock_behind(
     run: Run,
 ) -> None:
-    """T6: where the promise ends, and what the caller can do: the gate says which floor."""
+    """Data loss plus a backward clock step can repeat a token. ``floor`` repairs that."""
     back = tick(-5)
     world = LockWorld(alone=False)
     two = {"x": restart_empty(), "o": back}
@@ -194,11 +192,11 @@ def test_a_clock_behind_after_an_empty_restart_repeats_a_fence_and_a_floor_mends
     clean(report)
 
 
-# -- lost replies, cancels, stragglers (T2)
+# Lost replies, cancellation and delayed requests
 
 
 @pytest.mark.parametrize("waits", [False, True], ids=["tries once", "waits"])
-def test_nothing_is_left_behind_whatever_is_lost(run: Run, waits: bool) -> None:
+def test_lost_messages_leave_no_keys(run: Run, waits: bool) -> None:
     world = LockWorld()
     ask = {"wait": 5.0} if waits else {}
     actors = {"a": world.holds(**ask), "b": world.holds(**ask)}
@@ -210,7 +208,7 @@ def test_nothing_is_left_behind_whatever_is_lost(run: Run, waits: bool) -> None:
     )
 
 
-def test_what_is_given_up_needs_undoing(run: Run) -> None:
+def test_control_abandoned_attempt_without_cleanup(run: Run) -> None:
     world = LockWorld()
     faults = Faults(times=2, on=frozenset({"acquire"}), kinds=("lost", "dropped"))
     found(run(world, {"a": world.holds(undoes=False)}, faults=faults), "held by nobody")
@@ -218,15 +216,15 @@ def test_what_is_given_up_needs_undoing(run: Run) -> None:
 
 @pytest.mark.parametrize("applied", [True, False], ids=["applied", "not applied"])
 @pytest.mark.parametrize("waits", [False, True], ids=["free", "held by another"])
-def test_cancelled_at_every_step_nothing_is_left(
+def test_cancel_at_every_step_leaves_no_keys(
     scratch: ScratchServer, applied: bool, waits: bool
 ) -> None:
-    """At each await in turn, before the server has the request and after."""
+    """Cancel at each await, both before and after the server applies the request."""
     world = LockWorld(alone=False)
     keys, at = world.keys, 0
     while True:
         run_sync(scratch.port.run(commands.raw("FLUSHALL")))
-        if waits:  # given back when the waiter has looked twice
+        if waits:  # The other holder releases after the waiter's second try.
             call = world.place.take(AcquireRequest("other", "other", 10.0, 0.0))
             run_sync(scratch.port.run(call))
         work = world.holds(wait=5.0)(SimPort("a"))
@@ -234,7 +232,7 @@ def test_cancelled_at_every_step_nothing_is_left(
         try:
             step = work.send(None)
             while True:
-                # What is undone, is undone by somebody who is not cancelled.
+                # The renewer thread runs the cleanup, so that step cannot be cancelled.
                 strike = steps == at and not struck and step.label != "undo"
                 if not strike or applied:
                     answer = take_step(scratch, step)
@@ -248,13 +246,13 @@ def test_cancelled_at_every_step_nothing_is_left(
         left = run_sync(scratch.port.run(commands.raw("KEYS", "*")))
         names = {key.decode().rpartition("}:")[2].partition(":")[0] for key in left}
         if waits and steps < 3:
-            names.discard("l")  # the other still holds it
+            names.discard("l")  # The other holder has not released yet.
         assert names <= {"n", "x"}, (at, names)
         if not struck:
             break
         at += 1
     run_sync(scratch.port.run(commands.raw("FLUSHALL")))
-    assert at >= (8 if waits else 4)  # each of its steps was struck
+    assert at >= (8 if waits else 4)  # Every step was cancelled once.
 
 
 SAME_ATTEMPT = altered(
@@ -264,8 +262,8 @@ SAME_ATTEMPT = altered(
 )
 
 
-def test_the_same_attempt_is_the_same_request(run: Run) -> None:
-    """Without that, the request whose reply was lost locks its own sender out."""
+def test_acquire_is_idempotent_per_attempt(run: Run) -> None:
+    """Otherwise a lost reply would lock the caller out of its own lock."""
     faults = Faults(times=1, on=frozenset({"acquire"}), kinds=("lost",))
 
     def locked_out(view: Any) -> str | None:
@@ -278,8 +276,7 @@ def test_the_same_attempt_is_the_same_request(run: Run) -> None:
 
 
 @pytest.mark.parametrize("waits", [False, True], ids=["tries once", "waits"])
-def test_a_duplicate_that_comes_late_takes_the_lock_for_nobody(run: Run, waits: bool) -> None:
-    """T2: a first request went unanswered; it may come at any moment."""
+def test_delayed_duplicate_does_not_acquire(run: Run, waits: bool) -> None:
     world = LockWorld()
     ask = {"wait": 5.0} if waits else {}
     actors = {
@@ -301,22 +298,22 @@ LEAVES_NO_MARK = altered("undo", "redis.pcall('SET', ended, '1', 'PX', straggler
         pytest.param(LEAVES_NO_MARK, id="undo leaves it"),
     ],
 )
-def test_a_duplicate_that_comes_late_needs(run: Run, scripts: Scripts) -> None:
+def test_control_delayed_duplicate_without_tombstone(run: Run, scripts: Scripts) -> None:
     world = LockWorld(scripts)
     actors = {"a": world.holds(doubt=True), "s": world.straggles("a.1")}
     found(run(world, actors), "held by nobody")
 
 
-def test_a_duplicate_needs_an_end_after_a_release_too(run: Run) -> None:
+def test_control_delayed_duplicate_without_cleanup_after_release(run: Run) -> None:
     world = LockWorld()
     actors = {"a": world.holds(doubt=True, undoes=False), "s": world.straggles("a.1")}
     found(run(world, actors), "held by nobody")
 
 
-# -- renewal
+# Renewal
 
 
-def test_a_renewal_prolongs_what_is_held_and_nothing_else(run: Run) -> None:
+def test_renewal_extends_only_a_held_lease(run: Run) -> None:
     world = LockWorld(alone=False)
     actors = {"a": world.holds(), "k": world.renews("a.1", 2), "b": world.holds()}
     faults = Faults(times=1, on=frozenset({"renew"}))
@@ -330,16 +327,16 @@ MAKES_ANEW = altered(
 )
 
 
-def test_a_renewal_must_not_make_a_lost_lock_anew(run: Run) -> None:
+def test_control_renewal_that_recreates_the_lock(run: Run) -> None:
     world = LockWorld(MAKES_ANEW, alone=False)
     actors = {"a": world.holds(), "k": world.renews("a.1")}
     found(run(world, actors, {"x": expiry(1, of_the_lease)}), "held by nobody")
 
 
-# -- waiting in line
+# The queue
 
 
-def test_who_takes_the_lock_waits_no_more(run: Run) -> None:
+def test_holder_leaves_the_queue(run: Run) -> None:
     world = LockWorld()
 
     def judge(view: Any) -> str | None:
@@ -356,7 +353,7 @@ def test_who_takes_the_lock_waits_no_more(run: Run) -> None:
 
 
 def overtaken(world: LockWorld) -> Callable[[Any], str | None]:
-    """Judges whether a newcomer took the lock while somebody waited for it."""
+    """Return an invariant that fails when a new caller overtakes a waiter."""
 
     def judge(view: Any) -> str | None:
         queue = view.value(world.keys.queue, {})
@@ -368,7 +365,7 @@ def overtaken(world: LockWorld) -> Callable[[Any], str | None]:
     return judge
 
 
-def test_a_fair_lock_lets_no_newcomer_pass_and_another_does(run: Run) -> None:
+def test_only_a_fair_lock_prevents_overtaking(run: Run) -> None:
     fair = LockWorld()
     actors = {name: fair.holds(**FAIR) for name in ("a", "b", "c")}
     clean(run(fair, actors, invariant=overtaken(fair)))

@@ -1,4 +1,4 @@
-"""Gates: a holder that was paused is refused at the resource, whatever it believes."""
+"""Fencing checks in Redis and SQL reject writes from a stale holder."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ OpenFace = Callable[..., LockFace]
 
 @dataclass(frozen=True)
 class Actor:
-    """Who acts: a fence, and who drew it."""
+    """A fencing token and the id of its holder."""
 
     fence: int
     token: str = "me"
@@ -61,17 +61,17 @@ def doc(namespace: str) -> str:
     return f"{namespace}:doc"
 
 
-# -- on the server
+# Fencing in Redis
 
 
 @every_face
 async def test_paused_holder_is_refused_at_the_resource(
     face: LockFace, rival: LockFace, doc: str
 ) -> None:
-    """The lease that no check can save: it was checked, then its process was paused."""
+    """The process pauses between ``check()`` and the write."""
     paused = await face.call(face.lock(ttl=600).acquire)
     paused.check()
-    await rival.lock().force_release()  # its time is over, and it does not know
+    await rival.lock().force_release()  # The holder does not know that it lost the lock.
     async with rival.lock() as newer:
         await rival.client.fenced_set(doc, "new", newer)
         assert not paused.lost
@@ -79,12 +79,12 @@ async def test_paused_holder_is_refused_at_the_resource(
             await face.call(face.client.fenced_set, doc, "old", paused)
         assert caught.value.fence == newer.fence
         assert await rival.command("GET", doc) == b"new"
-        await rival.client.fenced_set(doc, "newer", newer)  # as often as it likes
+        # The newest holder can write repeatedly.
+        await rival.client.fenced_set(doc, "newer", newer)
     assert await rival.command("GET", doc) == b"newer"
 
 
-async def test_without_a_gate_it_writes(rival: LockFace, doc: str) -> None:
-    """The control: the same two holders, and a plain SET."""
+async def test_control_paused_holder_overwrites_without_fencing(rival: LockFace, doc: str) -> None:
     paused = await rival.lock(ttl=600).acquire()
     paused.check()
     await rival.lock().force_release()
@@ -95,7 +95,7 @@ async def test_without_a_gate_it_writes(rival: LockFace, doc: str) -> None:
 
 
 @every_face
-async def test_values_live_as_long_as_they_are_told_and_gates_no_shorter(
+async def test_fenced_set_applies_ttl_and_remember(
     face: LockFace, doc: str
 ) -> None:
     async def put(**more: Any) -> None:
@@ -117,8 +117,8 @@ async def test_values_live_as_long_as_they_are_told_and_gates_no_shorter(
 
 
 @every_face
-async def test_equal_fences_of_two_holders(face: LockFace, doc: str) -> None:
-    """T6: a server that came back empty with its clock behind has drawn one twice."""
+async def test_equal_fence_from_another_holder_is_refused(face: LockFace, doc: str) -> None:
+    """A server that restarts empty with its clock behind can issue a token twice."""
     await face.call(face.client.fenced_set, doc, "first", Actor(7, "a"))
     with pytest.raises(FenceRefused) as caught:
         await face.call(face.client.fenced_set, doc, "second", Actor(7, "b"))
@@ -129,18 +129,18 @@ async def test_equal_fences_of_two_holders(face: LockFace, doc: str) -> None:
     await face.call(lease.release)
 
 
-async def test_equal_fences_need_the_token(rival: LockFace, doc: str) -> None:
+async def test_control_equal_fences_without_holder_check(rival: LockFace, doc: str) -> None:
     text = FENCED_SET.plain
     guard = " or (last == mine and seen[2] ~= token)"
     assert text.count(guard) == 1
     script = FENCED_SET.with_text(text.replace(guard, ""))
     for token in ("a", "b"):
         await rival.client.port.run(script((gate_of(doc), doc), (7, token, 0, token, 0)))
-    assert await rival.command("GET", doc) == b"b"  # which the guard would have refused
+    assert await rival.command("GET", doc) == b"b"  # The real script rejects this write.
 
 
 @every_face
-async def test_any_script_behind_a_gate(face: LockFace, doc: str) -> None:
+async def test_fenced_script_rejects_older_holders(face: LockFace, doc: str) -> None:
     add = face.client.fenced_script(
         "local n = redis.call('INCRBY', KEYS[1], ARGV[1])\nreturn {n, #KEYS, #ARGV}"
     )
@@ -156,19 +156,19 @@ async def test_any_script_behind_a_gate(face: LockFace, doc: str) -> None:
     assert await face.command("GET", doc) == b"5"
     with pytest.raises(ServerError, match="not an integer"):
         await run(Actor(9, "c"), "x")
-    with pytest.raises(FenceRefused):  # the gate was raised before the script failed
+    with pytest.raises(FenceRefused):  # The failed script had already recorded its token.
         await run(Actor(8, "b"), 1)
     other = await face.call(add.run, Actor(1), [doc], [1], gate=f"{{{doc}}}:mine")
     assert other == [6, 1, 1]
 
 
 @pytest.mark.parametrize("text", ["", "  \n", "#!lua name=x\nreturn 1"])
-def test_what_is_no_script_is_refused(text: str) -> None:
+def test_invalid_script_is_rejected(text: str) -> None:
     with pytest.raises(Refused):
         Gated(text)
 
 
-def test_a_script_without_keys_names_its_gate() -> None:
+def test_script_without_keys_requires_gate() -> None:
     with pytest.raises(Refused, match="or a gate that is named"):
         Gated("return 1").call(Actor(1), [], [], None, None)
 
@@ -184,26 +184,26 @@ def test_a_script_without_keys_names_its_gate() -> None:
         ("ä", "{ä}:fence"),
     ],
 )
-async def test_a_gate_is_in_its_keys_slot(key: str, gate: str) -> None:
+async def test_fence_key_shares_the_slot_of_its_value(key: str, gate: str) -> None:
     assert gate_of(key) == gate
     assert _slot(key) == _slot(gate)
 
 
 def _slot(key: str) -> str:
-    """What a cluster hashes of a key."""
+    """Return the part of a key that a cluster hashes."""
     start = key.find("{")
     end = key.find("}", start + 1) if start >= 0 else -1
     return key[start + 1 : end] if end > start + 1 else key
 
 
 @pytest.mark.parametrize("key", ["", "a}b", "{}", "{}a"])
-def test_a_key_that_no_gate_can_stand_beside(key: str) -> None:
+def test_key_without_a_usable_hash_tag_is_rejected(key: str) -> None:
     with pytest.raises(Refused):
         gate_of(key)
 
 
 async def test_second_holder_after_an_empty_restart(namespace: str, open_face: OpenFace) -> None:
-    """Two holders for a moment: the older one learns at its renewal, and the gate refuses it before."""
+    """Two holders overlap until the next renewal, and fencing rejects the older one."""
     require("valkey", find_binary("valkey") is not None)
     engine = create_engine("sqlite://")
     create_tables(engine)
@@ -213,7 +213,7 @@ async def test_second_holder_after_an_empty_restart(namespace: str, open_face: O
         server.restart(empty=True)
         second = await face.lock(wait=60).acquire()
         assert not first.lost
-        assert not second.lost  # both believe it
+        assert not second.lost  # Both holders consider their lease valid.
         with engine.begin() as connection:
             pass_gate(connection, "x", second)
         with engine.begin() as connection, pytest.raises(FenceRefused):
@@ -225,7 +225,7 @@ async def test_second_holder_after_an_empty_restart(namespace: str, open_face: O
     engine.dispose()
 
 
-# -- in SQL
+# Fencing in SQL
 
 tables = MetaData()
 invoices = Table(
@@ -260,7 +260,7 @@ def state_of(engine: Engine) -> Any:
 
 
 @pytest.mark.parametrize("with_token", [False, True], ids=["fence", "fence and token"])
-def test_a_guarded_row_takes_no_older_holders_write(engine: Engine, with_token: bool) -> None:
+def test_fence_guard_rejects_older_holders(engine: Engine, with_token: bool) -> None:
     token = invoices.c.token if with_token else None
 
     def write(actor: Actor, state: str) -> int:
@@ -271,7 +271,7 @@ def test_a_guarded_row_takes_no_older_holders_write(engine: Engine, with_token: 
                 .values({invoices.c.state: state, **fence_values(invoices.c.fence, actor, token)})
             ).rowcount
 
-    assert write(Actor(7, "a"), "a") == 1  # nobody was there
+    assert write(Actor(7, "a"), "a") == 1  # The row has no token yet.
     assert write(Actor(9, "b"), "b") == 1
     assert write(Actor(7, "a"), "a again") == 0
     assert write(Actor(9, "b"), "b again") == 1
@@ -279,7 +279,7 @@ def test_a_guarded_row_takes_no_older_holders_write(engine: Engine, with_token: 
     assert write(Actor(9, "c"), "c") == (0 if with_token else 1)
 
 
-def test_a_gate_lets_nobody_older_pass(engine: Engine) -> None:
+def test_pass_gate_rejects_older_holders(engine: Engine) -> None:
     def act(actor: Actor, state: str) -> None:
         with engine.begin() as connection:
             pass_gate(connection, "invoices", actor)
@@ -300,7 +300,7 @@ def test_a_gate_lets_nobody_older_pass(engine: Engine) -> None:
                 pass_gate(connection, bad, Actor(1))  # type: ignore[arg-type]
 
 
-def test_who_passed_and_rolled_back_has_not_passed(engine: Engine) -> None:
+def test_rollback_undoes_pass_gate(engine: Engine) -> None:
     def fails() -> None:
         with engine.begin() as connection:
             pass_gate(connection, "x", Actor(9))
@@ -312,7 +312,7 @@ def test_who_passed_and_rolled_back_has_not_passed(engine: Engine) -> None:
         pass_gate(connection, "x", Actor(7, "a"))
 
 
-def test_done_once_with_its_result(engine: Engine) -> None:
+def test_once_returns_the_stored_result(engine: Engine) -> None:
     def charge() -> Any:
         with engine.begin() as connection:
             claimed = once(connection, "charge:42")
@@ -325,7 +325,7 @@ def test_done_once_with_its_result(engine: Engine) -> None:
     assert [charge() for _ in range(3)] == ["charged", "receipt 1", "receipt 1"]
     assert state_of(engine) == "new+"
     with engine.begin() as connection:
-        for hours in (0, 12, -12):  # an hour ago, by clocks all over the world
+        for hours in (0, 12, -12):  # One hour ago, in several time zones.
             zone = timezone(timedelta(hours=hours))
             assert forget_done(connection, datetime.now(zone) - timedelta(hours=1)) == 0
         with pytest.raises(Refused, match="no zone"):
@@ -339,7 +339,7 @@ def test_done_once_with_its_result(engine: Engine) -> None:
             keep_result(connection, "charge:43", "receipt 2")
 
 
-def test_in_a_session_as_on_a_connection(engine: Engine) -> None:
+def test_guards_accept_an_orm_session(engine: Engine) -> None:
     with Session(engine) as session, session.begin():
         pass_gate(session, "x", Actor(9))
         assert once(session, "k").first
@@ -351,7 +351,7 @@ def test_in_a_session_as_on_a_connection(engine: Engine) -> None:
         assert forget_done(session, datetime.now(UTC) + timedelta(days=1)) == 1
 
 
-def test_what_was_rolled_back_is_not_done(engine: Engine) -> None:
+def test_rollback_undoes_once(engine: Engine) -> None:
     def fails() -> None:
         with engine.begin() as connection:
             assert once(connection, "k").first
@@ -362,8 +362,7 @@ def test_what_was_rolled_back_is_not_done(engine: Engine) -> None:
             fails()
 
 
-def test_many_at_once_do_it_once(engine: Engine) -> None:
-    """Each transaction claims, then acts; one of them finds nobody before it."""
+def test_concurrent_once_has_one_winner(engine: Engine) -> None:
     firsts: list[bool] = []
     gate = threading.Barrier(6)
 
@@ -387,8 +386,7 @@ def test_many_at_once_do_it_once(engine: Engine) -> None:
     assert state_of(engine) == "new+"
 
 
-def test_many_holders_at_a_gate_act_in_the_order_of_their_fences(engine: Engine) -> None:
-    """Whoever passes later has the greater fence: the last write is the newest holder's."""
+def test_concurrent_holders_commit_in_fence_order(engine: Engine) -> None:
     passed: list[int] = []
     gate = threading.Barrier(6)
 

@@ -1,7 +1,5 @@
-"""Real concurrent calls on a lock have an order: at most one holds it, and fences increase in it.
-
-Several clients take, try, give back, steal and are cancelled at once on a real server; every call is
-recorded, and the checker looks for an order in which the answers make sense.
+"""Concurrent acquires, releases, force releases and cancellations on a real server are
+linearizable.
 """
 
 from __future__ import annotations
@@ -21,12 +19,15 @@ from support.worlds.lock import altered
 
 OpenFace = Callable[..., LockFace]
 State = tuple[str, int]
-"""Who holds the lock, and the last fence."""
+"""The current holder and the last fencing token."""
 
 
 def lock_step(state: State, request: tuple[Any, ...], answer: Any) -> State | None:
-    """``take`` answers the fence, or None if it was refused; ``end`` whether it was held till then;
-    ``undo`` ends what a call that was cut short may have taken; ``steal`` whether it was held."""
+    """The sequential model of a lock.
+
+    ``take`` returns a token or None. ``end`` and ``steal`` return whether the lock was held.
+    ``undo`` cleans up after a cancelled call.
+    """
     holder, last = state
     verb, who = request
     match verb:
@@ -48,7 +49,7 @@ MODEL: Model[State] = Model(("", 0), lock_step)
 
 
 async def use(face: LockFace, history: History, dice: random.Random, me: str, times: int) -> None:
-    """One client; each of its turns is an attempt of its own."""
+    """Run one client's random operations and record them."""
     lock = face.lock(ttl=600)
     lock._place = getattr(face, "place", lock._place)
     for turn in range(times):
@@ -99,7 +100,7 @@ async def record(open_face: OpenFace, seed: int, scripts: Scripts = SCRIPTS) -> 
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_concurrent_calls_on_a_lock_have_an_order(open_face: OpenFace, seed: int) -> None:
+async def test_lock_history_is_linearizable(open_face: OpenFace, seed: int) -> None:
     history = await record(open_face, seed)
     assert len([call for call in history.calls if call.request[0] == "take"]) > 20
     why = check(history.calls, MODEL)
@@ -117,6 +118,6 @@ FALLS = altered("acquire", "tonumber(last) + 1, near_us or now_ms * 1000", "0, 5
         pytest.param(FALLS, id="whose fences do not increase"),
     ],
 )
-async def test_calls_on_a_lock_have_none(open_face: OpenFace, scripts: Scripts) -> None:
+async def test_control_mutant_history_is_not_linearizable(open_face: OpenFace, scripts: Scripts) -> None:
     history = await record(open_face, 1, scripts)
     assert check(history.calls, MODEL) is not None

@@ -1,4 +1,4 @@
-"""Real processes: one that is paused beyond its lease, one that forks, one that is killed."""
+"""Lock holders in real processes that are paused, forked or killed."""
 
 from __future__ import annotations
 
@@ -70,10 +70,9 @@ def hold(server_url: str, namespace: str) -> Iterator[Callable[..., Holder]]:
         holder.close()
 
 
-def test_holder_paused_beyond_its_ttl_never_acts_again(
+def test_holder_paused_beyond_ttl_fails_its_check(
     client: Client, hold: Callable[..., Holder]
 ) -> None:
-    """Others acted about every millisecond after they went on, and never learned."""
     holder = hold(1.0)
     pause(holder.process.pid)
     with client.lock("x", wait=60) as lease:
@@ -88,10 +87,10 @@ def test_holder_paused_beyond_its_ttl_never_acts_again(
         assert not lease.lost
 
 
-def test_holder_paused_between_its_check_and_its_act_is_refused_by_the_gate(
+def test_holder_paused_after_its_check_is_fenced_off(
     client: Client, hold: Callable[..., Holder]
 ) -> None:
-    """``blind`` is an act whose check lies before the pause: no lock can stop it, its resource can."""
+    """``blind`` writes without a check, as if the check had happened before the pause."""
     holder = hold(1.0)
     assert holder.ask("blind") == "done"
     pause(holder.process.pid)
@@ -103,12 +102,11 @@ def test_holder_paused_between_its_check_and_its_act_is_refused_by_the_gate(
         assert client.command("GET", f"{client.namespace}:doc") == b"newer"
 
 
-def test_fork_leaves_the_block_and_the_parent_keeps_its_lock(
+def test_forked_child_does_not_release_the_parents_lock(
     client: Client, hold: Callable[..., Holder]
 ) -> None:
-    """Others' children released their parent's lock."""
     holder = hold(60.0)
-    assert holder.ask("fork") == "exit lost fork"  # what the child says
+    assert holder.ask("fork") == "exit lost fork"  # This line comes from the child.
     assert holder.hear() == "parent 0"
     found: Any = client.lock("x").locked_by()
     assert found.fence == holder.fence
@@ -117,7 +115,7 @@ def test_fork_leaves_the_block_and_the_parent_keeps_its_lock(
     until_sync(lambda: client.lock("x").locked_by() is None)
 
 
-def test_holder_is_killed_and_the_next_one_waits_no_longer_than_its_ttl(
+def test_lock_of_killed_holder_expires(
     client: Client, hold: Callable[..., Holder]
 ) -> None:
     holder = hold(1.0)
@@ -136,8 +134,8 @@ for lease in leases:
 """
 
 
-def test_a_process_that_ends_ends_first_what_it_gave_up(client: Client, server_url: str) -> None:
-    """Its thread is a daemon, and nobody has closed the client."""
+def test_pending_cleanups_run_at_exit(client: Client, server_url: str) -> None:
+    """The renewer is a daemon thread, and the program never closes its client."""
     subprocess.run(
         [sys.executable, "-c", GIVES_UP_AND_ENDS, server_url, client.namespace],
         check=True,
@@ -148,7 +146,7 @@ def test_a_process_that_ends_ends_first_what_it_gave_up(client: Client, server_u
 
 
 @pytest.mark.parametrize("embedded", [False, True])
-def test_the_example_shows_it(
+def test_paused_holder_example(
     server_url: str, embedded: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if embedded:

@@ -1,4 +1,4 @@
-"""A quorum of real servers: one dies, one comes back, one is frozen; both faces."""
+"""Quorum locks on real servers that are killed, restarted or frozen."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def some_servers(
 
 @pytest.fixture(scope="module")
 def three() -> Iterator[list[ServerProcess]]:
-    """Three servers that no test harms."""
+    """Three shared servers. Tests must not stop them."""
     with some_servers() as servers:
         yield servers
 
@@ -73,23 +73,23 @@ async def open_quorum(namespace: str) -> AsyncIterator[Open]:
         await face.close()
 
 
-def birth(server: ServerProcess, namespace: str) -> dict[str, str]:
+def incarnation(server: ServerProcess, namespace: str) -> dict[str, str]:
     with Client.from_url(server.url) as client:
         found = client.command("HGETALL", incarnation_key(namespace))
     return {key.decode(): value.decode() for key, value in found.items()}
 
 
-def waited(server: ServerProcess, namespace: str) -> None:
-    """A newborn's wait is over."""
+def end_quarantine(server: ServerProcess, namespace: str) -> None:
+    """Make the server's quarantine period elapse."""
     with Client.from_url(server.url) as client:
         client.command("HSET", incarnation_key(namespace), "since", 0)
 
 
-# -- at the door
+# Validation
 
 
 @pytest.mark.parametrize("maker", [AsyncQuorum, Quorum])
-def test_what_is_no_quorum_is_refused_at_the_door(maker: Any) -> None:
+def test_invalid_quorum_is_rejected(maker: Any) -> None:
     urls = [f"redis://h{n}:6379" for n in range(3)]
     with pytest.raises(Refused, match="3 servers or more"):
         maker.from_urls(urls[:2])
@@ -108,7 +108,7 @@ def test_what_is_no_quorum_is_refused_at_the_door(maker: Any) -> None:
 
 
 @every_face
-async def test_one_server_by_two_addresses_is_refused_at_first_contact(
+async def test_two_addresses_of_one_server_are_rejected(
     open_quorum: Open, kind: str
 ) -> None:
     with some_servers(2, port=0) as servers:
@@ -119,10 +119,11 @@ async def test_one_server_by_two_addresses_is_refused_at_first_contact(
             for ask in (face.client.init, face.client.standing):
                 with pytest.raises(Refused, match=twins):
                     await face.call(ask)
-            for server in servers:  # each by itself may vote
+            for server in servers:  # Initialize each server separately.
                 async with AsyncQuorum([server.url], namespace="twins") as one:
                     await one.init()
-            with pytest.raises(Refused, match=twins):  # noqa: PT012  # two may be quicker once
+            # noqa: PT012  # A round can end before both reply.
+            with pytest.raises(Refused, match=twins):  # noqa: PT012
                 for _ in range(3):
                     lease = await face.call(face.lock().acquire)
                     await face.call(lease.release)
@@ -132,8 +133,8 @@ async def test_one_server_by_two_addresses_is_refused_at_first_contact(
             await face.close()
 
 
-async def test_who_hides_its_name_gives_no_vote(three: list[ServerProcess], namespace: str) -> None:
-    """It could come back empty, and nobody would know."""
+async def test_server_without_info_does_not_vote(three: list[ServerProcess], namespace: str) -> None:
+    """Its restarts could not be detected."""
     for server in three:
         with Client.from_url(server.url) as client:
             client.command("ACL", "SETUSER", "shy", "on", ">p", "~*", "&*", "+@all", "-info")
@@ -143,11 +144,11 @@ async def test_who_hides_its_name_gives_no_vote(three: list[ServerProcess], name
             await quorum.lock("x").try_acquire()
 
 
-# -- a fresh quorum (T4)
+# A new quorum
 
 
 @every_face
-async def test_a_fresh_quorum_waits_unless_an_operator_says_otherwise(
+async def test_new_quorum_is_quarantined_until_init(
     three: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
     face = open_quorum(three, kind)
@@ -160,7 +161,7 @@ async def test_a_fresh_quorum_waits_unless_an_operator_says_otherwise(
 
 
 @every_face
-async def test_a_fresh_quorum_votes_by_itself_after_its_longest_lease(
+async def test_new_quorum_votes_after_max_ttl(
     three: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
     face = open_quorum(three, kind, max_ttl=0.3)
@@ -170,10 +171,10 @@ async def test_a_fresh_quorum_votes_by_itself_after_its_longest_lease(
     assert all(one.votes for one in await face.call(face.client.standing))
 
 
-async def test_the_longest_lease_is_one_for_all(
+async def test_clients_must_agree_on_max_ttl(
     three: list[ServerProcess], open_quorum: Open
 ) -> None:
-    """A newborn that was born by a client of short leases would vote too early for the others."""
+    """A shorter quarantine could end while another client's longer lease is still valid."""
     await open_quorum(three, max_ttl=30).init()
     other = open_quorum(three, max_ttl=60)
     with pytest.raises(ConfigMismatch, match="born with max_ttl 30 s"):
@@ -183,11 +184,11 @@ async def test_the_longest_lease_is_one_for_all(
     assert await (await other.lock(ttl=60).acquire()).release()
 
 
-# -- the surface of a lock
+# The lock API
 
 
 @every_face
-async def test_a_quorum_is_used_like_a_server(
+async def test_quorum_lock_has_the_single_server_api(
     three: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
     face, rival = open_quorum(three, kind), open_quorum(three)
@@ -204,7 +205,7 @@ async def test_a_quorum_is_used_like_a_server(
     assert await rival.lock().try_acquire() is None
     await renewed(lease, 2)
     assert await face.call(lease.release)
-    assert await face.call(lease.release)  # a second time is harmless
+    assert await face.call(lease.release)  # A second release is harmless.
     assert await face.call(lock.locked_by) is None
     fences = [await face.within(lock, lambda one: one.fence) for _ in range(3)]
     assert fences == sorted(fences)
@@ -218,8 +219,8 @@ async def test_a_quorum_is_used_like_a_server(
 
 
 async def until_nothing_is_left(face: QuorumFace) -> None:
-    """Whatever was late has come, and votes are with nobody."""
-    while await face.left():  # noqa: ASYNC110  # what is asked is on the servers
+    """Wait until no server stores a holder or a waiter."""
+    while await face.left():  # noqa: ASYNC110  # noqa: ASYNC110
         await asyncio.sleep(0)
 
 
@@ -241,7 +242,7 @@ async def test_a_waiter_is_woken_by_a_majority(
     await face.call(taken.release)
 
 
-async def test_many_contend_and_each_gets_it_alone(
+async def test_contenders_exclude_each_other(
     three: list[ServerProcess], open_quorum: Open
 ) -> None:
     faces = [open_quorum(three, kind) for kind in ("async", "threads", "async")]
@@ -293,7 +294,7 @@ async def test_random_cancels_leave_nothing_behind_at_any_server(
 
 
 @every_face
-async def test_a_renewal_that_comes_behind_the_release_takes_the_lock_for_nobody(
+async def test_renewal_after_release_does_not_recreate_the_lock(
     three: list[ServerProcess], open_quorum: Open, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     face = open_quorum(three, kind)
@@ -313,12 +314,12 @@ async def test_a_renewal_that_comes_behind_the_release_takes_the_lock_for_nobody
     await until(due.is_set)
     assert await face.call(lease.release)
     given_back.set()
-    # it has come, and found nothing of its own
+    # Wait until the delayed renewal has been rejected.
     await until(lambda: face.keeper.counts["lost"] == 1)
     assert await face.left() == set()
 
 
-async def test_an_operator_takes_it_away(three: list[ServerProcess], open_quorum: Open) -> None:
+async def test_force_release_ends_the_lease(three: list[ServerProcess], open_quorum: Open) -> None:
     face, operator = open_quorum(three), open_quorum(three)
     await face.init()
     lease = await face.lock(owner="me").acquire()
@@ -330,7 +331,7 @@ async def test_an_operator_takes_it_away(three: list[ServerProcess], open_quorum
     await face.settled()
 
 
-async def test_a_closed_quorum_says_so(three: list[ServerProcess], open_quorum: Open) -> None:
+async def test_closed_quorum_raises_client_closed(three: list[ServerProcess], open_quorum: Open) -> None:
     quorum = AsyncQuorum.from_urls([server.url for server in three])
     lock = quorum.lock("x")
     await quorum.init()
@@ -342,14 +343,13 @@ async def test_a_closed_quorum_says_so(three: list[ServerProcess], open_quorum: 
         await lease.release()
 
 
-# -- servers that fail
+# Server failures
 
 
 @every_face
-async def test_one_of_three_dies_and_nobody_notices(
+async def test_one_dead_server_is_tolerated_and_logged(
     mortal: list[ServerProcess], open_quorum: Open, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """But who reads the log: the next one that dies is not done without."""
     face = open_quorum(mortal, kind)
     await face.init()
     held = await face.call(face.lock("held").acquire)
@@ -362,10 +362,10 @@ async def test_one_of_three_dies_and_nobody_notices(
 
 
 @every_face
-async def test_one_of_three_is_frozen_and_nobody_notices(
+async def test_one_frozen_server_is_tolerated(
     mortal: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
-    """What it is asked comes when it wakes up: late, and for nobody."""
+    """The server runs the delayed requests when it resumes. They must leave no lock behind."""
     face = open_quorum(mortal, kind)
     await face.init()
     held = await face.call(face.lock("held").acquire)
@@ -381,7 +381,7 @@ async def test_one_of_three_is_frozen_and_nobody_notices(
     await until_nothing_is_left(face)
 
 
-async def test_two_of_three_die_and_the_holder_is_told_in_time(
+async def test_losing_the_majority_cancels_the_holder(
     mortal: list[ServerProcess], open_quorum: Open
 ) -> None:
     face = open_quorum(mortal)
@@ -396,21 +396,21 @@ async def test_two_of_three_die_and_the_holder_is_told_in_time(
         await face.lock("other").acquire(wait=0)
 
 
-async def test_t3_one_comes_back_empty_with_two_holders(
+async def test_server_restarted_empty_admits_no_second_holder(
     mortal: list[ServerProcess], open_quorum: Open, namespace: str
 ) -> None:
-    """It gives no vote; when it may, the first holder has learned; its fence is refused at the gate."""
+    """The first lease is lost before the quarantine ends, and its token is then rejected."""
     first, second = open_quorum(mortal), open_quorum(mortal)
     await first.init()
     mortal[2].kill()
-    lease = await first.lock().acquire()  # by 0 and 1
+    lease = await first.lock().acquire()  # Servers 0 and 1 grant it.
     mortal[2].start()
     mortal[0].restart(empty=True)
     with pytest.raises((Unavailable, LockTimeout)):
         await second.lock().acquire(wait=0)
     assert [one.votes for one in await second.client.standing()] == [False, True, False]
-    waited(mortal[0], namespace)
-    waited(mortal[2], namespace)
+    end_quarantine(mortal[0], namespace)
+    end_quarantine(mortal[2], namespace)
     hurry(lease)
     assert await lease.wait_lost(60)
     taken = await second.lock().acquire(wait=60)
@@ -422,35 +422,34 @@ async def test_t3_one_comes_back_empty_with_two_holders(
     await taken.release()
 
 
-async def test_t3_the_last_second_of_a_journal_is_lost(
+async def test_server_that_lost_its_aof_tail_is_quarantined(
     open_quorum: Open, namespace: str, tmp_path: Path
 ) -> None:
-    """A power cut under everysec: the birth record is there, the vote is not."""
+    """A power cut under ``everysec`` keeps the incarnation record but loses the vote."""
     with some_servers(3, aof="everysec") as servers:
         face, rival = open_quorum(servers), open_quorum(servers)
         await face.init()
         journal = servers[0].home / "appendonlydir"
         shutil.copytree(journal, tmp_path / "before")
         servers[2].kill()
-        lease = await face.lock().acquire()  # by 0 and 1
+        lease = await face.lock().acquire()  # Servers 0 and 1 grant it.
         servers[2].start()
-        waited(servers[2], namespace)
+        end_quarantine(servers[2], namespace)
         servers[0].kill()
         shutil.rmtree(journal)
         shutil.copytree(tmp_path / "before", journal)
         servers[0].start()
-        assert birth(servers[0], namespace)["open"] == "1"  # as if nothing had happened
+        assert incarnation(servers[0], namespace)["open"] == "1"  # The record alone looks healthy.
         with pytest.raises((Unavailable, LockTimeout)):
             await rival.lock().acquire(wait=0)
-        assert birth(servers[0], namespace)["open"] == "0"
+        assert incarnation(servers[0], namespace)["open"] == "0"
         assert lease.remaining() > 0
         await lease.release()
 
 
-async def test_t3_a_server_that_writes_everything_down_first_votes_at_once(
+async def test_server_with_appendfsync_always_skips_quarantine(
     open_quorum: Open, namespace: str
 ) -> None:
-    """appendfsync always, and never a replica: what it promised is there."""
     with some_servers(3, aof="always") as servers:
         face = open_quorum(servers)
         await face.init()
@@ -460,7 +459,7 @@ async def test_t3_a_server_that_writes_everything_down_first_votes_at_once(
         await renewed(lease)
         assert await face.lock().try_acquire() is None
         assert await lease.release()
-        # A replica that was promoted had an unknown part of it.
+        # A changed identity is accepted only if the record is marked durable.
         with Client.from_url(servers[0].url) as client:
             client.command("HSET", incarnation_key(namespace), "id", "1:2", "durable", "1")
         assert (await face.client.standing())[0].votes
@@ -469,7 +468,7 @@ async def test_t3_a_server_that_writes_everything_down_first_votes_at_once(
         assert not (await face.client.standing())[0].votes
 
 
-async def test_t3_a_birth_record_that_is_gone_is_a_birth(
+async def test_missing_incarnation_record_starts_quarantine(
     three: list[ServerProcess], open_quorum: Open, namespace: str
 ) -> None:
     face = open_quorum(three)
@@ -481,7 +480,7 @@ async def test_t3_a_birth_record_that_is_gone_is_a_birth(
         await face.lock().acquire(wait=0)
 
 
-async def test_t3_holds_on_another_kind_of_server(open_quorum: Open, namespace: str) -> None:
+async def test_quarantine_works_on_redis(open_quorum: Open, namespace: str) -> None:
     with some_servers(3, "redis") as servers:
         face, rival = open_quorum(servers), open_quorum(servers)
         await face.init()
@@ -495,37 +494,37 @@ async def test_t3_holds_on_another_kind_of_server(open_quorum: Open, namespace: 
         await lease.release()
 
 
-async def test_t5_a_newborn_is_told_the_fence_before_it_votes(
+async def test_restarted_server_learns_the_highest_fence(
     mortal: list[ServerProcess], open_quorum: Open, namespace: str
 ) -> None:
     face = open_quorum(mortal)
     await face.init()
-    ahead = 2**52  # a fence that no clock has reached
+    ahead = 2**52  # A token far ahead of any clock.
     lease = await face.lock().acquire(floor=ahead)
     await lease.release()
     await face.settled()
     mortal[0].restart(empty=True)
-    assert not (await face.client.standing())[0].votes  # it is met, and its wait begins
-    waited(mortal[0], namespace)
-    for _ in range(20):  # it may answer too late to count, and is heard the next time
+    assert not (await face.client.standing())[0].votes  # The first request starts the quarantine.
+    end_quarantine(mortal[0], namespace)
+    for _ in range(20):  # Its reply may arrive after the round, and then counts in the next one.
         await (await face.lock("other").acquire(wait=60)).release()
         if (await face.client.standing())[0].votes:
             break
-    assert int(birth(mortal[0], namespace)["high"]) >= ahead
+    assert int(incarnation(mortal[0], namespace)["high"]) >= ahead
 
 
-# -- one server that waits
+# after_restart="wait"
 
 
 @every_face
-async def test_one_server_can_wait_after_it_came_back_too(namespace: str, kind: str) -> None:
+async def test_after_restart_wait_quarantines_a_single_server(namespace: str, kind: str) -> None:
     with some_servers(1) as [server]:
         helper = LockFace(kind, server.url, namespace)
         client = helper.client
         lock = client.lock("x", ttl=5, after_restart="wait", fair=True)
         with pytest.raises(Unavailable, match="1 of 1 servers came back"):
             await helper.call(lock.acquire, wait=0)
-        waited(server, namespace)
+        end_quarantine(server, namespace)
         lease = await helper.call(lock.acquire, wait=0)
         await renewed(lease)
         with pytest.raises(LockTimeout, match="held by"):
@@ -533,14 +532,14 @@ async def test_one_server_can_wait_after_it_came_back_too(namespace: str, kind: 
         server.restart(empty=True)
         with pytest.raises(Unavailable, match="1 of 1 servers came back"):
             await helper.call(lock.acquire, wait=0)
-        plain = await helper.call(client.lock("x").acquire, wait=0)  # the usual lock lets it in
+        plain = await helper.call(client.lock("x").acquire, wait=0)  # This ignores the quarantine.
         assert plain.fence > lease.fence
         hurry(lease)
         await until(lambda: lease.lost)
         await helper.close()
 
 
-def test_what_can_not_work_is_refused() -> None:
+def test_invalid_after_restart_options_are_rejected() -> None:
     client = Client.from_url("redis://h")
     with pytest.raises(Refused, match="longer than max_ttl"):
         client.lock("x", ttl=40, after_restart="wait")
@@ -548,7 +547,7 @@ def test_what_can_not_work_is_refused() -> None:
         client.lock("x", after_restart="perhaps")  # type: ignore[arg-type]
 
 
-# -- processes
+# Processes
 
 GIVES_UP_AND_ENDS = """
 import sys
@@ -564,7 +563,7 @@ from fencepost import Quorum
 quorum = Quorum.from_urls(sys.argv[2:], namespace=sys.argv[1])
 with quorum.lock("x") as lease:
     with quorum.lock("y"):
-        pass  # its threads are there
+        pass  # Start the threads before the fork.
     child = os.fork()
     if not child:
         try:
@@ -582,7 +581,7 @@ with quorum.lock("x") as lease:
 """
 
 
-async def run_apart(text: str, servers: list[ServerProcess], namespace: str) -> None:
+async def run_in_subprocess(text: str, servers: list[ServerProcess], namespace: str) -> None:
     words = [sys.executable, "-c", text, namespace, *(server.url for server in servers)]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     process = await asyncio.create_subprocess_exec(
@@ -592,18 +591,18 @@ async def run_apart(text: str, servers: list[ServerProcess], namespace: str) -> 
     assert process.returncode == 0, told.decode()
 
 
-async def test_a_process_that_ends_ends_first_what_it_gave_up_at_every_server(
+async def test_pending_cleanups_run_on_every_server_at_exit(
     three: list[ServerProcess], open_quorum: Open, namespace: str
 ) -> None:
-    """No threads can be started any more by then."""
+    """The interpreter can no longer start threads at that point."""
     face = open_quorum(three)
     await face.init()
-    await run_apart(GIVES_UP_AND_ENDS, three, namespace)
+    await run_in_subprocess(GIVES_UP_AND_ENDS, three, namespace)
     assert await face.left() == set()
 
 
-async def test_a_fork_gives_back_nothing_and_can_use_the_quorum(
+async def test_forked_child_keeps_parents_lock_and_can_acquire(
     three: list[ServerProcess], open_quorum: Open, namespace: str
 ) -> None:
     await open_quorum(three).init()
-    await run_apart(FORKS, three, namespace)
+    await run_in_subprocess(FORKS, three, namespace)

@@ -1,4 +1,4 @@
-"""Real concurrent calls on a quorum have an order: at most one holds the lock, and fences increase in it."""
+"""Concurrent operations on a quorum lock are linearizable."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from support.servers.valkey import ServerProcess, find_binary
 from support.worlds.quorum import altered
 
 State = tuple[str, int]
-"""Who holds the lock, and the last fence."""
+"""The current holder and the last fencing token."""
 
 
 @pytest.fixture(scope="module")
@@ -31,10 +31,7 @@ def servers() -> Iterator[list[ServerProcess]]:
 
 
 def step(state: State, request: tuple[str, str], answer: object) -> State | None:
-    """``take`` answers the fence, or None: on a quorum one may be refused though nobody gets it.
-
-    ``end`` is done when the call returns; ``undo`` ends what a call that was cut short may have taken.
-    """
+    """The sequential model. A split vote can make ``take`` return None although the lock is free."""
     holder, last = state
     verb, who = request
     if verb == "take":
@@ -76,7 +73,7 @@ async def use(face: QuorumFace, history: History, dice: random.Random, me: str, 
             continue
         for _ in range(dice.randrange(3)):
             await asyncio.sleep(0)
-        # On a slow machine too few may answer in time: it is given back in the background, some day.
+        # If too few servers reply in time, the release finishes in the background.
         with history.call("x", ("end", who)) as call, contextlib.suppress(Unavailable):
             call.answered(await face.call(lease.release))
 
@@ -104,7 +101,7 @@ async def record(
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_concurrent_calls_on_a_quorum_have_an_order(
+async def test_quorum_history_is_linearizable(
     servers: list[ServerProcess], namespace: str, seed: int
 ) -> None:
     history = await record(servers, namespace, seed)
@@ -117,7 +114,7 @@ async def test_concurrent_calls_on_a_quorum_have_an_order(
 LOOKS_AWAY = altered("vote", "if by or overtaken", "if overtaken")
 
 
-async def test_calls_on_a_quorum_that_takes_what_is_held_have_none(
+async def test_control_mutant_history_is_not_linearizable(
     servers: list[ServerProcess], namespace: str
 ) -> None:
     history = await record(servers, namespace, 1, LOOKS_AWAY)

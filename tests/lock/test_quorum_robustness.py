@@ -1,7 +1,7 @@
-"""A quorum of five under traffic while its servers die, freeze and come back empty, one after the other.
+"""A five-server quorum under load while its servers are killed, frozen and restarted empty.
 
-All clients live in one process and so have one clock: at no moment may two leases be trusted, and each
-fence is greater than those of all leases that were taken before its acquire began.
+All clients share one process and one clock. Two leases must never be valid at once, and each
+fencing token must exceed all tokens issued before its acquire began.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ TTL = 1.0
 
 
 class Watch:
-    """Sees who trusts a lease, and in which order fences are drawn."""
+    """Records overlapping leases and tokens that fail to increase."""
 
     def __init__(self) -> None:
         self.active: list[Any] = []
@@ -39,7 +39,7 @@ class Watch:
         self.wrong: list[str] = []
 
     def acts(self, lease: Any) -> None:
-        """A holder looks at its lease, and acts."""
+        """Record a violation if another lease is valid at the same time."""
         if not lease.remaining():
             return
         for other in self.active:
@@ -68,7 +68,7 @@ async def use(
             for _ in range(20):
                 watch.acts(lease)
                 lease.check()
-                # time itself: a holder works for a while
+                # Simulate work.
                 await asyncio.sleep(0.02)
         except LeaseLost:
             pass
@@ -78,7 +78,7 @@ async def use(
 
 
 async def harm(servers: list[ServerProcess], dice: random.Random, over: Callable[[], bool]) -> int:
-    """One server after the other; the next one when the last one is back."""
+    """Disrupt one server at a time. Return the number of disruptions."""
     times = 0
     while not over():
         server = dice.choice(servers)
@@ -88,15 +88,13 @@ async def harm(servers: list[ServerProcess], dice: random.Random, over: Callable
                 await asyncio.to_thread(server.restart, empty=True)
             case 1:
                 await asyncio.to_thread(server.kill)
-                # time itself: it stays away for a while
                 await asyncio.sleep(dice.random() * TTL)
                 await asyncio.to_thread(server.start)
             case _:
                 server.pause()
-                # time itself: it stays frozen for a while
                 await asyncio.sleep(dice.random() * TTL)
                 server.resume()
-        # time itself: leases are renewed, newborns wait
+        # Let renewals and quarantines make progress.
         await asyncio.sleep(dice.random() * 0.3)
     return times
 
@@ -132,7 +130,7 @@ async def run(
 
 @pytest.mark.robustness
 @pytest.mark.parametrize("seed", range(3))
-async def test_servers_die_freeze_and_come_back_empty_and_one_holds_it(seed: int) -> None:
+async def test_mutual_exclusion_under_server_failures(seed: int) -> None:
     watch, harmed = await run(VOTE_SCRIPTS, 20.0, seed, until_wrong=False)
     assert watch.wrong == []
     assert watch.taken > 10
@@ -141,7 +139,7 @@ async def test_servers_die_freeze_and_come_back_empty_and_one_holds_it(seed: int
 
 @pytest.mark.robustness
 @pytest.mark.timeout(700)
-async def test_and_two_would_without_the_birth_guard() -> None:
-    """It ends with the first two: within a minute, or after several where much else runs."""
+async def test_control_server_failures_without_quarantine() -> None:
+    """Stops at the first overlap, which can take several minutes on a busy machine."""
     watch, _ = await run(TRUSTS_EMPTY, 600.0, 1, until_wrong=True)
     assert watch.wrong

@@ -1,4 +1,4 @@
-"""What the answers of several servers come to: when a round is won, for how long, and what is asked next."""
+"""How the replies of a quorum round are counted."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MAYBE = OutcomeUnknown("maybe")
 
 
 class Answering:
-    """Servers that say what a test chose, each round some seconds later."""
+    """A fan-out port with scripted replies and durations."""
 
     def __init__(self, *rounds: tuple[list[Any], float]) -> None:
         self.at, self.rounds, self.last = 1000.0, list(rounds), ()
@@ -68,7 +68,7 @@ def acquire(io: Any, servers: int = 3, **more: Any) -> Grant:
 
 
 def test_validity_of_a_round_counts_from_before_its_first_request() -> None:
-    """Neither the votes nor the writing back lengthen the lease; drift is taken off."""
+    """Time spent on votes and write-back does not extend the lease."""
     io = Answering((votes(5, 7, 6), 2.0), ([None, None, Agreed()], 3.0))
     assert acquire(io) == Grant(7, 1000.0, 1010.0 - drift(10.0), "a")
     assert io.asked == [["vote"] * 3, ["agree", "", "agree"]]
@@ -81,27 +81,26 @@ def test_a_fence_that_a_majority_knows_needs_no_second_round() -> None:
     assert io.asked == [["vote"] * 3]
 
 
-def test_what_took_too_long_is_given_back_and_never_handed_out() -> None:
+def test_round_slower_than_ttl_is_released() -> None:
     io = Answering((votes(7, 7, 7), 20.0), ([Released()] * 3, 0.0))
     with pytest.raises(LockTimeout, match="raise ttl"):
         acquire(io)
     assert io.asked[-1] == ["release"] * 3
 
 
-def test_a_fence_that_too_few_wrote_down_is_never_handed_out() -> None:
+def test_round_fails_if_write_back_misses_the_majority() -> None:
     io = Answering((votes(5, 6, 7), 0.0), ([Lost(), SILENT, None], 0.0), ([Released()] * 3, 0.0))
     with pytest.raises(LockTimeout):
         acquire(io)
 
 
-def test_two_servers_that_are_one_are_found_out_by_their_votes() -> None:
+def test_duplicate_server_is_detected_from_votes() -> None:
     io = Answering(([Vote(7, "same"), Vote(7, "same"), None], 0.0))
     with pytest.raises(Refused, match="addresses 1 and 2"):
         acquire(io)
 
 
-def test_a_newborn_is_told_the_greatest_fence_of_a_majority_of_the_others() -> None:
-    """Of five: three of the four others; fewer are not enough while they could answer."""
+def test_admission_needs_a_majority_of_the_other_servers() -> None:
     young = Quarantined(0, 0, 9, "s0")
     others = [Open(fence, f"s{n}") for n, fence in enumerate((11, 14, 12), 1)]
     place: Any = quorum_target("t", "x", 5, 30.0)
@@ -141,10 +140,10 @@ def kept(servers: int) -> list[Any]:
         ([*kept(2), Joined(), Joined(), Joined()], Lost),
         ([*kept(2), Lost(), Quarantined(9, 0, 0, "s"), Lost()], Lost),
         ([*kept(2), SILENT, None, Lost()], Unavailable),
-        ([*kept(2), *kept(1), Lost(), Lost()], Lost),  # two of the addresses lead to one server
+        ([*kept(2), *kept(1), Lost(), Lost()], Lost),  # Two addresses reach the same server.
     ],
 )
-def test_a_renewal_counts_who_still_had_the_vote(answers: list[Any], became: Any) -> None:
+def test_renewal_counts_only_servers_that_kept_the_vote(answers: list[Any], became: Any) -> None:
     found = prolonged(answers, 3)
     assert found == became if isinstance(became, Renewed) else isinstance(found, became)
 
@@ -153,9 +152,9 @@ def denied(left_ms: int, owner: str = "b") -> Denial:
     return Denial(Busy(left_ms, owner, 7, 0), owner)
 
 
-def test_a_waiter_looks_again_when_a_majority_may_be_free() -> None:
+def test_waiter_retries_when_a_majority_may_be_free() -> None:
     held = [denied(200), denied(300), denied(5000)]
-    assert 0.3 <= pause(2, held, 1, 60.0, 0.5) < 0.4  # the second of them decides
+    assert 0.3 <= pause(2, held, 1, 60.0, 0.5) < 0.4  # The second expiry frees a majority.
     assert pause(2, held, 1, 0.1, 0.5) == pytest.approx(0.1)
     assert pause(2, [denied(60_000)] * 3, 1, 60.0, 0.5) == STAY / 3
     split = [denied(60_000), denied(60_000, "c"), Vote(1, "s")]

@@ -1,4 +1,4 @@
-"""Races that locks have had in the field, each by its name: what happened, and what must happen."""
+"""Known races of distributed locks. README.md lists them."""
 
 from __future__ import annotations
 
@@ -54,38 +54,37 @@ OpenFace = Callable[..., LockFace]
 
 @pytest.fixture
 async def far(kind: str, open_face: OpenFace, proxy: Proxy) -> AsyncIterator[LockFace]:
-    """A client of the face under test, behind the proxy."""
+    """A client of the API under test that connects through the proxy."""
     face = open_face(kind, proxy.url)
     yield face
-    await face.settled()  # while the proxy is there
+    await face.settled()  # Finish cleanups before the proxy closes.
 
 
 async def warm(face: LockFace) -> None:
-    """The server knows the scripts, so that each act is one EVALSHA."""
+    """Load the scripts, so that each later operation is one EVALSHA."""
     lease = await face.call(face.lock("warm").acquire)
     await renewed(lease)
     await face.call(lease.release)
 
 
-# -- replies that are lost
+# Lost messages
 
 
 @every_face
-async def test_reply_lost_after_the_server_took_it(far: LockFace, proxy: Proxy) -> None:
-    """Others were locked out by their own key; the same attempt is a success."""
+async def test_acquire_succeeds_after_lost_reply(far: LockFace, proxy: Proxy) -> None:
     await warm(far)
     proxy.fault("reply", "EVALSHA", "cut")
     lease = await far.call(far.lock(wait=0).acquire)
-    assert lease._tried.doubt  # a duplicate may still be on its way
+    assert lease._tried.doubt  # A duplicate request may still be in flight.
     assert await far.call(lease.release)
     await far.settled()
     assert await far.keys() == set()
     marks = await far.command("KEYS", f"*{far.client.namespace}:lock:x}}:x:*")
-    assert len(marks) == 1  # and would find that its attempt has ended
+    assert len(marks) == 1  # The tombstone would reject that duplicate.
 
 
 @every_face
-async def test_request_lost_before_the_server_had_it(far: LockFace, proxy: Proxy) -> None:
+async def test_acquire_succeeds_after_lost_request(far: LockFace, proxy: Proxy) -> None:
     await warm(far)
     proxy.fault("request", "EVALSHA", "cut")
     lease = await far.call(far.lock(wait=0).acquire)
@@ -93,7 +92,7 @@ async def test_request_lost_before_the_server_had_it(far: LockFace, proxy: Proxy
 
 
 @every_face
-async def test_replies_lost_twice_are_unknown_and_leave_nothing(
+async def test_two_lost_replies_raise_outcome_unknown_and_clean_up(
     far: LockFace, rival: LockFace, proxy: Proxy
 ) -> None:
     await warm(far)
@@ -106,8 +105,8 @@ async def test_replies_lost_twice_are_unknown_and_leave_nothing(
 
 
 @every_face
-async def test_release_whose_reply_is_lost_is_no_loss(far: LockFace, proxy: Proxy) -> None:
-    """The second request finds that the lock is not ours any more: the first one did that."""
+async def test_lost_release_reply_is_not_reported_as_lease_loss(far: LockFace, proxy: Proxy) -> None:
+    """The retry finds no lock, because the first request released it."""
     await warm(far)
 
     def body(lease: Any) -> None:
@@ -121,7 +120,6 @@ async def test_release_whose_reply_is_lost_is_no_loss(far: LockFace, proxy: Prox
 async def test_release_that_fails_is_done_in_the_background(
     far: LockFace, rival: LockFace, proxy: Proxy
 ) -> None:
-    """The owner is forgotten only when the server has confirmed."""
     await warm(far)
     lease = await far.call(far.lock(ttl=600).acquire)
     for _ in range(2):
@@ -135,8 +133,7 @@ async def test_release_that_fails_is_done_in_the_background(
 
 
 @every_face
-async def test_renewal_goes_on_after_errors(far: LockFace, proxy: Proxy) -> None:
-    """Others' watchdogs died at the first connection error, for the next holder too."""
+async def test_renewal_continues_after_connection_errors(far: LockFace, proxy: Proxy) -> None:
     await warm(far)
     lease = await far.call(far.lock(ttl=600).acquire)
     for _ in range(3):
@@ -152,17 +149,14 @@ async def test_renewal_goes_on_after_errors(far: LockFace, proxy: Proxy) -> None
         assert await far.call(one.release)
 
 
-# -- time
+# Deadlines
 
 
 @every_face
-async def test_link_frozen_for_four_ttls(
+async def test_frozen_connection_expires_the_lease_locally_first(
     far: LockFace, rival: LockFace, proxy: Proxy, kind: str
 ) -> None:
-    """Others acted thousands of times beside the next holder; a deadline of one's own acts never.
-
-    The control is the same lease without that deadline.
-    """
+    """The negative control, ``trusting``, ignores the local deadline."""
     ttl = 0.5
     lease = await far.call(far.lock(ttl=ttl).acquire)
     proxy.hold("request")
@@ -178,17 +172,16 @@ async def test_link_frozen_for_four_ttls(
         trusting.append(clock())
         if not came and taking.done():
             came = clock()
-        # time itself: the link stays frozen for four leases
         await asyncio.sleep(0.001)
     assert max(acts, default=0.0) < came
-    assert lease.until < came  # the holder knew before the next one came
+    assert lease.until < came  # The lease expired locally before the next holder entered.
     assert max(trusting) > came
     assert lease.lost
     proxy.release("request")
     proxy.release("reply")
     hurry(lease)
     await far.settled()
-    assert lease.lost  # nothing takes it anew
+    assert lease.lost  # The lease is not acquired again.
     with pytest.raises(LeaseLost):
         lease.check()
     assert (await taking).fence > lease.fence
@@ -196,7 +189,7 @@ async def test_link_frozen_for_four_ttls(
 
 
 class Slow:
-    """A clock that a reply takes some time on."""
+    """A clock that advances by a scripted amount on each reply."""
 
     def __init__(self, *takes: float) -> None:
         self.at, self.takes = 1000.0, list(takes)
@@ -227,7 +220,7 @@ def asked(**more: Any) -> AcquireRequest:
 
 
 def test_validity_counts_from_before_the_request() -> None:
-    """The time that a reply takes is not added to the lease, and drift is taken off."""
+    """Reply latency does not extend the lease, and clock drift is subtracted."""
     slow = Slow(3.0)
     io = SimPort("a", clock=slow)
     grant, _ = drive(
@@ -240,8 +233,7 @@ def test_validity_counts_from_before_the_request() -> None:
     assert slow.at == 1003.0
 
 
-def test_a_lock_is_never_handed_out_expired() -> None:
-    """The clock of each try is its own: one that took too long is asked for anew."""
+def test_expired_grant_is_retried_instead_of_returned() -> None:
     slow = Slow(9.95, 0.5)
     io = SimPort("a", clock=slow)
     grant, steps = drive(
@@ -262,21 +254,20 @@ def test_a_lock_is_never_handed_out_expired() -> None:
             [Acquired(7), Acquired(7)],
             slow.reply,
         )
-    assert tried.open  # and is given back
+    assert tried.open  # The attempt still needs a cleanup.
 
 
-def test_the_clock_goes_on_while_the_machine_sleeps() -> None:
+def test_clock_includes_system_suspend() -> None:
     expected = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
     assert expected == aio._CLOCK
 
 
 @every_face
-async def test_ttl_ran_out_and_the_local_state_is_free(face: LockFace, rival: LockFace) -> None:
-    """Others kept a local mutex, or said nothing at the release."""
+async def test_expired_lease_leaves_no_local_state(face: LockFace, rival: LockFace) -> None:
     lock = face.lock()
 
     def body(lease: Any) -> None:
-        lease._keeper.drop(lease)  # a process that is paused renews nothing
+        lease._keeper.drop(lease)  # Simulate a paused process.
         lease.until = clock()
 
     with pytest.raises(LeaseLost, match=r"before its work had ended|was cancelled"):
@@ -288,8 +279,7 @@ async def test_ttl_ran_out_and_the_local_state_is_free(face: LockFace, rival: Lo
 
 
 @every_face
-async def test_body_raises_and_the_ttl_is_overrun(face: LockFace) -> None:
-    """The body's own error is the one that surfaces."""
+async def test_block_error_takes_precedence_over_lease_loss(face: LockFace) -> None:
 
     def body(lease: Any) -> None:
         lease.lose("a test says so")
@@ -300,21 +290,19 @@ async def test_body_raises_and_the_ttl_is_overrun(face: LockFace) -> None:
     assert "a test says so" in caught.value.__notes__[0]
 
 
-async def test_a_loop_that_its_tasks_hold_up_renews_all_the_same(open_face: OpenFace) -> None:
-    """Renewal in the loop of the body was late with everything: here it is a thread's work."""
+async def test_blocked_event_loop_does_not_stop_renewal(open_face: OpenFace) -> None:
     face = open_face()
     async with face.lock(ttl=600) as lease:
         until_then = lease.until
-        renewed_sync(lease, 3)  # nothing of this loop runs meanwhile
+        renewed_sync(lease, 3)  # This blocks the loop.
         assert lease.until > until_then
 
 
 @every_face
-async def test_short_leases_start_no_thread_each(
+async def test_short_leases_share_one_renewer_thread(
     face: LockFace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A thread that finds the lease given back when it begins must not end at once, and the next lease
-    begin another one: that takes longer than to take a lock."""
+    """Starting a thread costs more than acquiring a lock."""
     monkeypatch.setattr(keeper, "_LINGER", 600.0)
     began: list[str] = []
     start = threading.Thread.start
@@ -330,7 +318,7 @@ async def test_short_leases_start_no_thread_each(
     assert began.count("fencepost-keeper") == 1
 
 
-def test_leases_that_come_and_go_between_two_looks_keep_the_thread(
+def test_renewer_stays_alive_while_leases_come_and_go(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It ended whenever it found none at its look, and each second somebody waited for a new one."""
@@ -351,7 +339,7 @@ def test_leases_that_come_and_go_between_two_looks_keep_the_thread(
     assert looks == 5
 
 
-def test_a_server_that_refuses_renewals_for_hours_does_not_fill_the_log(
+def test_repeated_renewal_errors_are_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     mine = keeper.LeaseRenewer(cast("keeper.Tender", None), 1.0, Hook(None))
@@ -362,7 +350,7 @@ def test_a_server_that_refuses_renewals_for_hours_does_not_fill_the_log(
 
 
 @every_face
-async def test_how_late_renewals_are_is_measured(face: LockFace) -> None:
+async def test_late_renewal_emits_an_event(face: LockFace) -> None:
     told: list[Any] = []
     face.client.observe(told.append)
     lease = await face.call(face.lock(ttl=600).acquire)
@@ -382,7 +370,7 @@ async def test_how_late_renewals_are_is_measured(face: LockFace) -> None:
 
 
 @every_face
-async def test_a_loss_is_told_once_however_it_came(face: LockFace, rival: LockFace) -> None:
+async def test_each_lost_lease_emits_one_event(face: LockFace, rival: LockFace) -> None:
     told: list[Any] = []
     face.client.observe(told.append)
 
@@ -394,7 +382,7 @@ async def test_a_loss_is_told_once_however_it_came(face: LockFace, rival: LockFa
     await renewed(taken)
     await until(lambda: len(ends()) == 1)
     late = await face.call(face.lock("late", ttl=600).acquire)
-    late.until = clock()  # nothing prolonged it in time
+    late.until = clock()  # Simulate missed renewals.
     hurry(late)
     await until(lambda: len(ends()) == 2)
     kept = await face.call(face.lock("kept", ttl=600).acquire)
@@ -410,7 +398,7 @@ async def test_one_thread_renews_all_leases_in_one_write(far: LockFace, proxy: P
     await warm(far)
     leases = [await far.call(far.lock(f"n{n}", ttl=600).acquire) for n in range(20)]
     before = proxy.count("EVALSHA")
-    with leases[0]._keeper._changed:  # all at once
+    with leases[0]._keeper._changed:  # Make all leases due together.
         for lease in leases:
             hurry(lease)
     await until(lambda: proxy.count("EVALSHA") >= before + 20)
@@ -420,11 +408,11 @@ async def test_one_thread_renews_all_leases_in_one_write(far: LockFace, proxy: P
         await far.call(lease.release)
 
 
-# -- waiting
+# Waiting
 
 
-def test_listen_then_try_again() -> None:
-    """A release between the first try and the listening would never be heard."""
+def test_waiter_retries_right_after_subscribing() -> None:
+    """Otherwise it would miss a release between its first try and the subscription."""
     held = Busy(5000, "b", 5, 0)
     _, steps = drive(
         protocol.acquire(SimPort("a"), make_place(), asked(), Deaf(), AcquireAttempt()),
@@ -436,19 +424,18 @@ def test_listen_then_try_again() -> None:
 @pytest.mark.parametrize("left_ms", [-2, -1, 0, 1, 200, 10_000])
 @pytest.mark.parametrize("ahead", [0, 1, 500])
 def test_a_waiter_never_sleeps_beyond_the_holders_lease(left_ms: int, ahead: int) -> None:
-    """Calls may be lost; others then slept for 30 s, or for their whole time-out."""
+    """Notifications can be lost."""
     seconds = pause(Busy(left_ms, "b", 5, ahead), left=60.0)
     assert seconds <= max(left_ms, 0) / 1000 + 0.11
-    assert seconds <= STAY / 3  # and shows itself in time
-    assert seconds >= 0.001  # but never spins
+    assert seconds <= STAY / 3  # It refreshes its queue entry in time.
+    assert seconds >= 0.001  # It never spins.
     assert pause(Busy(left_ms, "b", 5, ahead), left=0.002) <= 0.002
 
 
 @every_face
-async def test_calls_that_are_never_heard(
+async def test_waiter_polls_when_notifications_are_lost(
     face: LockFace, rival: LockFace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing rests on them: a waiter looks by itself."""
     monkeypatch.setattr(Subscriber, "add", lambda *args: None)
     held = await rival.lock().acquire()
     waiting = asyncio.create_task(face.call(face.lock(wait=60).acquire))
@@ -459,8 +446,8 @@ async def test_calls_that_are_never_heard(
 
 
 @every_face
-async def test_the_holder_died(face: LockFace, rival: LockFace) -> None:
-    """It has a TTL, and nobody says a word when it ends."""
+async def test_waiter_acquires_after_holder_dies(face: LockFace, rival: LockFace) -> None:
+    """An expiry sends no notification."""
     held = await rival.lock(ttl=0.3).acquire()
     rival.keeper.drop(held)
     lease = await face.call(face.lock(wait=60).acquire)
@@ -470,8 +457,7 @@ async def test_the_holder_died(face: LockFace, rival: LockFace) -> None:
 
 
 @every_face
-async def test_ears_that_are_cut_off_hear_again(face: LockFace, rival: LockFace) -> None:
-    """A new subscription acquires nothing, and who listens is called since it may have missed a call."""
+async def test_waiter_survives_subscriber_reconnects(face: LockFace, rival: LockFace) -> None:
     held = await rival.lock(ttl=600).acquire()
     waiting = asyncio.create_task(face.call(face.lock(wait=600).acquire))
     await rival.queued("x", 1)
@@ -487,7 +473,7 @@ async def test_ears_that_are_cut_off_hear_again(face: LockFace, rival: LockFace)
 
 
 @every_face
-async def test_a_machine_that_had_no_thread_left_listens_when_it_has(
+async def test_subscriber_recovers_from_thread_start_failure(
     face: LockFace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Refused(threading.Thread):
@@ -505,10 +491,9 @@ async def test_a_machine_that_had_no_thread_left_listens_when_it_has(
     listener.remove("c", "word")
 
 
-async def test_one_subscription_a_lock_however_many_wait(
+async def test_waiters_share_one_subscription_per_lock(
     open_face: OpenFace, proxy: Proxy, rival: LockFace
 ) -> None:
-    """And none when nobody waits any more: nothing is stored, so nothing grows."""
     face = open_face("async", proxy.url)
     held = await rival.lock().acquire()
     tasks = [asyncio.create_task(face.lock(wait=600).acquire()) for _ in range(10)]
@@ -528,7 +513,7 @@ async def test_one_subscription_a_lock_however_many_wait(
     assert listener.connections == 1
 
 
-async def test_a_fair_lock_serves_in_the_order_of_coming(open_face: OpenFace) -> None:
+async def test_fair_lock_serves_in_arrival_order(open_face: OpenFace) -> None:
     faces = [open_face("async"), open_face("threads"), open_face("async")]
     held = await faces[0].lock(fair=True).acquire()
     served: list[int] = []
@@ -549,8 +534,7 @@ async def test_a_fair_lock_serves_in_the_order_of_coming(open_face: OpenFace) ->
     assert await faces[0].keys() == set()
 
 
-async def test_a_dead_waiter_in_a_fair_queue(open_face: OpenFace, rival: LockFace) -> None:
-    """It costs those behind it its silence, not a lease of ten minutes."""
+async def test_dead_waiter_expires_from_a_fair_queue(open_face: OpenFace, rival: LockFace) -> None:
     face = open_face()
     held = await rival.lock(fair=True, ttl=600).acquire()
     place, dead = rival.lock()._place, AcquireRequest("dead", "dead", 600.0, 60.0, 0)
@@ -563,11 +547,10 @@ async def test_a_dead_waiter_in_a_fair_queue(open_face: OpenFace, rival: LockFac
     await lease.release()
 
 
-# -- the server
+# Server failures and permissions
 
 
-async def test_server_restarts_empty(namespace: str, open_face: OpenFace) -> None:
-    """Others' fences began at 1 again. Ours are greater, and who held it learns."""
+async def test_empty_restart_raises_the_fence_and_ends_the_old_lease(namespace: str, open_face: OpenFace) -> None:
     require("valkey", find_binary("valkey") is not None)
     with ServerProcess("valkey") as server:
         face, rival = open_face("async", server.url), open_face("threads", server.url)
@@ -575,7 +558,7 @@ async def test_server_restarts_empty(namespace: str, open_face: OpenFace) -> Non
         server.restart(empty=True)
         second = await rival.call(rival.lock(wait=60).acquire)
         assert second.fence > first.fence
-        assert not first.lost  # by its own clock: this is what only a gate closes
+        assert not first.lost  # Only fencing protects the resource until the next renewal.
         await renewed(first)
         assert first.lost
         assert "does not know it" in first.why
@@ -601,8 +584,7 @@ async def test_script_flush(face: LockFace, rival: LockFace) -> None:
     assert lease.released
 
 
-async def test_two_leases_at_a_server_and_only_the_lost_one_is_told(open_face: OpenFace) -> None:
-    """State is a lease's own: what one lost, another keeps."""
+async def test_losing_one_lease_does_not_affect_another(open_face: OpenFace) -> None:
     face = open_face()
     one, two = [await face.lock(name, ttl=600).acquire() for name in ("one", "two")]
     await face.lock("one").force_release()
@@ -616,14 +598,14 @@ async def test_two_leases_at_a_server_and_only_the_lost_one_is_told(open_face: O
 
 
 @every_face
-async def test_a_machine_that_had_no_thread_left_renews_when_it_has(
+async def test_renewer_recovers_from_thread_start_failure(
     face: LockFace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Refused(threading.Thread):
         def start(self) -> None:
             raise RuntimeError("can't start new thread")
 
-    await face.command("PING")  # what the command needs is begun
+    await face.command("PING")  # Connect while threads can still be started.
     with monkeypatch.context() as patch:
         patch.setattr(keeper.threading, "Thread", Refused)
         with pytest.raises(RuntimeError, match="can't start"):
@@ -634,11 +616,10 @@ async def test_a_machine_that_had_no_thread_left_renews_when_it_has(
 
 
 @every_face
-async def test_a_lease_that_was_seen_to_be_over_stays_over(
+async def test_late_renewal_reply_does_not_revive_a_lost_lease(
     face: LockFace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The reply that prolonged it comes when its holder has been told that it is lost."""
-    lease = await face.call(face.lock(ttl=0.5).acquire)  # time itself: it must run out
+    lease = await face.call(face.lock(ttl=0.5).acquire)  # The test waits for the expiry.
     tender = face.keeper._tender
     tend = tender.tend
 
@@ -657,13 +638,12 @@ async def test_a_lease_that_was_seen_to_be_over_stays_over(
 
 
 @every_face
-async def test_an_error_of_one_lease_ends_no_other(
+async def test_renewal_error_of_one_lease_does_not_affect_others(
     face: LockFace, rival: LockFace, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """What the server objects to is found, and the others are prolonged all the same."""
     leases = [await face.call(face.lock(name, ttl=600).acquire) for name in ("one", "two", "bad")]
     bad, right = leases[2], leases[2].place
-    refused = altered("renew", "if not whole(ttl_ms)", "if true")  # the server objects, whatever
+    refused = altered("renew", "if not whole(ttl_ms)", "if true")  # This script always fails.
     bad.place = dataclasses.replace(right, scripts=refused)
     before = face.keeper.counts["renewed"]
     with face.keeper._changed:
@@ -679,10 +659,9 @@ async def test_an_error_of_one_lease_ends_no_other(
 
 
 @every_face
-async def test_who_may_not_take_a_lock_leaves_nothing_to_do(
+async def test_cleanup_is_not_retried_after_noperm(
     kind: str, open_face: OpenFace, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """To undo what was refused was refused as well: tried for a minute, with a warning each time."""
     require("valkey", find_binary("valkey") is not None)
     with ServerProcess("valkey") as server:
         admin = open_face("async", server.url)
@@ -696,10 +675,9 @@ async def test_who_may_not_take_a_lock_leaves_nothing_to_do(
         await admin.close()
 
 
-async def test_an_interrupt_where_a_waiter_begins_to_listen_is_told_as_it_is(
+async def test_interrupt_while_subscribing_propagates(
     open_face: OpenFace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of Ctrl-C came an ``AttributeError``."""
 
     def interrupted(*_: Any) -> None:
         raise KeyboardInterrupt
@@ -712,10 +690,9 @@ async def test_an_interrupt_where_a_waiter_begins_to_listen_is_told_as_it_is(
 
 
 @every_face
-async def test_a_lease_whose_release_is_interrupted_is_prolonged_no_more(
+async def test_interrupted_release_stops_renewal(
     face: LockFace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It was kept for as long as ``max_hold``, in a worker that outlived the signal."""
 
     def interrupted(*_: Any) -> None:
         raise RuntimeError("the time of this task is over")
@@ -729,7 +706,7 @@ async def test_a_lease_whose_release_is_interrupted_is_prolonged_no_more(
     assert await face.call(lease.release)
 
 
-async def test_the_rights_that_the_docs_name_are_enough(open_face: OpenFace) -> None:
+async def test_documented_acl_is_sufficient(open_face: OpenFace) -> None:
     require("valkey", find_binary("valkey") is not None)
     docs = (Path(__file__).parents[2] / "docs" / "topologies.md").read_text()
     words = next(line.split() for line in docs.splitlines() if "ACL SETUSER app" in line)
@@ -740,16 +717,16 @@ async def test_the_rights_that_the_docs_name_are_enough(open_face: OpenFace) -> 
         async with AsyncClient.from_url(url) as client:
             async with client.lock_all(["a", "b"]), client.election("e").lead():
                 await client.hotkeys.start()
-            with pytest.raises(Unavailable, match="may have forgotten"):  # as every new server
+            # Every new server starts in quarantine.
+            with pytest.raises(Unavailable, match="may have forgotten"):
                 await client.lock("a", after_restart="wait", wait=0).acquire()
         await admin.close()
 
 
 @every_face
-async def test_an_acl_that_forbids_the_channel_keeps_no_lock(
+async def test_lock_works_when_acl_forbids_the_channel(
     kind: str, namespace: str, open_face: OpenFace
 ) -> None:
-    """To call who waits is a courtesy; to give the lock back is not."""
     require("valkey", find_binary("valkey") is not None)
     with ServerProcess("valkey") as server:
         admin = open_face("async", server.url)
@@ -759,7 +736,7 @@ async def test_an_acl_that_forbids_the_channel_keeps_no_lock(
         waiting = asyncio.create_task(face.call(face.lock(wait=600).acquire))
         await admin.queued("x", 1)
         assert await face.call(held.release)
-        lease = await waiting  # it could not even listen
+        lease = await waiting  # The waiter polled, because it could not subscribe.
         await face.call(lease.release)
         await face.settled()
         assert await admin.keys() == set()
@@ -767,8 +744,8 @@ async def test_an_acl_that_forbids_the_channel_keeps_no_lock(
         await admin.close()
 
 
-async def test_a_block_that_is_left_elsewhere_gives_its_lock_back(open_face: OpenFace) -> None:
-    """A loop ends an abandoned generator in a task of its own, and frameworks in another thread."""
+async def test_block_exited_in_another_task_or_thread_releases(open_face: OpenFace) -> None:
+    """asyncio closes an abandoned generator in a new task. Frameworks may use another thread."""
     face, threads = open_face(), open_face("threads")
 
     for lock in (
@@ -784,7 +761,7 @@ async def test_a_block_that_is_left_elsewhere_gives_its_lock_back(open_face: Ope
         async for _ in rows():
             break
         async with asyncio.timeout(30):
-            while await face.keys():  # noqa: ASYNC110  # the loop's task does it
+            while await face.keys():  # noqa: ASYNC110  # noqa: ASYNC110
                 await asyncio.sleep(0)
 
     for other in (threads.lock(), threads.client.lock_all(["a", "b"])):
@@ -795,8 +772,8 @@ async def test_a_block_that_is_left_elsewhere_gives_its_lock_back(open_face: Ope
         assert await face.keys() == set()
 
 
-async def test_generators_that_a_pool_drives_hold_each_its_own_lease(open_face: OpenFace) -> None:
-    """As dependencies and streamed responses do: each step in any thread, in a copied context."""
+async def test_generators_driven_by_a_pool_keep_separate_leases(open_face: OpenFace) -> None:
+    """Web frameworks run each step of a generator in any thread, with a copied context."""
     client = open_face("threads").client
 
     def step(pool: ThreadPoolExecutor, rows: Iterator[Any]) -> Any:
@@ -815,7 +792,7 @@ async def test_generators_that_a_pool_drives_hold_each_its_own_lease(open_face: 
                 step(pool, begun[each])
                 assert leases[each].released
 
-        # The thread has left the block for other work: who comes by it now is somebody else.
+        # The thread has moved on to other work, so its next caller is a different holder.
         for alone in (
             client.lock("a", wait=0, reentrant=True),
             client.lock("b", wait=0),
@@ -828,10 +805,10 @@ async def test_generators_that_a_pool_drives_hold_each_its_own_lease(open_face: 
             step(other, begun[0])
 
 
-async def test_a_lock_for_threads_that_another_task_holds_does_not_hang_their_loop(
+async def test_sync_lock_held_by_another_task_is_rejected_instead_of_hanging(
     open_face: OpenFace,
 ) -> None:
-    """By mistake, in a coroutine: who waits would keep the holder from its end."""
+    """Waiting would block the loop that the holder needs in order to finish."""
     client = open_face("threads").client
 
     async def enters(lock: Any) -> None:
@@ -843,12 +820,12 @@ async def test_a_lock_for_threads_that_another_task_holds_does_not_hang_their_lo
         client.lock("x", wait=math.inf, reentrant=True),
         client.semaphore("x", permits=1, wait=math.inf),
     ):
-        task = asyncio.create_task(enters(lock))  # of a context of its own
+        task = asyncio.create_task(enters(lock))  # The task has its own context.
         with lock, pytest.raises(Refused, match="wait for itself"):
             await task
 
 
-async def test_which_of_several_blocks_is_left_elsewhere_nobody_can_know(rival: LockFace) -> None:
+async def test_ambiguous_exit_from_another_task_raises(rival: LockFace) -> None:
     permits = rival.client.semaphore("s", permits=2)
     leases = [await asyncio.create_task(permits.__aenter__()) for _ in range(2)]
     with pytest.raises(RuntimeError, match="entered in another task"):

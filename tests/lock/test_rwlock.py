@@ -1,4 +1,4 @@
-"""Both faces of a read/write lock: readers or one writer, and a writer that waits goes first."""
+"""The sync and async read/write lock APIs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ OpenFace = Callable[..., LockFace]
 
 
 @every_face
-async def test_many_read_or_one_writes(face: LockFace, rival: LockFace) -> None:
+async def test_many_readers_or_one_writer(face: LockFace, rival: LockFace) -> None:
     mine, other = face.client.rwlock("x"), rival.client.rwlock("x")
     readers = [await face.call(mine.read().acquire), await other.read().acquire()]
     assert await face.call(mine.write().try_acquire) is None
@@ -40,7 +40,7 @@ async def test_many_read_or_one_writes(face: LockFace, rival: LockFace) -> None:
 
 
 @every_face
-async def test_a_timeout_of_either_side_names_who_is_in(face: LockFace, rival: LockFace) -> None:
+async def test_timeout_reports_the_holder(face: LockFace, rival: LockFace) -> None:
     other = rival.client.rwlock("x", owner="editor")
     async with other.read():
         with pytest.raises(LockTimeout, match="can't be written: it is held by 'editor'"):
@@ -52,7 +52,7 @@ async def test_a_timeout_of_either_side_names_who_is_in(face: LockFace, rival: L
 
 @pytest.mark.usefixtures("patient")
 @every_face
-async def test_a_writer_that_waits_keeps_new_readers_out_and_goes_first(
+async def test_waiting_writer_blocks_new_readers(
     face: LockFace, rival: LockFace
 ) -> None:
     mine = face.client.rwlock("x", wait=600, ttl=600)
@@ -60,7 +60,7 @@ async def test_a_writer_that_waits_keeps_new_readers_out_and_goes_first(
     reader = await other.read().acquire()
     writing = asyncio.ensure_future(face.call(mine.write().acquire))
     await rival.queued_at(reader.place, 1)
-    assert await other.read().try_acquire() is None  # though only a reader is in
+    assert await other.read().try_acquire() is None  # Only a reader holds the lock.
     late = asyncio.create_task(other.read().acquire())
     await rival.queued_at(reader.place, 2)
     await reader.release()
@@ -90,8 +90,7 @@ async def test_a_writer_goes_before_readers_that_came_earlier(open_face: OpenFac
     assert served == ["write", "read", "read"]
 
 
-async def test_a_dead_writer_in_the_queue_costs_its_silence(open_face: OpenFace) -> None:
-    """Not the ten minutes that its wait or its lease would have lasted."""
+async def test_dead_writer_expires_from_the_queue(open_face: OpenFace) -> None:
     face = open_face()
     lock = face.client.rwlock("x", ttl=600, wait=600)
     reader = await lock.read().acquire()
@@ -102,7 +101,7 @@ async def test_a_dead_writer_in_the_queue_costs_its_silence(open_face: OpenFace)
 
 
 @pytest.mark.usefixtures("patient")
-async def test_a_writer_that_gives_up_lets_the_readers_in(open_face: OpenFace) -> None:
+async def test_cancelled_writer_unblocks_readers(open_face: OpenFace) -> None:
     face = open_face()
     lock = face.client.rwlock("x", ttl=600, wait=600)
     reader = await lock.read().acquire()
@@ -124,7 +123,7 @@ async def test_a_writer_that_gives_up_lets_the_readers_in(open_face: OpenFace) -
         ("read", "read", "may not enter again"),
     ],
 )
-async def test_who_is_in_can_not_enter_again_or_upgrade(
+async def test_reentry_and_upgrade_are_rejected(
     face: LockFace, outer: str, inner: str, why: str
 ) -> None:
     lock = face.client.rwlock("x", wait=600)
@@ -147,7 +146,7 @@ async def test_who_is_in_can_not_enter_again_or_upgrade(
     [{"ttl": 0}, {"ttl": math.nan}, {"wait": -1}, {"max_hold": 1}, {"owner": ""}],
     ids=str,
 )
-def test_a_read_write_lock_that_can_not_work_is_refused_at_the_door(
+def test_invalid_options_are_rejected(
     options: dict[str, Any],
 ) -> None:
     client = Client.from_url("redis://localhost")
@@ -158,7 +157,7 @@ def test_a_read_write_lock_that_can_not_work_is_refused_at_the_door(
 
 
 @every_face
-async def test_a_reader_or_the_writer_is_put_out(face: LockFace, rival: LockFace) -> None:
+async def test_force_release_of_reader_or_writer(face: LockFace, rival: LockFace) -> None:
     mine, other = face.client.rwlock("x", ttl=600), rival.client.rwlock("x")
     readers = [await face.call(mine.read().acquire) for _ in range(2)]
     [taken] = await other.force_release(readers[0].fence)
@@ -172,7 +171,7 @@ async def test_a_reader_or_the_writer_is_put_out(face: LockFace, rival: LockFace
 
 
 @on_both_loops
-async def test_random_cancels_leave_nobody_in_a_read_write_lock(open_face: OpenFace) -> None:
+async def test_random_cancels_leave_no_keys(open_face: OpenFace) -> None:
     face, dice = open_face(), random.Random(2)
     inside = {"read": 0, "write": 0}
     got = 0
@@ -190,7 +189,7 @@ async def test_random_cancels_leave_nobody_in_a_read_write_lock(open_face: OpenF
                 inside[mode] -= 1
 
     rounds = 0
-    while rounds < 20 or got <= 3:  # a slow machine lets in fewer before they are cancelled
+    while rounds < 20 or got <= 3:  # Fewer tasks get in per round on a slow machine.
         rounds += 1
         tasks = [asyncio.create_task(work(dice.choice(("read", "write")))) for _ in range(10)]
         for _ in range(dice.randrange(12)):

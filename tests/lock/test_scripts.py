@@ -1,4 +1,4 @@
-"""The lock's scripts, one call at a time on a real server."""
+"""The lock scripts, called one at a time on a real server."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ from support.servers.valkey import ServerProcess, find_binary
 from support.worlds.lock import altered, make_place
 
 
-class Bench:
-    """One lock and a client."""
+class ScriptRunner:
+    """Calls the scripts of one lock."""
 
     def __init__(self, client: Client, scripts: Scripts = SCRIPTS) -> None:
         self.client = client
@@ -51,7 +51,7 @@ class Bench:
         return self.run(call)
 
     def waits(self, attempt: str, **ask: Any) -> Any:
-        """Queues, for longer than any test takes."""
+        """Join the queue with an entry that outlasts the test."""
         return self.acquire(attempt, stay_ms=60_000, wait=5.0, **ask)
 
     def release(self, attempt: str) -> Any:
@@ -77,100 +77,100 @@ def client(either_url: str, namespace: str) -> Iterator[Client]:
 
 
 @pytest.fixture
-def bench(client: Client) -> Bench:
-    return Bench(client)
+def runner(client: Client) -> ScriptRunner:
+    return ScriptRunner(client)
 
 
-def test_taken_held_and_given_back(bench: Bench) -> None:
-    taken = bench.acquire("a")
+def test_acquire_busy_and_release(runner: ScriptRunner) -> None:
+    taken = runner.acquire("a")
     assert isinstance(taken, Acquired)
-    held = bench.acquire("b")
+    held = runner.acquire("b")
     assert held == Busy(held.left_ms, "owner of a", taken.fence, 0)
     assert 9_000 < held.left_ms <= 10_000
-    assert bench.release("b") == Lost()
-    assert bench.release("a") == Released()
-    assert bench.release("a") == Lost()
-    again = bench.acquire("b")
+    assert runner.release("b") == Lost()
+    assert runner.release("a") == Released()
+    assert runner.release("a") == Lost()
+    again = runner.acquire("b")
     assert again.fence > taken.fence
 
 
-def test_all_keys_share_a_slot_and_end_some_day(bench: Bench) -> None:
-    bench.acquire("a")
-    bench.waits("b")
-    bench.undo("c")
-    keys = bench.client.command("KEYS", f"*{bench.client.namespace}*")
+def test_all_keys_share_a_slot_and_expire(runner: ScriptRunner) -> None:
+    runner.acquire("a")
+    runner.waits("b")
+    runner.undo("c")
+    keys = runner.client.command("KEYS", f"*{runner.client.namespace}*")
     assert len(keys) == 5
     tags = {key.partition(b"{")[2].partition(b"}")[0] for key in keys}
     assert len(tags) == 1
-    assert all(bench.ttl(key.decode()) > 0 for key in keys)
+    assert all(runner.ttl(key.decode()) > 0 for key in keys)
 
 
-def test_a_fence_is_the_servers_clock_or_more(bench: Bench) -> None:
-    seconds, micros = map(int, bench.client.command("TIME"))
-    fence = bench.acquire("a").fence
+def test_fence_is_at_least_server_time_and_floor(runner: ScriptRunner) -> None:
+    seconds, micros = map(int, runner.client.command("TIME"))
+    fence = runner.acquire("a").fence
     assert 0 <= fence - (seconds * 1_000_000 + micros) + 1000 < 60_000_000
-    bench.release("a")
+    runner.release("a")
     far = fence + 10**15
-    assert bench.acquire("b", floor=far).fence == far
-    bench.release("b")
-    assert bench.acquire("c").fence == far + 1  # every digit counts
+    assert runner.acquire("b", floor=far).fence == far
+    runner.release("b")
+    assert runner.acquire("c").fence == far + 1  # No precision is lost.
 
 
 @pytest.mark.parametrize("ttl_ms", ["0", "-1", "1.5", "x", "", "1e9", "0005", "9" * 16])
-def test_a_ttl_that_is_none_is_refused_before_any_change(bench: Bench, ttl_ms: str) -> None:
-    call = bench.place.take(AcquireRequest("a", "me", 10.0, 5.0))
+def test_invalid_ttl_is_rejected_before_any_write(runner: ScriptRunner, ttl_ms: str) -> None:
+    call = runner.place.take(AcquireRequest("a", "me", 10.0, 5.0))
     call.args = (*call.args[:2], ttl_ms, *call.args[3:])
     with pytest.raises(ServerError, match="positive whole number"):
-        bench.run(call)
-    assert bench.client.command("KEYS", f"*{bench.client.namespace}*") == []
-    bench.acquire("a")
+        runner.run(call)
+    assert runner.client.command("KEYS", f"*{runner.client.namespace}*") == []
+    runner.acquire("a")
     with pytest.raises(ServerError, match="positive whole number"):
-        bench.renew("a", ttl_ms)
-    assert bench.ttl(bench.keys.lock) > 9_000
+        runner.renew("a", ttl_ms)
+    assert runner.ttl(runner.keys.lock) > 9_000
 
 
-def test_the_same_attempt_gets_the_same_fence_and_a_whole_ttl(bench: Bench) -> None:
-    fence = bench.acquire("a", ttl=1.0).fence
-    assert bench.acquire("a", ttl=20.0) == Acquired(fence)
-    assert bench.ttl(bench.keys.lock) > 19_000
+def test_repeated_attempt_keeps_its_fence_and_resets_the_ttl(runner: ScriptRunner) -> None:
+    fence = runner.acquire("a", ttl=1.0).fence
+    assert runner.acquire("a", ttl=20.0) == Acquired(fence)
+    assert runner.ttl(runner.keys.lock) > 19_000
 
 
-def test_renewed_only_if_it_is_ours(bench: Bench) -> None:
-    assert bench.renew("a") == Lost()
-    bench.acquire("a", ttl=1.0)
-    assert bench.renew("b") == Lost()
-    assert bench.renew("a", 20_000) == Renewed()
-    assert bench.ttl(bench.keys.lock) > 19_000
-    assert bench.renew("a", 100) == Renewed()  # never to an earlier end than it has
-    assert bench.ttl(bench.keys.lock) > 19_000
-    bench.client.command("DEL", bench.keys.lock)
-    assert bench.renew("a") == Lost()
-    assert bench.client.command("EXISTS", bench.keys.lock) == 0  # never made anew
+def test_only_the_holder_can_renew(runner: ScriptRunner) -> None:
+    assert runner.renew("a") == Lost()
+    runner.acquire("a", ttl=1.0)
+    assert runner.renew("b") == Lost()
+    assert runner.renew("a", 20_000) == Renewed()
+    assert runner.ttl(runner.keys.lock) > 19_000
+    assert runner.renew("a", 100) == Renewed()  # A renewal never shortens the lease.
+    assert runner.ttl(runner.keys.lock) > 19_000
+    runner.client.command("DEL", runner.keys.lock)
+    assert runner.renew("a") == Lost()
+    assert runner.client.command("EXISTS", runner.keys.lock) == 0  # The lock is not recreated.
 
 
-def test_an_attempt_that_was_undone_holds_nothing_for_ever(bench: Bench) -> None:
-    bench.acquire("a")
-    assert bench.undo("a") == Undone()
-    assert bench.acquire("a") == Ended()
-    assert bench.undo("never heard of") == Undone()
-    assert bench.acquire("never heard of") == Ended()
-    bench.acquire("b")
-    assert bench.undo("a") == Undone()
-    assert bench.renew("b") == Renewed()  # of b nothing was undone
+def test_undone_attempt_cannot_acquire(runner: ScriptRunner) -> None:
+    runner.acquire("a")
+    assert runner.undo("a") == Undone()
+    assert runner.acquire("a") == Ended()
+    assert runner.undo("never heard of") == Undone()
+    assert runner.acquire("never heard of") == Ended()
+    runner.acquire("b")
+    assert runner.undo("a") == Undone()
+    assert runner.renew("b") == Renewed()  # Undoing a did not affect b.
 
 
-def test_force_release_and_look(bench: Bench) -> None:
-    keys, scripts = bench.keys, bench.place.scripts
+def test_force_release_and_inspect(runner: ScriptRunner) -> None:
+    keys, scripts = runner.keys, runner.place.scripts
     look = scripts.look((keys.lock, keys.queue))
     force = scripts.force_release((keys.lock, keys.queue, keys.alive), (keys.channel,))
-    assert bench.run(look) == Nobody(0)
-    assert bench.run(force) == Nobody(0)
-    fence = bench.acquire("a").fence
-    bench.waits("b")
-    seen = bench.run(look)
+    assert runner.run(look) == Nobody(0)
+    assert runner.run(force) == Nobody(0)
+    fence = runner.acquire("a").fence
+    runner.waits("b")
+    seen = runner.run(look)
     assert seen == Holder("owner of a", fence, seen.since, seen.remaining, 1)
-    assert isinstance(bench.run(force), Holder)
-    assert bench.run(look) == Nobody(1)
+    assert isinstance(runner.run(force), Holder)
+    assert runner.run(look) == Nobody(1)
 
 
 UNDOES_ANY = altered("undo", "if ours(lock, attempt) then", "if true then")
@@ -178,73 +178,72 @@ SHORTENS = altered("renew", "if redis.call('PTTL', lock) < tonumber(ttl_ms) then
 NO_FLOOR = altered("acquire", "now_ms * 1000, tonumber(floor))", "now_ms * 1000)")
 
 
-def test_undoing_needs_the_look_at_the_holder(client: Client) -> None:
-    bench = Bench(client, UNDOES_ANY)
-    bench.acquire("b")
-    bench.undo("a")
-    assert bench.renew("b") == Lost()
+def test_control_undo_without_holder_check(client: Client) -> None:
+    runner = ScriptRunner(client, UNDOES_ANY)
+    runner.acquire("b")
+    runner.undo("a")
+    assert runner.renew("b") == Lost()
 
 
-def test_renewing_needs_the_look_at_what_is_left(client: Client) -> None:
-    bench = Bench(client, SHORTENS)
-    bench.acquire("a", ttl=20.0)
-    bench.renew("a", 1_000)
-    assert bench.ttl(bench.keys.lock) <= 1_000
+def test_control_renew_without_ttl_check(client: Client) -> None:
+    runner = ScriptRunner(client, SHORTENS)
+    runner.acquire("a", ttl=20.0)
+    runner.renew("a", 1_000)
+    assert runner.ttl(runner.keys.lock) <= 1_000
 
 
-def test_a_floor_needs_its_place_in_the_fence(client: Client) -> None:
-    bench = Bench(client, NO_FLOOR)
-    assert bench.acquire("a", floor=2**52).fence < 2**52
+def test_control_acquire_without_floor(client: Client) -> None:
+    runner = ScriptRunner(client, NO_FLOOR)
+    assert runner.acquire("a", floor=2**52).fence < 2**52
 
 
-# -- the queue
+# The queue
 
 
-def test_who_waits_longest_is_next(bench: Bench) -> None:
-    bench.acquire("a")
+def test_fair_queue_is_fifo(runner: ScriptRunner) -> None:
+    runner.acquire("a")
     for name in ("b", "c", "d"):
-        bench.waits(name, overtakes=0)
-    assert [bench.waits(name, overtakes=0).ahead for name in ("b", "c", "d")] == [0, 1, 2]
-    bench.release("a")
+        runner.waits(name, overtakes=0)
+    assert [runner.waits(name, overtakes=0).ahead for name in ("b", "c", "d")] == [0, 1, 2]
+    runner.release("a")
     for name in ("d", "c"):
-        free = bench.waits(name, overtakes=0)
+        free = runner.waits(name, overtakes=0)
         assert (free.owner, free.fence) == ("", 0)
         assert 0 < free.left_ms <= 60_000
-    assert bench.acquire("newcomer", overtakes=0).owner == ""
+    assert runner.acquire("newcomer", overtakes=0).owner == ""
     order = []
     for name in ("b", "c", "d"):
-        order.append(bench.waits(name, overtakes=0).fence)
-        bench.release(name)
+        order.append(runner.waits(name, overtakes=0).fence)
+        runner.release(name)
     assert order == sorted(order)
-    assert bench.client.command("ZCARD", bench.keys.queue) == 0
+    assert runner.client.command("ZCARD", runner.keys.queue) == 0
 
 
-def test_a_newcomer_may_be_quicker_but_not_for_ever(bench: Bench) -> None:
-    """Bounded barging: who was woken is not beaten by newcomers without end."""
-    bench.acquire("a")
-    bench.waits("b")
-    bench.release("a")
+def test_overtaking_is_bounded(runner: ScriptRunner) -> None:
+    runner.acquire("a")
+    runner.waits("b")
+    runner.release("a")
     for number in range(OVERTAKES):
-        assert isinstance(bench.acquire(f"n{number}"), Acquired)
-        assert isinstance(bench.waits("b"), Busy)
-        bench.release(f"n{number}")
-    assert bench.acquire("one more") == Busy(pytest.approx(30_000, abs=30_000), "", 0, 1)
-    assert isinstance(bench.waits("b"), Acquired)
-    bench.release("b")
-    assert isinstance(bench.acquire("one more"), Acquired)  # and it is counted anew
+        assert isinstance(runner.acquire(f"n{number}"), Acquired)
+        assert isinstance(runner.waits("b"), Busy)
+        runner.release(f"n{number}")
+    assert runner.acquire("one more") == Busy(pytest.approx(30_000, abs=30_000), "", 0, 1)
+    assert isinstance(runner.waits("b"), Acquired)
+    runner.release("b")
+    assert isinstance(runner.acquire("one more"), Acquired)  # The counter was reset.
 
 
-FOR_EVER = altered("acquire", "by or overtaken > overtakes", "by")
+UNBOUNDED = altered("acquire", "by or overtaken > overtakes", "by")
 
 
-def test_newcomers_without_a_bound_starve_who_waits(client: Client) -> None:
-    bench = Bench(client, FOR_EVER)
-    bench.acquire("a")
-    bench.waits("b")
-    bench.release("a")
+def test_control_unbounded_overtaking_starves_the_waiter(client: Client) -> None:
+    runner = ScriptRunner(client, UNBOUNDED)
+    runner.acquire("a")
+    runner.waits("b")
+    runner.release("a")
     for number in range(OVERTAKES * 3):
-        assert isinstance(bench.acquire(f"n{number}"), Acquired)
-        bench.release(f"n{number}")
+        assert isinstance(runner.acquire(f"n{number}"), Acquired)
+        runner.release(f"n{number}")
 
 
 KEEPS_THE_DEAD = altered(
@@ -253,67 +252,67 @@ KEEPS_THE_DEAD = altered(
 
 
 @pytest.mark.parametrize("guarded", [True, False], ids=["dropped", "kept"])
-def test_a_dead_waiter_costs_those_behind_it_its_silence_and_no_more(
+def test_expired_waiter_is_dropped(
     client: Client, guarded: bool
 ) -> None:
-    bench = Bench(client, SCRIPTS if guarded else KEEPS_THE_DEAD)
-    bench.acquire("a")
-    bench.waits("dead", overtakes=0)
-    bench.waits("c", overtakes=0)
-    bench.release("a")
-    assert isinstance(bench.waits("c", overtakes=0), Busy)
-    bench.client.command("ZADD", bench.keys.alive, 1000, "dead")  # it was to speak up long ago
-    assert isinstance(bench.waits("c", overtakes=0), Acquired if guarded else Busy)
+    runner = ScriptRunner(client, SCRIPTS if guarded else KEEPS_THE_DEAD)
+    runner.acquire("a")
+    runner.waits("dead", overtakes=0)
+    runner.waits("c", overtakes=0)
+    runner.release("a")
+    assert isinstance(runner.waits("c", overtakes=0), Busy)
+    runner.client.command("ZADD", runner.keys.alive, 1000, "dead")  # Its entry expired long ago.
+    assert isinstance(runner.waits("c", overtakes=0), Acquired if guarded else Busy)
 
 
-def test_a_waiter_without_a_sign_of_life_is_no_waiter(bench: Bench) -> None:
-    """One of the two keys was evicted alone."""
-    bench.acquire("a")
-    bench.waits("b", overtakes=0)
-    bench.client.command("DEL", bench.keys.alive)
-    bench.waits("c", overtakes=0)
-    bench.release("a")
-    assert isinstance(bench.waits("c", overtakes=0), Acquired)
+def test_waiter_without_a_deadline_is_dropped(runner: ScriptRunner) -> None:
+    """Only one of the two queue keys was evicted."""
+    runner.acquire("a")
+    runner.waits("b", overtakes=0)
+    runner.client.command("DEL", runner.keys.alive)
+    runner.waits("c", overtakes=0)
+    runner.release("a")
+    assert isinstance(runner.waits("c", overtakes=0), Acquired)
 
 
-def test_who_gives_up_hands_the_call_on(bench: Bench) -> None:
-    with Calls(bench) as calls:
-        bench.acquire("a")
+def test_abandoning_waiter_passes_on_its_notification(runner: ScriptRunner) -> None:
+    with Notifications(runner) as calls:
+        runner.acquire("a")
         for name in ("b", "c"):
-            bench.waits(name)
-        bench.undo("d")  # somebody holds it: nobody is called
-        bench.release("a")
+            runner.waits(name)
+        runner.undo("d")  # The lock is held, so no waiter is notified.
+        runner.release("a")
         calls.wait("b")
-        bench.undo("b")  # it was called, and gives up
+        runner.undo("b")  # b was notified but gives up.
         calls.wait("c")
-        bench.acquire("e")
-        bench.run(
-            bench.place.scripts.force_release(
-                (bench.keys.lock, bench.keys.queue, bench.keys.alive), (bench.keys.channel,)
+        runner.acquire("e")
+        runner.run(
+            runner.place.scripts.force_release(
+                (runner.keys.lock, runner.keys.queue, runner.keys.alive), (runner.keys.channel,)
             )
         )
         calls.wait("c", 2)
-        assert calls.heard["b"] == 1
+        assert calls.received["b"] == 1
 
 
-class Calls:
-    """Hears who is called."""
+class Notifications:
+    """Counts the notifications for each waiter."""
 
-    def __init__(self, bench: Bench) -> None:
-        self.heard: dict[str, int] = {}
-        self._bench = bench
+    def __init__(self, runner: ScriptRunner) -> None:
+        self.received: dict[str, int] = {}
+        self._bench = runner
         self._changed = threading.Condition()
 
-    def _ring(self, name: str) -> None:
+    def _record(self, name: str) -> None:
         with self._changed:
-            self.heard[name] = self.heard.get(name, 0) + 1
+            self.received[name] = self.received.get(name, 0) + 1
             self._changed.notify_all()
 
-    def __enter__(self) -> Calls:
+    def __enter__(self) -> Notifications:
         listener = self._bench.client.subscriber
         for name in ("b", "c", "d"):
             ready = threading.Event()
-            listener.add(self._bench.keys.channel, name, partial(self._ring, name), ready.set)
+            listener.add(self._bench.keys.channel, name, partial(self._record, name), ready.set)
             assert ready.wait(30)
         return self
 
@@ -323,7 +322,7 @@ class Calls:
 
     def wait(self, name: str, times: int = 1) -> None:
         with self._changed:
-            assert self._changed.wait_for(lambda: self.heard.get(name, 0) >= times, 30), self.heard
+            assert self._changed.wait_for(lambda: self.received.get(name, 0) >= times, 30), self.received
 
 
 BY_THE_CLOCK = altered(
@@ -334,7 +333,7 @@ BY_THE_CLOCK = altered(
 
 
 @pytest.mark.parametrize("guarded", [True, False], ids=["behind the last one", "by the clock"])
-def test_a_clock_that_steps_back_lets_nobody_jump_the_queue(guarded: bool) -> None:
+def test_backward_clock_step_keeps_queue_order(guarded: bool) -> None:
     require("valkey", find_binary("valkey") is not None)
     place = make_place(scripts=SCRIPTS if guarded else BY_THE_CLOCK)
 
@@ -355,61 +354,60 @@ def test_a_clock_that_steps_back_lets_nobody_jump_the_queue(guarded: bool) -> No
         assert reply[0] == b"TAKEN"
 
 
-# -- what is not ours, and a server without memory
+# Foreign keys and a full server
 
 
 @pytest.mark.parametrize("which", ["lock", "fences"])
 @pytest.mark.parametrize(
     "foreign", [("SET", "foreign"), ("HSET", "attempt", "a")], ids=["text", "hash"]
 )
-def test_a_foreign_key_is_an_error_for_who_takes_and_a_loss_for_who_holds(
-    bench: Bench, which: str, foreign: tuple[str, ...]
+def test_foreign_key_fails_acquire_and_is_left_unchanged(
+    runner: ScriptRunner, which: str, foreign: tuple[str, ...]
 ) -> None:
-    key = getattr(bench.keys, which)
-    bench.client.command(foreign[0], key, *foreign[1:])
-    before = bench.client.command("DUMP", key)
+    key = getattr(runner.keys, which)
+    runner.client.command(foreign[0], key, *foreign[1:])
+    before = runner.client.command("DUMP", key)
     with pytest.raises(ServerError):
-        bench.acquire("a")
-    assert bench.renew("a") == Lost()
-    assert bench.release("a") == Lost()
-    assert bench.undo("a") == Undone()
-    assert bench.client.command("DUMP", key) == before
+        runner.acquire("a")
+    assert runner.renew("a") == Lost()
+    assert runner.release("a") == Lost()
+    assert runner.undo("a") == Undone()
+    assert runner.client.command("DUMP", key) == before
 
 
 @pytest.mark.parametrize("which", ["queue", "alive"])
-def test_a_foreign_queue_keeps_no_lock(bench: Bench, which: str) -> None:
-    """Nobody can be called then; half of a release would be worse."""
-    bench.acquire("a")
-    bench.acquire("b", wait=5.0)
-    key = getattr(bench.keys, which)
-    bench.client.command("SET", key, "foreign")
-    assert bench.release("a") == Released()
-    assert bench.undo("c") == Undone()
-    assert bench.client.command("EXISTS", bench.keys.ended("c")) == 1
+def test_foreign_queue_key_does_not_prevent_release(runner: ScriptRunner, which: str) -> None:
+    runner.acquire("a")
+    runner.acquire("b", wait=5.0)
+    key = getattr(runner.keys, which)
+    runner.client.command("SET", key, "foreign")
+    assert runner.release("a") == Released()
+    assert runner.undo("c") == Undone()
+    assert runner.client.command("EXISTS", runner.keys.ended("c")) == 1
     with pytest.raises(ServerError, match="WRONGTYPE"):
-        bench.acquire("b")
-    assert bench.client.command("EXISTS", bench.keys.lock) == 0
+        runner.acquire("b")
+    assert runner.client.command("EXISTS", runner.keys.lock) == 0
 
 
-def test_without_memory_nothing_is_taken_and_all_is_given_back(namespace: str) -> None:
+def test_full_server_rejects_acquire_but_allows_renew_and_release(namespace: str) -> None:
     require("valkey", find_binary("valkey") is not None)
     with (
         ServerProcess("valkey", "--maxmemory-policy", "noeviction") as server,
         Client.from_url(server.url, namespace=namespace) as client,
     ):
-        bench = Bench(client)
+        runner = ScriptRunner(client)
         for name in ("a", "b"):
-            bench.acquire(name)
-            bench.release(name)
-        bench.acquire("a")
+            runner.acquire(name)
+            runner.release(name)
+        runner.acquire("a")
         client.command("CONFIG", "SET", "maxmemory", "1")
         before = client.command("KEYS", "*")
         with pytest.raises(Overloaded):
-            bench.acquire("b", wait=5.0)
+            runner.acquire("b", wait=5.0)
         assert sorted(client.command("KEYS", "*")) == sorted(before)
-        assert bench.renew("a") == Renewed()
-        assert bench.release("a") == Released()
+        assert runner.renew("a") == Renewed()
+        assert runner.release("a") == Released()
         with pytest.raises(Overloaded):
-            bench.acquire("b")
-        assert bench.run(bench.place.scripts.look((bench.keys.lock, bench.keys.queue))) == Nobody(0)
-        assert bench.undo("c") == Undone()
+            runner.acquire("b")
+        assert runner.run(runner.place.scripts.look((runner.keys.lock, runner.keys.queue))) == Nobody(0)
+        assert runner.undo("c") == Undone()

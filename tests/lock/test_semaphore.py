@@ -1,4 +1,4 @@
-"""Both faces of a semaphore: permits are leases, weighted, served in order, and come back."""
+"""The sync and async semaphore APIs."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ OpenFace = Callable[..., LockFace]
 
 
 @every_face
-async def test_so_many_hold_permits_and_no_more(face: LockFace, rival: LockFace) -> None:
+async def test_holders_are_limited_to_permits(face: LockFace, rival: LockFace) -> None:
     mine, other = face.client.semaphore("x", permits=3), rival.client.semaphore("x", permits=3)
     leases = [await face.call(mine.acquire) for _ in range(2)] + [await other.acquire()]
     assert all(isinstance(lease, AsyncLease | Lease) for lease in leases)
@@ -52,7 +52,7 @@ async def test_so_many_hold_permits_and_no_more(face: LockFace, rival: LockFace)
 
 
 @every_face
-async def test_permits_have_a_weight_and_come_all_or_not_at_all(
+async def test_weighted_acquire_is_atomic(
     face: LockFace, rival: LockFace
 ) -> None:
     mine, other = face.client.semaphore("x", permits=10), rival.client.semaphore("x", permits=10)
@@ -82,7 +82,7 @@ async def test_permits_have_a_weight_and_come_all_or_not_at_all(
     ],
     ids=str,
 )
-def test_permits_that_can_not_work_are_refused_at_the_door(
+def test_invalid_options_are_rejected(
     make: Any, options: dict[str, Any]
 ) -> None:
     with pytest.raises(Refused):
@@ -90,7 +90,7 @@ def test_permits_that_can_not_work_are_refused_at_the_door(
 
 
 @pytest.mark.parametrize("weight", [0, -1, 4, 1.0, math.nan, True, None, "1"], ids=str)
-def test_a_weight_that_can_not_be_had_is_refused_at_the_door(weight: Any) -> None:
+def test_invalid_weight_is_rejected(weight: Any) -> None:
     semaphore = Client.from_url("redis://localhost").semaphore("x", permits=3)
     with pytest.raises(Refused, match="weight is a whole number from 1 to 3"):
         semaphore.acquire(weight=weight)
@@ -99,29 +99,28 @@ def test_a_weight_that_can_not_be_had_is_refused_at_the_door(weight: Any) -> Non
 
 
 @every_face
-async def test_processes_that_differ_keep_to_the_least_of_those_who_hold(
+async def test_smallest_limit_among_holders_applies(
     face: LockFace, rival: LockFace
 ) -> None:
-    """Whoever holds may count on its own number; a grant must fit for all who are in."""
     few, many = face.client.semaphore("x", permits=2), rival.client.semaphore("x", permits=4)
     first = await many.acquire(weight=2)
-    assert await face.call(few.try_acquire) is None  # full, as it sees it
+    assert await face.call(few.try_acquire) is None  # The semaphore is full by its own limit.
     third = await many.acquire()
     await first.release()
-    held = await face.call(few.acquire)  # two are out now, and from now on no more than two
+    held = await face.call(few.acquire)  # The limit is now two for every client.
     assert await many.try_acquire() is None
     await third.release()
     other = await many.acquire()
     assert await many.try_acquire() is None
     await face.call(held.release)
-    more = [await many.acquire() for _ in range(3)]  # nobody is in who counts on two
+    more = [await many.acquire() for _ in range(3)]  # No holder has the lower limit now.
     assert await many.try_acquire() is None
     for lease in (other, *more):
         await lease.release()
 
 
 @every_face
-async def test_a_timeout_of_a_semaphore_says_whose_permits_end_first(
+async def test_timeout_reports_the_holder_that_expires_first(
     face: LockFace, rival: LockFace
 ) -> None:
     other = rival.client.semaphore("x", permits=2, owner="nightly@db1", ttl=30)
@@ -133,12 +132,12 @@ async def test_a_timeout_of_a_semaphore_says_whose_permits_end_first(
     with pytest.raises(LockTimeout, match=r"waited for 0\.01 s"):
         await face.call(face.client.semaphore("x", permits=2).acquire, wait=0.01)
     await face.settled()
-    assert await face.keys() == {"l", "e"}  # nobody waits any more
+    assert await face.keys() == {"l", "e"}  # The queue is empty.
     await lease.release()
 
 
 @every_face
-async def test_a_permit_is_prolonged_taken_away_and_missed(face: LockFace, rival: LockFace) -> None:
+async def test_permit_renewal_and_force_release(face: LockFace, rival: LockFace) -> None:
     mine = face.client.semaphore("x", permits=3, ttl=600)
     leases = [await face.call(mine.acquire) for _ in range(3)]
     await renewed(leases[0], 2)
@@ -160,12 +159,12 @@ async def test_a_permit_is_prolonged_taken_away_and_missed(face: LockFace, rival
 
 
 @every_face
-async def test_a_permit_whose_holder_died_comes_back_with_its_lease(
+async def test_permit_of_dead_holder_expires(
     face: LockFace, rival: LockFace
 ) -> None:
     mine = face.client.semaphore("x", permits=2, ttl=0.5)
     dead = await face.call(mine.acquire)
-    dead._keeper.drop(dead)  # nobody prolongs it
+    dead._keeper.drop(dead)  # Stop its renewal.
     alive = await rival.client.semaphore("x", permits=2, ttl=600).acquire()
     next_one = await rival.client.semaphore("x", permits=2, wait=60).acquire()
     assert next_one.fence > alive.fence > dead.fence
@@ -178,10 +177,10 @@ async def test_a_permit_whose_holder_died_comes_back_with_its_lease(
 
 @pytest.mark.usefixtures("patient")
 @every_face
-async def test_whoever_waits_is_called_one_after_another_while_there_is_room(
+async def test_notifications_cascade_while_permits_are_free(
     face: LockFace, rival: LockFace
 ) -> None:
-    """A release of three lets three in, though it calls only the first."""
+    """Releasing three permits admits three waiters, although it notifies only the first."""
     options = {"permits": 3, "fair": True, "wait": 600, "ttl": 600}
     held = await rival.client.semaphore("x", **options).acquire(weight=3)
     mine = face.client.semaphore("x", **options)
@@ -196,7 +195,7 @@ async def test_whoever_waits_is_called_one_after_another_while_there_is_room(
 
 
 @pytest.mark.usefixtures("patient")
-async def test_fair_permits_come_in_the_order_of_coming(open_face: OpenFace) -> None:
+async def test_fair_semaphore_serves_in_arrival_order(open_face: OpenFace) -> None:
     face = open_face()
     semaphore = face.client.semaphore("x", permits=2, fair=True, wait=600, ttl=600)
     held = await semaphore.acquire(weight=2)
@@ -215,15 +214,14 @@ async def test_fair_permits_come_in_the_order_of_coming(open_face: OpenFace) -> 
     assert served == [0, 1, 2, 3]
 
 
-async def test_who_asks_for_many_is_not_passed_for_ever(open_face: OpenFace) -> None:
-    """Newcomers that need little are quicker, sixteen times in a row and no more."""
+async def test_heavy_waiter_is_overtaken_at_most_16_times(open_face: OpenFace) -> None:
     face = open_face()
     semaphore = face.client.semaphore("x", permits=2)
     held = await semaphore.acquire()
     heavy = AcquireRequest("heavy", "heavy", 600.0, 60.0)
     place = semaphore._of(2)
     call = place.take(heavy)
-    call.args = (*call.args[:5], 600_000, *call.args[6:])  # it stays, and never asks again
+    call.args = (*call.args[:5], 600_000, *call.args[6:])  # Stay queued without polling.
     await face.client.port.run(call)
     for _ in range(16):
         lease = await semaphore.try_acquire()
@@ -231,13 +229,12 @@ async def test_who_asks_for_many_is_not_passed_for_ever(open_face: OpenFace) -> 
         await lease.release()
     assert await semaphore.try_acquire() is None
     await held.release()
-    assert await semaphore.try_acquire() is None  # kept free for who waits longer
+    assert await semaphore.try_acquire() is None  # The permits are reserved for the waiter.
     await face.client.port.run(place.end("heavy"))
     assert await semaphore.try_acquire() is not None
 
 
-async def test_a_dead_waiter_for_permits_costs_its_silence(open_face: OpenFace) -> None:
-    """Not a lease of ten minutes."""
+async def test_dead_waiter_expires_from_the_queue(open_face: OpenFace) -> None:
     face = open_face()
     semaphore = face.client.semaphore("x", permits=2, fair=True, ttl=600, wait=600)
     held = await semaphore.acquire(weight=2)
@@ -250,7 +247,7 @@ async def test_a_dead_waiter_for_permits_costs_its_silence(open_face: OpenFace) 
 
 
 @every_face
-async def test_blocks_take_a_permit_each_and_who_would_wait_for_itself_is_refused(
+async def test_nested_blocks_take_one_permit_each_until_self_deadlock(
     face: LockFace,
 ) -> None:
     semaphore = face.client.semaphore("x", permits=2, wait=60)
@@ -289,10 +286,10 @@ async def test_a_decorated_function_holds_a_permit(open_face: OpenFace) -> None:
 
 
 @every_face
-async def test_a_permit_for_a_load_is_not_waited_for_while_the_server_is_away(
+async def test_cache_permit_fails_fast_when_server_is_unreachable(
     kind: str, open_face: OpenFace, proxy: Proxy
 ) -> None:
-    """``acquire`` would try on for all of its ten minutes."""
+    """``acquire`` would retry for the whole ten minutes."""
     face = open_face(kind, proxy.url)
     semaphore = face.client.semaphore("x", permits=1)
     await face.command("PING")
@@ -304,7 +301,7 @@ async def test_a_permit_for_a_load_is_not_waited_for_while_the_server_is_away(
     assert await face.call(semaphore.holders) == ()
 
 
-def test_without_memory_no_permit_is_had_and_all_are_kept_and_given_back(namespace: str) -> None:
+def test_full_server_rejects_acquire_but_allows_renew_and_release(namespace: str) -> None:
     require("valkey", find_binary("valkey") is not None)
     with (
         ServerProcess("valkey", "--maxmemory-policy", "noeviction") as server,
@@ -312,7 +309,7 @@ def test_without_memory_no_permit_is_had_and_all_are_kept_and_given_back(namespa
     ):
         semaphore = client.semaphore("x", permits=3, ttl=600)
         for lease in [semaphore.acquire() for _ in range(2)]:
-            lease.release()  # the server knows the scripts
+            lease.release()  # Load the scripts.
         first, second = semaphore.acquire(), semaphore.acquire()
         client.command("CONFIG", "SET", "maxmemory", "1")
         with pytest.raises(Overloaded):
@@ -327,7 +324,7 @@ def test_without_memory_no_permit_is_had_and_all_are_kept_and_given_back(namespa
 
 
 @on_both_loops
-async def test_two_hundred_random_cancels_leave_no_permit_behind(open_face: OpenFace) -> None:
+async def test_random_cancels_leave_no_keys(open_face: OpenFace) -> None:
     face, dice, got = open_face(), random.Random(1), 0
 
     async def work(weight: int) -> None:

@@ -1,4 +1,4 @@
-"""Several locks in one acquire: all or none, in one order, with a fence each."""
+"""``lock_all`` acquires several locks in sorted order, or none of them."""
 
 from __future__ import annotations
 
@@ -46,13 +46,12 @@ async def test_all_or_none(face: LockFace, rival: LockFace, wait: float) -> None
 
 
 @pytest.mark.parametrize("names", [[], "abc", ["a", "a"], ["a", None], ["a", ""]])
-def test_what_names_nothing_is_refused(names: Any) -> None:
+def test_invalid_names_are_rejected(names: Any) -> None:
     with pytest.raises(Refused):
         Client.from_url("redis://localhost").lock_all(names)
 
 
-async def test_in_any_order_nobody_waits_in_a_ring(open_face: OpenFace) -> None:
-    """Everybody takes them in the same order, whatever order they are given in."""
+async def test_overlapping_groups_do_not_deadlock(open_face: OpenFace) -> None:
     faces = [open_face("async"), open_face("threads")]
     inside: list[str] = []
 
@@ -73,7 +72,7 @@ async def test_in_any_order_nobody_waits_in_a_ring(open_face: OpenFace) -> None:
 
 
 @every_face
-async def test_a_block_holds_all_and_gives_all_back(face: LockFace) -> None:
+async def test_block_releases_all_locks(face: LockFace) -> None:
     locks = face.client.lock_all(["a", "b"])
     assert len(await face.within(locks, lambda leases: leases.fences)) == 2
     with pytest.raises(KeyError, match="mine"):
@@ -83,7 +82,7 @@ async def test_a_block_holds_all_and_gives_all_back(face: LockFace) -> None:
 
 
 @every_face
-async def test_one_that_is_given_back_before_the_others_counts_no_more(face: LockFace) -> None:
+async def test_lease_released_early_is_ignored_by_check(face: LockFace) -> None:
     leases = await face.call(face.client.lock_all(["a", "b"]).acquire)
     await face.call(leases["a"].release)
     assert leases.remaining() == pytest.approx(leases["b"].remaining(), abs=1)
@@ -95,7 +94,7 @@ async def test_one_that_is_given_back_before_the_others_counts_no_more(face: Loc
         leases.check()
 
 
-async def test_who_holds_them_would_wait_for_itself(open_face: OpenFace) -> None:
+async def test_self_deadlock_is_rejected(open_face: OpenFace) -> None:
     face, threads = open_face(), open_face("threads")
     locks = face.client.lock_all(["a", "b"], wait=0)
     async with locks:
@@ -112,7 +111,7 @@ async def test_who_holds_them_would_wait_for_itself(open_face: OpenFace) -> None
     assert await face.keys() == set()
 
 
-async def test_one_that_is_lost_ends_the_body(rival: LockFace) -> None:
+async def test_losing_one_lease_cancels_the_block(rival: LockFace) -> None:
     with pytest.raises(LeaseLost, match="'b'"):  # noqa: PT012
         async with rival.client.lock_all(["a", "b"]) as leases:
             await rival.lock("b").force_release()
@@ -128,7 +127,7 @@ async def test_one_that_is_lost_ends_the_body(rival: LockFace) -> None:
 
 
 @every_face
-async def test_the_bodys_own_error_is_the_one_that_surfaces(face: LockFace) -> None:
+async def test_block_error_takes_precedence_over_lease_loss(face: LockFace) -> None:
     def body(leases: Any) -> None:
         leases["a"].lose("a test says so")
         raise KeyError("mine")
@@ -140,8 +139,7 @@ async def test_the_bodys_own_error_is_the_one_that_surfaces(face: LockFace) -> N
     assert await face.keys() == set()
 
 
-async def test_one_that_is_lost_while_the_others_are_waited_for(rival: LockFace) -> None:
-    """All or none also then: it is not handed out with a lease that is over."""
+async def test_loss_while_waiting_fails_the_whole_acquire(rival: LockFace) -> None:
     async with rival.lock("b") as other:
         task = asyncio.create_task(rival.client.lock_all(["a", "b"], wait=600).acquire())
         await rival.queued("b", 1)
@@ -155,7 +153,7 @@ async def test_one_that_is_lost_while_the_others_are_waited_for(rival: LockFace)
         assert await rival.keys() == set()
 
 
-async def test_cancelled_while_it_waits_it_holds_none(rival: LockFace) -> None:
+async def test_cancel_while_waiting_releases_acquired_locks(rival: LockFace) -> None:
     async with rival.lock("b"):
         task = asyncio.create_task(rival.client.lock_all(["a", "b"], wait=600).acquire())
         await rival.queued("b", 1)

@@ -1,8 +1,8 @@
-"""Semaphores and read/write locks in every order: holders of any weight, expiry, lost replies, cancels.
+"""Every interleaving of semaphore and read/write lock holders, expiry, lost replies and cancels.
 
-What must hold: the weight that is out never exceeds the permits of anybody who is in; readers and a
-writer are never in together; what is counted is what stands; fences increase; when all have ended,
-nothing of them is left. Each guard is taken out once, and must be missed.
+The held weight must stay within every holder's limit and match the stored total. Readers and a
+writer must exclude each other, tokens must increase, and no keys may be left over. Each safeguard
+has a negative control.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from support.worlds.lock import empty_restart_a_moment_later, take_step
 from support.worlds.shares import ShareWorld, without
 
 TTL_ENDS = tick(11_000)
-"""The server's clock goes beyond every lease that was taken before."""
+"""Advances the server's clock past every existing lease."""
 
 
 @pytest.fixture(scope="module")
@@ -81,7 +81,7 @@ def found(report: Report, *words: str) -> None:
     assert any(word in report.finding.message for word in words), report.finding.message
 
 
-# -- never more than the permits, readers or one writer
+# Limits and exclusion
 
 
 def test_permits_of_any_weight_are_never_exceeded(run: Run) -> None:
@@ -103,7 +103,7 @@ def test_two_writers_and_a_reader_that_wait(run: Run) -> None:
     clean(run(world, actors))
 
 
-def test_who_counts_on_fewer_permits_is_not_outnumbered(run: Run) -> None:
+def test_smallest_limit_among_holders_is_respected(run: Run) -> None:
     world = ShareWorld(permits=3)
     clean(run(world, world.actors(a=(1, 1), b=(1, 3), c=(2, 3))))
 
@@ -121,21 +121,21 @@ TWICE = without("acquire", "if held[1] then", "if false then")
         pytest.param(ONLY_MINE, {"a": (1, 1), "b": (1, 3)}, id="the least of those who are in"),
     ],
 )
-def test_granting_needs(run: Run, scripts: Scripts, asked: dict[str, Any]) -> None:
+def test_control_acquire_without_limit_check(run: Run, scripts: Scripts, asked: dict[str, Any]) -> None:
     permits = 3 if asked["a"] != "read" else None
     world = ShareWorld(scripts, permits=permits)
     found(run(world, world.actors(**asked)), "entered beside", "are out beside")
 
 
-# -- leases end by the server's clock
+# Expiry
 
 
-def test_whatever_ends_the_leases_the_count_is_what_stands(run: Run) -> None:
+def test_total_matches_holders_despite_expiry(run: Run) -> None:
     world = ShareWorld(permits=2, alone=False)
     clean(run(world, world.actors(a=1, b=1, c=2), {"o": TTL_ENDS}))
 
 
-def test_renewals_and_an_operator_beside_leases_that_end(run: Run) -> None:
+def test_renewal_and_force_release_race_with_expiry(run: Run) -> None:
     world = ShareWorld(permits=2, alone=False)
     actors = {**world.actors(a=1, b=1), "k": world.renews("a.1", 2), "op": world.steals()}
     clean(run(world, actors, {"o": TTL_ENDS}))
@@ -158,13 +158,12 @@ NO_CLOCK = without("acquire", "now_ms * 1000, tonumber(floor))", "tonumber(floor
         pytest.param(NO_CLOCK, {"x": empty_restart_a_moment_later()}, id="the clock"),
     ],
 )
-def test_fences_of_shares_need(run: Run, scripts: Scripts, environment: dict[str, Move]) -> None:
+def test_control_fence_without_counter_or_clock(run: Run, scripts: Scripts, environment: dict[str, Move]) -> None:
     world = ShareWorld(scripts, permits=2, alone=False)
     found(run(world, world.actors(a=1, b=1), environment), "drew fence")
 
 
-def test_one_of_two_keys_lost_is_both_lost(run: Run) -> None:
-    """An eviction may take either; nobody is kept out by what is left."""
+def test_evicting_one_of_two_keys_resets_both(run: Run) -> None:
 
     def half(key: str) -> bool:
         return key.endswith((":l", ":e"))
@@ -199,11 +198,11 @@ NOT_TOGETHER = without(
 )
 
 
-# -- lost replies, cancels, stragglers
+# Lost replies, cancellation and delayed requests
 
 
 @pytest.mark.parametrize("waits", [False, True], ids=["tries once", "waits"])
-def test_no_share_is_left_behind_whatever_is_lost(run: Run, waits: bool) -> None:
+def test_lost_messages_leave_no_permits(run: Run, waits: bool) -> None:
     world = ShareWorld(permits=2)
     ask = {"wait": 5.0} if waits else {}
     actors = {name: world.taking(name, share, **ask) for name, share in (("a", 1), ("b", 2))}
@@ -216,7 +215,7 @@ def test_no_share_is_left_behind_whatever_is_lost(run: Run, waits: bool) -> None
 
 
 @pytest.mark.parametrize("sides", [("read", "write"), ("read", "read")], ids="-".join)
-def test_no_side_is_left_behind_whatever_is_lost(run: Run, sides: tuple[str, str]) -> None:
+def test_lost_messages_leave_no_readers_or_writers(run: Run, sides: tuple[str, str]) -> None:
     world = ShareWorld()
     actors = {
         name: world.taking(name, side, wait=5.0) for name, side in zip("ab", sides, strict=True)
@@ -232,13 +231,13 @@ def test_no_side_is_left_behind_whatever_is_lost(run: Run, sides: tuple[str, str
 @pytest.mark.parametrize("applied", [True, False], ids=["applied", "not applied"])
 @pytest.mark.parametrize("waits", [False, True], ids=["free", "held by another"])
 @pytest.mark.parametrize("side", ["read", "write"])
-def test_cancelled_at_every_step_no_share_is_left(
+def test_cancel_at_every_step_leaves_no_keys(
     scratch: ScratchServer, side: str, waits: bool, applied: bool
 ) -> None:
-    """At each await in turn, before the server has the request and after."""
+    """Cancel at each await, both before and after the server applies the request."""
     left, steps = cancelled_at_every_step(scratch, SHARES, side, waits, applied)
     assert left == set()
-    assert steps >= (8 if waits else 4)  # each of its steps was struck
+    assert steps >= (8 if waits else 4)  # Every step was cancelled once.
 
 
 UNDOES_NO_SHARE = without("undo", "take_out(shares, ends, attempt)\nredis", "redis")
@@ -254,7 +253,7 @@ LEAVES_THE_QUEUE = without(
         pytest.param(LEAVES_THE_QUEUE, "q", id="that it waits no more"),
     ],
 )
-def test_cancelled_at_every_step_needs(scratch: ScratchServer, scripts: Scripts, key: str) -> None:
+def test_control_cancel_with_incomplete_cleanup(scratch: ScratchServer, scripts: Scripts, key: str) -> None:
     left, _ = cancelled_at_every_step(scratch, scripts, "write", True, True)
     assert key in left
 
@@ -262,12 +261,12 @@ def test_cancelled_at_every_step_needs(scratch: ScratchServer, scripts: Scripts,
 def cancelled_at_every_step(
     scratch: ScratchServer, scripts: Scripts, side: str, waits: bool, applied: bool
 ) -> tuple[set[str], int]:
-    """What was left at any of the steps, and how many there were."""
+    """Return the keys left over after any cancellation, and the number of steps."""
     at, leftover = 0, set[str]()
     while True:
         run_sync(scratch.port.run(commands.raw("FLUSHALL")))
         world = ShareWorld(scripts, alone=False)
-        if waits:  # given back when the waiter has looked twice
+        if waits:  # The other holder releases after the waiter's second try.
             run_sync(
                 scratch.port.run(world.place.take(AcquireRequest("other", "other", 10.0, 0.0)))
             )
@@ -276,7 +275,7 @@ def cancelled_at_every_step(
         try:
             step = work.send(None)
             while True:
-                # What is undone, is undone by somebody who is not cancelled.
+                # The renewer thread runs the cleanup, so that step cannot be cancelled.
                 strike = steps == at and not struck and step.label != "undo_share"
                 if not strike or applied:
                     answer = take_step(scratch, step)
@@ -290,21 +289,21 @@ def cancelled_at_every_step(
         left = run_sync(scratch.port.run(commands.raw("KEYS", "*")))
         names = {key.decode().rpartition("}:")[2].partition(":")[0] for key in left} - {"n", "x"}
         if waits and steps < 3:
-            names -= {"l", "e"}  # the other still holds it
+            names -= {"l", "e"}  # The other holder has not released yet.
         leftover |= names
         if not struck:
             return leftover, at
         at += 1
 
 
-def test_a_share_that_is_given_up_needs_undoing(run: Run) -> None:
+def test_control_abandoned_attempt_without_cleanup(run: Run) -> None:
     world = ShareWorld(permits=2)
     faults = Faults(times=2, on=frozenset({"acquire_share"}), kinds=("lost", "dropped"))
     actors = {"a": world.taking("a", 1, undoes=False)}
     found(run(world, actors, faults=faults), "held by nobody")
 
 
-def test_a_repeated_request_takes_no_second_share(run: Run) -> None:
+def test_acquire_is_idempotent_per_attempt(run: Run) -> None:
     faults = Faults(times=1, on=frozenset({"acquire_share"}), kinds=("lost",))
     world = ShareWorld(permits=2)
     clean(run(world, world.actors(a=1), faults=faults))
@@ -316,7 +315,7 @@ NO_MARK = without("acquire", "if redis.call('EXISTS', ended) == 1 then return {'
 LEAVES_NO_MARK = without("undo", "redis.pcall('SET', ended, '1', 'PX', straggler_ms)\n")
 
 
-def test_a_duplicate_that_comes_late_takes_no_share(run: Run) -> None:
+def test_delayed_duplicate_does_not_acquire(run: Run) -> None:
     for scripts in (SHARES, NO_MARK, LEAVES_NO_MARK):
         world = ShareWorld(scripts, permits=2)
         actors = {
@@ -348,7 +347,7 @@ WAITS_ON = without(
         pytest.param(WAITS_ON, "waited for by nobody", id="who is in waits no more"),
     ],
 )
-def test_that_nothing_is_left_of_shares_needs(run: Run, scripts: Scripts, words: str) -> None:
+def test_control_incomplete_bookkeeping(run: Run, scripts: Scripts, words: str) -> None:
     for tried in (SHARES, scripts):
         world = ShareWorld(tried, permits=3)
         asked = {"a": (1, 2), "b": (1, 3), "c": (3, 3)}
@@ -359,7 +358,7 @@ def test_that_nothing_is_left_of_shares_needs(run: Run, scripts: Scripts, words:
             found(report, words)
 
 
-# -- all of it at once, deep
+# Deep exploration
 
 
 @pytest.mark.explore
@@ -369,7 +368,7 @@ def test_that_nothing_is_left_of_shares_needs(run: Run, scripts: Scripts, words:
     ids=["semaphore", "permits that differ", "read/write lock"],
 )
 @pytest.mark.parametrize("moves", ["lost replies", "leases that end", "an operator"])
-def test_shares_in_every_order_with_all_that_may_happen(
+def test_three_waiters_with_each_kind_of_fault(
     run: Run, permits: int | None, asked: dict[str, Any], moves: str
 ) -> None:
     world = ShareWorld(permits=permits, alone=moves == "lost replies")

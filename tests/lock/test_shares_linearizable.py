@@ -1,6 +1,4 @@
-"""Real concurrent calls on a semaphore and a read/write lock have an order in which they make sense:
-never more than the permits are out, readers or one writer are in, and fences increase in it.
-"""
+"""Concurrent operations on semaphores and read/write locks are linearizable."""
 
 from __future__ import annotations
 
@@ -20,12 +18,15 @@ from support.worlds.lock import altered
 OpenFace = Callable[..., LockFace]
 PERMITS = 4
 State = tuple[frozenset[tuple[str, int]], int]
-"""Who holds how much, and the last fence."""
+"""The holders with their weights, and the last fencing token."""
 
 
 def share_step(state: State, request: tuple[Any, ...], answer: Any) -> State | None:
-    """``take`` answers the fence, or None if it was refused; ``end`` whether it was held till then;
-    ``undo`` ends what a call that was cut short may have taken; ``steal`` how many were in."""
+    """The sequential model of a semaphore.
+
+    ``take`` returns a token or None. ``end`` returns whether the lease was held, and ``steal`` the
+    number of holders. ``undo`` cleans up after a cancelled call.
+    """
     held, last = state
     verb, who, weight = request
     mine = (who, weight)
@@ -48,10 +49,10 @@ def share_step(state: State, request: tuple[Any, ...], answer: Any) -> State | N
 MODEL: Model[State] = Model((frozenset(), 0), share_step)
 
 
-async def use(face: LockFace, history: History, dice: random.Random, me: str, taker: Any) -> None:
-    """One client; each of its turns is an attempt of its own. ``taker`` tells how to take a weight."""
+async def use(face: LockFace, history: History, dice: random.Random, me: str, choose_operation: Any) -> None:
+    """Run one client's random operations and record them."""
     for turn in range(10):
-        weight, take, steal = taker(face, dice)
+        weight, take, steal = choose_operation(face, dice)
         request = (f"{me}.{turn}", weight)
         if dice.random() < 0.1:
             with history.call("x", ("steal", *request)) as call:
@@ -83,7 +84,7 @@ async def use(face: LockFace, history: History, dice: random.Random, me: str, ta
 
 
 def of_a_semaphore(scripts: Scripts) -> Callable[..., Any]:
-    def taker(face: LockFace, dice: random.Random) -> Any:
+    def choose_operation(face: LockFace, dice: random.Random) -> Any:
         semaphore = face.client.semaphore("x", permits=PERMITS, ttl=600)
         semaphore._place = replace(semaphore._place, scripts=scripts)
         weight = dice.choice((1, 1, 2, 3, 4))
@@ -96,13 +97,13 @@ def of_a_semaphore(scripts: Scripts) -> Callable[..., Any]:
 
         return weight, take_async if face.kind == "async" else take, semaphore.force_release
 
-    return taker
+    return choose_operation
 
 
 def of_a_read_write_lock(scripts: Scripts) -> Callable[..., Any]:
-    """A reader is one of ``PERMITS``, which is as many as there are clients at most; a writer all."""
+    """Model a reader as one permit and a writer as all. There are only ``PERMITS`` clients."""
 
-    def taker(face: LockFace, dice: random.Random) -> Any:
+    def choose_operation(face: LockFace, dice: random.Random) -> Any:
         lock = face.client.rwlock("x", ttl=600)
         lock._reading = replace(lock._reading, scripts=scripts)
         lock._writing = replace(lock._writing, scripts=scripts)
@@ -110,7 +111,7 @@ def of_a_read_write_lock(scripts: Scripts) -> Callable[..., Any]:
         weight = 1 if side == "read" else PERMITS
         return weight, getattr(lock, side)().try_acquire, lock.force_release
 
-    return taker
+    return choose_operation
 
 
 async def record(
@@ -132,7 +133,7 @@ KINDS = pytest.mark.parametrize(
 
 @KINDS
 @pytest.mark.parametrize("seed", range(3))
-async def test_concurrent_calls_on_shares_have_an_order(
+async def test_history_is_linearizable(
     open_face: OpenFace, seed: int, kind: Any
 ) -> None:
     history = await record(open_face, seed, kind)
@@ -147,6 +148,6 @@ FALLS = altered("acquire", "tonumber(last) + 1, now_ms * 1000", "0, 5000", SHARE
 
 @KINDS
 @pytest.mark.parametrize("scripts", [NO_ROOM, FALLS], ids=["without a look at the room", "falling"])
-async def test_calls_on_shares_have_none(open_face: OpenFace, kind: Any, scripts: Scripts) -> None:
+async def test_control_mutant_history_is_not_linearizable(open_face: OpenFace, kind: Any, scripts: Scripts) -> None:
     history = await record(open_face, 1, kind, scripts)
     assert check(history.calls, MODEL) is not None

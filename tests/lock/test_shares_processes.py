@@ -1,4 +1,4 @@
-"""Semaphores and read/write locks between real processes: one is killed, one is paused, all want in."""
+"""Semaphores and read/write locks in real processes that are killed or paused."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TESTS = Path(__file__).parent.parent
 
 
 class Process:
-    """One that takes shares; see ``support.programs.share_holder``."""
+    """A process that runs ``support.programs.share_holder``."""
 
     def __init__(self, url: str, namespace: str, kind: str, permits: int, ttl: float) -> None:
         words = [url, namespace, kind, str(permits), str(ttl)]
@@ -74,7 +74,7 @@ def start(server_url: str, namespace: str) -> Iterator[Start]:
         process.close()
 
 
-def test_a_killed_holders_permit_comes_back(client: Client, start: Start) -> None:
+def test_permits_of_killed_holder_expire(client: Client, start: Start) -> None:
     holder = start()
     fences = [int(holder.ask("take")) for _ in range(2)]
     holder.process.kill()
@@ -82,7 +82,7 @@ def test_a_killed_holders_permit_comes_back(client: Client, start: Start) -> Non
         assert lease.fence > max(fences)
 
 
-def test_a_holder_paused_beyond_its_ttl_knows_that_its_permits_are_gone(
+def test_holder_paused_beyond_ttl_sees_its_permits_lost(
     client: Client, start: Start
 ) -> None:
     holder = start(ttl=3.0)
@@ -99,7 +99,7 @@ def test_a_holder_paused_beyond_its_ttl_knows_that_its_permits_are_gone(
 
 
 @pytest.mark.parametrize("side", ["read", "write"])
-def test_a_reader_or_writer_paused_beyond_its_ttl_knows_that_it_is_out(
+def test_reader_or_writer_paused_beyond_ttl_sees_its_lease_lost(
     client: Client, start: Start, side: str
 ) -> None:
     holder = start(side)
@@ -112,7 +112,7 @@ def test_a_reader_or_writer_paused_beyond_its_ttl_knows_that_it_is_out(
         lease.check()
 
 
-def test_a_killed_writer_and_a_killed_reader_let_the_others_in(
+def test_leases_of_killed_writer_and_reader_expire(
     client: Client, start: Start
 ) -> None:
     lock = client.rwlock("x", wait=60)
@@ -131,7 +131,7 @@ def test_a_killed_writer_and_a_killed_reader_let_the_others_in(
 def test_processes_together_never_exceed_the_permits(
     client: Client, start: Start, permits: int, guarded: bool
 ) -> None:
-    """Two processes, one permit: each counts who is in. With two permits two are in."""
+    """Each process counts the concurrent holders. The control shows that it can count two."""
     processes = [start(permits=permits, ttl=60, wait=False) for _ in range(2)]
     for process in processes:
         assert process.hear() == ["ready"]

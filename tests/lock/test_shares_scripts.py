@@ -1,4 +1,4 @@
-"""The scripts of shares, one call after another under a clock of the test's own; each guard taken out once."""
+"""The semaphore and read/write lock scripts under a simulated clock, with negative controls."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def scratch(request: pytest.FixtureRequest) -> Iterator[ScratchServer]:
 
 
 class Clock:
-    """Calls on a semaphore or a read/write lock, each at a time."""
+    """Runs scripts at chosen server times."""
 
     def __init__(self, scratch: ScratchServer, scripts: Scripts, permits: int | None = 2) -> None:
         self.sandbox, self.state = Sandbox(scratch.port), ServerState()
@@ -50,7 +50,7 @@ NEVER_REAPS = without(
 
 
 @pytest.mark.parametrize("scripts", [SHARES, NEVER_REAPS], ids=["reaps", "never reaps"])
-def test_a_permit_that_nobody_prolongs_ends_by_the_clock(
+def test_unrenewed_permit_expires(
     scratch: ScratchServer, scripts: Scripts
 ) -> None:
     clock = Clock(scratch, scripts)
@@ -70,7 +70,7 @@ PROLONGS_THE_DEAD = without(
 
 
 @pytest.mark.parametrize("scripts", [SHARES, PROLONGS_THE_DEAD], ids=["asks", "does not ask"])
-def test_a_renewal_makes_no_lost_share_anew(scratch: ScratchServer, scripts: Scripts) -> None:
+def test_renewal_does_not_recreate_a_lost_permit(scratch: ScratchServer, scripts: Scripts) -> None:
     clock = Clock(scratch, scripts)
     place = clock.world.place
     assert clock.take("a") == "TAKEN"
@@ -80,21 +80,21 @@ def test_a_renewal_makes_no_lost_share_anew(scratch: ScratchServer, scripts: Scr
     )
 
 
-def test_a_share_that_is_over_is_lost_when_it_is_given_back(scratch: ScratchServer) -> None:
+def test_releasing_an_expired_permit_reports_loss(scratch: ScratchServer) -> None:
     clock = Clock(scratch, SHARES)
     place = clock.world.place
     assert clock.take("a") == "TAKEN"
     assert clock.run(place.give_back("a"), 9_999) == "RELEASED"
     assert clock.take("b") == "TAKEN"
     assert clock.run(place.give_back("b"), 10_000) == "LOST"
-    assert clock.take("c", 2) == "TAKEN"  # nothing was left of it
+    assert clock.take("c", 2) == "TAKEN"  # Both permits are free.
 
 
 ANY_READER = without("acquire", "  if theirs < rank then return math.huge end\n")
 
 
 @pytest.mark.parametrize("scripts", [SHARES, ANY_READER], ids=["asks", "does not ask"])
-def test_a_waiting_writer_keeps_readers_out_until_it_is_silent(
+def test_waiting_writer_blocks_readers_until_its_entry_expires(
     scratch: ScratchServer, scripts: Scripts
 ) -> None:
     clock = Clock(scratch, scripts, permits=None)
@@ -112,9 +112,9 @@ def test_a_writer_passes_readers_that_wait_and_readers_pass_each_other(
     assert clock.take("r", "read", wait=5.0) == "HELD"
     assert clock.take("s", "read", wait=5.0) == "HELD"
     assert clock.run(clock.world.place.give_back("w")) == "RELEASED"
-    assert clock.take("v", "write") == "TAKEN"  # before readers that wait
+    assert clock.take("v", "write") == "TAKEN"  # It overtakes the waiting readers.
     assert clock.run(clock.world.place.give_back("v")) == "RELEASED"
-    assert clock.take("s", "read", wait=5.0) == "TAKEN"  # not in the way of the one ahead of it
+    assert clock.take("s", "read", wait=5.0) == "TAKEN"  # Readers do not block each other.
     assert clock.take("t", "read") == "TAKEN"
     assert clock.take("r", "read", wait=5.0) == "TAKEN"
 
@@ -123,7 +123,7 @@ ALWAYS_PASSES = without("acquire", "and overtaken <= overtakes then", "then")
 
 
 @pytest.mark.parametrize("scripts", [SHARES, ALWAYS_PASSES], ids=["counts", "does not count"])
-def test_a_fair_semaphore_lets_no_newcomer_pass(scratch: ScratchServer, scripts: Scripts) -> None:
+def test_fair_semaphore_prevents_overtaking(scratch: ScratchServer, scripts: Scripts) -> None:
     clock = Clock(scratch, scripts)
     assert clock.take("a", 1, overtakes=0) == "TAKEN"
     assert clock.take("heavy", 2, wait=5.0, overtakes=0) == "HELD"
@@ -132,7 +132,7 @@ def test_a_fair_semaphore_lets_no_newcomer_pass(scratch: ScratchServer, scripts:
 
 @pytest.mark.parametrize("bad", ["0", "-1", "1.5", "x", "", "1e9", "05"])
 @pytest.mark.parametrize("which", [2, 7, 8], ids=["ttl_ms", "weight", "permits"])
-def test_what_is_no_count_is_refused_before_any_change(
+def test_invalid_number_is_rejected_before_any_write(
     scratch: ScratchServer, which: int, bad: str
 ) -> None:
     sandbox, state = Sandbox(scratch.port), ServerState()

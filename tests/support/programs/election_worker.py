@@ -1,11 +1,10 @@
-"""A process that stands in an election and writes as long as it leads.
+"""A candidate process that writes for as long as it leads.
 
     python -m support.programs.election_worker URL NAMESPACE IDENTITY TTL async|threads|daemon
 
-On SIGTERM it drains, stops and resigns: ``stop`` is called by a handler of this program, or, where a
-daemon thread stands, the program just ends, as gunicorn's workers do. It says each step: ``ready``,
-``leads FENCE``, ``draining``, ``ended``, ``stopped``, ``lost``, ``over``. Each act first checks the term,
-then writes its fence: the list ``acts`` by a plain push, and ``doc`` behind a gate.
+On SIGTERM it calls ``stop()``. In ``daemon`` mode it exits instead, as a gunicorn worker does. It
+prints ``ready``, ``leads FENCE``, ``draining``, ``ended``, ``stopped``, ``lost`` and ``over``. Each
+iteration checks the term, pushes its token to ``acts`` and writes ``doc`` with fencing.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from fencepost import AsyncClient, Client, FenceRefused
 from fencepost.election import AsyncTerm, Term
 
 
-def say(*words: object) -> None:
+def emit(*words: object) -> None:
     print(*words, flush=True)
 
 
@@ -34,22 +33,22 @@ async def on_a_loop(url: str, namespace: str, identity: str, ttl: str) -> None:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, election.stop)
 
         async def work(term: AsyncTerm) -> None:
-            say("leads", term.fence)
+            emit("leads", term.fence)
             try:
                 while await term.sleep(0.001):
                     term.check()
                     await client.command("RPUSH", f"{namespace}:acts", term.fence)
                     await client.fenced_set(f"{namespace}:doc", str(term.fence), term)
-                say("draining")
+                emit("draining")
             except FenceRefused:
-                say("refused")
+                emit("refused")
                 raise
             finally:
-                say("ended")
+                emit("ended")
 
-        say("ready")
-        await election.run(work, stopped=lambda term: say("lost" if term.lost else "stopped"))
-        say("over")
+        emit("ready")
+        await election.run(work, stopped=lambda term: emit("lost" if term.lost else "stopped"))
+        emit("over")
 
 
 def in_a_thread(url: str, namespace: str, identity: str, ttl: str) -> None:
@@ -59,22 +58,22 @@ def in_a_thread(url: str, namespace: str, identity: str, ttl: str) -> None:
             signal.signal(signal.SIGTERM, lambda *_: election.stop())
 
         def work(term: Term) -> None:
-            say("leads", term.fence)
+            emit("leads", term.fence)
             try:
                 while term.sleep(0.001):
                     term.check()
                     client.command("RPUSH", f"{namespace}:acts", term.fence)
                     client.fenced_set(f"{namespace}:doc", str(term.fence), term)
-                say("draining")
+                emit("draining")
             except FenceRefused:
-                say("refused")
+                emit("refused")
                 raise
             finally:
-                say("ended")
+                emit("ended")
 
-        say("ready")
-        election.run(work, stopped=lambda term: say("lost" if term.lost else "stopped"))
-        say("over")
+        emit("ready")
+        election.run(work, stopped=lambda term: emit("lost" if term.lost else "stopped"))
+        emit("over")
 
 
 def in_a_daemon(*args: str) -> None:

@@ -1,10 +1,9 @@
-"""A process that holds a lock and does what it is told, a line at a time.
+"""A process that holds a lock and runs commands from stdin.
 
     python -m support.programs.lock_holder URL NAMESPACE NAME TTL
 
-It says ``held FENCE``. Then, for each line: ``act`` checks the lease and writes with its fence
-(``done``, or ``lost``, or ``refused``); ``blind`` writes without the check; ``fork`` forks, and the
-child leaves the block (``child …``); ``end`` leaves it.
+It first prints ``held FENCE``. ``act`` checks the lease and writes. ``blind`` does a fenced write
+without the check. ``fork`` makes a child leave the block, and ``end`` leaves it.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ import sys
 from fencepost import Client, FenceRefused, LeaseLost
 
 
-def say(*words: object) -> None:
+def emit(*words: object) -> None:
     print(*words, flush=True)
 
 
@@ -23,7 +22,7 @@ def main(url: str, namespace: str, name: str, ttl: str) -> None:
     client = Client.from_url(url, namespace=namespace)
     try:
         with client.lock(name, ttl=float(ttl)) as lease:
-            say("held", lease.fence)
+            emit("held", lease.fence)
             for line in sys.stdin:
                 match line.strip():
                     case "act":
@@ -31,27 +30,27 @@ def main(url: str, namespace: str, name: str, ttl: str) -> None:
                             lease.check()
                             client.command("RPUSH", f"{namespace}:acts", lease.fence)
                         except LeaseLost:
-                            say("lost")
+                            emit("lost")
                         else:
-                            say("done")
+                            emit("done")
                     case "blind":
                         try:
                             client.fenced_set(f"{namespace}:doc", str(lease.fence), lease)
                         except FenceRefused as error:
-                            say("refused", error.fence)
+                            emit("refused", error.fence)
                         else:
-                            say("done")
+                            emit("done")
                     case "fork":
                         if os.fork() == 0:
                             break
                         os.wait()
-                        say("parent", int(lease.lost))
+                        emit("parent", int(lease.lost))
                     case "end":
                         break
     except LeaseLost as error:
-        say("exit lost", "fork" if "fork" in str(error) else "here")
+        emit("exit lost", "fork" if "fork" in str(error) else "here")
     else:
-        say("exit well")
+        emit("exit well")
     client.close()
 
 

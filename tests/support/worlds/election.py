@@ -1,4 +1,4 @@
-"""Elections under the hand: both faces under one async face, work that keeps a diary, terms that end now."""
+"""Helpers for election tests: a sync/async adapter, recording callbacks and ways to end a term."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ if TYPE_CHECKING:
 
 
 class ElectionFace(LockFace):
-    """A client whose elections are called the same way on a loop and in threads."""
+    """Gives sync and async elections one async interface."""
 
     def election(self, name: str = "x", **options: Any) -> Any:
         return self.client.election(name, **options)
 
     def start(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> asyncio.Task[Any]:
-        """Call a method of either face, and go on."""
+        """Call a sync or async method in a new task."""
         return asyncio.create_task(self.call(method, *args, **kwargs))
 
     async def lead(self, election: Any, body: Callable[[Any], Any], **options: Any) -> Any:
-        """Run a plain function in a block that leads."""
+        """Run a plain function inside ``election.lead()``."""
         if self.kind == "async":
             async with election.lead(**options) as term:
                 return body(term)
@@ -39,17 +39,17 @@ class ElectionFace(LockFace):
         return await self.call(block)
 
     async def holder(self, name: str = "x") -> Any:
-        """Who holds the lock that an election rests on."""
+        """Return the holder of the election's lock."""
         return await self.call(self.lock(f"election:{name}").locked_by)
 
 
 class Diary:
-    """Work and callbacks that write down what happens, for either face.
+    """Work and callbacks that record their calls.
 
     Args:
-        face: Whose work it is.
-        fails: The word at which it raises ``Failure``.
-        slow: The work ends only when ``go`` is set.
+        adapter: Selects sync or async work.
+        fails: The event at which to raise ``Failure``.
+        slow: Keep the work running until ``go`` is set.
     """
 
     def __init__(self, face: ElectionFace, fails: str = "", slow: bool = False) -> None:
@@ -82,7 +82,7 @@ class Diary:
                 pass
         finally:
             while self._slow and not self.go.is_set():
-                with contextlib.suppress(asyncio.CancelledError):  # it takes its time
+                with contextlib.suppress(asyncio.CancelledError):  # Ignore cancellation.
                     await asyncio.sleep(0)
             self.words.append("ended")
 
@@ -101,23 +101,23 @@ class Diary:
         return {"started": self.started, "stopped": self.stopped, "new_leader": self.new_leader}
 
     async def says(self, word: str, times: int = 1) -> None:
-        """Return when it said so."""
+        """Wait until an event has been recorded ``times`` times."""
         await until(lambda: self.words.count(word) >= times)
 
 
 class Failure(Exception):
-    """What a diary raises on purpose."""
+    """The error that a ``Recorder`` raises on purpose."""
 
 
 def overrun(term: Any) -> None:
-    """The term is over by the clock: nothing has come through for ``renew_deadline``."""
-    while not term.lost:  # the reply to a renewal may come between
+    """Expire the term as if ``renew_deadline`` had passed."""
+    while not term.lost:  # A concurrent renewal can move the deadline again.
         term.lease.until = clock() + term._options.slack
     term._tell()
 
 
 async def rob(face: ElectionFace, term: Any) -> None:
-    """An operator takes the lock away, and the leader learns of it when it renews."""
+    """Force-release the term and wait until the leader notices."""
     await face.call(face.lock(f"election:{term.name}").force_release)
     while not term.lost:
         hurry(term.lease)

@@ -1,4 +1,4 @@
-"""One election for the explorer: campaigns as the faces run them, on a simulated port."""
+"""Election actors and invariants for the explorer."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ class SimTerm:
 
 @dataclasses.dataclass
 class SimSeat:
-    """A candidate: what ``AsyncSeat`` is on a loop.
+    """The simulated counterpart of ``AsyncCandidate``.
 
     Args:
-        io: The port.
-        world: Of which election.
-        terms: How often it leads, then it stops.
-        tries: How often it tries, then it stops.
-        fails: Where it raises: ``started`` or ``work``.
-        refused_at: The fence of a gate that refuses its first term.
+        io: The simulated port.
+        world: The election.
+        terms: Stop after this many terms.
+        tries: Stop after this many attempts.
+        fails: The callback that raises, ``started`` or ``work``.
+        refused_at: The token of a resource that rejects the first term.
     """
 
     io: SimPort
@@ -49,7 +49,7 @@ class SimSeat:
     tries: int
     fails: str = ""
     refused_at: int = 0
-    told: int = 0
+    reported_fence: int = 0
     fences: tuple[int, ...] = ()
     undoes = True
 
@@ -104,11 +104,11 @@ class SimSeat:
 
 
 class ElectionWorld(LockWorld):
-    """One election, and candidates in it.
+    """One election and its candidates.
 
     Args:
-        scripts: Those of the lock that it rests on.
-        alone: Nothing ends a lease but its leader, so two must never lead.
+        scripts: The lock scripts, possibly mutated.
+        alone: No lease expires, so two leaders are a violation.
     """
 
     def __init__(self, scripts: Scripts = SCRIPTS, *, alone: bool = True) -> None:
@@ -120,16 +120,16 @@ class ElectionWorld(LockWorld):
     def cells(self) -> tuple[Any, ...]:
         return (self.seen, self.work, self.pairs)
 
-    # -- steps
+    # Steps
 
-    def says(self, name: str, word: str) -> None:
-        """A callback: each ``started`` must be followed by one ``stopped``, and none without."""
+    def record_callback(self, name: str, word: str) -> None:
+        """Record a ``started`` or ``stopped`` callback."""
         open_now = dict(self.pairs.state)
         open_now[name] = open_now.get(name, 0) + (1 if word == "started" else -1)
         self.pairs.state = tuple(sorted(open_now.items()))
 
     def begins(self, name: str, attempt: str) -> None:
-        self.says(name, "started")
+        self.record_callback(name, "started")
         if self.work.state:
             seen = self.seen.state
             other = self.work.state[0][0]
@@ -139,7 +139,7 @@ class ElectionWorld(LockWorld):
 
     def ends(self, name: str, attempt: str) -> None:
         self.work.state = tuple(one for one in self.work.state if one != (name, attempt))
-        self.says(name, "stopped")
+        self.record_callback(name, "stopped")
 
     def stands(
         self,
@@ -150,10 +150,9 @@ class ElectionWorld(LockWorld):
         after_expiry: bool = False,
         **more: Any,
     ) -> Actor:
-        """A campaign; returns the fences that it led with.
+        """Return an actor that campaigns and returns the tokens of its terms.
 
-        Args:
-            after_expiry: Begins when somebody has been elected and its lease is gone.
+        With ``after_expiry``, it starts once an earlier leader's lease has expired.
         """
 
         async def actor(io: SimPort) -> Any:
@@ -172,7 +171,7 @@ class ElectionWorld(LockWorld):
         return actor
 
     def comes_after(self) -> Actor:
-        """All have died, and the lease of whoever led has ended: a candidate stands alone."""
+        """Return an actor that campaigns after all others have crashed and the lease has expired."""
         stands = self.stands(tries=1)
 
         async def actor(io: SimPort) -> Any:
@@ -181,14 +180,14 @@ class ElectionWorld(LockWorld):
 
         return actor
 
-    # -- what must hold
+    # Invariants
 
     def now(self) -> tuple[str, ...]:
-        """Who is at work."""
+        """Return the actors whose work is running."""
         return tuple(name for name, _ in self.work.state)
 
     def wrong(self) -> str:
-        """What must not be, whatever ends leases."""
+        """Return a violation of the invariants that must hold even when leases expire."""
         for name, count in self.pairs.state:
             if count not in (0, 1):
                 return f"started and stopped of {name} are not paired"

@@ -1,4 +1,4 @@
-"""Hot keys are counted, and told when a test says so."""
+"""Hot key tracking that merges only on demand."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from fencepost._core.port import run_sync
 from fencepost.hotkeys import HotKeysOptions
 
 COUNT: Final = HotKeysOptions(every=1, interval=60.0, enter=1.0, leave=0.1)
-"""An interval that nobody waits for."""
+"""Options with an interval that never elapses during a test."""
 
 
 def merge(client: Client) -> None:
-    """What an interval ends with."""
+    """Merge the client's counts now."""
     run_sync(client.hotkeys._tick())

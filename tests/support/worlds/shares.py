@@ -1,4 +1,4 @@
-"""Shares under the hand: what a semaphore and a read/write lock must hold, for the explorer."""
+"""Semaphore and read/write lock actors and invariants for the explorer."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ def without(verb: str, old: str, new: str = "") -> Scripts:
 
 
 class ShareWorld(LockWorld):
-    """One semaphore or read/write lock, and actors on it.
+    """One semaphore or read/write lock and its actors.
 
     Args:
-        scripts: Those of its shares.
-        permits: Of the semaphore; None is a read/write lock.
-        alone: Nothing ends a lease but its holder.
+        scripts: The scripts, possibly mutated.
+        permits: The semaphore's limit, or None for a read/write lock.
+        alone: No lease expires, so exceeding the limit is a violation.
     """
 
     def __init__(
@@ -35,11 +35,11 @@ class ShareWorld(LockWorld):
         self.places: dict[str, SharedTarget] = {}
 
     def actors(self, **asked: Any) -> dict[str, Actor]:
-        """Holders by name: each asks for a weight, for ``(weight, permits)``, or to read or write."""
+        """Return holders by name. Each value is a weight, ``(weight, permits)``, "read" or "write"."""
         return {name: self.taking(name, share) for name, share in asked.items()}
 
     def taking(self, name: str, share: Any, **ask: Any) -> Actor:
-        """One of them."""
+        """Return one holder."""
         if share in ("read", "write"):
             place = reading("t", "x") if share == "read" else writing("t", "x")
             place = replace(place, scripts=self.place.scripts)
@@ -54,13 +54,13 @@ class ShareWorld(LockWorld):
         together = [self.places[one] for one in (*inside, name)]
         return sum(one.share for one in together) > min(one.permits for one in together)
 
-    # -- what must hold on the server
+    # Invariants
 
     def invariant(self, view: View) -> str | None:
-        return super().invariant(view) or self.books(view)
+        return super().invariant(view) or self.check_totals(view)
 
-    def books(self, view: View) -> str | None:
-        """What is counted is what stands, and no more is out than anybody who is in counts on."""
+    def check_totals(self, view: View) -> str | None:
+        """Check that the stored totals match the holders and respect every holder's limit."""
         kept = dict(view.value(self.keys.lock, {}))
         ends = dict(view.value(self.keys.ends, {}))
         used, bounds = kept.pop("#used", "0"), kept.pop("#bounds", "")
@@ -70,9 +70,9 @@ class ShareWorld(LockWorld):
             return f"{used} are counted, {out} are out: {kept}"
         if set(ends) != set(shares):
             return f"these end: {sorted(ends)}, these are in: {sorted(shares)}"
-        told = dict(word.split("=") for word in bounds.split())
+        stored = dict(word.split("=") for word in bounds.split())
         asked = [permits for _, permits in shares.values()]
-        if told != {one: str(asked.count(one)) for one in asked}:
+        if stored != {one: str(asked.count(one)) for one in asked}:
             return f"bounds are {bounds!r}, asked for were {asked}"
         if asked and out > min(map(int, asked)):
             return f"{out} are out beside who counts on {min(map(int, asked))}"
