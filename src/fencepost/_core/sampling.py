@@ -36,7 +36,7 @@ class Sampler:
         record: Receives the label, the key and whether the access is a write.
     """
 
-    __slots__ = ("_note", "_scale", "label", "left")
+    __slots__ = ("_record", "_scale", "label", "left")
 
     def __init__(self, label: str, every: int, record: Callable[[str, str, bool], None]) -> None:
         self.label, self._record = label, record
