@@ -1,97 +1,82 @@
-"""Locks on a majority of independent servers; both faces, the docstrings on the async one."""
+"""Locks and elections on a majority of independent servers (Redlock)."""
 
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
-import weakref
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Generic, Self, TypeVar, Unpack, cast
 
 from fencepost._core import validate
+from fencepost._core.forks import after_fork
 from fencepost._core.port import run_sync
+from fencepost._core.validate import Duration, Key
 from fencepost.client import AsyncClient, Client
+from fencepost.client.base import BaseClient, WireKwargs
+from fencepost.client.locks import ElectionT, LocksT, LockT, MutexMethods
+from fencepost.election import AsyncElection, Election
 from fencepost.errors import ClientClosed, Refused
+from fencepost.lock import AsyncLock, AsyncLocks, Lock, LockOptions, Locks
+from fencepost.lock import options as limits
+from fencepost.lock.lease.renewer import LeaseRenewer
+from fencepost.lock.quorum import admission
+from fencepost.lock.quorum.admission import ServerStatus
+from fencepost.lock.quorum.protocol import QuorumTarget, quorum_target
+from fencepost.lock.quorum.services import QuorumRenewalTransport, QuorumSubscriber
+from fencepost.lock.services import Services
 from fencepost.observe import Event, Hook
 from fencepost.wire.address import Address
 from fencepost.wire.cluster.slots import Slots
+from fencepost.wire.fanout import AsyncFanout, SyncFanout
 
-if TYPE_CHECKING:
-    from fencepost.election import AsyncElection, Election
-    from fencepost.lock import AsyncLock, AsyncLocks, Lock, LockOptions, Locks
-    from fencepost.lock.quorum.admission import Standing
-    from fencepost.lock.quorum.services import QuorumServices
+__all__ = ["AsyncQuorum", "Quorum", "ServerStatus"]
 
-LEAST: Final = 3
-"""Servers that a quorum has at least: with two, one that is gone takes both with it."""
+ClientT = TypeVar("ClientT", bound=BaseClient)
+MIN_SERVERS: Final = 3
 MAX_TTL: Final = 30.0
-_quorums: weakref.WeakSet[_Quorum] = weakref.WeakSet()
+"""The default of ``max_ttl``, in seconds."""
 
 
-def _after_fork() -> None:
-    for quorum in list(_quorums):
-        quorum._forget()  # noqa: SLF001  # same module
+class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, LocksT, ElectionT]):
+    """The configuration and services that sync and async quorums share."""
 
-
-os.register_at_fork(after_in_child=_after_fork)
-
-
-class _Quorum(ABC):
-    """What both faces share."""
-
-    port: Any
+    _client_class: type[ClientT]
 
     def __init__(
         self,
         urls: Iterable[str],
         *,
         namespace: str = "fp",
-        max_ttl: float = MAX_TTL,
-        patience: float = 0.5,
+        max_ttl: Duration = MAX_TTL,
+        patience: Duration = 0.5,
         observe: Callable[[Event], None] | None = None,
         least: int = 1,
-        **options: Any,
+        **options: Unpack[WireKwargs],
     ) -> None:
-        max_ttl = validate.seconds("max_ttl", max_ttl, 0.1, 86_400)
-        self.namespace, self.max_ttl = namespace, max_ttl
-        self.hook = Hook(observe)
         if isinstance(urls, str):
-            raise Refused(f"give the URLs of several servers, not the one text {urls!r}")
-        self._clients: list[Any] = [
-            self._client(url, namespace=namespace, budget=patience, observe=observe, **options)
+            raise Refused("urls must be a list of server URLs, got one string")
+        if "budget" in options:
+            raise TypeError("a quorum has no budget option; use patience")
+        self.namespace = namespace
+        self.max_ttl = validate.seconds("max_ttl", max_ttl, limits.MIN_TTL, limits.MAX_TTL)
+        self.hook = Hook(observe)
+        options["budget"] = validate.seconds("patience", patience)
+        self._clients = [
+            self._client_class.from_url(url, namespace=namespace, observe=observe, **options)
             for url in urls
         ]
         if len(self._clients) < least:
             raise Refused(
-                f"a quorum has {least} servers or more, got {len(self._clients)}: with two, the loss "
-                "of one is the loss of both; for one server there is client.lock(…)"
+                f"a quorum needs at least {least} servers to survive a failure, got "
+                f"{len(self._clients)}; use client.lock() for one server"
             )
-        seen: dict[Any, int] = {}
-        for number, client in enumerate(self._clients):
-            address = client._address  # noqa: SLF001  # the same floor
-            if not isinstance(address, Address):
-                if len(self._clients) == 1 and not isinstance(address, Slots):
-                    break  # a primary with sentinels: for its locks with after_restart="wait"
-                raise Refused(
-                    f"a quorum is of independent servers, each with a URL of its own, got {address}"
-                )
-            where = address.path or (address.host.lower(), address.port)
-            if seen.setdefault(where, number) != number:
-                raise Refused(
-                    f"the URLs {seen[where] + 1} and {number + 1} lead to one server, which would "
-                    "vote twice; give independent servers"
-                )
-        self._starting = threading.Lock()
+        self._check_independent()
+        self.port: Any = self._open_port()
+        self._lock = threading.Lock()
         self._closed = False
-        self._hub: QuorumServices | None = None
-        _quorums.add(self)
-
-    @staticmethod
-    @abstractmethod
-    def _client(url: str, **options: Any) -> Any:
-        """A client of one server."""
+        self._services: Services | None = None
+        after_fork(self._after_fork)
 
     @classmethod
     def from_urls(
@@ -99,26 +84,25 @@ class _Quorum(ABC):
         urls: Iterable[str],
         *,
         namespace: str = "fp",
-        max_ttl: float = MAX_TTL,
-        patience: float = 0.5,
+        max_ttl: Duration = MAX_TTL,
+        patience: Duration = 0.5,
         observe: Callable[[Event], None] | None = None,
-        **options: Any,
+        **options: Unpack[WireKwargs],
     ) -> Self:
-        """A quorum of the servers at these URLs; nothing is opened yet.
+        """Create a quorum of the servers at ``urls``. It connects on first use.
 
         Args:
-            urls: Three or more independent servers: none a replica of another, no cluster. Five
-                bear the loss of two.
-            namespace: The first part of every key.
-            max_ttl: Seconds of the longest lease there can be, alike everywhere: a server that came
-                back gives no vote for so long. So does each server the first time, unless
-                ``fencepost quorum init`` says that no lease stands.
-            patience: Seconds that one server may take to answer before it counts as silent.
-            observe: A listener for events.
-            **options: As for ``AsyncClient.from_url``.
+            urls: At least three independent servers, which are neither replicas nor cluster nodes.
+                Three tolerate one failure, and five tolerate two.
+            namespace: Prefix of every key.
+            max_ttl: The longest ``ttl`` of any lock. A new or restarted server does not vote for
+                this long, unless you call ``init()``. Use the same value in every process.
+            patience: Seconds to wait for each server's reply.
+            observe: Event listener.
+            **options: Connection options of ``Client.from_url()``, except ``budget``.
 
         Raises:
-            Refused: There are fewer than three, one comes twice, or an option can't work.
+            Refused: There are fewer than three distinct servers, or an option is invalid.
         """
         return cls(
             urls,
@@ -126,161 +110,151 @@ class _Quorum(ABC):
             max_ttl=max_ttl,
             patience=patience,
             observe=observe,
-            least=LEAST,
+            least=MIN_SERVERS,
             **options,
         )
 
-    def lock_services(self) -> QuorumServices:
-        """What the locks of this quorum share; begun with the first of them."""
-        hub = self._hub
-        if hub is not None:
-            return hub
-        from fencepost.lock.quorum.services import QuorumServices
-        from fencepost.wire.push.subscriber import Subscriber
-
-        with self._starting:
-            if self._closed:
-                raise ClientClosed("the quorum is closed; nothing was sent")
-            if self._hub is None:
-                options = self._clients[0].wire_options
-                locates = [client.endpoint for client in self._clients]
-                listeners = [Subscriber(locate, options) for locate in locates]
-                self._hub = QuorumServices(locates, options, self.hook, listeners)
-            return self._hub
-
-    def _close_hub(self) -> None:
-        with self._starting:
-            self._closed = True
-            hub, self._hub = self._hub, None
-        if hub is not None:
-            hub.close()
-
-    def _forget(self) -> None:
-        hub, self._hub = self._hub, None
-        if hub is not None:
-            hub.forget()
-        self._starting = threading.Lock()
-
-    def _place(self, name: str) -> Any:
-        from fencepost.lock.quorum.single import quorum_target
-
-        return quorum_target(self.namespace, name, len(self._clients), self.max_ttl)
-
-    def _options(self, **options: Any) -> LockOptions:
-        from fencepost.lock import LockOptions
-
-        if options.get("fair"):
-            raise Refused(
-                "fair=True needs one queue, and each server of a quorum has its own; take fair=False"
-            )
-        made = LockOptions(**options)
-        if made.ttl > self.max_ttl:
-            raise Refused(
-                f"ttl {made.ttl:g} s is longer than the quorum's max_ttl {self.max_ttl:g} s, for "
-                "which a server that came back gives no vote; shorten ttl"
-            )
-        return made
-
-    def __repr__(self) -> str:
-        where = ", ".join(str(client._address) for client in self._clients)  # noqa: SLF001
-        return f"{type(self).__name__}({where}, namespace={self.namespace!r})"
-
-
-class AsyncQuorum(_Quorum):
-    """Locks on a majority of independent servers. Make it with ``from_urls``.
-
-    ``quorum.lock("x")`` is used like ``client.lock("x")``, and gives the same leases. What it
-    promises beyond a lock on one server, and what it can't, is written in ``docs/locks.md``.
-    """
-
-    def __init__(self, urls: Iterable[str], **options: Any) -> None:
-        from fencepost.wire.fanout import AsyncFanout
-
-        super().__init__(urls, **options)
-        self.port = AsyncFanout([client.transport for client in self._clients])
-
-    @staticmethod
-    def _client(url: str, **options: Any) -> AsyncClient:
-        return AsyncClient.from_url(url, **options)
-
     def lock(
         self,
-        name: str,
+        name: Key,
         *,
-        ttl: float = 10.0,
-        wait: float = 10.0,
-        max_hold: float = 3600.0,
+        ttl: Duration = 10.0,
+        wait: Duration = 10.0,
+        max_hold: Duration = 3600.0,
         fair: bool = False,
         reentrant: bool = False,
         owner: str | None = None,
-    ) -> AsyncLock:
-        """The lock ``name``; see ``AsyncClient.lock``.
-
-        Raises:
-            Refused: A value that can't work; ``fair=True``, since there is no one queue.
-        """
-        from fencepost.lock import AsyncLock
-
-        options = self._options(
-            ttl=ttl, wait=wait, max_hold=max_hold, fair=fair, reentrant=reentrant, owner=owner
-        )
-        return AsyncLock(self, name, options, self._place(name))
-
-    def lock_all(
-        self,
-        names: Iterable[str],
-        *,
-        ttl: float = 10.0,
-        wait: float = 10.0,
-        max_hold: float = 3600.0,
-        fair: bool = False,
-        owner: str | None = None,
-    ) -> AsyncLocks:
-        """Several locks in one acquire: all, or none; see ``AsyncClient.lock_all``."""
-        from fencepost.lock import AsyncLocks
-        from fencepost.lock.multi import ordered
-
-        options: dict[str, Any] = {
-            "ttl": ttl,
-            "wait": wait,
-            "max_hold": max_hold,
-            "fair": fair,
-            "owner": owner,
-        }
-        return AsyncLocks([self.lock(name, **options) for name in ordered(names)])
-
-    def election(self, name: str, **options: Any) -> AsyncElection:
-        """A candidate in the election ``name``, on this quorum; see ``AsyncClient.election``."""
-        from fencepost.election import AsyncElection, ElectionOptions
-
-        return AsyncElection(self, name, ElectionOptions(**options))
-
-    async def standing(self) -> list[Standing]:
-        """Which of the servers vote, in the order of their URLs.
-
-        Raises:
-            Refused: Two of them are one.
-        """
-        from fencepost.lock.quorum.admission import standing
-
-        return await standing(self.port, self._place("any"))
-
-    async def init(self, *, anew: bool = False) -> list[Standing]:
-        """Let every server vote at once: your word that nobody holds a lock of this quorum.
+    ) -> LockT:
+        """Create a lock that is held on a majority of the servers. Does no I/O.
 
         Args:
-            anew: Also servers that were born with another ``max_ttl``.
+            name: Lock name, shared by all processes. In a decorator, ``{parameter}`` fields are
+                filled in from the arguments of each call.
+            ttl: Seconds until the lease expires without renewal. At most ``max_ttl``.
+            wait: Seconds to wait for the lock. 0 tries once and ``math.inf`` waits forever.
+            max_hold: Seconds after which the lease is no longer renewed.
+            fair: Must be False, because the servers have no common queue.
+            reentrant: Allow the holder to enter this lock object again.
+            owner: Holder name shown in errors and in the CLI. Defaults to ``host:pid``.
 
-        Returns:
-            As ``standing`` does.
+        Raises:
+            Refused: The name or an option is invalid.
         """
-        from fencepost.lock.quorum.admission import init
+        options = LockOptions(
+            ttl=ttl, wait=wait, max_hold=max_hold, fair=fair, reentrant=reentrant, owner=owner
+        )
+        return self._new_lock(validate.key("name", name), options)
 
-        return await init(self.port, self._place("any"), anew)
+    def observe(self, listener: Callable[[Event], None]) -> None:
+        """Call ``listener`` with every event of this quorum and its connections."""
+        self.hook.listen(listener)
+        for client in self._clients:
+            client.observe(listener)
+
+    @property
+    def locations(self) -> list[str]:
+        """The server addresses without credentials, in the order of their URLs."""
+        return [client.location for client in self._clients]
+
+    def lock_services(self) -> Services:
+        """Return the services that all locks of this quorum share. It is for internal use."""
+        if (services := self._services) is not None:
+            return services
+        with self._lock:
+            if self._closed:
+                raise ClientClosed("the quorum is closed; nothing was sent")
+            if self._services is None:
+                options = self._clients[0].wire_options
+                endpoints = [client.endpoint for client in self._clients]
+                transport = QuorumRenewalTransport(endpoints, options, self.hook)
+                self._services = Services(
+                    LeaseRenewer(transport, options.budget, self.hook),
+                    QuorumSubscriber([client.subscriber for client in self._clients]),
+                )
+            return self._services
+
+    @abstractmethod
+    def _open_port(self) -> Any:
+        """Create the port that sends to all servers."""
+
+    def _check_independent(self) -> None:
+        seen: dict[object, int] = {}
+        for index, client in enumerate(self._clients):
+            address = client.endpoint
+            if not isinstance(address, Address):
+                if len(self._clients) == 1 and not isinstance(address, Slots):
+                    return  # The CLI manages a Sentinel primary for after_restart="wait" this way.
+                raise Refused(f"a quorum needs independent servers, got {client.location}")
+            server = address.path or (address.host.lower(), address.port)
+            if seen.setdefault(server, index) != index:
+                raise Refused(
+                    f"URLs {seen[server] + 1} and {index + 1} name the same server; use independent servers"
+                )
+
+    def _target(self, name: str = "any") -> QuorumTarget:
+        return quorum_target(self.namespace, name, len(self._clients), self.max_ttl)
+
+    def _new_lock(self, name: str, options: LockOptions) -> LockT:
+        if options.fair:
+            raise Refused("a quorum does not support fair=True, because it has no common queue")
+        limits.check_within_max_ttl(options.ttl, self.max_ttl)
+        return self._lock_class(self, name, options, self._target(name))
+
+    def _close_services(self) -> None:
+        with self._lock:
+            self._closed = True
+            services, self._services = self._services, None
+        if services is not None:
+            services.close()
+
+    def _after_fork(self) -> None:
+        self._lock = threading.Lock()
+        services, self._services = self._services, None
+        if services is not None:
+            services.forget()
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({', '.join(self.locations)}, namespace={self.namespace!r})"
+
+
+class AsyncQuorum(_Quorum[AsyncClient, AsyncLock, AsyncLocks, AsyncElection]):
+    """Async locks and elections that survive the failure of a minority of their servers.
+
+    Create it with ``from_urls()``. Its locks have the same API as those of ``AsyncClient``.
+    """
+
+    _client_class = AsyncClient
+    _lock_class = AsyncLock
+    _locks_class = AsyncLocks
+    _election_class = AsyncElection
+
+    def _open_port(self) -> AsyncFanout:
+        return AsyncFanout([cast("Any", client.transport) for client in self._clients])
+
+    async def status(self) -> list[ServerStatus]:
+        """Return the voting status of each server, in the order of their URLs.
+
+        Raises:
+            Refused: Two URLs reach the same server.
+        """
+        return await admission.status(self.port, self._target().requests)
+
+    standing = status  # The name in earlier releases.
+
+    async def init(self, *, anew: bool = False) -> list[ServerStatus]:
+        """Let new or restarted servers vote immediately, and return each server's status.
+
+        Call this only when no lock of the quorum is held, and never on every application start.
+        It skips the quarantine that prevents a second holder after a server restart.
+
+        Args:
+            anew: Also reinitialize servers that were set up with a different ``max_ttl``.
+        """
+        return await admission.init(self.port, self._target().requests, anew)
 
     async def aclose(self) -> None:
-        """Close the connections; later calls raise ``ClientClosed``."""
-        await asyncio.to_thread(self._close_hub)
+        """Close the connections. Held leases expire, and later calls raise ``ClientClosed``."""
+        await asyncio.to_thread(self._close_services)
         for client in self._clients:
             await client.aclose()
 
@@ -291,83 +265,45 @@ class AsyncQuorum(_Quorum):
         await self.aclose()
 
 
-class Quorum(_Quorum):
-    """Locks on a majority of independent servers, for threads; see ``AsyncQuorum``."""
+class Quorum(_Quorum[Client, Lock, Locks, Election]):
+    """Sync locks and elections that survive the failure of a minority of their servers.
 
-    def __init__(self, urls: Iterable[str], **options: Any) -> None:
-        from fencepost.wire.fanout import SyncFanout
+    Create it with ``from_urls()``. Its locks have the same API as those of ``Client``.
+    """
 
-        super().__init__(urls, **options)
-        servers = [client.transport() for client in self._clients]
-        self.port = SyncFanout(servers, self._clients[0].wire_options.budget)
+    _client_class = Client
+    _lock_class = Lock
+    _locks_class = Locks
+    _election_class = Election
 
-    @staticmethod
-    def _client(url: str, **options: Any) -> Client:
-        return Client.from_url(url, **options)
+    def _open_port(self) -> SyncFanout:
+        servers: list[Any] = [client.transport() for client in self._clients]
+        return SyncFanout(servers, self._clients[0].wire_options.budget)
 
-    def lock(
-        self,
-        name: str,
-        *,
-        ttl: float = 10.0,
-        wait: float = 10.0,
-        max_hold: float = 3600.0,
-        fair: bool = False,
-        reentrant: bool = False,
-        owner: str | None = None,
-    ) -> Lock:
-        """The lock ``name``; see ``AsyncQuorum.lock``."""
-        from fencepost.lock import Lock
+    def status(self) -> list[ServerStatus]:
+        """Return the voting status of each server, in the order of their URLs.
 
-        options = self._options(
-            ttl=ttl, wait=wait, max_hold=max_hold, fair=fair, reentrant=reentrant, owner=owner
-        )
-        return Lock(self, name, options, self._place(name))
+        Raises:
+            Refused: Two URLs reach the same server.
+        """
+        return run_sync(admission.status(self.port, self._target().requests))
 
-    def lock_all(
-        self,
-        names: Iterable[str],
-        *,
-        ttl: float = 10.0,
-        wait: float = 10.0,
-        max_hold: float = 3600.0,
-        fair: bool = False,
-        owner: str | None = None,
-    ) -> Locks:
-        """Several locks in one acquire; see ``AsyncQuorum.lock_all``."""
-        from fencepost.lock import Locks
-        from fencepost.lock.multi import ordered
+    standing = status  # The name in earlier releases.
 
-        options: dict[str, Any] = {
-            "ttl": ttl,
-            "wait": wait,
-            "max_hold": max_hold,
-            "fair": fair,
-            "owner": owner,
-        }
-        return Locks([self.lock(name, **options) for name in ordered(names)])
+    def init(self, *, anew: bool = False) -> list[ServerStatus]:
+        """Let new or restarted servers vote immediately, and return each server's status.
 
-    def election(self, name: str, **options: Any) -> Election:
-        """A candidate in the election ``name``, on this quorum; see ``AsyncClient.election``."""
-        from fencepost.election import Election, ElectionOptions
+        Call this only when no lock of the quorum is held, and never on every application start.
+        It skips the quarantine that prevents a second holder after a server restart.
 
-        return Election(self, name, ElectionOptions(**options))
-
-    def standing(self) -> list[Standing]:
-        """Which of the servers vote; see ``AsyncQuorum.standing``."""
-        from fencepost.lock.quorum.admission import standing
-
-        return run_sync(standing(self.port, self._place("any")))
-
-    def init(self, *, anew: bool = False) -> list[Standing]:
-        """Let every server vote at once; see ``AsyncQuorum.init``."""
-        from fencepost.lock.quorum.admission import init
-
-        return run_sync(init(self.port, self._place("any"), anew))
+        Args:
+            anew: Also reinitialize servers that were set up with a different ``max_ttl``.
+        """
+        return run_sync(admission.init(self.port, self._target().requests, anew))
 
     def close(self) -> None:
-        """Close the connections; later calls raise ``ClientClosed``."""
-        self._close_hub()
+        """Close the connections. Held leases expire, and later calls raise ``ClientClosed``."""
+        self._close_services()
         self.port.close()
         for client in self._clients:
             client.close()
@@ -378,6 +314,6 @@ class Quorum(_Quorum):
     def __exit__(self, *exc: object) -> None:
         self.close()
 
-    def _forget(self) -> None:
-        super()._forget()
+    def _after_fork(self) -> None:
+        super()._after_fork()
         self.port.forget()

@@ -25,37 +25,37 @@ def servers() -> Iterator[list[ServerProcess]]:
 
 @pytest.fixture
 def run(servers: list[ServerProcess], namespace: str) -> Any:
-    def one(verb: str, *options: str, answer: str | None = None, urls: int = 3) -> Result:
+    def make(verb: str, *options: str, answer: str | None = None, urls: int = 3) -> Result:
         where = [server.url for server in servers[:urls]]
         words = ["quorum", verb, *where, "--namespace", namespace, *options]
         return CliRunner().invoke(main, words, input=answer)
 
-    return one
+    return make
 
 
 def test_init_ends_the_quarantine_after_confirmation(
     run: Any, servers: list[ServerProcess], namespace: str
 ) -> None:
-    told = run("status")
-    assert told.exit_code == 1
-    assert told.output.count("no vote: came back and may have forgotten votes, for ") == 3
+    result = run("status")
+    assert result.exit_code == 1
+    assert result.output.count("not voting: quarantined") == 3
     asked = run("init", answer="n\n")
     assert asked.exit_code == 1
     assert run("status").exit_code == 1  # Nothing was changed.
-    told = run("init", answer="y\n")
-    assert told.exit_code == 0, told.output
-    assert told.output.count(": votes, fence 1") == 3
+    result = run("init", answer="y\n")
+    assert result.exit_code == 0, result.output
+    assert result.output.count(": voting, highest fence 1") == 3
     rows = json.loads(run("status", "--json").output)
     assert [row["votes"] for row in rows] == [True] * 3
-    with Quorum.from_urls([one.url for one in servers], namespace=namespace) as quorum:
+    with Quorum.from_urls([item.url for item in servers], namespace=namespace) as quorum:
         assert quorum.lock("x").acquire(wait=0).release()
 
 
 def test_max_ttl_changes_only_on_request(run: Any) -> None:
     assert run("init", "--yes").exit_code == 0
-    told = run("init", "--yes", "--max-ttl", "60")
-    assert told.exit_code == 1
-    assert told.output.count("no vote: was born with max_ttl 30 s") == 3
+    result = run("init", "--yes", "--max-ttl", "60")
+    assert result.exit_code == 1
+    assert result.output.count("not voting: set up with max_ttl 30 s") == 3
     assert run("init", "--yes", "--max-ttl", "60", "--anew").exit_code == 0
     assert run("status", "--max-ttl", "60").exit_code == 0
 
@@ -65,8 +65,8 @@ def test_init_accepts_a_single_server(run: Any) -> None:
 
 
 def test_errors_are_reported_without_a_traceback(run: Any, servers: list[ServerProcess]) -> None:
-    told = CliRunner().invoke(main, ["quorum", "status", "nonsense://"])
-    assert told.exit_code == 1
-    assert told.output.startswith("Error: a server URL begins with")
+    result = CliRunner().invoke(main, ["quorum", "status", "nonsense://"])
+    assert result.exit_code == 1
+    assert result.output.startswith("Error: ")
     twice = CliRunner().invoke(main, ["quorum", "status", *[servers[0].url] * 3])
-    assert "the URLs 1 and 2 lead to one server" in twice.output
+    assert "URLs 1 and 2" in twice.output

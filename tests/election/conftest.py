@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from support.servers.proxy import Proxy
-from support.worlds.election import ElectionFace
+from support.worlds.election import ElectionAdapter
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
@@ -16,31 +16,33 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-async def open_face(server_url: str, namespace: str) -> AsyncIterator[Callable[..., ElectionFace]]:
+async def open_adapter(
+    server_url: str, namespace: str
+) -> AsyncIterator[Callable[..., ElectionAdapter]]:
     """A factory for sync or async clients that share one namespace."""
-    made: list[ElectionFace] = []
+    made: list[ElectionAdapter] = []
 
-    def one(kind: str = "async", url: str = server_url, **wire: Any) -> ElectionFace:
+    def make(kind: str = "async", url: str = server_url, **wire: Any) -> ElectionAdapter:
         if url == server_url:  # No faults are injected here, so allow for a slow machine.
             wire = {"budget": 20.0, **wire}
-        made.append(ElectionFace(kind, url, namespace, **wire))
+        made.append(ElectionAdapter(kind, url, namespace, **wire))
         return made[-1]
 
-    yield one
-    for face in made:
-        await face.close()
+    yield make
+    for api in made:
+        await api.close()
 
 
 @pytest.fixture
-def face(kind: str, open_face: Callable[..., ElectionFace]) -> ElectionFace:
+def api(kind: str, open_adapter: Callable[..., ElectionAdapter]) -> ElectionAdapter:
     """A client of the API under test, sync or async."""
-    return open_face(kind)
+    return open_adapter(kind)
 
 
 @pytest.fixture
-def rival(open_face: Callable[..., ElectionFace]) -> ElectionFace:
+def rival(open_adapter: Callable[..., ElectionAdapter]) -> ElectionAdapter:
     """A second, async client."""
-    return open_face()
+    return open_adapter()
 
 
 @pytest.fixture

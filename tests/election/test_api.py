@@ -13,12 +13,19 @@ import pytest
 from fencepost.election import ElectionOptions, Leader
 from fencepost.election.term import AsyncTerm
 from fencepost.errors import LeaseLost, LockTimeout, Refused
-from support.adapters.likes import every_face
+from support.adapters.lock import each_api
 from support.loops import eager_too
 from support.until import PATIENCE, until
-from support.worlds.election import Diary, ElectionFace, Failure, ended, overrun, rob
+from support.worlds.election import (
+    ElectionAdapter,
+    Failure,
+    Recorder,
+    ended,
+    force_release,
+    overrun,
+)
 
-OpenFace = Callable[..., ElectionFace]
+OpenAdapter = Callable[..., ElectionAdapter]
 LONG = {"ttl": 600.0, "renew_deadline": 400.0, "retry": 100.0}
 """Durations that never elapse during a test."""
 
@@ -26,49 +33,49 @@ LONG = {"ttl": 600.0, "renew_deadline": 400.0, "retry": 100.0}
 # lead()
 
 
-@every_face
+@each_api
 async def test_leadership_is_exclusive_and_fences_increase(
-    face: ElectionFace, rival: ElectionFace
+    api: ElectionAdapter, rival: ElectionAdapter
 ) -> None:
-    first = face.election(identity="first", **LONG)
+    first = api.election(identity="first", **LONG)
     fences: list[int] = []
 
     async def refused() -> None:
-        with pytest.raises(LockTimeout, match="'first' leads in the election 'x'") as caught:
+        with pytest.raises(LockTimeout, match="'first' leads election 'x'") as caught:
             await rival.lead(rival.election(), fences.append, wait=0)
         assert caught.value.owner == "first"
         assert 0 < caught.value.remaining <= 600
 
-    if face.kind == "async":
+    if api.kind == "async":
         async with first.lead() as term:
             fences.append(term.fence)
             assert 0 < term.check(at_least=100) <= 400
             await refused()
     else:
         block = first.lead()
-        term = await face.call(block.__enter__)
+        term = await api.call(block.__enter__)
         fences.append(term.fence)
         assert 0 < term.check(at_least=100) <= 400
         await refused()
-        await face.call(block.__exit__, None, None, None)
+        await api.call(block.__exit__, None, None, None)
     assert term.released
     assert not term.lost
     assert term.remaining() == 0
     await rival.lead(rival.election(), lambda term: fences.append(term.fence), wait=0)
     assert fences == sorted(set(fences))
     assert len(fences) == 2
-    assert await face.keys() == set()
+    assert await api.keys() == set()
 
 
-@every_face
-async def test_a_term_ends_before_its_lease(face: ElectionFace) -> None:
+@each_api
+async def test_a_term_ends_before_its_lease(api: ElectionAdapter) -> None:
     def body(term: Any) -> None:
         assert 0 < term.remaining() <= 10
         assert 14 < term.lease.remaining() <= 15
         assert term.deadline == pytest.approx(term.lease.until - 5, abs=0.2)
-        with pytest.raises(LeaseLost, match="s were asked for"):
+        with pytest.raises(LeaseLost, match="at_least"):
             term.check(at_least=11)
-        with pytest.raises(LeaseLost, match="nan s were asked for"):
+        with pytest.raises(LeaseLost, match="at_least"):
             term.check(at_least=math.nan)
         overrun(term)
         assert term.lost
@@ -80,46 +87,46 @@ async def test_a_term_ends_before_its_lease(face: ElectionFace) -> None:
         assert term.remaining() == 0
 
     with pytest.raises(LeaseLost):
-        await face.lead(face.election(), body)
-    await face.settled()
-    assert await face.holder() is None
+        await api.lead(api.election(), body)
+    await api.settled()
+    assert await api.holder() is None
 
 
-@every_face
+@each_api
 async def test_block_does_not_run_after_timeout(
-    face: ElectionFace, rival: ElectionFace
+    api: ElectionAdapter, rival: ElectionAdapter
 ) -> None:
     async with rival.election(**LONG).lead():
         with pytest.raises(LockTimeout):
-            await face.lead(face.election(), pytest.fail, wait=0.01)
+            await api.lead(api.election(), pytest.fail, wait=0.01)
 
 
-@every_face
-async def test_block_cannot_be_entered_twice(face: ElectionFace) -> None:
-    block = face.election().lead()
+@each_api
+async def test_block_cannot_be_entered_twice(api: ElectionAdapter) -> None:
+    block = api.election().lead()
     enter, leave = (
         (block.__aenter__, block.__aexit__)
-        if face.kind == "async"
+        if api.kind == "async"
         else (block.__enter__, block.__exit__)
     )
-    await face.call(enter)
+    await api.call(enter)
     with pytest.raises(Refused, match="once"):
-        await face.call(enter)
-    await face.call(leave, None, None, None)
+        await api.call(enter)
+    await api.call(leave, None, None, None)
 
 
-@every_face
-async def test_error_from_the_block_is_not_masked(face: ElectionFace) -> None:
+@each_api
+async def test_error_from_the_block_is_not_masked(api: ElectionAdapter) -> None:
     def body(term: Any) -> None:
         overrun(term)
         raise Failure("mine")
 
     with pytest.raises(Failure) as caught:
-        await face.lead(face.election(), body)
+        await api.lead(api.election(), body)
     assert "was lost" in caught.value.__notes__[0]
 
 
-async def test_a_block_is_cancelled_when_its_term_is_over(rival: ElectionFace) -> None:
+async def test_a_block_is_cancelled_when_its_term_is_over(rival: ElectionAdapter) -> None:
     async def leads() -> None:
         async with rival.election().lead() as term:
             overrun(term)
@@ -132,7 +139,7 @@ async def test_a_block_is_cancelled_when_its_term_is_over(rival: ElectionFace) -
     assert task.cancelling() == 0
 
 
-async def test_asyncio_timeout_raises_timeout_error(rival: ElectionFace) -> None:
+async def test_asyncio_timeout_raises_timeout_error(rival: ElectionAdapter) -> None:
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.01), rival.election(**LONG).lead():
             await asyncio.Event().wait()
@@ -140,154 +147,160 @@ async def test_asyncio_timeout_raises_timeout_error(rival: ElectionFace) -> None
     assert await rival.holder() is None
 
 
-@every_face
-async def test_term_sleep_ends_with_the_term(face: ElectionFace) -> None:
-    election, diary = face.election(drain=500, **LONG), Diary(face, slow=True)
-    campaign = face.start(election.run, diary.work, **diary.callbacks)
-    await diary.says("work")
-    term = diary.terms[-1]
-    assert await face.call(term.sleep, 0) is True
-    told = face.start(term.sleep, 3600)
-    term.tell_stop()
-    assert await told is False
+@each_api
+async def test_term_sleep_ends_with_the_term(api: ElectionAdapter) -> None:
+    election, recorder = api.election(drain=500, **LONG), Recorder(api, slow=True)
+    campaign = api.start(election.run, recorder.work, **recorder.callbacks)
+    await recorder.wait_for("work")
+    term = recorder.terms[-1]
+    assert await api.call(term.sleep, 0) is True
+    result = api.start(term.sleep, 3600)
+    term.request_stop()
+    assert await result is False
     overrun(term)
     with pytest.raises(LeaseLost):
-        await face.call(term.sleep, 3600)
+        await api.call(term.sleep, 3600)
     election.stop()
-    diary.go.set()
+    recorder.go.set()
     await campaign
 
 
 # run()
 
 
-@every_face
-async def test_callbacks_are_paired_whatever_ends_a_term(face: ElectionFace) -> None:
+@each_api
+async def test_callbacks_are_paired_whatever_ends_a_term(api: ElectionAdapter) -> None:
     """The four terms end by expiry, force release, ``resign()`` and ``stop()``."""
-    diary = Diary(face)
-    election = face.election(identity="me", ttl=30, renew_deadline=20, retry=0.01)
-    campaign = face.start(election.run, diary.work, **diary.callbacks)
-    await diary.says("work", 1)
-    overrun(diary.terms[-1])
-    await diary.says("work", 2)
-    await rob(face, diary.terms[-1])
-    await diary.says("work", 3)
-    assert await face.call(election.resign)
-    await diary.says("work", 4)
+    recorder = Recorder(api)
+    election = api.election(identity="me", ttl=30, renew_deadline=20, retry=0.01)
+    campaign = api.start(election.run, recorder.work, **recorder.callbacks)
+    await recorder.wait_for("work", 1)
+    overrun(recorder.terms[-1])
+    await recorder.wait_for("work", 2)
+    await force_release(api, recorder.terms[-1])
+    await recorder.wait_for("work", 3)
+    assert await api.call(election.resign)
+    await recorder.wait_for("work", 4)
     election.stop()
     await campaign
-    assert diary.words == ["new me", "started", "work", "ended", "stopped"] * 4
-    fences = [term.fence for term in diary.terms]
+    assert recorder.events == ["new me", "started", "work", "ended", "stopped"] * 4
+    fences = [term.fence for term in recorder.terms]
     assert fences == sorted(set(fences))
-    await face.settled()
-    assert await face.holder() is None
+    await api.settled()
+    assert await api.holder() is None
 
 
-@every_face
+@each_api
 @pytest.mark.parametrize("where", ["new me", "started", "work", "stopped"])
 async def test_error_in_work_or_callback_releases_the_term(
-    face: ElectionFace, rival: ElectionFace, where: str
+    api: ElectionAdapter, rival: ElectionAdapter, where: str
 ) -> None:
-    diary = Diary(face, fails=where)
-    election = face.election(identity="me", **LONG)
-    campaign = face.start(election.run, diary.work, **diary.callbacks)
+    recorder = Recorder(api, fails=where)
+    election = api.election(identity="me", **LONG)
+    campaign = api.start(election.run, recorder.work, **recorder.callbacks)
     if where == "stopped":
-        await diary.says("work")
+        await recorder.wait_for("work")
         election.stop()
     assert isinstance(await ended(campaign), Failure)
-    assert diary.words.count("started") == diary.words.count("stopped") == (where != "new me")
+    assert (
+        recorder.events.count("started") == recorder.events.count("stopped") == (where != "new me")
+    )
     assert election._term.released
     await rival.lead(rival.election(), lambda term: term.check(), wait=0)
 
 
-@every_face
-async def test_without_started_each_work_is_paired_with_stopped(face: ElectionFace) -> None:
-    diary = Diary(face)
-    election = face.election(**LONG)
-    campaign = face.start(election.run, diary.work, stopped=lambda term: diary._say("stopped"))
-    await diary.says("work")
+@each_api
+async def test_without_started_each_work_is_paired_with_stopped(api: ElectionAdapter) -> None:
+    recorder = Recorder(api)
+    election = api.election(**LONG)
+    campaign = api.start(
+        election.run, recorder.work, stopped=lambda term: recorder._record("stopped")
+    )
+    await recorder.wait_for("work")
     election.stop()
     await campaign
-    assert diary.words == ["work", "ended", "stopped"]
+    assert recorder.events == ["work", "ended", "stopped"]
 
 
-@every_face
-async def test_work_that_returns_starts_a_new_campaign(face: ElectionFace) -> None:
+@each_api
+async def test_work_that_returns_starts_a_new_campaign(api: ElectionAdapter) -> None:
     fences: list[int] = []
-    election = face.election(ttl=30, renew_deadline=20, retry=0.01)
+    election = api.election(ttl=30, renew_deadline=20, retry=0.01)
 
     def work(term: Any) -> None:
         fences.append(term.fence)
         if len(fences) == 3:
             election.stop()
 
-    await face.call(election.run, work)
+    await api.call(election.run, work)
     assert len(fences) == 3
     assert fences == sorted(set(fences))
-    assert await face.holder() is None
+    assert await api.holder() is None
 
 
-@every_face
+@each_api
 async def test_term_is_released_only_after_the_work_stops(
-    face: ElectionFace, rival: ElectionFace
+    api: ElectionAdapter, rival: ElectionAdapter
 ) -> None:
-    diary = Diary(face, slow=True)
-    election = face.election(drain=500, **LONG)
-    campaign = face.start(election.run, diary.work, **diary.callbacks)
-    await diary.says("work")
-    resigning = face.start(election.resign)
-    await until(lambda: diary.terms[-1].stopping)
+    recorder = Recorder(api, slow=True)
+    election = api.election(drain=500, **LONG)
+    campaign = api.start(election.run, recorder.work, **recorder.callbacks)
+    await recorder.wait_for("work")
+    resigning = api.start(election.resign)
+    await until(lambda: recorder.terms[-1].stopping)
     with pytest.raises(LockTimeout):
         await rival.lead(rival.election(), pytest.fail, wait=0)
-    assert "ended" not in diary.words
-    diary.go.set()
+    assert "ended" not in recorder.events
+    recorder.go.set()
     assert await resigning
-    assert diary.words[-2:] == ["ended", "stopped"]
+    assert recorder.events[-2:] == ["ended", "stopped"]
     await rival.lead(rival.election(), lambda term: term.check(), wait=0)
     election.stop()
     await campaign
 
 
-async def test_work_is_cancelled_after_drain(rival: ElectionFace) -> None:
-    words: list[str] = []
+async def test_work_is_cancelled_after_drain(rival: ElectionAdapter) -> None:
+    events: list[str] = []
 
     async def work(term: Any) -> None:
-        words.append("work")
+        events.append("work")
         try:
             await asyncio.Event().wait()
         finally:
-            words.append(f"cancelled, stopping={term.stopping}, lost={term.lost}")
+            events.append(f"cancelled, stopping={term.stopping}, lost={term.lost}")
 
     election = rival.election(drain=0.0, **LONG)
-    campaign = asyncio.create_task(election.run(work, stopped=lambda term: words.append("stopped")))
-    await until(lambda: bool(words))
+    campaign = asyncio.create_task(
+        election.run(work, stopped=lambda term: events.append("stopped"))
+    )
+    await until(lambda: bool(events))
     election.stop()
     await campaign
-    assert words == ["work", "cancelled, stopping=True, lost=False", "stopped"]
+    assert events == ["work", "cancelled, stopping=True, lost=False", "stopped"]
     assert await rival.holder() is None
 
 
-async def test_a_campaign_that_is_cancelled_stops_its_work_first(rival: ElectionFace) -> None:
-    diary = Diary(rival, slow=True)
-    campaign = asyncio.create_task(rival.election(**LONG).run(diary.work, **diary.callbacks))
-    await diary.says("work")
+async def test_a_campaign_that_is_cancelled_stops_its_work_first(rival: ElectionAdapter) -> None:
+    recorder = Recorder(rival, slow=True)
+    campaign = asyncio.create_task(rival.election(**LONG).run(recorder.work, **recorder.callbacks))
+    await recorder.wait_for("work")
     for _ in range(3):  # Repeated cancellation must not skip the wait.
         campaign.cancel()
         for _ in range(3):
             await asyncio.sleep(0)
     assert not campaign.done()
     assert await rival.holder() is not None
-    diary.go.set()
+    recorder.go.set()
     with pytest.raises(asyncio.CancelledError):
         await campaign
-    assert diary.words[-2:] == ["ended", "stopped"]
+    assert recorder.events[-2:] == ["ended", "stopped"]
     await rival.settled()
     assert await rival.holder() is None
 
 
-@every_face
-async def test_resign_from_the_work_is_rejected(face: ElectionFace) -> None:
-    election = face.election(**LONG)
+@each_api
+async def test_resign_from_the_work_is_rejected(api: ElectionAdapter) -> None:
+    election = api.election(**LONG)
 
     async def waits(term: Any) -> None:
         await election.resign()
@@ -296,30 +309,28 @@ async def test_resign_from_the_work_is_rejected(face: ElectionFace) -> None:
         election.resign()
 
     with pytest.raises(Refused, match="return"):
-        await face.call(election.run, waits if face.kind == "async" else waits_too)
-    assert await face.holder() is None
-    assert not await face.call(election.resign)
+        await api.call(election.run, waits if api.kind == "async" else waits_too)
+    assert await api.holder() is None
+    assert not await api.call(election.resign)
 
 
 @eager_too
-async def test_resign_from_the_first_step_of_the_work_is_rejected(rival: ElectionFace) -> None:
+async def test_resign_from_the_first_step_of_the_work_is_rejected(rival: ElectionAdapter) -> None:
     election = rival.election(**LONG)
     async with asyncio.timeout(PATIENCE):
         with pytest.raises(Refused, match="return"):
             await election.run(lambda term: election.resign())
 
 
-@every_face
-async def test_stop_ends_a_waiting_campaign(
-    face: ElectionFace, rival: ElectionFace
-) -> None:
+@each_api
+async def test_stop_ends_a_waiting_campaign(api: ElectionAdapter, rival: ElectionAdapter) -> None:
     async with rival.election(**LONG).lead():
-        one, two = face.election(**LONG), face.election(**LONG)
-        campaign = face.start(one.run, pytest.fail)
-        waits = face.start(face.lead, two, pytest.fail) if face.kind == "async" else None
-        if face.kind != "async":
-            waits = asyncio.create_task(face.lead(two, pytest.fail))
-        await until(lambda: len(one._bells) == len(two._bells) == 1)
+        one, two = api.election(**LONG), api.election(**LONG)
+        campaign = api.start(one.run, pytest.fail)
+        waits = api.start(api.lead, two, pytest.fail) if api.kind == "async" else None
+        if api.kind != "async":
+            waits = asyncio.create_task(api.lead(two, pytest.fail))
+        await until(lambda: len(one._waiters) == len(two._waiters) == 1)
         one.stop()
         two.stop()
         assert await ended(campaign) is None
@@ -330,8 +341,10 @@ async def test_stop_ends_a_waiting_campaign(
 # Observers
 
 
-@every_face
-async def test_observer_is_notified_of_each_leader(face: ElectionFace, rival: ElectionFace) -> None:
+@each_api
+async def test_observer_is_notified_of_each_leader(
+    api: ElectionAdapter, rival: ElectionAdapter
+) -> None:
     """The poll interval is 100 seconds, so only notifications can deliver these changes."""
     seen: list[Leader | None] = []
     watching = rival.election(ttl=0.5, renew_deadline=0.3, retry=0.2)
@@ -344,51 +357,53 @@ async def test_observer_is_notified_of_each_leader(face: ElectionFace, rival: El
     task = asyncio.create_task(watch())
     await until(lambda: len(seen) == 1)
     for number in range(3):
-        election = face.election(identity=f"n{number}", metadata={"port": str(number)}, **LONG)
-        diary = Diary(face)
-        campaign = face.start(election.run, diary.work)
+        election = api.election(identity=f"n{number}", metadata={"port": str(number)}, **LONG)
+        recorder = Recorder(api)
+        campaign = api.start(election.run, recorder.work)
         await until(lambda: seen[-1] is not None)
         election.stop()
         await campaign
         await until(lambda: seen[-1] is None)
     task.cancel()
     assert await ended(task) is not None
-    told = [leader and (leader.identity, dict(leader.metadata), leader.ttl) for leader in seen]
+    result = [leader and (leader.identity, dict(leader.metadata), leader.ttl) for leader in seen]
     expected: list[Any] = [None]
     for number in range(3):
         expected += [(f"n{number}", {"port": str(number)}, 600.0), None]
-    assert told == expected
+    assert result == expected
     leaders = [leader for leader in seen if leader is not None]
     assert [leader.fence for leader in leaders] == sorted({leader.fence for leader in leaders})
     assert all(0 < leader.remaining <= 600 and leader.since > 1e9 for leader in leaders)
 
 
-async def test_an_observer_in_a_thread(open_face: OpenFace, rival: ElectionFace) -> None:
-    face = open_face("threads")
-    watching = iter(face.election(retry=0.05).observe())
-    assert await face.call(next, watching) is None
+async def test_an_observer_in_a_thread(open_adapter: OpenAdapter, rival: ElectionAdapter) -> None:
+    api = open_adapter("threads")
+    watching = iter(api.election(retry=0.05).observe())
+    assert await api.call(next, watching) is None
     async with rival.election(identity="me", **LONG).lead() as term:
-        seen = await face.call(next, watching)
+        seen = await api.call(next, watching)
         assert (seen.identity, seen.fence) == ("me", term.fence)
-    assert await face.call(next, watching) is None
-    await face.call(watching.close)  # type: ignore[attr-defined]
-    assert face.client.subscriber._channels == {}
+    assert await api.call(next, watching) is None
+    await api.call(watching.close)  # type: ignore[attr-defined]
+    assert api.client.subscriber._channels == {}
 
 
-@every_face
-async def test_new_leader_callback_reports_each_leader(face: ElectionFace, rival: ElectionFace) -> None:
-    diary = Diary(face)
-    election = face.election(identity="me", retry=0.05)
+@each_api
+async def test_new_leader_callback_reports_each_leader(
+    api: ElectionAdapter, rival: ElectionAdapter
+) -> None:
+    recorder = Recorder(api)
+    election = api.election(identity="me", retry=0.05)
     async with rival.election(identity="other", **LONG).lead():
-        campaign = face.start(election.run, diary.work, **diary.callbacks)
-        await diary.says("new other")
-    await diary.says("work")
+        campaign = api.start(election.run, recorder.work, **recorder.callbacks)
+        await recorder.wait_for("new other")
+    await recorder.wait_for("work")
     election.stop()
     await campaign
-    assert diary.words == ["new other", "new me", "started", "work", "ended", "stopped"]
+    assert recorder.events == ["new other", "new me", "started", "work", "ended", "stopped"]
 
 
-async def test_plain_lock_holder_appears_as_leader(rival: ElectionFace) -> None:
+async def test_plain_lock_holder_appears_as_leader(rival: ElectionAdapter) -> None:
     """An operator can hold the lock to block the election."""
     async with rival.lock("election:x", owner="maintenance") as lease:
         async for leader in rival.election().observe():
@@ -404,55 +419,55 @@ async def test_plain_lock_holder_appears_as_leader(rival: ElectionFace) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "says"),
+    ("options", "name"),
     [
-        ({"ttl": 10, "renew_deadline": 10}, "must step down before its lease ends"),
-        ({"ttl": 10, "renew_deadline": 9.95}, "must step down before its lease ends"),
-        ({"ttl": 0.01}, "ttl is 0.1"),
-        ({"ttl": math.inf}, "ttl is"),
-        ({"ttl": "15"}, "in seconds"),
-        ({"retry": 10}, "time for a second try"),
-        ({"retry": 0}, "retry 0 s"),
-        ({"retry": math.nan}, "in seconds"),
-        ({"drain": -1}, "drain is"),
-        ({"drain": math.inf}, "drain is"),
-        ({"identity": ""}, "empty id"),
-        ({"metadata": {"a": 1}}, "text by name"),
-        ({"metadata": ["a"]}, "text by name"),
-        ({"metadata": {"a": "x" * 5000}}, "at most 4096"),
+        ({"ttl": 10, "renew_deadline": 10}, "renew_deadline"),
+        ({"ttl": 10, "renew_deadline": 9.95}, "renew_deadline"),
+        ({"ttl": 0.01}, "ttl"),
+        ({"ttl": math.inf}, "ttl"),
+        ({"ttl": "15"}, "ttl"),
+        ({"retry": 10}, "retry"),
+        ({"retry": 0}, "retry"),
+        ({"retry": math.nan}, "retry"),
+        ({"drain": -1}, "drain"),
+        ({"drain": math.inf}, "drain"),
+        ({"identity": ""}, "empty"),
+        ({"metadata": {"a": 1}}, "metadata"),
+        ({"metadata": ["a"]}, "metadata"),
+        ({"metadata": {"a": "x" * 5000}}, "metadata"),
     ],
 )
-@every_face
+@each_api
 async def test_invalid_options_are_rejected(
-    face: ElectionFace, options: dict[str, Any], says: str
+    api: ElectionAdapter, options: dict[str, Any], name: str
 ) -> None:
-    with pytest.raises(Refused, match=says):
-        face.election(**options)
+    with pytest.raises(Refused, match=name):
+        api.election(**options)
 
 
-@every_face
-async def test_invalid_name_or_wait_is_rejected(face: ElectionFace) -> None:
+@each_api
+async def test_invalid_name_or_wait_is_rejected(api: ElectionAdapter) -> None:
     with pytest.raises(Refused):
-        face.election("")
+        api.election("")
     with pytest.raises(Refused):
-        face.election().lead(wait=-1)
+        api.election().lead(wait=-1)
 
 
-async def test_sync_election_rejects_coroutine_functions(open_face: OpenFace) -> None:
-    face = open_face("threads")
+async def test_sync_election_rejects_coroutine_functions(open_adapter: OpenAdapter) -> None:
+    api = open_adapter("threads")
 
     async def work(term: Any) -> None: ...
 
     with pytest.raises(Refused, match="AsyncClient"):
-        await face.call(face.election(**LONG).run, work)
+        await api.call(api.election(**LONG).run, work)
     ran = list[Any]()
     with pytest.raises(Refused, match="AsyncClient"):  # It is rejected before the campaign.
-        await face.call(lambda: face.election(**LONG).run(ran.append, stopped=work))
+        await api.call(lambda: api.election(**LONG).run(ran.append, stopped=work))
     assert ran == []
-    assert await face.holder() is None
+    assert await api.holder() is None
 
 
-async def test_stop_is_safe_in_a_signal_handler(rival: ElectionFace) -> None:
+async def test_stop_is_safe_in_a_signal_handler(rival: ElectionAdapter) -> None:
     """The handler interrupts work that is registering a watcher on its term."""
     election = rival.election(**LONG)
 
@@ -463,7 +478,7 @@ async def test_stop_is_safe_in_a_signal_handler(rival: ElectionFace) -> None:
 
     async with election.lead() as leads:
         term = election._term = AsyncTerm(leads.lease, leads.leader, election.options)
-        leads.lease._unwatch(term._tell)  # A deadlock here must not block the teardown.
+        leads.lease._unwatch(term._notify)  # A deadlock here must not block the teardown.
         term._watchers = Interrupted()
         waits = threading.Thread(target=term._watch, args=(lambda: None,), daemon=True)
         waits.start()

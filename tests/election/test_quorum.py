@@ -11,21 +11,21 @@ import pytest
 
 from fencepost._core.aio import clock
 from fencepost.errors import LeaseLost, LockTimeout, Refused
-from support.adapters.lock import QuorumFace
+from support.adapters.lock import QuorumAdapter
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
-from support.worlds.election import Diary, ElectionFace, ended
+from support.worlds.election import ElectionAdapter, Recorder, ended
 
-every_face = pytest.mark.parametrize("kind", ["async", "threads"])
+each_api = pytest.mark.parametrize("kind", ["async", "threads"])
 LONG = {"ttl": 30.0, "renew_deadline": 20.0, "retry": 10.0}
 
 
-class QuorumElectionFace(QuorumFace, ElectionFace):
+class QuorumElectionAdapter(QuorumAdapter, ElectionAdapter):
     """Adapts the elections of a sync or async quorum."""
 
 
-Open = Callable[..., QuorumElectionFace]
+Open = Callable[..., QuorumElectionAdapter]
 
 
 @contextlib.contextmanager
@@ -43,7 +43,7 @@ def three() -> Iterator[list[ServerProcess]]:
 
 
 @pytest.fixture
-def mortal() -> Iterator[list[ServerProcess]]:
+def disposable() -> Iterator[list[ServerProcess]]:
     """Three servers that a test may pause."""
     with servers() as them:
         yield them
@@ -51,23 +51,23 @@ def mortal() -> Iterator[list[ServerProcess]]:
 
 @pytest.fixture
 async def open_quorum(namespace: str) -> AsyncIterator[Open]:
-    made: list[QuorumElectionFace] = []
+    made: list[QuorumElectionAdapter] = []
 
-    def one(servers: list[ServerProcess], kind: str = "async") -> QuorumElectionFace:
-        made.append(QuorumElectionFace(kind, [server.url for server in servers], namespace))
+    def make(servers: list[ServerProcess], kind: str = "async") -> QuorumElectionAdapter:
+        made.append(QuorumElectionAdapter(kind, [server.url for server in servers], namespace))
         return made[-1]
 
-    yield one
-    for face in made:
-        await face.close()
+    yield make
+    for api in made:
+        await api.close()
 
 
-@every_face
+@each_api
 async def test_quorum_elects_one_leader_and_notifies_observers(
     three: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
-    face, rival = open_quorum(three, kind), open_quorum(three)
-    await face.init()
+    api, rival = open_quorum(three, kind), open_quorum(three)
+    await api.init()
     seen: list[Any] = []
 
     async def watch() -> None:
@@ -76,69 +76,69 @@ async def test_quorum_elects_one_leader_and_notifies_observers(
 
     watching = asyncio.create_task(watch())
     await until(lambda: seen == [None])
-    diary = Diary(face)
-    election = face.election(identity="first", metadata={"port": "80"}, **LONG)
-    campaign = face.start(election.run, diary.work, **diary.callbacks)
-    await diary.says("work")
+    recorder = Recorder(api)
+    election = api.election(identity="first", metadata={"port": "80"}, **LONG)
+    campaign = api.start(election.run, recorder.work, **recorder.callbacks)
+    await recorder.wait_for("work")
     await until(lambda: seen[-1] == ("first", {"port": "80"}, 30.0))
-    with pytest.raises(LockTimeout, match="'first' leads in the election 'x'"):
+    with pytest.raises(LockTimeout, match="'first' leads election 'x'"):
         await rival.lead(rival.election(), pytest.fail, wait=0)
     election.stop()
     await campaign
-    assert diary.words == ["new first", "started", "work", "ended", "stopped"]
+    assert recorder.events == ["new first", "started", "work", "ended", "stopped"]
     await until(lambda: seen[-1] is None)
     fences: list[int] = []
     await rival.lead(rival.election(), lambda term: fences.append(term.fence))
-    assert fences[0] > diary.terms[0].fence
+    assert fences[0] > recorder.terms[0].fence
     watching.cancel()
     await ended(watching)
 
 
-@every_face
+@each_api
 async def test_leader_steps_down_only_without_a_majority(
-    mortal: list[ServerProcess], open_quorum: Open, kind: str
+    disposable: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
-    face = open_quorum(mortal, kind)
-    await face.init()
-    election = face.election(ttl=6, renew_deadline=3, retry=0.2)
-    diary = Diary(face)
-    campaign = face.start(election.run, diary.work, **diary.callbacks)
-    await diary.says("work")
-    term = diary.terms[0]
-    mortal[0].pause()
+    api = open_quorum(disposable, kind)
+    await api.init()
+    election = api.election(ttl=6, renew_deadline=3, retry=0.2)
+    recorder = Recorder(api)
+    campaign = api.start(election.run, recorder.work, **recorder.callbacks)
+    await recorder.wait_for("work")
+    term = recorder.terms[0]
+    disposable[0].pause()
     until_then = term.lease.until
     await until(lambda: term.lease.until > until_then + 3)  # Two servers keep renewing it.
     assert not term.lost
-    mortal[1].pause()
-    await diary.says("ended")
+    disposable[1].pause()
+    await recorder.wait_for("ended")
     assert term.lost
     assert term.why.startswith("it was not renewed for 3 s")
-    for server in mortal[:2]:
+    for server in disposable[:2]:
         server.resume()
-    await diary.says("work", 2)  # The candidate was elected again.
-    assert diary.terms[1].fence > term.fence
+    await recorder.wait_for("work", 2)  # The candidate was elected again.
+    assert recorder.terms[1].fence > term.fence
     election.stop()
     await campaign
-    assert diary.words.count("started") == diary.words.count("stopped") == 2
+    assert recorder.events.count("started") == recorder.events.count("stopped") == 2
 
 
-@every_face
+@each_api
 async def test_block_ends_with_its_term(
     three: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
-    face = open_quorum(three, kind)
-    await face.init()
+    api = open_quorum(three, kind)
+    await api.init()
 
     def body(term: Any) -> None:
-        with term.lease._keeper._changed:
+        with term.lease._renewer._lock:
             term.lease.until = clock() + term._options.slack
         term.check()
 
     with pytest.raises(LeaseLost, match="not renewed for 10 s"):
-        await face.lead(face.election(), body)
+        await api.lead(api.election(), body)
 
 
-@every_face
+@each_api
 async def test_ttl_above_max_ttl_is_rejected(
     three: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:

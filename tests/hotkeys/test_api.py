@@ -57,9 +57,7 @@ def counted(hot: HotKeysBase) -> dict[str, tuple[int, int]]:
     }
 
 
-async def test_key_emits_hot_and_cooled_events(
-    client: AsyncClient, events: list[Any]
-) -> None:
+async def test_key_emits_hot_and_cooled_events(client: AsyncClient, events: list[Any]) -> None:
     cache = client.cache("products")
     hot = client.hotkeys
     await hot.start(ALL)
@@ -96,9 +94,7 @@ def test_counts_of_two_sync_clients_are_merged(sync: Client, server_url: str) ->
         until_sync(both)
 
 
-def test_tracking_can_restart_on_a_new_event_loop(
-    server_url: str, namespace: str
-) -> None:
+def test_tracking_can_restart_on_a_new_event_loop(server_url: str, namespace: str) -> None:
     client = AsyncClient.from_url(server_url, namespace=namespace)
 
     async def main() -> None:
@@ -113,9 +109,7 @@ def test_tracking_can_restart_on_a_new_event_loop(
     asyncio.run(client.aclose())
 
 
-def test_foreign_key_is_logged_once(
-    sync: Client, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_foreign_key_is_logged_once(sync: Client, caplog: pytest.LogCaptureFixture) -> None:
     sync.command("SET", f"{{{sync.namespace}:hotkeys}}:h", "theirs")
     sync.hotkeys.start(ALL)
     until_sync(lambda: sync.hotkeys.stats()["failures"] > 1)

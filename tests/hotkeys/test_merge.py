@@ -97,9 +97,7 @@ def submit(
     return agreed(merged, run_sync(context.look(client.port, 128)))
 
 
-def test_reads_and_writes_are_summed_across_processes(
-    two: list[Process], clock: Clock
-) -> None:
+def test_reads_and_writes_are_summed_across_processes(two: list[Process], clock: Clock) -> None:
     a, b = two
     a.calls("x", 30)
     a.calls("x", 10, write=True)
@@ -116,9 +114,7 @@ def test_reads_and_writes_are_summed_across_processes(
     assert shown(b.merge()) == {}
 
 
-def test_top_20_of_a_split_zipf_stream_is_found(
-    two: list[Process], clock: Clock
-) -> None:
+def test_top_20_of_a_split_zipf_stream_is_found(two: list[Process], clock: Clock) -> None:
     calls = zipf(40_000, 5_000, 1.0, 7)
     for n, key in enumerate(calls):
         two[n % 2].calls(key, 1)
@@ -158,7 +154,10 @@ def test_stale_report_is_removed(client: Client, context: TrackerContext) -> Non
     merged = submit(client, context, "a", make_report(("y", 1, 0)))
     assert (shown(merged), merged.processes, merged.keys[0].error) == ({"y": (1, 0)}, 1, 0)
     # A process that returns is counted once.
-    assert shown(submit(client, context, "dead", make_report(("x", 2, 1)))) == {"x": (1, 1), "y": (1, 0)}
+    assert shown(submit(client, context, "dead", make_report(("x", 2, 1)))) == {
+        "x": (1, 1),
+        "y": (1, 0),
+    }
 
 
 @pytest.mark.parametrize("gone", [0, 1, 2, 3])
@@ -176,7 +175,9 @@ def test_a_key_that_is_evicted_leaves_no_wrong_sum(
     }
 
 
-def test_all_keys_expire_and_reading_writes_nothing(client: Client, context: TrackerContext) -> None:
+def test_all_keys_expire_and_reading_writes_nothing(
+    client: Client, context: TrackerContext
+) -> None:
     assert run_sync(context.look(client.port, 5)).keys == ()
     assert client.command("EXISTS", *context.keys) == 0
     submit(client, context, "a", make_report(("x", 900, 4)))
@@ -206,7 +207,10 @@ def hot_after(
     client: Client, context: TrackerContext, rates: list[int], **options: Any
 ) -> list[bool]:
     return [
-        any(one.hot for one in submit(client, context, "a", make_report(("x", rate, 0)), **options).keys)
+        any(
+            one.hot
+            for one in submit(client, context, "a", make_report(("x", rate, 0)), **options).keys
+        )
         for rate in rates
     ]
 
@@ -227,7 +231,9 @@ def test_control_key_flaps_without_hysteresis(client: Client, context: TrackerCo
     hot = [
         any(
             one.hot
-            for one in run_sync(context.merge(client.port, "a", make_report(("x", rate, 0)), asked, 9)).keys
+            for one in run_sync(
+                context.merge(client.port, "a", make_report(("x", rate, 0)), asked, 9)
+            ).keys
         )
         for rate in RATES
     ]
@@ -250,7 +256,9 @@ def test_since_is_constant_while_a_key_is_hot(client: Client, context: TrackerCo
 
 def test_numbers_and_names_round_trip(client: Client, context: TrackerContext) -> None:
     names = ["ü", 'a"b\\', "a\nb", "x" * 256, "{}", "~", "\0"]
-    merged = submit(client, context, "a", make_report(*[(name, 123_456_789_012, 1) for name in names]))
+    merged = submit(
+        client, context, "a", make_report(*[(name, 123_456_789_012, 1) for name in names])
+    )
     assert {one.name: (one.reads, one.writes) for one in merged.keys} == dict.fromkeys(
         names, (123_456_789_011, 1)
     )
@@ -300,7 +308,9 @@ def test_very_short_interval_does_not_inflate_rates() -> None:
     assert [row.calls for row in meter.harvest(0.001).rows] == [40]
 
 
-def test_a_sample_is_scaled_up_and_close_to_the_truth(clock: Clock, context: TrackerContext) -> None:
+def test_a_sample_is_scaled_up_and_close_to_the_truth(
+    clock: Clock, context: TrackerContext
+) -> None:
     meter = Meter(HotKeysOptions(every=16, interval=1.0), clock.time)
     tap = meter.tap("likes:x")
     for _ in range(40_000):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from fencepost.lock import protocol
-from support.adapters.lock import LockFace
+from support.adapters.lock import LockAdapter
 from support.require import require
 from support.servers.proxy import Proxy
 from support.servers.valkey import ServerProcess, find_binary
@@ -25,31 +25,33 @@ def either_url(request: pytest.FixtureRequest) -> Iterator[str]:
 
 
 @pytest.fixture
-async def open_face(server_url: str, namespace: str) -> AsyncIterator[Callable[..., LockFace]]:
+async def open_adapter(
+    server_url: str, namespace: str
+) -> AsyncIterator[Callable[..., LockAdapter]]:
     """A factory for sync or async clients that share one namespace."""
-    made: list[LockFace] = []
+    made: list[LockAdapter] = []
 
-    def one(kind: str = "async", url: str = server_url, **wire: Any) -> LockFace:
+    def make(kind: str = "async", url: str = server_url, **wire: Any) -> LockAdapter:
         if url == server_url:  # No faults are injected here, so allow for a slow machine.
             wire = {"budget": 20.0, **wire}
-        made.append(LockFace(kind, url, namespace, **wire))
+        made.append(LockAdapter(kind, url, namespace, **wire))
         return made[-1]
 
-    yield one
-    for face in made:
-        await face.close()
+    yield make
+    for api in made:
+        await api.close()
 
 
 @pytest.fixture
-def face(kind: str, open_face: Callable[..., LockFace]) -> LockFace:
+def api(kind: str, open_adapter: Callable[..., LockAdapter]) -> LockAdapter:
     """A client of the API under test, sync or async."""
-    return open_face(kind)
+    return open_adapter(kind)
 
 
 @pytest.fixture
-def rival(open_face: Callable[..., LockFace]) -> LockFace:
+def rival(open_adapter: Callable[..., LockAdapter]) -> LockAdapter:
     """A second, async client."""
-    return open_face()
+    return open_adapter()
 
 
 @pytest.fixture
@@ -60,7 +62,7 @@ def proxy(server: ServerProcess) -> Iterator[Proxy]:
 
 
 @pytest.fixture
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable polling and waiter expiry, so that only a notification can wake a waiter."""
-    monkeypatch.setattr(protocol, "STAY", 600.0)
-    monkeypatch.setattr(protocol, "_STAY_MS", 600_000)
+    monkeypatch.setattr(protocol, "WAITER_TTL", 600.0)
+    monkeypatch.setattr(protocol, "_WAITER_TTL_MS", 600_000)

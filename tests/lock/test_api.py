@@ -14,53 +14,54 @@ from fencepost import AsyncClient, Client
 from fencepost._core.aio import clock
 from fencepost.errors import ClientClosed, LeaseLost, LockTimeout, Refused, WaitTimeout
 from fencepost.lock import Holder
-from support.adapters.likes import every_face
-from support.adapters.lock import LockFace, renewed
+from support.adapters.lock import LockAdapter, each_api, renewed
 from support.servers.proxy import Proxy
 from support.until import until
 
-OpenFace = Callable[..., LockFace]
+OpenAdapter = Callable[..., LockAdapter]
 
 
-@every_face
-async def test_lock_is_exclusive_and_fences_increase(
-    face: LockFace, rival: LockFace
-) -> None:
-    first = await face.call(face.lock().acquire)
+@each_api
+async def test_lock_is_exclusive_and_fences_increase(api: LockAdapter, rival: LockAdapter) -> None:
+    first = await api.call(api.lock().acquire)
     assert first.name == "x"
     assert 0 < first.remaining() <= 10
     assert await rival.lock().try_acquire() is None
-    assert await face.call(first.release)
+    assert await api.call(first.release)
     second = await rival.lock().try_acquire()
     assert second is not None
     assert second.fence > first.fence
     assert second.token != first.token
     assert await second.release()
-    assert await face.keys() == set()
+    assert await api.keys() == set()
 
 
-@every_face
-async def test_timeout_reports_holder_and_remaining_time(face: LockFace, rival: LockFace) -> None:
+@each_api
+async def test_timeout_reports_holder_and_remaining_time(
+    api: LockAdapter, rival: LockAdapter
+) -> None:
     async with rival.lock(owner="nightly@db1", ttl=30) as lease:
         with pytest.raises(LockTimeout, match="nightly@db1") as caught:
-            await face.call(face.lock().acquire, wait=0)
+            await api.call(api.lock().acquire, wait=0)
         assert isinstance(caught.value, WaitTimeout)
         assert (caught.value.owner, caught.value.fence) == ("nightly@db1", lease.fence)
         assert 0 < caught.value.remaining <= 30
-        with pytest.raises(LockTimeout, match=r"waited for 0\.01 s"):
-            await face.call(face.lock(wait=0.01).acquire)
-    await face.settled()
-    assert await face.keys() == set()  # The queue is empty.
+        with pytest.raises(LockTimeout, match=r"within 0\.01 s"):
+            await api.call(api.lock(wait=0.01).acquire)
+    await api.settled()
+    assert await api.keys() == set()  # The queue is empty.
 
 
-@every_face
-async def test_zero_wait_sends_one_request(kind: str, open_face: OpenFace, proxy: Proxy) -> None:
-    face, rival = open_face(kind, proxy.url), open_face()
-    await face.command("PING")
+@each_api
+async def test_zero_wait_sends_one_request(
+    kind: str, open_adapter: OpenAdapter, proxy: Proxy
+) -> None:
+    api, rival = open_adapter(kind, proxy.url), open_adapter()
+    await api.command("PING")
     async with rival.lock():
         for _ in range(2):  # The first call may have to load the script.
             before = proxy.count("EVALSHA")
-            assert await face.call(face.lock().try_acquire) is None
+            assert await api.call(api.lock().try_acquire) is None
         assert proxy.count("EVALSHA") == before + 1
 
 
@@ -80,7 +81,7 @@ def test_invalid_options_are_rejected(make: Any, options: dict[str, Any]) -> Non
         make("redis://localhost").lock("x", **options)
 
 
-@pytest.mark.parametrize("name", ["", None, 7])
+@pytest.mark.parametrize("name", ["", None, 7.5, True])
 def test_invalid_name_is_rejected(name: Any) -> None:
     with pytest.raises(Refused):
         Client.from_url("redis://localhost").lock(name)
@@ -93,44 +94,44 @@ def test_invalid_acquire_arguments_are_rejected() -> None:
             lock.acquire(**bad)
 
 
-@every_face
-async def test_fractional_seconds_are_not_rounded(face: LockFace, rival: LockFace) -> None:
-    lease = await face.call(face.lock(ttl=0.25).acquire)
-    left = await face.command("PTTL", lease.place.keys.lock)
+@each_api
+async def test_fractional_seconds_are_not_rounded(api: LockAdapter, rival: LockAdapter) -> None:
+    lease = await api.call(api.lock(ttl=0.25).acquire)
+    left = await api.command("PTTL", lease.target.keys.lock)
     assert left == -2 or 0 < left <= 250
-    await face.call(lease.release)
+    await api.call(lease.release)
     async with rival.lock(ttl=30) as held:
-        waits = asyncio.ensure_future(face.call(face.lock(wait=20.5).acquire))
+        waits = asyncio.ensure_future(api.call(api.lock(wait=20.5).acquire))
         await rival.queued(held.name, 1)
-    await face.call((await waits).release)
+    await api.call((await waits).release)
 
 
-@every_face
-async def test_block_releases_on_success_and_on_error(face: LockFace) -> None:
-    assert await face.within(face.lock(), lambda lease: lease.fence) > 0
+@each_api
+async def test_block_releases_on_success_and_on_error(api: LockAdapter) -> None:
+    assert await api.within(api.lock(), lambda lease: lease.fence) > 0
 
     def fails(lease: Any) -> None:
         raise KeyError("mine")
 
     with pytest.raises(KeyError, match="mine"):
-        await face.within(face.lock(), fails)
-    assert await face.keys() == set()
+        await api.within(api.lock(), fails)
+    assert await api.keys() == set()
 
 
-async def test_block_does_not_run_after_timeout(rival: LockFace) -> None:
+async def test_block_does_not_run_after_timeout(rival: LockAdapter) -> None:
     async with rival.lock():
         with pytest.raises(LockTimeout):
             async with rival.lock(wait=0):
                 pytest.fail("it ran")
 
 
-async def test_decorated_functions_hold_the_lock(open_face: OpenFace) -> None:
-    face, threads = open_face(), open_face("threads")
+async def test_decorated_functions_hold_the_lock(open_adapter: OpenAdapter) -> None:
+    api, threads = open_adapter(), open_adapter("threads")
 
-    @face.lock("job")
+    @api.lock("job")
     async def job(n: int, *, more: int = 0) -> Any:
         """Works."""
-        return n + more, await face.lock("job").locked_by()
+        return n + more, await api.lock("job").locked_by()
 
     @threads.lock("other")
     def other(n: int) -> Any:
@@ -143,9 +144,9 @@ async def test_decorated_functions_hold_the_lock(open_face: OpenFace) -> None:
     result, holder = await asyncio.to_thread(other, 5)
     assert result == 5
     assert isinstance(holder, Holder)
-    assert await face.keys() == set()
-    with pytest.raises(Refused, match="no coroutine function"):
-        face.lock("job")(lambda: None)
+    assert await api.keys() == set()
+    with pytest.raises(Refused, match="not a coroutine function"):
+        api.lock("job")(lambda: None)
     with pytest.raises(Refused, match="is a coroutine function"):
         threads.lock("job")(job)
 
@@ -155,72 +156,70 @@ async def test_decorated_functions_hold_the_lock(open_face: OpenFace) -> None:
     async def later() -> Any:
         yield 1
 
-    for made, generator in ((threads, rows), (threads, later), (face, later)):
+    for made, generator in ((threads, rows), (threads, later), (api, later)):
         with pytest.raises(
             Refused, match="is a generator"
         ):  # Its body would run after the release.
             made.lock("job")(generator)
 
 
-@every_face
-async def test_lease_is_renewed(face: LockFace) -> None:
-    lease = await face.call(face.lock(ttl=60).acquire)
-    key, until = lease.place.keys.lock, lease.until
-    await face.command("PEXPIRE", key, 20_000)
+@each_api
+async def test_lease_is_renewed(api: LockAdapter) -> None:
+    lease = await api.call(api.lock(ttl=60).acquire)
+    key, until = lease.target.keys.lock, lease.until
+    await api.command("PEXPIRE", key, 20_000)
     await renewed(lease, 3)
-    assert await face.command("PTTL", key) > 50_000
+    assert await api.command("PTTL", key) > 50_000
     assert lease.until > until
     assert not lease.lost
-    await face.call(lease.release)
+    await api.call(lease.release)
 
 
-@every_face
-async def test_renewal_never_shortens_the_lease(face: LockFace) -> None:
-    lease = await face.call(face.lock(ttl=10).acquire)
-    await face.command("PEXPIRE", lease.place.keys.lock, 60_000)
+@each_api
+async def test_renewal_never_shortens_the_lease(api: LockAdapter) -> None:
+    lease = await api.call(api.lock(ttl=10).acquire)
+    await api.command("PEXPIRE", lease.target.keys.lock, 60_000)
     await renewed(lease)
-    assert await face.command("PTTL", lease.place.keys.lock) > 50_000
-    await face.call(lease.release)
+    assert await api.command("PTTL", lease.target.keys.lock) > 50_000
+    await api.call(lease.release)
 
 
-@every_face
+@each_api
 async def test_lease_expires_after_max_hold(
-    face: LockFace, caplog: pytest.LogCaptureFixture
+    api: LockAdapter, caplog: pytest.LogCaptureFixture
 ) -> None:
-    lease = await face.call(face.lock(ttl=0.2, max_hold=0.5).acquire)
+    lease = await api.call(api.lock(ttl=0.2, max_hold=0.5).acquire)
     began = lease.until
-    assert await face.call(lease.wait_lost)
+    assert await api.call(lease.wait_lost)
     assert lease.until < began + 0.5
-    assert lease.why == "max_hold is reached" or "not prolonged in time" in lease.why
+    assert lease.why == "max_hold was reached" or "not renewed in time" in lease.why
     # The log is the only signal for a thread that never checks its lease.
     await until(lambda: f"was lost while it was held: {lease.why}" in caplog.text)
-    assert not await face.call(lease.release)
+    assert not await api.call(lease.release)
 
 
 async def test_renewals_shrink_as_max_hold_approaches() -> None:
     from fencepost.lock.lease.state import LeaseState
-    from fencepost.lock.protocol import AcquireAttempt, Grant, drift
-    from support.worlds.lock import make_place
+    from fencepost.lock.protocol import AcquireAttempt, AcquireRequest, Grant, drift
+    from support.worlds.lock import make_target
 
-    class Keeps:
-        def keep(self, lease: Any) -> None: ...
+    class NullRenewer:
+        def add(self, lease: Any) -> None: ...
 
     now = clock()
     until = now + 10 - drift(10)
     lease = LeaseState(
-        Keeps(),
+        NullRenewer(),
         None,
-        make_place(),
-        "a",
-        "me",
-        10.0,
+        make_target(),
+        AcquireRequest("a", "me", 10.0, 0.0),
         25.0,
         Grant(1, now, until),
         AcquireAttempt(),  # type: ignore[arg-type]
     )
     spans, at = [], now + 10 / 3
-    assert lease.prolonged_by(now) == 0  # A renewal would not extend the lease yet.
-    while span := lease.prolonged_by(at):
+    assert lease.renewal_span(now) == 0  # A renewal would not extend the lease yet.
+    while span := lease.renewal_span(at):
         before = lease.until
         lease.renewed(at, span)
         assert lease.until > before
@@ -228,15 +227,15 @@ async def test_renewals_shrink_as_max_hold_approaches() -> None:
         at += 10 / 3
     assert spans[:4] == [pytest.approx(10)] * 4
     assert lease.until == pytest.approx(now + 25 - drift(10))
-    assert lease.prolonged_by(lease.until) == 0
+    assert lease.renewal_span(lease.until) == 0
 
 
-@every_face
+@each_api
 async def test_force_released_lease_is_lost_at_next_renewal(
-    face: LockFace, rival: LockFace
+    api: LockAdapter, rival: LockAdapter
 ) -> None:
-    lease = await face.call(face.lock().acquire)
-    waiting = asyncio.ensure_future(face.call(lease.wait_lost))
+    lease = await api.call(api.lock().acquire)
+    waiting = asyncio.ensure_future(api.call(lease.wait_lost))
     found = await rival.lock().force_release()
     assert found is not None
     assert found.fence == lease.fence
@@ -245,87 +244,87 @@ async def test_force_released_lease_is_lost_at_next_renewal(
     assert await waiting
     assert lease.lost
     assert not lease.released
-    with pytest.raises(LeaseLost, match="does not know it"):
+    with pytest.raises(LeaseLost, match="no longer exists"):
         lease.check()
     assert lease.remaining() == 0
-    assert not await face.call(lease.release)
+    assert not await api.call(lease.release)
 
 
-@every_face
-async def test_check_does_no_io(
-    kind: str, open_face: OpenFace, proxy: Proxy
-) -> None:
-    face = open_face(kind, proxy.url)
-    lease = await face.call(face.lock(ttl=30).acquire)
+@each_api
+async def test_check_does_no_io(kind: str, open_adapter: OpenAdapter, proxy: Proxy) -> None:
+    api = open_adapter(kind, proxy.url)
+    lease = await api.call(api.lock(ttl=30).acquire)
     asked = len(proxy.requests)
     assert 29 > lease.check(at_least=20) - 1 > 20
-    with pytest.raises(LeaseLost, match="60 s were asked for"):
+    with pytest.raises(LeaseLost, match="at_least"):
         lease.check(at_least=60)
-    with pytest.raises(LeaseLost, match="nan s were asked for"):
+    with pytest.raises(LeaseLost, match="at_least"):
         lease.check(at_least=math.nan)
     assert not lease.lost
     assert len(proxy.requests) == asked
-    await face.call(lease.release)
+    await api.call(lease.release)
     with pytest.raises(LeaseLost, match="released"):
         lease.check()
     assert not lease.lost  # A released lease is not lost.
 
 
-@every_face
-async def test_wait_lost_returns_false_on_timeout_or_release(face: LockFace) -> None:
-    lease = await face.call(face.lock().acquire)
-    assert not await face.call(lease.wait_lost, within=0.01)
-    waiting = asyncio.ensure_future(face.call(lease.wait_lost))
+@each_api
+async def test_wait_lost_returns_false_on_timeout_or_release(api: LockAdapter) -> None:
+    lease = await api.call(api.lock().acquire)
+    assert not await api.call(lease.wait_lost, within=0.01)
+    waiting = asyncio.ensure_future(api.call(lease.wait_lost))
     await asyncio.sleep(0)
-    await face.call(lease.release)
+    await api.call(lease.release)
     assert await waiting is False
 
 
-@every_face
-async def test_locked_by_reports_the_holder(face: LockFace, rival: LockFace) -> None:
-    assert await face.call(face.lock().locked_by) is None
+@each_api
+async def test_locked_by_reports_the_holder(api: LockAdapter, rival: LockAdapter) -> None:
+    assert await api.call(api.lock().locked_by) is None
     async with rival.lock(owner="me") as lease:
-        found = await face.call(face.lock().locked_by)
+        found = await api.call(api.lock().locked_by)
         assert (found.owner, found.fence, found.waiters) == ("me", lease.fence, 0)
         assert 0 < found.remaining <= 10
         assert abs(found.since * 1e6 - lease.fence) < 1e6
 
 
-@every_face
-async def test_second_release_does_not_affect_the_next_holder(face: LockFace, rival: LockFace) -> None:
-    lease = await face.call(face.lock().acquire)
-    assert await face.call(lease.release)
+@each_api
+async def test_second_release_does_not_affect_the_next_holder(
+    api: LockAdapter, rival: LockAdapter
+) -> None:
+    lease = await api.call(api.lock().acquire)
+    assert await api.call(lease.release)
     async with rival.lock():
-        assert await face.call(lease.release)
+        assert await api.call(lease.release)
         assert await rival.lock().locked_by() is not None
 
 
-async def test_release_from_another_thread_or_task(open_face: OpenFace) -> None:
-    threads = open_face("threads")
+async def test_release_from_another_thread_or_task(open_adapter: OpenAdapter) -> None:
+    threads = open_adapter("threads")
     lease = await asyncio.to_thread(threads.lock().acquire)
     done: list[bool] = []
     other = threading.Thread(target=lambda: done.append(lease.release()))
     other.start()
     await asyncio.to_thread(other.join)
     assert done == [True]
-    face = open_face()
-    lease = await face.lock().acquire()
+    api = open_adapter()
+    lease = await api.lock().acquire()
     assert await asyncio.create_task(lease.release())
-    assert await face.keys() == set()
+    assert await api.keys() == set()
 
 
-async def test_lease_cannot_be_entered_twice(open_face: OpenFace) -> None:
-    face, threads = open_face(), open_face("threads")
-    lease = await face.lock().acquire()
+async def test_lease_cannot_be_entered_twice(open_adapter: OpenAdapter) -> None:
+    api, threads = open_adapter(), open_adapter("threads")
+    lease = await api.lock().acquire()
     async with lease:
-        with pytest.raises(Refused, match="guards a body"):
+        with pytest.raises(Refused, match="already in use"):
             await lease.__aenter__()
     with pytest.raises(LeaseLost):
         await lease.__aenter__()
 
     def block(lease: Any) -> None:
         with lease:
-            with pytest.raises(Refused, match="guard"), lease:
+            with pytest.raises(Refused, match="already in use"), lease:
                 pytest.fail("it ran")
             assert lease.check()  # The inner block did not release the lease.
         with pytest.raises(LeaseLost), lease:
@@ -335,17 +334,17 @@ async def test_lease_cannot_be_entered_twice(open_face: OpenFace) -> None:
         await threads.call(block, await threads.call(lock.acquire))
 
 
-async def test_closed_client_stops_renewing(open_face: OpenFace) -> None:
-    face = open_face()
-    lease = await face.lock(ttl=0.3).acquire()  # The test waits for this lease to expire.
-    await face.client.aclose()
+async def test_closed_client_stops_renewing(open_adapter: OpenAdapter) -> None:
+    api = open_adapter()
+    lease = await api.lock(ttl=0.3).acquire()  # The test waits for this lease to expire.
+    await api.client.aclose()
     assert await lease.wait_lost()
     assert "client was closed" in lease.why
 
 
-async def test_self_deadlock_is_rejected(open_face: OpenFace) -> None:
-    face, threads = open_face(), open_face("threads")
-    lock = face.lock(wait=math.inf)
+async def test_self_deadlock_is_rejected(open_adapter: OpenAdapter) -> None:
+    api, threads = open_adapter(), open_adapter("threads")
+    lock = api.lock(wait=math.inf)
     async with lock:
         with pytest.raises(Refused, match="wait for itself"):
             async with lock:
@@ -362,12 +361,12 @@ async def test_self_deadlock_is_rejected(open_face: OpenFace) -> None:
             pytest.fail("it ran")
 
     await threads.call(block)
-    assert await face.keys() == set()
+    assert await api.keys() == set()
 
 
-async def test_reentrant_lock_reuses_the_lease(open_face: OpenFace) -> None:
-    face, threads = open_face(), open_face("threads")
-    lock = face.lock(reentrant=True)
+async def test_reentrant_lock_reuses_the_lease(open_adapter: OpenAdapter) -> None:
+    api, threads = open_adapter(), open_adapter("threads")
+    lock = api.lock(reentrant=True)
     async with lock as outer:
         async with lock as inner:
             assert inner is outer
@@ -388,14 +387,14 @@ async def test_reentrant_lock_reuses_the_lease(open_face: OpenFace) -> None:
         return first.released
 
     assert await threads.call(block)
-    assert await face.keys() == set()
+    assert await api.keys() == set()
 
 
-async def test_one_lock_object_serves_many_tasks(open_face: OpenFace) -> None:
-    face = open_face()
-    lock, inside, fences = face.lock(wait=60), [0], []
+async def test_one_lock_object_serves_many_tasks(open_adapter: OpenAdapter) -> None:
+    api = open_adapter()
+    lock, inside, fences = api.lock(wait=60), [0], []
 
-    async def one() -> None:
+    async def worker() -> None:
         async with lock as lease:
             inside[0] += 1
             assert inside[0] == 1
@@ -405,44 +404,44 @@ async def test_one_lock_object_serves_many_tasks(open_face: OpenFace) -> None:
 
     async with asyncio.TaskGroup() as group:
         for _ in range(20):
-            group.create_task(one())
+            group.create_task(worker())
     assert fences == sorted(set(fences))
-    assert not lock._inside
-    assert await face.keys() == set()
+    assert not lock._blocks
+    assert await api.keys() == set()
 
 
-async def test_one_lock_object_serves_many_threads(open_face: OpenFace) -> None:
-    face = open_face("threads")
-    lock, inside, fences = face.lock(wait=60), [0], []
+async def test_one_lock_object_serves_many_threads(open_adapter: OpenAdapter) -> None:
+    api = open_adapter("threads")
+    lock, inside, fences = api.lock(wait=60), [0], []
 
-    def one() -> None:
+    def worker() -> None:
         with lock as lease:
             inside[0] += 1
             assert inside[0] == 1
             fences.append(lease.fence)
             inside[0] -= 1
 
-    await asyncio.gather(*(face.call(one) for _ in range(16)))
+    await asyncio.gather(*(api.call(worker) for _ in range(16)))
     assert fences == sorted(set(fences))
-    assert not lock._inside
-    assert await face.keys() == set()
+    assert not lock._blocks
+    assert await api.keys() == set()
 
 
-@every_face
-async def test_closed_client_cannot_acquire(face: LockFace) -> None:
-    lock = face.lock()
-    lease = await face.call(lock.acquire)
-    await face.call(lease.release)
-    await face.call(face.client.aclose if face.kind == "async" else face.client.close)
+@each_api
+async def test_closed_client_cannot_acquire(api: LockAdapter) -> None:
+    lock = api.lock()
+    lease = await api.call(lock.acquire)
+    await api.call(lease.release)
+    await api.call(api.client.aclose if api.kind == "async" else api.client.close)
     with pytest.raises(ClientClosed):
-        await face.call(lock.acquire)
+        await api.call(lock.acquire)
 
 
-async def test_names_that_look_alike_are_different_locks(rival: LockFace) -> None:
+async def test_names_that_look_alike_are_different_locks(rival: LockAdapter) -> None:
     names = ["a", "a:l", "{a}", "a}", "a%7D", "ä", "a" * 500, "a" * 501]
     leases = [await rival.lock(name).try_acquire() for name in names]
     assert all(leases)
-    tags = {key.rpartition("}")[0] for key in (lease.place.keys.lock for lease in leases)}
+    tags = {key.rpartition("}")[0] for key in (lease.target.keys.lock for lease in leases)}
     assert len(tags) == len(names)
     for lease in leases:
         await lease.release()

@@ -14,23 +14,23 @@ import pytest
 from fencepost.errors import LeaseLost, LockTimeout
 from fencepost.lock.lease.cancel import CancelOnLoss
 from fencepost.lock.mutex import AsyncLock
-from support.adapters.lock import LockFace, renewed
+from support.adapters.lock import LockAdapter, renewed
 from support.loops import on_both_loops
 from support.servers.proxy import Proxy
 from support.until import until
 
-OpenFace = Callable[..., LockFace]
+OpenAdapter = Callable[..., LockAdapter]
 pytestmark = on_both_loops
 
 
 @pytest.fixture
-def mine(open_face: OpenFace) -> LockFace:
-    return open_face()
+def mine(open_adapter: OpenAdapter) -> LockAdapter:
+    return open_adapter()
 
 
-async def lose(face: LockFace, lease: Any) -> None:
+async def lose(api: LockAdapter, lease: Any) -> None:
     """Force-release the lease and wait until the renewer notices."""
-    await face.lock(lease.name).force_release()
+    await api.lock(lease.name).force_release()
     await renewed(lease)
 
 
@@ -43,9 +43,11 @@ def cancels() -> int:
 # Cancellation on lease loss
 
 
-async def test_block_is_cancelled_when_its_lease_is_lost(mine: LockFace, rival: LockFace) -> None:
+async def test_block_is_cancelled_when_its_lease_is_lost(
+    mine: LockAdapter, rival: LockAdapter
+) -> None:
     seen: list[str] = []
-    with pytest.raises(LeaseLost, match="its work was cancelled") as caught:  # noqa: PT012
+    with pytest.raises(LeaseLost, match="was cancelled") as caught:  # noqa: PT012
         async with mine.lock() as lease:
             loser = asyncio.create_task(lose(rival, lease))
             try:
@@ -61,9 +63,9 @@ async def test_block_is_cancelled_when_its_lease_is_lost(mine: LockFace, rival: 
 
 
 async def test_block_that_swallows_the_cancel_still_raises_lease_lost(
-    mine: LockFace, rival: LockFace
+    mine: LockAdapter, rival: LockAdapter
 ) -> None:
-    with pytest.raises(LeaseLost, match="before its work had ended"):  # noqa: PT012
+    with pytest.raises(LeaseLost, match="before the block finished"):  # noqa: PT012
         async with mine.lock() as lease:
             loser = asyncio.create_task(lose(rival, lease))
             with contextlib.suppress(asyncio.CancelledError):
@@ -72,7 +74,7 @@ async def test_block_that_swallows_the_cancel_still_raises_lease_lost(
     assert cancels() == 0
 
 
-async def test_error_from_the_block_is_not_masked(mine: LockFace, rival: LockFace) -> None:
+async def test_error_from_the_block_is_not_masked(mine: LockAdapter, rival: LockAdapter) -> None:
     with pytest.raises(KeyError, match="mine") as caught:  # noqa: PT012
         async with mine.lock() as lease:
             loser = asyncio.create_task(lose(rival, lease))
@@ -81,21 +83,23 @@ async def test_error_from_the_block_is_not_masked(mine: LockFace, rival: LockFac
             except asyncio.CancelledError:
                 raise KeyError("mine") from None
     await loser
-    assert "was lost before its work had ended" in caught.value.__notes__[0]
+    assert "was lost before the block finished" in caught.value.__notes__[0]
     assert cancels() == 0
 
 
-async def test_short_lease_expires_while_a_long_one_is_held(mine: LockFace) -> None:
+async def test_short_lease_expires_while_a_long_one_is_held(mine: LockAdapter) -> None:
     """All blocks of a loop share one timer, which must follow the earliest deadline."""
     async with mine.lock("long", ttl=600):
         with pytest.raises(LeaseLost):  # noqa: PT012
             async with mine.lock("short", ttl=0.5) as lease:
-                lease._keeper.drop(lease)  # Only the timer can now detect the expiry.
+                lease._renewer.drop(lease)  # Only the timer can now detect the expiry.
                 await asyncio.Event().wait()
     assert cancels() == 0
 
 
-async def test_loss_inside_asyncio_timeout_raises_lease_lost(mine: LockFace, rival: LockFace) -> None:
+async def test_loss_inside_asyncio_timeout_raises_lease_lost(
+    mine: LockAdapter, rival: LockAdapter
+) -> None:
     with pytest.raises(LeaseLost):  # noqa: PT012
         async with asyncio.timeout(60), mine.lock() as lease:
             loser = asyncio.create_task(lose(rival, lease))
@@ -105,7 +109,7 @@ async def test_loss_inside_asyncio_timeout_raises_lease_lost(mine: LockFace, riv
     assert cancels() == 0
 
 
-async def test_asyncio_timeout_raises_timeout_error(mine: LockFace) -> None:
+async def test_asyncio_timeout_raises_timeout_error(mine: LockAdapter) -> None:
     with pytest.raises(TimeoutError) as caught:
         async with asyncio.timeout(0.05), mine.lock():
             await asyncio.Event().wait()
@@ -118,7 +122,7 @@ async def test_asyncio_timeout_raises_timeout_error(mine: LockFace) -> None:
     assert cancels() == 0
 
 
-async def test_loss_cancels_an_inner_task_group(mine: LockFace, rival: LockFace) -> None:
+async def test_loss_cancels_an_inner_task_group(mine: LockAdapter, rival: LockAdapter) -> None:
     ended: list[str] = []
 
     async def child() -> None:
@@ -137,7 +141,7 @@ async def test_loss_cancels_an_inner_task_group(mine: LockFace, rival: LockFace)
     assert cancels() == 0
 
 
-async def test_outer_task_group_receives_lease_lost(mine: LockFace, rival: LockFace) -> None:
+async def test_outer_task_group_receives_lease_lost(mine: LockAdapter, rival: LockAdapter) -> None:
     ended: list[str] = []
 
     async def sibling() -> None:
@@ -153,11 +157,11 @@ async def test_outer_task_group_receives_lease_lost(mine: LockFace, rival: LockF
                 loser = asyncio.create_task(lose(rival, lease))
                 await asyncio.Event().wait()
     await loser
-    assert [type(one) for one in caught.value.exceptions] == [LeaseLost]
+    assert [type(item) for item in caught.value.exceptions] == [LeaseLost]
     assert ended == ["sibling"]
 
 
-async def test_failing_child_task_releases_the_lock(mine: LockFace) -> None:
+async def test_failing_child_task_releases_the_lock(mine: LockAdapter) -> None:
     async def child() -> None:
         raise KeyError("mine")
 
@@ -165,11 +169,11 @@ async def test_failing_child_task_releases_the_lock(mine: LockFace) -> None:
         async with mine.lock(), asyncio.TaskGroup() as group:
             group.create_task(child())
             await asyncio.Event().wait()
-    assert [type(one) for one in caught.value.exceptions] == [KeyError]
+    assert [type(item) for item in caught.value.exceptions] == [KeyError]
     assert await mine.keys() == set()
 
 
-async def test_anyio_task_groups_and_cancel_scopes(mine: LockFace, rival: LockFace) -> None:
+async def test_anyio_task_groups_and_cancel_scopes(mine: LockAdapter, rival: LockAdapter) -> None:
     with pytest.raises(LeaseLost):  # noqa: PT012
         async with mine.lock() as lease:
             loser = asyncio.create_task(lose(rival, lease))
@@ -192,7 +196,7 @@ async def test_anyio_task_groups_and_cancel_scopes(mine: LockFace, rival: LockFa
 
 
 async def test_external_cancel_takes_precedence_over_loss(
-    mine: LockFace, rival: LockFace
+    mine: LockAdapter, rival: LockAdapter
 ) -> None:
     began = asyncio.Event()
     leases: list[Any] = []
@@ -205,7 +209,7 @@ async def test_external_cancel_takes_precedence_over_loss(
 
     task = asyncio.create_task(work())
     await began.wait()
-    leases[0].lose("a test says so")
+    leases[0].lose("simulated loss")
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
@@ -213,7 +217,7 @@ async def test_external_cancel_takes_precedence_over_loss(
     began.clear()
     await mine.settled()
     await began.wait()
-    leases[1].lose("a test says so")
+    leases[1].lose("simulated loss")
     leases[1]._watchers.clear()
     await asyncio.sleep(0)  # Let the loss cancel the task first.
     task.cancel()
@@ -221,10 +225,10 @@ async def test_external_cancel_takes_precedence_over_loss(
         await task
 
 
-async def test_loss_after_the_block_cancels_nothing(mine: LockFace) -> None:
+async def test_loss_after_the_block_cancels_nothing(mine: LockAdapter) -> None:
     async with mine.lock() as lease:
         pass
-    lease.lose("a test says so")
+    lease.lose("simulated loss")
     for _ in range(3):
         await asyncio.sleep(0)
     assert lease._watchers == []
@@ -235,53 +239,59 @@ async def test_loss_after_the_block_cancels_nothing(mine: LockFace) -> None:
 # Cleanup after an external cancellation
 
 
-async def test_cancel_after_server_granted_releases_the_lock(open_face: OpenFace, proxy: Proxy) -> None:
-    face, rival = open_face("async", proxy.url), open_face()
-    async with face.lock():
+async def test_cancel_after_server_granted_releases_the_lock(
+    open_adapter: OpenAdapter, proxy: Proxy
+) -> None:
+    api, rival = open_adapter("async", proxy.url), open_adapter()
+    async with api.lock():
         pass  # Load the script.
     proxy.hold("reply", "EVALSHA")
-    task = asyncio.create_task(face.lock().acquire())
+    task = asyncio.create_task(api.lock().acquire())
     await proxy.seen(lambda: proxy.waiting == 1)
     assert await rival.lock().locked_by() is not None
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
     proxy.release("reply")
-    await face.settled()
+    await api.settled()
     assert await rival.lock().locked_by() is None
     assert await rival.keys() == set()
 
 
-async def test_delayed_request_of_cancelled_attempt_does_not_acquire(open_face: OpenFace, proxy: Proxy) -> None:
-    face, rival = open_face("async", proxy.url), open_face()
-    async with face.lock():
+async def test_delayed_request_of_cancelled_attempt_does_not_acquire(
+    open_adapter: OpenAdapter, proxy: Proxy
+) -> None:
+    api, rival = open_adapter("async", proxy.url), open_adapter()
+    async with api.lock():
         pass
     proxy.hold("request", "EVALSHA")
-    task = asyncio.create_task(face.lock().acquire())
+    task = asyncio.create_task(api.lock().acquire())
     await proxy.seen(lambda: proxy.waiting == 1)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    [undone] = face.keeper._endings.values()
+    [undone] = api.renewer._cleanups.values()
     # The cleanup uses another connection and overtakes the acquire request.
-    place, attempt = undone.ending.place, undone.ending.attempt
+    target, attempt = undone.cleanup.target, undone.cleanup.attempt
 
-    await rival.client.port.run(place.end(attempt))
+    await rival.client.port.run(target.undo_call(attempt))
     proxy.release("request")
     await proxy.seen(lambda: proxy.waiting == 0)
-    await face.command("PING")  # This follows the delayed request on its connection.
+    await api.command("PING")  # This follows the delayed request on its connection.
     assert await rival.lock().locked_by() is None
-    await face.settled()
+    await api.settled()
     assert await rival.keys() == set()
 
 
-async def test_cancel_during_release_still_releases(open_face: OpenFace, proxy: Proxy) -> None:
-    face, rival = open_face("async", proxy.url), open_face()
-    async with face.lock():
+async def test_cancel_during_release_still_releases(
+    open_adapter: OpenAdapter, proxy: Proxy
+) -> None:
+    api, rival = open_adapter("async", proxy.url), open_adapter()
+    async with api.lock():
         pass
 
     async def work() -> None:
-        async with face.lock():
+        async with api.lock():
             proxy.hold("request", "EVALSHA")
 
     task = asyncio.create_task(work())
@@ -291,11 +301,11 @@ async def test_cancel_during_release_still_releases(open_face: OpenFace, proxy: 
     with pytest.raises(asyncio.CancelledError):
         await task
     proxy.release("request")
-    await face.settled()
+    await api.settled()
     assert await rival.keys() == set()
 
 
-async def test_cancelled_waiter_leaves_the_queue(mine: LockFace, rival: LockFace) -> None:
+async def test_cancelled_waiter_leaves_the_queue(mine: LockAdapter, rival: LockAdapter) -> None:
     async with rival.lock():
         task = asyncio.create_task(mine.lock(wait=60).acquire())
         await rival.queued("x", 1)
@@ -306,25 +316,25 @@ async def test_cancelled_waiter_leaves_the_queue(mine: LockFace, rival: LockFace
         assert await rival.keys() == {"l"}
 
 
-async def cancelled_at_random(face: LockFace, times: int, seed: int) -> int:
+async def cancelled_at_random(api: LockAdapter, times: int, seed: int) -> int:
     """Cancel competing tasks at random points. Return how many acquired a lock."""
-    dice, got = random.Random(seed), 0
+    rng, got = random.Random(seed), 0
 
     async def work(name: str) -> None:
         nonlocal got
-        async with face.lock(name, wait=60, ttl=30):
+        async with api.lock(name, wait=60, ttl=30):
             got += 1
             await asyncio.sleep(0)
 
     done = 0
     while done < times:
         tasks = [asyncio.create_task(work(f"n{n % 3}")) for n in range(10)]
-        for _ in range(dice.randrange(12)):
+        for _ in range(rng.randrange(12)):
             await asyncio.sleep(0)
         for task in tasks:
             # Vary the moment: immediately, after some replies, or while waiting.
-            if dice.random() < 0.3:
-                await face.command("PING")
+            if rng.random() < 0.3:
+                await api.command("PING")
             task.cancel()
         results = await asyncio.gather(*tasks, return_exceptions=True)
         for result in results:
@@ -333,18 +343,18 @@ async def cancelled_at_random(face: LockFace, times: int, seed: int) -> int:
     return got
 
 
-async def test_random_cancels_leave_no_keys(mine: LockFace) -> None:
+async def test_random_cancels_leave_no_keys(mine: LockAdapter) -> None:
     got = await cancelled_at_random(mine, 1000, seed=1)
     assert got > 10
     await mine.settled()
     assert await mine.keys() == set()
-    assert mine.keeper._held == set()
+    assert mine.renewer.leases() == []
 
 
 async def test_control_random_cancels_leave_keys_without_cleanup(
-    mine: LockFace, monkeypatch: pytest.MonkeyPatch
+    mine: LockAdapter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(AsyncLock, "_give_up", lambda *args: None)
+    monkeypatch.setattr(AsyncLock, "_undo", lambda *args: None)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(3):  # The tasks soon block on leaked locks.
             await cancelled_at_random(mine, 300, seed=1)
@@ -368,11 +378,11 @@ async def test_cleanup_survives_event_loop_shutdown(server_url: str, namespace: 
         asyncio.run(main())
 
     await asyncio.to_thread(run)
-    keeper = client.lock_services().keeper
-    assert await asyncio.to_thread(keeper.settle, 30)
+    renewer = client.lock_services().renewer
+    assert await asyncio.to_thread(renewer.settle, 30)
     assert await client.lock("x").locked_by() is None
     await client.aclose()
-    await until(lambda: keeper._thread is None)
+    await until(lambda: not renewer._thread.running)
 
 
 class RacingLease:
@@ -387,6 +397,9 @@ class RacingLease:
 
     def remaining(self) -> float:
         return self.left.pop(0) if self.left else 0.0
+
+    def _describe(self) -> str:
+        return "the lease"
 
     def _watch(self, watcher: Callable[[], None]) -> None: ...
 

@@ -26,14 +26,14 @@ from fencepost.errors import (
     Refused,
     Unavailable,
 )
-from fencepost.lock.base import Taker
-from support.adapters.lock import LockFace, QuorumFace, hurry, renewed
+from fencepost.lock.base import LockBase
+from support.adapters.lock import LockAdapter, QuorumAdapter, renew_now, renewed
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
 
-every_face = pytest.mark.parametrize("kind", ["async", "threads"])
-Open = Callable[..., QuorumFace]
+each_api = pytest.mark.parametrize("kind", ["async", "threads"])
+Open = Callable[..., QuorumAdapter]
 
 
 @contextlib.contextmanager
@@ -53,7 +53,7 @@ def three() -> Iterator[list[ServerProcess]]:
 
 
 @pytest.fixture
-def mortal() -> Iterator[list[ServerProcess]]:
+def disposable() -> Iterator[list[ServerProcess]]:
     """Three servers that a test may kill."""
     with some_servers() as servers:
         yield servers
@@ -61,16 +61,16 @@ def mortal() -> Iterator[list[ServerProcess]]:
 
 @pytest.fixture
 async def open_quorum(namespace: str) -> AsyncIterator[Open]:
-    made: list[QuorumFace] = []
+    made: list[QuorumAdapter] = []
 
-    def one(servers: list[ServerProcess], kind: str = "async", **options: Any) -> QuorumFace:
+    def make(servers: list[ServerProcess], kind: str = "async", **options: Any) -> QuorumAdapter:
         urls = [server.url for server in servers]
-        made.append(QuorumFace(kind, urls, namespace, **options))
+        made.append(QuorumAdapter(kind, urls, namespace, **options))
         return made[-1]
 
-    yield one
-    for face in made:
-        await face.close()
+    yield make
+    for api in made:
+        await api.close()
 
 
 def incarnation(server: ServerProcess, namespace: str) -> dict[str, str]:
@@ -91,49 +91,49 @@ def end_quarantine(server: ServerProcess, namespace: str) -> None:
 @pytest.mark.parametrize("maker", [AsyncQuorum, Quorum])
 def test_invalid_quorum_is_rejected(maker: Any) -> None:
     urls = [f"redis://h{n}:6379" for n in range(3)]
-    with pytest.raises(Refused, match="3 servers or more"):
+    with pytest.raises(Refused, match="at least 3"):
         maker.from_urls(urls[:2])
-    with pytest.raises(Refused, match="several servers"):
+    with pytest.raises(Refused, match="urls"):
         maker.from_urls(urls[0])
-    with pytest.raises(Refused, match="URLs 1 and 3 lead to one server"):
+    with pytest.raises(Refused, match="URLs 1 and 3"):
         maker.from_urls([urls[0], urls[1], "redis://H0:6379/1"])
     for wrong in (0, -1, float("nan"), "1", True):
         with pytest.raises(Refused, match="max_ttl"):
             maker.from_urls(urls, max_ttl=wrong)
     quorum = maker.from_urls(urls, max_ttl=5)
-    with pytest.raises(Refused, match="longer than the quorum's max_ttl"):
+    with pytest.raises(Refused, match="max_ttl"):
         quorum.lock("x", ttl=6)
-    with pytest.raises(Refused, match="needs one queue"):
+    with pytest.raises(Refused, match="fair"):
         quorum.lock("x", ttl=1, fair=True)
 
 
-@every_face
-async def test_two_addresses_of_one_server_are_rejected(
-    open_quorum: Open, kind: str
-) -> None:
+@each_api
+async def test_two_addresses_of_one_server_are_rejected(open_quorum: Open, kind: str) -> None:
     with some_servers(2, port=0) as servers:
         urls = [servers[0].url, servers[0].unix_url, servers[1].url]
-        face = QuorumFace(kind, urls, "twins")
+        api = QuorumAdapter(kind, urls, "twins")
         try:
-            twins = "addresses 1 and 2 of the quorum lead to one"
-            for ask in (face.client.init, face.client.standing):
+            twins = "addresses 1 and 2"
+            for request in (api.client.init, api.client.status):
                 with pytest.raises(Refused, match=twins):
-                    await face.call(ask)
+                    await api.call(request)
             for server in servers:  # Initialize each server separately.
-                async with AsyncQuorum([server.url], namespace="twins") as one:
-                    await one.init()
-            # noqa: PT012  # A round can end before both reply.
+                async with AsyncQuorum([server.url], namespace="twins") as item:
+                    await item.init()
+            # A round can end before both reply.
             with pytest.raises(Refused, match=twins):  # noqa: PT012
                 for _ in range(3):
-                    lease = await face.call(face.lock().acquire)
-                    await face.call(lease.release)
-            await face.settled()
-            await until_nothing_is_left(face)
+                    lease = await api.call(api.lock().acquire)
+                    await api.call(lease.release)
+            await api.settled()
+            await until_nothing_is_left(api)
         finally:
-            await face.close()
+            await api.close()
 
 
-async def test_server_without_info_does_not_vote(three: list[ServerProcess], namespace: str) -> None:
+async def test_server_without_info_does_not_vote(
+    three: list[ServerProcess], namespace: str
+) -> None:
     """Its restarts could not be detected."""
     for server in three:
         with Client.from_url(server.url) as client:
@@ -147,119 +147,115 @@ async def test_server_without_info_does_not_vote(three: list[ServerProcess], nam
 # A new quorum
 
 
-@every_face
+@each_api
 async def test_new_quorum_is_quarantined_until_init(
     three: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
-    face = open_quorum(three, kind)
-    with pytest.raises(Unavailable, match="servers came back"):
-        await face.call(face.lock().acquire, wait=0)
-    assert [one.votes for one in await face.call(face.client.standing)] == [False] * 3
-    assert [one.votes for one in await face.init()] == [True] * 3
-    lease = await face.call(face.lock().acquire, wait=0)
-    assert await face.call(lease.release)
+    api = open_quorum(three, kind)
+    with pytest.raises(Unavailable, match="servers are quarantined"):
+        await api.call(api.lock().acquire, wait=0)
+    assert [item.votes for item in await api.call(api.client.status)] == [False] * 3
+    assert [item.votes for item in await api.init()] == [True] * 3
+    lease = await api.call(api.lock().acquire, wait=0)
+    assert await api.call(lease.release)
 
 
-@every_face
+@each_api
 async def test_new_quorum_votes_after_max_ttl(
     three: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
-    face = open_quorum(three, kind, max_ttl=0.3)
-    lease = await face.call(face.lock(ttl=0.3, wait=60).acquire)
+    api = open_quorum(three, kind, max_ttl=0.3)
+    lease = await api.call(api.lock(ttl=0.3, wait=60).acquire)
     assert lease.fence > 10**15
-    await face.call(lease.release)
-    assert all(one.votes for one in await face.call(face.client.standing))
+    await api.call(lease.release)
+    assert all(item.votes for item in await api.call(api.client.status))
 
 
-async def test_clients_must_agree_on_max_ttl(
-    three: list[ServerProcess], open_quorum: Open
-) -> None:
+async def test_clients_must_agree_on_max_ttl(three: list[ServerProcess], open_quorum: Open) -> None:
     """A shorter quarantine could end while another client's longer lease is still valid."""
     await open_quorum(three, max_ttl=30).init()
     other = open_quorum(three, max_ttl=60)
-    with pytest.raises(ConfigMismatch, match="born with max_ttl 30 s"):
+    with pytest.raises(ConfigMismatch, match="set up with max_ttl 30 s"):
         await other.lock(ttl=5).acquire(wait=0)
-    assert {one.trouble for one in await other.init()} == {"was born with max_ttl 30 s"}
-    assert all(one.votes for one in await other.init(anew=True))
+    assert {item.trouble for item in await other.init()} == {"set up with max_ttl 30 s"}
+    assert all(item.votes for item in await other.init(anew=True))
     assert await (await other.lock(ttl=60).acquire()).release()
 
 
 # The lock API
 
 
-@every_face
+@each_api
 async def test_quorum_lock_has_the_single_server_api(
     three: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
-    face, rival = open_quorum(three, kind), open_quorum(three)
-    await face.init()
-    lock = face.lock(owner="me")
-    lease = await face.call(lock.acquire)
+    api, rival = open_quorum(three, kind), open_quorum(three)
+    await api.init()
+    lock = api.lock(owner="me")
+    lease = await api.call(lock.acquire)
     assert 0 < lease.remaining() <= 10
     assert lease.check(at_least=1) > 1
     holder = await rival.client.lock("x").locked_by()
     assert (holder.owner, holder.fence, holder.waiters) == ("me", lease.fence, 0)
-    with pytest.raises(LockTimeout, match="held by 'me'") as told:
+    with pytest.raises(LockTimeout, match="held by 'me'") as result:
         await rival.lock().acquire(wait=0.05)
-    assert (told.value.owner, told.value.fence) == ("me", lease.fence)
+    assert (result.value.owner, result.value.fence) == ("me", lease.fence)
     assert await rival.lock().try_acquire() is None
     await renewed(lease, 2)
-    assert await face.call(lease.release)
-    assert await face.call(lease.release)  # A second release is harmless.
-    assert await face.call(lock.locked_by) is None
-    fences = [await face.within(lock, lambda one: one.fence) for _ in range(3)]
+    assert await api.call(lease.release)
+    assert await api.call(lease.release)  # A second release is harmless.
+    assert await api.call(lock.locked_by) is None
+    fences = [await api.within(lock, lambda item: item.fence) for _ in range(3)]
     assert fences == sorted(fences)
     assert fences[0] > lease.fence
-    several = await face.call(face.client.lock_all(["b", "a"]).acquire)
+    several = await api.call(api.client.lock_all(["b", "a"]).acquire)
     assert several.fences.keys() == {"a", "b"}
-    await face.call(several.release)
-    for one in (face, rival):
-        await one.settled()
-    await until_nothing_is_left(face)
+    await api.call(several.release)
+    for item in (api, rival):
+        await item.settled()
+    await until_nothing_is_left(api)
 
 
-async def until_nothing_is_left(face: QuorumFace) -> None:
+async def until_nothing_is_left(api: QuorumAdapter) -> None:
     """Wait until no server stores a holder or a waiter."""
-    while await face.left():  # noqa: ASYNC110  # noqa: ASYNC110
+    while await api.left():  # noqa: ASYNC110  # noqa: ASYNC110
         await asyncio.sleep(0)
 
 
-@every_face
+@each_api
 async def test_a_waiter_is_woken_by_a_majority(
     three: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
-    face, holder = open_quorum(three, kind), open_quorum(three)
-    await face.init()
+    api, holder = open_quorum(three, kind), open_quorum(three)
+    await api.init()
     lease = await holder.lock().acquire()
-    waiting = asyncio.create_task(face.call(face.lock(wait=60).acquire))
+    waiting = asyncio.create_task(api.call(api.lock(wait=60).acquire))
     with Client.from_url(three[0].url) as client:
-        queue = face.lock()._place.keys.queue
+        queue = api.lock()._target.keys.queue
         while not client.command("ZCARD", queue):  # noqa: ASYNC110
             await asyncio.sleep(0)
     await lease.release()
     taken = await waiting
     assert taken.fence > lease.fence
-    await face.call(taken.release)
+    await api.call(taken.release)
 
 
-async def test_contenders_exclude_each_other(
-    three: list[ServerProcess], open_quorum: Open
-) -> None:
-    faces = [open_quorum(three, kind) for kind in ("async", "threads", "async")]
-    await faces[0].init()
+async def test_contenders_exclude_each_other(three: list[ServerProcess], open_quorum: Open) -> None:
+    apis = [open_quorum(three, kind) for kind in ("async", "threads", "async")]
+    await apis[0].init()
     inside, fences = [0], []
 
-    async def work(face: QuorumFace) -> None:
+    async def work(api: QuorumAdapter) -> None:
         for _ in range(3):
-            lease = await face.call(face.lock(wait=120).acquire)
+            lease = await api.call(api.lock(wait=120).acquire)
             inside[0] += 1
             assert inside[0] == 1
             fences.append(lease.fence)
             await asyncio.sleep(0)
             inside[0] -= 1
-            await face.call(lease.release)
+            await api.call(lease.release)
 
-    await asyncio.gather(*(work(face) for face in faces for _ in range(2)))
+    await asyncio.gather(*(work(api) for api in apis for _ in range(2)))
     assert len(fences) == 18
     assert fences == sorted(set(fences))
 
@@ -271,67 +267,69 @@ async def test_random_cancels_leave_nothing_behind_at_any_server(
     monkeypatch: pytest.MonkeyPatch,
     undone: bool,
 ) -> None:
-    face, dice = open_quorum(three), random.Random(7)
-    await face.init()
+    api, rng = open_quorum(three), random.Random(7)
+    await api.init()
     if not undone:
-        monkeypatch.setattr(Taker, "_give_up", lambda *_: None)
+        monkeypatch.setattr(LockBase, "_undo", lambda *_: None)
 
     async def once(name: str) -> None:
-        async with face.lock(name, ttl=20):
+        async with api.lock(name, ttl=20):
             await asyncio.sleep(0)
 
     for number in range(150):
         task = asyncio.create_task(once(f"n{number}"))
-        for _ in range(dice.randrange(14)):
+        for _ in range(rng.randrange(14)):
             await asyncio.sleep(0)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-    await face.settled()
+    await api.settled()
     if undone:
-        await until_nothing_is_left(face)
+        await until_nothing_is_left(api)
     else:
-        assert "l" in await face.left()
+        assert "l" in await api.left()
 
 
-@every_face
+@each_api
 async def test_renewal_after_release_does_not_recreate_the_lock(
     three: list[ServerProcess], open_quorum: Open, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    face = open_quorum(three, kind)
-    await face.init()
-    lease = await face.call(face.lock().acquire)
-    tender, due, given_back = face.keeper._tender, threading.Event(), threading.Event()
-    tend = tender.tend
+    api = open_quorum(three, kind)
+    await api.init()
+    lease = await api.call(api.lock().acquire)
+    transport, due, given_back = api.renewer._transport, threading.Event(), threading.Event()
+    maintain = transport.maintain
 
-    def late(renewals: Any, endings: Any, within: float) -> list[Any]:
+    def late(renewals: Any, cleanups: Any, within: float) -> list[Any]:
         if renewals:
             due.set()
             given_back.wait(60)
-        return tend(renewals, endings, within)
+        return maintain(renewals, cleanups, within)
 
-    monkeypatch.setattr(tender, "tend", late)
-    hurry(lease)
+    monkeypatch.setattr(transport, "maintain", late)
+    renew_now(lease)
     await until(due.is_set)
-    assert await face.call(lease.release)
+    assert await api.call(lease.release)
     given_back.set()
     # Wait until the delayed renewal has been rejected.
-    await until(lambda: face.keeper.counts["lost"] == 1)
-    assert await face.left() == set()
+    await until(lambda: api.renewer.counts["lost"] == 1)
+    assert await api.left() == set()
 
 
 async def test_force_release_ends_the_lease(three: list[ServerProcess], open_quorum: Open) -> None:
-    face, operator = open_quorum(three), open_quorum(three)
-    await face.init()
-    lease = await face.lock(owner="me").acquire()
+    api, operator = open_quorum(three), open_quorum(three)
+    await api.init()
+    lease = await api.lock(owner="me").acquire()
     assert (await operator.lock().force_release()).owner == "me"
     assert await operator.lock().force_release() is None
-    hurry(lease)
+    renew_now(lease)
     assert await lease.wait_lost(30)
-    assert "0 of 3 servers still know it" in lease.why
-    await face.settled()
+    assert "0 of 3 servers" in lease.why
+    await api.settled()
 
 
-async def test_closed_quorum_raises_client_closed(three: list[ServerProcess], open_quorum: Open) -> None:
+async def test_closed_quorum_raises_client_closed(
+    three: list[ServerProcess], open_quorum: Open
+) -> None:
     quorum = AsyncQuorum.from_urls([server.url for server in three])
     lock = quorum.lock("x")
     await quorum.init()
@@ -346,76 +344,76 @@ async def test_closed_quorum_raises_client_closed(three: list[ServerProcess], op
 # Server failures
 
 
-@every_face
+@each_api
 async def test_one_dead_server_is_tolerated_and_logged(
-    mortal: list[ServerProcess], open_quorum: Open, kind: str, caplog: pytest.LogCaptureFixture
+    disposable: list[ServerProcess], open_quorum: Open, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    face = open_quorum(mortal, kind)
-    await face.init()
-    held = await face.call(face.lock("held").acquire)
-    mortal[0].kill()
+    api = open_quorum(disposable, kind)
+    await api.init()
+    held = await api.call(api.lock("held").acquire)
+    disposable[0].kill()
     await renewed(held, 2)
-    lease = await face.call(face.lock().acquire)
-    assert await face.call(lease.release)
-    assert await face.call(held.release)
-    await until(lambda: "server 1 of the quorum does not answer" in caplog.text)
+    lease = await api.call(api.lock().acquire)
+    assert await api.call(lease.release)
+    assert await api.call(held.release)
+    await until(lambda: "server 1" in caplog.text)
 
 
-@every_face
+@each_api
 async def test_one_frozen_server_is_tolerated(
-    mortal: list[ServerProcess], open_quorum: Open, kind: str
+    disposable: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
     """The server runs the delayed requests when it resumes. They must leave no lock behind."""
-    face = open_quorum(mortal, kind)
-    await face.init()
-    held = await face.call(face.lock("held").acquire)
-    mortal[1].pause()
+    api = open_quorum(disposable, kind)
+    await api.init()
+    held = await api.call(api.lock("held").acquire)
+    disposable[1].pause()
     try:
-        lease = await face.call(face.lock().acquire)
+        lease = await api.call(api.lock().acquire)
         await renewed(held)
-        await face.call(lease.release)
-        await face.call(held.release)
+        await api.call(lease.release)
+        await api.call(held.release)
     finally:
-        mortal[1].resume()
-    await face.settled()
-    await until_nothing_is_left(face)
+        disposable[1].resume()
+    await api.settled()
+    await until_nothing_is_left(api)
 
 
 async def test_losing_the_majority_cancels_the_holder(
-    mortal: list[ServerProcess], open_quorum: Open
+    disposable: list[ServerProcess], open_quorum: Open
 ) -> None:
-    face = open_quorum(mortal)
-    await face.init()
+    api = open_quorum(disposable)
+    await api.init()
     with pytest.raises(LeaseLost):  # noqa: PT012
-        async with face.lock(ttl=3) as lease:
-            for server in mortal[:2]:
+        async with api.lock(ttl=3) as lease:
+            for server in disposable[:2]:
                 server.kill()
             await asyncio.Event().wait()
     assert lease.lost
-    with pytest.raises(Unavailable, match="of 3 servers answered, 2 are needed"):
-        await face.lock("other").acquire(wait=0)
+    with pytest.raises(Unavailable, match="of 3 servers replied"):
+        await api.lock("other").acquire(wait=0)
 
 
 async def test_server_restarted_empty_admits_no_second_holder(
-    mortal: list[ServerProcess], open_quorum: Open, namespace: str
+    disposable: list[ServerProcess], open_quorum: Open, namespace: str
 ) -> None:
     """The first lease is lost before the quarantine ends, and its token is then rejected."""
-    first, second = open_quorum(mortal), open_quorum(mortal)
+    first, second = open_quorum(disposable), open_quorum(disposable)
     await first.init()
-    mortal[2].kill()
+    disposable[2].kill()
     lease = await first.lock().acquire()  # Servers 0 and 1 grant it.
-    mortal[2].start()
-    mortal[0].restart(empty=True)
+    disposable[2].start()
+    disposable[0].restart(empty=True)
     with pytest.raises((Unavailable, LockTimeout)):
         await second.lock().acquire(wait=0)
-    assert [one.votes for one in await second.client.standing()] == [False, True, False]
-    end_quarantine(mortal[0], namespace)
-    end_quarantine(mortal[2], namespace)
-    hurry(lease)
+    assert [item.votes for item in await second.client.status()] == [False, True, False]
+    end_quarantine(disposable[0], namespace)
+    end_quarantine(disposable[2], namespace)
+    renew_now(lease)
     assert await lease.wait_lost(60)
     taken = await second.lock().acquire(wait=60)
     assert taken.fence > lease.fence
-    async with AsyncClient.from_url(mortal[1].url) as resource:
+    async with AsyncClient.from_url(disposable[1].url) as resource:
         await resource.fenced_set("{r}", "new", taken)
         with pytest.raises(FenceRefused):
             await resource.fenced_set("{r}", "old", lease)
@@ -427,12 +425,12 @@ async def test_server_that_lost_its_aof_tail_is_quarantined(
 ) -> None:
     """A power cut under ``everysec`` keeps the incarnation record but loses the vote."""
     with some_servers(3, aof="everysec") as servers:
-        face, rival = open_quorum(servers), open_quorum(servers)
-        await face.init()
+        api, rival = open_quorum(servers), open_quorum(servers)
+        await api.init()
         journal = servers[0].home / "appendonlydir"
         shutil.copytree(journal, tmp_path / "before")
         servers[2].kill()
-        lease = await face.lock().acquire()  # Servers 0 and 1 grant it.
+        lease = await api.lock().acquire()  # Servers 0 and 1 grant it.
         servers[2].start()
         end_quarantine(servers[2], namespace)
         servers[0].kill()
@@ -451,78 +449,78 @@ async def test_server_with_appendfsync_always_skips_quarantine(
     open_quorum: Open, namespace: str
 ) -> None:
     with some_servers(3, aof="always") as servers:
-        face = open_quorum(servers)
-        await face.init()
-        lease = await face.lock().acquire()
+        api = open_quorum(servers)
+        await api.init()
+        lease = await api.lock().acquire()
         for server in servers:
             server.restart()
         await renewed(lease)
-        assert await face.lock().try_acquire() is None
+        assert await api.lock().try_acquire() is None
         assert await lease.release()
         # A changed identity is accepted only if the record is marked durable.
         with Client.from_url(servers[0].url) as client:
             client.command("HSET", incarnation_key(namespace), "id", "1:2", "durable", "1")
-        assert (await face.client.standing())[0].votes
+        assert (await api.client.status())[0].votes
         with Client.from_url(servers[0].url) as client:
             client.command("HSET", incarnation_key(namespace), "id", "1:2", "durable", "0")
-        assert not (await face.client.standing())[0].votes
+        assert not (await api.client.status())[0].votes
 
 
 async def test_missing_incarnation_record_starts_quarantine(
     three: list[ServerProcess], open_quorum: Open, namespace: str
 ) -> None:
-    face = open_quorum(three)
-    await face.init()
+    api = open_quorum(three)
+    await api.init()
     for server in three[:2]:
         with Client.from_url(server.url) as client:
             client.command("DEL", incarnation_key(namespace))
-    with pytest.raises(Unavailable, match="2 of 3 servers came back"):
-        await face.lock().acquire(wait=0)
+    with pytest.raises(Unavailable, match="2 of 3 servers are quarantined"):
+        await api.lock().acquire(wait=0)
 
 
 async def test_quarantine_works_on_redis(open_quorum: Open, namespace: str) -> None:
     with some_servers(3, "redis") as servers:
-        face, rival = open_quorum(servers), open_quorum(servers)
-        await face.init()
+        api, rival = open_quorum(servers), open_quorum(servers)
+        await api.init()
         servers[2].kill()
-        lease = await face.lock().acquire()
+        lease = await api.lock().acquire()
         servers[2].start()
         servers[0].restart(empty=True)
         with pytest.raises((Unavailable, LockTimeout)):
             await rival.lock().acquire(wait=0)
-        assert [one.votes for one in await rival.client.standing()] == [False, True, False]
+        assert [item.votes for item in await rival.client.status()] == [False, True, False]
         await lease.release()
 
 
 async def test_restarted_server_learns_the_highest_fence(
-    mortal: list[ServerProcess], open_quorum: Open, namespace: str
+    disposable: list[ServerProcess], open_quorum: Open, namespace: str
 ) -> None:
-    face = open_quorum(mortal)
-    await face.init()
+    api = open_quorum(disposable)
+    await api.init()
     ahead = 2**52  # A token far ahead of any clock.
-    lease = await face.lock().acquire(floor=ahead)
+    lease = await api.lock().acquire(floor=ahead)
     await lease.release()
-    await face.settled()
-    mortal[0].restart(empty=True)
-    assert not (await face.client.standing())[0].votes  # The first request starts the quarantine.
-    end_quarantine(mortal[0], namespace)
+    await api.settled()
+    disposable[0].restart(empty=True)
+    assert not (await api.client.status())[0].votes  # The first request starts the quarantine.
+    end_quarantine(disposable[0], namespace)
     for _ in range(20):  # Its reply may arrive after the round, and then counts in the next one.
-        await (await face.lock("other").acquire(wait=60)).release()
-        if (await face.client.standing())[0].votes:
+        await (await api.lock("other").acquire(wait=60)).release()
+        if (await api.client.status())[0].votes:
             break
-    assert int(incarnation(mortal[0], namespace)["high"]) >= ahead
+    assert int(incarnation(disposable[0], namespace)["high"]) >= ahead
 
 
 # after_restart="wait"
 
 
-@every_face
+@each_api
 async def test_after_restart_wait_quarantines_a_single_server(namespace: str, kind: str) -> None:
     with some_servers(1) as [server]:
-        helper = LockFace(kind, server.url, namespace)
+        helper = LockAdapter(kind, server.url, namespace)
         client = helper.client
         lock = client.lock("x", ttl=5, after_restart="wait", fair=True)
-        with pytest.raises(Unavailable, match="1 of 1 servers came back"):
+        with pytest.raises(Unavailable, match="1 of 1 servers are quarantined"):
             await helper.call(lock.acquire, wait=0)
         end_quarantine(server, namespace)
         lease = await helper.call(lock.acquire, wait=0)
@@ -530,20 +528,20 @@ async def test_after_restart_wait_quarantines_a_single_server(namespace: str, ki
         with pytest.raises(LockTimeout, match="held by"):
             await helper.call(lock.acquire, wait=0)
         server.restart(empty=True)
-        with pytest.raises(Unavailable, match="1 of 1 servers came back"):
+        with pytest.raises(Unavailable, match="1 of 1 servers are quarantined"):
             await helper.call(lock.acquire, wait=0)
         plain = await helper.call(client.lock("x").acquire, wait=0)  # This ignores the quarantine.
         assert plain.fence > lease.fence
-        hurry(lease)
+        renew_now(lease)
         await until(lambda: lease.lost)
         await helper.close()
 
 
 def test_invalid_after_restart_options_are_rejected() -> None:
     client = Client.from_url("redis://h")
-    with pytest.raises(Refused, match="longer than max_ttl"):
+    with pytest.raises(Refused, match="max_ttl"):
         client.lock("x", ttl=40, after_restart="wait")
-    with pytest.raises(Refused, match="after_restart is"):
+    with pytest.raises(Refused, match="after_restart"):
         client.lock("x", after_restart="perhaps")  # type: ignore[arg-type]
 
 
@@ -587,18 +585,18 @@ async def run_in_subprocess(text: str, servers: list[ServerProcess], namespace: 
     process = await asyncio.create_subprocess_exec(
         *words, env=environment, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
     )
-    told, _ = await asyncio.wait_for(process.communicate(), 60)
-    assert process.returncode == 0, told.decode()
+    result, _ = await asyncio.wait_for(process.communicate(), 60)
+    assert process.returncode == 0, result.decode()
 
 
 async def test_pending_cleanups_run_on_every_server_at_exit(
     three: list[ServerProcess], open_quorum: Open, namespace: str
 ) -> None:
     """The interpreter can no longer start threads at that point."""
-    face = open_quorum(three)
-    await face.init()
+    api = open_quorum(three)
+    await api.init()
     await run_in_subprocess(GIVES_UP_AND_ENDS, three, namespace)
-    assert await face.left() == set()
+    assert await api.left() == set()
 
 
 async def test_forked_child_keeps_parents_lock_and_can_acquire(

@@ -8,21 +8,21 @@ import pytest
 
 from fencepost._core.port import run_sync
 from fencepost.errors import LockTimeout, OutcomeUnknown, Refused, Unavailable
-from fencepost.lock.protocol import STAY, AcquireRequest, Grant, drift
+from fencepost.lock.protocol import WAITER_TTL, AcquireRequest, Grant, drift
 from fencepost.lock.quorum import protocol
+from fencepost.lock.quorum.protocol import quorum_target
 from fencepost.lock.quorum.scripts import (
     Agreed,
     Denial,
     Joined,
     Kept,
-    Open,
     Quarantined,
     Vote,
+    Voting,
 )
-from fencepost.lock.quorum.single import quorum_target
-from fencepost.lock.quorum.tally import decided, pause, prolonged
+from fencepost.lock.quorum.tally import decided, poll_delay, renewal_outcome
 from fencepost.lock.scripts import Busy, Lost, Released, Renewed
-from support.worlds.lock import Deaf
+from support.worlds.lock import NullWaiter
 
 SILENT = Unavailable("silent")
 MAYBE = OutcomeUnknown("maybe")
@@ -62,9 +62,9 @@ def votes(*fences: int) -> list[Any]:
 
 
 def acquire(io: Any, servers: int = 3, **more: Any) -> Grant:
-    place: Any = quorum_target("t", "x", servers, 30.0)
-    ask = AcquireRequest("a", "me", **{"ttl": 10.0, "wait": 0.0, **more})
-    return run_sync(protocol.acquire(io, place, ask, Deaf(), place.new_tried()))
+    target: Any = quorum_target("t", "x", servers, 30.0)
+    request = AcquireRequest("a", "me", **{"ttl": 10.0, "wait": 0.0, **more})
+    return run_sync(protocol.acquire(io, target, request, NullWaiter(), target.new_attempt()))
 
 
 def test_validity_of_a_round_counts_from_before_its_first_request() -> None:
@@ -102,15 +102,15 @@ def test_duplicate_server_is_detected_from_votes() -> None:
 
 def test_admission_needs_a_majority_of_the_other_servers() -> None:
     young = Quarantined(0, 0, 9, "s0")
-    others = [Open(fence, f"s{n}") for n, fence in enumerate((11, 14, 12), 1)]
-    place: Any = quorum_target("t", "x", 5, 30.0)
+    others = [Voting(fence, f"s{n}") for n, fence in enumerate((11, 14, 12), 1)]
+    target: Any = quorum_target("t", "x", 5, 30.0)
     io = Answering(
-        ([young, *others, SILENT], 0.0), ([None] * 5, 0.0), ([Open(14, "s0"), *[None] * 4], 0.0)
+        ([young, *others, SILENT], 0.0), ([None] * 5, 0.0), ([Voting(14, "s0"), *[None] * 4], 0.0)
     )
-    assert run_sync(protocol.admit(io, place, [young] + [None] * 4)) == 1
-    assert io.asked == [["births"] * 5, ["config", "", "", "", ""], ["admit", "", "", "", ""]]
+    assert run_sync(protocol.admit(io, target.requests, [young] + [None] * 4)) == 1
+    assert io.asked == [["status"] * 5, ["config", "", "", "", ""], ["admit", "", "", "", ""]]
     io = Answering(([young, *others[:2], SILENT, SILENT], 0.0))
-    assert run_sync(protocol.admit(io, place, [young] + [None] * 4)) == 0
+    assert run_sync(protocol.admit(io, target.requests, [young] + [None] * 4)) == 0
 
 
 @pytest.mark.parametrize(
@@ -135,8 +135,8 @@ def kept(servers: int) -> list[Any]:
     ("answers", "became"),
     [
         (kept(5), Renewed()),
-        ([*kept(3), SILENT, Lost()], Renewed(sure=False)),
-        ([*kept(3), Joined(), Lost()], Renewed(sure=False)),
+        ([*kept(3), SILENT, Lost()], Renewed(settled=False)),
+        ([*kept(3), Joined(), Lost()], Renewed(settled=False)),
         ([*kept(2), Joined(), Joined(), Joined()], Lost),
         ([*kept(2), Lost(), Quarantined(9, 0, 0, "s"), Lost()], Lost),
         ([*kept(2), SILENT, None, Lost()], Unavailable),
@@ -144,7 +144,7 @@ def kept(servers: int) -> list[Any]:
     ],
 )
 def test_renewal_counts_only_servers_that_kept_the_vote(answers: list[Any], became: Any) -> None:
-    found = prolonged(answers, 3)
+    found = renewal_outcome(answers, 3)
     assert found == became if isinstance(became, Renewed) else isinstance(found, became)
 
 
@@ -154,9 +154,9 @@ def denied(left_ms: int, owner: str = "b") -> Denial:
 
 def test_waiter_retries_when_a_majority_may_be_free() -> None:
     held = [denied(200), denied(300), denied(5000)]
-    assert 0.3 <= pause(2, held, 1, 60.0, 0.5) < 0.4  # The second expiry frees a majority.
-    assert pause(2, held, 1, 0.1, 0.5) == pytest.approx(0.1)
-    assert pause(2, [denied(60_000)] * 3, 1, 60.0, 0.5) == STAY / 3
+    assert 0.3 <= poll_delay(2, held, 1, 60.0, 0.5) < 0.4  # The second expiry frees a majority.
+    assert poll_delay(2, held, 1, 0.1, 0.5) == pytest.approx(0.1)
+    assert poll_delay(2, [denied(60_000)] * 3, 1, 60.0, 0.5) == WAITER_TTL / 3
     split = [denied(60_000), denied(60_000, "c"), Vote(1, "s")]
-    assert 0 < pause(2, split, 1, 60.0, 0.5) < 0.1
-    assert 0 < pause(2, [SILENT, SILENT, denied(1)], 1, 60.0, 0.5) < 1.0
+    assert 0 < poll_delay(2, split, 1, 60.0, 0.5) < 0.1
+    assert 0 < poll_delay(2, [SILENT, SILENT, denied(1)], 1, 60.0, 0.5) < 1.0

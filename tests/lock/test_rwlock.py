@@ -13,121 +13,118 @@ import pytest
 from fencepost import Client
 from fencepost.errors import LockTimeout, Refused
 from fencepost.lock.protocol import AcquireRequest
-from support.adapters.likes import every_face
-from support.adapters.lock import LockFace
+from support.adapters.lock import LockAdapter, each_api
 from support.loops import on_both_loops
 
-OpenFace = Callable[..., LockFace]
+OpenAdapter = Callable[..., LockAdapter]
 
 
-@every_face
-async def test_many_readers_or_one_writer(face: LockFace, rival: LockFace) -> None:
-    mine, other = face.client.rwlock("x"), rival.client.rwlock("x")
-    readers = [await face.call(mine.read().acquire), await other.read().acquire()]
-    assert await face.call(mine.write().try_acquire) is None
-    assert [one.mode for one in await other.holders()] == ["read", "read"]
+@each_api
+async def test_many_readers_or_one_writer(api: LockAdapter, rival: LockAdapter) -> None:
+    mine, other = api.client.rwlock("x"), rival.client.rwlock("x")
+    readers = [await api.call(mine.read().acquire), await other.read().acquire()]
+    assert await api.call(mine.write().try_acquire) is None
+    assert [item.mode for item in await other.holders()] == ["read", "read"]
     for lease in readers:
-        await face.call(lease.release)
-    writer = await face.call(mine.write().acquire)
+        await api.call(lease.release)
+    writer = await api.call(mine.write().acquire)
     assert writer.fence > max(lease.fence for lease in readers)
     assert writer.weight == 1
     assert await other.read().try_acquire() is None
     assert await other.write().try_acquire() is None
-    [holder] = await face.call(mine.holders)
+    [holder] = await api.call(mine.holders)
     assert (holder.mode, holder.fence) == ("write", writer.fence)
-    await face.call(writer.release)
-    assert await face.keys() == set()
+    await api.call(writer.release)
+    assert await api.keys() == set()
 
 
-@every_face
-async def test_timeout_reports_the_holder(face: LockFace, rival: LockFace) -> None:
+@each_api
+async def test_timeout_reports_the_holder(api: LockAdapter, rival: LockAdapter) -> None:
     other = rival.client.rwlock("x", owner="editor")
     async with other.read():
-        with pytest.raises(LockTimeout, match="can't be written: it is held by 'editor'"):
-            await face.call(face.client.rwlock("x").write().acquire, wait=0)
+        with pytest.raises(LockTimeout, match="write lock 'x': held by 'editor'"):
+            await api.call(api.client.rwlock("x").write().acquire, wait=0)
     async with other.write():
-        with pytest.raises(LockTimeout, match="can't be read: it is held by 'editor'"):
-            await face.call(face.client.rwlock("x").read().acquire, wait=0)
+        with pytest.raises(LockTimeout, match="read lock 'x': held by 'editor'"):
+            await api.call(api.client.rwlock("x").read().acquire, wait=0)
 
 
-@pytest.mark.usefixtures("patient")
-@every_face
-async def test_waiting_writer_blocks_new_readers(
-    face: LockFace, rival: LockFace
-) -> None:
-    mine = face.client.rwlock("x", wait=600, ttl=600)
+@pytest.mark.usefixtures("no_polling")
+@each_api
+async def test_waiting_writer_blocks_new_readers(api: LockAdapter, rival: LockAdapter) -> None:
+    mine = api.client.rwlock("x", wait=600, ttl=600)
     other = rival.client.rwlock("x", wait=600, ttl=600)
     reader = await other.read().acquire()
-    writing = asyncio.ensure_future(face.call(mine.write().acquire))
-    await rival.queued_at(reader.place, 1)
+    writing = asyncio.ensure_future(api.call(mine.write().acquire))
+    await rival.queued_at(reader.target, 1)
     assert await other.read().try_acquire() is None  # Only a reader holds the lock.
     late = asyncio.create_task(other.read().acquire())
-    await rival.queued_at(reader.place, 2)
+    await rival.queued_at(reader.target, 2)
     await reader.release()
     writer = await writing
     assert not late.done()
-    await face.call(writer.release)
+    await api.call(writer.release)
     assert (await late).fence > writer.fence
 
 
-@pytest.mark.usefixtures("patient")
-async def test_a_writer_goes_before_readers_that_came_earlier(open_face: OpenFace) -> None:
-    face = open_face()
-    lock = face.client.rwlock("x", wait=600, ttl=600)
+@pytest.mark.usefixtures("no_polling")
+async def test_a_writer_goes_before_readers_that_came_earlier(open_adapter: OpenAdapter) -> None:
+    api = open_adapter()
+    lock = api.client.rwlock("x", wait=600, ttl=600)
     first = await lock.write().acquire()
     served: list[str] = []
 
-    async def one(side: Any, name: str) -> None:
+    async def worker(side: Any, name: str) -> None:
         async with side:
             served.append(name)
 
     tasks = []
     for number, side in enumerate(("read", "read", "write")):
-        tasks.append(asyncio.create_task(one(getattr(lock, side)(), side)))
-        await face.queued_at(first.place, number + 1)
+        tasks.append(asyncio.create_task(worker(getattr(lock, side)(), side)))
+        await api.queued_at(first.target, number + 1)
     await first.release()
     await asyncio.gather(*tasks)
     assert served == ["write", "read", "read"]
 
 
-async def test_dead_writer_expires_from_the_queue(open_face: OpenFace) -> None:
-    face = open_face()
-    lock = face.client.rwlock("x", ttl=600, wait=600)
+async def test_dead_writer_expires_from_the_queue(open_adapter: OpenAdapter) -> None:
+    api = open_adapter()
+    lock = api.client.rwlock("x", ttl=600, wait=600)
     reader = await lock.read().acquire()
     dead = AcquireRequest("dead", "dead", 600.0, 600.0)
-    await face.client.port.run(lock._writing.take(dead))
+    await api.client.port.run(lock._write_target.acquire_call(dead))
     other = await lock.read().acquire()
     assert other.fence > reader.fence
 
 
-@pytest.mark.usefixtures("patient")
-async def test_cancelled_writer_unblocks_readers(open_face: OpenFace) -> None:
-    face = open_face()
-    lock = face.client.rwlock("x", ttl=600, wait=600)
+@pytest.mark.usefixtures("no_polling")
+async def test_cancelled_writer_unblocks_readers(open_adapter: OpenAdapter) -> None:
+    api = open_adapter()
+    lock = api.client.rwlock("x", ttl=600, wait=600)
     reader = await lock.read().acquire()
     writing = asyncio.create_task(lock.write().acquire())
-    await face.queued_at(reader.place, 1)
+    await api.queued_at(reader.target, 1)
     late = [asyncio.create_task(lock.read().acquire()) for _ in range(3)]
-    await face.queued_at(reader.place, 4)
+    await api.queued_at(reader.target, 4)
     writing.cancel()
     assert len({lease.fence for lease in await asyncio.gather(*late)}) == 3
 
 
-@every_face
+@each_api
 @pytest.mark.parametrize(
     ("outer", "inner", "why"),
     [
-        ("read", "write", "a reader can't become the writer"),
-        ("write", "read", "a writer may read as it is"),
+        ("read", "write", "upgrade"),
+        ("write", "read", "allows reading"),
         ("write", "write", "would wait for itself"),
-        ("read", "read", "may not enter again"),
+        ("read", "read", "reuse the lease"),
     ],
 )
 async def test_reentry_and_upgrade_are_rejected(
-    face: LockFace, outer: str, inner: str, why: str
+    api: LockAdapter, outer: str, inner: str, why: str
 ) -> None:
-    lock = face.client.rwlock("x", wait=600)
-    if face.kind == "async":
+    lock = api.client.rwlock("x", wait=600)
+    if api.kind == "async":
         async with getattr(lock, outer)():
             with pytest.raises(Refused, match=why):
                 await getattr(lock, inner)().__aenter__()
@@ -137,8 +134,8 @@ async def test_reentry_and_upgrade_are_rejected(
             with getattr(lock, outer)(), pytest.raises(Refused, match=why):
                 getattr(lock, inner)().__enter__()
 
-        await face.call(nested)
-    assert await face.keys() == set()
+        await api.call(nested)
+    assert await api.keys() == set()
 
 
 @pytest.mark.parametrize(
@@ -156,29 +153,29 @@ def test_invalid_options_are_rejected(
         client.rwlock("x", fair=True)
 
 
-@every_face
-async def test_force_release_of_reader_or_writer(face: LockFace, rival: LockFace) -> None:
-    mine, other = face.client.rwlock("x", ttl=600), rival.client.rwlock("x")
-    readers = [await face.call(mine.read().acquire) for _ in range(2)]
+@each_api
+async def test_force_release_of_reader_or_writer(api: LockAdapter, rival: LockAdapter) -> None:
+    mine, other = api.client.rwlock("x", ttl=600), rival.client.rwlock("x")
+    readers = [await api.call(mine.read().acquire) for _ in range(2)]
     [taken] = await other.force_release(readers[0].fence)
     assert (taken.fence, taken.mode) == (readers[0].fence, "read")
-    assert not await face.call(readers[0].release)
-    assert await face.call(readers[1].release)
-    await face.call(mine.write().acquire)
+    assert not await api.call(readers[0].release)
+    assert await api.call(readers[1].release)
+    await api.call(mine.write().acquire)
     [taken] = await other.force_release()
     assert taken.mode == "write"
     assert await other.holders() == ()
 
 
 @on_both_loops
-async def test_random_cancels_leave_no_keys(open_face: OpenFace) -> None:
-    face, dice = open_face(), random.Random(2)
+async def test_random_cancels_leave_no_keys(open_adapter: OpenAdapter) -> None:
+    api, rng = open_adapter(), random.Random(2)
     inside = {"read": 0, "write": 0}
     got = 0
 
     async def work(mode: str) -> None:
         nonlocal got
-        async with getattr(face.client.rwlock("x", wait=60, ttl=30), mode)():
+        async with getattr(api.client.rwlock("x", wait=60, ttl=30), mode)():
             inside[mode] += 1
             got += 1
             assert inside["write"] <= 1
@@ -191,14 +188,14 @@ async def test_random_cancels_leave_no_keys(open_face: OpenFace) -> None:
     rounds = 0
     while rounds < 20 or got <= 3:  # Fewer tasks get in per round on a slow machine.
         rounds += 1
-        tasks = [asyncio.create_task(work(dice.choice(("read", "write")))) for _ in range(10)]
-        for _ in range(dice.randrange(12)):
+        tasks = [asyncio.create_task(work(rng.choice(("read", "write")))) for _ in range(10)]
+        for _ in range(rng.randrange(12)):
             await asyncio.sleep(0)
         for task in tasks:
-            if dice.random() < 0.3:
-                await face.command("PING")
+            if rng.random() < 0.3:
+                await api.command("PING")
             task.cancel()
         results = await asyncio.gather(*tasks, return_exceptions=True)
-        assert all(one is None or isinstance(one, asyncio.CancelledError) for one in results)
-    await face.settled()
-    assert await face.keys() == set()
+        assert all(item is None or isinstance(item, asyncio.CancelledError) for item in results)
+    await api.settled()
+    assert await api.keys() == set()

@@ -18,18 +18,19 @@ from fencepost.lock.scripts import (
     Acquired,
     Busy,
     Ended,
+    Free,
     Holder,
     Lost,
-    Nobody,
     Released,
     Renewed,
     Scripts,
     Undone,
 )
 from fencepost.testing import Sandbox, ScratchServer, ServerState
+from support.explore import mutate
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
-from support.worlds.lock import altered, make_place
+from support.worlds.lock import make_target
 
 
 class ScriptRunner:
@@ -37,34 +38,36 @@ class ScriptRunner:
 
     def __init__(self, client: Client, scripts: Scripts = SCRIPTS) -> None:
         self.client = client
-        self.place: LockTarget = make_place(client.namespace, "x", scripts)
-        self.keys = self.place.keys
+        self.target: LockTarget = make_target(client.namespace, "x", scripts)
+        self.keys = self.target.keys
 
     def run(self, call: Any) -> Any:
         return run_sync(self.client.port.run(call))
 
-    def acquire(self, attempt: str, *, stay_ms: int | None = None, **ask: Any) -> Any:
-        settings: dict[str, Any] = {"ttl": 10.0, "wait": 0.0, **ask}
-        call = self.place.take(AcquireRequest(attempt, f"owner of {attempt}", **settings))
-        if stay_ms is not None:
-            call.args = (*call.args[:5], stay_ms, *call.args[6:])
+    def acquire(self, attempt: str, *, waiter_ttl_ms: int | None = None, **overrides: Any) -> Any:
+        settings: dict[str, Any] = {"ttl": 10.0, "wait": 0.0, **overrides}
+        call = self.target.acquire_call(AcquireRequest(attempt, f"owner of {attempt}", **settings))
+        if waiter_ttl_ms is not None:
+            call.args = (*call.args[:5], waiter_ttl_ms, *call.args[6:])
         return self.run(call)
 
-    def waits(self, attempt: str, **ask: Any) -> Any:
+    def waits(self, attempt: str, **overrides: Any) -> Any:
         """Join the queue with an entry that outlasts the test."""
-        return self.acquire(attempt, stay_ms=60_000, wait=5.0, **ask)
+        return self.acquire(attempt, waiter_ttl_ms=60_000, wait=5.0, **overrides)
 
     def release(self, attempt: str) -> Any:
         keys = self.keys
         return self.run(
-            self.place.scripts.release((keys.lock, keys.queue, keys.alive), (attempt, keys.channel))
+            self.target.scripts.release(
+                (keys.lock, keys.queue, keys.alive), (attempt, keys.channel)
+            )
         )
 
     def renew(self, attempt: str, ttl_ms: Any = 10_000) -> Any:
-        return self.run(self.place.scripts.renew((self.keys.lock,), (attempt, ttl_ms)))
+        return self.run(self.target.scripts.renew((self.keys.lock,), (attempt, ttl_ms)))
 
     def undo(self, attempt: str) -> Any:
-        return self.run(self.place.end(attempt))
+        return self.run(self.target.undo_call(attempt))
 
     def ttl(self, key: str) -> int:
         return int(self.client.command("PTTL", key))
@@ -118,13 +121,13 @@ def test_fence_is_at_least_server_time_and_floor(runner: ScriptRunner) -> None:
 
 @pytest.mark.parametrize("ttl_ms", ["0", "-1", "1.5", "x", "", "1e9", "0005", "9" * 16])
 def test_invalid_ttl_is_rejected_before_any_write(runner: ScriptRunner, ttl_ms: str) -> None:
-    call = runner.place.take(AcquireRequest("a", "me", 10.0, 5.0))
+    call = runner.target.acquire_call(AcquireRequest("a", "me", 10.0, 5.0))
     call.args = (*call.args[:2], ttl_ms, *call.args[3:])
-    with pytest.raises(ServerError, match="positive whole number"):
+    with pytest.raises(ServerError, match="positive integer"):
         runner.run(call)
     assert runner.client.command("KEYS", f"*{runner.client.namespace}*") == []
     runner.acquire("a")
-    with pytest.raises(ServerError, match="positive whole number"):
+    with pytest.raises(ServerError, match="positive integer"):
         runner.renew("a", ttl_ms)
     assert runner.ttl(runner.keys.lock) > 9_000
 
@@ -160,22 +163,24 @@ def test_undone_attempt_cannot_acquire(runner: ScriptRunner) -> None:
 
 
 def test_force_release_and_inspect(runner: ScriptRunner) -> None:
-    keys, scripts = runner.keys, runner.place.scripts
-    look = scripts.look((keys.lock, keys.queue))
+    keys, scripts = runner.keys, runner.target.scripts
+    inspect = scripts.inspect((keys.lock, keys.queue))
     force = scripts.force_release((keys.lock, keys.queue, keys.alive), (keys.channel,))
-    assert runner.run(look) == Nobody(0)
-    assert runner.run(force) == Nobody(0)
+    assert runner.run(inspect) == Free(0)
+    assert runner.run(force) == Free(0)
     fence = runner.acquire("a").fence
     runner.waits("b")
-    seen = runner.run(look)
+    seen = runner.run(inspect)
     assert seen == Holder("owner of a", fence, seen.since, seen.remaining, 1)
     assert isinstance(runner.run(force), Holder)
-    assert runner.run(look) == Nobody(1)
+    assert runner.run(inspect) == Free(1)
 
 
-UNDOES_ANY = altered("undo", "if ours(lock, attempt) then", "if true then")
-SHORTENS = altered("renew", "if redis.call('PTTL', lock) < tonumber(ttl_ms) then", "if true then")
-NO_FLOOR = altered("acquire", "now_ms * 1000, tonumber(floor))", "now_ms * 1000)")
+UNDOES_ANY = mutate(SCRIPTS, "undo", "if is_holder(lock, attempt) then", "if true then")
+SHORTENS = mutate(
+    SCRIPTS, "renew", "if redis.call('PTTL', lock) < tonumber(ttl_ms) then", "if true then"
+)
+NO_FLOOR = mutate(SCRIPTS, "acquire", "now_ms * 1000, tonumber(floor))", "now_ms * 1000)")
 
 
 def test_control_undo_without_holder_check(client: Client) -> None:
@@ -233,7 +238,7 @@ def test_overtaking_is_bounded(runner: ScriptRunner) -> None:
     assert isinstance(runner.acquire("one more"), Acquired)  # The counter was reset.
 
 
-UNBOUNDED = altered("acquire", "by or overtaken > overtakes", "by")
+UNBOUNDED = mutate(SCRIPTS, "acquire", "holder or overtaken > overtakes", "holder")
 
 
 def test_control_unbounded_overtaking_starves_the_waiter(client: Client) -> None:
@@ -246,15 +251,13 @@ def test_control_unbounded_overtaking_starves_the_waiter(client: Client) -> None
         runner.release(f"n{number}")
 
 
-KEEPS_THE_DEAD = altered(
-    "acquire", "if until_ms > now_ms then return", "if until_ms >= 0 then return"
+KEEPS_THE_DEAD = mutate(
+    SCRIPTS, "acquire", "if until_ms > now_ms then return", "if until_ms >= 0 then return"
 )
 
 
 @pytest.mark.parametrize("guarded", [True, False], ids=["dropped", "kept"])
-def test_expired_waiter_is_dropped(
-    client: Client, guarded: bool
-) -> None:
+def test_expired_waiter_is_dropped(client: Client, guarded: bool) -> None:
     runner = ScriptRunner(client, SCRIPTS if guarded else KEEPS_THE_DEAD)
     runner.acquire("a")
     runner.waits("dead", overtakes=0)
@@ -287,7 +290,7 @@ def test_abandoning_waiter_passes_on_its_notification(runner: ScriptRunner) -> N
         calls.wait("c")
         runner.acquire("e")
         runner.run(
-            runner.place.scripts.force_release(
+            runner.target.scripts.force_release(
                 (runner.keys.lock, runner.keys.queue, runner.keys.alive), (runner.keys.channel,)
             )
         )
@@ -309,10 +312,10 @@ class Notifications:
             self._changed.notify_all()
 
     def __enter__(self) -> Notifications:
-        listener = self._bench.client.subscriber
+        subscriber = self._bench.client.subscriber
         for name in ("b", "c", "d"):
             ready = threading.Event()
-            listener.add(self._bench.keys.channel, name, partial(self._record, name), ready.set)
+            subscriber.add(self._bench.keys.channel, name, partial(self._record, name), ready.set)
             assert ready.wait(30)
         return self
 
@@ -322,12 +325,15 @@ class Notifications:
 
     def wait(self, name: str, times: int = 1) -> None:
         with self._changed:
-            assert self._changed.wait_for(lambda: self.received.get(name, 0) >= times, 30), self.received
+            assert self._changed.wait_for(lambda: self.received.get(name, 0) >= times, 30), (
+                self.received
+            )
 
 
-BY_THE_CLOCK = altered(
+BY_THE_CLOCK = mutate(
+    SCRIPTS,
     "acquire",
-    "math.max(tonumber(last or '0') + 1, now_ms * 1000 + behind), attempt",
+    "math.max(tonumber(last or '0') + 1, now_ms * 1000 + rank_start), attempt",
     "now_ms, attempt",
 )
 
@@ -335,22 +341,22 @@ BY_THE_CLOCK = altered(
 @pytest.mark.parametrize("guarded", [True, False], ids=["behind the last one", "by the clock"])
 def test_backward_clock_step_keeps_queue_order(guarded: bool) -> None:
     require("valkey", find_binary("valkey") is not None)
-    place = make_place(scripts=SCRIPTS if guarded else BY_THE_CLOCK)
+    target = make_target(scripts=SCRIPTS if guarded else BY_THE_CLOCK)
 
-    def ask(attempt: str) -> Any:
-        return place.take(AcquireRequest(attempt, "me", 10.0, 5.0, 0))
+    def make_request(attempt: str) -> Any:
+        return target.acquire_call(AcquireRequest(attempt, "me", 10.0, 5.0, 0))
 
-    keys = place.keys
-    release = place.scripts.release((keys.lock, keys.queue, keys.alive), ("a", keys.channel))
+    keys = target.keys
+    release = target.scripts.release((keys.lock, keys.queue, keys.alive), ("a", keys.channel))
     with ScratchServer(None) as scratch:
         sandbox, state = Sandbox(scratch.port), ServerState()
         for attempt, clock_ms in (("a", 1_000_000), ("b", 1_000_000), ("c", 999_900)):
-            _, state = sandbox.run(state._replace(clock_ms=clock_ms), ask(attempt))
+            _, state = sandbox.run(state._replace(clock_ms=clock_ms), make_request(attempt))
         _, state = sandbox.run(state, release)
         first, second = ("b", "c") if guarded else ("c", "b")
-        reply, _ = sandbox.run(state, ask(second))
+        reply, _ = sandbox.run(state, make_request(second))
         assert reply[0] == b"HELD"
-        reply, _ = sandbox.run(state, ask(first))
+        reply, _ = sandbox.run(state, make_request(first))
         assert reply[0] == b"TAKEN"
 
 
@@ -409,5 +415,7 @@ def test_full_server_rejects_acquire_but_allows_renew_and_release(namespace: str
         assert runner.release("a") == Released()
         with pytest.raises(Overloaded):
             runner.acquire("b")
-        assert runner.run(runner.place.scripts.look((runner.keys.lock, runner.keys.queue))) == Nobody(0)
+        assert runner.run(
+            runner.target.scripts.inspect((runner.keys.lock, runner.keys.queue))
+        ) == Free(0)
         assert runner.undo("c") == Undone()

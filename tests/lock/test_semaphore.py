@@ -23,52 +23,52 @@ from fencepost.errors import (
 from fencepost.lock import AsyncLease, Lease
 from fencepost.lock.protocol import AcquireRequest
 from fencepost.lock.scripts import Renewed
-from support.adapters.likes import every_face
-from support.adapters.lock import LockFace, renewed
+from support.adapters.lock import LockAdapter, each_api, renewed
 from support.loops import on_both_loops
 from support.require import require
 from support.servers.proxy import Proxy
 from support.servers.valkey import ServerProcess, find_binary
 
-OpenFace = Callable[..., LockFace]
+OpenAdapter = Callable[..., LockAdapter]
 
 
-@every_face
-async def test_holders_are_limited_to_permits(face: LockFace, rival: LockFace) -> None:
-    mine, other = face.client.semaphore("x", permits=3), rival.client.semaphore("x", permits=3)
-    leases = [await face.call(mine.acquire) for _ in range(2)] + [await other.acquire()]
+@each_api
+async def test_holders_are_limited_to_permits(api: LockAdapter, rival: LockAdapter) -> None:
+    mine, other = api.client.semaphore("x", permits=3), rival.client.semaphore("x", permits=3)
+    leases = [await api.call(mine.acquire) for _ in range(2)] + [await other.acquire()]
     assert all(isinstance(lease, AsyncLease | Lease) for lease in leases)
     fences = [lease.fence for lease in leases]
     assert fences == sorted(set(fences))
     assert await other.try_acquire() is None
-    assert await face.call(mine.try_acquire) is None
-    assert await face.call(leases[0].release)
+    assert await api.call(mine.try_acquire) is None
+    assert await api.call(leases[0].release)
     last = await other.try_acquire()
     assert last is not None
     assert last.fence > max(fences)
     for lease in (*leases[1:], last):
-        await face.call(lease.release)
-    assert await face.keys() == set()
+        await api.call(lease.release)
+    assert await api.keys() == set()
 
 
-@every_face
-async def test_weighted_acquire_is_atomic(
-    face: LockFace, rival: LockFace
-) -> None:
-    mine, other = face.client.semaphore("x", permits=10), rival.client.semaphore("x", permits=10)
-    six = await face.call(mine.acquire, weight=6)
+@each_api
+async def test_weighted_acquire_is_atomic(api: LockAdapter, rival: LockAdapter) -> None:
+    mine, other = api.client.semaphore("x", permits=10), rival.client.semaphore("x", permits=10)
+    six = await api.call(mine.acquire, weight=6)
     assert six.weight == 6
     assert await other.try_acquire(weight=5) is None
     four = await other.acquire(weight=4)
     assert await other.try_acquire() is None
-    holders = await face.call(mine.holders)
-    assert sorted((one.weight, one.fence) for one in holders) == [(4, four.fence), (6, six.fence)]
-    await face.call(six.release)
-    assert [one.weight for one in await other.holders()] == [4]
+    holders = await api.call(mine.holders)
+    assert sorted((item.weight, item.fence) for item in holders) == [
+        (4, four.fence),
+        (6, six.fence),
+    ]
+    await api.call(six.release)
+    assert [item.weight for item in await other.holders()] == [4]
     async with await other.acquire(weight=6):
-        assert await face.call(mine.try_acquire) is None
+        assert await api.call(mine.try_acquire) is None
     await four.release()
-    assert await face.keys() == set()
+    assert await api.keys() == set()
 
 
 @pytest.mark.parametrize("make", [AsyncClient.from_url, Client.from_url])
@@ -82,9 +82,7 @@ async def test_weighted_acquire_is_atomic(
     ],
     ids=str,
 )
-def test_invalid_options_are_rejected(
-    make: Any, options: dict[str, Any]
-) -> None:
+def test_invalid_options_are_rejected(make: Any, options: dict[str, Any]) -> None:
     with pytest.raises(Refused):
         make("redis://localhost").semaphore("x", **options)
 
@@ -92,54 +90,52 @@ def test_invalid_options_are_rejected(
 @pytest.mark.parametrize("weight", [0, -1, 4, 1.0, math.nan, True, None, "1"], ids=str)
 def test_invalid_weight_is_rejected(weight: Any) -> None:
     semaphore = Client.from_url("redis://localhost").semaphore("x", permits=3)
-    with pytest.raises(Refused, match="weight is a whole number from 1 to 3"):
+    with pytest.raises(Refused, match="weight"):
         semaphore.acquire(weight=weight)
     with pytest.raises(TypeError):
         Client.from_url("redis://localhost").semaphore("x", permits=3, reentrant=True)
 
 
-@every_face
-async def test_smallest_limit_among_holders_applies(
-    face: LockFace, rival: LockFace
-) -> None:
-    few, many = face.client.semaphore("x", permits=2), rival.client.semaphore("x", permits=4)
+@each_api
+async def test_smallest_limit_among_holders_applies(api: LockAdapter, rival: LockAdapter) -> None:
+    few, many = api.client.semaphore("x", permits=2), rival.client.semaphore("x", permits=4)
     first = await many.acquire(weight=2)
-    assert await face.call(few.try_acquire) is None  # The semaphore is full by its own limit.
+    assert await api.call(few.try_acquire) is None  # The semaphore is full by its own limit.
     third = await many.acquire()
     await first.release()
-    held = await face.call(few.acquire)  # The limit is now two for every client.
+    held = await api.call(few.acquire)  # The limit is now two for every client.
     assert await many.try_acquire() is None
     await third.release()
     other = await many.acquire()
     assert await many.try_acquire() is None
-    await face.call(held.release)
+    await api.call(held.release)
     more = [await many.acquire() for _ in range(3)]  # No holder has the lower limit now.
     assert await many.try_acquire() is None
     for lease in (other, *more):
         await lease.release()
 
 
-@every_face
+@each_api
 async def test_timeout_reports_the_holder_that_expires_first(
-    face: LockFace, rival: LockFace
+    api: LockAdapter, rival: LockAdapter
 ) -> None:
     other = rival.client.semaphore("x", permits=2, owner="nightly@db1", ttl=30)
     lease = await other.acquire(weight=2)
-    with pytest.raises(LockTimeout, match=r"no room for 1 of 2.*nightly@db1") as caught:
-        await face.call(face.client.semaphore("x", permits=2).acquire, wait=0)
+    with pytest.raises(LockTimeout, match=r"1 of 2.*nightly@db1") as caught:
+        await api.call(api.client.semaphore("x", permits=2).acquire, wait=0)
     assert (caught.value.owner, caught.value.fence) == ("nightly@db1", lease.fence)
     assert 0 < caught.value.remaining <= 30
-    with pytest.raises(LockTimeout, match=r"waited for 0\.01 s"):
-        await face.call(face.client.semaphore("x", permits=2).acquire, wait=0.01)
-    await face.settled()
-    assert await face.keys() == {"l", "e"}  # The queue is empty.
+    with pytest.raises(LockTimeout, match=r"within 0\.01 s"):
+        await api.call(api.client.semaphore("x", permits=2).acquire, wait=0.01)
+    await api.settled()
+    assert await api.keys() == {"l", "e"}  # The queue is empty.
     await lease.release()
 
 
-@every_face
-async def test_permit_renewal_and_force_release(face: LockFace, rival: LockFace) -> None:
-    mine = face.client.semaphore("x", permits=3, ttl=600)
-    leases = [await face.call(mine.acquire) for _ in range(3)]
+@each_api
+async def test_permit_renewal_and_force_release(api: LockAdapter, rival: LockAdapter) -> None:
+    mine = api.client.semaphore("x", permits=3, ttl=600)
+    leases = [await api.call(mine.acquire) for _ in range(3)]
     await renewed(leases[0], 2)
     assert not leases[0].lost
     [taken] = await rival.client.semaphore("x", permits=3).force_release(leases[1].fence)
@@ -148,81 +144,79 @@ async def test_permit_renewal_and_force_release(face: LockFace, rival: LockFace)
     assert leases[1].lost
     with pytest.raises(LeaseLost):
         leases[1].check()
-    assert not await face.call(leases[1].release)
+    assert not await api.call(leases[1].release)
     both = await rival.client.semaphore("x", permits=3).force_release()
-    assert {one.fence for one in both} == {leases[0].fence, leases[2].fence}
-    assert await face.call(mine.holders) == ()
+    assert {item.fence for item in both} == {leases[0].fence, leases[2].fence}
+    assert await api.call(mine.holders) == ()
     for lease in leases:
-        await face.call(lease.release)
-    await face.settled()
-    assert await face.keys() == set()
+        await api.call(lease.release)
+    await api.settled()
+    assert await api.keys() == set()
 
 
-@every_face
-async def test_permit_of_dead_holder_expires(
-    face: LockFace, rival: LockFace
-) -> None:
-    mine = face.client.semaphore("x", permits=2, ttl=0.5)
-    dead = await face.call(mine.acquire)
-    dead._keeper.drop(dead)  # Stop its renewal.
+@each_api
+async def test_permit_of_dead_holder_expires(api: LockAdapter, rival: LockAdapter) -> None:
+    mine = api.client.semaphore("x", permits=2, ttl=0.5)
+    dead = await api.call(mine.acquire)
+    dead._renewer.drop(dead)  # Stop its renewal.
     alive = await rival.client.semaphore("x", permits=2, ttl=600).acquire()
     next_one = await rival.client.semaphore("x", permits=2, wait=60).acquire()
     assert next_one.fence > alive.fence > dead.fence
     assert dead.lost
-    assert {one.fence for one in await rival.client.semaphore("x", permits=2).holders()} == {
+    assert {item.fence for item in await rival.client.semaphore("x", permits=2).holders()} == {
         alive.fence,
         next_one.fence,
     }
 
 
-@pytest.mark.usefixtures("patient")
-@every_face
+@pytest.mark.usefixtures("no_polling")
+@each_api
 async def test_notifications_cascade_while_permits_are_free(
-    face: LockFace, rival: LockFace
+    api: LockAdapter, rival: LockAdapter
 ) -> None:
     """Releasing three permits admits three waiters, although it notifies only the first."""
     options = {"permits": 3, "fair": True, "wait": 600, "ttl": 600}
     held = await rival.client.semaphore("x", **options).acquire(weight=3)
-    mine = face.client.semaphore("x", **options)
-    waiting = [asyncio.ensure_future(face.call(mine.acquire)) for _ in range(3)]
-    await rival.queued_at(held.place, 3)
+    mine = api.client.semaphore("x", **options)
+    waiting = [asyncio.ensure_future(api.call(mine.acquire)) for _ in range(3)]
+    await rival.queued_at(held.target, 3)
     await held.release()
     leases = await asyncio.gather(*waiting)
     assert len({lease.fence for lease in leases}) == 3
     for lease in leases:
-        await face.call(lease.release)
-    assert await face.keys() == set()
+        await api.call(lease.release)
+    assert await api.keys() == set()
 
 
-@pytest.mark.usefixtures("patient")
-async def test_fair_semaphore_serves_in_arrival_order(open_face: OpenFace) -> None:
-    face = open_face()
-    semaphore = face.client.semaphore("x", permits=2, fair=True, wait=600, ttl=600)
+@pytest.mark.usefixtures("no_polling")
+async def test_fair_semaphore_serves_in_arrival_order(open_adapter: OpenAdapter) -> None:
+    api = open_adapter()
+    semaphore = api.client.semaphore("x", permits=2, fair=True, wait=600, ttl=600)
     held = await semaphore.acquire(weight=2)
     served: list[int] = []
 
-    async def one(number: int, weight: int) -> None:
+    async def worker(number: int, weight: int) -> None:
         async with await semaphore.acquire(weight=weight):
             served.append(number)
 
     tasks = []
     for number, weight in enumerate((2, 1, 2, 1)):
-        tasks.append(asyncio.create_task(one(number, weight)))
-        await face.queued_at(held.place, number + 1)
+        tasks.append(asyncio.create_task(worker(number, weight)))
+        await api.queued_at(held.target, number + 1)
     await held.release()
     await asyncio.gather(*tasks)
     assert served == [0, 1, 2, 3]
 
 
-async def test_heavy_waiter_is_overtaken_at_most_16_times(open_face: OpenFace) -> None:
-    face = open_face()
-    semaphore = face.client.semaphore("x", permits=2)
+async def test_heavy_waiter_is_overtaken_at_most_16_times(open_adapter: OpenAdapter) -> None:
+    api = open_adapter()
+    semaphore = api.client.semaphore("x", permits=2)
     held = await semaphore.acquire()
     heavy = AcquireRequest("heavy", "heavy", 600.0, 60.0)
-    place = semaphore._of(2)
-    call = place.take(heavy)
+    target = semaphore._weighted(2)
+    call = target.acquire_call(heavy)
     call.args = (*call.args[:5], 600_000, *call.args[6:])  # Stay queued without polling.
-    await face.client.port.run(call)
+    await api.client.port.run(call)
     for _ in range(16):
         lease = await semaphore.try_acquire()
         assert lease is not None
@@ -230,28 +224,28 @@ async def test_heavy_waiter_is_overtaken_at_most_16_times(open_face: OpenFace) -
     assert await semaphore.try_acquire() is None
     await held.release()
     assert await semaphore.try_acquire() is None  # The permits are reserved for the waiter.
-    await face.client.port.run(place.end("heavy"))
+    await api.client.port.run(target.undo_call("heavy"))
     assert await semaphore.try_acquire() is not None
 
 
-async def test_dead_waiter_expires_from_the_queue(open_face: OpenFace) -> None:
-    face = open_face()
-    semaphore = face.client.semaphore("x", permits=2, fair=True, ttl=600, wait=600)
+async def test_dead_waiter_expires_from_the_queue(open_adapter: OpenAdapter) -> None:
+    api = open_adapter()
+    semaphore = api.client.semaphore("x", permits=2, fair=True, ttl=600, wait=600)
     held = await semaphore.acquire(weight=2)
     dead = AcquireRequest("dead", "dead", 600.0, 60.0, 0)
-    await face.client.port.run(held.place.take(dead))
+    await api.client.port.run(held.target.acquire_call(dead))
     waiting = asyncio.create_task(semaphore.acquire())
-    await face.queued_at(held.place, 2)
+    await api.queued_at(held.target, 2)
     await held.release()
     assert (await waiting).fence > held.fence
 
 
-@every_face
+@each_api
 async def test_nested_blocks_take_one_permit_each_until_self_deadlock(
-    face: LockFace,
+    api: LockAdapter,
 ) -> None:
-    semaphore = face.client.semaphore("x", permits=2, wait=60)
-    if face.kind == "async":
+    semaphore = api.client.semaphore("x", permits=2, wait=60)
+    if api.kind == "async":
         async with semaphore as outer, semaphore as inner:
             assert inner.fence > outer.fence
             with pytest.raises(Refused, match="would wait for itself"):
@@ -264,15 +258,15 @@ async def test_nested_blocks_take_one_permit_each_until_self_deadlock(
                 with pytest.raises(Refused, match="would wait for itself"):
                     semaphore.__enter__()
 
-        await face.call(nested)
-    assert await face.keys() == set()
+        await api.call(nested)
+    assert await api.keys() == set()
 
 
-async def test_a_decorated_function_holds_a_permit(open_face: OpenFace) -> None:
-    face = open_face()
+async def test_a_decorated_function_holds_a_permit(open_adapter: OpenAdapter) -> None:
+    api = open_adapter()
     inside = most = 0
 
-    @face.client.semaphore("x", permits=3, wait=60)  # type: ignore[untyped-decorator]
+    @api.client.semaphore("x", permits=3, wait=60)  # type: ignore[untyped-decorator]
     async def work() -> None:
         nonlocal inside, most
         inside += 1
@@ -282,23 +276,23 @@ async def test_a_decorated_function_holds_a_permit(open_face: OpenFace) -> None:
 
     await asyncio.gather(*(work() for _ in range(20)))
     assert most <= 3
-    assert await face.keys() == set()
+    assert await api.keys() == set()
 
 
-@every_face
+@each_api
 async def test_cache_permit_fails_fast_when_server_is_unreachable(
-    kind: str, open_face: OpenFace, proxy: Proxy
+    kind: str, open_adapter: OpenAdapter, proxy: Proxy
 ) -> None:
     """``acquire`` would retry for the whole ten minutes."""
-    face = open_face(kind, proxy.url)
-    semaphore = face.client.semaphore("x", permits=1)
-    await face.command("PING")
+    api = open_adapter(kind, proxy.url)
+    semaphore = api.client.semaphore("x", permits=1)
+    await api.command("PING")
     proxy.hold("request")
     with pytest.raises((OutcomeUnknown, Unavailable)):
-        await face.call(semaphore._admit, 600)
+        await api.call(semaphore._admit, 600)
     proxy.release("request")
-    await face.settled()
-    assert await face.call(semaphore.holders) == ()
+    await api.settled()
+    assert await api.call(semaphore.holders) == ()
 
 
 def test_full_server_rejects_acquire_but_allows_renew_and_release(namespace: str) -> None:
@@ -314,36 +308,36 @@ def test_full_server_rejects_acquire_but_allows_renew_and_release(namespace: str
         client.command("CONFIG", "SET", "maxmemory", "1")
         with pytest.raises(Overloaded):
             semaphore.acquire(wait=0)
-        place = semaphore._place
-        assert run_sync(client.port.run(place.prolong(first.token, 700.0))) == Renewed()
+        target = semaphore._target
+        assert run_sync(client.port.run(target.renew_call(first.token, 700.0))) == Renewed()
         assert first.release()
-        assert [one.fence for one in semaphore.holders()] == [second.fence]
-        run_sync(client.port.run(place.end("never")))
-        assert [one.fence for one in semaphore.force_release()] == [second.fence]
+        assert [item.fence for item in semaphore.holders()] == [second.fence]
+        run_sync(client.port.run(target.undo_call("never")))
+        assert [item.fence for item in semaphore.force_release()] == [second.fence]
         assert semaphore.holders() == ()
 
 
 @on_both_loops
-async def test_random_cancels_leave_no_keys(open_face: OpenFace) -> None:
-    face, dice, got = open_face(), random.Random(1), 0
+async def test_random_cancels_leave_no_keys(open_adapter: OpenAdapter) -> None:
+    api, rng, got = open_adapter(), random.Random(1), 0
 
     async def work(weight: int) -> None:
         nonlocal got
-        semaphore = face.client.semaphore("x", permits=4, wait=60, ttl=30)
+        semaphore = api.client.semaphore("x", permits=4, wait=60, ttl=30)
         async with await semaphore.acquire(weight=weight):
             got += 1
             await asyncio.sleep(0)
 
     for _ in range(20):
-        tasks = [asyncio.create_task(work(dice.randint(1, 4))) for _ in range(10)]
-        for _ in range(dice.randrange(12)):
+        tasks = [asyncio.create_task(work(rng.randint(1, 4))) for _ in range(10)]
+        for _ in range(rng.randrange(12)):
             await asyncio.sleep(0)
         for task in tasks:
-            if dice.random() < 0.3:
-                await face.command("PING")
+            if rng.random() < 0.3:
+                await api.command("PING")
             task.cancel()
         results = await asyncio.gather(*tasks, return_exceptions=True)
-        assert all(one is None or isinstance(one, asyncio.CancelledError) for one in results)
+        assert all(item is None or isinstance(item, asyncio.CancelledError) for item in results)
     assert got > 3
-    await face.settled()
-    assert await face.keys() == set()
+    await api.settled()
+    assert await api.keys() == set()

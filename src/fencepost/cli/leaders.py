@@ -1,17 +1,17 @@
-"""``fencepost leaders``: who leads what, since when, until when, with which fence, and what it says of itself."""
+"""``fencepost leaders``: list the leader of each election."""
 
 from __future__ import annotations
 
-import json
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from fencepost._core.keys import escape
-from fencepost.cli.locks import holders, scanned, shown
-from fencepost.cli.server import asked, readable, server_options
-from fencepost.election.leader import LOCK, Leader, leader_of
+from fencepost.cli.locks import display_name, holders, scan_holder_keys
+from fencepost.cli.output import echo, echo_json
+from fencepost.cli.server import asked, server_options
+from fencepost.election.leader import LOCK_PREFIX, Leader, leader_of
 
 if TYPE_CHECKING:
     from fencepost import Client
@@ -20,32 +20,28 @@ if TYPE_CHECKING:
 @click.command()
 @server_options
 def leaders(url: str | None, namespace: str, as_json: bool) -> None:
-    """Who leads in each election, since when and until when, with which fence, and its metadata."""
+    """List the leader of each election, with its fencing token and metadata."""
     rows = asked(url, namespace, _rows)
     if as_json:
-        click.echo(json.dumps(rows))
+        echo_json(rows)
         return
     if not rows:
-        click.echo("nobody leads in this namespace")
+        echo(f"no election has a leader in namespace {namespace!r}")
     for row in rows:
-        says = "".join(f", {name}={value}" for name, value in sorted(row["metadata"].items()))
-        click.echo(
-            f"{row['name']}: {row['identity']}, fence {row['fence']}, since {_instant(row['since'])} for "
-            f"{row['held']:.1f} s, until {_instant(row['until'])} unless renewed, in "
-            f"{row['remaining']:.1f} s{says}"
+        metadata = "".join(f", {name}={value}" for name, value in sorted(row["metadata"].items()))
+        echo(
+            f"{row['name']}: {row['identity']}, fence {row['fence']}, "
+            f"since {_format_time(row['since'])}, held for {row['held']:.1f} s, "
+            f"expires in {row['remaining']:.1f} s{metadata}"
         )
 
 
 def _rows(client: Client) -> list[dict[str, Any]]:
-    """Who leads, by the name of the election."""
-    seconds, micros = client.command("TIME")
-    now = int(seconds) + int(micros) / 1e6
-    prefix = f"{{{escape(client.namespace)}:lock:{escape(LOCK)}"
+    prefix = escape(LOCK_PREFIX)
     return [
-        _row(leader_of(shown(kept), holder), now)
-        for kept in [key[len(prefix) : -len("}:l")] for key in scanned(client, prefix)]
-        for found in readable(shown(kept), holders, client, "lock", escape(LOCK) + kept)
-        for holder in found
+        _row(leader_of(display_name(stored), holder), client.port.server_ms() / 1000)
+        for stored in scan_holder_keys(client, f"lock:{prefix}")
+        for holder in holders(client, "lock", prefix + stored)
     ]
 
 
@@ -63,5 +59,5 @@ def _row(leader: Leader, now: float) -> dict[str, Any]:
     }
 
 
-def _instant(seconds: float) -> str:
+def _format_time(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).isoformat(sep=" ", timespec="seconds")

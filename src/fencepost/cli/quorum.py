@@ -1,29 +1,30 @@
-"""``fencepost quorum``: which servers of a quorum vote, and an operator's word that they may."""
+"""``fencepost quorum``: show and skip the quarantine of quorum servers."""
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from fencepost.cli.output import echo, echo_json, printable
+from fencepost.cli.params import DURATION
 from fencepost.cli.server import json_option, namespace_option
 from fencepost.errors import FencepostError
 from fencepost.quorum import MAX_TTL, Quorum
 
 if TYPE_CHECKING:
-    from fencepost.lock.quorum.admission import Standing
+    from fencepost.lock.quorum.admission import ServerStatus
 
 
 def _options(command: Any) -> Any:
     command = click.option(
         "--max-ttl",
-        type=float,
+        type=DURATION,
         default=MAX_TTL,
         show_default=True,
-        help="Seconds of the longest lease, as the clients were given it.",
+        help="The max_ttl that the application uses.",
     )(json_option(command))
     urls = click.argument("urls", metavar="URL...", nargs=-1, required=True)
     return urls(namespace_option(command))
@@ -31,22 +32,24 @@ def _options(command: Any) -> Any:
 
 @click.group()
 def quorum() -> None:
-    """Locks on several servers: who of them votes."""
+    """Inspect and initialize the servers of a Redlock quorum."""
 
 
 @quorum.command()
 @_options
 def status(urls: tuple[str, ...], namespace: str, max_ttl: float, as_json: bool) -> None:
-    """Which servers vote; exit 1 if no majority does."""
-    _tell(urls, namespace, max_ttl, as_json, lambda one: one.standing())
+    """Show which servers vote. Exits 1 if no majority does."""
+    _run(urls, namespace, max_ttl, as_json, lambda servers: servers.status())
 
 
 @quorum.command()
 @_options
 @click.option(
-    "--anew", is_flag=True, help="Also servers that were born with another longest lease."
+    "--anew",
+    is_flag=True,
+    help="Also reinitialize servers that were set up with a different --max-ttl.",
 )
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation.")
 def init(
     urls: tuple[str, ...],
     namespace: str,
@@ -55,41 +58,47 @@ def init(
     anew: bool,
     yes: bool,
 ) -> None:
-    """Let every server vote at once; exit 1 if no majority does then.
+    """Let new or restarted servers vote now. Exits 1 if no majority votes afterwards.
 
-    A server that is new, or came back, gives no vote until the longest lease is over, since somebody may
-    hold a lock by a vote that it has forgotten. Only you can know that nobody does: a new installation,
-    or all clients stopped. With one URL, for locks with after_restart="wait".
+    Such a server may have lost a lease, so it normally does not vote for --max-ttl. Skip that
+    quarantine only when no lock is held, for example in a new installation. Pass a single URL for
+    locks that use after_restart="wait".
     """
     if not yes:
         click.confirm(
-            "Does nobody hold a lock of these servers? Otherwise two may hold one",
+            "A lock that is held now could get a second holder. Are all locks released?",
             abort=True,
             err=True,
         )
-    _tell(urls, namespace, max_ttl, as_json, lambda one: one.init(anew=anew))
+    _run(urls, namespace, max_ttl, as_json, lambda servers: servers.init(anew=anew))
 
 
-def _tell(
+def _run(
     urls: tuple[str, ...],
     namespace: str,
     max_ttl: float,
     as_json: bool,
-    ask: Callable[[Quorum], list[Standing]],
+    action: Callable[[Quorum], list[ServerStatus]],
 ) -> None:
     try:
-        with Quorum(urls, namespace=namespace, max_ttl=max_ttl, patience=2.0) as one:
-            where = [str(client._address) for client in one._clients]  # noqa: SLF001
-            told = ask(one)
+        with Quorum(urls, namespace=namespace, max_ttl=max_ttl, patience=2.0) as servers:
+            locations = servers.locations
+            statuses = action(servers)
     except FencepostError as error:
-        raise click.ClickException(str(error)) from error
+        raise click.ClickException(printable(error)) from error
     if as_json:
-        rows = [{"server": url, **asdict(row)} for url, row in zip(where, told, strict=True)]
-        click.echo(json.dumps(rows))
+        rows = [
+            {"server": url, **asdict(row)} for url, row in zip(locations, statuses, strict=True)
+        ]
+        echo_json(rows)
     else:
-        for url, row in zip(where, told, strict=True):
-            left = f", for {row.left:.1f} s more" if row.left else ""
-            says = f"votes, fence {row.high}" if row.votes else f"no vote: {row.trouble}{left}"
-            click.echo(f"{url}: {says}")
-    if sum(row.votes for row in told) <= len(told) // 2:
+        for url, row in zip(locations, statuses, strict=True):
+            left = f", {row.left:.1f} s left" if row.left else ""
+            summary = (
+                f"voting, highest fence {row.high}"
+                if row.votes
+                else f"not voting: {row.trouble}{left}"
+            )
+            echo(f"{url}: {summary}")
+    if sum(row.votes for row in statuses) <= len(statuses) // 2:
         raise SystemExit(1)

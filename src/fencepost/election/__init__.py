@@ -1,4 +1,4 @@
-"""One leader among many: terms with fences, on a lock's lease."""
+"""Leader election with fencing tokens, built on the lease of a lock."""
 
 from fencepost.election.api import AsyncElection, AsyncLead, Election, Lead
 from fencepost.election.leader import Leader

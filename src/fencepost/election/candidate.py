@@ -1,191 +1,149 @@
-"""What candidates do differently on a loop and in a thread; see ``protocol.Seat``."""
+"""The sync and async implementations of ``protocol.Candidate``, which run the user's callbacks."""
+
+# ruff: noqa: SLF001
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Any, Generic, NamedTuple
 
 from fencepost._core.aio import clock, new_task
-from fencepost.election.leader import Leader, leader_of
+from fencepost.election.base import ElectionBase, TermT
+from fencepost.election.leader import Leader
 from fencepost.election.term import AsyncTerm, Term
 from fencepost.errors import FenceRefused, LeaseLost, Refused
 
-if TYPE_CHECKING:
-    from fencepost.election.api import AsyncElection, Election
-
-Work = Callable[[Any], Awaitable[Any] | Any]
-FOR_EVER: Final = 1e9
+Callback = Callable[[Any], object]
 
 
-class AsyncSeat:
-    """A candidate on a loop; see ``protocol.Seat``."""
+class Callbacks(NamedTuple):
+    """The functions passed to ``run()``."""
 
-    def __init__(
-        self,
-        election: AsyncElection,
-        work: Work | None = None,
-        started: Work | None = None,
-        stopped: Work | None = None,
-        new_leader: Work | None = None,
-    ) -> None:
-        self.told = 0
+    work: Callback | None = None
+    started: Callback | None = None
+    stopped: Callback | None = None
+    new_leader: Callback | None = None
+
+
+class CandidateBase(ABC, Generic[TermT]):
+    """The state of one call of ``run()``, ``lead()`` or ``observe()``."""
+
+    def __init__(self, election: ElectionBase[TermT], callbacks: Callbacks | None = None) -> None:
+        self.reported_fence = 0
         self._election = election
-        self._work, self._started, self._stopped = work, started, stopped
-        self._new_leader = new_leader
-        self._term: AsyncTerm | None = None
+        self._callbacks = callbacks or Callbacks()
+        self._term: TermT | None = None
+        self._started = False
 
     @property
     def stopping(self) -> bool:
         return self._election.stopping
 
-    async def take(self, floor: int) -> AsyncTerm:
-        self._term = term = await self._election._take(floor)  # noqa: SLF001
+    async def acquire(self, floor: int) -> TermT:
+        term = self._term = await self._election._acquire(floor)
         return term
 
-    async def look(self) -> Leader | None:
-        holder = await self._election._lock().locked_by()  # noqa: SLF001
-        return None if holder is None else leader_of(self._election.name, holder)
+    async def leader(self) -> Leader | None:
+        return await self._election._leader()
 
-    async def tell(self, leader: Leader) -> None:
-        await _called(self._new_leader, leader)
+    async def report(self, leader: Leader) -> None:
+        await self._call(self._callbacks.new_leader, leader)
 
-    async def reign(self, term: AsyncTerm) -> BaseException | None:
-        begun = False
-
-        async def whole() -> None:
-            nonlocal begun
-            self.told = term.fence
-            await _called(self._new_leader, term.leader)
-            term.check()  # never work without a term
-            begun = True  # before it is called: what began half must be stopped, too
-            await _called(self._started, term)
-            await _called(self._work, term)
-
-        task = new_task(whole(), f"leads-{term.name}")
-        term.holder = task
-        error = await self._tend(term, task)
-        its = None if task.cancelled() else task.exception()
-        # A loss is no answer to who cancels the campaign.
-        if its is not None and (error is None or not isinstance(its, LeaseLost | FenceRefused)):
-            error = its
-        if begun:
+    async def serve(self, term: TermT) -> BaseException | None:
+        self._started = False
+        error = await self._supervise(term)
+        if self._started:
             try:
-                await _called(self._stopped, term)
-            except BaseException as late:
-                error = error or late
+                await self._call(self._callbacks.stopped, term)
+            except BaseException as stop_error:
+                error = error or stop_error
         return error
 
-    async def _tend(self, term: AsyncTerm, task: asyncio.Task[None]) -> BaseException | None:
-        """Wait for the work, and cancel it when its time is over; returns our own cancel."""
-        task.add_done_callback(lambda _: term._tell())  # noqa: SLF001
-        cancelled: BaseException | None = None
-        struck = False
+    async def resign(self, term: TermT) -> None:
+        await self._election._release(term)
 
-        def due() -> bool:
+    def close(self) -> None:
+        """Release the term in the background if the campaign ended without releasing it."""
+        if self._term is not None:
+            self._election._abandon(self._term)
+
+    async def _work(self, term: TermT) -> None:
+        self.reported_fence = term.fence
+        await self.report(term.leader)
+        term.check()  # The callback may have outlasted the term.
+        self._started = True  # Set this first: `stopped` must also follow a failed `started`.
+        await self._call(self._callbacks.started, term)
+        await self._call(self._callbacks.work, term)
+
+    @abstractmethod
+    async def _supervise(self, term: TermT) -> BaseException | None:
+        """Run ``_work`` until it has ended, and return the exception to raise later."""
+
+    @abstractmethod
+    async def _call(self, callback: Callback | None, argument: object) -> None:
+        """Call one of the user's functions."""
+
+
+class AsyncCandidate(CandidateBase[AsyncTerm]):
+    """Runs the work in its own task, and cancels it when the term or the drain period ends."""
+
+    async def _supervise(self, term: AsyncTerm) -> BaseException | None:
+        task = term.holder = new_task(self._work(term), f"leads-{term.name}")
+        cancellation = await self._wait_for(task, term)
+        error = None if task.cancelled() else task.exception()
+        # A loss would restart the campaign, so it must not replace the caller's cancellation.
+        if error is None or (cancellation and isinstance(error, LeaseLost | FenceRefused)):
+            return cancellation
+        return error
+
+    async def _wait_for(self, task: asyncio.Task[None], term: AsyncTerm) -> BaseException | None:
+        """Wait until the work has ended, even if cancelled. Return that cancellation, if any."""
+        task.add_done_callback(lambda _: term._notify())
+        cancellation: BaseException | None = None
+        work_cancelled = False
+
+        def must_end() -> bool:
             return task.done() or term.lost or term.until_stopped() <= 0
 
         while not task.done():
             try:
-                if struck:
-                    # It was told; its term is given back when it has ended, whatever it does now.
+                if work_cancelled:
                     await asyncio.wait([task])
                 else:
-                    await term.until(due, clock() + min(term.until_stopped(), FOR_EVER))
+                    await term.until(must_end, clock() + term.until_stopped())
             except asyncio.CancelledError as error:
-                cancelled = cancelled or error
+                cancellation = cancellation or error
                 term.lease.let_run_out(self._election.options.ttl)
-                struck = task.cancel()
+                work_cancelled = task.cancel()
             else:
-                if not struck and due():
-                    struck = task.cancel()
-        return cancelled
+                if not work_cancelled and must_end():
+                    work_cancelled = task.cancel()
+        return cancellation
 
-    async def resign(self, term: AsyncTerm) -> None:
-        await self._election._give_back(term)  # noqa: SLF001
-
-    def clear(self) -> None:
-        """Whatever ended the campaign: nothing of it leads."""
-        if self._term is not None:
-            self._election._clear(self._term)  # noqa: SLF001
+    async def _call(self, callback: Callback | None, argument: object) -> None:
+        if callback is not None and inspect.isawaitable(result := callback(argument)):
+            await result
 
 
-async def _called(function: Work | None, value: Any) -> None:
-    if function is not None:
-        answer = function(value)
-        if inspect.isawaitable(answer):
-            await answer
+class SyncCandidate(CandidateBase[Term]):
+    """Runs the work in the calling thread. Its coroutines never suspend."""
 
-
-class SyncSeat:
-    """A candidate in a thread; its coroutines never suspend."""
-
-    def __init__(
-        self,
-        election: Election,
-        work: Work | None = None,
-        started: Work | None = None,
-        stopped: Work | None = None,
-        new_leader: Work | None = None,
-    ) -> None:
-        for one in (work, started, stopped, new_leader):
-            if inspect.iscoroutinefunction(one):  # now, not when it leads or has led
-                raise _no_function(one)
-        self.told = 0
-        self._election = election
-        self._work, self._started, self._stopped = work, started, stopped
-        self._new_leader = new_leader
-        self._term: Term | None = None
-
-    @property
-    def stopping(self) -> bool:
-        return self._election.stopping
-
-    async def take(self, floor: int) -> Term:
-        self._term = term = self._election._take(floor)  # noqa: SLF001
-        return term
-
-    async def look(self) -> Leader | None:
-        holder = self._election._lock().locked_by()  # noqa: SLF001
-        return None if holder is None else leader_of(self._election.name, holder)
-
-    async def tell(self, leader: Leader) -> None:
-        _call(self._new_leader, leader)
-
-    async def reign(self, term: Term) -> BaseException | None:
-        begun, error = False, None
+    async def _supervise(self, term: Term) -> BaseException | None:
         try:
-            self.told = term.fence
-            _call(self._new_leader, term.leader)
-            term.check()
-            begun = True
-            _call(self._started, term)
-            _call(self._work, term)
-        except BaseException as its:
-            error = its
-        if begun:
-            try:
-                _call(self._stopped, term)
-            except BaseException as its:
-                error = error or its
-        return error
+            await self._work(term)
+        except BaseException as error:
+            return error
+        return None
 
-    async def resign(self, term: Term) -> None:
-        self._election._give_back(term)  # noqa: SLF001
-
-    def clear(self) -> None:
-        if self._term is not None:
-            self._election._clear(self._term)  # noqa: SLF001
+    async def _call(self, callback: Callback | None, argument: object) -> None:
+        if callback is not None and inspect.iscoroutine(result := callback(argument)):
+            result.close()
+            raise coroutine_error(callback)
 
 
-def _call(function: Work | None, value: Any) -> None:
-    if function is not None:
-        answer = function(value)
-        if inspect.iscoroutine(answer):
-            answer.close()
-            raise _no_function(function)
-
-
-def _no_function(function: Work) -> Refused:
-    return Refused(f"{function!r} is a coroutine function; use AsyncClient.election for it")
+def coroutine_error(callback: object) -> Refused:
+    """Build the error for an async callback in a sync election."""
+    return Refused(f"{callback!r} is a coroutine function; use AsyncClient.election() for it")

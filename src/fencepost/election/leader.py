@@ -1,7 +1,6 @@
-"""Who leads, and the card that a leader leaves in its lease: who it is, and how long its lease lasts.
+"""The description of a leader, which is stored as JSON in the owner field of the election's lock.
 
-The card is the *owner* of the lock that an election rests on, so whoever can read that, on one server
-or on a quorum, can tell the leader.
+It is therefore written atomically with the lease, on one server and on a quorum.
 """
 
 from __future__ import annotations
@@ -9,33 +8,29 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Final
 
 from fencepost._core.keys import escape
 from fencepost.errors import Refused
+from fencepost.lock.scripts import Holder
 
-if TYPE_CHECKING:
-    from fencepost.lock.scripts import Holder
-
-LOCK: Final = "election:"
-"""What the name of the lock begins with that an election rests on."""
-MAX_CARD: Final = 4096
-"""Bytes that a card may have: it goes over the wire with every look."""
+LOCK_PREFIX: Final = "election:"
+MAX_OWNER_BYTES: Final = 4096
+"""The size limit of identity and metadata, which are transferred with every poll."""
 
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """Who leads, as it was seen.
+    """A snapshot of the leader of an election.
 
-    Args:
-        name: Of the election.
-        identity: What the leader calls itself.
-        metadata: What else it says of itself.
-        fence: Of its term; greater than those of all terms before.
-        since: When the term began, in seconds since 1970 by the server's clock.
-        ttl: Seconds that its lease lasts without renewal, whatever others have as their ttl; 0 if
-            it does not say.
-        remaining: Seconds that were left of the lease when this was seen.
+    Attributes:
+        name: Name of the election.
+        identity: Name of the leading candidate.
+        metadata: The strings that the leader publishes.
+        fence: Fencing token of the term, which exceeds that of every earlier term.
+        since: Unix time at which the term began.
+        ttl: The leader's ``ttl`` in seconds, or 0 if a plain lock holder blocks the election.
+        remaining: Seconds that were left on the lease at the time of the snapshot.
     """
 
     name: str
@@ -47,38 +42,33 @@ class Leader:
     remaining: float
 
 
-def write_card(identity: str, ttl: float, metadata: Mapping[str, str]) -> str:
-    """The card of a candidate.
-
-    Raises:
-        Refused: The identity or the metadata is no such thing, or too long.
-    """
+def encode_owner(identity: str, ttl: float, metadata: Mapping[str, str]) -> str:
+    """Validate a candidate's description and encode it as a lock owner."""
     escape(identity)
     for name, value in metadata.items():
         if not isinstance(name, str) or not isinstance(value, str):
-            raise Refused(f"metadata is text by name, got {name!r}: {value!r}")
-    card = json.dumps(
+            raise Refused(f"metadata must map str to str, got {name!r}: {value!r}")
+    owner = json.dumps(
         {"identity": identity, "ttl": ttl, "metadata": dict(metadata)}, separators=(",", ":")
     )
-    if len(card) > MAX_CARD:
+    if len(owner) > MAX_OWNER_BYTES:
         raise Refused(
-            f"identity and metadata make {len(card)} bytes, at most {MAX_CARD} are allowed: give "
-            "others an address where they can ask for more"
+            f"identity and metadata must take at most {MAX_OWNER_BYTES} bytes as JSON, got {len(owner)}"
         )
-    return card
+    return owner
 
 
-def read_card(owner: str) -> tuple[str, float, dict[str, str]]:
-    """Identity, ttl and metadata; somebody who holds the lock without a card is its owner, no more."""
+def decode_owner(owner: str) -> tuple[str, float, dict[str, str]]:
+    """Return identity, ttl and metadata. The owner of a plain lock becomes the identity."""
     try:
-        card: Any = json.loads(owner)
-        metadata = {str(name): str(value) for name, value in card["metadata"].items()}
-        return str(card["identity"]), float(card["ttl"]), metadata
+        fields = json.loads(owner)
+        metadata = {str(name): str(value) for name, value in fields["metadata"].items()}
+        return str(fields["identity"]), float(fields["ttl"]), metadata
     except (ValueError, TypeError, KeyError, AttributeError):
         return owner, 0.0, {}
 
 
 def leader_of(name: str, holder: Holder) -> Leader:
-    """Who leads, by the holder of the lock."""
-    identity, ttl, metadata = read_card(holder.owner)
+    """Describe the holder of an election's lock."""
+    identity, ttl, metadata = decode_owner(holder.owner)
     return Leader(name, identity, metadata, holder.fence, holder.since, ttl, holder.remaining)

@@ -8,7 +8,7 @@ from typing import Final
 
 from fencepost._core import validate
 from fencepost._core.validate import Duration
-from fencepost.election.leader import write_card
+from fencepost.election.leader import encode_owner
 from fencepost.errors import Refused
 from fencepost.lock.options import MAX_TTL, MIN_TTL
 from fencepost.lock.protocol import drift
@@ -71,7 +71,7 @@ class ElectionOptions:
         if not isinstance(self.metadata, Mapping):
             raise Refused(f"metadata must be a mapping of str to str, got {metadata!r}")
         # Encoding checks the types and the size now rather than on first use.
-        write_card("x" if identity is None else identity, self.ttl, self.metadata)
+        encode_owner("x" if identity is None else identity, self.ttl, self.metadata)
 
     @property
     def slack(self) -> float:

@@ -1,20 +1,18 @@
-"""How a leader is found, leads and steps down, and how others learn who leads.
+"""The protocol by which candidates campaign, lead and resign, and by which observers follow them.
 
-What holds, whatever pauses, crashes or loses a reply, while the server keeps its data and its clock:
+A term is a lease on a lock. These properties hold despite pauses, crashes and lost replies, under
+the same conditions as the lock's:
 
-1. At most one candidate has a valid term: a term stands on a lock's lease, and ends before it, by
-   the local clock, ``renew_deadline`` after the last renewal that came through was *sent*.
-2. Fences increase from term to term, as the lock's do.
-3. A term is given back only when the work under it has stopped. Work that does not stop is not
-   waited for without end: from then on the lease runs out by itself.
-4. ``started`` and ``stopped`` come in pairs, and nothing that work or a callback raises leaves
-   anybody leading: what is raised is kept until the term is given back.
-5. After a crash somebody leads within the dead leader's ttl, as it is stored with the lease, and one
-   ``retry``: each candidate tries by itself at least every ``retry``, and when that lease would end.
-6. A word on the channel is a hint, and nothing rests on its arrival.
+1. At most one candidate has a valid term. A term ends ``renew_deadline`` after its last successful
+   renewal was sent, which is before its lease expires.
+2. Fencing tokens increase from term to term.
+3. A term is released only after its work has stopped. If the work does not stop, the lease expires.
+4. ``started`` and ``stopped`` are paired. An exception from the work or a callback is raised only
+   after the term has been released.
+5. After a crash, a new leader is elected within the old leader's ``ttl`` plus one ``retry``.
+6. Candidates and observers poll, so a lost notification only delays them.
 
-Where it ends: as for any lease, between ``term.check()`` and the act that it allows lies time, and a
-process may be paused there. Give the resource ``term.fence``; only a gate can refuse what comes late.
+Candidates do not queue, so a dead one costs the others nothing. The end of a term wakes all of them.
 """
 
 from __future__ import annotations
@@ -23,7 +21,6 @@ import math
 from typing import Any, Final, Protocol
 
 from fencepost._core.port import Port, Waiter
-from fencepost._core.script import Call
 from fencepost.election.leader import Leader
 from fencepost.errors import (
     ClientClosed,
@@ -36,195 +33,141 @@ from fencepost.errors import (
     Unavailable,
 )
 from fencepost.lock.options import MAX_FENCE
-from fencepost.lock.protocol import RETRY
+from fencepost.lock.protocol import MIN_DELAY, RETRY, STAGGER
 from fencepost.observe import log
 
-_SOON: Final = 0.001
-_APART: Final = 0.005
-PASSING: Final = (Unavailable, OutcomeUnknown, Overloaded)
-"""Errors that a candidate or an observer outlasts, but for those of ``for_good``."""
+_TRANSIENT: Final = (Unavailable, OutcomeUnknown, Overloaded)
+_PERMANENT: Final = (ClientClosed, Denied)
+"""Subclasses of the transient errors that no retry can resolve."""
 
 
-class Reign(Protocol):
-    """A term, as the protocol sees it."""
+class Candidate(Protocol):
+    """The operations that differ between the sync API, the async API and the explorer."""
 
-    @property
-    def lost(self) -> bool:
-        """Whether it ended before it was given back."""
-
-
-class Seat(Protocol):
-    """A candidate: what the faces do differently."""
-
-    told: int
-    """The fence of whom ``new_leader`` was told last."""
+    reported_fence: int
+    """The fencing token of the leader that was last passed to ``new_leader``."""
 
     @property
     def stopping(self) -> bool:
-        """Whether it shall stand no more."""
+        """Whether the campaign should end."""
 
-    async def take(self, floor: int) -> Reign:
-        """Try once.
+    async def acquire(self, floor: int) -> Any:
+        """Try once and return a term. Raise ``LockTimeout`` if another candidate leads."""
 
-        Raises:
-            LockTimeout: Somebody else leads.
-        """
+    async def leader(self) -> Leader | None:
+        """Return the current leader."""
 
-    async def look(self) -> Leader | None:
-        """Who leads."""
-
-    async def tell(self, leader: Leader) -> None:
+    async def report(self, leader: Leader) -> None:
         """Call ``new_leader``."""
 
-    async def reign(self, term: Any) -> BaseException | None:
-        """Begin, work, stop; raises nothing, but returns what was raised."""
+    async def serve(self, term: Any) -> BaseException | None:
+        """Run the work and its callbacks. Return any exception instead of raising it."""
 
     async def resign(self, term: Any) -> None:
-        """Give the term back."""
+        """Release the term."""
 
 
-def for_good(error: Exception) -> bool:
-    """Whether no later try helps."""
-    return isinstance(error, ClientClosed | Denied)
-
-
-def pause(remaining: float, retry: float, chance: float) -> float:
-    """Seconds until who does not lead looks again: never beyond the *leader's* lease, nor one retry."""
-    return max(min(max(remaining, 0.0) + _SOON + chance * _APART, retry), _SOON)
+def poll_delay(remaining: float, retry: float, chance: float) -> float:
+    """Return the seconds until the next poll: ``retry``, or less if the leader's lease ends first."""
+    return max(min(max(remaining, 0.0) + MIN_DELAY + chance * STAGGER, retry), MIN_DELAY)
 
 
 async def campaign(
-    io: Port, seat: Seat, bell: Waiter, retry: float, until: float = math.inf, floor: int = 0
+    io: Port,
+    candidate: Candidate,
+    waiter: Waiter,
+    retry: float,
+    until: float = math.inf,
+    floor: int = 0,
 ) -> Any:
-    """Try until it leads.
-
-    Args:
-        io: The port.
-        seat: Whose.
-        bell: Hears of the end of a term, and when the candidate shall stop.
-        retry: Seconds between two tries at most.
-        until: When to give up.
-        floor: The fence is at least this.
-
-    Returns:
-        The term; None if it was told to stop.
+    """Retry until elected, and return the term. Return None if the candidate is stopped.
 
     Raises:
-        LockTimeout: Somebody else led until then.
-        Unavailable: The server could not be reached until then, or never will be.
-        OutcomeUnknown: Replies were lost until then; nothing is left behind.
+        LockTimeout: Another candidate still led at the local time ``until``.
+        Unavailable: The server was still unreachable then, or the error is permanent.
+        OutcomeUnknown: Replies were still being lost then.
     """
-    listening, failures = False, 0
+    subscribed, failures = False, 0
     try:
-        while not seat.stopping:
+        while not candidate.stopping:
             try:
-                return await seat.take(floor)
+                return await candidate.acquire(floor)
             except LockTimeout as held:
                 failures = 0
-                again = pause(held.remaining, retry, io.chance())
+                delay = poll_delay(held.remaining, retry, io.chance())
                 if io.now() >= until:
                     raise
-                if held.fence not in (0, seat.told):
-                    await introduce(seat)
-            except PASSING as error:
-                if for_good(error) or io.now() >= until:
+                if held.fence not in (0, candidate.reported_fence):
+                    await _report_leader(candidate)
+            except _TRANSIENT as error:
+                if isinstance(error, _PERMANENT) or io.now() >= until:
                     raise
                 failures += 1
-                again = min(RETRY.delay(failures, io.chance()), retry)
-            if not listening:
-                # Listen, then try again: a term that ends between the two would never be heard of.
-                listening = True
-                await io.call(bell.listen)
+                delay = min(RETRY.delay(failures, io.chance()), retry)
+            if not subscribed:
+                # Retry right after subscribing, or a resignation in between would be missed.
+                subscribed = True
+                await io.call(waiter.listen)
                 continue
-            await io.call(bell.wait, min(again, max(until - io.now(), _SOON)))
+            await io.call(waiter.wait, min(delay, max(until - io.now(), MIN_DELAY)))
     finally:
-        if listening:
-            bell.close()
+        if subscribed:
+            waiter.close()
     return None
 
 
-async def introduce(seat: Seat) -> None:
-    """Tell a candidate who leads, if that can be learned now."""
+async def _report_leader(candidate: Candidate) -> None:
     try:
-        leader = await seat.look()
-    except PASSING as error:
-        if for_good(error):
-            raise
-        return
-    if leader is not None and leader.fence != seat.told:
-        seat.told = leader.fence
-        await seat.tell(leader)
+        leader = await candidate.leader()
+    except _PERMANENT:
+        raise
+    except _TRANSIENT:
+        return  # The next poll reports the leader.
+    if leader is not None and leader.fence != candidate.reported_fence:
+        candidate.reported_fence = leader.fence
+        await candidate.report(leader)
 
 
-async def announce(io: Any, word: Call[Any], servers: int) -> None:
-    """Tell those who listen to look: at the server, or at each of a quorum.
-
-    Raises:
-        FencepostError: The server did not answer; whoever listens looks by itself.
-    """
-    if servers == 1:
-        await io.run(word)
-        return
-    most = servers // 2 + 1
-    await io.each([word] * servers, lambda answers: sum(one is not None for one in answers) >= most)
-
-
-async def run(io: Port, seat: Seat, bell: Waiter, retry: float) -> None:
-    """Campaign for ever: lead, stop, resign, and stand again.
-
-    Returns:
-        When it was told to stop.
-
-    Raises:
-        BaseException: What work or a callback raised; nobody leads by it any more.
-    """
+async def run(io: Port, candidate: Candidate, waiter: Waiter, retry: float) -> None:
+    """Campaign, lead and resign repeatedly, until the candidate is stopped or its work raises."""
     floor = 0
     while True:
-        term = await campaign(io, seat, bell, retry, floor=floor)
+        term = await campaign(io, candidate, waiter, retry, floor=floor)
         if term is None:
             return
-        error = await seat.reign(term)
+        error = await candidate.serve(term)
         lost = term.lost
-        # Only now that the work has stopped may somebody else be let in.
-        await seat.resign(term)
+        await candidate.resign(term)  # The work has stopped, so another leader may start.
         if isinstance(error, FenceRefused):
-            # A server that lost its data, and whose clock is behind, draws fences that were drawn before.
+            # A server that lost its data and whose clock is behind keeps issuing old tokens.
             floor = min(max(floor, error.fence + 1), MAX_FENCE)
-            log.warning("a gate has seen a newer leader, so the term is over: %s", error)
+            log.warning("the term ended because a fencing check rejected it: %s", error)
         elif error is not None and not (lost and isinstance(error, LeaseLost)):
             raise error
-        if not seat.stopping and not lost:
-            # Who steps down lets others go first.
-            await io.call(bell.wait, retry)
+        if not candidate.stopping and not lost:
+            await io.call(waiter.wait, retry)  # Let the other candidates try first.
 
 
 async def next_leader(
-    io: Port, seat: Seat, bell: Waiter, retry: float, known: Leader | None, first: bool
+    io: Port, candidate: Candidate, waiter: Waiter, retry: float, known: Leader | None, first: bool
 ) -> Leader | None:
-    """Wait until somebody leads, or nobody, that was not known.
+    """Poll until the leader differs from ``known``, or return the first result if ``first``.
 
-    Args:
-        io: The port.
-        seat: Looks.
-        bell: Listens already: what is said between two looks is heard.
-        retry: Seconds between two looks at most.
-        known: Who led when it was last looked.
-        first: It was never looked.
+    The waiter must already be subscribed.
     """
     while True:
         try:
-            found = await seat.look()
-        except PASSING as error:
-            if for_good(error):
-                raise
-            again = retry
+            leader = await candidate.leader()
+        except _PERMANENT:
+            raise
+        except _TRANSIENT:
+            delay = retry
         else:
-            if first or fence_of(found) != fence_of(known):
-                return found
-            again = pause(retry if found is None else found.remaining, retry, io.chance())
-        await io.call(bell.wait, again)
+            if first or _term_id(leader) != _term_id(known):
+                return leader
+            delay = poll_delay(retry if leader is None else leader.remaining, retry, io.chance())
+        await io.call(waiter.wait, delay)
 
 
-def fence_of(leader: Leader | None) -> tuple[int, str]:
-    """What tells two terms apart."""
-    return (0, "") if leader is None else (leader.fence, leader.identity)
+def _term_id(leader: Leader | None) -> tuple[int, str] | None:
+    return None if leader is None else (leader.fence, leader.identity)

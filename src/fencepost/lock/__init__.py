@@ -1,4 +1,4 @@
-"""Locks, semaphores and read/write locks that tell the truth: leases with fences, on one server."""
+"""Distributed locks, semaphores and read/write locks, with renewed leases and fencing tokens."""
 
 from fencepost._core.fenced import Fenced
 from fencepost.lock.fenced import AsyncFencedScript, FencedScript

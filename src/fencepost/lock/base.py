@@ -1,265 +1,156 @@
-"""What takes a lease and guards a body with it: the part that locks and shares have in common."""
+"""Base classes that acquire one lease, for locks, semaphores and read/write locks."""
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import inspect
-import threading
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
-from types import FrameType, TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
 
 from fencepost._core import validate
 from fencepost._core.aio import token
-from fencepost._core.port import run_sync
+from fencepost._core.port import Waiter
+from fencepost._core.validate import Duration
 from fencepost.errors import Refused
+from fencepost.lock.context import LockContext
 from fencepost.lock.lease.api import AsyncLease, Lease
-from fencepost.lock.lease.renewer import straggling
+from fencepost.lock.manager import AsyncManager, Manager, SyncManager
 from fencepost.lock.options import MAX_FENCE, LeaseOptions
-from fencepost.lock.ownership import Inside, caller
-from fencepost.lock.protocol import (
-    OVERTAKES,
-    AcquireAttempt,
-    AcquireCleanup,
-    AcquireRequest,
-    Grant,
-    LockTarget,
-)
+from fencepost.lock.ownership import L, OpenBlocks
+from fencepost.lock.protocol import OVERTAKES, AcquireCleanup, AcquireRequest, LockTarget
+from fencepost.lock.services import Services
 from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
-
-if TYPE_CHECKING:
-    from fencepost.lock.services import LockServices
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-class Taker(ABC):
-    """What both faces share: the name, the options, and who is inside by which task or thread."""
+class LockBase(Manager[L]):
+    """The acquire logic that the sync and async APIs share."""
 
-    def __init__(self, client: Any, name: str, options: LeaseOptions) -> None:
-        self.name = name
-        self.options: LeaseOptions = options
-        self._client: Any = client
-        self._inside = Inside()
+    _lease_class: Callable[..., L]
+    _waiter_class: Callable[..., Waiter]
 
-    def _hub(self) -> LockServices:
-        hub: LockServices = self._client.lock_services()  # a client's parts share it
-        return hub
+    def __init__(self, client: LockContext, target: LockTarget, options: LeaseOptions) -> None:
+        self.name = target.name
+        self.options = options
+        self._client = client
+        self._target = target
+        self._blocks = OpenBlocks()
 
-    def _ask(
-        self, hub: LockServices, wait: float | None, floor: int, insists: bool
-    ) -> AcquireRequest:
-        options = self.options
-        if wait is not None:
-            wait = validate.seconds("wait", wait)
-        validate.integer("floor", floor, 0, MAX_FENCE)
-        return AcquireRequest(
-            token(),
-            options.owner or hub.owner,
-            options.ttl,
-            options.wait if wait is None else wait,
-            0 if getattr(options, "fair", False) else OVERTAKES,
-            floor,
-            insists,
-        )
-
-    def _granted(
+    async def _acquire(
         self,
-        lease: type[Any],
-        hub: LockServices,
-        place: LockTarget,
-        ask: AcquireRequest,
-        grant: Grant,
-        tried: AcquireAttempt,
-    ) -> Any:
-        attempt = grant.attempt or ask.attempt
-        for other in tried.abandoned:  # it was tried under other names, too
-            hub.keeper.end(AcquireCleanup(place, other), straggling(ask.ttl))
-        return lease(
-            hub.keeper,
-            self._client.port,
-            place,
-            attempt,
-            ask.owner,
-            ask.ttl,
-            self.options.max_hold,
-            grant,
-            tried,
+        *,
+        wait: Duration | None = None,
+        floor: int = 0,
+        target: LockTarget | None = None,
+        retry_errors: bool = True,
+    ) -> L:
+        """Acquire a lease. In the sync API, this never suspends."""
+        target = target or self._target
+        options, port, services = self.options, self._client.port, self._client.lock_services()
+        request = AcquireRequest(
+            token(),
+            options.owner or services.owner,
+            options.ttl,
+            options.wait if wait is None else validate.seconds("wait", wait),
+            0 if getattr(options, "fair", False) else OVERTAKES,
+            validate.integer("floor", floor, 0, MAX_FENCE),
+            retry_errors,
         )
+        progress = target.new_attempt()
+        waiter = self._waiter_class(services.subscriber, target.keys.channel, request.attempt)
+        try:
+            grant = await target.acquire(port, request, waiter, progress)
+            for attempt in progress.abandoned:
+                self._undo(services, target, attempt)
+            return self._lease_class(
+                services.renewer, port, target, request, options.max_hold, grant, progress
+            )
+        except BaseException:
+            for attempt in progress.to_undo(request.attempt):
+                self._undo(services, target, attempt)
+            raise
 
-    def _give_up(
-        self, hub: LockServices, place: LockTarget, ask: AcquireRequest, tried: AcquireAttempt
-    ) -> None:
-        """Whatever became of the attempt, nothing of it stays; by somebody who can't be cancelled."""
-        for attempt in tried.left(ask.attempt):
-            hub.keeper.end(AcquireCleanup(place, attempt), straggling(ask.ttl))
-
-    @abstractmethod
-    def _again(self, who: Any) -> Any:
-        """A task or thread enters a block: the lease it is inside of and enters once more, or None.
-
-        Raises:
-            Refused: It would wait for itself.
-        """
-
-    def _leave(self, who: Any, frame: FrameType | None) -> Any:
-        """The lease to give back; None if an outer block is still inside."""
-        return self._inside.leave(who, frame, self.name)
+    def _undo(self, services: Services, target: LockTarget, attempt: str) -> None:
+        services.renewer.clean_up(AcquireCleanup(target, attempt), self.options.ttl)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r}, ttl={self.options.ttl:g})"
 
 
-class AsyncTaker(Taker):
-    """On loops."""
+class AsyncLockBase(LockBase[AsyncLease], AsyncManager[AsyncLease]):
+    """The base class of async locks."""
 
-    async def _take(
-        self, place: LockTarget, wait: float | None, floor: int, insists: bool = True
-    ) -> AsyncLease:
-        hub = self._hub()
-        ask, tried = self._ask(hub, wait, floor, insists), place.new_tried()
-        bell = AsyncWaiter(hub.listener, place.keys.channel, ask.attempt)
-        try:
-            grant = await place.acquire(self._client.port, ask, bell, tried)
-            lease: AsyncLease = self._granted(AsyncLease, hub, place, ask, grant, tried)
-        except BaseException:
-            self._give_up(hub, place, ask, tried)
-            raise
-        return lease
-
-    @abstractmethod
-    def _take_one(self) -> Coroutine[Any, Any, AsyncLease]:
-        """What a block takes."""
-
-    async def __aenter__(self) -> AsyncLease:
-        who, frame = asyncio.current_task(), caller()
-        lease: AsyncLease | None = self._again(who)
-        if lease is None:
-            lease = await self._take_one()
-            try:
-                lease._begin(who)  # noqa: SLF001  # the same part
-            except BaseException:
-                lease._abandon()  # noqa: SLF001  # its time ran out before the body began
-                raise
-        self._inside.enter(who, frame, lease)
-        return lease
-
-    # Not `async def`: one more coroutine would only pass the lease's on.
-    def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> Coroutine[Any, Any, None]:
-        lease = self._leave(asyncio.current_task(), caller())
-        return _nothing() if lease is None else lease.__aexit__(kind, error, trace)
+    _lease_class = AsyncLease
+    _waiter_class = AsyncWaiter
 
     def __call__(self, function: F) -> F:
-        """Decorate a coroutine function: each call of it holds a lease.
+        """Decorate a coroutine function so that each call holds a lease.
 
         Raises:
-            Refused: It is no coroutine function.
+            Refused: The function is a generator or is not a coroutine function.
         """
-        _refuse_generator(function)
+        _reject_generator(function)
         if not inspect.iscoroutinefunction(function):
-            raise Refused(f"{function!r} is no coroutine function; use Client for it")
+            raise Refused(f"{function!r} is not a coroutine function; use Client to decorate it")
 
         @functools.wraps(function)
         async def locked(*args: Any, **kwargs: Any) -> Any:
             async with self:
                 return await function(*args, **kwargs)
 
-        return locked  # type: ignore[return-value]  # the same parameters and result
+        return cast("F", locked)
 
 
-async def _nothing() -> None: ...
+class _LazySyncWaiter:
+    """Creates a ``SyncWaiter`` only under contention, because its events are slow to create."""
 
+    __slots__ = ("_args", "_waiter")
 
-def _refuse_generator(function: Callable[..., Any]) -> None:
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise Refused(
-            f"{function!r} is a generator, whose body runs after the call; hold the lock within it"
-        )
-
-
-class _LateBell:
-    """A bell that is made when somebody waits: its events cost more than all else of who need not."""
-
-    __slots__ = ("_bell", "_where")
-
-    def __init__(self, *where: Any) -> None:
-        self._where = where
-        self._bell: SyncWaiter | None = None
+    def __init__(self, *args: Any) -> None:
+        self._args = args
+        self._waiter: SyncWaiter | None = None
 
     def listen(self) -> None:
-        bell = self._bell = SyncWaiter(*self._where)
-        bell.listen()
+        waiter = self._waiter = SyncWaiter(*self._args)
+        waiter.listen()
 
     def wait(self, seconds: float) -> None:
-        assert self._bell is not None  # noqa: S101  # it listens
-        self._bell.wait(seconds)
+        assert self._waiter is not None  # noqa: S101  # listen() comes first.
+        self._waiter.wait(seconds)
 
     def close(self) -> None:
-        if self._bell is not None:  # a signal may have come before
-            self._bell.close()
+        if self._waiter is not None:  # A signal may have interrupted listen().
+            self._waiter.close()
 
 
-class SyncTaker(Taker):
-    """In threads; see ``AsyncTaker``."""
+class SyncLockBase(LockBase[Lease], SyncManager[Lease]):
+    """The base class of sync locks."""
 
-    def _take(
-        self, place: LockTarget, wait: float | None, floor: int, insists: bool = True
-    ) -> Lease:
-        hub = self._hub()
-        ask, tried = self._ask(hub, wait, floor, insists), place.new_tried()
-        bell = _LateBell(hub.listener, place.keys.channel, ask.attempt)
-        try:
-            grant = run_sync(place.acquire(self._client.port, ask, bell, tried))
-            lease: Lease = self._granted(Lease, hub, place, ask, grant, tried)
-        except BaseException:
-            self._give_up(hub, place, ask, tried)
-            raise
-        return lease
-
-    @abstractmethod
-    def _take_one(self) -> Lease:
-        """What a block takes."""
-
-    def __enter__(self) -> Lease:
-        who, frame = threading.get_ident(), caller()
-        lease: Lease | None = self._again(who)
-        if lease is None:
-            lease = self._take_one()
-            try:
-                lease.__enter__()
-                self._inside.enter(who, frame, lease)
-            except BaseException:
-                lease._abandon()  # noqa: SLF001  # its time ran out, or a signal came, before the body began
-                raise
-        else:
-            self._inside.enter(who, frame, lease)
-        return lease
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        lease = self._leave(threading.get_ident(), caller())
-        if lease is not None:
-            lease.__exit__(kind, error, trace)
+    _lease_class = Lease
+    _waiter_class = _LazySyncWaiter
 
     def __call__(self, function: F) -> F:
-        _refuse_generator(function)
+        """Decorate a function so that each call holds a lease.
+
+        Raises:
+            Refused: The function is a generator or a coroutine function.
+        """
+        _reject_generator(function)
         if inspect.iscoroutinefunction(function):
-            raise Refused(f"{function!r} is a coroutine function; use AsyncClient for it")
+            raise Refused(f"{function!r} is a coroutine function; use AsyncClient to decorate it")
 
         @functools.wraps(function)
         def locked(*args: Any, **kwargs: Any) -> Any:
             with self:
                 return function(*args, **kwargs)
 
-        return locked  # type: ignore[return-value]  # the same parameters and result
+        return cast("F", locked)
+
+
+def _reject_generator(function: Callable[..., Any]) -> None:
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise Refused(
+            f"{function!r} is a generator, so its body would run after the release; "
+            "use a with block inside it"
+        )

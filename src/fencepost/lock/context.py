@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
-if TYPE_CHECKING:
-    from fencepost.lock.quorum.services import QuorumServices
-    from fencepost.lock.services import LockServices
-
-Services: TypeAlias = "LockServices | QuorumServices"
+from fencepost.lock.services import Services
 
 
 class LockContext(Protocol):

@@ -1,8 +1,7 @@
-"""Gates: where a fence is worth something. The resource itself refuses who comes too late.
+"""Redis writes that check a fencing token. ``fencepost.sql.guards`` does the same for SQL.
 
-A holder may be paused between its check and its act for longer than its lease lasts. No lock can
-prevent that; whoever is acted upon can: it remembers the greatest fence that it has seen, and compares
-in the same atomic step that acts. For SQL see ``fencepost.sql``.
+A holder can be paused for longer than its lease between a check and a write. The resource must
+therefore store the highest token it has seen, and compare it atomically with each write.
 """
 
 from __future__ import annotations
@@ -13,87 +12,73 @@ from typing import Any, Final
 from fencepost._core import validate
 from fencepost._core.fenced import Fenced, refusal
 from fencepost._core.keys import gate_of
-from fencepost._core.script import Argument, Call, Script, load_script
+from fencepost._core.port import run_sync
+from fencepost._core.script import Argument, Call, load_script
 from fencepost._core.validate import Duration
 from fencepost.errors import Refused, ServerError
+from fencepost.lock.context import LockContext
+
+_MAX_EXPIRY: Final = 100 * 366 * 86_400
 
 
-def _set(reply: list[Any]) -> None:
+def _parse_set(reply: list[Any]) -> None:
     if reply[0] == b"REFUSED":
         raise refusal("the write", int(reply[1]))
 
 
-FENCED_SET: Final = load_script(__package__, "fenced_set", _set)
-_FENCED: Final = load_script(__package__, "fenced", lambda reply: reply)
+FENCED_SET: Final = load_script(__package__, "fenced_set", _parse_set)
+_WRAPPER: Final = load_script(__package__, "fenced", lambda reply: reply)
 
 
-def milliseconds(name: str, seconds: Duration | None) -> int:
-    """Whole milliseconds; 0 for None.
-
-    Raises:
-        Refused: It is no positive number of seconds.
-    """
-    if seconds is None:
+def _expiry_ms(name: str, duration: Duration | None) -> int:
+    """Convert an expiry to milliseconds. The scripts read 0 as no expiry."""
+    if duration is None:
         return 0
-    return int(validate.seconds(name, seconds, 0.001, 100 * 366 * 86_400) * 1000)
+    return int(validate.seconds(name, duration, 0.001, _MAX_EXPIRY) * 1000)
 
 
 def fenced_set(
     key: str, value: Argument, lease: Fenced, ttl: Duration | None, remember: Duration | None
 ) -> Call[None]:
-    """The call of ``AsyncClient.fenced_set``."""
-    remember_ms, ttl_ms = milliseconds("remember", remember), milliseconds("ttl", ttl)
+    """Build the call for ``Client.fenced_set()``."""
+    remember_ms, ttl_ms = _expiry_ms("remember", remember), _expiry_ms("ttl", ttl)
     if 0 < remember_ms < ttl_ms:
-        raise Refused("remember is at least ttl: a gate must not be forgotten before its value")
+        raise Refused("remember must be at least ttl, so that the fencing token outlives the value")
     return FENCED_SET((gate_of(key), key), (lease.fence, lease.token, remember_ms, value, ttl_ms))
 
 
-class Gated:
-    """A Lua script behind a gate; make it with ``client.fenced_script``.
-
-    Args:
-        text: Its text, with ``KEYS`` and ``ARGV`` as ever.
-
-    Raises:
-        Refused: It is empty, or opens with ``#!``.
-    """
-
-    def __init__(self, text: str) -> None:
+class _FencedScript:
+    def __init__(self, client: LockContext, text: str) -> None:
         if not text.strip() or text.lstrip().startswith("#!"):
-            raise Refused("a fenced script is Lua text without a '#!lua' line")
-        self._script: Script[Any] = _FENCED.with_text(_FENCED.plain.replace("--BODY--", text))
+            raise Refused("a fenced script must be non-empty Lua source without a '#!lua' line")
+        self._client = client
+        self._script = _WRAPPER.with_text(_WRAPPER.plain.replace("--BODY--", text))
 
-    def call(
+    async def _run(
         self,
         lease: Fenced,
         keys: Sequence[str],
         args: Sequence[Argument],
         gate: str | None,
         remember: Duration | None,
-    ) -> Call[Any]:
-        """The call of ``AsyncFencedScript.__call__``."""
+    ) -> Any:
         if gate is None:
             if not keys:
-                raise Refused("a fenced script has a key, or a gate that is named")
+                raise Refused("a fenced script needs at least one key, or gate=")
             gate = gate_of(keys[0])
-        return self._script(
-            (gate, *keys), (lease.fence, lease.token, milliseconds("remember", remember), *args)
-        )
+        remember_ms = _expiry_ms("remember", remember)
+        call = self._script((gate, *keys), (lease.fence, lease.token, remember_ms, *args))
+        try:
+            return await self._client.port.run(call)
+        except ServerError as error:
+            if error.code == "FENCED":
+                _, newer_fence, *_ = str(error).split()
+                raise refusal("the script", int(newer_fence)) from None
+            raise
 
 
-def told(error: ServerError) -> Exception:
-    """A refusal by a script's gate, or the error itself."""
-    if error.code == "FENCED":
-        return refusal("the script", int(str(error).split()[1]))
-    return error
-
-
-class AsyncFencedScript:
-    """A script behind a gate, as ``AsyncClient.fenced_script`` makes it."""
-
-    def __init__(self, client: Any, text: str) -> None:
-        self._client = client
-        self._script = Gated(text)
+class AsyncFencedScript(_FencedScript):
+    """A Lua script with a fencing check, from ``AsyncClient.fenced_script()``."""
 
     async def run(
         self,
@@ -104,36 +89,26 @@ class AsyncFencedScript:
         gate: str | None = None,
         remember: Duration | None = None,
     ) -> Any:
-        """Run it, unless a newer holder has.
+        """Run the script and return its reply, unless a newer lock holder has written.
 
         Args:
-            lease: Who acts.
-            keys: As the script takes them.
-            args: As the script takes them.
-            gate: The key of the gate, in the keys' slot; None is that of the first key.
-            remember: Seconds after which the gate may be forgotten; None keeps it.
-
-        Returns:
-            What the script answers.
+            lease: A lease, a term, or any object with ``fence`` and ``token`` attributes.
+            keys: The script's ``KEYS``.
+            args: The script's ``ARGV``.
+            gate: Key that stores the highest fencing token, in the same cluster slot as ``keys``.
+                Defaults to ``{key}:fence`` for the first key.
+            remember: Seconds to keep the token after the last run. None keeps it forever.
 
         Raises:
-            FenceRefused: A newer holder has been here; nothing was changed.
-            OutcomeUnknown: The reply was lost; it ran once or not at all.
-            ServerError: The script's own error.
+            FenceRefused: A newer holder has written. The script did not run.
+            OutcomeUnknown: The reply was lost. The script ran once or not at all.
+            ServerError: The script raised an error.
         """
-        call = self._script.call(lease, keys, args, gate, remember)
-        try:
-            return await self._client.port.run(call)
-        except ServerError as error:
-            raise told(error) from None
+        return await self._run(lease, keys, args, gate, remember)
 
 
-class FencedScript:
-    """A script behind a gate, for threads; see ``AsyncFencedScript``."""
-
-    def __init__(self, client: Any, text: str) -> None:
-        self._client = client
-        self._script = Gated(text)
+class FencedScript(_FencedScript):
+    """A Lua script with a fencing check, from ``Client.fenced_script()``."""
 
     def run(
         self,
@@ -144,8 +119,19 @@ class FencedScript:
         gate: str | None = None,
         remember: Duration | None = None,
     ) -> Any:
-        call = self._script.call(lease, keys, args, gate, remember)
-        try:
-            return self._client.transport().run(call)
-        except ServerError as error:
-            raise told(error) from None
+        """Run the script and return its reply, unless a newer lock holder has written.
+
+        Args:
+            lease: A lease, a term, or any object with ``fence`` and ``token`` attributes.
+            keys: The script's ``KEYS``.
+            args: The script's ``ARGV``.
+            gate: Key that stores the highest fencing token, in the same cluster slot as ``keys``.
+                Defaults to ``{key}:fence`` for the first key.
+            remember: Seconds to keep the token after the last run. None keeps it forever.
+
+        Raises:
+            FenceRefused: A newer holder has written. The script did not run.
+            OutcomeUnknown: The reply was lost. The script ran once or not at all.
+            ServerError: The script raised an error.
+        """
+        return run_sync(self._run(lease, keys, args, gate, remember))

@@ -1,326 +1,217 @@
-"""Several locks in one acquire, all or none; both faces, the docstrings on the async one.
+"""Groups of locks that are acquired together or not at all.
 
-They are taken one after the other in the order of their names, everywhere the same, so that no two
-callers ever wait for each other in a ring. Each is a lock of its own: with its own fence, on whatever
-slot its name lies. While the later ones are waited for, those that are held already are prolonged.
+The locks are acquired one by one in sorted order, so overlapping groups cannot deadlock. Each has
+its own fencing token and cluster slot. Acquired locks are renewed while the caller waits for the rest.
 """
+
+# ruff: noqa: SLF001
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import threading
+import reprlib
 from collections.abc import Callable, Iterable
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from fencepost._core import validate
 from fencepost._core.aio import clock
-from fencepost._core.validate import Key
+from fencepost._core.port import run_sync
+from fencepost._core.validate import Duration, Key
 from fencepost.errors import FencepostError, LockTimeout, Refused
-from fencepost.lock.lease.cancel import CancelOnLoss
-from fencepost.lock.lease.state import LeaseState, report
-from fencepost.lock.ownership import Inside, caller
+from fencepost.lock.base import LockBase
+from fencepost.lock.lease.api import AsyncLease, Lease
+from fencepost.lock.lease.block import AsyncBlock, Releasable, SyncBlock
+from fencepost.lock.lease.state import LeaseState
+from fencepost.lock.manager import AsyncManager, Manager, SyncManager
+from fencepost.lock.ownership import L, OpenBlocks
 
-if TYPE_CHECKING:
-    from fencepost.lock.mutex import AsyncLease, AsyncLock, Lease, Lock
-
-L = TypeVar("L", bound="LeaseState")
-
-
-def ordered(names: Iterable[Key]) -> tuple[str, ...]:
-    """The names in the order in which everybody takes them.
-
-    Raises:
-        Refused: There is none, one comes twice, or a single text was given.
-    """
-    if isinstance(names, str):
-        raise Refused(
-            f"give several names, not the one text {names!r}; for one lock there is lock()"
-        )
-    given = [validate.key("name", name) for name in names]
-    if not given:
-        raise Refused(f"give one name or more, each a text, got {given!r}")
-    if len(set(given)) < len(given):
-        raise Refused(f"a name comes twice: {sorted(given)}; it would wait for itself")
-    return tuple(sorted(given))
+LeaseT = TypeVar("LeaseT", bound=LeaseState)
 
 
-class _Leases(Generic[L]):
-    """What both faces share: together they stand as long as the first of them that ends.
+def ordered(names: Iterable[Key]) -> list[str]:
+    """Validate lock names and return them in acquisition order."""
+    if isinstance(names, str | bytes):
+        raise Refused(f"names must be a list, got {reprlib.repr(names)}; use lock() for one name")
+    result = sorted(validate.key("name", name) for name in names)
+    if not result:
+        raise Refused("names must not be empty")
+    if len(set(result)) < len(result):
+        raise Refused(f"names must not contain duplicates, got {reprlib.repr(result)}")
+    return result
 
-    One that was given back before the others counts no more.
-    """
 
-    def __init__(self, leases: dict[str, L]) -> None:
+class _Leases(Releasable, Generic[LeaseT]):
+    """A group that is valid until its first lease is lost. Leases released early are ignored."""
+
+    def __init__(self, leases: dict[str, LeaseT]) -> None:
         self._leases = leases
 
-    def __getitem__(self, name: str) -> L:
-        return self._leases[name]
+    def __getitem__(self, name: Key) -> LeaseT:
+        """Return the lease on one of the locks."""
+        return self._leases[validate.key("name", name)]
 
     @property
     def name(self) -> str:
-        """Of all of them, for messages."""
+        """The lock names, separated by commas."""
         return ", ".join(self._leases)
 
     @property
     def fences(self) -> dict[str, int]:
-        """The fence of each lock, by its name: give each resource that of its own."""
+        """The fencing token of each lock, by name."""
         return {name: lease.fence for name, lease in self._leases.items()}
 
     @property
-    def lost(self) -> bool:
-        """Whether any of them ended before it was released."""
-        return any(lease.lost for lease in self._leases.values())
-
-    @property
     def released(self) -> bool:
-        """Whether all were given back."""
+        """Whether every lease has been released."""
         return all(lease.released for lease in self._leases.values())
 
     @property
     def why(self) -> str:
-        """How the first of them was lost; empty if none was."""
-        return next((f"{one.name!r}: {one.why}" for one in self._leases.values() if one.lost), "")
-
-    def _kept(self) -> list[L]:
-        every = list(self._leases.values())
-        return [lease for lease in every if not lease.released] or every
+        """The name and reason of the first lost lease, or an empty string if none was lost."""
+        lost = (lease for lease in self._leases.values() if lease.lost)
+        return next((f"{lease.name!r}: {lease.why}" for lease in lost), "")
 
     def remaining(self) -> float:
-        """Seconds for which all of them may still be trusted."""
-        return min([lease.remaining() for lease in self._kept()])
+        """Return the seconds for which all unreleased leases are valid. Does no I/O."""
+        held = [lease for lease in self._leases.values() if not lease.released]
+        return min([lease.remaining() for lease in held], default=0.0)
 
-    def check(self, at_least: float = 0.0) -> float:
-        """Make sure that all stand; see ``AsyncLease.check``."""
-        return min([lease.check(at_least) for lease in self._kept()])
+    def _describe(self) -> str:
+        return f"the lease group {self.name!r}"
 
     def _watch(self, watcher: Callable[[], None]) -> None:
         for lease in self._leases.values():
-            lease._watch(watcher)  # noqa: SLF001  # the same part
+            lease._watch(watcher)
 
     def _unwatch(self, watcher: Callable[[], None]) -> None:
         for lease in self._leases.values():
-            lease._unwatch(watcher)  # noqa: SLF001
+            lease._unwatch(watcher)
+
+    async def _release(self) -> bool:
+        all_held, first_error = True, None
+        for lease in reversed(self._leases.values()):
+            try:
+                all_held = await lease._release() and all_held
+            except FencepostError as error:
+                first_error = first_error or error
+            except BaseException:
+                self._abandon()  # The renewer thread releases the rest.
+                raise
+        if first_error is not None:
+            raise first_error
+        return all_held
 
     def _abandon(self) -> None:
-        """Give all back in the background."""
         for lease in self._leases.values():
-            lease._abandon()  # noqa: SLF001
+            lease._abandon()
 
 
-def _left(wait: float, deadline: float, held: dict[str, Any]) -> float:
-    """Seconds that are left for the next one: the first may take all of them."""
-    return max(deadline - clock(), 0.0) if held else wait
-
-
-class AsyncLeases(_Leases["AsyncLease"]):
-    """Leases on several locks, by name: ``leases["a"].fence``."""
-
-    _guard: CancelOnLoss | None = None
+class AsyncLeases(_Leases[AsyncLease], AsyncBlock):
+    """The leases of a lock group, indexed by name: ``leases["a"].fence``."""
 
     async def release(self) -> bool:
-        """Give all back, the last one first.
+        """Release all leases in reverse order.
 
         Returns:
-            False if one had been lost before.
+            False if any lease had already been lost.
 
         Raises:
-            Unavailable: One was not given back; it is tried on in the background.
-            OutcomeUnknown: Likewise.
+            Unavailable: A release failed. It is retried in the background.
+            OutcomeUnknown: A reply was lost. That release is retried in the background.
         """
-        kept, failed = True, None
-        for lease in reversed(self._leases.values()):
-            try:
-                kept = await lease.release() and kept
-            except FencepostError as error:
-                failed = failed or error
-        if failed is not None:
-            raise failed
-        return kept
-
-    async def __aenter__(self) -> AsyncLeases:
-        if self._guard is not None:
-            raise Refused(f"the leases on {self.name} guard a body already")
-        self.check()
-        self._guard = CancelOnLoss(self)
-        return self
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        guard, self._guard = self._guard, None
-        if guard is None:
-            return
-        guard.close()
-        if self.lost:
-            # No await between our cancel and its taking back: another one could come meanwhile.
-            self._abandon()
-        try:
-            with contextlib.suppress(FencepostError):  # then it is done in the background
-                await self.release()
-        except BaseException:
-            self._abandon()  # cut short: the rest is given back by somebody who is not cancelled
-            raise
-        guard.settle(error)
+        return await self._release()
 
 
-class Leases(_Leases["Lease"]):
-    """Leases on several locks, for threads; see ``AsyncLeases``."""
-
-    _guards = False
+class Leases(_Leases[Lease], SyncBlock):
+    """The leases of a lock group, indexed by name: ``leases["a"].fence``."""
 
     def release(self) -> bool:
-        kept, failed = True, None
-        for lease in reversed(self._leases.values()):
-            try:
-                kept = lease.release() and kept
-            except FencepostError as error:
-                failed = failed or error
-        if failed is not None:
-            raise failed
-        return kept
+        """Release all leases in reverse order.
 
-    def __enter__(self) -> Leases:
-        self.check()
-        if self._guards:
-            raise Refused(f"the leases on {self.name} guard a body already")
-        self._guards = True
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        try:
-            with contextlib.suppress(FencepostError):
-                self.release()
-        except BaseException:
-            self._abandon()
-            raise
-        if self.why:
-            report(self, error)
-
-
-class AsyncLocks:
-    """Several locks in one acquire, as ``AsyncClient.lock_all`` makes it: all, or none.
-
-    Args:
-        locks: In the order in which they are taken.
-    """
-
-    def __init__(self, locks: Iterable[AsyncLock]) -> None:
-        self._locks = tuple(locks)
-        self.name = ", ".join([lock.name for lock in self._locks])
-        self._inside = Inside()
-
-    async def acquire(self, *, wait: float | None = None) -> AsyncLeases:
-        """Take all of them.
-
-        Args:
-            wait: Seconds to wait for all together; None is the locks', 0 tries each once.
+        Returns:
+            False if any lease had already been lost.
 
         Raises:
-            LockTimeout: One was held by somebody else; none is held then.
-            LeaseLost: One was lost while the others were waited for; none is held then.
-            Unavailable: The server could not be reached in that time; none is held then.
-            OutcomeUnknown: Replies were lost; whatever they did is undone in the background.
+            Unavailable: A release failed. It is retried in the background.
+            OutcomeUnknown: A reply was lost. That release is retried in the background.
         """
-        wait = self._locks[0].options.wait if wait is None else wait
-        held: dict[str, AsyncLease] = {}
-        leases, deadline = AsyncLeases(held), clock() + wait
+        return run_sync(self._release())
+
+
+class _Locks(Manager[L]):
+    _leases_class: Callable[..., L]
+
+    def __init__(self, locks: Iterable[LockBase[Any]]) -> None:
+        self._locks = tuple(locks)
+        self.name = ", ".join([lock.name for lock in self._locks])
+        self._blocks = OpenBlocks()
+
+    async def _acquire(self, *, wait: Duration | None = None) -> L:
+        left = self._locks[0].options.wait if wait is None else validate.seconds("wait", wait)
+        held: dict[str, LeaseState] = {}
+        leases, deadline = self._leases_class(held), clock() + left
         try:
             for lock in self._locks:
-                held[lock.name] = await lock.acquire(wait=_left(wait, deadline, held))
+                held[lock.name] = await lock._acquire(wait=left)
+                left = max(deadline - clock(), 0.0)
             leases.check()
         except BaseException:
-            leases._abandon()  # noqa: SLF001  # the same part
+            leases._abandon()
             raise
         return leases
 
+    def _check_nesting(self, held: list[Any]) -> None:
+        raise Refused(f"the caller already holds {self.name!r} and would wait for itself")
+
+
+class AsyncLocks(_Locks[AsyncLeases], AsyncManager[AsyncLeases]):
+    """A group of locks from ``AsyncClient.lock_all()``. ``async with`` holds all of them."""
+
+    _leases_class = AsyncLeases
+
+    async def acquire(self, *, wait: Duration | None = None) -> AsyncLeases:
+        """Acquire every lock. After an error, acquired locks are released in the background.
+
+        Args:
+            wait: Seconds to wait in total. None uses the group's ``wait``, and 0 tries once.
+
+        Raises:
+            LockTimeout: A lock was not free in time.
+            LeaseLost: A lease was lost while waiting for the other locks.
+            Unavailable: The server could not be reached in time.
+            OutcomeUnknown: Replies were lost.
+        """
+        return await self._acquire(wait=wait)
+
     async def try_acquire(self) -> AsyncLeases | None:
-        """Take all of them if all are free at once; None if one is not."""
+        """Acquire every lock without waiting, or return None if any is not free."""
         try:
             return await self.acquire(wait=0)
         except LockTimeout:
             return None
 
-    async def __aenter__(self) -> AsyncLeases:
-        who, frame = asyncio.current_task(), caller()
-        _refuse_again(self._inside, who)
-        leases = await self.acquire()
-        try:
-            await leases.__aenter__()
-        except BaseException:
-            leases._abandon()  # noqa: SLF001  # one ran out before the body began
-            raise
-        self._inside.enter(who, frame, leases)
-        return leases
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        leases = self._inside.leave(asyncio.current_task(), caller(), self.name)
-        await leases.__aexit__(kind, error, trace)
+class Locks(_Locks[Leases], SyncManager[Leases]):
+    """A group of locks from ``Client.lock_all()``. ``with`` holds all of them."""
 
+    _leases_class = Leases
 
-class Locks:
-    """Several locks in one acquire, for threads; see ``AsyncLocks``."""
+    def acquire(self, *, wait: Duration | None = None) -> Leases:
+        """Acquire every lock. After an error, acquired locks are released in the background.
 
-    def __init__(self, locks: Iterable[Lock]) -> None:
-        self._locks = tuple(locks)
-        self.name = ", ".join([lock.name for lock in self._locks])
-        self._inside = Inside()
+        Args:
+            wait: Seconds to wait in total. None uses the group's ``wait``, and 0 tries once.
 
-    def acquire(self, *, wait: float | None = None) -> Leases:
-        wait = self._locks[0].options.wait if wait is None else wait
-        held: dict[str, Lease] = {}
-        leases, deadline = Leases(held), clock() + wait
-        try:
-            for lock in self._locks:
-                held[lock.name] = lock.acquire(wait=_left(wait, deadline, held))
-            leases.check()
-        except BaseException:
-            leases._abandon()  # noqa: SLF001  # the same part
-            raise
-        return leases
+        Raises:
+            LockTimeout: A lock was not free in time.
+            LeaseLost: A lease was lost while waiting for the other locks.
+            Unavailable: The server could not be reached in time.
+            OutcomeUnknown: Replies were lost.
+        """
+        return run_sync(self._acquire(wait=wait))
 
     def try_acquire(self) -> Leases | None:
+        """Acquire every lock without waiting, or return None if any is not free."""
         try:
             return self.acquire(wait=0)
         except LockTimeout:
             return None
-
-    def __enter__(self) -> Leases:
-        who, frame = threading.get_ident(), caller()
-        _refuse_again(self._inside, who)
-        leases = self.acquire()
-        try:
-            leases.__enter__()
-        except BaseException:
-            leases._abandon()  # noqa: SLF001  # one ran out before the body began
-            raise
-        self._inside.enter(who, frame, leases)
-        return leases
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        leases = self._inside.leave(threading.get_ident(), caller(), self.name)
-        leases.__exit__(kind, error, trace)
-
-
-def _refuse_again(inside: Inside, who: Any) -> None:
-    for leases in inside.held_by(who):
-        raise Refused(f"whoever holds {leases.name} would wait for itself")

@@ -1,106 +1,106 @@
-"""Who is inside of the blocks of one lock object, and which of them it is that ends.
+"""Track the open ``with`` blocks of one lock object.
 
-A generator that holds a lock may begin in one task or thread and end in another: a framework drives
-it. What runs ``with lock:`` is a frame, and that is the same at both ends. And a thread of a pool that
-began such a block has left it for other work: who is inside is told by the context besides.
+Many threads and tasks can share a lock object, so ``__exit__`` must work out which lease to release.
+The thread or task does not identify the block, because frameworks resume generators in other threads
+and tasks. The frame that runs the ``with`` statement does, since it is the same at both ends.
+
+A pool thread that entered a block may have moved on to other work. A context variable therefore
+records which blocks the running code is really inside.
 """
 
 from __future__ import annotations
 
 import sys
-from asyncio import _get_running_loop  # as a loop's own thread asks, without an exception
+import weakref
+from asyncio import _get_running_loop  # This returns None instead of raising.
 from contextvars import ContextVar
+from dataclasses import dataclass
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, Generic, TypeVar
+
+from fencepost.lock.lease.block import Releasable
+
+L = TypeVar("L", bound=Releasable)
 
 
-class _Block:
-    """One that is open."""
-
-    __slots__ = ("frame", "lease", "of", "who")
-
-    def __init__(self, of: Inside, who: Any, frame: FrameType | None, lease: Any) -> None:
-        self.of: Inside | None = of  # None when it has ended
-        self.who = who
-        self.frame = frame
-        self.lease = lease
+@dataclass(slots=True, weakref_slot=True, eq=False)
+class _Block(Generic[L]):
+    caller: object
+    """The task or the thread id that entered the block."""
+    frame: FrameType | None
+    lease: L
 
 
-_here: Final[ContextVar[tuple[_Block, ...]]] = ContextVar("fencepost-inside", default=())
+# The references are weak because a context, and every copy of it, can outlive its blocks.
+_entered: Final[ContextVar[tuple[weakref.ref[_Block[Any]], ...]]] = ContextVar(
+    "fencepost-lock-blocks", default=()
+)
 
 
-def caller() -> FrameType | None:
-    """What runs the block, asked by its ``__enter__`` or ``__exit__``."""
-    return sys._getframe(1).f_back  # noqa: SLF001  # there is no other way to it
+def calling_frame() -> FrameType | None:
+    """Return the frame that called the current ``__enter__`` or ``__exit__``."""
+    return sys._getframe(1).f_back  # noqa: SLF001
 
 
-class Inside:
-    """The open blocks of one lock object; each change is one step, so threads need no lock."""
+class OpenBlocks(Generic[L]):
+    """The open blocks of one lock object. Each change is atomic, so threads need no lock."""
 
     def __init__(self) -> None:
-        self._blocks: dict[_Block, None] = {}
+        self._blocks: dict[_Block[L], None] = {}
 
     def __len__(self) -> int:
         return len(self._blocks)
 
-    def held_by(self, who: Any) -> list[Any]:
-        """The leases by which this task or thread is inside now.
-
-        In the thread of a loop those of all its tasks count: none goes on while one of them blocks it.
-        """
+    def held_by(self, caller: object, name: str) -> list[L]:
+        """Return the valid leases on ``name`` that could not be released while ``caller`` waits."""
         if not self._blocks:
             return []
-        on_a_loop = type(who) is int and _get_running_loop() is not None
-        blocks = list(self._blocks) if on_a_loop else _here.get()
+        # A sync wait in an event loop's thread blocks all of that loop's tasks.
+        blocks_loop = type(caller) is int and _get_running_loop() is not None
         return [
-            one.lease
-            for one in blocks
-            if one.of is self and one.who == who and one.lease.remaining()
+            block.lease
+            for block in (list(self._blocks) if blocks_loop else self._in_context())
+            if block.caller == caller and block.lease.name == name and block.lease.remaining()
         ]
 
-    def entered_here(self, lease: Any) -> bool:
-        """Whether it is by this lease that the caller itself is inside."""
-        return any(one.lease is lease for one in _here.get())
+    def entered_here(self, lease: L) -> bool:
+        """Return whether the running code is inside a block that holds ``lease``."""
+        return any(block.lease is lease for block in self._in_context())
 
-    def holds(self, lease: Any) -> bool:
-        """Whether a block rests on this lease."""
-        return bool(self._blocks) and any(one.lease is lease for one in list(self._blocks))
+    def holds(self, lease: L) -> bool:
+        """Return whether any open block holds ``lease``."""
+        return any(block.lease is lease for block in list(self._blocks))
 
-    def enter(self, who: Any, frame: FrameType | None, lease: Any) -> None:
-        """A block begins."""
-        block = _Block(self, who, frame, lease)
+    def enter(self, caller: object, frame: FrameType | None, lease: L) -> None:
+        """Record the start of a block."""
+        block = _Block(caller, frame, lease)
         self._blocks[block] = None
-        here = _here.get()
-        _here.set((*[one for one in here if one.of is not None], block) if here else (block,))
+        _entered.set((*[ref for ref in _entered.get() if ref()], weakref.ref(block)))
 
-    def leave(self, who: Any, frame: FrameType | None, name: str) -> Any:
-        """A block ends: its lease.
-
-        Raises:
-            RuntimeError: Nobody can know which block it is.
-        """
-        here = _here.get()
-        last = here[-1] if here else None
-        as_a_rule = last is not None and last.of is self and last.frame is frame
-        block = last if as_a_rule else self._ending(who, frame)
-        if block is None:
-            raise RuntimeError(
-                f"a block that holds {name!r} was entered in another task or thread, and nobody can know "
-                "which of several; where a block begins and ends apart, acquire() a lease and use that"
-            )
+    def leave(self, caller: object, frame: FrameType | None, name: str) -> L:
+        """Record the end of a block and return its lease."""
+        entered = _entered.get()
+        block: _Block[L] | None = entered[-1]() if entered else None
+        if block is None or block.frame is not frame or block not in self._blocks:
+            block = self._find(caller, frame, name)
         del self._blocks[block]
-        block.of = block.frame = None  # contexts that were copied within it live on
-        if block is last:
-            _here.set(here[:-1])
-        elif block in here:
-            _here.set(tuple([one for one in here if one is not block]))
         return block.lease
 
-    def _ending(self, who: Any, frame: FrameType | None) -> _Block | None:
-        here, every = _here.get(), list(self._blocks)
-        for one in (*reversed(here), *reversed(every)):
-            if one.of is self and one.frame is frame:
-                return one
-        # Begun and ended by calls, as an ExitStack does it.
-        mine = [one for one in here if one.of is self and one.who == who]
-        return mine[-1] if mine else every[0] if len(every) == 1 else None
+    def _in_context(self) -> list[_Block[L]]:
+        return [block for ref in _entered.get() if (block := ref()) and block in self._blocks]
+
+    def _find(self, caller: object, frame: FrameType | None, name: str) -> _Block[L]:
+        in_context, all_blocks = self._in_context(), list(self._blocks)
+        for block in (*reversed(in_context), *reversed(all_blocks)):
+            if block.frame is frame:
+                return block
+        # The methods were called from different frames, as ExitStack does.
+        for block in reversed(in_context):
+            if block.caller == caller:
+                return block
+        if len(all_blocks) == 1:
+            return all_blocks[0]
+        raise RuntimeError(
+            f"cannot tell which lease on {name!r} to release, because the block was entered in "
+            "another task or thread; use acquire() and release the returned lease"
+        )

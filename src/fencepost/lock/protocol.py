@@ -1,26 +1,26 @@
-"""How a lock is taken, held and given back.
+"""The protocol that acquires, renews and releases a lock on one server.
 
-What holds, whatever pauses, crashes or loses a reply, while the server keeps its data and its clock:
+These properties hold despite pauses, crashes and lost replies, as long as the server keeps its data
+and its clock does not jump forward:
 
-1. At most one attempt holds the lock: the script that takes it looks first, and only the attempt
-   that is in it may prolong it or give it back.
-2. Fences increase in the order in which the lock is taken: the greatest of the server's clock in
-   microseconds, the last fence + 1 and the caller's floor. The clock carries them over a server that
-   comes back empty, the counter over a clock that steps back. (Both at once: see where it ends.)
-3. A holder stops trusting its lease before the server ends it: ``sent + ttl - drift``, ``sent`` taken
-   *before* the request that took or prolonged it. Local time only ever makes it stop earlier.
-4. A request that is repeated is the same request (it carries the attempt). An attempt that was given
-   up leaves a mark, so that no duplicate of it that comes late takes the lock for nobody.
-5. Who waits is called when the lock is given back, and looks by itself no later than the holder's
-   lease ends: a call is a hint, and nothing rests on its arrival.
-6. A waiter that dies holds up those behind it no longer than it may be silent.
+1. At most one attempt holds the lock. One script checks and sets the holder, and only that attempt
+   can renew or release it.
+2. Fencing tokens increase. Each is the maximum of the server's time in microseconds, the last token
+   plus one, and the caller's floor. The clock covers an empty restart, and the counter covers a
+   clock that steps back.
+3. A lease expires locally before it expires on the server. The local deadline is
+   ``sent + ttl - drift``, where ``sent`` is read before the request is sent.
+4. Requests are idempotent because they carry the attempt id. An abandoned attempt leaves a
+   tombstone, so a delayed duplicate cannot acquire a lock that no caller would release.
+5. A release notifies the first waiter. Waiters also poll, so a lost notification only delays them.
+6. A dead waiter blocks the queue for at most ``WAITER_TTL``.
 
-Where it ends: between a check of the lease and the act that it allows lies time, and a process may
-be paused there for longer than its lease lasts. Only the resource can refuse what comes too late: it
-compares fences. A server that loses its data (a failover, a power cut under ``everysec``) lets a
-second holder in while the first trusts its lease for up to one TTL. And a server that comes back
-empty with its clock behind draws a fence again that was drawn before: gates compare who drew it,
-too, and a holder that is refused acquires with ``floor``.
+The protocol retries ``acquire`` and ``release`` itself instead of leaving that to the transport. It
+has to know when a reply was lost, because a duplicate may then still be in flight.
+
+A holder can be paused after checking its lease, and a server that loses data can admit a second
+holder. Only a fencing check at the resource protects against those cases. An empty restart combined
+with a backward clock step can repeat a token, so fencing checks also compare the attempt id.
 """
 
 from __future__ import annotations
@@ -46,106 +46,109 @@ from fencepost.lock.scripts import (
     Undone,
 )
 
-STAY: Final = 1.5
-"""Seconds that a waiter may be silent: what a dead one costs those behind it."""
-REMEMBER: Final = 86_400.0
-"""Seconds after its last use that a lock's counter of fences is kept; then the clock
-alone goes on."""
-STRAGGLER: Final = 60.0
-"""Seconds that an attempt that was given up is remembered: longer than a request may be on its way."""
+WAITER_TTL: Final = 1.5
+"""Seconds until a queue entry expires unless its waiter polls again."""
+FENCE_TTL: Final = 86_400.0
+"""Seconds that an unused lock keeps its token counter. After that, tokens rely on the clock."""
+TOMBSTONE_TTL: Final = 60.0
+"""Seconds that an abandoned attempt stays blocked. This must exceed any network delay."""
 OVERTAKES: Final = 16
-"""How many newcomers in a row may take the lock before who waits longest."""
+"""How many new callers in a row may overtake the first waiter. Strict order would cost a wake-up
+per handover, and unlimited overtaking would starve the waiters."""
 RETRY: Final = Backoff(0.02, 1.0)
-_SOON: Final = 0.001
-_APART: Final = 0.005
+MIN_DELAY: Final = 0.001
+STAGGER: Final = 0.005
+"""Seconds by which waiters spread their polls after a lease expires."""
 
 
 @dataclass(frozen=True, slots=True)
 class LockTarget:
-    """One lock on one server, as its protocols see it; a quorum's has the same verbs."""
+    """The keys and operations of one lock. Subclasses adapt them for permits and for quorums."""
 
     name: str
     keys: LockKeys
     scripts: Scripts = SCRIPTS
 
-    # -- what to ask the server: a share of several asks otherwise
-
     @property
     def weight(self) -> int:
-        """How much of it a lease takes."""
+        """The number of permits that a lease holds."""
         return 1
 
-    def take(self, ask: AcquireRequest) -> Call[Any]:
-        """The call that takes it; the same each time."""
+    def acquire_call(self, request: AcquireRequest) -> Call[Any]:
+        """Build the idempotent call that acquires the lock or joins its queue."""
         keys = self.keys
         return self.scripts.acquire(
-            (keys.lock, keys.fences, keys.queue, keys.alive, keys.ended(ask.attempt)), words(ask)
+            (keys.lock, keys.fences, keys.queue, keys.alive, keys.ended(request.attempt)),
+            request.arguments(),
         )
 
-    def prolong(self, attempt: str, ttl: float) -> Call[Any]:
-        """The call that prolongs a lease."""
+    def renew_call(self, attempt: str, ttl: float) -> Call[Any]:
+        """Build the call that renews a lease."""
         return self.scripts.renew((self.keys.lock,), (attempt, ms(ttl)))
 
-    def give_back(self, attempt: str) -> Call[Any]:
-        """The call that ends a lease."""
+    def release_call(self, attempt: str) -> Call[Any]:
+        """Build the call that releases a lease."""
         keys = self.keys
         return self.scripts.release((keys.lock, keys.queue, keys.alive), (attempt, keys.channel))
 
-    def end(self, attempt: str) -> Call[Any]:
-        """The call that ends an attempt, whatever became of it."""
+    def undo_call(self, attempt: str) -> Call[Any]:
+        """Build the call that removes an attempt in any state and writes its tombstone."""
         keys = self.keys
         return self.scripts.undo(
             (keys.lock, keys.queue, keys.alive, keys.ended(attempt)),
-            (attempt, keys.channel, ms(STRAGGLER)),
+            (attempt, keys.channel, ms(TOMBSTONE_TTL)),
         )
 
-    def full(self) -> str:
-        """What stands in the way, before the name of a holder."""
-        return "is held by"
-
-    # -- what is done with it
+    def describe(self) -> str:
+        """Name the lock in an error message."""
+        return f"lock {self.name!r}"
 
     def acquire(
-        self, io: Any, ask: AcquireRequest, bell: Waiter, tried: AcquireAttempt
+        self, io: Any, request: AcquireRequest, waiter: Waiter, progress: AcquireAttempt
     ) -> Coroutine[Any, Any, Grant]:
-        """Take it; see ``acquire``."""
-        return acquire(io, self, ask, bell, tried)
+        """Run the acquire protocol for this kind of lock."""
+        return acquire(io, self, request, waiter, progress)
 
     def release(
-        self, io: Any, attempt: str, tried: AcquireAttempt, end: Callable[[], None]
+        self, io: Any, attempt: str, progress: AcquireAttempt, clean_up: Callable[[], None]
     ) -> Coroutine[Any, Any, bool]:
-        """Give it back; see ``release``."""
-        return release(io, self, attempt, tried, end)
+        """Run the release protocol for this kind of lock."""
+        return release(io, self, attempt, progress, clean_up)
 
-    async def look(self, io: Any) -> Holder | None:
-        """Who holds it, by the server."""
-        found = await io.run(self.scripts.look((self.keys.lock, self.keys.queue)))
-        return found if isinstance(found, Holder) else None
+    async def inspect(self, io: Any) -> Holder | None:
+        """Return the current holder, if any."""
+        reply = await io.run(self.scripts.inspect((self.keys.lock, self.keys.queue)))
+        return reply if isinstance(reply, Holder) else None
 
     async def force_release(self, io: Any) -> Holder | None:
-        """Take it from whoever holds it."""
+        """Remove and return the current holder, if any."""
         keys = self.keys
         call = self.scripts.force_release((keys.lock, keys.queue, keys.alive), (keys.channel,))
-        found = await io.run(call)
-        return found if isinstance(found, Holder) else None
+        reply = await io.run(call)
+        return reply if isinstance(reply, Holder) else None
 
-    def new_tried(self) -> AcquireAttempt:
-        """What an attempt begins with."""
+    async def broadcast(self, io: Any, call: Call[Any]) -> None:
+        """Send a command to every server that stores the lock."""
+        await io.run(call)
+
+    def new_attempt(self) -> AcquireAttempt:
+        """Return the initial progress of an attempt."""
         return AcquireAttempt()
 
 
-@dataclass(slots=True)  # not frozen, which would cost 2 µs a pair
+@dataclass(slots=True)  # Not frozen, because frozen instances are slower to create.
 class AcquireRequest:
-    """What one attempt asks for.
+    """The parameters of one attempt.
 
     Args:
-        attempt: Unpredictable, and never used again.
-        owner: What the holder calls itself.
-        ttl: Seconds that the lease lasts without renewal.
-        wait: Seconds that the caller waits; 0 tries once.
-        overtakes: How often a newcomer may take the lock before who waits longest; 0 is fair.
-        floor: The fence is at least this.
-        insists: Errors are tried again until ``wait`` is over; else only a lost reply is, once.
+        attempt: Random id that is never reused.
+        owner: Display name of the holder.
+        ttl: Seconds until the lease expires without renewal.
+        wait: Seconds to wait. 0 tries once.
+        overtakes: How many new callers in a row may overtake the first waiter.
+        floor: Minimum fencing token.
+        retry_errors: Retry connection errors until ``wait`` has passed. One lost reply is
+            always retried.
     """
 
     attempt: str
@@ -154,37 +157,50 @@ class AcquireRequest:
     wait: float
     overtakes: int = OVERTAKES
     floor: int = 0
-    insists: bool = True
+    retry_errors: bool = True
+
+    def arguments(self) -> tuple[Argument, ...]:
+        """Return the arguments that the single-server acquire scripts share."""
+        waiter_ttl_ms = _WAITER_TTL_MS if self.wait > 0 else 0
+        return (
+            self.attempt,
+            self.owner,
+            ms(self.ttl),
+            self.floor,
+            self.overtakes,
+            waiter_ttl_ms,
+            _FENCE_TTL_MS,
+        )
 
 
 @dataclass(slots=True)
 class AcquireAttempt:
-    """What an attempt may have left behind; read by whoever stops it from outside.
+    """The progress of an attempt. After a cancellation, the caller reads it to clean up.
 
     Args:
-        open: It may hold the lock, or wait in the queue.
-        doubt: A request of it went unanswered, so it may still be on its way.
-        abandoned: Other names that it was tried under: what bears them must be ended.
+        open: The attempt may hold the lock or a queue entry.
+        in_doubt: A request got no reply and may still be in flight.
+        abandoned: Earlier attempt ids of the same call, which all need a cleanup.
     """
 
     open: bool = False
-    doubt: bool = False
+    in_doubt: bool = False
     abandoned: Sequence[str] = ()
 
-    def left(self, attempt: str) -> list[str]:
-        """The attempts that must be ended if it is given up."""
+    def to_undo(self, attempt: str) -> list[str]:
+        """Return the attempt ids that need a cleanup if the caller gives up."""
         return [attempt] if self.open else []
 
 
-@dataclass(slots=True)  # not frozen, which would cost 2 µs a pair
+@dataclass(slots=True)
 class Grant:
-    """The lock was taken.
+    """The result of a successful attempt.
 
     Args:
-        fence: Greater than every one drawn before.
-        sent: When the request was sent.
-        until: When the lease must not be trusted any more.
-        attempt: Under which name, if not that of the ``AcquireRequest``.
+        fence: The fencing token.
+        sent: Local time just before the request was sent.
+        until: Local time at which the lease expires.
+        attempt: The attempt id, if it can differ from the one in the request.
     """
 
     fence: int
@@ -193,126 +209,11 @@ class Grant:
     attempt: str = ""
 
 
-def drift(ttl: float) -> float:
-    """Seconds by which a lease is trusted less long than it lasts: clocks run differently by up to 1 %."""
-    return ttl * 0.01 + 0.002
-
-
-def ms(seconds: float) -> int:
-    """Whole milliseconds, at least one."""
-    return max(int(seconds * 1000), 1)
-
-
-_STAY_MS: Final = ms(STAY)
-_REMEMBER_MS: Final = ms(REMEMBER)
-
-
-# -- taking
-
-
-async def acquire(
-    io: Port, place: LockTarget, ask: AcquireRequest, bell: Waiter, tried: AcquireAttempt
-) -> Grant:
-    """Take a lock. If this raises and ``tried.open`` is set, ``undo`` the attempt.
-
-    Args:
-        io: The port.
-        place: Which lock.
-        ask: The attempt.
-        bell: Hears calls.
-        tried: Told what may be left behind.
-
-    Returns:
-        The grant; at that moment it may be trusted.
-
-    Raises:
-        LockTimeout: Somebody else held it for all of ``ask.wait``.
-        Unavailable: The server could not be reached in that time.
-        OutcomeUnknown: Replies were lost, and it could not be learned what became of them.
-    """
-    deadline = io.now() + ask.wait
-    failures, listening = 0, False
-    try:
-        while True:
-            # Taken before each request: time that a reply takes must not lengthen a lease.
-            sent = io.now()
-            tried.open = True
-            try:
-                answer = await io.run(place.take(ask))
-            except (Unavailable, OutcomeUnknown) as error:
-                unknown = isinstance(error, OutcomeUnknown)
-                tried.doubt = tried.doubt or unknown
-                failures += 1
-                # Asked once more even without time: the same attempt learns what became of it.
-                again = (ask.insists and io.now() < deadline) or (unknown and failures == 1)
-                if isinstance(error, ClientClosed) or not again:
-                    raise
-                await io.sleep(RETRY.delay(failures, io.chance()))
-                continue
-            if isinstance(answer, Acquired):
-                until = sent + ask.ttl - drift(ask.ttl)
-                if io.now() < until:
-                    return Grant(answer.fence, sent, until)
-                # The reply took longer than the lease lasts: never handed out, but asked for anew.
-                failures += 1
-                if io.now() >= deadline and failures > 1:
-                    raise LockTimeout(
-                        f"{place.name!r}: the server's replies take longer than ttl {ask.ttl:g} s; raise ttl"
-                    )
-                continue
-            if isinstance(answer, Ended):
-                raise LeaseLost(f"this attempt on {place.name!r} was given up before")
-            if ask.wait <= 0 and not tried.doubt:
-                tried.open = False  # it did not even queue
-            left = deadline - io.now()
-            if left <= 0:
-                raise timed_out(place, ask, answer)
-            if not listening:
-                # Listen, then try again: a release between the two would never be heard.
-                listening = True
-                await io.call(bell.listen)
-                continue
-            await io.call(bell.wait, pause(answer, left))
-    finally:
-        if listening:
-            bell.close()
-
-
-def words(ask: AcquireRequest) -> tuple[Argument, ...]:
-    """What an attempt says to the script that takes a lock or a share."""
-    stay = _STAY_MS if ask.wait > 0 else 0
-    return (ask.attempt, ask.owner, ms(ask.ttl), ask.floor, ask.overtakes, stay, _REMEMBER_MS)
-
-
-def pause(held: Busy, left: float) -> float:
-    """Seconds until a waiter looks again by itself: never beyond the holder's lease."""
-    # Those behind look a little later, so that the end of a lease sends no crowd to the server.
-    apart = min(held.ahead, 20) * _APART
-    return max(min(left, STAY / 3, max(held.left_ms, 0) / 1000 + _SOON + apart), _SOON)
-
-
-def timed_out(place: LockTarget, ask: AcquireRequest, held: Busy) -> LockTimeout:
-    """Says who holds the lock, and for how long."""
-    remaining = max(held.left_ms, 0) / 1000
-    who = (
-        f"{place.full()} {held.owner!r} (fence {held.fence}), whose lease lasts {remaining:.3g} s if it is not renewed"
-        if held.owner
-        else "is kept free for who waits longer"
-    )
-    waited = f"was waited for {ask.wait:g} s; it " if ask.wait > 0 else ""
-    return LockTimeout(
-        f"{place.name!r} {waited}{who}", owner=held.owner, fence=held.fence, remaining=remaining
-    )
-
-
-# -- holding
-
-
 @dataclass(frozen=True, slots=True)
 class Renewal:
-    """A lease that is due: prolong it to ``ttl`` seconds from now."""
+    """A request to extend a lease to ``ttl`` seconds from now."""
 
-    place: LockTarget
+    target: LockTarget
     attempt: str
     ttl: float
     owner: str = ""
@@ -321,78 +222,165 @@ class Renewal:
 
 @dataclass(frozen=True, slots=True)
 class AcquireCleanup:
-    """An attempt that must leave nothing behind."""
+    """A request to remove the lease or queue entry of an abandoned attempt."""
 
-    place: LockTarget
+    target: LockTarget
     attempt: str
 
 
-async def tend(
-    io: Port, renewals: Sequence[Renewal], endings: Sequence[AcquireCleanup]
-) -> list[Renewed | Lost | Undone]:
-    """Prolong leases and end attempts, in one write.
+def drift(ttl: float) -> float:
+    """Return the safety margin, in seconds, for clocks whose rates differ by up to 1%."""
+    return ttl * 0.01 + 0.002
 
-    Returns:
-        An answer each, in order.
+
+def ms(seconds: float) -> int:
+    """Convert seconds to a positive integer number of milliseconds."""
+    return max(int(seconds * 1000), 1)
+
+
+_WAITER_TTL_MS: Final = ms(WAITER_TTL)
+_FENCE_TTL_MS: Final = ms(FENCE_TTL)
+
+
+async def acquire(
+    io: Port, target: LockTarget, request: AcquireRequest, waiter: Waiter, progress: AcquireAttempt
+) -> Grant:
+    """Acquire a lock and return a grant that has not yet expired.
+
+    If this raises, the caller must clean up the attempts in ``progress.to_undo()``.
 
     Raises:
-        Unavailable: Nothing is known to be done; do it again, it is harmless. Where the port gives errors
-            in their places, so does this.
-        OutcomeUnknown: Likewise.
+        LockTimeout: The lock was held for all of ``request.wait``.
+        Unavailable: The server could not be reached in that time.
+        OutcomeUnknown: Replies were lost, so the attempt may hold the lock.
     """
-    calls: list[Call[Any]] = [one.place.prolong(one.attempt, one.ttl) for one in renewals]
-    calls += [one.place.end(one.attempt) for one in endings]
+    deadline = io.now() + request.wait
+    failures, subscribed = 0, False
+    try:
+        while True:
+            # Read the clock first, so that a slow reply cannot extend the lease.
+            sent = io.now()
+            progress.open = True
+            try:
+                reply = await io.run(target.acquire_call(request))
+            except (Unavailable, OutcomeUnknown) as error:
+                unknown = isinstance(error, OutcomeUnknown)
+                progress.in_doubt = progress.in_doubt or unknown
+                failures += 1
+                # Retry one lost reply even after the deadline, to learn the outcome.
+                retry = (request.retry_errors and io.now() < deadline) or (
+                    unknown and failures == 1
+                )
+                if isinstance(error, ClientClosed) or not retry:
+                    raise
+                await io.sleep(RETRY.delay(failures, io.chance()))
+                continue
+            if isinstance(reply, Acquired):
+                until = sent + request.ttl - drift(request.ttl)
+                if io.now() < until:
+                    return Grant(reply.fence, sent, until)
+                # The lease expired while the reply was in flight.
+                failures += 1
+                if io.now() >= deadline and failures > 1:
+                    raise slow_reply_error(target, request)
+                continue
+            if isinstance(reply, Ended):
+                raise abandoned_error(target)
+            if request.wait <= 0 and not progress.in_doubt:
+                progress.open = False  # A single try does not join the queue.
+            left = deadline - io.now()
+            if left <= 0:
+                raise timeout_error(target, request, reply)
+            if not subscribed:
+                # Retry right after subscribing, or a release in between would be missed.
+                subscribed = True
+                await io.call(waiter.listen)
+                continue
+            await io.call(waiter.wait, poll_delay(reply, left))
+    finally:
+        if subscribed:
+            waiter.close()
+
+
+def poll_delay(busy: Busy, left: float) -> float:
+    """Return the seconds until a waiter polls again, given ``left`` seconds of waiting time."""
+    until_expiry = max(busy.left_ms, 0) / 1000 + MIN_DELAY + min(busy.ahead, 20) * STAGGER
+    return max(min(left, WAITER_TTL / 3, until_expiry), MIN_DELAY)
+
+
+def timeout_error(target: LockTarget, request: AcquireRequest, busy: Busy) -> LockTimeout:
+    """Build the error that names the holder and the time left on its lease."""
+    remaining = max(busy.left_ms, 0) / 1000
+    reason = (
+        f"held by {busy.owner!r} (fence {busy.fence}, expires in {remaining:.3g} s unless renewed)"
+        if busy.owner
+        else "reserved for an earlier waiter"
+    )
+    waited = f" within {request.wait:g} s" if request.wait > 0 else ""
+    message = f"could not acquire {target.describe()}{waited}: {reason}"
+    return LockTimeout(message, owner=busy.owner, fence=busy.fence, remaining=remaining)
+
+
+def slow_reply_error(target: LockTarget, request: AcquireRequest) -> LockTimeout:
+    """Build the error for leases that expire before their reply arrives."""
+    return LockTimeout(
+        f"could not acquire {target.describe()}: replies did not arrive within ttl "
+        f"({request.ttl:g} s); raise ttl"
+    )
+
+
+def abandoned_error(target: LockTarget) -> LeaseLost:
+    """Build the error for an attempt that found its own tombstone."""
+    return LeaseLost(f"the attempt to acquire {target.describe()} was already abandoned")
+
+
+async def maintain(
+    io: Port, renewals: Sequence[Renewal], cleanups: Sequence[AcquireCleanup]
+) -> list[Renewed | Lost | Undone]:
+    """Send renewals and cleanups in one pipeline and return the replies. Safe to retry."""
+    calls = [renewal.target.renew_call(renewal.attempt, renewal.ttl) for renewal in renewals]
+    calls += [cleanup.target.undo_call(cleanup.attempt) for cleanup in cleanups]
     return await io.all(calls)
 
 
-# -- giving back
-
-
 async def release(
-    io: Port, place: LockTarget, attempt: str, tried: AcquireAttempt, end: Callable[[], None]
+    io: Port,
+    target: LockTarget,
+    attempt: str,
+    progress: AcquireAttempt,
+    clean_up: Callable[[], None],
 ) -> bool:
-    """Give a lock back.
-
-    Args:
-        io: The port.
-        place: Which lock.
-        attempt: Whose.
-        tried: What of the attempt may be left.
-        end: Called if that may be something.
+    """Release a lock, and call ``clean_up`` if a request of the attempt may still be in flight.
 
     Returns:
-        False if it is sure that it had been lost before.
+        False if the lease had certainly been lost already.
 
     Raises:
-        Unavailable: It was not given back.
-        OutcomeUnknown: It was given back or not.
+        Unavailable: The lock was not released.
+        OutcomeUnknown: The lock may or may not have been released.
     """
     unknown = False
     while True:
         try:
-            answer = await io.run(place.give_back(attempt))
+            reply = await io.run(target.release_call(attempt))
         except OutcomeUnknown:
             if unknown:
                 raise
             unknown = True
             continue
-        if tried.doubt:
-            end()
-        # After a lost reply "not yours" may be the work of the first request.
-        return unknown or not isinstance(answer, Lost)
+        if progress.in_doubt:
+            clean_up()
+        # After a lost reply, LOST can mean that the first request released the lock.
+        return unknown or not isinstance(reply, Lost)
 
 
-async def undo(io: Port, one: AcquireCleanup, tries: int = 10) -> bool:
-    """End an attempt, whatever became of it; tried a few times.
-
-    Returns:
-        Whether the server confirmed it; if not, what is left ends with its TTL.
-    """
-    for number in range(tries):
+async def undo(io: Port, cleanup: AcquireCleanup, tries: int = 10) -> bool:
+    """Clean up an attempt and return whether that was confirmed. If not, its keys expire."""
+    for failures in range(tries):
         try:
-            await io.run(one.place.end(one.attempt))
+            await io.run(cleanup.target.undo_call(cleanup.attempt))
         except (Unavailable, OutcomeUnknown):
-            await io.sleep(RETRY.delay(number, io.chance()))
+            await io.sleep(RETRY.delay(failures, io.chance()))
         else:
             return True
     return False

@@ -1,161 +1,172 @@
-"""The two faces of a read/write lock, side by side; the docstrings stand on the async one."""
+"""The public read/write locks."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, cast
 
 from fencepost._core.port import run_sync
+from fencepost._core.validate import Duration
 from fencepost.errors import LockTimeout, Refused
-from fencepost.lock.base import AsyncTaker, SyncTaker, Taker
+from fencepost.lock.base import AsyncLockBase, LockBase, SyncLockBase
+from fencepost.lock.context import LockContext
 from fencepost.lock.lease.api import AsyncLease, Lease
+from fencepost.lock.lease.state import LeaseState
 from fencepost.lock.options import LeaseOptions, check_fence
-from fencepost.lock.ownership import Inside
+from fencepost.lock.ownership import L, OpenBlocks
 from fencepost.lock.scripts import Holder
-from fencepost.lock.shared import READERS, SharedTarget, reading, writing
+from fencepost.lock.shared import SharedTarget, read_target, write_target
 
-if TYPE_CHECKING:
-    from fencepost.client import AsyncClient, Client
-
-_AGAIN: Final = {
-    ("read", "write"): "a reader can't become the writer: two who tried would wait for each other "
-    "for ever; leave the reading first, then write, and look again at what you read",
-    ("write", "read"): "a writer may read as it is: it has the lock for itself",
-    ("write", "write"): "whoever writes would wait for itself",
-    (
-        "read",
-        "read",
-    ): "whoever reads may not enter again: a writer that came meanwhile waits for it, "
-    "and it would wait for that writer; pass the lease on instead",
+_NESTING_ERRORS: Final = {
+    ("read", "write"): "two readers that upgrade would deadlock; release the read lock first",
+    ("read", "read"): "a writer that arrived in between would cause a deadlock; reuse the lease",
+    ("write", "read"): "the write lock already allows reading",
+    ("write", "write"): "the caller would wait for itself",
 }
 
 
-class _Side(Taker):
-    """One side of a read/write lock; both sides know who is inside."""
+class _Side(LockBase[L]):
+    _target: SharedTarget
 
     def __init__(
         self,
-        client: AsyncClient | Client,
+        client: LockContext,
         options: LeaseOptions,
-        place: SharedTarget,
-        inside: Inside,
+        target: SharedTarget,
+        blocks: OpenBlocks[Any],
     ) -> None:
-        super().__init__(client, place.name, options)
-        self._place = place
-        self._inside = inside
+        super().__init__(client, target, options)
+        self._blocks = blocks  # Both sides share it, in order to detect upgrades.
 
-    def _again(self, who: Any) -> Any:
-        for lease in self._inside.held_by(who):
-            raise Refused(f"{self.name!r}: {_AGAIN[_mode(lease.place), _mode(self._place)]}")
-
-
-def _mode(place: SharedTarget) -> str:
-    return "read" if place.rank == READERS else "write"
+    def _check_nesting(self, held: list[LeaseState]) -> None:
+        outer = cast("SharedTarget", held[0].target).mode
+        raise Refused(
+            f"cannot acquire {self._target.describe()} inside its {outer} lock: "
+            f"{_NESTING_ERRORS[outer, self._target.mode]}"
+        )
 
 
-class _RWLock:
-    """What both faces share."""
+class AsyncRWSide(_Side[AsyncLease], AsyncLockBase):
+    """The read or write side of an ``AsyncRWLock``. Use it as a context manager or decorator."""
 
-    def __init__(self, client: AsyncClient | Client, name: str, options: LeaseOptions) -> None:
-        self.name = name
-        self.options = options
-        self._client: Any = client
-        self._reading = reading(client.namespace, name)
-        self._writing = writing(client.namespace, name)
-        self._inside = Inside()
-
-    def __repr__(self) -> str:
-        return f"{type(self).__name__}({self.name!r}, ttl={self.options.ttl:g})"
-
-
-class AsyncRWSide(_Side, AsyncTaker):
-    """One side of a read/write lock, as ``read()`` and ``write()`` give it; used like a lock."""
-
-    async def acquire(self, *, wait: float | None = None, floor: int = 0) -> AsyncLease:
-        """Take it, beside other readers or alone; the caller releases the lease.
+    async def acquire(self, *, wait: Duration | None = None, floor: int = 0) -> AsyncLease:
+        """Acquire this side. Keep the returned lease and release it when you are done.
 
         Args:
-            wait: Seconds to wait; None is the lock's, 0 tries once.
-            floor: The fence is at least this.
+            wait: Seconds to wait. None uses the lock's ``wait``, and 0 tries once.
+            floor: Minimum fencing token.
 
         Raises:
-            LockTimeout: It was held, or kept free for a writer that waits, all the time.
-            Unavailable: The server could not be reached in that time.
-            OutcomeUnknown: Replies were lost. Whatever they did is undone in the background.
+            LockTimeout: The lock stayed held, or reserved for a waiting writer.
+            Unavailable: The server could not be reached in time.
+            OutcomeUnknown: Replies were lost. Any lease is released in the background.
         """
-        return await self._take(self._place, wait, floor)
-
-    async def _take_one(self) -> AsyncLease:
-        return await self.acquire()
+        return await self._acquire(wait=wait, floor=floor)
 
     async def try_acquire(self, *, floor: int = 0) -> AsyncLease | None:
-        """Take it if that can be at once; None if it can't."""
+        """Acquire this side without waiting, or return None if it is not available.
+
+        Args:
+            floor: Minimum fencing token.
+        """
         try:
             return await self.acquire(wait=0, floor=floor)
         except LockTimeout:
             return None
 
 
-class RWSide(_Side, SyncTaker):
-    """One side of a read/write lock, for threads; see ``AsyncRWSide``."""
+class RWSide(_Side[Lease], SyncLockBase):
+    """The read or write side of an ``RWLock``. Use it as a context manager or decorator."""
 
-    def acquire(self, *, wait: float | None = None, floor: int = 0) -> Lease:
-        return self._take(self._place, wait, floor)
+    def acquire(self, *, wait: Duration | None = None, floor: int = 0) -> Lease:
+        """Acquire this side. Keep the returned lease and release it when you are done.
 
-    def _take_one(self) -> Lease:
-        return self.acquire()
+        Args:
+            wait: Seconds to wait. None uses the lock's ``wait``, and 0 tries once.
+            floor: Minimum fencing token.
+
+        Raises:
+            LockTimeout: The lock stayed held, or reserved for a waiting writer.
+            Unavailable: The server could not be reached in time.
+            OutcomeUnknown: Replies were lost. Any lease is released in the background.
+        """
+        return run_sync(self._acquire(wait=wait, floor=floor))
 
     def try_acquire(self, *, floor: int = 0) -> Lease | None:
+        """Acquire this side without waiting, or return None if it is not available.
+
+        Args:
+            floor: Minimum fencing token.
+        """
         try:
             return self.acquire(wait=0, floor=floor)
         except LockTimeout:
             return None
 
 
-class AsyncRWLock(_RWLock):
-    """A read/write lock on one server, as ``AsyncClient.rwlock`` makes it.
+class _RWLock:
+    def __init__(self, client: LockContext, name: str, options: LeaseOptions) -> None:
+        self.name = name
+        self.options = options
+        self._client = client
+        self._read_target = read_target(client.namespace, name)
+        self._write_target = write_target(client.namespace, name)
+        self._blocks: OpenBlocks[Any] = OpenBlocks()
 
-    Any number read at once, or one writes: ``async with rw.read():``, ``async with rw.write() as
-    lease:``. A writer that waits keeps new readers out. A reader can't become the writer. What this
-    promises is written in ``docs/locks.md``.
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.name!r}, ttl={self.options.ttl:g})"
+
+
+class AsyncRWLock(_RWLock):
+    """A lock for many readers or one writer, from ``AsyncClient.rwlock()``.
+
+    A waiting writer blocks new readers. A reader cannot upgrade to a writer.
     """
 
     def read(self) -> AsyncRWSide:
-        """The side of those who only read."""
-        return AsyncRWSide(self._client, self.options, self._reading, self._inside)
+        """Return the shared side, which many readers can hold at once."""
+        return AsyncRWSide(self._client, self.options, self._read_target, self._blocks)
 
     def write(self) -> AsyncRWSide:
-        """The side of who changes something, alone."""
-        return AsyncRWSide(self._client, self.options, self._writing, self._inside)
+        """Return the exclusive side, which excludes readers and other writers."""
+        return AsyncRWSide(self._client, self.options, self._write_target, self._blocks)
 
     async def holders(self) -> tuple[Holder, ...]:
-        """Who is in by the server, and in which ``mode``; the first to end first."""
-        return await self._writing.holders(self._client.port)
+        """Return the current holders in all processes with their ``mode``, ordered by expiry."""
+        return await self._write_target.holders(self._client.port)
 
     async def force_release(self, fence: int | None = None) -> tuple[Holder, ...]:
-        """Take it from whoever holds it; for operators. See ``AsyncLock.force_release``.
+        """Remove holders and return them. They keep working until their next renewal.
 
         Args:
-            fence: Of the holder who loses it; None takes it from all.
-
-        Returns:
-            Who held it.
+            fence: Fencing token of the holder to remove. None removes all holders.
         """
         check_fence(fence)
-        return await self._writing.put_out(self._client.port, fence)
+        return await self._write_target.remove_holders(self._client.port, fence)
 
 
 class RWLock(_RWLock):
-    """A read/write lock on one server, for threads; see ``AsyncRWLock``."""
+    """A lock for many readers or one writer, from ``Client.rwlock()``.
+
+    A waiting writer blocks new readers. A reader cannot upgrade to a writer.
+    """
 
     def read(self) -> RWSide:
-        return RWSide(self._client, self.options, self._reading, self._inside)
+        """Return the shared side, which many readers can hold at once."""
+        return RWSide(self._client, self.options, self._read_target, self._blocks)
 
     def write(self) -> RWSide:
-        return RWSide(self._client, self.options, self._writing, self._inside)
+        """Return the exclusive side, which excludes readers and other writers."""
+        return RWSide(self._client, self.options, self._write_target, self._blocks)
 
     def holders(self) -> tuple[Holder, ...]:
-        return run_sync(self._writing.holders(self._client.port))
+        """Return the current holders in all processes with their ``mode``, ordered by expiry."""
+        return run_sync(self._write_target.holders(self._client.port))
 
     def force_release(self, fence: int | None = None) -> tuple[Holder, ...]:
+        """Remove holders and return them. They keep working until their next renewal.
+
+        Args:
+            fence: Fencing token of the holder to remove. None removes all holders.
+        """
         check_fence(fence)
-        return run_sync(self._writing.put_out(self._client.port, fence))
+        return run_sync(self._write_target.remove_holders(self._client.port, fence))

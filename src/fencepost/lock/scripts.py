@@ -1,8 +1,8 @@
-"""The scripts of a lock: what each answers, as values."""
+"""The lock scripts and their typed replies."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any, Final
 
 from fencepost._core.script import Script, load_script
@@ -10,20 +10,20 @@ from fencepost._core.script import Script, load_script
 
 @dataclass(frozen=True, slots=True)
 class Acquired:
-    """The lock is ours. ``fence`` is greater than every one drawn before."""
+    """The attempt holds the lock, with the fencing token ``fence``."""
 
     fence: int
 
 
 @dataclass(frozen=True, slots=True)
 class Busy:
-    """Somebody else has it, or it is kept free for who waits longer (then ``owner`` is empty).
+    """The lock is held by another attempt, or is reserved for an earlier waiter.
 
     Args:
-        left_ms: Until then it may last if nobody says a word.
-        owner: Who has it.
-        fence: Of that holder.
-        ahead: How many wait longer.
+        left_ms: Milliseconds until the lease or the reservation expires.
+        owner: The holder's name. Empty for a reservation.
+        fence: The holder's fencing token.
+        ahead: Number of earlier waiters.
     """
 
     left_ms: int
@@ -34,49 +34,45 @@ class Busy:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """The attempt was given up before."""
+    """The attempt was already abandoned."""
 
 
 @dataclass(frozen=True, slots=True)
 class Renewed:
-    """The lock was prolonged.
+    """The lease was extended. ``settled`` is false if a request may still be in flight."""
 
-    Args:
-        sure: Every request of this renewal was answered.
-    """
-
-    sure: bool = True
+    settled: bool = True
 
 
 @dataclass(frozen=True, slots=True)
 class Released:
-    """The lock was given back."""
+    """The lease was released."""
 
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """The lock is not ours any more."""
+    """The attempt does not hold the lock."""
 
-    why: str = "the server does not know it any more"
+    why: str = "it no longer exists on the server"
 
 
 @dataclass(frozen=True, slots=True)
 class Undone:
-    """The attempt holds nothing, and will not."""
+    """The attempt holds nothing and can no longer acquire."""
 
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """Who holds a lock or a share, by the server.
+    """A holder of a lock, semaphore or read/write lock, as reported by the server.
 
-    Args:
-        owner: What the holder calls itself.
-        fence: Of its lease.
-        since: When it was taken, in seconds of the server's clock.
-        remaining: Seconds until it ends, if it is not renewed.
-        waiters: How many wait.
-        weight: How many permits it has.
-        mode: ``read`` or ``write`` on a read/write lock, else empty.
+    Attributes:
+        owner: Display name of the holder.
+        fence: Fencing token of the lease.
+        since: Unix time of the acquisition, by the server's clock.
+        remaining: Seconds until the lease expires unless it is renewed.
+        waiters: Number of waiting callers.
+        weight: Number of semaphore permits held.
+        mode: ``"read"`` or ``"write"`` for a read/write lock, otherwise empty.
     """
 
     owner: str
@@ -89,49 +85,21 @@ class Holder:
 
 
 @dataclass(frozen=True, slots=True)
-class Nobody:
-    """The lock is free."""
+class Free:
+    """The lock has no holder."""
 
     waiters: int
 
 
 @dataclass(frozen=True, slots=True)
-class Shares:
-    """Who holds shares, the first to end first, and how many wait."""
+class Holders:
+    """The holders of a semaphore or read/write lock, ordered by expiry."""
 
     holders: tuple[Holder, ...]
     waiters: int
 
 
-def _text(word: Any) -> str:
-    return word.decode() if isinstance(word, bytes) else str(word)
-
-
-def _answer(reply: list[Any]) -> Any:
-    match reply:
-        case [word]:
-            return _SIMPLE[word]
-        case [b"TAKEN", fence]:
-            return Acquired(int(fence))
-        case [b"HELD", left_ms, owner, fence, ahead]:
-            return Busy(int(left_ms), _text(owner), int(fence), int(ahead))
-        case [b"HOLDER", owner, fence, since_ms, left_ms, waiters]:
-            since, left = int(since_ms) / 1000, max(int(left_ms), 0) / 1000
-            return Holder(_text(owner), int(fence), since, left, int(waiters))
-        case [b"NOBODY", waiters]:
-            return Nobody(int(waiters))
-        case [b"SHARES", waiters, found]:
-            return Shares(tuple([_share(one, int(waiters)) for one in found]), int(waiters))
-    raise ValueError(f"a lock's script answered {reply!r}")
-
-
-def _share(words: list[Any], waiters: int) -> Holder:
-    owner, fence, since_ms, left_ms, weight, _ = words
-    since, left = int(since_ms) / 1000, max(int(left_ms), 0) / 1000
-    return Holder(_text(owner), int(fence), since, left, waiters, int(weight))
-
-
-_SIMPLE: Final[dict[bytes, Any]] = {
+_PLAIN_REPLIES: Final[dict[bytes, Any]] = {
     b"ENDED": Ended(),
     b"RENEWED": Renewed(),
     b"RELEASED": Released(),
@@ -140,22 +108,52 @@ _SIMPLE: Final[dict[bytes, Any]] = {
 }
 
 
-def _load(verb: str) -> Script[Any]:
-    return load_script(__package__, verb, _answer)
+def decode(value: Any) -> str:
+    """Return a reply element as a string."""
+    return value.decode() if isinstance(value, bytes) else str(value)
+
+
+def _parse(reply: list[Any]) -> Any:
+    match reply:
+        case [code]:
+            return _PLAIN_REPLIES[code]
+        case [b"TAKEN", fence]:
+            return Acquired(int(fence))
+        case [b"HELD", left_ms, owner, fence, ahead]:
+            return Busy(int(left_ms), decode(owner), int(fence), int(ahead))
+        case [b"HOLDER", *row, waiters]:
+            return _holder(waiters, *row)
+        case [b"NOBODY", waiters]:
+            return Free(int(waiters))
+        case [b"SHARES", waiters, rows]:
+            return Holders(tuple([_holder(waiters, *row) for *row, _attempt in rows]), int(waiters))
+    raise ValueError(f"unexpected reply from a lock script: {reply!r}")
+
+
+def _holder(
+    waiters: int, owner: bytes, fence: bytes, since_ms: bytes, left_ms: int, weight: bytes = b"1"
+) -> Holder:
+    since, remaining = int(since_ms) / 1000, max(int(left_ms), 0) / 1000
+    return Holder(decode(owner), int(fence), since, remaining, int(waiters), int(weight))
 
 
 @dataclass(frozen=True, slots=True)
 class Scripts:
-    """All scripts of a lock, or of shares; tests put others in their place to see a guard matter."""
+    """The scripts of one kind of lock. Tests substitute mutants as negative controls."""
 
     acquire: Script[Acquired | Busy | Ended]
     renew: Script[Renewed | Lost]
     release: Script[Released | Lost]
     undo: Script[Undone]
     force_release: Script[Any]
-    look: Script[Any]
+    inspect: Script[Any]
 
 
-_VERBS: Final = tuple(Scripts.__dataclass_fields__)
-SCRIPTS: Final = Scripts(**{verb: _load(verb) for verb in _VERBS})
-SHARES: Final = Scripts(**{verb: _load(f"{verb}_share") for verb in _VERBS})
+def _load(suffix: str) -> Scripts:
+    names = [field.name for field in fields(Scripts)]
+    return Scripts(*[load_script(__package__, name + suffix, _parse) for name in names])
+
+
+SCRIPTS: Final = _load("")
+SHARED_SCRIPTS: Final = _load("_share")
+"""The scripts of semaphores and read/write locks."""

@@ -1,115 +1,105 @@
-"""What all locks of one client share: who prolongs their leases, and who hears that they are called."""
+"""The lease renewer and the subscriber that all locks of one client or quorum share."""
 
 from __future__ import annotations
 
 import os
 import socket
 import threading
-from functools import partial
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from fencepost._core.port import run_sync
 from fencepost._core.sync import SyncPort
 from fencepost.lock.lease.renewer import LeaseRenewer
-from fencepost.lock.protocol import AcquireCleanup, Renewal, tend
-from fencepost.wire.factory import open_sync, open_tracker
-from fencepost.wire.push.subscriber import Subscriber
-from fencepost.wire.transport import Transport
+from fencepost.lock.protocol import AcquireCleanup, Renewal, maintain
+from fencepost.wire.factory import open_sync
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from fencepost.lock.quorum.services import QuorumServices
     from fencepost.observe import Hook
-    from fencepost.wire.cluster.tracking import Trackers
     from fencepost.wire.endpoint import Endpoint
     from fencepost.wire.options import WireOptions
-    from fencepost.wire.push.tracking import InvalidationListener, Tracker
+    from fencepost.wire.push.subscriber import Subscriber
 
 
-class OneServer:
-    """A keeper's way to one server: a connection of its own."""
+def default_owner() -> str:
+    """Return ``host:pid``, the default name of a holder."""
+    return f"{socket.gethostname()}:{os.getpid()}"
 
-    def __init__(self, server: Transport) -> None:
-        self._server = server
 
-    def tend(
-        self, renewals: Sequence[Renewal], endings: Sequence[AcquireCleanup], within: float
+class Services:
+    """The per-process state behind locks. Threads and connections start on first use.
+
+    Args:
+        renewer: Renews the leases.
+        subscriber: A ``Subscriber`` or ``QuorumSubscriber``. The caller remains its owner.
+    """
+
+    def __init__(self, renewer: LeaseRenewer, subscriber: Any) -> None:
+        self.renewer = renewer
+        self.subscriber = subscriber
+        self.owner = default_owner()
+
+    def close(self) -> None:
+        """Finish pending cleanups and stop renewing."""
+        self.renewer.close()
+
+    def forget(self) -> None:
+        """Drop the parent's connections in a forked child."""
+        self.renewer.forget()
+
+
+class LockServices(Services):
+    """The services of a client."""
+
+    def __init__(
+        self, endpoint: Endpoint, options: WireOptions, hook: Hook, subscriber: Subscriber
+    ) -> None:
+        transport = _ServerRenewalTransport(endpoint, options, hook)
+        super().__init__(LeaseRenewer(transport, options.budget, hook), subscriber)
+        self._endpoint, self._options, self._hook = endpoint, options, hook
+        self._quorum: Services | None = None
+        self._lock = threading.Lock()
+
+    def quorum_of_one(self) -> Services:
+        """Return the services for locks with ``after_restart="wait"``."""
+        from fencepost.lock.quorum.services import QuorumRenewalTransport
+
+        with self._lock:
+            if self._quorum is None:
+                transport = QuorumRenewalTransport([self._endpoint], self._options, self._hook)
+                renewer = LeaseRenewer(transport, self._options.budget, self._hook)
+                self._quorum = Services(renewer, self.subscriber)
+            return self._quorum
+
+    def close(self) -> None:
+        if self._quorum is not None:
+            self._quorum.close()
+        super().close()
+
+    def forget(self) -> None:
+        if self._quorum is not None:
+            self._quorum.forget()
+        super().forget()
+
+
+class _ServerRenewalTransport:
+    """A ``RenewalTransport`` with a dedicated connection to one server or cluster."""
+
+    def __init__(self, endpoint: Endpoint, options: WireOptions, hook: Hook) -> None:
+        self._server = open_sync(endpoint, options, hook)
+
+    def maintain(
+        self, renewals: Sequence[Renewal], cleanups: Sequence[AcquireCleanup], timeout: float
     ) -> list[Any]:
         server = self._server
-        # Errors in their places: a node of a cluster that is gone says nothing of leases on another.
+        # Errors are returned per call, so one failed cluster node does not affect other leases.
         port = SyncPort(
-            server.run, lambda calls, _: server.outcomes(calls, within), server.server_ms
+            server.run, lambda calls, _: server.outcomes(calls, timeout), server.server_ms
         )
-        return run_sync(tend(port, renewals, endings))
+        return run_sync(maintain(port, renewals, cleanups))
 
     def close(self) -> None:
         self._server.close()
 
     def forget(self) -> None:
         self._server.forget()
-
-
-class LockServices:
-    """Of one client in one process; its threads and connections begin when they are needed."""
-
-    def __init__(
-        self,
-        locate: Endpoint,
-        options: WireOptions,
-        hook: Hook,
-        subscriber: Subscriber | None = None,
-    ) -> None:
-        self.keeper = LeaseRenewer(
-            OneServer(open_sync(locate, options, hook)), options.budget, hook
-        )
-        self.listener = subscriber or Subscriber(locate, options)
-        self._owns_subscriber = subscriber is None
-        self.owner = f"{socket.gethostname()}:{os.getpid()}"
-        self._guarded: QuorumServices | None = None
-        self._make_guarded = partial(_guarded, locate, options, hook, self.listener)
-        self._making = threading.Lock()
-        self._locate, self._options = locate, options
-        self._trackers: list[Tracker | Trackers] = []
-
-    @property
-    def guarded(self) -> QuorumServices:
-        """The same for locks whose server waits after it came back."""
-        with self._making:
-            if self._guarded is None:
-                self._guarded = self._make_guarded()
-            return self._guarded
-
-    def track(self, prefix: str, held: InvalidationListener) -> None:
-        """Tell ``held`` of changes under a prefix, from now on."""
-        tracker = open_tracker(self._locate, self._options, prefix, held)
-        self._trackers.append(tracker)
-        tracker.start()
-
-    def close(self) -> None:
-        """End what must be ended, and stop."""
-        for tracker in self._trackers:
-            tracker.close()
-        if self._owns_subscriber:
-            self.listener.close()
-        if self._guarded is not None:
-            self._guarded.keeper.close()
-        self.keeper.close()
-
-    def forget(self) -> None:
-        """In a forked child: let go of what is the parent's."""
-        for tracker in self._trackers:
-            tracker.forget()
-        if self._owns_subscriber:
-            self.listener.forget()
-        if self._guarded is not None:
-            self._guarded.keeper.forget()
-        self.keeper.forget()
-
-
-def _guarded(
-    locate: Endpoint, options: WireOptions, hook: Hook, listener: Subscriber
-) -> QuorumServices:
-    from fencepost.lock.quorum.services import QuorumServices
-
-    return QuorumServices([locate], options, hook, [listener])

@@ -1,20 +1,16 @@
-"""Shares: what several may hold at once, permits of a semaphore or the reading of a read/write lock.
+"""Locks with several holders: semaphores and read/write locks.
 
-A share is a lease like that on a lock: taken, prolonged, given back and undone by the same protocols
-(``protocol.py``), with scripts of its own. What holds while the server keeps its data and its clock:
+They run the protocol in ``protocol.py`` with their own scripts. The holders are fields of a hash and
+their expiry times are scores in a sorted set, so one script can count them. These properties hold
+as long as the server keeps its data and its clock does not jump forward:
 
-1. The weight that is out never exceeds the ``permits`` of anybody who holds some of it: the script
-   that grants adds up what stands and compares, for who asks and for everyone who is in.
-2. A share whose lease has ended counts no more: each end stands with the server, by its clock, and
-   the next one that asks takes it out. Nobody has to live for that.
-3. A read/write lock is the same with as many permits as there are readers at most: a reader takes
-   one, a writer all, so they exclude each other by (1).
-4. Who waits stands in a queue by rank: writers before readers. While a writer waits and lives, no
-   reader is let in, and a dead one costs its refresh interval. Within a rank newcomers pass at most
-   ``OVERTAKES`` times in a row, none if it is fair; readers are in nobody's way among themselves.
-5. Whoever waits longest is called when there is room; who gets in calls the next while room is left.
-
-Where it ends: as for a lock. And a steady stream of writers keeps readers out for as long as it lasts.
+1. The total weight never exceeds the ``permits`` of any holder. A lower limit therefore applies
+   from its first grant, and a higher one once all holders with a lower limit have left.
+2. Expired leases do not count. Each acquire removes them first.
+3. A read/write lock is a semaphore in which a reader takes one permit and a writer takes all.
+4. Writers queue ahead of readers, and a live waiting writer blocks new readers. A steady stream of
+   writers can starve readers. Among writers or semaphore callers, overtaking is bounded.
+5. A release notifies the first waiter. Each new holder notifies the next while permits remain.
 """
 
 from __future__ import annotations
@@ -23,107 +19,110 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from fencepost._core.keys import lock_keys
+from fencepost._core.port import Port
 from fencepost._core.script import Call
-from fencepost.lock.protocol import STRAGGLER, AcquireRequest, LockTarget, ms, words
-from fencepost.lock.scripts import SHARES, Holder, Scripts
+from fencepost.lock.protocol import TOMBSTONE_TTL, AcquireRequest, LockTarget, ms
+from fencepost.lock.scripts import SHARED_SCRIPTS, Holder, Scripts
 
-ALL: Final = 1_000_000
-"""The permits of a read/write lock: more than a semaphore may have, and than there are readers."""
-WRITERS: Final = 0
-READERS: Final = 1
-"""The ranks in which a queue is served."""
+RWLOCK_PERMITS: Final = 1_000_000
+"""The permits of a read/write lock. No semaphore can have this many."""
+_WRITER_RANK: Final = 0
+_READER_RANK: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
 class SharedTarget(LockTarget):
-    """A share of one semaphore or read/write lock, as the protocols see it.
+    """A number of permits of one semaphore or read/write lock.
 
     Args:
-        share: How much of it a lease takes.
-        permits: How much there is.
-        rank: Whom it waits behind: those of a lower rank are served first.
+        requested: Permits that a lease takes.
+        permits: Total number of permits.
+        rank: Queue priority. Lower ranks are served first.
     """
 
-    scripts: Scripts = SHARES
-    share: int = 1
+    scripts: Scripts = SHARED_SCRIPTS
+    requested: int = 1
     permits: int = 1
-    rank: int = WRITERS
+    rank: int = _WRITER_RANK
 
     @property
     def weight(self) -> int:
-        return self.share if self.permits < ALL else 1
+        return 1 if self.mode else self.requested
 
-    def take(self, ask: AcquireRequest) -> Call[Any]:
-        keys = self.keys
+    @property
+    def mode(self) -> str:
+        """``"read"`` or ``"write"`` for a read/write lock, and empty for a semaphore."""
+        if self.permits < RWLOCK_PERMITS:
+            return ""
+        return "read" if self.rank == _READER_RANK else "write"
+
+    def acquire_call(self, request: AcquireRequest) -> Call[Any]:
+        keys, tombstone = self.keys, self.keys.ended(request.attempt)
         return self.scripts.acquire(
-            (keys.lock, keys.fences, keys.queue, keys.alive, keys.ended(ask.attempt), keys.ends),
-            (*words(ask), self.share, self.permits, self.rank, keys.channel),
+            (keys.lock, keys.fences, keys.queue, keys.alive, tombstone, keys.ends),
+            (*request.arguments(), self.requested, self.permits, self.rank, keys.channel),
         )
 
-    def prolong(self, attempt: str, ttl: float) -> Call[Any]:
+    def renew_call(self, attempt: str, ttl: float) -> Call[Any]:
         return self.scripts.renew((self.keys.lock, self.keys.ends), (attempt, ms(ttl)))
 
-    def give_back(self, attempt: str) -> Call[Any]:
+    def release_call(self, attempt: str) -> Call[Any]:
         keys = self.keys
         return self.scripts.release(
             (keys.lock, keys.queue, keys.alive, keys.ends), (attempt, keys.channel)
         )
 
-    def end(self, attempt: str) -> Call[Any]:
+    def undo_call(self, attempt: str) -> Call[Any]:
         keys = self.keys
         return self.scripts.undo(
             (keys.lock, keys.queue, keys.alive, keys.ended(attempt), keys.ends),
-            (attempt, keys.channel, ms(STRAGGLER)),
+            (attempt, keys.channel, ms(TOMBSTONE_TTL)),
         )
 
-    def full(self) -> str:
-        if self.permits == ALL:
-            return (
-                "can't be read: it is held by" if self.rank else "can't be written: it is held by"
-            )
-        return f"has no room for {self.share} of {self.permits}; the first of its holders to end is"
+    def describe(self) -> str:
+        if self.mode:
+            return f"{self.mode} lock {self.name!r}"
+        return f"{self.requested} of {self.permits} permits of semaphore {self.name!r}"
 
-    async def holders(self, io: Any) -> tuple[Holder, ...]:
-        """Who is in, the first to end first."""
+    async def holders(self, io: Port) -> tuple[Holder, ...]:
+        """Return the current holders, ordered by expiry."""
         keys = self.keys
-        found = await io.run(self.scripts.look((keys.lock, keys.queue, keys.ends)))
-        return self._named(found.holders)
+        reply = await io.run(self.scripts.inspect((keys.lock, keys.queue, keys.ends)))
+        return tuple(map(self._with_mode, reply.holders))
 
-    async def put_out(self, io: Any, fence: int | None) -> tuple[Holder, ...]:
-        """Take it from the holder of a fence, or from all."""
+    async def remove_holders(self, io: Port, fence: int | None) -> tuple[Holder, ...]:
+        """Remove and return the holder with the token ``fence``, or all holders if it is None."""
         keys = self.keys
         call = self.scripts.force_release(
             (keys.lock, keys.queue, keys.alive, keys.ends),
             (keys.channel, "" if fence is None else fence),
         )
-        return self._named((await io.run(call)).holders)
+        return tuple(map(self._with_mode, (await io.run(call)).holders))
 
-    def _named(self, holders: tuple[Holder, ...]) -> tuple[Holder, ...]:
-        if self.permits < ALL:
-            return holders
-        modes = ["write" if one.weight == ALL else "read" for one in holders]
-        return tuple(
-            [replace(one, weight=1, mode=mode) for one, mode in zip(holders, modes, strict=True)]
-        )
+    def _with_mode(self, holder: Holder) -> Holder:
+        if not self.mode:
+            return holder
+        mode = "write" if holder.weight == RWLOCK_PERMITS else "read"
+        return replace(holder, weight=1, mode=mode)
 
-    async def look(self, io: Any) -> Holder | None:
+    async def inspect(self, io: Port) -> Holder | None:
         return next(iter(await self.holders(io)), None)
 
-    async def force_release(self, io: Any) -> Holder | None:
-        return next(iter(await self.put_out(io, None)), None)
+    async def force_release(self, io: Port) -> Holder | None:
+        return next(iter(await self.remove_holders(io, None)), None)
 
 
-def permits_of(namespace: str, name: str, permits: int) -> SharedTarget:
-    """One permit of a semaphore."""
+def semaphore_target(namespace: str, name: str, permits: int) -> SharedTarget:
+    """Return the target for one permit of a semaphore."""
     return SharedTarget(name, lock_keys(namespace, name, "semaphore"), permits=permits)
 
 
-def reading(namespace: str, name: str) -> SharedTarget:
-    """The reading of a read/write lock."""
+def read_target(namespace: str, name: str) -> SharedTarget:
+    """Return the target for the read side of a read/write lock."""
     keys = lock_keys(namespace, name, "rwlock")
-    return SharedTarget(name, keys, permits=ALL, rank=READERS)
+    return SharedTarget(name, keys, permits=RWLOCK_PERMITS, rank=_READER_RANK)
 
 
-def writing(namespace: str, name: str) -> SharedTarget:
-    """The writing of a read/write lock: all there is of it."""
-    return replace(reading(namespace, name), share=ALL, rank=WRITERS)
+def write_target(namespace: str, name: str) -> SharedTarget:
+    """Return the target for the write side of a read/write lock."""
+    return replace(read_target(namespace, name), requested=RWLOCK_PERMITS, rank=_WRITER_RANK)

@@ -1,4 +1,4 @@
-"""Both faces of a lock under one async face, and a keeper that is told when to work."""
+"""One async interface to the sync and async lock APIs, and ways to trigger renewals."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import functools
 import inspect
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
+
+import pytest
 
 from fencepost import AsyncClient, AsyncQuorum, Client, Quorum
 from fencepost._core.aio import clock
@@ -19,19 +21,30 @@ if TYPE_CHECKING:
     from fencepost.lock.lease.renewer import LeaseRenewer
 
 
-class LockFace:
-    """A client, and how to call what its locks and leases have; the sync one runs in threads.
+each_api = pytest.mark.parametrize(
+    ("kind", "anyio_backend"),
+    [
+        ("async", ("asyncio", {"use_uvloop": False})),
+        ("async", ("asyncio", {"use_uvloop": True})),
+        ("threads", ("asyncio", {"use_uvloop": False})),
+    ],
+    ids=["asyncio", "uvloop", "threads"],
+)
+
+
+class LockAdapter:
+    """Wraps a client. Calls to the sync API run in threads.
 
     Args:
         kind: ``async`` or ``threads``.
-        url: Of the server.
-        namespace: Of its keys.
-        **wire: Options of the client.
+        url: The server URL.
+        namespace: The key prefix.
+        **wire: Further client options.
     """
 
     def __init__(self, kind: str, url: str, namespace: str, **wire: Any) -> None:
         self.kind = kind
-        self._threads = ThreadPoolExecutor(64)  # a call may wait for another
+        self._threads = ThreadPoolExecutor(64)  # Calls can wait for each other.
         maker = AsyncClient if kind == "async" else Client
         self.client: Any = maker.from_url(url, namespace=namespace, **wire)
 
@@ -39,7 +52,7 @@ class LockFace:
         return self.client.lock(name, **options)
 
     async def call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Call a method of either face."""
+        """Call a sync or async method."""
         if inspect.iscoroutinefunction(method):
             return await method(*args, **kwargs)
         work = functools.partial(method, *args, **kwargs)
@@ -63,29 +76,29 @@ class LockFace:
         return await self.call(self.client.command, *words)
 
     async def keys(self) -> set[str]:
-        """What there is on the server in this namespace but counters and marks, without the tag."""
+        """Return the suffixes of the namespace's keys, except token counters and tombstones."""
         found = await keys_like(self.command, f"{{{self.client.namespace}:*")
         names = {key.decode().rpartition("}:")[2] for key in found}
         return {name for name in names if name != "n" and not name.startswith("x:")}
 
     async def queued(self, name: str, count: int) -> None:
-        """Return when so many wait for a lock."""
-        await self.queued_at(self.lock(name)._place, count)
+        """Wait until the lock has ``count`` waiters."""
+        await self.queued_at(self.lock(name)._target, count)
 
-    async def queued_at(self, place: Any, count: int) -> None:
-        """Return when so many wait there."""
-        queue = place.keys.queue
-        while await self.command("ZCARD", queue) != count:  # noqa: ASYNC110  # others queue there
+    async def queued_at(self, target: Any, count: int) -> None:
+        """Wait until the target has ``count`` waiters."""
+        queue = target.keys.queue
+        while await self.command("ZCARD", queue) != count:  # noqa: ASYNC110  # noqa: ASYNC110
             await asyncio.sleep(0)
 
     @property
-    def keeper(self) -> LeaseRenewer:
-        keeper: LeaseRenewer = self.client.lock_services().keeper
-        return keeper
+    def renewer(self) -> LeaseRenewer:
+        renewer: LeaseRenewer = self.client.lock_services().renewer
+        return renewer
 
     async def settled(self) -> None:
-        """Return when nothing is left to be ended in the background."""
-        assert await asyncio.to_thread(self.keeper.settle, 30)
+        """Wait until all background cleanups have finished."""
+        assert await asyncio.to_thread(self.renewer.settle, 30)
 
     async def close(self) -> None:
         if self.kind == "async":
@@ -95,44 +108,40 @@ class LockFace:
         self._threads.shutdown()
 
 
-def hurry(lease: Any) -> None:
-    """A lease is due now, if it is still kept."""
-    keeper = lease._keeper
-    with keeper._changed:
-        lease.due = clock()
-        if lease in keeper._held:
-            keeper._stir(lease.due)
+def renew_now(lease: Any) -> None:
+    """Make the lease's next renewal due now."""
+    lease._renewer.renew_by(lease, clock())
 
 
 async def renewed(lease: Any, times: int = 1) -> None:
-    """Return when a lease was prolonged so often, whatever time it is."""
+    """Trigger renewals and wait for their replies."""
     for _ in range(times):
-        before = _turns(lease)
-        hurry(lease)
-        await until(lambda before=before: _turns(lease) > before)  # type: ignore[misc]
+        before = _renewals(lease)
+        renew_now(lease)
+        await until(lambda before=before: _renewals(lease) > before)  # type: ignore[misc]
 
 
 def renewed_sync(lease: Any, times: int = 1) -> None:
-    """The same, and meanwhile the event loop of this thread stands still."""
+    """Trigger renewals and block the calling thread until they finish."""
     for _ in range(times):
-        before = _turns(lease)
-        hurry(lease)
-        until_sync(lambda before=before: _turns(lease) > before)  # type: ignore[misc]
+        before = _renewals(lease)
+        renew_now(lease)
+        until_sync(lambda before=before: _renewals(lease) > before)  # type: ignore[misc]
 
 
-def _turns(lease: Any) -> int:
-    counts = lease._keeper.counts
+def _renewals(lease: Any) -> int:
+    counts = lease._renewer.counts
     return int(counts["renewed"] + counts["lost"])
 
 
-class QuorumFace(LockFace):
-    """A quorum of either face."""
+class QuorumAdapter(LockAdapter):
+    """Wraps a sync or async quorum."""
 
     def __init__(self, kind: str, urls: list[str], namespace: str, **options: Any) -> None:
         self.kind = kind
         self._threads = ThreadPoolExecutor(64)
         maker = AsyncQuorum if kind == "async" else Quorum
-        # Where all must answer, a machine may stand still for a while.
+        # Allow for a slow machine.
         options = {"patience": 5.0, **options}
         self.client: Any = maker.from_urls(urls, namespace=namespace, **options)
 
@@ -140,10 +149,10 @@ class QuorumFace(LockFace):
         return await self.call(self.client.init, **more)
 
     async def left(self) -> set[str]:
-        """What there is on any server that answers but counters, marks and birth records."""
+        """Return the key suffixes on all servers, except token counters and tombstones."""
         names = set()
-        for address in [client._address for client in self.client._clients]:
-            with Client.from_url(str(address), namespace=self.client.namespace) as one:
-                found = one.command("KEYS", f"*{self.client.namespace}:lock:*")
+        for address in self.client.locations:
+            with Client.from_url(address, namespace=self.client.namespace) as client:
+                found = client.command("KEYS", f"*{self.client.namespace}:lock:*")
             names |= {key.decode().rpartition("}:")[2] for key in found}
         return {name for name in names if name != "n" and not name.startswith("x:")}

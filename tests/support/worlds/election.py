@@ -9,14 +9,14 @@ import threading
 from typing import TYPE_CHECKING, Any
 
 from fencepost._core.aio import clock
-from support.adapters.lock import LockFace, hurry
+from support.adapters.lock import LockAdapter, renew_now
 from support.until import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-class ElectionFace(LockFace):
+class ElectionAdapter(LockAdapter):
     """Gives sync and async elections one async interface."""
 
     def election(self, name: str = "x", **options: Any) -> Any:
@@ -43,7 +43,7 @@ class ElectionFace(LockFace):
         return await self.call(self.lock(f"election:{name}").locked_by)
 
 
-class Diary:
+class Recorder:
     """Work and callbacks that record their calls.
 
     Args:
@@ -52,31 +52,31 @@ class Diary:
         slow: Keep the work running until ``go`` is set.
     """
 
-    def __init__(self, face: ElectionFace, fails: str = "", slow: bool = False) -> None:
-        self.words: list[str] = []
+    def __init__(self, api: ElectionAdapter, fails: str = "", slow: bool = False) -> None:
+        self.events: list[str] = []
         self.terms: list[Any] = []
         self.go = threading.Event()
         self._fails, self._slow = fails, slow
-        self.work = self._async_work if face.kind == "async" else self._sync_work
+        self.work = self._async_work if api.kind == "async" else self._sync_work
 
-    def _say(self, word: str) -> None:
-        self.words.append(word)
-        if word == self._fails:
-            raise Failure(word)
+    def _record(self, event: str) -> None:
+        self.events.append(event)
+        if event == self._fails:
+            raise Failure(event)
 
     def started(self, term: Any) -> None:
         self.terms.append(term)
-        self._say("started")
+        self._record("started")
 
     def stopped(self, term: Any) -> None:
         assert term is self.terms[-1]
-        self._say("stopped")
+        self._record("stopped")
 
     def new_leader(self, leader: Any) -> None:
-        self._say(f"new {leader.identity}")
+        self._record(f"new {leader.identity}")
 
     async def _async_work(self, term: Any) -> None:
-        self._say("work")
+        self._record("work")
         try:
             while await term.sleep(3600):
                 pass
@@ -84,25 +84,25 @@ class Diary:
             while self._slow and not self.go.is_set():
                 with contextlib.suppress(asyncio.CancelledError):  # Ignore cancellation.
                     await asyncio.sleep(0)
-            self.words.append("ended")
+            self.events.append("ended")
 
     def _sync_work(self, term: Any) -> None:
-        self._say("work")
+        self._record("work")
         try:
             while term.sleep(3600):
                 pass
         finally:
             if self._slow:
                 self.go.wait()
-            self.words.append("ended")
+            self.events.append("ended")
 
     @property
     def callbacks(self) -> dict[str, Any]:
         return {"started": self.started, "stopped": self.stopped, "new_leader": self.new_leader}
 
-    async def says(self, word: str, times: int = 1) -> None:
+    async def wait_for(self, event: str, times: int = 1) -> None:
         """Wait until an event has been recorded ``times`` times."""
-        await until(lambda: self.words.count(word) >= times)
+        await until(lambda: self.events.count(event) >= times)
 
 
 class Failure(Exception):
@@ -113,14 +113,14 @@ def overrun(term: Any) -> None:
     """Expire the term as if ``renew_deadline`` had passed."""
     while not term.lost:  # A concurrent renewal can move the deadline again.
         term.lease.until = clock() + term._options.slack
-    term._tell()
+    term._notify()
 
 
-async def rob(face: ElectionFace, term: Any) -> None:
+async def force_release(api: ElectionAdapter, term: Any) -> None:
     """Force-release the term and wait until the leader notices."""
-    await face.call(face.lock(f"election:{term.name}").force_release)
+    await api.call(api.lock(f"election:{term.name}").force_release)
     while not term.lost:
-        hurry(term.lease)
+        renew_now(term.lease)
         await asyncio.sleep(0)
 
 

@@ -13,7 +13,7 @@ from fencepost.lock import protocol
 from fencepost.lock.protocol import AcquireAttempt, AcquireCleanup, Grant
 from fencepost.lock.scripts import SCRIPTS, Scripts
 from fencepost.testing import Cell, SimPort, View
-from support.worlds.lock import Actor, Deaf, LockWorld
+from support.worlds.lock import Actor, LockWorld, NullWaiter
 
 
 @dataclasses.dataclass(frozen=True)
@@ -22,7 +22,7 @@ class SimTerm:
 
     attempt: str
     grant: Grant
-    doubt: bool
+    in_doubt: bool
     lost: bool = False
 
     @property
@@ -31,7 +31,7 @@ class SimTerm:
 
 
 @dataclasses.dataclass
-class SimSeat:
+class SimCandidate:
     """The simulated counterpart of ``AsyncCandidate``.
 
     Args:
@@ -57,23 +57,23 @@ class SimSeat:
     def stopping(self) -> bool:
         return self.tries == 0 or self.terms == 0
 
-    async def take(self, floor: int) -> SimTerm:
+    async def acquire(self, floor: int) -> SimTerm:
         self.tries -= 1
-        io, place = self.io, self.world.place
-        asked, tried = self.world.ask(io, floor=floor), AcquireAttempt()
+        io, target = self.io, self.world.target
+        asked, progress = self.world.request(io, floor=floor), AcquireAttempt()
         try:
-            grant = await protocol.acquire(io, place, asked, Deaf(), tried)
+            grant = await protocol.acquire(io, target, asked, NullWaiter(), progress)
         except (FencepostError, Cancelled):
-            if tried.open and self.undoes:
-                await protocol.undo(io, AcquireCleanup(place, asked.attempt), tries=4)
+            if progress.open and self.undoes:
+                await protocol.undo(io, AcquireCleanup(target, asked.attempt), tries=4)
             raise
         self.fences = (*self.fences, grant.fence)
-        return SimTerm(asked.attempt, grant, tried.doubt)
+        return SimTerm(asked.attempt, grant, progress.in_doubt)
 
-    async def look(self) -> None:
+    async def leader(self) -> None:
         return None
 
-    async def tell(self, leader: Any) -> None: ...
+    async def report(self, leader: Any) -> None: ...
 
     async def begin(self, term: SimTerm) -> None:
         await self.io.call(self.world.begins, self.io.name, term.attempt)
@@ -81,7 +81,7 @@ class SimSeat:
     async def end(self, term: SimTerm) -> None:
         await self.io.call(self.world.ends, self.io.name, term.attempt)
 
-    async def reign(self, term: SimTerm) -> BaseException | None:
+    async def serve(self, term: SimTerm) -> BaseException | None:
         self.terms -= 1
         await self.begin(term)
         error: BaseException | None = None
@@ -93,14 +93,14 @@ class SimSeat:
         return error
 
     async def resign(self, term: SimTerm) -> None:
-        io, place = self.io, self.world.place
-        doubt = term.doubt
+        io, target = self.io, self.world.target
+        in_doubt = term.in_doubt
         try:
-            await protocol.release(io, place, term.attempt, AcquireAttempt(), int)
+            await protocol.release(io, target, term.attempt, AcquireAttempt(), int)
         except (Unavailable, OutcomeUnknown, Cancelled):
-            doubt = True
-        if doubt:
-            await protocol.undo(io, AcquireCleanup(place, term.attempt), tries=4)
+            in_doubt = True
+        if in_doubt:
+            await protocol.undo(io, AcquireCleanup(target, term.attempt), tries=4)
 
 
 class ElectionWorld(LockWorld):
@@ -122,10 +122,10 @@ class ElectionWorld(LockWorld):
 
     # Steps
 
-    def record_callback(self, name: str, word: str) -> None:
+    def record_callback(self, name: str, event: str) -> None:
         """Record a ``started`` or ``stopped`` callback."""
         open_now = dict(self.pairs.state)
-        open_now[name] = open_now.get(name, 0) + (1 if word == "started" else -1)
+        open_now[name] = open_now.get(name, 0) + (1 if event == "started" else -1)
         self.pairs.state = tuple(sorted(open_now.items()))
 
     def begins(self, name: str, attempt: str) -> None:
@@ -133,20 +133,20 @@ class ElectionWorld(LockWorld):
         if self.work.state:
             seen = self.seen.state
             other = self.work.state[0][0]
-            wrong = seen.wrong or (f"{name} leads beside {other}" if self.alone else "")
+            wrong = seen.wrong or (f"{name} overlaps {other}" if self.alone else "")
             self.seen.state = dataclasses.replace(seen, both=True, wrong=wrong)
         self.work.state = (*self.work.state, (name, attempt))
 
     def ends(self, name: str, attempt: str) -> None:
-        self.work.state = tuple(one for one in self.work.state if one != (name, attempt))
+        self.work.state = tuple(item for item in self.work.state if item != (name, attempt))
         self.record_callback(name, "stopped")
 
-    def stands(
+    def campaigns(
         self,
         *,
         terms: int = 1,
         tries: int = 3,
-        seat: type[SimSeat] = SimSeat,
+        candidate: type[SimCandidate] = SimCandidate,
         after_expiry: bool = False,
         **more: Any,
     ) -> Actor:
@@ -161,9 +161,9 @@ class ElectionWorld(LockWorld):
                     lambda view: bool(self.seen.state.taken) and self.keys.lock not in view.keys,
                     "gone",
                 )
-            mine = seat(io, self, terms, tries, **more)
+            mine = candidate(io, self, terms, tries, **more)
             try:
-                await election.run(io, mine, Deaf(), 1.0)
+                await election.run(io, mine, NullWaiter(), 1.0)
             except (ValueError, LeaseLost) as error:
                 return type(error).__name__
             return mine.fences
@@ -172,11 +172,11 @@ class ElectionWorld(LockWorld):
 
     def comes_after(self) -> Actor:
         """Return an actor that campaigns after all others have crashed and the lease has expired."""
-        stands = self.stands(tries=1)
+        campaigns = self.campaigns(tries=1)
 
         async def actor(io: SimPort) -> Any:
             await io.run(commands.delete(self.keys.lock))
-            return await stands(io)
+            return await campaigns(io)
 
         return actor
 
@@ -193,7 +193,7 @@ class ElectionWorld(LockWorld):
                 return f"started and stopped of {name} are not paired"
         return self.seen.state.wrong
 
-    def judge(self, view: View) -> str | None:
+    def check_state(self, view: View) -> str | None:
         if self.alone:
             held = view.value(self.keys.lock, "").partition(" ")[0]
             for name, attempt in self.work.state:

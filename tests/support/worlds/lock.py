@@ -1,4 +1,4 @@
-"""A lock under the hand: its place without a client, actors for plays and for the explorer, altered scripts."""
+"""Lock actors and invariants for the explorer."""
 
 from __future__ import annotations
 
@@ -24,21 +24,13 @@ from fencepost.testing import Cell, Move, ScratchServer, ServerState, SimPort, V
 Actor = Callable[[SimPort], Coroutine[Any, Any, Any]]
 
 
-def altered(verb: str, old: str, new: str, scripts: Scripts = SCRIPTS) -> Scripts:
-    """The scripts with one line of one of them changed: a guard taken out."""
-    script = getattr(scripts, verb)
-    assert script.plain.count(old) == 1, f"{verb}.lua has {script.plain.count(old)} × {old!r}"
-    change = {verb: script.with_text(script.plain.replace(old, new))}
-    return dataclasses.replace(scripts, **change)
-
-
-def make_place(namespace: str = "t", name: str = "x", scripts: Scripts = SCRIPTS) -> LockTarget:
+def make_target(namespace: str = "t", name: str = "x", scripts: Scripts = SCRIPTS) -> LockTarget:
     return LockTarget(name, lock_keys(namespace, name), scripts)
 
 
 @dataclasses.dataclass(frozen=True)
-class Deaf:
-    """A bell that never rings: a waiter looks again by itself."""
+class NullWaiter:
+    """A waiter that receives no notifications and never sleeps."""
 
     def listen(self) -> None: ...
 
@@ -48,14 +40,14 @@ class Deaf:
 
 
 @dataclasses.dataclass(frozen=True)
-class Seen:
-    """What happened to a lock, in order.
+class History:
+    """The history of a lock.
 
     Args:
-        taken: Each (attempt, fence), when it was first taken.
-        inside: Who is in the body now.
-        both: Somebody entered while another was inside: its lease had ended.
-        wrong: The first thing that must not be.
+        taken: The attempt and the token of each acquisition, in order.
+        inside: The actors that are in the critical section.
+        both: Whether two actors have overlapped.
+        wrong: The first violation.
     """
 
     taken: tuple[tuple[str, int], ...] = ()
@@ -65,18 +57,18 @@ class Seen:
 
 
 class LockWorld:
-    """One lock, and actors on it for the explorer.
+    """One lock and its actors.
 
     Args:
-        scripts: Those of the lock.
-        alone: Nothing ends a lease but its holder, so two must never be inside.
+        scripts: The lock scripts, possibly mutated.
+        alone: No lease expires, so any overlap is a violation.
     """
 
     def __init__(self, scripts: Scripts = SCRIPTS, *, alone: bool = True) -> None:
-        self.place = make_place(scripts=scripts)
-        self.keys = self.place.keys
+        self.target = make_target(scripts=scripts)
+        self.keys = self.target.keys
         self.alone = alone
-        self.seen = Cell(Seen())
+        self.seen = Cell(History())
 
     @property
     def cells(self) -> tuple[Any, ...]:
@@ -84,7 +76,7 @@ class LockWorld:
 
     @property
     def observe(self) -> dict[str, Any]:
-        return {self.place.scripts.acquire.contract.verb: self._acquired}
+        return {self.target.scripts.acquire.contract.verb: self._acquired}
 
     def _acquired(self, name: str, call: Any, answer: Any) -> None:
         if not isinstance(answer, Acquired):
@@ -92,7 +84,7 @@ class LockWorld:
         attempt, seen = call.args[0], self.seen.state
         before = dict(seen.taken)
         if attempt in before:
-            if before[attempt] != answer.fence:  # taken again after it was lost: a new acquisition
+            if before[attempt] != answer.fence:  # The attempt lost the lock and acquired it again.
                 self._take(attempt, answer.fence)
             return
         self._take(attempt, answer.fence)
@@ -101,46 +93,46 @@ class LockWorld:
         seen = self.seen.state
         wrong = seen.wrong
         if seen.taken and fence <= seen.taken[-1][1]:
-            wrong = wrong or f"{attempt} drew fence {fence} after {seen.taken[-1]}"
+            wrong = wrong or f"{attempt} got fence {fence} after {seen.taken[-1]}"
         self.seen.state = dataclasses.replace(
             seen, taken=(*seen.taken, (attempt, fence)), wrong=wrong
         )
 
-    # -- actors
+    # Actors
 
-    def ask(self, io: SimPort, **more: Any) -> AcquireRequest:
+    def make_request(self, io: SimPort, **more: Any) -> AcquireRequest:
         settings = {"ttl": 10.0, "wait": 0.0, "overtakes": OVERTAKES, **more}
         return AcquireRequest(io.token(), io.name, **settings)
 
-    def beside(self, inside: tuple[str, ...], name: str) -> bool:
-        """Whether one enters beside those who are inside and keep it out."""
+    def conflicts(self, inside: tuple[str, ...], name: str) -> bool:
+        """Return whether the current holders should exclude ``name``."""
         return bool(inside)
 
     def holds(
         self,
         *,
-        place: LockTarget | None = None,
-        doubt: bool = False,
+        target: LockTarget | None = None,
+        in_doubt: bool = False,
         undoes: bool = True,
         after: str = "",
-        **ask: Any,
+        **overrides: Any,
     ) -> Actor:
-        """Takes the lock, works, gives it back: what a face does.
+        """Return an actor that acquires, works and releases, as the public API does.
 
         Args:
-            place: What it takes, if that differs between actors.
-            after: Begins when that one has taken it and its lease is gone.
-            doubt: A first request of it went unanswered before.
-            undoes: Ends what it gives up, and what is in doubt.
-            **ask: Of the attempt.
+            target: Overrides the world's target.
+            in_doubt: Start as if an earlier request had got no reply.
+            undoes: Clean up abandoned and doubtful attempts.
+            after: Start only once an earlier lease has expired.
+            **overrides: Fields of the acquire request.
         """
         seen = self.seen
-        place = self.place if place is None else place
+        target = self.target if target is None else target
 
         def enter(name: str) -> None:
             state = seen.state
-            both = self.alone and self.beside(state.inside, name)
-            wrong = state.wrong or (f"{name} entered beside {state.inside[0]}" if both else "")
+            both = self.alone and self.conflicts(state.inside, name)
+            wrong = state.wrong or (f"{name} overlaps {state.inside[0]}" if both else "")
             seen.state = dataclasses.replace(
                 state,
                 inside=(*state.inside, name),
@@ -149,7 +141,7 @@ class LockWorld:
             )
 
         def leave(name: str) -> None:
-            left = tuple(one for one in seen.state.inside if one != name)
+            left = tuple(other for other in seen.state.inside if other != name)
             seen.state = dataclasses.replace(seen.state, inside=left)
 
         async def actor(io: SimPort) -> Any:
@@ -157,68 +149,70 @@ class LockWorld:
                 await io.until(
                     lambda view: bool(seen.state.taken) and self.keys.lock not in view.keys, "gone"
                 )
-            asked = self.ask(io, **ask)
-            tried = AcquireAttempt(open=doubt, doubt=doubt)
-            ending = AcquireCleanup(place, asked.attempt)
+            request = self.make_request(io, **overrides)
+            progress = AcquireAttempt(open=in_doubt, in_doubt=in_doubt)
+            cleanup = AcquireCleanup(target, request.attempt)
             try:
-                grant = await protocol.acquire(io, place, asked, Deaf(), tried)
+                grant = await protocol.acquire(io, target, request, NullWaiter(), progress)
             except (FencepostError, Cancelled) as error:
-                if tried.open and undoes:
-                    await protocol.undo(io, ending, tries=3)
+                if progress.open and undoes:
+                    await protocol.undo(io, cleanup, tries=3)
                 return type(error).__name__
             try:
                 await io.call(enter, io.name)
                 await io.call(leave, io.name)
             except Cancelled:
-                pass  # the end of a block gives the lock back all the same
+                pass  # The end of a block still releases the lock.
             try:
-                kept = await protocol.release(io, place, asked.attempt, AcquireAttempt(), int)
+                kept = await protocol.release(io, target, request.attempt, AcquireAttempt(), int)
             except (FencepostError, Cancelled):
-                kept, tried.doubt = True, True
-            if tried.doubt and undoes:
-                await protocol.undo(io, ending, tries=3)
+                kept, progress.in_doubt = True, True
+            if progress.in_doubt and undoes:
+                await protocol.undo(io, cleanup, tries=3)
             return grant.fence if kept else "lost"
 
         return actor
 
-    def straggles(self, attempt: str, times: int = 1, **ask: Any) -> Actor:
-        """A duplicate of an attempt's request, which comes at some time or never."""
+    def delayed_request(self, attempt: str, times: int = 1, **overrides: Any) -> Actor:
+        """Return an actor that delivers delayed duplicates of an acquire request."""
 
         async def actor(io: SimPort) -> None:
-            settings = {"ttl": 10.0, "wait": 0.0, **ask}
+            settings = {"ttl": 10.0, "wait": 0.0, **overrides}
             for _ in range(times):
-                await io.run(self.place.take(AcquireRequest(attempt, "straggler", **settings)))
+                await io.run(
+                    self.target.acquire_call(AcquireRequest(attempt, "straggler", **settings))
+                )
 
         return actor
 
     def renews(self, attempt: str, times: int = 1) -> Actor:
-        """The keeper of an attempt's lease."""
+        """Return an actor that renews an attempt's lease."""
 
         async def actor(io: SimPort) -> Any:
             for _ in range(times):
                 answer: Any
-                [answer] = await protocol.tend(io, [Renewal(self.place, attempt, 10.0)], [])
+                [answer] = await protocol.maintain(io, [Renewal(self.target, attempt, 10.0)], [])
                 if isinstance(answer, Lost):
                     return "lost"
             return "kept"
 
         return actor
 
-    def steals(self) -> Actor:
-        """An operator."""
+    def force_releases(self) -> Actor:
+        """Return an actor that force-releases the lock."""
 
         async def actor(io: SimPort) -> Any:
-            return await self.place.force_release(io)
+            return await self.target.force_release(io)
 
         return actor
 
-    # -- what must hold
+    # Invariants
 
     def invariant(self, view: View) -> str | None:
         return self.seen.state.wrong or None
 
     def nothing_left(self, view: View) -> str | None:
-        """All have ended: nobody holds the lock, and nobody waits."""
+        """Check that no holder or waiter remains after all actors have finished."""
         for key, what in (
             (self.keys.lock, "is held by nobody"),
             (self.keys.queue, "is waited for by nobody"),
@@ -230,18 +224,18 @@ class LockWorld:
 
 
 def empty_restart_a_moment_later(times: int = 1) -> Move:
-    """A server that comes back empty; its clock has gone on meanwhile."""
+    """Restart the server without data and with a slightly later clock."""
     inner = restart_empty(times)
 
     def choices(state: ServerState, memory: Any) -> Iterable[tuple[str, ServerState, Any]]:
-        for word, became, remembered in inner.choices(state, memory):
-            yield word, became._replace(clock_ms=state.clock_ms + 1), remembered
+        for label, became, remembered in inner.choices(state, memory):
+            yield label, became._replace(clock_ms=state.clock_ms + 1), remembered
 
     return Move(choices, times)
 
 
 def take_step(scratch: ScratchServer, step: Any) -> Any:
-    """Do what a protocol asks for, on a server."""
+    """Execute one protocol step on a real server."""
     if step.kind == "run":
         return run_sync(scratch.port.run(step.calls[0]))
     return step.fn(*step.args) if step.kind == "call" else None

@@ -1,4 +1,4 @@
-"""A quorum under the hand: several servers played by one, each with keys of its own, for the explorer."""
+"""Quorum actors and invariants for the explorer. One server simulates all, with separate keys."""
 
 from __future__ import annotations
 
@@ -12,37 +12,27 @@ from fencepost.errors import FencepostError
 from fencepost.lock.protocol import AcquireCleanup, AcquireRequest, Renewal
 from fencepost.lock.quorum import protocol
 from fencepost.lock.quorum.protocol import QuorumTarget
-from fencepost.lock.quorum.requests import Polls
-from fencepost.lock.quorum.scripts import VOTE_SCRIPTS, Open, Quarantined, VoteScripts
+from fencepost.lock.quorum.requests import QuorumRequests
+from fencepost.lock.quorum.scripts import VOTE_SCRIPTS, VoteScripts
 from fencepost.lock.scripts import Lost, Renewed
 from fencepost.testing import Cell, Move, ServerState, SimPort, View
 from fencepost.testing.sim.fanout import SimFanout
-from support.worlds.lock import Deaf, Seen
+from support.worlds.lock import History, NullWaiter
 
 Actor = Callable[[SimPort], Coroutine[Any, Any, Any]]
 MAX_TTL = 30.0
 IDENTITY = "a0:b0"
 
 
-def altered(
-    verb: str, old: str, new: str, scripts: VoteScripts = VOTE_SCRIPTS, times: int = 1
-) -> VoteScripts:
-    """The scripts with one line of one of them changed: a guard taken out."""
-    script = getattr(scripts, verb)
-    assert script.plain.count(old) == times, f"{verb}.lua has {script.plain.count(old)} × {old!r}"
-    change = {verb: script.with_text(script.plain.replace(old, new))}
-    return dataclasses.replace(scripts, **change)
-
-
 class QuorumWorld:
-    """One lock on several servers, and actors on it.
+    """One quorum lock and its actors.
 
     Args:
-        scripts: Those of the servers.
-        servers: How many.
-        highs: The greatest fence that each knows at first; None: it is empty.
-        alone: No lease ends but by its holder, so two must never be inside.
-        protocol: The protocol; tests put another in its place.
+        scripts: The quorum scripts, possibly mutated.
+        servers: The number of servers.
+        highs: Each server's initial highest token, or None for an empty server.
+        alone: No lease expires, so any overlap is a violation.
+        protocol: The protocol module.
     """
 
     def __init__(
@@ -56,14 +46,14 @@ class QuorumWorld:
     ) -> None:
         spaces = [f"t{number}" for number in range(servers)]
         self.locks = tuple(lock_keys(space, "x") for space in spaces)
-        self.born = tuple(incarnation_key(space) for space in spaces)
-        polls = Polls(self.locks, self.born, MAX_TTL, scripts)
-        self.place = QuorumTarget("x", self.locks[0], polls=polls)
+        self.incarnations = tuple(incarnation_key(space) for space in spaces)
+        requests = QuorumRequests(self.locks, self.incarnations, MAX_TTL, scripts)
+        self.target = QuorumTarget("x", self.locks[0], requests=requests)
         self.servers = servers
         self.highs = tuple(highs) or (0,) * servers
         self.alone = alone
         self.protocol = protocol
-        self.seen = Cell(Seen())
+        self.seen = Cell(History())
         self.ended: Cell[frozenset[str]] = Cell(frozenset())
 
     @property
@@ -72,99 +62,101 @@ class QuorumWorld:
 
     @property
     def setup(self) -> list[tuple[Any, ...]]:
-        """The servers that are not empty may vote."""
+        """The commands that let the non-empty servers vote."""
         return [
-            ("HSET", born, "id", IDENTITY, "since", 0, "max_ttl", 30000, "open", 1, "high", high)
-            for born, high in zip(self.born, self.highs, strict=True)
+            ("HSET", key, "id", IDENTITY, "since", 0, "max_ttl", 30000, "open", 1, "high", high)
+            for key, high in zip(self.incarnations, self.highs, strict=True)
             if high is not None
         ]
 
-    # -- actors
+    # Actors
 
     def holds(
         self,
         order: tuple[int, ...] = (),
         *,
         undoes: bool = True,
-        gives_back: bool = True,
+        releases: bool = True,
         renews: int = 0,
         after: Callable[[View], bool] | None = None,
         clock_ms: float = 0.0,
         wait: float = 0.0,
         floor: int = 0,
-        doubt: bool = False,
+        in_doubt: bool = False,
     ) -> Actor:
-        """Takes the lock, renews it, works, gives it back: what a face and its keeper do."""
-        place, seen, law = self.place, self.seen, self.protocol
+        """Return an actor that acquires, renews, works and releases, as the public API does."""
+        target, seen, quorum = self.target, self.seen, self.protocol
         arrive = order or tuple(range(self.servers))
 
         def before() -> int:
-            """The greatest fence of those that were quicker for sure."""
+            """Return the highest token that was issued before this attempt."""
             return max((fence for _, fence in seen.state.taken), default=0)
 
         def enter(name: str, attempt: str, fence: int, least: int) -> None:
             state = seen.state
             wrong = state.wrong
             if self.alone and state.inside:
-                wrong = wrong or f"{name} entered beside {state.inside[0]}"
+                wrong = wrong or f"{name} overlaps {state.inside[0]}"
             if fence <= least or fence in {drawn for _, drawn in state.taken}:
-                wrong = wrong or f"{name} drew fence {fence} after {state.taken[-1]}"
-            seen.state = Seen((*state.taken, (attempt, fence)), (*state.inside, name), False, wrong)
+                wrong = wrong or f"{name} got fence {fence} after {state.taken[-1]}"
+            seen.state = History(
+                (*state.taken, (attempt, fence)), (*state.inside, name), False, wrong
+            )
 
         def leave(name: str) -> None:
-            left = tuple(one for one in seen.state.inside if one != name)
+            left = tuple(other for other in seen.state.inside if other != name)
             seen.state = dataclasses.replace(seen.state, inside=left)
 
         def passed(fence: int) -> bool:
-            """Whether somebody has taken the lock since."""
+            """Return whether a later holder has acquired the lock."""
             return any(drawn > fence for _, drawn in seen.state.taken)
 
         def trust(name: str) -> None:
-            """It was told that its lease stands, though somebody had taken it before it asked."""
-            wrong = seen.state.wrong or f"{name} was renewed behind {seen.state.taken[-1]}"
+            """Record that a renewal succeeded although a later holder had acquired the lock."""
+            wrong = seen.state.wrong or f"{name} was renewed after {seen.state.taken[-1]}"
             seen.state = dataclasses.replace(seen.state, wrong=wrong)
 
         async def actor(sim: SimPort) -> Any:
-            result = await life(sim)
-            if sim.name == "a":  # others may wait for what it will not do any more
+            result = await hold(sim)
+            if sim.name == "a":  # Unblock actors whose condition can no longer occur.
                 await sim.call(self._end, sim.name)
             return result
 
-        async def life(sim: SimPort) -> Any:
+        async def hold(sim: SimPort) -> Any:
             if after is not None:
                 await sim.until(lambda view: after(view) or "a" in self.ended.state, "when")
             io: Any = SimFanout(sim, arrive, clock_ms)
-            ask = AcquireRequest(sim.token(), sim.name, 10.0, wait, floor=floor)
-            tried, least = place.new_tried(), await sim.call(before)
-            tried.doubt = doubt
+            request = AcquireRequest(sim.token(), sim.name, 10.0, wait, floor=floor)
+            progress, least = target.new_attempt(), await sim.call(before)
+            progress.in_doubt = in_doubt
             try:
-                grant = await law.acquire(io, place, ask, Deaf(), tried)
+                grant = await quorum.acquire(io, target, request, NullWaiter(), progress)
             except (FencepostError, Cancelled) as error:
                 if undoes:
-                    await self._undo(io, tried.left(ask.attempt))
+                    await self._undo(io, progress.to_undo(request.attempt))
                 return type(error).__name__
             attempt, lost = grant.attempt, False
             await sim.call(enter, sim.name, attempt, grant.fence, least)
             for _ in range(renews):
-                due = Renewal(place, attempt, 10.0, sim.name, grant.fence)
+                due = Renewal(target, attempt, 10.0, sim.name, grant.fence)
                 behind = await sim.call(passed, grant.fence)
-                [answer] = await law.tend(io, [due], [])
+                [answer] = await quorum.maintain(io, [due], [])
                 if isinstance(answer, Lost):
                     lost = True
                     break
                 if isinstance(answer, Renewed) and behind:
                     await sim.call(trust, sim.name)
-                tried.doubt = tried.doubt or not getattr(answer, "sure", False)
+                progress.in_doubt = progress.in_doubt or not getattr(answer, "settled", False)
             await sim.call(leave, sim.name)
-            if not gives_back:
+            if not releases:
                 return grant.fence
             left: list[bool] = []
             try:
-                await law.release(io, place, attempt, tried, lambda: left.append(True))
+                await quorum.release(io, target, attempt, progress, lambda: left.append(True))
             except (FencepostError, Cancelled):
                 left.append(True)
             if undoes:
-                names = tried.left(attempt)
+                names = progress.to_undo(attempt)
                 await self._undo(io, names if left or lost else names[1:])
             return grant.fence
 
@@ -176,45 +168,51 @@ class QuorumWorld:
     async def _undo(self, io: Any, attempts: Iterable[str]) -> None:
         for attempt in attempts:
             for _ in range(3):
-                [answer] = await self.protocol.tend(io, [], [AcquireCleanup(self.place, attempt)])
+                [answer] = await self.protocol.maintain(
+                    io, [], [AcquireCleanup(self.target, attempt)]
+                )
                 if not isinstance(answer, Exception):
                     break
 
-    def straggles(self, attempt: str, server: int, what: str = "vote") -> Actor:
-        """A duplicate of a request to one server, which comes at some time or never."""
-        polls, ask = self.place.polls, AcquireRequest(attempt, "straggler", 10.0, 0.0)
+    def delayed_request(self, attempt: str, server: int, what: str = "vote") -> Actor:
+        """Return an actor that delivers a delayed request to one server."""
+        requests, request = self.target.requests, AcquireRequest(attempt, "straggler", 10.0, 0.0)
 
         async def actor(sim: SimPort) -> None:
             if what == "vote":
-                await sim.run(polls.votes(ask, 0)[server])
+                await sim.run(requests.votes(request, 0)[server])
             else:
-                await sim.run(polls.prolong(Renewal(self.place, attempt, 10.0, "s", 1))[server])
+                await sim.run(
+                    requests.renew(server, Renewal(self.target, attempt, 10.0, "s", 1), rejoin=True)
+                )
 
         return actor
 
-    def meets(self, server: int) -> Actor:
-        """Somebody asks a server who it is: a newborn's wait begins when it is met."""
+    def contacts(self, server: int) -> Actor:
+        """Return an actor that contacts a server, which starts a pending quarantine."""
 
         async def actor(sim: SimPort) -> None:
-            await sim.run(self.place.polls.births()[server])
+            await sim.run(self.target.requests.status()[server])
 
         return actor
 
-    def steals(self, *servers: int) -> Actor:
-        """An operator who reaches some of the servers."""
-        scripts, locks = self.place.polls.scripts, self.locks
+    def force_releases(self, *servers: int) -> Actor:
+        """Return an actor that force-releases the lock on some servers."""
+        scripts, locks = self.target.requests.scripts, self.locks
 
         async def actor(sim: SimPort) -> None:
             for number in servers:
-                k = locks[number]
-                await sim.run(scripts.force_release((k.lock, k.queue, k.alive), (k.channel,)))
+                keys = locks[number]
+                await sim.run(
+                    scripts.force_release((keys.lock, keys.queue, keys.alive), (keys.channel,))
+                )
 
         return actor
 
-    # -- what may happen to a server
+    # Server failures
 
-    def comes_back_empty(self, server: int, times: int = 1) -> Move:
-        """It restarts and has nothing."""
+    def restarts_empty(self, server: int, times: int = 1) -> Move:
+        """Restart a server without data."""
 
         def choices(state: ServerState, memory: Any) -> Iterable[tuple[str, ServerState, Any]]:
             names = [name for name in state.by_name() if self._of(name, server)]
@@ -224,7 +222,7 @@ class QuorumWorld:
         return Move(choices, times)
 
     def loses_its_tail(self, server: int) -> Move:
-        """It restarts with what it had some time ago: the rest was not on its disk yet."""
+        """Restart a server with an older snapshot of its data."""
 
         def choices(state: ServerState, memory: Any) -> Iterable[tuple[str, ServerState, Any]]:
             if memory is None:
@@ -236,17 +234,17 @@ class QuorumWorld:
                     if not self._of(entry[0].decode(), server)
                     for word in entry
                 )
-                old = self._other_life(memory, server)
+                old = self._with_other_identity(memory, server)
                 merged = sorted([*_entries(others), *_entries(old)], key=lambda entry: entry[0])
                 yield "lost", state._replace(words=tuple(w for e in merged for w in e)), memory
 
         return Move(choices, 2)
 
     def waits(self, times: int = 1) -> Move:
-        """So much time passes that every lease is over, and every newborn's wait."""
+        """Advance time past every lease and quarantine."""
 
         def choices(state: ServerState, memory: Any) -> Iterable[tuple[str, ServerState, Any]]:
-            locks = {k.lock for k in self.locks}
+            locks = {keys.lock for keys in self.locks}
             ended = [name for name in state.by_name() if name in locks]
             later = state.without(*ended)._replace(clock_ms=state.clock_ms + 30_000)
             yield "later", later, None
@@ -264,19 +262,19 @@ class QuorumWorld:
             for word in entry
         )
 
-    def _other_life(self, words: tuple[bytes, ...], server: int) -> tuple[bytes, ...]:
-        """The same data in another process: the record names who it was."""
+    def _with_other_identity(self, words: tuple[bytes, ...], server: int) -> tuple[bytes, ...]:
+        """Change the stored identity, so that the data appears to come from another process."""
         return tuple(b"a9:b9" if word == IDENTITY.encode() else word for word in words)
 
-    # -- what must hold
+    # Invariants
 
     def invariant(self, view: View) -> str | None:
         return self.seen.state.wrong or None
 
     def nothing_left(self, view: View) -> str | None:
-        """All have ended: no server's vote is with anybody, and nobody waits."""
-        for number, k in enumerate(self.locks):
-            for key in (k.lock, k.queue, k.alive):
+        """Check that no vote or waiter remains after all actors have finished."""
+        for number, keys in enumerate(self.locks):
+            for key in (keys.lock, keys.queue, keys.alive):
                 if key in view.keys:
                     return f"server {number} keeps its vote for nobody: {view.value(key)}"
         return None
@@ -288,6 +286,3 @@ def _entries(words: tuple[bytes, ...]) -> Iterable[tuple[bytes, ...]]:
         size = int(words[at + 3])
         yield words[at : at + 4 + size]
         at += 4 + size
-
-
-__all__ = ["Open", "Quarantined", "QuorumWorld", "SimFanout", "altered"]

@@ -5,15 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from fencepost.lock.scripts import SHARES, Scripts
-from fencepost.lock.shared import SharedTarget, permits_of, reading, writing
+from fencepost.lock.scripts import SHARED_SCRIPTS, Scripts
+from fencepost.lock.shared import SharedTarget, read_target, semaphore_target, write_target
 from fencepost.testing import View
-from support.worlds.lock import Actor, LockWorld, altered
-
-
-def without(verb: str, old: str, new: str = "") -> Scripts:
-    """The scripts of shares with one line of one of them taken out."""
-    return altered(verb, old, new, SHARES)
+from support.worlds.lock import Actor, LockWorld
 
 
 class ShareWorld(LockWorld):
@@ -26,33 +21,33 @@ class ShareWorld(LockWorld):
     """
 
     def __init__(
-        self, scripts: Scripts = SHARES, *, permits: int | None = None, alone: bool = True
+        self, scripts: Scripts = SHARED_SCRIPTS, *, permits: int | None = None, alone: bool = True
     ) -> None:
         super().__init__(scripts, alone=alone)
-        made = writing("t", "x") if permits is None else permits_of("t", "x", permits)
-        self.place: SharedTarget = replace(made, scripts=scripts)
-        self.keys = self.place.keys
-        self.places: dict[str, SharedTarget] = {}
+        made = write_target("t", "x") if permits is None else semaphore_target("t", "x", permits)
+        self.target: SharedTarget = replace(made, scripts=scripts)
+        self.keys = self.target.keys
+        self.targets: dict[str, SharedTarget] = {}
 
     def actors(self, **asked: Any) -> dict[str, Actor]:
         """Return holders by name. Each value is a weight, ``(weight, permits)``, "read" or "write"."""
         return {name: self.taking(name, share) for name, share in asked.items()}
 
-    def taking(self, name: str, share: Any, **ask: Any) -> Actor:
+    def taking(self, name: str, share: Any, **overrides: Any) -> Actor:
         """Return one holder."""
         if share in ("read", "write"):
-            place = reading("t", "x") if share == "read" else writing("t", "x")
-            place = replace(place, scripts=self.place.scripts)
+            target = read_target("t", "x") if share == "read" else write_target("t", "x")
+            target = replace(target, scripts=self.target.scripts)
         elif isinstance(share, tuple):
-            place = replace(self.place, share=share[0], permits=share[1])
+            target = replace(self.target, requested=share[0], permits=share[1])
         else:
-            place = replace(self.place, share=share)
-        self.places[name] = place
-        return self.holds(place=place, **ask)
+            target = replace(self.target, requested=share)
+        self.targets[name] = target
+        return self.holds(target=target, **overrides)
 
-    def beside(self, inside: tuple[str, ...], name: str) -> bool:
-        together = [self.places[one] for one in (*inside, name)]
-        return sum(one.share for one in together) > min(one.permits for one in together)
+    def conflicts(self, inside: tuple[str, ...], name: str) -> bool:
+        together = [self.targets[item] for item in (*inside, name)]
+        return sum(item.requested for item in together) > min(item.permits for item in together)
 
     # Invariants
 
@@ -72,8 +67,8 @@ class ShareWorld(LockWorld):
             return f"these end: {sorted(ends)}, these are in: {sorted(shares)}"
         stored = dict(word.split("=") for word in bounds.split())
         asked = [permits for _, permits in shares.values()]
-        if stored != {one: str(asked.count(one)) for one in asked}:
+        if stored != {item: str(asked.count(item)) for item in asked}:
             return f"bounds are {bounds!r}, asked for were {asked}"
         if asked and out > min(map(int, asked)):
-            return f"{out} are out beside who counts on {min(map(int, asked))}"
+            return f"{out} permits exceed the limit {min(map(int, asked))}"
         return None

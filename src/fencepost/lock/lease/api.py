@@ -1,150 +1,88 @@
-"""The two faces of a lease, side by side; the docstrings stand on the async one."""
+"""The public lease classes."""
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import threading
-from types import TracebackType
-from typing import Any
+import math
 
 from fencepost._core.aio import clock
 from fencepost._core.port import run_sync
-from fencepost.errors import FencepostError, Refused
-from fencepost.lock.lease.cancel import CancelOnLoss
-from fencepost.lock.lease.state import LeaseState, report
+from fencepost._core.validate import Duration
+from fencepost.lock.lease.block import AsyncBlock, SyncBlock
+from fencepost.lock.lease.expiring import total_seconds
+from fencepost.lock.lease.state import LeaseState
 
 
-class AsyncLease(LeaseState):
-    """A lease on a lock; ``async with lease:`` cancels its body when it is lost, and releases it.
+class AsyncLease(LeaseState, AsyncBlock):
+    """A held lock or permit, which is renewed in the background while you keep a reference to it.
+
+    ``async with lease:`` releases it at the end of the block. If the lease is lost first, the block
+    is cancelled and raises ``LeaseLost``.
 
     Attributes:
-        name: Of the lock.
-        fence: Greater than that of every holder before: give it to what the lock protects.
-        token: Who drew the fence.
-        owner: What the holder calls itself.
-        lost: Whether it ended before it was released, by the clock.
-        released: Whether it was given back.
+        fence: The fencing token, which exceeds that of every earlier holder.
+        owner: Display name of the holder.
     """
 
-    _guard: CancelOnLoss | None = None
-
     async def release(self) -> bool:
-        """Give the lock back, from any task; a second time is harmless.
+        """Release the lease. Any thread or task may call this, and a second call is harmless.
 
         Returns:
-            False if it had been lost before.
+            False if the lease had already been lost.
 
         Raises:
-            Unavailable: It was not given back; it is tried on in the background.
-            OutcomeUnknown: Likewise; it was given back or not.
+            Unavailable: The server could not be reached. The release is retried in the background.
+            OutcomeUnknown: The reply was lost. The release is retried in the background.
         """
-        return await self._give_back()
+        return await self._release()
 
-    async def wait_lost(self, within: float | None = None) -> bool:
-        """Wait until the lease is over.
+    async def wait_lost(self, within: Duration | None = None) -> bool:
+        """Wait until the lease is lost or released.
 
         Args:
-            within: Seconds to wait at most; None waits as long as it lives.
+            within: Maximum seconds to wait. None waits without a limit.
 
         Returns:
-            True if it was lost, False if it was released or still stands.
+            True if the lease was lost. False if it was released or is still held.
         """
-        loop = asyncio.get_running_loop()
-        changed = asyncio.Event()
-
-        def told() -> None:
-            with contextlib.suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(changed.set)
-
-        end = None if within is None else clock() + within
-        self._watch(told)  # first watch, then look: what is told between the two counts
-        try:
-            while not self.lost and not self.released:
-                left = self.remaining() + 0.0005
-                if end is not None:
-                    left = min(left, end - clock())
-                    if left <= 0:
-                        return False
-                timer = loop.call_later(left, changed.set)
-                try:
-                    await changed.wait()
-                finally:
-                    timer.cancel()
-                changed.clear()
-        finally:
-            self._unwatch(told)
+        await self._wait_async(lambda: self.lost or self.released, _deadline(within))
         return self.lost
 
-    def _begin(self, task: asyncio.Task[Any] | None) -> None:
-        """Guard the body that a task begins."""
-        if self._guard is not None:
-            raise Refused(f"the lease on {self.name!r} guards a body already")
-        self.check()
-        self._guard = CancelOnLoss(self, task)
 
-    async def __aenter__(self) -> AsyncLease:
-        self._begin(None)
-        return self
+class Lease(LeaseState, SyncBlock):
+    """A held lock or permit, which is renewed in the background while you keep a reference to it.
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        guard, self._guard = self._guard, None
-        if guard is None:
-            return
-        guard.close()
-        try:  # noqa: SIM105  # a context manager is dearer than all else of this block
-            await self._give_back()
-        except FencepostError:  # then it is done in the background
-            pass
-        guard.settle(error)
+    ``with lease:`` releases it at the end of the block, and raises ``LeaseLost`` there if it was
+    lost. A thread cannot be interrupted, so call ``check()`` during long work.
 
-
-class Lease(LeaseState):
-    """A lease on a lock, for threads; see ``AsyncLease``. A body can't be cancelled: ``check`` in it."""
-
-    _guards = False
+    Attributes:
+        fence: The fencing token, which exceeds that of every earlier holder.
+        owner: Display name of the holder.
+    """
 
     def release(self) -> bool:
-        return run_sync(self._give_back())
+        """Release the lease. Any thread or task may call this, and a second call is harmless.
 
-    def wait_lost(self, within: float | None = None) -> bool:
-        changed = threading.Event()
-        end = None if within is None else clock() + within
-        self._watch(changed.set)
-        try:
-            while not self.lost and not self.released:
-                left = self.remaining() + 0.0005
-                if end is not None:
-                    left = min(left, end - clock())
-                    if left <= 0:
-                        return False
-                changed.wait(left)
-                changed.clear()
-        finally:
-            self._unwatch(changed.set)
+        Returns:
+            False if the lease had already been lost.
+
+        Raises:
+            Unavailable: The server could not be reached. The release is retried in the background.
+            OutcomeUnknown: The reply was lost. The release is retried in the background.
+        """
+        return run_sync(self._release())
+
+    def wait_lost(self, within: Duration | None = None) -> bool:
+        """Wait until the lease is lost or released.
+
+        Args:
+            within: Maximum seconds to wait. None waits without a limit.
+
+        Returns:
+            True if the lease was lost. False if it was released or is still held.
+        """
+        self._wait_sync(lambda: self.lost or self.released, _deadline(within))
         return self.lost
 
-    def __enter__(self) -> Lease:
-        self.check()
-        if self._guards:  # its end would give back what the outer one rests on
-            raise Refused(f"the lease on {self.name!r} guards a body already")
-        self._guards = True
-        return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        try:  # noqa: SIM105  # as above
-            run_sync(self._give_back())
-        except FencepostError:  # then it is done in the background
-            pass
-        if self.why:
-            report(self, error)
+def _deadline(within: Duration | None) -> float:
+    return math.inf if within is None else clock() + total_seconds(within)

@@ -1,9 +1,11 @@
-"""The guard of a body: when its lease is lost, its task is cancelled.
+"""Cancel a task when its lease is lost.
 
-As ``asyncio.timeout`` does it, with the lease's own deadline: one cancel request of ours, which the
-end of the body takes back (``uncancel``); only if no other was made meanwhile does it become
-``LeaseLost``. So a timeout or a task group around the body, or within it, sees its own cancels.
+This works like ``asyncio.timeout``. The guard makes one cancel request and withdraws it at the end
+of the block. The cancellation becomes ``LeaseLost`` only if no other request was made, so timeouts
+and task groups around or inside the block keep working.
 """
+
+# ruff: noqa: SLF001
 
 from __future__ import annotations
 
@@ -11,121 +13,101 @@ import asyncio
 import contextlib
 import math
 import threading
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from fencepost.errors import LeaseLost
-from fencepost.lock.lease.state import report
+from fencepost.lock.lease.expiring import TIMER_MARGIN, Expiring
 
-if TYPE_CHECKING:
-    from fencepost.lock.lease.state import Guarded
-
-
-_SOON: Final = 0.0005
-_EACH: Final = 0.000_005
-"""Seconds later for each body: a look at all of them must not fill the loop."""
+_DELAY_PER_GUARD: Final = 0.000_005
+"""Extra timer delay per guard, so that checking thousands of guards cannot saturate the loop."""
 
 
-class _Watch:
-    """Looks at the bodies of one loop when the first of their leases may have ended.
-
-    One timer for all of them: a body that ends long before its lease arms none.
-    """
+class _LoopTimer:
+    """One timer for all guards of a loop. Most blocks end early and never need their own."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.guards: set[CancelOnLoss] = set()
         self._due = math.inf
-        self._timer: asyncio.TimerHandle | None = None
+        self._handle: asyncio.TimerHandle | None = None
 
-    def expect(self, left: float) -> None:
-        """Look in so many seconds, or before."""
-        due = self.loop.time() + left
+    def check_within(self, seconds: float) -> None:
+        due = self.loop.time() + seconds
         if due < self._due:
-            if self._timer is not None:
-                self._timer.cancel()
+            if self._handle is not None:
+                self._handle.cancel()
             self._due = due
-            late = _SOON + _EACH * len(self.guards)
-            self._timer = self.loop.call_later(left + late, self._look)
+            margin = TIMER_MARGIN + _DELAY_PER_GUARD * len(self.guards)
+            self._handle = self.loop.call_later(seconds + margin, self._check_all)
 
-    def _look(self) -> None:
-        self._due, self._timer = math.inf, None
+    def _check_all(self) -> None:
+        self._due, self._handle = math.inf, None
         for guard in tuple(self.guards):
-            guard.look()
+            guard.check()
 
 
-class _Mine(threading.local):
-    """Of the loop that ran last in this thread."""
+class _ThreadState(threading.local):
+    timer: _LoopTimer | None = None
+    """The timer of the loop that ran most recently in this thread."""
 
-    watch: _Watch | None = None
 
-
-_mine = _Mine()
+_thread: Final = _ThreadState()
 
 
 class CancelOnLoss:
-    """Watches one body; made in its task.
+    """Guards one block of ``task``, which defaults to the current task."""
 
-    Args:
-        lease: What the body rests on.
-        task: Whose body, if the caller knows.
-    """
+    __slots__ = ("_closed", "_earlier_cancels", "_lease", "_task", "_timer", "cancelled")
 
-    __slots__ = ("_cancelling", "_closed", "_lease", "_struck", "_task", "_watch")
-
-    def __init__(self, lease: Guarded, task: asyncio.Task[Any] | None = None) -> None:
+    def __init__(self, lease: Expiring, task: asyncio.Task[Any] | None = None) -> None:
         task = task or asyncio.current_task()
         if task is None:
-            raise RuntimeError("a lease guards the body of a task; there is none here")
+            raise RuntimeError("an async lease must be entered inside an asyncio task")
+        self.cancelled = False
         self._task = task
         self._lease = lease
-        self._cancelling = task.cancelling()
-        self._struck = False
+        self._earlier_cancels = task.cancelling()
         self._closed = False
-        loop, watch = task.get_loop(), _mine.watch
-        if watch is None or watch.loop is not loop:
-            watch = _mine.watch = _Watch(loop)
-        self._watch = watch
-        watch.guards.add(self)
-        lease._watch(self)  # noqa: SLF001  # the same part
-        self.look()
+        loop, timer = task.get_loop(), _thread.timer
+        if timer is None or timer.loop is not loop:
+            timer = _thread.timer = _LoopTimer(loop)
+        self._timer = timer
+        timer.guards.add(self)
+        lease._watch(self)
+        self.check()
 
     def __call__(self) -> None:
-        """The lease may be over; from any thread."""
-        with contextlib.suppress(RuntimeError):  # its loop is closed
-            self._watch.loop.call_soon_threadsafe(self.look)
+        """Schedule a check. The lease calls this from any thread when its state changes."""
+        with contextlib.suppress(RuntimeError):  # The loop is closed.
+            self._timer.loop.call_soon_threadsafe(self.check)
 
-    def look(self) -> None:
-        """Strike if the lease is lost, else look again when it would be."""
-        if self._closed or self._struck:
+    def check(self) -> None:
+        """Cancel the task if the lease is lost. Otherwise check again at its deadline."""
+        if self._closed or self.cancelled:
             return
         left = self._lease.remaining()
         if left > 0:
-            # By then it may have been prolonged; the loop's clock stands still in suspend, ours does not.
-            self._watch.expect(left)
+            self._timer.check_within(left)
         elif self._lease.lost:
-            self._watch.guards.discard(self)
-            self._struck = True
+            self._timer.guards.discard(self)
+            self.cancelled = True
             self._task.cancel()
-        elif not self._lease.released:  # prolonged between the two questions
-            self._watch.expect(0)
+        elif not self._lease.released:  # A renewal arrived between the two reads.
+            self._timer.check_within(0)
 
     def close(self) -> None:
-        """The body has ended: strike no more."""
+        """Stop guarding, because the block has ended."""
         self._closed = True
-        self._watch.guards.discard(self)
-        self._lease._unwatch(self)  # noqa: SLF001
+        self._timer.guards.discard(self)
+        self._lease._unwatch(self)
 
     def settle(self, error: BaseException | None) -> None:
-        """Take our cancel back, and tell a loss.
-
-        Raises:
-            LeaseLost: The lease was lost, and the body ended well or by our cancel alone.
-        """
-        if self._struck:
-            alone = self._task.uncancel() <= self._cancelling
-            if alone and isinstance(error, asyncio.CancelledError):
+        """Withdraw the cancel request and report a loss. ``error`` is what the block raised."""
+        lease = self._lease
+        if self.cancelled:
+            no_other_cancel = self._task.uncancel() <= self._earlier_cancels
+            if no_other_cancel and isinstance(error, asyncio.CancelledError):
                 raise LeaseLost(
-                    f"the lease on {self._lease.name!r} was lost, and its work was cancelled: {self._lease.why}"
+                    f"{lease._describe()} was lost, so the block was cancelled: {lease.why}"
                 ) from error
-        if self._lease.why:
-            report(self._lease, error)
+        lease._raise_if_lost(error)

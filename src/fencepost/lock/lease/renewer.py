@@ -1,331 +1,313 @@
-"""The keeper: one thread a client that prolongs leases and ends attempts, whatever the callers do.
+"""One background thread per client renews leases and cleans up abandoned acquire attempts.
 
-It is a thread for both faces: a loop that is held up by its tasks, or closed, renews nothing. It has
-a connection of its own, so that it never stands in a queue behind the callers. What it does is
-bounded by each lease's own deadline: errors do not end it, and a lease it could not prolong in time
-is over by the clock, whether it notices or not.
+The async API uses a thread too, because a blocked or closed event loop could renew nothing, and a
+cancelled task cannot await its own cleanup. The thread has a dedicated connection, so it never
+queues behind callers. It is not shared between clients, so one unresponsive server cannot delay
+renewals on another. Failed renewals are retried until the lease expires.
 """
 
 from __future__ import annotations
 
 import atexit
 import math
-import os
 import threading
 import weakref
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
 
+from fencepost._core import forks
 from fencepost._core.aio import clock
+from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost.errors import OutcomeUnknown, ServerError, Unavailable
-from fencepost.lock.protocol import RETRY, STRAGGLER, AcquireCleanup, Renewal
+from fencepost.lock.lease.state import LeaseState
+from fencepost.lock.protocol import RETRY, TOMBSTONE_TTL, AcquireCleanup, Renewal
 from fencepost.lock.scripts import Lost, Renewed
-from fencepost.observe import LeaseEnded, OnceAMinute, RenewalLate, log
+from fencepost.observe import Event, Hook, LeaseEnded, RenewalLate, log
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from fencepost.lock.lease.state import LeaseState
-    from fencepost.observe import Event, Hook
-
-_LEAST: Final = 0.05
+_MIN_TIMEOUT: Final = 0.05
 _LINGER: Final = 1.0
-"""Seconds without any lease after which the thread ends: to begin one takes longer than to take a lock."""
-_LATE: Final = 0.1  # of a lease: a renewal that is later is told
-_NEVER: Final = "NOPERM"
-"""What is answered to who could not take the lock either: there is nothing to end, and no later try helps."""
-_TOGETHER: Final = 0.1  # of the time between two renewals: what is due soon goes in the same write
+"""Idle seconds before the thread exits. Starting a thread costs more than acquiring a lock."""
+_LATE_FRACTION: Final = 0.1
+"""A renewal that is late by this fraction of the TTL emits ``RenewalLate``."""
+_BATCH_FRACTION: Final = 0.1
+"""A renewal that is due within this fraction of its interval joins the current batch."""
 
 
-class _Undone:
-    """An attempt to end, and when to try."""
+class RenewalTransport(Protocol):
+    """The renewer's connection to one server or to a quorum."""
 
-    __slots__ = ("due", "ending", "tries", "until")
-
-    def __init__(self, ending: AcquireCleanup, now: float, last: float) -> None:
-        self.ending = ending
-        self.due = now
-        self.until = now + last
-        self.tries = 0
-
-
-class Tender(Protocol):
-    """The keeper's way to the server, or to several."""
-
-    def tend(
-        self, renewals: Sequence[Renewal], endings: Sequence[AcquireCleanup], within: float
+    def maintain(
+        self, renewals: Sequence[Renewal], cleanups: Sequence[AcquireCleanup], timeout: float
     ) -> list[Any]:
-        """Prolong leases and end attempts; an answer each, in order, or its error.
-
-        Raises:
-            Exception: Nothing is known of any of them.
-        """
+        """Send a batch, and return a reply or an exception for each item, in order."""
 
     def close(self) -> None:
         """Close the connections."""
 
     def forget(self) -> None:
-        """In a forked child: let go of what is the parent's."""
+        """Drop the parent's connections in a forked child."""
+
+
+@dataclass(slots=True)
+class _PendingCleanup:
+    cleanup: AcquireCleanup
+    due: float
+    until: float
+    failures: int = 0
 
 
 class LeaseRenewer:
-    """See the module.
+    """Renews the leases of one client or quorum in batches.
 
     Args:
-        tender: The way to the server.
-        budget: Seconds that a turn may take.
-        hook: Where events go.
+        transport: The dedicated connection.
+        timeout: Maximum seconds per batch.
+        hook: Receives the events.
+
+    Attributes:
+        lateness: The longest delay of any renewal so far, in seconds.
+        counts: Totals of ``renewed``, ``lost``, ``expired`` and ``failed``.
     """
 
-    def __init__(self, tender: Tender, budget: float, hook: Hook) -> None:
-        self._tender = tender
-        self._hook = hook
-        self._budget = budget
-        self._changed = threading.Condition()
-        # Changed by callers without a lock, since each is one step: read only a copy of it.
-        self._held: set[LeaseState] = set()
-        self._used = False  # since the thread's last look
-        self._endings: dict[str, _Undone] = {}
-        self._thread: threading.Thread | None = None
-        self._next = math.inf  # until then it looks at nothing by itself
-        self._closed = False
-        self._pid = os.getpid()
-        self._telling = OnceAMinute()  # that the server refuses
-        _keepers.add(self)
+    def __init__(self, transport: RenewalTransport, timeout: float, hook: Hook) -> None:
         self.lateness = 0.0
-        """Seconds by which the latest renewal began too late, at most."""
         self.counts: Counter[str] = Counter()
+        self._transport = transport
+        self._timeout = timeout
+        self._hook = hook
+        self._thread = BackgroundThread("fencepost-lease-renewer", self._step)
+        self._failure_log = FailureLog("lease renewal or cleanup")
+        # Use the lock directly: a signal can interrupt Condition.__exit__ and leave it held.
+        self._lock = threading.RLock()
+        self._cleaned_up = threading.Condition(self._lock)
+        self._cleanups: dict[str, _PendingCleanup] = {}
+        # Callers change this dict without the lock, so iterate only over a copy.
+        self._held: dict[str, LeaseState] = {}
+        self._next_step = math.inf
+        self._used = False
+        self._exit_at = 0.0
+        self._closed = False
+        self._pid = forks.pid()
+        _renewers.add(self)
 
-    # -- what callers say
-
-    def keep(self, lease: LeaseState) -> None:
-        """Prolong a lease from now on; one that is given back soon costs the thread nothing."""
-        # In this order: who adds after the thread has looked finds that it must be told.
-        self._held.add(lease)
+    def add(self, lease: LeaseState) -> None:
+        """Start renewing a lease. This usually takes no lock and does not wake the thread."""
+        # Add the lease before reading _next_step. _schedule() uses the opposite order, so either
+        # it sees the lease or this check wakes the thread.
+        self._held[lease.attempt] = lease
         self._used = True
-        if lease.due < self._next:
-            with self._changed:
-                self._stir(lease.due)
+        if lease.due < self._next_step:
+            self._thread.start()
 
     def drop(self, lease: LeaseState) -> None:
-        """Prolong it no more."""
-        self._held.discard(lease)
+        """Stop renewing a lease."""
+        self._held.pop(lease.attempt, None)
 
-    def hurry(self, lease: LeaseState, due: float) -> None:
-        """It is due by then, if it is still kept."""
-        with self._changed:
+    def leases(self) -> list[LeaseState]:
+        """Return the leases that are being renewed."""
+        return list(self._held.copy().values())
+
+    def renew_by(self, lease: LeaseState, due: float) -> None:
+        """Bring the next renewal of a lease forward to the local time ``due``."""
+        with self._lock:
             lease.due = min(lease.due, due)
-            if lease in self._held:
-                self._stir(lease.due)
+        self._thread.start()
 
-    def end(self, ending: AcquireCleanup, last: float) -> None:
-        """End an attempt in the background.
+    def clean_up(self, cleanup: AcquireCleanup, ttl: float) -> None:
+        """Undo an attempt in the background. Retries end once its keys must have expired."""
+        now = clock()
+        pending = _PendingCleanup(cleanup, now, now + max(ttl, TOMBSTONE_TTL))
+        with self._lock:
+            self._cleanups[cleanup.attempt] = pending
+        self._used = True
+        self._thread.start()
 
-        Args:
-            ending: Which.
-            last: Seconds after which what it may have left is gone by itself.
-        """
-        with self._changed:
-            self._endings[ending.attempt] = _Undone(ending, clock(), last)
-            self._stir(0.0)
-
-    def settle(self, within: float) -> bool:
-        """Wait until every attempt that must be ended is; whether that was so in time."""
-        with self._changed:
-            return self._changed.wait_for(lambda: not self._endings or self._closed, within)
+    def settle(self, timeout: float) -> bool:
+        """Wait for the pending cleanups. Return False if ``timeout`` seconds pass first."""
+        with self._lock:
+            return self._cleaned_up.wait_for(lambda: not self._cleanups or self._closed, timeout)
 
     def close(self) -> None:
-        """End what must be ended, within the budget, and stop; leases run out by themselves."""
-        self.settle(self._budget)
-        with self._changed:
+        """Wait briefly for pending cleanups, then stop. Leases that are still held expire."""
+        self.settle(self._timeout)
+        with self._lock:
             self._closed = True
-            self._changed.notify_all()
-            thread = self._thread
-        if thread is not None and thread is not threading.current_thread():
-            thread.join(self._budget)
-        for lease in self._held.copy():
-            lease.trouble = "its client was closed"
-        self._tender.close()
+            self._cleaned_up.notify_all()
+        self._thread.close(self._timeout)
+        for lease in self.leases():
+            lease.renewal_error = "its client was closed"
+        self._transport.close()
 
     def at_exit(self) -> None:
-        """The process ends, and nobody has closed the client: what was given up is ended first."""
-        if self._pid == os.getpid() and self._endings:
-            self.settle(self._budget)
+        """Wait briefly for pending cleanups when the process exits without closing its client."""
+        if self._pid == forks.pid() and self._cleanups:
+            self.settle(self._timeout)
 
     def forget(self) -> None:
-        """In a forked child: let go of what is the parent's."""
-        self._tender.forget()
+        """Drop the parent's connections in a forked child."""
+        self._transport.forget()
 
-    def _stir(self, due: float) -> None:
-        self._used = True
-        if self._thread is None:
-            if self._closed:
-                return
-            self._next = due
-            thread = threading.Thread(target=self._main, name="fencepost-keeper", daemon=True)
-            thread.start()  # it may fail: then the next one who comes tries again
-            self._thread = thread
-        elif due < self._next:
-            self._next = due
-            self._changed.notify_all()
-
-    # -- the thread
-
-    def _main(self) -> None:
-        while self._wait():
-            leases, endings, events = self._take()
-            for event in events:
-                self._say(event)
-            self._turn(leases, endings)
-            with self._changed:
-                self._used = True
-                self._changed.notify_all()
-
-    def _wait(self) -> bool:
-        """Sleep until something is due; False if there is nothing left to do."""
-        with self._changed:
-            while True:
-                self._next = math.inf  # before the look: see ``keep``
-                used, self._used = self._used, False
-                dues = [lease.due for lease in self._held.copy()]
-                dues += [one.due for one in self._endings.values()]
-                if self._closed or not (dues or used):
-                    # The last look and the end of the thread are one step: who comes now starts another.
-                    self._thread = None
-                    return False
-                self._next = min(dues, default=clock() + _LINGER)
-                left = self._next - clock()
-                if left <= 0 and dues:
-                    return True
-                self._changed.wait(left)
-
-    def _take(self) -> tuple[list[LeaseState], list[_Undone], list[Event]]:
-        """What is due, and what there is to tell of it."""
-        now = clock()
-        events: list[Event] = []
-        with self._changed:
-            held = self._held.copy()
-            for lease in [one for one in held if one.until <= now]:
-                self._held.discard(lease)
-                self.counts["expired"] += 1
-                lease.told_by_clock()
-                if lease.lost:  # not given back this very moment
-                    events.append(_ended(lease))
-                held.discard(lease)
-            for attempt in [name for name, one in self._endings.items() if one.until <= now]:
-                del self._endings[attempt]  # what it left has ended by itself
-            due = [one for one in held if one.due <= now]
-            if due:
-                self.lateness = max(self.lateness, *(now - one.due for one in due))
-                events += [
-                    RenewalLate(one.name, one.owner, one.fence, now - one.due, one.remaining())
-                    for one in due
-                    if now - one.due > one.ttl * _LATE
-                ]
-                soon = [one for one in held if now < one.due <= now + one.every * _TOGETHER]
-                due += soon
-            for lease in [one for one in due if one.prolonged_by(now) <= 0]:
-                # ``max_hold`` is reached: it runs out, and is looked at once more then.
-                lease.due = lease.until
-                due.remove(lease)
-            return due, [one for one in self._endings.values() if one.due <= now], events
-
-    def _turn(self, leases: list[LeaseState], endings: list[_Undone]) -> None:
-        for lease in leases:
-            lease.asked = True
-        # In this order: who gives a lease back drops it, then looks whether it is being asked for.
-        leases = [lease for lease in leases if lease in self._held]
-        if not (leases or endings):
-            return
-        sent = clock()
-        # A link that is frozen must not take the time that another lease has left.
-        shortest = min((one.ttl / 4 for one in self._held.copy()), default=self._budget)
-        within = max(min(self._budget, shortest), _LEAST)
-        spans = [lease.prolonged_by(sent) for lease in leases]
-        renewals = [lease.renewal(span) for lease, span in zip(leases, spans, strict=True)]
-        try:
-            answers = self._tender.tend(renewals, [one.ending for one in endings], within)
-        except (Unavailable, OutcomeUnknown) as error:
-            self._failed(leases, endings, error)
-            return
-        except Exception as error:  # whatever it is, the other leases must not end by it
-            if len(leases) + len(endings) == 1:
-                self._failed(leases, endings, error)
-                return
-            # One of them is what the server objects to: each by itself.
-            for lease in leases:
-                self._turn([lease], [])
-            for one in endings:
-                self._turn([], [one])
-            return
-        for lease, span, answer in zip(leases, spans, answers[: len(leases)], strict=True):
-            self._told(lease, sent, span, answer)
-        for one, answer in zip(endings, answers[len(leases) :], strict=True):
-            if isinstance(answer, Exception):
-                self._failed([], [one], answer)
-                continue
-            self._done(one)
-
-    def _say(self, event: Event) -> None:
-        if isinstance(event, LeaseEnded):
-            # Nobody interrupts a thread that works on without its lease.
-            log.warning("the lease on %r was lost while it was held: %s", event.lock, event.reason)
+    def emit(self, event: Event) -> None:
+        """Deliver an event to the client's listeners."""
         if self._hook.listener is not None:
             self._hook.listener(event)
 
-    def _told(self, lease: LeaseState, sent: float, span: float, answer: Any) -> None:
-        """What became of a lease."""
-        if isinstance(answer, Lost):
-            self.counts["lost"] += 1
-            self.drop(lease)
-            lease.lose(answer.why)
-            if lease.lost:
-                self._say(_ended(lease))
-        elif isinstance(answer, Renewed):
-            self.counts["renewed"] += 1
-            if not answer.sure:
-                lease.unsure()
-            lease.renewed(sent, span)
-        else:
-            self._failed([lease], [], answer)
+    def report_loss(self, lease: LeaseState) -> None:
+        """Log a lost lease and emit its event."""
+        if lease.lost:
+            self._report(LeaseEnded(lease.name, lease.owner, lease.fence, lease.why))
 
-    def _done(self, one: _Undone) -> None:
-        with self._changed:
-            if self._endings.get(one.ending.attempt) is one:
-                del self._endings[one.ending.attempt]
+    def _report(self, event: LeaseEnded) -> None:
+        # The log may be the only sign, because a thread that lost its lease is not interrupted.
+        log.warning("the lease on %r was lost while it was held: %s", event.lock, event.reason)
+        self.emit(event)
 
-    def _failed(self, leases: list[LeaseState], endings: list[_Undone], error: Exception) -> None:
-        self.counts["failed"] += 1
-        if not leases and isinstance(error, ServerError) and error.code == _NEVER:
-            for one in endings:
-                self._done(one)
-            return
+    # The remaining methods run in the thread.
+
+    def _step(self) -> float | None:
+        self._drop_ended()
+        self._send(self._due_leases(), self._due_cleanups())
+        return self._schedule()
+
+    def _schedule(self) -> float | None:
+        """Return the seconds until the next step, or None if the thread should exit."""
+        now, scanned = clock(), self._held.copy()
+        dues = [lease.due for lease in scanned.values()]
+        dues += [pending.due for pending in self._cleanups.copy().values()]
+        if dues or self._used:
+            self._used, self._exit_at = False, now + _LINGER
+        due = self._next_step = min(
+            dues, default=self._exit_at if now < self._exit_at else math.inf
+        )
+        # A lease that was added during the scan was compared with the old _next_step.
+        added = [entry for attempt, entry in self._held.copy().items() if attempt not in scanned]
+        due = min([due, *(lease.due for lease in added)])
+        return None if due == math.inf else max(due - clock(), 0.0)
+
+    def _drop_ended(self) -> None:
         now = clock()
-        if not isinstance(error, Unavailable | OutcomeUnknown) and self._telling.due(now):
-            log.warning("a lease could not be prolonged, or an attempt not be ended: %s", error)
+        for lease in self.leases():
+            if lease.until <= now:
+                self.drop(lease)
+                self.counts["expired"] += 1
+                lease.notify_expired()
+                self.report_loss(lease)
+
+    def _due_leases(self) -> list[LeaseState]:
+        with self._lock:
+            now = clock()
+            delays = [(lease, now - lease.due) for lease in self.leases()]
+        if not any(late >= 0 for _, late in delays):
+            return []
+        batch = []
+        for lease, late in delays:
+            if late < -lease.every * _BATCH_FRACTION:
+                continue
+            self.lateness = max(self.lateness, late)
+            if late > lease.ttl * _LATE_FRACTION:
+                self.emit(
+                    RenewalLate(lease.name, lease.owner, lease.fence, late, lease.remaining())
+                )
+            if lease.renewal_span(now):
+                batch.append(lease)
+            else:
+                lease.due = lease.until  # It cannot be extended. Report it when it expires.
+        return batch
+
+    def _due_cleanups(self) -> list[_PendingCleanup]:
+        now, batch = clock(), []
+        for pending in self._cleanups.copy().values():
+            if pending.until <= now:
+                self._finish(pending)
+            elif pending.due <= now:
+                batch.append(pending)
+        return batch
+
+    def _send(self, leases: list[LeaseState], cleanups: list[_PendingCleanup]) -> None:
+        # Set the flag before checking _held. A release drops the lease and then reads the flag, so
+        # either the renewal is skipped or the release knows that one is in flight.
         for lease in leases:
-            lease.unsure()
-            lease.trouble = str(error)
-            again = min(max(lease.ttl / 20, 0.02), 0.5, lease.every)
-            lease.due = min(now + again, lease.until)
-        for one in endings:
-            one.due = now + RETRY.delay(one.tries, 0.5)
-            one.tries += 1
+            lease.renewing = True
+        leases = [lease for lease in leases if lease.attempt in self._held]
+        if not (leases or cleanups):
+            return
+        sent = clock()
+        # A frozen connection must not use up the remaining time of the shortest lease.
+        timeout = max(
+            min([self._timeout, *(lease.ttl / 4 for lease in self.leases())]), _MIN_TIMEOUT
+        )
+        renewals = [lease.renewal(lease.renewal_span(sent)) for lease in leases]
+        try:
+            replies = self._transport.maintain(
+                renewals, [pending.cleanup for pending in cleanups], timeout
+            )
+        except Exception as error:
+            if isinstance(error, Unavailable | OutcomeUnknown) or len(leases) + len(cleanups) == 1:
+                self._failed(leases, cleanups, error)
+                return
+            # One item may have caused the error. Send each alone, so that the others succeed.
+            for lease in leases:
+                self._send([lease], [])
+            for pending in cleanups:
+                self._send([], [pending])
+            return
+        for lease, renewal, reply in zip(leases, renewals, replies, strict=False):
+            self._apply(lease, sent, renewal.ttl, reply)
+        for pending, reply in zip(cleanups, replies[len(leases) :], strict=True):
+            if isinstance(reply, Exception):
+                self._failed([], [pending], reply)
+            else:
+                self._finish(pending)
+
+    def _apply(self, lease: LeaseState, sent: float, span: float, reply: Any) -> None:
+        if isinstance(reply, Lost):
+            self.drop(lease)
+            lease.lose(reply.why)
+            self.report_loss(lease)
+            self.counts["lost"] += 1
+        elif isinstance(reply, Renewed):
+            if not reply.settled:
+                lease.mark_in_doubt()
+            if lease.renewal_error:
+                self._failure_log.succeeded()
+            lease.renewed(sent, span)
+            self.counts["renewed"] += 1
+        else:
+            self._failed([lease], [], reply)
+
+    def _finish(self, pending: _PendingCleanup) -> None:
+        with self._lock:
+            if self._cleanups.get(pending.cleanup.attempt) is pending:
+                del self._cleanups[pending.cleanup.attempt]
+                self._cleaned_up.notify_all()
+
+    def _failed(
+        self, leases: list[LeaseState], cleanups: list[_PendingCleanup], error: Exception
+    ) -> None:
+        if not leases and isinstance(error, ServerError) and error.code == "NOPERM":
+            # The acquire was denied too, so there is nothing to undo.
+            for pending in cleanups:
+                self._finish(pending)
+        elif leases or not isinstance(error, Unavailable | OutcomeUnknown):
+            self._failure_log.failed(error)
+        now = clock()
+        for lease in leases:
+            lease.mark_in_doubt()
+            lease.renewal_error = str(error)
+            retry_delay = min(max(lease.ttl / 20, 0.02), 0.5, lease.every)
+            lease.due = min(now + retry_delay, lease.until)
+        for pending in cleanups:
+            pending.due = now + RETRY.delay(pending.failures, 0.5)
+            pending.failures += 1
+        self.counts["failed"] += 1
 
 
-_keepers: weakref.WeakSet[LeaseRenewer] = weakref.WeakSet()
+_renewers: Final[weakref.WeakSet[LeaseRenewer]] = weakref.WeakSet()
 
 
 @atexit.register
 def _settle_all() -> None:
-    for keeper in list(_keepers):
-        keeper.at_exit()
-
-
-def _ended(lease: LeaseState) -> LeaseEnded:
-    return LeaseEnded(lease.name, lease.owner, lease.fence, lease.why)
-
-
-def straggling(ttl: float) -> float:
-    """Seconds for which it is worth while to end an attempt."""
-    return max(ttl, STRAGGLER)
+    for renewer in list(_renewers):
+        renewer.at_exit()

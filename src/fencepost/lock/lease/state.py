@@ -1,276 +1,225 @@
-"""Leases: what a holder has in hand. They are plain objects; any thread or task may use one.
+"""The state of one lease. Any thread or task may use it.
 
-Whether a lease still stands is asked of the clock: one that was not prolonged in time is over, though
-nobody has said so. Once that was seen it stays so, though a late reply may have prolonged it.
+A lease expires by the local clock, even if the server is unreachable. Once a loss has been observed
+it is final, and a late renewal reply cannot undo it.
 """
 
 from __future__ import annotations
 
-import os
 import threading
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Protocol
+from operator import attrgetter
+from typing import Any, Final, Protocol
 
+from fencepost._core import forks
 from fencepost._core.aio import clock
-from fencepost.errors import LeaseLost
-from fencepost.lock.lease.renewer import straggling
+from fencepost._core.port import Port
+from fencepost._core.validate import Duration
+from fencepost.lock.lease.expiring import Expiring, total_seconds
 from fencepost.lock.protocol import (
     AcquireAttempt,
     AcquireCleanup,
+    AcquireRequest,
     Grant,
     LockTarget,
     Renewal,
     drift,
 )
 
-if TYPE_CHECKING:
-    from fencepost._core.port import Port
-    from fencepost.lock.lease.renewer import LeaseRenewer
+_RELEASED: Final = "released"
 
 
-_process = os.getpid()
-"""This process; known without a system call, since each act on a lease asks for it."""
+class Renewer(Protocol):
+    """The methods of ``LeaseRenewer`` that a lease calls."""
+
+    def add(self, lease: LeaseState) -> None: ...
+
+    def drop(self, lease: LeaseState) -> None: ...
+
+    def renew_by(self, lease: LeaseState, due: float) -> None: ...
+
+    def clean_up(self, cleanup: AcquireCleanup, ttl: float) -> None: ...
 
 
-def _born() -> None:
-    global _process
-    _process = os.getpid()
+def _alias(name: str) -> Any:
+    return property(
+        attrgetter(name),
+        lambda self, value: setattr(self, name, value),
+        doc=f"Alias of ``{name}``.",
+    )
 
 
-os.register_at_fork(after_in_child=_born)
+class LeaseState(Expiring):
+    """The deadline, renewal schedule and release logic that sync and async leases share.
 
-
-class LeaseState:
-    """What both faces share: the deadline, and what was said about the end.
-
-    Args:
-        keeper: Prolongs it.
-        port: Gives it back.
-        place: Which lock.
-        attempt: Whose.
-        owner: What the holder calls itself.
-        ttl: Seconds that it lasts without renewal.
-        max_hold: Seconds after which it is prolonged no more.
-        grant: What the server said.
-        tried: What of the attempt may still be on its way.
+    Attributes:
+        until: Local time at which the lease expires.
+        every: Seconds between renewals.
+        due: Local time of the next renewal.
+        renewing: Whether a renewal is in flight.
+        renewal_error: Why the last renewal failed. Empty after a success.
     """
 
     def __init__(
         self,
-        keeper: LeaseRenewer,
-        port: Any,
-        place: LockTarget,
-        attempt: str,
-        owner: str,
-        ttl: float,
+        renewer: Renewer,
+        port: Port,
+        target: LockTarget,
+        request: AcquireRequest,
         max_hold: float,
         grant: Grant,
-        tried: AcquireAttempt,
+        progress: AcquireAttempt,
     ) -> None:
-        self._keeper = keeper
-        self._port: Port = port
-        self.place = place
-        self.attempt = attempt
-        self.owner = owner
-        self.ttl = ttl
+        self.target = target
+        self.attempt = grant.attempt or request.attempt
+        self.owner = request.owner
+        self.ttl = request.ttl
         self.fence = grant.fence
         self.until = grant.until
-        self.every = ttl / 3
+        self.every = request.ttl / 3
         self.due = grant.sent + self.every
-        self.trouble = ""
-        self.asked = False  # a renewal of it is on its way
-        self._last = grant.sent + max_hold
-        self._tried = tried
-        self._pid = _process
+        self.renewing = False
+        self.renewal_error = ""
+        self._renewer = renewer
+        self._port = port
+        self._hold_until = grant.sent + max_hold
+        self._progress = progress
+        self._pid = forks.pid()
         self._lock = threading.RLock()
-        self._ended = ""  # why it ended, if somebody said so: "released", or how it was lost
-        self._watchers: list[Callable[[], None]] = []
-        keeper.keep(self)
-
-    # -- what a holder asks
+        self._ended = ""  # Empty while held. Later _RELEASED, or the reason for the loss.
+        self._watchers = []
+        renewer.add(self)
 
     @property
     def name(self) -> str:
-        """Of the lock."""
-        return self.place.name
+        """The name of the lock."""
+        return self.target.name
 
     @property
     def weight(self) -> int:
-        """How many permits of a semaphore it holds; 1 of a lock."""
-        return self.place.weight
+        """The number of semaphore permits held, or 1 for a lock."""
+        return self.target.weight
 
     @property
     def token(self) -> str:
-        """Who drew the fence: two holders never have the same, not even with equal fences."""
+        """A unique id that distinguishes two holders even if their fencing tokens are equal."""
         return self.attempt
-
-    def remaining(self) -> float:
-        """Seconds for which it may still be trusted, by the local clock and without I/O; 0 if it is over."""
-        if self._ended or self._pid != _process:
-            return 0.0
-        return max(self.until - clock(), 0.0)
-
-    @property
-    def lost(self) -> bool:
-        """Whether it ended before it was released; asked of the clock each time."""
-        return bool(self._why())
-
-    @property
-    def why(self) -> str:
-        """How it was lost; empty if it was not."""
-        return self._why()
 
     @property
     def released(self) -> bool:
-        """Whether it was given back."""
-        return self._ended == "released"
+        """Whether the holder released the lease before it was lost."""
+        return self._ended == _RELEASED
 
-    def check(self, at_least: float = 0.0) -> float:
-        """Make sure that the lease stands, just before an act that rests on it; no I/O.
-
-        Args:
-            at_least: Seconds that must be left.
-
-        Returns:
-            Seconds that are left.
-
-        Raises:
-            LeaseLost: It is over, or has less than that left.
-        """
-        left = self.remaining()
-        if left <= 0:
-            raise LeaseLost(f"the lease on {self.name!r} is over: {self._why() or self._ended}")
-        if not left >= at_least:  # no time is enough for NaN
-            raise LeaseLost(
-                f"the lease on {self.name!r} has {left:.3g} s left, {at_least:g} s were asked for"
-            )
-        return left
-
-    def _why(self) -> str:
-        """How it was lost; empty if it stands or was released."""
-        if self._ended == "released":
+    @property
+    def why(self) -> str:
+        """The reason why the lease was lost, or an empty string if it was not."""
+        if self._ended == _RELEASED:
             return ""
-        if self._pid != _process:
-            return f"it belongs to process {self._pid}, of which this is a fork"
-        if self._ended:
-            return self._ended
+        if self._pid != forks.pid():
+            return f"it belongs to process {self._pid}, from which this process was forked"
         with self._lock:
-            if clock() >= self.until and not self._ended:
-                self._ended = "it was not prolonged in time"
-                if not self.prolonged_by(self.until):
-                    self._ended = "max_hold is reached"
-                elif self.trouble:
-                    self._ended += f": {self.trouble}"
-            return "" if self._ended == "released" else self._ended
+            if not self._ended and clock() >= self.until:
+                self._ended = self._expiry_reason()
+            return "" if self._ended == _RELEASED else self._ended
 
-    # -- for who keeps it otherwise than the lock's options say
+    def remaining(self) -> float:
+        """Return the seconds of validity left, or 0 after a loss or release. Does no I/O."""
+        if self._ended or self._pid != forks.pid():
+            return 0.0
+        return max(self.until - clock(), 0.0)
 
-    def renew_every(self, seconds: float) -> None:
-        """Prolong it so often, if that is more often than three times in its ttl."""
-        self.every = min(self.every, seconds)
-        self._keeper.hurry(self, clock() + self.every)
+    def renew_every(self, seconds: Duration) -> None:
+        """Shorten the interval between renewals. A longer interval is ignored."""
+        self.every = min(self.every, total_seconds(seconds))
+        self._renewer.renew_by(self, clock() + self.every)
 
-    def let_run_out(self, within: float) -> None:
-        """Prolong it no further than so many seconds from now; what it has, it keeps."""
-        self._last = min(self._last, clock() + within)
+    def let_run_out(self, within: Duration) -> None:
+        """Do not renew beyond ``within`` seconds from now. The current deadline is unchanged."""
+        self._hold_until = min(self._hold_until, clock() + total_seconds(within))
 
-    # -- what the keeper says
+    def _expiry_reason(self) -> str:
+        if not self.renewal_span(self.until):
+            return "max_hold was reached"
+        return "it was not renewed in time" + (self.renewal_error and f": {self.renewal_error}")
 
-    def renewal(self, span: float) -> Renewal:
-        """What prolongs it by so many seconds."""
-        return Renewal(self.place, self.attempt, span, self.owner, self.fence)
+    def _describe(self) -> str:
+        return f"the lease on {self.name!r}"
 
-    def unsure(self) -> None:
-        """A renewal went unanswered: it may still be on its way."""
-        self._tried.doubt = True
+    # The renewer calls the following methods.
 
-    def prolonged_by(self, now: float) -> float:
-        """Seconds from now that a renewal may ask for; 0 if that would not prolong it."""
-        span = min(self.ttl, self._last - now)
-        # Never to an earlier end than it has: if that reply were lost, we would trust it for too long.
+    def renewal_span(self, now: float) -> float:
+        """Return the TTL to request in a renewal, or 0 if it would not extend the lease."""
+        span = min(self.ttl, self._hold_until - now)
         return span if span >= 0.001 and now + span - drift(self.ttl) > self.until else 0.0
 
+    def renewal(self, span: float) -> Renewal:
+        """Build the request that extends the lease to ``span`` seconds from now."""
+        return Renewal(self.target, self.attempt, span, self.owner, self.fence)
+
     def renewed(self, sent: float, span: float) -> None:
-        """The server prolonged it, by a request that was sent then."""
+        """Record a successful renewal whose request was sent at the local time ``sent``."""
         with self._lock:
             if not self._ended:
                 self.until = max(self.until, sent + span - drift(self.ttl))
         self.due = min(sent + self.every, self.until)
-        self.trouble = ""
-        self.asked = False
+        self.renewal_error = ""
+        self.renewing = False
 
-    def told_by_clock(self) -> None:
-        """Its time is over."""
-        self._tell()
+    def mark_in_doubt(self) -> None:
+        """Record that a request may still be in flight, so the release must write a tombstone."""
+        self._progress.in_doubt = True
+
+    def notify_expired(self) -> None:
+        """Wake the watchers after the deadline has passed."""
+        self._notify()
 
     def lose(self, why: str) -> None:
-        """Somebody who knows says that it is over."""
+        """Mark the lease as lost, unless it has already ended."""
         with self._lock:
             if not self._ended:
                 self._ended = why
-        self._tell()
+        self._notify()
 
-    # Each of these changes or copies the list in one step.
+    # Release
 
-    def _watch(self, watcher: Callable[[], None]) -> None:
-        self._watchers.append(watcher)
-
-    def _unwatch(self, watcher: Callable[[], None]) -> None:
-        if watcher in self._watchers:  # only who watches ends it
-            self._watchers.remove(watcher)
-
-    def _tell(self) -> None:
-        for watcher in tuple(self._watchers):
-            watcher()
-
-    # -- giving it back
-
-    async def _give_back(self) -> bool:
-        """Release it; False if it had been lost.
-
-        Raises:
-            FencepostError: It is not known to be given back; it is tried on in the background.
-        """
-        if self._pid != _process:
-            return False  # the parent's: a child that leaves the block must not release it
-        self._keeper.drop(self)  # first: a signal may end this anywhere, and it must not live on
+    def _end_locally(self) -> bool:
+        """Stop renewing and mark the lease as ended. Return whether the server must be updated."""
+        if self._pid != forks.pid():
+            return False  # A forked child must not release its parent's lease.
+        self._renewer.drop(self)  # Do this first, because a signal can interrupt any later line.
         with self._lock:
-            if self._ended == "released":
-                return True
-            why = self._why()
-            self._ended = why or "released"
-        if self.asked:
-            self.unsure()  # on several servers a renewal that comes behind the end would take it anew
-        self._tell()
-        if why:
-            self._in_background()  # it may still stand on the server, and others wait for it
+            if self._ended == _RELEASED:
+                return False
+            self._ended = self.why or _RELEASED
+        self._notify()
+        return True
+
+    async def _release(self) -> bool:
+        """Release the lease. Return False if it had been lost."""
+        if not self._end_locally():
+            return self._pid == forks.pid()
+        if self._ended != _RELEASED:
+            self._clean_up()  # The lease may still exist on the server and block waiters.
             return False
+        if self.renewing:
+            self.mark_in_doubt()  # On a quorum, a delayed renewal could restore a vote.
         try:
-            kept = await self.place.release(
-                self._port, self.attempt, self._tried, self._in_background
+            held = await self.target.release(
+                self._port, self.attempt, self._progress, self._clean_up
             )
         except BaseException:
-            # Not known to be given back, or cut short: done by somebody who is not cancelled.
-            self._in_background()
+            self._clean_up()  # The renewer thread cannot be cancelled.
             raise
-        if not kept:
-            self._ended = "somebody took it away, or the server lost it"
-        return kept
+        if not held:
+            self._ended = "it was force-released, or the server lost it"
+        return held
 
     def _abandon(self) -> None:
-        """Give it back in the background, whatever became of it."""
-        if self._pid != _process:
-            return
-        self._keeper.drop(self)
-        with self._lock:
-            if self._ended == "released":
-                return
-            self._ended = self._why() or "released"
-        self._tell()
-        self._in_background()
+        """Release the lease in the background."""
+        if self._end_locally():
+            self._clean_up()
 
-    def _in_background(self) -> None:
-        self._keeper.end(AcquireCleanup(self.place, self.attempt), straggling(self.ttl))
+    def _clean_up(self) -> None:
+        self._renewer.clean_up(AcquireCleanup(self.target, self.attempt), self.ttl)
 
     def __repr__(self) -> str:
         state = "released" if self.released else "lost" if self.lost else "held"
@@ -278,36 +227,10 @@ class LeaseState:
             f"<{type(self).__name__} {self.name!r} {state} fence={self.fence} owner={self.owner!r}>"
         )
 
-
-class Guarded(Protocol):
-    """What a body rests on: a lease, or several."""
-
-    @property
-    def name(self) -> str: ...
-
-    @property
-    def lost(self) -> bool: ...
-
-    @property
-    def released(self) -> bool: ...
-
-    @property
-    def why(self) -> str: ...
-
-    def remaining(self) -> float: ...
-
-    def _watch(self, watcher: Callable[[], None]) -> None: ...
-
-    def _unwatch(self, watcher: Callable[[], None]) -> None: ...
-
-
-def report(lease: Guarded, error: BaseException | None) -> None:
-    """At the end of a body: tell a loss, without hiding what the body itself raised.
-
-    Raises:
-        LeaseLost: The lease was lost, and the body ended well.
-    """
-    text = f"the lease on {lease.name!r} was lost before its work had ended: {lease.why}"
-    if error is None:
-        raise LeaseLost(text)
-    error.add_note(text)
+    # Names from earlier releases.
+    place = _alias("target")
+    asked = _alias("renewing")
+    trouble = _alias("renewal_error")
+    prolonged_by = renewal_span
+    unsure = mark_in_doubt
+    told_by_clock = notify_expired

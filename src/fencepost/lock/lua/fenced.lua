@@ -1,13 +1,13 @@
--- fenced: run a script of the caller's, unless a newer holder of its lock has run one.
+-- fenced: run the caller's script unless a newer lock holder has already run one.
 -- KEYS   gate {key}:fence, key…
 -- ARGV   fence, token, remember_ms, argument…
--- needs: refused
--- ->     whatever the script answers
--- ->     FENCED fence    an error: of who has run one since
+-- needs: check_fence
+-- ->     whatever the script returns
+-- ->     FENCED fence    an error reply with the newer token
 local gate = KEYS[1]
 local fence, token, remember_ms = ARGV[1], ARGV[2], ARGV[3]
 
-local newer = refused(gate, fence, token, remember_ms)
+local newer = check_fence(gate, fence, token, remember_ms)
 if newer then return redis.error_reply('FENCED ' .. newer) end
 local keys, arguments = {}, {}
 for i = 2, #KEYS do keys[i - 1] = KEYS[i] end

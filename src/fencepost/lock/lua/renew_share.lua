@@ -1,19 +1,19 @@
--- renew_share: prolong a share that is still ours; a lost one is never made anew, and none is shortened.
+-- renew_share: extend this attempt's permits. It never recreates or shortens a lease.
 -- KEYS   shares {ns:kind:name}:l, ends {ns:kind:name}:e
 -- ARGV   attempt, ttl_ms
--- needs: whole, now, prolong
+-- needs: whole, now, extend_share
 -- flags: allow-oom
--- resend: harmless, it is prolonged from now
+-- resend: harmless, it only extends the lease
 -- ->     RENEWED
 -- ->     LOST
 local shares, ends = KEYS[1], KEYS[2]
 local attempt, ttl_ms = ARGV[1], ARGV[2]
 
-if not whole(ttl_ms) then return redis.error_reply('ERR ttl_ms is a positive whole number') end
+if not whole(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
 local now_ms, end_ms = now(), tonumber(redis.call('ZSCORE', ends, attempt) or '0')
--- Over is over, though nobody has taken it out yet.
+-- An expired holder is lost, even if it has not been removed yet.
 if end_ms <= now_ms or redis.call('HEXISTS', shares, attempt) == 0 then return {'LOST'} end
--- This removes nothing: without memory Redis 6.2 refuses a script whose first write may take some.
+-- A no-op write: when out of memory, Redis 6.2 rejects a script whose first write can allocate.
 redis.call('ZREM', ends, '')
-if end_ms < now_ms + ttl_ms then prolong(shares, ends, attempt, now_ms, ttl_ms) end
+if end_ms < now_ms + ttl_ms then extend_share(shares, ends, attempt, now_ms, ttl_ms) end
 return {'RENEWED'}

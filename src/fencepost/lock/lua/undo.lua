@@ -1,19 +1,19 @@
--- undo: end an attempt for ever, whatever became of it: no request of it that comes later takes the lock.
+-- undo: remove an attempt's lease and queue entry, and reject its delayed requests.
 -- KEYS   lock {ns:lock:name}:l, queue {ns:lock:name}:q, alive {ns:lock:name}:a,
 --        ended {ns:lock:name}:x:attempt
--- ARGV   attempt, channel, straggler_ms
--- needs: ours, call_next
+-- ARGV   attempt, channel, tombstone_ms
+-- needs: is_holder, notify_next
 -- flags: allow-oom
--- resend: harmless, it has ended already
+-- resend: harmless, it is idempotent
 -- ->     UNDONE
 local lock, queue, alive, ended = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local attempt, channel, straggler_ms = ARGV[1], ARGV[2], ARGV[3]
+local attempt, channel, tombstone_ms = ARGV[1], ARGV[2], ARGV[3]
 
-if ours(lock, attempt) then redis.call('DEL', lock) end
+if is_holder(lock, attempt) then redis.call('DEL', lock) end
 redis.pcall('ZREM', queue, attempt)
 redis.pcall('ZREM', alive, attempt)
--- Whoever was woken and gave up hands the call on.
-if redis.call('EXISTS', lock) == 0 then call_next(queue, alive, channel) end
--- Last, since a server without memory refuses it (Redis 6.2): what is above must be done all the same.
-redis.pcall('SET', ended, '1', 'PX', straggler_ms)
+-- This waiter may have consumed a notification, so pass it on.
+if redis.call('EXISTS', lock) == 0 then notify_next(queue, alive, channel) end
+-- Write the tombstone last. Redis 6.2 can reject it when out of memory.
+redis.pcall('SET', ended, '1', 'PX', tombstone_ms)
 return {'UNDONE'}

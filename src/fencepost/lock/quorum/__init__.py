@@ -1,1 +1,1 @@
-"""A lock on a majority of independent servers, and on one that waits after it came back."""
+"""Locks on a majority of independent servers (Redlock), with quarantine after a restart."""

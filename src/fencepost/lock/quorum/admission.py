@@ -1,27 +1,28 @@
-"""Which servers may vote, and an operator's word that they may."""
+"""The quarantine of new and restarted servers: reading it, ending it and skipping it."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
-from fencepost._core.script import SERVER
+from fencepost._core import commands
+from fencepost._core.script import SERVER, Call
 from fencepost.errors import FencepostError, Refused
 from fencepost.lock.protocol import ms
-from fencepost.lock.quorum.protocol import QuorumTarget, lasting
-from fencepost.lock.quorum.requests import Fan
-from fencepost.lock.quorum.scripts import Mismatch, Nameless, Open, Quarantined
-from fencepost.lock.quorum.tally import everybody, refuse_twins
+from fencepost.lock.quorum.requests import FanoutPort, QuorumRequests, Replies
+from fencepost.lock.quorum.scripts import InfoDenied, Mismatch, Quarantined, Voting
+from fencepost.lock.quorum.tally import all_replied, check_identities, count, quarantine_elapsed
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
-    """What a server of a quorum says of itself.
+class ServerStatus:
+    """The voting status of one server.
 
-    Args:
-        votes: Whether it gives votes.
-        left: Seconds for which it still gives none; None if it votes, or is not known.
-        high: The greatest fence that it knows.
-        trouble: Why it does not vote, or did not answer; empty if it votes.
+    Attributes:
+        votes: Whether the server votes.
+        left: Seconds of quarantine left, or None if it is not known to be quarantined.
+        high: The highest fencing token that the server has seen.
+        trouble: The reason why it does not vote. Empty if it votes.
     """
 
     votes: bool
@@ -30,53 +31,96 @@ class Standing:
     trouble: str = ""
 
 
-async def standing(io: Fan, place: QuorumTarget) -> list[Standing]:
-    """Ask every server whether it votes.
-
-    Raises:
-        Refused: Two of them are one.
-    """
-    answers = await io.each(place.polls.births(), everybody)
-    refuse_twins(answers)
-    return [_standing(one) for one in answers]
+Standing = ServerStatus  # The name in earlier releases.
 
 
-async def init(io: Fan, place: QuorumTarget, anew: bool) -> list[Standing]:
-    """Let every server vote at once. Nobody may hold a lock of this quorum.
+async def status(io: FanoutPort, requests: QuorumRequests) -> list[ServerStatus]:
+    """Return the voting status of every server."""
+    replies = await io.each(requests.status(), all_replied)
+    check_identities(replies)
+    return list(map(_status_of, replies))
+
+
+async def init(io: FanoutPort, requests: QuorumRequests, reset: bool) -> list[ServerStatus]:
+    """Skip the quarantine on every server. ``reset`` also overwrites a different ``max_ttl``."""
+    if not reset:
+        check_identities(await io.each(requests.status(), all_replied))
+    floor, calls = int(io.server_ms() * 1000), []
+    for index, incarnation in enumerate(requests.incarnations):
+        durable = await _is_durable(io, index, len(requests.incarnations))
+        args = (floor, int(durable), int(reset), ms(requests.max_ttl), SERVER)
+        calls.append(requests.scripts.init((incarnation,), args))
+    replies = await io.each(calls, all_replied)
+    check_identities(replies)
+    return list(map(_status_of, replies))
+
+
+async def admit(io: FanoutPort, requests: QuorumRequests, recent: Replies) -> int:
+    """Admit the servers whose quarantine has elapsed, and return how many were admitted.
+
+    Each one first receives the highest token of a majority of the other servers. That majority
+    overlaps every majority in which the restarted server took part.
 
     Args:
         io: The port to the servers.
-        place: Any lock of it.
-        anew: Also where they were born with another ``max_ttl``.
-
-    Raises:
-        Refused: Two of them are one. Nothing was changed.
+        requests: The requests of any lock of the quorum.
+        recent: The latest replies, which are used for servers that are slow to reply now.
     """
-    polls, servers = place.polls, len(place.polls.born)
-    if not anew:
-        refuse_twins(await io.each(polls.births(), everybody))
-    floor, calls = int(io.server_ms() * 1000), []
-    for number, born in enumerate(polls.born):
-        durable = await lasting(io, number, servers)
-        words = (floor, int(durable), int(anew), ms(polls.max_ttl), SERVER)
-        calls.append(polls.scripts.init((born,), words))
-    answers = await io.each(calls, everybody)
-    refuse_twins(answers)
-    return [_standing(one) for one in answers]
+    needed = (len(recent) - 1) // 2 + 1 if len(recent) > 1 else 0
+    fresh = await io.each(
+        requests.status(),
+        lambda so_far: all_replied(so_far) or count(so_far, Voting) >= max(needed, 1),
+    )
+    replies = [old if new is None else new for old, new in zip(recent, fresh, strict=True)]
+    check_identities(replies)
+    calls: list[Call[Any] | None] = [None] * len(replies)
+    for index, reply in enumerate(replies):
+        if not quarantine_elapsed(reply):
+            continue
+        others = [
+            other
+            for other in replies[:index] + replies[index + 1 :]
+            if isinstance(other, Voting) or quarantine_elapsed(other)
+        ]
+        if len(others) < needed:
+            continue
+        floor = max([other.high for other in others], default=0)
+        by_clock = count(others, Voting) < max(needed, 1)
+        if (
+            by_clock
+        ):  # Too few servers kept their data, so use the client's and the server's clocks.
+            floor = max(floor, int(io.server_ms() * 1000))
+        durable = await _is_durable(io, index, len(replies))
+        calls[index] = requests.admit(index, reply.since, floor, by_clock, durable)
+    return count(await io.each(calls, all_replied), Voting) if any(calls) else 0
 
 
-def _standing(answer: object) -> Standing:
-    match answer:
-        case Open(high):
-            return Standing(True, None, high)
+async def _is_durable(io: FanoutPort, server: int, servers: int) -> bool:
+    """Return whether a server fsyncs each write before replying. False if CONFIG is unavailable."""
+    calls: list[Call[Any] | None] = [None] * servers
+    calls[server] = commands.raw("CONFIG", "GET", "*append*")
+    config = (await io.each(calls, all_replied))[server]
+    if isinstance(config, list):  # RESP2 has no maps.
+        config = dict(zip(config[::2], config[1::2], strict=True))
+    return isinstance(config, dict) and (
+        config.get(b"appendonly"),
+        config.get(b"appendfsync"),
+        config.get(b"no-appendfsync-on-rewrite"),
+    ) == (b"yes", b"always", b"no")
+
+
+def _status_of(reply: object) -> ServerStatus:
+    match reply:
+        case Voting(high):
+            return ServerStatus(True, None, high)
+        case Quarantined(left_ms, high) if left_ms <= 0:
+            return ServerStatus(False, 0.0, high, "will be admitted by the next acquire or renewal")
         case Quarantined(left_ms, high):
-            if left_ms <= 0:
-                return Standing(False, 0.0, high, "votes as soon as others tell it the last fence")
-            return Standing(False, left_ms / 1000, high, "came back and may have forgotten votes")
+            return ServerStatus(False, left_ms / 1000, high, "quarantined after a start or restart")
         case Mismatch(max_ttl_ms):
-            return Standing(False, trouble=f"was born with max_ttl {max_ttl_ms / 1000:g} s")
-        case Nameless():
-            return Standing(False, trouble="forbids INFO, so that nobody could tell it came back")
+            return ServerStatus(False, trouble=f"set up with max_ttl {max_ttl_ms / 1000:g} s")
+        case InfoDenied():
+            return ServerStatus(False, trouble="forbids INFO, so restarts cannot be detected")
         case FencepostError():
-            return Standing(False, trouble=str(answer))
-    raise Refused(f"a server answered {answer!r}")
+            return ServerStatus(False, trouble=str(reply))
+    raise Refused(f"unexpected reply from a quorum server: {reply!r}")

@@ -1,19 +1,19 @@
-"""A lock on several servers: where it is, what is asked of each, and when enough of them have said so."""
+"""The requests that a quorum lock sends to its servers, and the port that sends them."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
-from fencepost._core.keys import LockKeys, incarnation_key, lock_keys
+from fencepost._core.keys import LockKeys
 from fencepost._core.port import Port
 from fencepost._core.script import SERVER, Call
 from fencepost.errors import OutcomeUnknown
 from fencepost.lock.protocol import (
-    REMEMBER,
-    STAY,
-    STRAGGLER,
+    FENCE_TTL,
+    TOMBSTONE_TTL,
+    WAITER_TTL,
     AcquireAttempt,
     AcquireRequest,
     Renewal,
@@ -21,164 +21,196 @@ from fencepost.lock.protocol import (
 )
 from fencepost.lock.quorum.scripts import VOTE_SCRIPTS, Vote, VoteScripts
 
-Answers = Sequence[Any]
-"""What each server said: a value, an error, or None as long as it has not answered."""
+Replies = Sequence[Any]
+"""One item per server: a parsed reply, an exception, or None while the reply is pending."""
+
+_UNLIMITED_OVERTAKES: Final = 2**53
 
 
-class Fan(Port, Protocol):
+class FanoutPort(Port, Protocol):
     """A port to several servers.
 
     Attributes:
-        last: What they said in the latest round of votes.
+        last: The replies of the latest voting round, including those that arrived late.
     """
 
-    last: Answers
+    last: Replies
 
     async def each(
         self,
         calls: Sequence[Call[Any] | None],
-        enough: Callable[[Answers], bool],
-        late: Callable[[Answers], None] | None = None,
+        enough: Callable[[Replies], bool],
+        late: Callable[[Replies], None] | None = None,
     ) -> list[Any]:
-        """Ask all servers at once, and return when enough have answered.
+        """Send one call to each server concurrently, and return once the outcome is decided.
 
         Args:
-            calls: One a server, in order; None asks it nothing.
-            enough: Whether these answers are. Who is silent for its patience has answered, too: with
-                an error.
-            late: Called once, with all answers, when the last of them is in: now, or later.
+            calls: One call per server. None skips that server.
+            enough: Returns whether the replies so far decide the outcome. A timeout counts as an
+                error reply.
+            late: Called once when all replies are in, possibly after this method has returned.
 
         Returns:
-            The answers. Those that come later are written into the same list.
+            The replies. Later replies are written into the same list.
         """
-        ...
 
     async def columns(self, calls: Sequence[Sequence[Call[Any]]]) -> list[list[Any]]:
-        """Ask each server several things in one write, and wait for who answers in time."""
-        ...
+        """Send one pipeline to each server, and return the replies that arrive in time."""
 
 
 @dataclass(slots=True)
-class Votes(AcquireAttempt):
-    """What an attempt may have left at each server."""
+class QuorumAttempt(AcquireAttempt):
+    """The progress of an attempt on each server.
 
-    rounds: list[Answers] = field(default_factory=list)
-    name: str = ""
+    Args:
+        rounds: The latest round, preceded by earlier rounds that have requests in flight.
+        current_id: The attempt id, if it has replaced the original one.
+    """
 
-    def note(self, answers: Answers) -> None:
-        """Remember a round as long as a request of it may still be on its way."""
-        self.rounds = [one for one in self.rounds if any(map(_open, one))]
-        self.rounds.append(answers)
+    rounds: list[Replies] = field(default_factory=list)
+    current_id: str = ""
 
-    def left(self, attempt: str) -> list[str]:
-        now = [self.name or attempt] if self.open else []
-        return [*now, *self.abandoned]
+    def record(self, replies: Replies) -> None:
+        """Add a round, and drop earlier rounds that have completed."""
+        self.rounds = [earlier for earlier in self.rounds if any(map(unresolved, earlier))]
+        self.rounds.append(replies)
 
-    def unsure(self, server: int) -> bool:
-        """Whether a request to a server may still be on its way."""
-        return self.doubt or any(_open(answers[server]) for answers in self.rounds)
+    def to_undo(self, attempt: str) -> list[str]:
+        current = [self.current_id or attempt] if self.open else []
+        return [*current, *self.abandoned]
+
+    def in_flight(self, server: int) -> bool:
+        """Return whether a request to ``server`` may still be in flight."""
+        return self.in_doubt or any(unresolved(replies[server]) for replies in self.rounds)
 
     def abandon(self, attempt: str, new: str) -> str:
-        """Go on under another name: what bears the old one must be ended."""
+        """Mark ``attempt`` for cleanup and continue with the id ``new``."""
         self.abandoned = (*self.abandoned, attempt)
-        self.rounds, self.name = [], new
+        self.rounds, self.current_id = [], new
         return new
 
-    def given(self, server: int) -> bool:
-        """Whether a server gave its vote in the last round."""
+    def voted(self, server: int) -> bool:
+        """Return whether ``server`` granted the lock in the latest round."""
         return bool(self.rounds) and isinstance(self.rounds[-1][server], Vote)
 
 
-def _open(answer: Any) -> bool:
-    return answer is None or isinstance(answer, OutcomeUnknown)
+def unresolved(reply: Any) -> bool:
+    """Return whether the request may still take effect."""
+    return reply is None or isinstance(reply, OutcomeUnknown)
 
 
 @dataclass(frozen=True, slots=True)
-class Polls:
-    """Where the keys of one lock are, and what is asked of each server.
+class QuorumRequests:
+    """Builds the calls of one lock for every server.
+
+    Real servers all use the same keys. The explorer simulates a quorum on one server, so it needs
+    separate keys for each.
 
     Args:
-        keys: Those of the lock, a server each.
-        born: The key of the birth record, a server each.
-        max_ttl: Seconds of the longest lease there can be.
-        scripts: What runs on the servers.
+        keys: The lock's keys on each server.
+        incarnations: The key of each server's incarnation record.
+        max_ttl: The longest possible lease, in seconds.
+        scripts: The scripts to call.
     """
 
     keys: tuple[LockKeys, ...]
-    born: tuple[str, ...]
+    incarnations: tuple[str, ...]
     max_ttl: float
     scripts: VoteScripts = VOTE_SCRIPTS
 
     @property
     def majority(self) -> int:
-        """How many servers two different majorities can't both have."""
+        """The smallest number of servers that is more than half."""
         return len(self.keys) // 2 + 1
 
-    def _alike(self, make: Callable[[LockKeys, str], Call[Any]]) -> list[Call[Any]]:
-        """A call for each server; where the keys are the same, it is made once."""
-        made: dict[int, Call[Any]] = {}
-        calls = []
-        for k, born in zip(self.keys, self.born, strict=True):
-            if id(k) not in made:
-                made[id(k)] = make(k, born)
-            calls.append(made[id(k)])
-        return calls
+    def _per_server(self, build: Callable[[LockKeys, str], Call[Any]]) -> list[Call[Any]]:
+        if self.keys[0] is self.keys[-1]:  # All servers can share one call.
+            return [build(self.keys[0], self.incarnations[0])] * len(self.keys)
+        return list(map(build, self.keys, self.incarnations))
 
-    def votes(self, ask: AcquireRequest, near_us: int) -> list[Call[Any]]:
-        """The calls that ask for the votes."""
-        alone, stay = len(self.keys) == 1, ms(STAY) if ask.wait > 0 else 0
-        # Two servers may have two orders of waiting; were they kept, nobody might get a majority.
-        overtakes = ask.overtakes if alone else 2**53
-        more = (ask.floor, near_us, overtakes, stay, ms(REMEMBER), ms(self.max_ttl), SERVER)
-        words = (ask.attempt, ask.owner, ms(ask.ttl), *more)
-        return self._alike(
-            lambda k, born: self.scripts.vote(
-                (k.lock, k.fences, k.queue, k.alive, k.ended(ask.attempt), born), words
-            )
+    def votes(self, request: AcquireRequest, clock_us: int) -> list[Call[Any]]:
+        """Build the vote requests.
+
+        The caller proposes its clock as the token. The servers then usually return the same token,
+        which saves the write-back round.
+        """
+        args = (
+            request.attempt,
+            request.owner,
+            ms(request.ttl),
+            request.floor,
+            clock_us,
+            # Servers can order waiters differently. Enforcing each order could block every majority.
+            request.overtakes if len(self.keys) == 1 else _UNLIMITED_OVERTAKES,
+            ms(WAITER_TTL) if request.wait > 0 else 0,
+            ms(FENCE_TTL),
+            ms(self.max_ttl),
+            SERVER,
         )
 
+        def build(keys: LockKeys, incarnation: str) -> Call[Any]:
+            tombstone = keys.ended(request.attempt)
+            return self.scripts.vote(
+                (keys.lock, keys.fences, keys.queue, keys.alive, tombstone, incarnation), args
+            )
+
+        return self._per_server(build)
+
     def agree(self, attempt: str, fence: int, behind: Sequence[bool]) -> list[Call[Any] | None]:
-        """The calls that write the fence back, where it is not known."""
-        words = (attempt, fence, ms(self.max_ttl), SERVER)
+        """Build the calls that write the final token to the servers that are ``behind``."""
+        args = (attempt, fence, ms(self.max_ttl), SERVER)
         return [
-            self.scripts.agree((k.lock, born), words) if asked else None
-            for k, born, asked in zip(self.keys, self.born, behind, strict=True)
+            self.scripts.agree((keys.lock, incarnation), args) if needed else None
+            for keys, incarnation, needed in zip(self.keys, self.incarnations, behind, strict=True)
         ]
 
-    def prolong(self, one: Renewal) -> list[Call[Any]]:
-        """The calls that prolong a lease; a vote that is missing is asked for where there are others."""
-        joins = int(len(self.keys) > 1)
-        words = (one.attempt, one.owner, ms(one.ttl), one.fence, joins, ms(self.max_ttl), SERVER)
-        return [
-            self.scripts.prolong((k.lock, k.ended(one.attempt), born), words)
-            for k, born in zip(self.keys, self.born, strict=True)
-        ]
+    def renew(self, server: int, renewal: Renewal, *, rejoin: bool) -> Call[Any]:
+        """Build the call that renews a vote. With ``rejoin``, it also restores a missing vote."""
+        keys = self.keys[server]
+        lease = (renewal.attempt, renewal.owner, ms(renewal.ttl), renewal.fence)
+        return self.scripts.renew_vote(
+            (keys.lock, keys.ended(renewal.attempt), self.incarnations[server]),
+            (*lease, int(rejoin), ms(self.max_ttl), SERVER),
+        )
 
     def release(self, attempt: str) -> list[Call[Any]]:
-        """The calls that give the votes back."""
-        return self._alike(
-            lambda k, _: self.scripts.release((k.lock, k.queue, k.alive), (attempt, k.channel))
+        """Build the calls that release the votes."""
+        return self._per_server(
+            lambda keys, _: self.scripts.release(
+                (keys.lock, keys.queue, keys.alive), (attempt, keys.channel)
+            )
         )
 
     def undo(self, attempt: str) -> list[Call[Any]]:
-        """The calls that end an attempt for ever."""
-        return self._alike(
-            lambda k, _: self.scripts.undo(
-                (k.lock, k.queue, k.alive, k.ended(attempt)), (attempt, k.channel, ms(STRAGGLER))
+        """Build the calls that remove an attempt and write its tombstone."""
+        return self._per_server(
+            lambda keys, _: self.scripts.undo(
+                (keys.lock, keys.queue, keys.alive, keys.ended(attempt)),
+                (attempt, keys.channel, ms(TOMBSTONE_TTL)),
             )
         )
 
-    def admit(self, server: int, words: tuple[int, ...]) -> Call[Any]:
-        """The call that lets a newborn vote: its birth, the fence, whether clocks count, if it lasts."""
-        return self.scripts.admit((self.born[server],), (*words, ms(self.max_ttl), SERVER))
+    def inspect(self) -> list[Call[Any]]:
+        """Build the calls that read the holder."""
+        return self._per_server(lambda keys, _: self.scripts.inspect((keys.lock, keys.queue)))
 
-    def births(self) -> list[Call[Any]]:
-        """The calls that ask whether the servers may vote."""
-        return [self.scripts.births((born,), (ms(self.max_ttl), SERVER)) for born in self.born]
+    def force_release(self) -> list[Call[Any]]:
+        """Build the calls that remove any holder."""
+        return self._per_server(
+            lambda keys, _: self.scripts.force_release(
+                (keys.lock, keys.queue, keys.alive), (keys.channel,)
+            )
+        )
 
+    def admit(
+        self, server: int, since: int, floor: int, by_clock: bool, durable: bool
+    ) -> Call[Any]:
+        """Build the call that ends the quarantine which began at ``since``."""
+        args = (since, floor, int(by_clock), int(durable), ms(self.max_ttl), SERVER)
+        return self.scripts.admit((self.incarnations[server],), args)
 
-def polls(namespace: str, name: str, servers: int, max_ttl: float) -> Polls:
-    """The lock ``name`` on so many servers."""
-    return Polls(
-        (lock_keys(namespace, name),) * servers, (incarnation_key(namespace),) * servers, max_ttl
-    )
+    def status(self) -> list[Call[Any]]:
+        """Build the calls that read each server's voting status."""
+        return [
+            self.scripts.status((key,), (ms(self.max_ttl), SERVER)) for key in self.incarnations
+        ]

@@ -1,4 +1,7 @@
-"""The scripts of a server that votes: what each answers, as values."""
+"""The scripts that run on each server of a quorum, and their typed replies.
+
+The ``server`` field of a reply is the identity of the server process.
+"""
 
 from __future__ import annotations
 
@@ -6,18 +9,22 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from fencepost._core.script import Script, load_script
-from fencepost.lock import scripts as single
-from fencepost.lock.scripts import Busy, Ended, Holder, Lost, Nobody, Released, Undone
+from fencepost.lock.scripts import (
+    SCRIPTS,
+    Busy,
+    Ended,
+    Free,
+    Holder,
+    Lost,
+    Released,
+    Undone,
+    decode,
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """A server's vote is ours.
-
-    Args:
-        fence: Greater than each that this server knows.
-        server: Who it is.
-    """
+    """The server granted the lock. ``fence`` exceeds every token that it had seen."""
 
     fence: int
     server: str
@@ -25,12 +32,7 @@ class Vote:
 
 @dataclass(frozen=True, slots=True)
 class Denial:
-    """Somebody else has this server's vote.
-
-    Args:
-        held: Who, and for how long.
-        server: Who says so.
-    """
+    """The server has granted the lock to another attempt."""
 
     held: Busy
     server: str
@@ -38,13 +40,13 @@ class Denial:
 
 @dataclass(frozen=True, slots=True)
 class Quarantined:
-    """A server that may have forgotten a vote gives none.
+    """The server is new or has restarted. It may have lost a vote, so it does not vote yet.
 
     Args:
-        left_ms: For so long.
-        high: The greatest fence that it still knows.
-        since: When it was born, in its own milliseconds.
-        server: Who it is.
+        left_ms: Milliseconds of quarantine left.
+        high: The highest fencing token that it still has.
+        since: Start of the quarantine, in milliseconds by the server's clock.
+        server: Identity of the server.
     """
 
     left_ms: int
@@ -54,13 +56,8 @@ class Quarantined:
 
 
 @dataclass(frozen=True, slots=True)
-class Open:
-    """A server that may vote.
-
-    Args:
-        high: The greatest fence that it knows.
-        server: Who it is.
-    """
+class Voting:
+    """The server may vote. ``high`` is the highest fencing token that it has seen."""
 
     high: int
     server: str
@@ -68,85 +65,78 @@ class Open:
 
 @dataclass(frozen=True, slots=True)
 class Mismatch:
-    """A server that was born with another longest lease."""
+    """The server was set up with a different ``max_ttl``."""
 
     max_ttl_ms: int
 
 
 @dataclass(frozen=True, slots=True)
-class Nameless:
-    """A server that does not say who it is: it could come back empty, and nobody would know."""
+class InfoDenied:
+    """The server denies INFO, which is needed to detect its restarts."""
 
 
 @dataclass(frozen=True, slots=True)
 class Agreed:
-    """A server knows the fence."""
+    """The server stored the lease's final fencing token."""
 
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """A vote was prolonged, by this server."""
+    """The server still had the vote and extended it."""
 
     server: str
 
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """A vote that was missing was given."""
+    """The server restored a missing vote."""
 
 
-def _text(word: Any) -> str:
-    return word.decode() if isinstance(word, bytes) else str(word)
-
-
-def _answer(reply: list[Any]) -> Any:
-    match reply:
-        case [b"TAKEN", fence, server]:
-            return Vote(int(fence), _text(server))
-        case [b"HELD", left_ms, owner, fence, ahead, server]:
-            held = Busy(int(left_ms), _text(owner), int(fence), int(ahead))
-            return Denial(held, _text(server))
-        case [b"NEWBORN", left_ms, high, since, server]:
-            return Quarantined(int(left_ms), int(high), int(since), _text(server))
-        case [b"OPEN", high, server]:
-            return Open(int(high), _text(server))
-        case [b"KEPT", server]:
-            return Kept(_text(server))
-        case [b"MISMATCH", max_ttl_ms]:
-            return Mismatch(int(max_ttl_ms))
-        case [word]:
-            return _SIMPLE[word]
-    raise ValueError(f"a voter's script answered {reply!r}")
-
-
-_SIMPLE: Final[dict[bytes, Any]] = {
+_PLAIN_REPLIES: Final[dict[bytes, Any]] = {
     b"ENDED": Ended(),
     b"LOST": Lost(),
-    b"NAMELESS": Nameless(),
+    b"NAMELESS": InfoDenied(),
     b"AGREED": Agreed(),
     b"JOINED": Joined(),
 }
 
 
-def _load(verb: str) -> Script[Any]:
-    return load_script(__package__, verb, _answer, "fencepost.lock")
+def _parse(reply: list[Any]) -> Any:
+    match reply:
+        case [b"TAKEN", fence, server]:
+            return Vote(int(fence), decode(server))
+        case [b"HELD", left_ms, owner, fence, ahead, server]:
+            return Denial(Busy(int(left_ms), decode(owner), int(fence), int(ahead)), decode(server))
+        case [b"NEWBORN", left_ms, high, since, server]:
+            return Quarantined(int(left_ms), int(high), int(since), decode(server))
+        case [b"OPEN", high, server]:
+            return Voting(int(high), decode(server))
+        case [b"KEPT", server]:
+            return Kept(decode(server))
+        case [b"MISMATCH", max_ttl_ms]:
+            return Mismatch(int(max_ttl_ms))
+        case [code]:
+            return _PLAIN_REPLIES[code]
+    raise ValueError(f"unexpected reply from a quorum script: {reply!r}")
 
 
 @dataclass(frozen=True, slots=True)
 class VoteScripts:
-    """All scripts of a server that votes; tests put others in their place to see a guard matter."""
+    """The scripts of a quorum server. Tests substitute mutants as negative controls."""
 
-    vote: Script[Vote | Denial | Ended | Quarantined | Mismatch | Nameless]
-    agree: Script[Agreed | Lost | Quarantined | Mismatch | Nameless]
-    prolong: Script[Kept | Joined | Lost | Quarantined | Mismatch | Nameless]
-    births: Script[Open | Quarantined | Mismatch | Nameless]
-    admit: Script[Open | Quarantined | Mismatch | Nameless]
-    init: Script[Open | Mismatch | Nameless]
-    release: Script[Released | Lost] = single.SCRIPTS.release
-    undo: Script[Undone] = single.SCRIPTS.undo
-    force_release: Script[Holder | Nobody] = single.SCRIPTS.force_release
-    look: Script[Holder | Nobody] = single.SCRIPTS.look
+    vote: Script[Vote | Denial | Ended | Quarantined | Mismatch | InfoDenied]
+    agree: Script[Agreed | Lost | Quarantined | Mismatch | InfoDenied]
+    renew_vote: Script[Kept | Joined | Lost | Quarantined | Mismatch | InfoDenied]
+    status: Script[Voting | Quarantined | Mismatch | InfoDenied]
+    admit: Script[Voting | Quarantined | Mismatch | InfoDenied]
+    init: Script[Voting | Mismatch | InfoDenied]
+    release: Script[Released | Lost] = SCRIPTS.release
+    undo: Script[Undone] = SCRIPTS.undo
+    force_release: Script[Holder | Free] = SCRIPTS.force_release
+    inspect: Script[Holder | Free] = SCRIPTS.inspect
 
 
-_VERBS: Final = ("vote", "agree", "prolong", "births", "admit", "init")
-VOTE_SCRIPTS: Final = VoteScripts(**{verb: _load(verb) for verb in _VERBS})
+_NAMES: Final = ("vote", "agree", "renew_vote", "status", "admit", "init")
+VOTE_SCRIPTS: Final = VoteScripts(
+    **{name: load_script(__package__, name, _parse, "fencepost.lock") for name in _NAMES}
+)

@@ -1,125 +1,84 @@
-"""What all locks of a quorum share: one keeper for all servers, and ears at each of them."""
+"""The connections that renew leases and receive notifications on every server of a quorum."""
 
 from __future__ import annotations
 
-import os
-import socket
 import threading
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fencepost._core.port import run_sync
-from fencepost.lock.lease.renewer import LeaseRenewer
 from fencepost.lock.protocol import AcquireCleanup, Renewal
-from fencepost.lock.quorum.protocol import tend
+from fencepost.lock.quorum.protocol import maintain
 from fencepost.wire.fanout import SyncFanout
+from fencepost.wire.push.subscriber import Subscriber
 from fencepost.wire.sync.server import SyncServer
 
 if TYPE_CHECKING:
     from fencepost.observe import Hook
     from fencepost.wire.endpoint import Endpoint
     from fencepost.wire.options import WireOptions
-    from fencepost.wire.push.subscriber import Subscriber
 
 
-class ManyServers:
-    """A keeper's way to several servers: a connection of its own to each.
+class QuorumRenewalTransport:
+    """A ``RenewalTransport`` with a dedicated connection to each server."""
 
-    Args:
-        servers: Each of them.
-        budget: Seconds that one may be silent.
-    """
+    def __init__(self, endpoints: Sequence[Endpoint], options: WireOptions, hook: Hook) -> None:
+        self._servers = [SyncServer(endpoint, options, hook) for endpoint in endpoints]
+        self._fanout = SyncFanout(self._servers, options.budget)
 
-    def __init__(self, servers: Sequence[SyncServer], budget: float) -> None:
-        self._servers = servers
-        self._fan = SyncFanout(servers, budget)
-
-    def tend(
-        self, renewals: Sequence[Renewal], endings: Sequence[AcquireCleanup], within: float
+    def maintain(
+        self, renewals: Sequence[Renewal], cleanups: Sequence[AcquireCleanup], timeout: float
     ) -> list[Any]:
-        self._fan.within = within
-        return run_sync(tend(self._fan, renewals, endings))
+        self._fanout.within = timeout
+        return run_sync(maintain(self._fanout, renewals, cleanups))
 
     def close(self) -> None:
-        self._fan.close()
+        self._fanout.close()
         for server in self._servers:
             server.close()
 
     def forget(self) -> None:
-        self._fan.forget()
+        self._fanout.forget()
         for server in self._servers:
             server.forget()
 
 
-class Chorus:
-    """Ears at several servers: a word counts when a majority has said it.
+class QuorumSubscriber:
+    """Subscribes on every server, and delivers a message once a majority has published it.
 
-    The first servers at which a lock is given back say so before the others have it back.
+    The first server announces a release before the others have processed it, so a waiter that
+    reacted to that message would find the lock still held.
     """
 
-    def __init__(self, listeners: Sequence[Subscriber]) -> None:
-        self.listeners = listeners
+    def __init__(self, subscribers: Sequence[Subscriber]) -> None:
+        self._subscribers = subscribers
 
     def add(
-        self, channel: str, word: str, ring: Callable[[], None], ready: Callable[[], None]
+        self, channel: str, message: str, notify: Callable[[], None], ready: Callable[[], None]
     ) -> None:
-        """See ``Listener.add``."""
-        need, lock = len(self.listeners) // 2 + 1, threading.Lock()
-        rung: set[int] = set()
-        heard: set[int] = set()
+        """Call ``ready`` once a majority has subscribed, and ``notify`` for each ``message``."""
+        majority, lock = len(self._subscribers) // 2 + 1, threading.Lock()
+        notified: set[int] = set()
+        subscribed: set[int] = set()
 
-        def count(some: set[int], number: int, then: Callable[[], None]) -> None:
+        def count(servers: set[int], server: int, callback: Callable[[], None]) -> None:
             with lock:
-                some.add(number)
-                if len(some) < need:
+                servers.add(server)
+                if len(servers) < majority:
                     return
-                some.clear()
-            then()
+                servers.clear()
+            callback()
 
-        for number, listener in enumerate(self.listeners):
-            listener.add(
+        for server, subscriber in enumerate(self._subscribers):
+            subscriber.add(
                 channel,
-                word,
-                lambda n=number: count(rung, n, ring),  # type: ignore[misc]
-                lambda n=number: count(heard, n, ready),  # type: ignore[misc]
+                message,
+                partial(count, notified, server, notify),
+                partial(count, subscribed, server, ready),
             )
 
-    def remove(self, channel: str, word: str) -> None:
-        """See ``Listener.remove``."""
-        for listener in self.listeners:
-            listener.remove(channel, word)
-
-
-class QuorumServices:
-    """Of one quorum in one process; its threads and connections begin when they are needed.
-
-    Args:
-        locates: Finds each server.
-        options: Budgets.
-        hook: Where events go.
-        listeners: At each server.
-    """
-
-    def __init__(
-        self,
-        locates: Sequence[Endpoint],
-        options: WireOptions,
-        hook: Hook,
-        listeners: Sequence[Subscriber],
-    ) -> None:
-        servers = [SyncServer(locate, options, hook) for locate in locates]
-        self.keeper = LeaseRenewer(ManyServers(servers, options.budget), options.budget, hook)
-        self.listener = Chorus(listeners)
-        self.owner = f"{socket.gethostname()}:{os.getpid()}"
-
-    def close(self) -> None:
-        """End what must be ended, and stop."""
-        for listener in self.listener.listeners:
-            listener.close()
-        self.keeper.close()
-
-    def forget(self) -> None:
-        """In a forked child: let go of what is the parent's."""
-        for listener in self.listener.listeners:
-            listener.forget()
-        self.keeper.forget()
+    def remove(self, channel: str, message: str) -> None:
+        """Unsubscribe on every server."""
+        for subscriber in self._subscribers:
+            subscriber.remove(channel, message)

@@ -1,50 +1,49 @@
-"""One server that votes: a lock of a client that waits after its server came back."""
+"""Support for ``after_restart="wait"``, which treats the client's server as a quorum of one."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from fencepost._core.sync import SyncPort
 from fencepost.errors import Refused
-from fencepost.lock.options import LockOptions
-from fencepost.lock.protocol import LockTarget
-from fencepost.lock.quorum.protocol import QuorumTarget
-from fencepost.lock.quorum.requests import polls
+from fencepost.lock.context import LockContext
 from fencepost.wire.cluster.slots import Slots
 from fencepost.wire.fanout import AsyncFanout, SyncFanout
 
+if TYPE_CHECKING:
+    from fencepost.lock.services import LockServices, Services
+    from fencepost.wire.endpoint import Endpoint
 
-class Guarded:
-    """A client as its guarded locks see it: a quorum of one server.
 
-    Args:
-        client: Whose server it is.
-    """
+class SingleServerClient(LockContext, Protocol):
+    """The client members that ``QuorumOfOne`` needs."""
 
-    def __init__(self, client: Any) -> None:
-        self.namespace: str = client.namespace
-        self._client = client
+    endpoint: Endpoint
+
+    def transport(self) -> Any:
+        """Return the sync or async transport."""
+
+    def lock_services(self) -> LockServices:
+        """Return the client's lock services."""
+
+
+class QuorumOfOne:
+    """A ``LockContext`` that runs the quorum protocol over a client's own connection."""
+
+    def __init__(self, client: SingleServerClient) -> None:
         if isinstance(client.endpoint, Slots):
             raise Refused(
-                "after_restart='wait' counts on one server that all locks share, and a cluster has many; "
-                "take the default, a quorum, or a primary with sentinels"
+                "after_restart='wait' does not work on a cluster; use one server, a primary with "
+                "Sentinel, or a Quorum"
             )
-        self.port: Any = (
+        self.namespace = client.namespace
+        self._client = client
+        self.port = (
             SyncFanout([client.transport()], 0.0)
             if isinstance(client.port, SyncPort)
             else AsyncFanout([client.transport])
         )
 
-    def lock_services(self) -> Any:
-        return self._client.lock_services().guarded
-
-
-def quorum_target(namespace: str, name: str, servers: int, max_ttl: float) -> LockTarget:
-    """The lock ``name`` on so many servers that vote."""
-    where = polls(namespace, name, servers, max_ttl)
-    return QuorumTarget(name, where.keys[0], polls=where)
-
-
-def ground(client: Any, name: str, options: LockOptions) -> tuple[Any, LockTarget]:
-    """Whom a lock talks to, and where it is, if its server waits after it came back."""
-    return Guarded(client), quorum_target(client.namespace, name, 1, options.max_ttl)
+    def lock_services(self) -> Services:
+        """Return the services that renew leases with the quorum protocol."""
+        return self._client.lock_services().quorum_of_one()

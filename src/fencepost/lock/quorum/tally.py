@@ -1,4 +1,4 @@
-"""What the answers of several servers come to."""
+"""Pure functions that turn the replies of a quorum into one outcome."""
 
 from __future__ import annotations
 
@@ -10,187 +10,183 @@ from fencepost.errors import (
     ClientClosed,
     ConfigMismatch,
     FencepostError,
-    LeaseLost,
     LockTimeout,
     OutcomeUnknown,
     Overloaded,
     Refused,
     Unavailable,
 )
-from fencepost.lock.protocol import RETRY, STAY, AcquireRequest, LockTarget, timed_out
-from fencepost.lock.quorum.requests import Answers, Polls
+from fencepost.lock.protocol import (
+    MIN_DELAY,
+    RETRY,
+    STAGGER,
+    WAITER_TTL,
+    AcquireRequest,
+    LockTarget,
+    abandoned_error,
+    slow_reply_error,
+    timeout_error,
+)
+from fencepost.lock.quorum.requests import QuorumRequests, Replies
 from fencepost.lock.quorum.scripts import (
     Denial,
+    InfoDenied,
     Joined,
     Kept,
     Mismatch,
-    Nameless,
     Quarantined,
     Vote,
 )
-from fencepost.lock.scripts import Busy, Ended, Holder, Lost, Nobody, Renewed
+from fencepost.lock.scripts import Busy, Ended, Free, Holder, Lost, Renewed, Undone
 
-SPLIT: Final = Backoff(0.002, 0.1)
-"""Between two rounds in which several have some votes and nobody enough."""
-MANY: Final = 6
-"""Rounds after which a try comes to nothing no more often than it did."""
-_SOON: Final = 0.001
-_SILENT: Final = (Unavailable, OutcomeUnknown, Overloaded)
+_SPLIT_VOTE_BACKOFF: Final = Backoff(0.002, 0.1)
+_TRANSIENT: Final = (Unavailable, OutcomeUnknown, Overloaded)
 
 
-def count(answers: Answers, kind: type) -> int:
-    """How many servers answered so."""
-    return [type(one) for one in answers].count(kind)
+def count(replies: Replies, kind: type) -> int:
+    """Return the number of replies of one type."""
+    return list(map(type, replies)).count(kind)
 
 
-def everybody(answers: Answers) -> bool:
-    """Whether each server has answered, or been silent for too long."""
-    return None not in answers
+def all_replied(replies: Replies) -> bool:
+    """Return whether every server has replied or timed out."""
+    return None not in replies
 
 
-def decided(answers: Answers, majority: int) -> bool:
-    """Whether a round is won, or can't be."""
-    votes = count(answers, Vote)
-    return votes >= majority or votes + answers.count(None) < majority
+def decided(replies: Replies, majority: int) -> bool:
+    """Return whether a voting round is won or can no longer be won."""
+    votes = count(replies, Vote)
+    return votes >= majority or votes + replies.count(None) < majority
 
 
-def refuse_twins(answers: Answers) -> None:
-    """Refuse two addresses that lead to one server: it would vote twice.
+def quarantine_elapsed(reply: object) -> bool:
+    """Return whether a quarantined server has waited long enough to be admitted."""
+    return isinstance(reply, Quarantined) and reply.left_ms <= 0
 
-    Raises:
-        Refused: There are two.
-    """
+
+def check_identities(replies: Replies) -> None:
+    """Raise ``Refused`` if two addresses reach the same server, which would vote twice."""
     seen: dict[str, int] = {}
-    for number, answer in enumerate(answers):
-        who = getattr(answer, "server", None) if not isinstance(answer, Exception) else None
-        if who is not None and seen.setdefault(who, number) != number:
+    for index, reply in enumerate(replies):
+        identity = None if isinstance(reply, Exception) else getattr(reply, "server", None)
+        if identity is not None and seen.setdefault(identity, index) != index:
             raise Refused(
-                f"the addresses {seen[who] + 1} and {number + 1} of the quorum lead to one server, "
-                "which would vote twice; nothing is held. Give independent servers"
+                f"quorum addresses {seen[identity] + 1} and {index + 1} reach the same server; "
+                "use independent servers"
             )
 
 
-def pause(majority: int, answers: Answers, rounds: int, left: float, chance: float) -> float:
-    """Seconds until a waiter tries again by itself: never beyond the end of the holder's lease."""
-    free: list[float] = []
-    for one in answers:
-        if isinstance(one, Denial):
-            free.append(max(one.held.left_ms, 0) / 1000)
-        elif isinstance(one, Quarantined):
-            free.append(one.left_ms / 1000)
-        elif isinstance(one, Vote):
-            free.append(0.0)
-    if len(free) < majority:
+def poll_delay(majority: int, replies: Replies, rounds: int, left: float, chance: float) -> float:
+    """Return the seconds until a waiter polls again, at the latest when a majority may be free."""
+    free_in: list[float] = []
+    for reply in replies:
+        if isinstance(reply, Denial):
+            free_in.append(max(reply.held.left_ms, 0) / 1000)
+        elif isinstance(reply, Quarantined):
+            free_in.append(reply.left_ms / 1000)
+        elif isinstance(reply, Vote):
+            free_in.append(0.0)
+    if len(free_in) < majority:
         return min(left, RETRY.delay(rounds, chance))
-    soonest = sorted(free)[majority - 1]
-    if leader(answers)[1] < majority and count(answers, Quarantined) == 0:
-        # Several have some votes each: apart, or they meet again.
-        return min(left, SPLIT.delay(rounds, chance), soonest + _SOON + 0.1)
-    return max(min(left, STAY / 3, soonest + _SOON + 0.005 * chance), _SOON)
+    _, votes = _strongest_rival(replies)
+    if votes < majority and count(replies, Quarantined) == 0:
+        # The vote is split. A random delay keeps the contenders from colliding again.
+        return min(left, _SPLIT_VOTE_BACKOFF.delay(rounds, chance))
+    soonest = sorted(free_in)[majority - 1]
+    return max(min(left, WAITER_TTL / 3, soonest + MIN_DELAY + STAGGER * chance), MIN_DELAY)
 
 
-def defeat(
-    place: LockTarget, polls: Polls, ask: AcquireRequest, answers: Answers
+def acquire_error(
+    target: LockTarget, requests: QuorumRequests, request: AcquireRequest, replies: Replies
 ) -> FencepostError:
-    """Why a lock was not taken."""
-    servers, majority = len(answers), polls.majority
-    for one in answers:
-        if isinstance(one, Mismatch):
+    """Build the error that explains a failed voting round."""
+    servers, majority = len(replies), requests.majority
+    for reply in replies:
+        if isinstance(reply, Mismatch):
             return ConfigMismatch(
-                f"the servers were born with max_ttl {one.max_ttl_ms / 1000:g} s, and this quorum "
-                f"has {polls.max_ttl:g} s; give it alike everywhere"
+                f"a server was set up with max_ttl {reply.max_ttl_ms / 1000:g} s, but this client "
+                f"uses {requests.max_ttl:g} s; use the same value in every process"
             )
-        if isinstance(one, Nameless):
-            return Refused(
-                "a server forbids INFO: it could come back empty and nobody would know. Allow +info"
-            )
-        if isinstance(one, ClientClosed):
-            return one
-        if isinstance(one, Ended):
-            return LeaseLost(f"this attempt on {place.name!r} was given up before")
-        if isinstance(one, Exception) and not isinstance(one, _SILENT):
-            return one if isinstance(one, FencepostError) else Unavailable(str(one))
-    said = count(answers, Vote) + count(answers, Denial)
-    if said >= majority:
-        held, has = leader(answers)
-        if held is None:
-            return LockTimeout(
-                f"{place.name!r}: the servers' replies are lost, or take longer than ttl {ask.ttl:g} s; raise ttl"
-            )
-        if has >= majority or servers == 1:
-            return timed_out(place, ask, held)
+        if isinstance(reply, InfoDenied):
+            return Refused("a server forbids INFO, so its restarts cannot be detected; allow +info")
+        if isinstance(reply, ClientClosed):
+            return reply
+        if isinstance(reply, Ended):
+            return abandoned_error(target)
+        if isinstance(reply, Exception) and not isinstance(reply, _TRANSIENT):
+            return reply if isinstance(reply, FencepostError) else Unavailable(str(reply))
+    failed = f"could not acquire {target.describe()}"
+    voting = count(replies, Vote) + count(replies, Denial)
+    if voting >= majority:
+        rival, votes = _strongest_rival(replies)
+        if rival is None:
+            return slow_reply_error(target, request)
+        if votes >= majority or servers == 1:
+            return timeout_error(target, request, rival)
         return LockTimeout(
-            f"{place.name!r}: several try for it, and none of them had a majority of {servers} servers",
-            owner=held.owner,
-            fence=held.fence,
-            remaining=max(held.left_ms, 0) / 1000,
+            f"{failed}: the votes of {servers} servers were split between several callers",
+            owner=rival.owner,
+            fence=rival.fence,
+            remaining=max(rival.left_ms, 0) / 1000,
         )
-    young = [one for one in answers if isinstance(one, Quarantined)]
-    if said + len(young) >= majority:
-        left = sorted(one.left_ms for one in young)[majority - said - 1] / 1000
+    quarantines = sorted(reply.left_ms for reply in replies if isinstance(reply, Quarantined))
+    if voting + len(quarantines) >= majority:
+        left = quarantines[majority - voting - 1] / 1000
         return Unavailable(
-            f"{place.name!r} is not held: {len(young)} of {servers} servers came back and may have "
-            f"forgotten votes; they give none for {left:.3g} s more"
+            f"{failed}: {len(quarantines)} of {servers} servers are quarantined for another "
+            f"{left:.3g} s because they are new or have restarted"
         )
-    errors = [one for one in answers if isinstance(one, Exception)]
-    failed = Unavailable(
-        f"{place.name!r} is not held: {said} of {servers} servers answered, {majority} are needed"
-        + (f": {errors[0]}" if errors else "")
-    )
-    failed.__cause__ = errors[0] if errors else None
-    return failed
+    return no_majority(f"{failed}: {voting} of {servers} servers replied", majority, replies)
 
 
-def leader(answers: Answers) -> tuple[Busy | None, int]:
-    """Who has the most votes, and how many."""
-    denials = [one.held for one in answers if isinstance(one, Denial)]
+def no_majority(summary: str, majority: int, replies: Replies) -> Unavailable:
+    """Build the error for too few replies. Its cause is the first server's error."""
+    cause = next((reply for reply in replies if isinstance(reply, Exception)), None)
+    error = Unavailable(f"{summary}, but {majority} must" + (f": {cause}" if cause else ""))
+    error.__cause__ = cause
+    return error
+
+
+def _strongest_rival(replies: Replies) -> tuple[Busy | None, int]:
+    """Return the other holder that has the most votes, and its number of votes."""
+    denials = [reply.held for reply in replies if isinstance(reply, Denial)]
     if not denials:
         return None, 0
-    [((owner, fence), count)] = Counter((one.owner, one.fence) for one in denials).most_common(1)
-    mine = [one for one in denials if (one.owner, one.fence) == (owner, fence)]
-    return max(mine, key=lambda one: one.left_ms), count
+    [(rival, votes)] = Counter((busy.owner, busy.fence) for busy in denials).most_common(1)
+    leases = [busy for busy in denials if (busy.owner, busy.fence) == rival]
+    return max(leases, key=lambda busy: busy.left_ms), votes
 
 
-def ripe(answer: object) -> bool:
-    """Whether a newborn has waited long enough."""
-    return isinstance(answer, Quarantined) and answer.left_ms <= 0
-
-
-def prolonged(answers: Answers, majority: int) -> Renewed | Lost | FencepostError:
-    """What became of a lease, by what each server said."""
-    # Two addresses may have come to lead to one server since they voted: it counts once.
-    kept = len({one.server for one in answers if isinstance(one, Kept)})
-    # What is joined does not count: between the loss of that vote and now others may have had it.
-    joined = count(answers, Joined)
-    silent = [one for one in answers if one is None or isinstance(one, Exception)]
+def renewal_outcome(replies: Replies, majority: int) -> Renewed | Lost | FencepostError:
+    """Decide a renewal. Only servers that still had the vote count."""
+    # Two addresses may have come to reach one server since the vote, so count identities.
+    kept = len({reply.server for reply in replies if isinstance(reply, Kept)})
+    unknown = sum(reply is None or isinstance(reply, Exception) for reply in replies)
     if kept >= majority:
-        return Renewed(sure=not joined and not silent)
-    if kept + len(silent) < majority:
-        return Lost(f"{kept} of {len(answers)} servers still know it, {majority} are needed")
-    why = next((f": {one}" for one in silent if one is not None), "")
-    return Unavailable(
-        f"{kept} of {len(answers)} servers prolonged it and {len(silent)} did not answer, "
-        f"{majority} are needed{why}"
-    )
+        return Renewed(settled=not unknown and not count(replies, Joined))
+    if kept + unknown < majority:
+        return Lost(f"only {kept} of {len(replies)} servers still have it")
+    return no_majority(f"{kept} of {len(replies)} servers renewed the lease", majority, replies)
 
 
-def holder(answers: Answers, majority: int) -> Holder | None:
-    """Who has a majority.
+def cleanup_outcome(replies: Replies) -> Undone | Exception:
+    """Decide a cleanup, which must succeed on every server."""
+    if count(replies, Undone) == len(replies):
+        return Undone()
+    errors = (reply for reply in replies if isinstance(reply, Exception))
+    return next(errors, Unavailable("a server did not reply"))
 
-    Raises:
-        Unavailable: Too few servers answered.
-    """
-    told = count(answers, Holder) + count(answers, Nobody)
-    if told < majority:
-        error = next((f": {one}" for one in answers if isinstance(one, Exception)), "")
-        raise Unavailable(
-            f"{told} of {len(answers)} servers answered, {majority} are needed{error}"
-        )
-    held = [one for one in answers if isinstance(one, Holder)]
-    for owner, fence in {(one.owner, one.fence) for one in held}:
-        votes = [one for one in held if (one.owner, one.fence) == (owner, fence)]
+
+def majority_holder(replies: Replies, majority: int) -> Holder | None:
+    """Return the holder that has a majority. Raise ``Unavailable`` if too few servers replied."""
+    replied = count(replies, Holder) + count(replies, Free)
+    if replied < majority:
+        raise no_majority(f"{replied} of {len(replies)} servers replied", majority, replies)
+    holders = [reply for reply in replies if isinstance(reply, Holder)]
+    for owner, fence in {(holder.owner, holder.fence) for holder in holders}:
+        votes = [holder for holder in holders if (holder.owner, holder.fence) == (owner, fence)]
         if len(votes) >= majority:
-            left = sorted((one.remaining for one in votes), reverse=True)[majority - 1]
-            since, waiters = min(one.since for one in votes), max(one.waiters for one in votes)
-            return Holder(owner, fence, since, left, waiters)
+            remaining = sorted((vote.remaining for vote in votes), reverse=True)[majority - 1]
+            since, waiters = min(vote.since for vote in votes), max(vote.waiters for vote in votes)
+            return Holder(owner, fence, since, remaining, waiters)
     return None

@@ -1,27 +1,27 @@
--- vote: give this server's vote to an attempt, if it may vote and the lock is free here; draw the next fence.
+-- vote: acquire the lock on this server, unless the server is quarantined.
 -- KEYS   lock {ns:lock:name}:l, fences {ns:lock:name}:n, queue {ns:lock:name}:q,
---        alive {ns:lock:name}:a, ended {ns:lock:name}:x:attempt, born {ns}:born
--- ARGV   attempt, owner, ttl_ms, floor, near_us, overtakes, stay_ms, remember_ms, max_ttl_ms, server
--- needs: whole, now, hold, remember, take, newborn
--- ->     TAKEN fence server              greater than every fence that this server knows
+--        alive {ns:lock:name}:a, ended {ns:lock:name}:x:attempt, incarnation {ns}:born
+-- ARGV   attempt, owner, ttl_ms, floor, clock_us, overtakes, waiter_ttl_ms, remember_ms, max_ttl_ms, server
+-- needs: whole, now, set_holder, save_fence, try_acquire, check_quarantine
+-- ->     TAKEN fence server              exceeds every token that this server has seen
 -- ->     HELD left_ms owner fence ahead server
--- ->     ENDED                           this attempt was given up before this request came
--- ->     NEWBORN left_ms high since server   it may have forgotten a vote
--- ->     MISMATCH max_ttl_ms             it was born with another one
--- ->     NAMELESS                        it does not say who it is
-local lock, fences, queue, alive, ended, born = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5], KEYS[6]
-local attempt, owner, ttl_ms, floor, near_us = ARGV[1], ARGV[2], ARGV[3], ARGV[4], tonumber(ARGV[5])
-local overtakes, stay_ms, remember_ms = tonumber(ARGV[6]), tonumber(ARGV[7]), ARGV[8]
+-- ->     ENDED                           the attempt was already abandoned
+-- ->     NEWBORN left_ms high since server   the server is quarantined
+-- ->     MISMATCH max_ttl_ms             the server was set up with another max_ttl
+-- ->     NAMELESS                        the server cannot be identified
+local lock, fences, queue, alive, ended, incarnation = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5], KEYS[6]
+local attempt, owner, ttl_ms, floor, clock_us = ARGV[1], ARGV[2], ARGV[3], ARGV[4], tonumber(ARGV[5])
+local overtakes, waiter_ttl_ms, remember_ms = tonumber(ARGV[6]), tonumber(ARGV[7]), ARGV[8]
 local max_ttl_ms, server = ARGV[9], ARGV[10]
 
 if not whole(ttl_ms) or not whole(max_ttl_ms) or tonumber(ttl_ms) > tonumber(max_ttl_ms) then
-  return redis.error_reply('ERR ttl_ms is a positive whole number, and no more than max_ttl_ms')
+  return redis.error_reply('ERR ttl_ms must be a positive integer of at most max_ttl_ms')
 end
-local refusal, me, high = newborn(born, server, max_ttl_ms)
+local refusal, identity, high = check_quarantine(incarnation, server, max_ttl_ms)
 if refusal then return refusal end
-local least = string.format('%.0f', math.max(tonumber(floor), high + 1))
-local answer = take(lock, fences, queue, alive, ended, attempt, owner, ttl_ms, least, near_us, overtakes, stay_ms, remember_ms)
-if answer[1] == 'ENDED' then return answer end
-if answer[1] == 'TAKEN' and tonumber(answer[2]) > high then redis.call('HSET', born, 'high', answer[2]) end
-answer[#answer + 1] = me
-return answer
+local minimum = string.format('%.0f', math.max(tonumber(floor), high + 1))
+local reply = try_acquire(lock, fences, queue, alive, ended, attempt, owner, ttl_ms, minimum, clock_us, overtakes, waiter_ttl_ms, remember_ms)
+if reply[1] == 'ENDED' then return reply end
+if reply[1] == 'TAKEN' and tonumber(reply[2]) > high then redis.call('HSET', incarnation, 'high', reply[2]) end
+reply[#reply + 1] = identity
+return reply

@@ -1,0 +1,177 @@
+"""The state and server operations that sync and async elections share.
+
+In the sync API the coroutines here never suspend, and ``run_sync`` drives them.
+"""
+
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from typing import Any, Generic, Protocol, TypeVar
+
+from fencepost._core import commands
+from fencepost._core.aio import token
+from fencepost._core.keys import escape
+from fencepost.election.leader import LOCK_PREFIX, Leader, decode_owner, encode_owner, leader_of
+from fencepost.election.options import ElectionOptions
+from fencepost.election.term import TermBase
+from fencepost.errors import FencepostError, LockTimeout, Refused
+from fencepost.lock.base import LockBase
+from fencepost.lock.context import LockContext
+from fencepost.lock.factories import LockFactory
+from fencepost.lock.lease.state import LeaseState
+from fencepost.lock.services import default_owner
+from fencepost.wire.push.subscriber import BROADCAST
+from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
+
+TermT = TypeVar("TermT", bound=TermBase[Any])
+WaiterT = TypeVar("WaiterT", bound=AsyncWaiter | SyncWaiter)
+
+
+class ElectionContext(LockContext, LockFactory[LockBase[Any]], Protocol):
+    """A client or quorum, as an election uses it."""
+
+
+class ElectionBase(ABC, Generic[TermT]):
+    """One candidate's options, its latest term and its stop request."""
+
+    _term_class: type[TermT]
+
+    def __init__(self, client: ElectionContext, name: str, options: ElectionOptions) -> None:
+        escape(name)
+        self.name = name
+        self.options = options
+        self.stopping = False
+        self._client = client
+        self._waiters: set[AsyncWaiter | SyncWaiter] = set()
+        self._term: TermT | None = None
+        self._target = self._lock()._target
+
+    @property
+    def identity(self) -> str:
+        """The name of this candidate. Defaults to ``host:pid``."""
+        return self.options.identity or default_owner()
+
+    def stop(self) -> None:
+        """Leave the election. It is safe to call this from any thread or from a signal handler.
+
+        ``run()`` lets its work drain, releases the term and returns. A waiting ``lead()`` raises
+        ``LockTimeout``, and a leading block sees ``term.stopping``.
+        """
+        self.stopping = True
+        term = self._term
+        if term is not None and not term.ended:
+            term.request_stop()
+        for waiter in list(self._waiters):
+            waiter.notify()
+
+    @staticmethod
+    @abstractmethod
+    def _caller() -> object:
+        """Return the current task or thread id."""
+
+    def _lock(self) -> LockBase[Any]:
+        # The lock is not cached, because the default identity changes after a fork.
+        options = self.options
+        owner = encode_owner(self.identity, options.ttl, options.metadata)
+        return self._client.lock(
+            LOCK_PREFIX + self.name, ttl=options.ttl, wait=0, max_hold=math.inf, owner=owner
+        )
+
+    @contextlib.contextmanager
+    def _waiter(self, waiter_class: type[WaiterT]) -> Iterator[WaiterT]:
+        """Provide a waiter that wakes on a change of leader and on ``stop()``."""
+        subscriber = self._client.lock_services().subscriber
+        waiter: Any = waiter_class(
+            subscriber, self._target.keys.channel, token(), self.options.retry
+        )
+        self._waiters.add(waiter)
+        try:
+            yield waiter
+        finally:
+            self._waiters.discard(waiter)
+
+    async def _acquire(self, floor: int) -> TermT:
+        """Try once to become the leader."""
+        try:
+            lease = await self._lock()._acquire(floor=floor)
+        except LockTimeout as error:
+            raise self._other_leader_error(error) from None
+        term = self._start_term(lease)
+        try:
+            await self._announce()
+        except BaseException:
+            self._abandon(term)
+            raise
+        return term
+
+    def _start_term(self, lease: LeaseState) -> TermT:
+        leader = Leader(
+            name=self.name,
+            identity=self.identity,
+            metadata=self.options.metadata,
+            fence=lease.fence,
+            since=time.time(),
+            ttl=self.options.ttl,
+            remaining=lease.remaining(),
+        )
+        term = self._term = self._term_class(lease, leader, self.options)
+        term.holder = self._caller()
+        if self.stopping:  # stop() ran before it could see this term.
+            term.request_stop()
+        return term
+
+    async def _leader(self) -> Leader | None:
+        holder = await self._target.inspect(self._client.port)
+        return None if holder is None else leader_of(self.name, holder)
+
+    async def _announce(self) -> None:
+        """Notify candidates and observers. They also poll, so a failure only delays them."""
+        call = commands.raw("PUBLISH", self._target.keys.channel, BROADCAST)
+        with contextlib.suppress(FencepostError):
+            await self._target.broadcast(self._client.port, call)
+
+    async def _release(self, term: TermT) -> None:
+        try:
+            if await term._release():
+                await self._announce()
+        finally:
+            term.mark_ended()  # This comes last, because the process may exit right after it.
+
+    def _abandon(self, term: TermT) -> None:
+        if not term.ended:
+            term.abandon()
+            term.mark_ended()
+
+    def _current_term(self) -> TermT | None:
+        term = self._term
+        return None if term is None or term.ended or term.lost else term
+
+    def _begin_resignation(self) -> TermT | None:
+        term = self._current_term()
+        if term is not None:
+            if term.holder == self._caller():
+                raise Refused(
+                    "resign() waits for the work, so the work cannot call it; "
+                    "return or leave the block instead"
+                )
+            term.request_stop()
+        return term
+
+    def _other_leader_error(self, error: LockTimeout) -> LockTimeout:
+        identity, _, _ = decode_owner(error.owner)
+        return LockTimeout(
+            f"{identity!r} leads election {self.name!r} (fence {error.fence}, expires in "
+            f"{error.remaining:.3g} s unless renewed)",
+            owner=identity,
+            fence=error.fence,
+            remaining=error.remaining,
+        )
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.name!r}, ttl={self.options.ttl:g})"

@@ -1,0 +1,120 @@
+"""Concurrent campaigns, resignations and force releases on a real server are linearizable."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from fencepost._core.port import run_sync
+from fencepost.errors import LockTimeout
+from fencepost.lock.protocol import LockTarget
+from fencepost.lock.scripts import SCRIPTS, Scripts
+from fencepost.testing.linearizability import History, Model, check
+from support.explore import mutate
+from support.worlds.election import ElectionAdapter
+
+OpenAdapter = Callable[..., ElectionAdapter]
+State = tuple[str, int]
+"""The current leader and the last fencing token."""
+
+
+def step(state: State, request: tuple[Any, ...], answer: Any) -> State | None:
+    """The sequential model. ``elect`` returns a token or None, the others whether a term ended."""
+    leader, last = state
+    verb, who = request
+    match verb:
+        case "elect" if answer is None:
+            return state if leader else None
+        case "elect":
+            return (who, answer) if not leader and answer > last else None
+        case "resign":
+            led = leader == who
+            return (("" if led else leader), last) if answer == led else None
+        case _:
+            return ("", last) if answer == bool(leader) else None
+
+
+MODEL: Model[State] = Model(("", 0), step)
+
+
+async def campaign(api: ElectionAdapter, history: History, rng: random.Random, me: str) -> None:
+    """Run one candidate's random operations and record them."""
+    election = api.election(identity=me, ttl=600, renew_deadline=400, retry=100)
+    make, scripts = election._lock, api.scripts  # type: ignore[attr-defined]
+
+    def lock() -> Any:
+        made = make()
+        made._target = LockTarget(made.name, made._target.keys, scripts)
+        return made
+
+    election._lock = lock
+    for turn in range(10):
+        who = f"{me}.{turn}"
+        if rng.random() < 0.15:
+            with history.call("x", ("rob", who)) as call:
+                call.answered(await api.call(lock().force_release) is not None)
+            continue
+        term = None
+        with history.call("x", ("elect", who)) as call:
+            try:
+                term = await drive(api, election._acquire(0))
+            except LockTimeout:
+                call.answered(None)
+            else:
+                call.answered(term.fence)
+        if term is None:
+            continue
+        for _ in range(rng.randrange(4)):
+            await asyncio.sleep(0)
+        with history.call("x", ("resign", who)) as call:
+            await drive(api, election._release(term))
+            call.answered(term.released)
+
+
+async def drive(api: ElectionAdapter, coroutine: Any) -> Any:
+    """Run an internal coroutine on the loop, or in a thread for the sync API."""
+    return await (coroutine if api.kind == "async" else api.call(run_sync, coroutine))
+
+
+async def record(open_adapter: OpenAdapter, seed: int, scripts: Scripts = SCRIPTS) -> History:
+    history, rng = History(), random.Random(seed)
+    apis = [open_adapter(kind) for kind in ("async", "threads", "async")]
+    async with asyncio.TaskGroup() as group:
+        for number, api in enumerate(apis):
+            api.scripts = scripts  # type: ignore[attr-defined]
+            for twin in range(2):
+                mine = random.Random(rng.random())
+                group.create_task(campaign(api, history, mine, f"{number}{twin}"))
+    return history
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_election_history_is_linearizable(open_adapter: OpenAdapter, seed: int) -> None:
+    history = await record(open_adapter, seed)
+    assert len([call for call in history.calls if call.request[0] == "elect"]) > 20
+    why = check(history.calls, MODEL)
+    assert why is None, str(why)
+
+
+NO_HOLDER_CHECK = mutate(SCRIPTS, "acquire", "if holder or overtaken", "if overtaken")
+CONSTANT_FENCE = mutate(
+    SCRIPTS, "acquire", "tonumber(last) + 1, clock_us or now_ms * 1000", "0, 5000"
+)
+
+
+@pytest.mark.parametrize(
+    "scripts",
+    [
+        pytest.param(NO_HOLDER_CHECK, id="that elect beside a leader"),
+        pytest.param(CONSTANT_FENCE, id="whose fences do not increase"),
+    ],
+)
+async def test_control_mutant_history_is_not_linearizable(
+    open_adapter: OpenAdapter, scripts: Scripts
+) -> None:
+    history = await record(open_adapter, 1, scripts)
+    assert check(history.calls, MODEL) is not None

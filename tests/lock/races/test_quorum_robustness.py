@@ -1,0 +1,148 @@
+"""A five-server quorum under load while its servers are killed, frozen and restarted empty.
+
+All clients share one process and one clock. Two leases must never be valid at once, and each
+fencing token must exceed all tokens issued before its acquire began.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import random
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from typing import Any
+
+import pytest
+
+from fencepost._core.aio import clock
+from fencepost.errors import LeaseLost, LockTimeout, Unavailable
+from fencepost.lock.quorum.scripts import VOTE_SCRIPTS, VoteScripts
+from support.adapters.lock import QuorumAdapter
+from support.explore import mutate
+from support.require import require
+from support.servers.valkey import ServerProcess, find_binary
+
+TRUSTS_EMPTY = mutate(
+    VOTE_SCRIPTS,
+    "vote",
+    "if open and stored[1] == identity",
+    "if not stored[1] or open and stored[1] == identity",
+)
+TTL = 1.0
+
+
+class Watch:
+    """Records overlapping leases and tokens that fail to increase."""
+
+    def __init__(self) -> None:
+        self.active: list[Any] = []
+        self.greatest = 0
+        self.taken = 0
+        self.wrong: list[str] = []
+
+    def acts(self, lease: Any) -> None:
+        """Record a violation if another lease is valid at the same time."""
+        if not lease.remaining():
+            return
+        for other in self.active:
+            if other is not lease and other.remaining():
+                self.wrong.append(f"{lease!r} overlaps {other!r}")
+
+
+async def use(
+    api: QuorumAdapter, watch: Watch, scripts: VoteScripts, over: Callable[[], bool]
+) -> None:
+    lock = api.lock(ttl=TTL, wait=2)
+    requests = dataclasses.replace(lock._target.requests, scripts=scripts)
+    lock._target = dataclasses.replace(lock._target, requests=requests)
+    while not over():
+        before = watch.greatest
+        try:
+            lease = await api.call(lock.acquire)
+        except (Unavailable, LockTimeout):
+            continue
+        watch.taken += 1
+        if lease.fence <= before:
+            watch.wrong.append(f"{lease!r} has a lower fence than {before}")
+        watch.greatest = max(watch.greatest, lease.fence)
+        watch.active.append(lease)
+        try:
+            for _ in range(20):
+                watch.acts(lease)
+                lease.check()
+                # Simulate work.
+                await asyncio.sleep(0.02)
+        except LeaseLost:
+            pass
+        watch.active.remove(lease)
+        with suppress(Unavailable):
+            await api.call(lease.release)
+
+
+async def harm(servers: list[ServerProcess], rng: random.Random, over: Callable[[], bool]) -> int:
+    """Disrupt one server at a time. Return the number of disruptions."""
+    times = 0
+    while not over():
+        server = rng.choice(servers)
+        times += 1
+        match rng.randrange(3):
+            case 0:
+                await asyncio.to_thread(server.restart, empty=True)
+            case 1:
+                await asyncio.to_thread(server.kill)
+                await asyncio.sleep(rng.random() * TTL)
+                await asyncio.to_thread(server.start)
+            case _:
+                server.pause()
+                await asyncio.sleep(rng.random() * TTL)
+                server.resume()
+        # Let renewals and quarantines make progress.
+        await asyncio.sleep(rng.random() * 0.3)
+    return times
+
+
+async def run(
+    scripts: VoteScripts, seconds: float, seed: int, until_wrong: bool
+) -> tuple[Watch, int]:
+    require("valkey", find_binary("valkey") is not None)
+    watch, rng = Watch(), random.Random(seed)
+    with ExitStack() as stack:
+        servers = [stack.enter_context(ServerProcess("valkey")) for _ in range(5)]
+        urls = [server.url for server in servers]
+        apis = [
+            QuorumAdapter(kind, urls, "r", max_ttl=TTL, patience=0.3)
+            for kind in ("async", "threads", "async")
+        ]
+        end = clock() + seconds
+
+        def over() -> bool:
+            return clock() > end or (until_wrong and bool(watch.wrong))
+
+        try:
+            await apis[0].init()
+            harmed, *_ = await asyncio.gather(
+                harm(servers, rng, over),
+                *(use(api, watch, scripts, over) for api in apis for _ in range(2)),
+            )
+        finally:
+            for api in apis:
+                await api.close()
+    return watch, harmed
+
+
+@pytest.mark.robustness
+@pytest.mark.parametrize("seed", range(3))
+async def test_mutual_exclusion_under_server_failures(seed: int) -> None:
+    watch, harmed = await run(VOTE_SCRIPTS, 20.0, seed, until_wrong=False)
+    assert watch.wrong == []
+    assert watch.taken > 10
+    assert harmed > 10
+
+
+@pytest.mark.robustness
+@pytest.mark.timeout(700)
+async def test_control_server_failures_without_quarantine() -> None:
+    """Stops at the first overlap, which can take several minutes on a busy machine."""
+    watch, _ = await run(TRUSTS_EMPTY, 600.0, 1, until_wrong=True)
+    assert watch.wrong
