@@ -70,7 +70,7 @@ def test_release_removes_the_holder(client: Client, run: Any) -> None:
 
 def test_lists_and_releases_semaphores_and_rwlocks(client: Client, run: Any) -> None:
     semaphore = client.semaphore("s", permits=5, owner="exporter")
-    three, item = semaphore.acquire(weight=3), semaphore.acquire()
+    three, single = semaphore.acquire(weight=3), semaphore.acquire()
     readers = [client.rwlock("r", owner="reader").read().acquire() for _ in range(2)]
     writer = client.rwlock("w", owner="editor").write().acquire()
     client.transport().run(semaphore._weighted(2).acquire_call(AcquireRequest("w", "w", 10.0, 5.0)))
@@ -86,7 +86,7 @@ def test_lists_and_releases_semaphores_and_rwlocks(client: Client, run: Any) -> 
     waiters = {(row["name"], row["fence"]): row["waiters"] for row in rows}
     assert waiters == {
         ("s", three.fence): 1,
-        ("s", item.fence): 1,
+        ("s", single.fence): 1,
         **{("r", reader.fence): 0 for reader in readers},
         ("w", writer.fence): 0,
     }
@@ -94,8 +94,8 @@ def test_lists_and_releases_semaphores_and_rwlocks(client: Client, run: Any) -> 
     assert f"s: exporter (permits: 3), fence {three.fence}, held for " in text
     assert f"r: reader (read), fence {readers[0].fence}" in text
     assert f"w: editor (write), fence {writer.fence}" in text
-    result = run("release", "s", "--kind", "semaphore", "--fence", str(item.fence))
-    assert result.output == f"s: removed holder exporter (fence {one.fence})\n"
+    result = run("release", "s", "--kind", "semaphore", "--fence", str(single.fence))
+    assert result.output == f"s: removed holder exporter (fence {single.fence})\n"
     assert run("release", "s", "--kind", "semaphore", "--fence", "7").exit_code == 1
     assert run("release", "w", "--fence", "7").exit_code == 2
     result = run("release", "r", "--kind", "rwlock", json=True)

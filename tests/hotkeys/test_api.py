@@ -50,10 +50,11 @@ def sync(server_url: str, namespace: str) -> Iterator[Client]:
 def counted(hot: HotKeysBase) -> dict[str, tuple[int, int]]:
     """Return the reads and writes that were counted for each key."""
     assert hot._meter is not None
-    hot._meter._feed()
+    hot._meter._flush()
     counts = hot._meter._sketch.counts
     return {
-        key.replace("\0", ":"): (one.sure - one.writes, one.writes) for key, one in counts.items()
+        key.replace("\0", ":"): (item.confirmed - item.writes, item.writes)
+        for key, item in counts.items()
     }
 
 
@@ -64,7 +65,7 @@ async def test_key_emits_hot_and_cooled_events(client: AsyncClient, events: list
 
     while not hot.hot():
         await cache.get("x", lambda: 1)
-    assert [one.name for one in hot.hot()] == ["cache:products:x"]
+    assert [item.name for item in hot.hot()] == ["cache:products:x"]
     assert hot.stats()["hot"] == 1
     await until(lambda: not hot.hot())
     seen = [event for event in events if isinstance(event, KeyHot | KeyCooled)]
@@ -76,9 +77,9 @@ async def test_key_emits_hot_and_cooled_events(client: AsyncClient, events: list
 
 def test_counts_of_two_sync_clients_are_merged(sync: Client, server_url: str) -> None:
     with Client.from_url(server_url, namespace=sync.namespace) as other:
-        for one in (sync, other):
-            one.hotkeys.start(ALL)
-        caches = [one.cache("products") for one in (sync, other)]
+        for item in (sync, other):
+            item.hotkeys.start(ALL)
+        caches = [item.cache("products") for item in (sync, other)]
 
         def both() -> bool:
             for cache in caches:
@@ -86,7 +87,7 @@ def test_counts_of_two_sync_clients_are_merged(sync: Client, server_url: str) ->
                     cache.get("x", lambda: 1)
             hot = sync.hotkeys.top(1)
             return (
-                [one.name for one in hot] == ["cache:products:x"]
+                [item.name for item in hot] == ["cache:products:x"]
                 and bool(sync.hotkeys.hot() and other.hotkeys.hot())
                 and sync.hotkeys.stats()["processes"] == 2
             )
@@ -99,7 +100,7 @@ def test_tracking_can_restart_on_a_new_event_loop(server_url: str, namespace: st
 
     async def main() -> None:
         await client.hotkeys.start(ALL)
-        with pytest.raises(Refused, match="counted already"):
+        with pytest.raises(Refused, match="already"):
             await client.hotkeys.start(ALL)
         merges = client.hotkeys.stats()["merges"]
         await until(lambda: client.hotkeys.stats()["merges"] > merges)
@@ -113,7 +114,7 @@ def test_foreign_key_is_logged_once(sync: Client, caplog: pytest.LogCaptureFixtu
     sync.command("SET", f"{{{sync.namespace}:hotkeys}}:h", "theirs")
     sync.hotkeys.start(ALL)
     until_sync(lambda: sync.hotkeys.stats()["failures"] > 1)
-    [recorded] = [one for one in caplog.messages if "hot keys are not heard of" in one]
+    [recorded] = [item for item in caplog.messages if "hot key merge" in item]
     assert "WRONGTYPE" in recorded
 
 
@@ -148,15 +149,15 @@ async def test_merge_that_finishes_after_stop_marks_nothing_hot(client: AsyncCli
         await cache.get("x", lambda: 1)
     meter = hot._meter
     assert meter is not None
-    harvest = meter.harvest
+    take_report = meter.take_report
 
     def stopped(now: float) -> Any:
-        hot._end()
-        return harvest(meter._began + 1)
+        hot._stop_sampling()
+        return take_report(meter._began + 1)
 
-    meter.harvest = stopped  # type: ignore[method-assign]
+    meter.take_report = stopped  # type: ignore[method-assign]
     await hot._tick()
-    assert [one.name for one in await hot.top()] == ["cache:products:x"]
+    assert [item.name for item in await hot.top()] == ["cache:products:x"]
     assert hot.hot() == []
 
 
@@ -227,7 +228,7 @@ async def test_tracking_does_not_keep_caches_alive(client: AsyncClient) -> None:
     ]:  # The client keeps a bounded number of caches.
         client.cache(name)
     gc.collect()
-    assert "cache:gone" not in client.taps._parts.values()
+    assert "cache:gone" not in client.taps._caches.values()
 
 
 async def test_invalid_key_is_not_counted(client: AsyncClient) -> None:
@@ -313,7 +314,7 @@ def test_server_top_uses_the_hotkeys_command() -> None:
                 first, *others = client.hotkeys.server_top()
                 assert ":k7" in first.key
                 assert 0 < (first.cpu or 0) < 1
-                assert all(one.key.startswith("{fp:") for one in others)
+                assert all(item.key.startswith("{fp:") for item in others)
                 assert client.command("HOTKEYS", "GET") is None  # The session was reset.
             finally:
                 ends.set()

@@ -40,7 +40,7 @@ class Clock:
 
 def agreed(merged: Merged, seen: Merged) -> Merged:
     """Assert that a merge and a read agree on the hot keys, and return the read."""
-    assert [one for one in merged.keys if one.hot] == [one for one in seen.keys if one.hot]
+    assert [item for item in merged.keys if item.hot] == [item for item in seen.keys if item.hot]
     return seen
 
 
@@ -59,9 +59,9 @@ class Process:
             self.tap.see(key, write)
 
     def merge(self) -> Merged:
-        report = self.meter.harvest(self.clock.time)
+        report = self.meter.take_report(self.clock.time)
         merged = run_sync(self.context.merge(self.clock, self.name, report, OPTIONS, 128))  # type: ignore[arg-type]
-        return agreed(merged, run_sync(self.context.look(self.clock, 128)))  # type: ignore[arg-type]
+        return agreed(merged, run_sync(self.context.read(self.clock, 128)))  # type: ignore[arg-type]
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ def two(clock: Clock, context: TrackerContext) -> list[Process]:
 
 def shown(merged: Merged) -> dict[str, tuple[int, int]]:
     return {
-        one.name.removeprefix("cache:products:"): (one.reads, one.writes) for one in merged.keys
+        item.name.removeprefix("cache:products:"): (item.reads, item.writes) for item in merged.keys
     }
 
 
@@ -94,7 +94,7 @@ def submit(
 ) -> Merged:
     options = replace(OPTIONS, **more)
     merged = run_sync(context.merge(client.port, process, report, options, 128))
-    return agreed(merged, run_sync(context.look(client.port, 128)))
+    return agreed(merged, run_sync(context.read(client.port, 128)))
 
 
 def test_reads_and_writes_are_summed_across_processes(two: list[Process], clock: Clock) -> None:
@@ -123,11 +123,11 @@ def test_top_20_of_a_split_zipf_stream_is_found(two: list[Process], clock: Clock
     merged = two[1].merge()
     true = Counter(calls)
     least = sorted(true.values(), reverse=True)[19]
-    names = [one.name.removeprefix("cache:products:") for one in merged.keys[:20]]
+    names = [item.name.removeprefix("cache:products:") for item in merged.keys[:20]]
     assert sum(true[name] >= least for name in names) >= 19
-    for one in merged.keys:  # The error bounds hold for the merged counts.
-        times = true[one.name.removeprefix("cache:products:")]
-        assert one.estimate <= times <= one.estimate + one.error
+    for item in merged.keys:  # The error bounds hold for the merged counts.
+        times = true[item.name.removeprefix("cache:products:")]
+        assert item.estimate <= times <= item.estimate + item.error
 
 
 def test_a_report_that_is_sent_twice_counts_once(client: Client, context: TrackerContext) -> None:
@@ -178,11 +178,11 @@ def test_a_key_that_is_evicted_leaves_no_wrong_sum(
 def test_all_keys_expire_and_reading_writes_nothing(
     client: Client, context: TrackerContext
 ) -> None:
-    assert run_sync(context.look(client.port, 5)).keys == ()
+    assert run_sync(context.read(client.port, 5)).keys == ()
     assert client.command("EXISTS", *context.keys) == 0
     submit(client, context, "a", make_report(("x", 900, 4)))
     assert [client.command("PTTL", key) > 0 for key in context.keys] == [True] * 5
-    assert run_sync(context.look(client.port, 5)).keys[0].hot
+    assert run_sync(context.read(client.port, 5)).keys[0].hot
     assert len(client.command("SCAN", 0, "MATCH", f"*{client.namespace}*", "COUNT", 10**6)[1]) == 5
 
 
@@ -192,14 +192,14 @@ def test_burst_is_hot_after_two_intervals(two: list[Process], clock: Clock) -> N
         clock.time += 1.0
         for process in two:
             process.calls("quiet", 10)
-            assert not any(one.hot for one in process.merge().keys)
+            assert not any(item.hot for item in process.merge().keys)
     seen = []
     for part in (0.5, 1.0):  # Seconds of the interval that the burst covers.
         clock.time += 1.0
         for process in two:
             process.calls("burst", int(50 * part))
             merged = process.merge()
-        seen.append([one.name for one in merged.keys if one.hot])
+        seen.append([item.name for item in merged.keys if item.hot])
     assert seen == [[], ["cache:products:burst"]]
 
 
@@ -208,8 +208,8 @@ def hot_after(
 ) -> list[bool]:
     return [
         any(
-            one.hot
-            for one in submit(client, context, "a", make_report(("x", rate, 0)), **options).keys
+            item.hot
+            for item in submit(client, context, "a", make_report(("x", rate, 0)), **options).keys
         )
         for rate in rates
     ]
@@ -225,13 +225,13 @@ def test_key_at_the_threshold_does_not_flap(client: Client, context: TrackerCont
 
 def test_control_key_flaps_without_hysteresis(client: Client, context: TrackerContext) -> None:
     """The options reject equal thresholds, so this test bypasses them."""
-    with pytest.raises(Refused, match="come and go"):
+    with pytest.raises(Refused, match="leave"):
         replace(OPTIONS, leave=100.0)
     asked: Any = type("Options", (), {"enter": 100, "leave": 100, "keep_ms": 60_000})()
     hot = [
         any(
-            one.hot
-            for one in run_sync(
+            item.hot
+            for item in run_sync(
                 context.merge(client.port, "a", make_report(("x", rate, 0)), asked, 9)
             ).keys
         )
@@ -247,11 +247,11 @@ def test_since_is_constant_while_a_key_is_hot(client: Client, context: TrackerCo
     assert first.keys[0].since is not None
     assert 0 <= first.at - first.keys[0].since < 60
     held, came, went = changed({}, first)
-    assert [one.name for one in came] == ["x"]
+    assert [item.name for item in came] == ["x"]
     assert changed(held, again)[1:] == ([], [])
     assert went == []
     gone = changed(held, Merged(0.0, 1, ()))
-    assert ([one.name for one in gone[2]], gone[0]) == (["x"], {})
+    assert ([item.name for item in gone[2]], gone[0]) == (["x"], {})
 
 
 def test_numbers_and_names_round_trip(client: Client, context: TrackerContext) -> None:
@@ -259,7 +259,7 @@ def test_numbers_and_names_round_trip(client: Client, context: TrackerContext) -
     merged = submit(
         client, context, "a", make_report(*[(name, 123_456_789_012, 1) for name in names])
     )
-    assert {one.name: (one.reads, one.writes) for one in merged.keys} == dict.fromkeys(
+    assert {item.name: (item.reads, item.writes) for item in merged.keys} == dict.fromkeys(
         names, (123_456_789_011, 1)
     )
 
@@ -273,12 +273,12 @@ def test_numbers_and_names_round_trip(client: Client, context: TrackerContext) -
     ],
 )
 def test_names_option_redacts_keys(options: Any, shows: str) -> None:
-    one = HotKeysOptions(**options)
-    name = one.shown("cache:p", "user:ann@example.org")
+    item = HotKeysOptions(**options)
+    name = item.shown("cache:p", "user:ann@example.org")
     assert re.fullmatch(shows, name)
-    other = replace(one, secret="s").shown("cache:p", "user:ann@example.org")
+    other = replace(item, secret="s").shown("cache:p", "user:ann@example.org")
     assert (other == name) == (not options)
-    assert one.shown("cache:p", "user:bob@example.org") != name
+    assert item.shown("cache:p", "user:bob@example.org") != name
 
 
 @pytest.mark.parametrize("key", ["x" * 4096, "\ud800", "a\ud800b"])
@@ -304,8 +304,8 @@ def test_invalid_options_are_rejected(options: dict[str, Any]) -> None:
 def test_very_short_interval_does_not_inflate_rates() -> None:
     meter = Meter(HotKeysOptions(every=1, interval=1.0), 0.0)
     for _ in range(10):
-        meter.note("cache:p", "x", False)
-    assert [row.calls for row in meter.harvest(0.001).rows] == [40]
+        meter.record("cache:p", "x", False)
+    assert [row.calls for row in meter.take_report(0.001).rows] == [40]
 
 
 def test_a_sample_is_scaled_up_and_close_to_the_truth(

@@ -18,13 +18,13 @@ def faults(sketch: SpaceSaving, events: list[tuple[str, bool]]) -> list[str]:
     true = Counter(key for key, _ in events)
     writes = Counter(key for key, write in events if write)
     found = []
-    for key, one in sketch.counts.items():
-        if not one.sure <= true[key] <= one.count:
-            found.append(f"{key}: {true[key]} is not in {one.sure}…{one.count}")
-        if not 0 <= one.writes <= min(writes[key], one.sure):
-            found.append(f"{key}: {one.writes} writes of {writes[key]}")
-        if one.error > sketch.floor:
-            found.append(f"{key}: its error {one.error} is above the floor {sketch.floor}")
+    for key, item in sketch.counts.items():
+        if not item.confirmed <= true[key] <= item.count:
+            found.append(f"{key}: {true[key]} is not in {item.confirmed}…{item.count}")
+        if not 0 <= item.writes <= min(writes[key], item.confirmed):
+            found.append(f"{key}: {item.writes} writes of {writes[key]}")
+        if item.error > sketch.floor:
+            found.append(f"{key}: its error {item.error} is above the floor {sketch.floor}")
     for key, times in true.items():
         if key not in sketch.counts and times > sketch.floor:
             found.append(f"{key} came {times} times, above the floor {sketch.floor}")
@@ -64,8 +64,10 @@ def test_floor_bounds_the_unreported_counts(
         sketch.add(key, write)
     true = Counter(key for key, _ in events)
     reported, floor = sketch.top(rows)
-    sure = {key: one.sure for key, one in reported}
-    assert all(sure.get(key, 0) <= times <= sure.get(key, 0) + floor for key, times in true.items())
+    totals = {key: item.confirmed for key, item in reported}
+    assert all(
+        totals.get(key, 0) <= times <= totals.get(key, 0) + floor for key, times in true.items()
+    )
 
 
 def test_control_sketch_without_error_tracking() -> None:
@@ -87,9 +89,9 @@ def test_control_sketch_without_error_tracking() -> None:
 
 
 def zipf(calls: int, keys: int, skew: float, seed: int) -> list[str]:
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     weights = list(accumulate(1 / (rank + 1) ** skew for rank in range(keys)))
-    return [f"k{n}" for n in dice.choices(range(keys), cum_weights=weights, k=calls)]
+    return [f"k{n}" for n in rng.choices(range(keys), cum_weights=weights, k=calls)]
 
 
 @pytest.mark.parametrize("skew", [0.9, 1.0, 1.2])

@@ -13,6 +13,7 @@ import threading
 import weakref
 from collections.abc import Callable
 from typing import Any, Protocol
+from uuid import UUID
 
 
 class Sampled(Protocol):
@@ -49,7 +50,7 @@ class Sampler:
     def take(self, key: Any, write: bool = False) -> None:
         """Record this access as a sample."""
         self.left = self._draw()
-        if isinstance(key, str | int):
+        if isinstance(key, str | int | UUID):
             self._record(self.label, str(key), write)
 
     def see(self, key: Any, write: bool = False) -> None:

@@ -1,17 +1,20 @@
-"""``fencepost top``: the keys that are asked for most, over all processes that count; live, or once."""
+"""``fencepost top``: show the most requested keys."""
 
 from __future__ import annotations
 
-import json
+import contextlib
 import sys
 import time
+from collections.abc import Callable
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
 from fencepost import Client
 from fencepost._core.port import run_sync
+from fencepost.cli.output import echo, echo_json, printable
+from fencepost.cli.params import Duration
 from fencepost.cli.server import asked, server_options
 from fencepost.hotkeys.protocol import tracker_context
 
@@ -21,114 +24,115 @@ if TYPE_CHECKING:
     from fencepost.hotkeys.scripts import Merged
     from fencepost.hotkeys.server import ServerKey
 
-_NOBODY = "no process counts in this namespace; in each: client.hotkeys.start()"
-
 
 @click.command()
 @server_options
 @click.option(
-    "-n", "most", type=click.IntRange(1, 1000), default=20, show_default=True, help="Keys at most."
+    "-n",
+    "limit",
+    type=click.IntRange(1, 1000),
+    default=20,
+    show_default=True,
+    help="Maximum number of keys.",
 )
-@click.option("--once", is_flag=True, help="Print one look, and end; so do `--json` and a pipe.")
+@click.option("--once", is_flag=True, help="Print once and exit. Implied by --json and by a pipe.")
 @click.option(
-    "--every", type=click.FloatRange(0.1, 3600), default=1.0, show_default=True,
-    help="Seconds between two looks.",
-)  # fmt: skip
+    "--every",
+    type=Duration(0.1, 3600),
+    default=1.0,
+    show_default=True,
+    help="Time between refreshes, or the measuring time with --server.",
+)
 @click.option(
-    "--server", is_flag=True, help="Ask the server itself, once: no process needs to count."
+    "--server", is_flag=True, help="Print the server's HOTKEYS or LFU statistics instead."
 )
 def top(
     url: str | None,
     namespace: str,
     as_json: bool,
-    most: int,
+    limit: int,
     once: bool,
     every: float,
     server: bool,
 ) -> None:
-    """The keys that are asked for most: calls a second, reads and writes, and since when they are hot.
+    """Show the most requested keys, with their reads and writes per second.
 
-    Looks at what the processes say of themselves, so they must count (client.hotkeys.start()). It changes
-    nothing and costs the server one small script a look.
+    The data comes from the processes that have called client.hotkeys.start().
     """
-    place = tracker_context(namespace)
 
-    def work(client: Client) -> None:
-        def look() -> Merged:
-            return run_sync(place.look(client.port, most))
+    def show(client: Client) -> None:
+        def read() -> Merged:
+            return run_sync(tracker_context(namespace).read(client.port, limit))
 
         if server:
-            _print_server(client.hotkeys.server_top(most, seconds=every), as_json)
+            _print_server(client.hotkeys.server_top(limit, seconds=every), namespace, as_json)
         elif as_json:
-            click.echo(json.dumps(_shown(look())))
-        elif once or not sys.stdout.isatty():  # a screen is nothing for a pipe or a file
-            _print(look())
+            merged = read()
+            keys = [{**asdict(key), "hot": key.hot} for key in merged.keys]
+            echo_json({"at": merged.at, "processes": merged.processes, "keys": keys})
+        elif once or not sys.stdout.isatty():
+            _print(read(), namespace)
         else:
-            _live(look, every)
+            _live(read, every, namespace)
 
-    asked(url, namespace, work)
-
-
-def _shown(merged: Merged) -> dict[str, Any]:
-    keys = [{**asdict(one), "hot": one.hot} for one in merged.keys]
-    return {"at": merged.at, "processes": merged.processes, "keys": keys}
+    asked(url, namespace, show)
 
 
-def _print(merged: Merged) -> None:
+def _summary(merged: Merged, namespace: str) -> str:
+    if not merged.processes:
+        return f"no process reports to namespace {namespace!r}; call client.hotkeys.start()"
     if not merged.keys:
-        click.echo("no key is asked for just now" if merged.processes else _NOBODY)
-    for one in merged.keys:
-        since = "" if one.since is None else f", hot for {max(merged.at - one.since, 0):.0f} s"
-        click.echo(
-            f"{safe(one.name)}: {one.estimate:,} (+{one.error:,}) calls a second, {one.reads:,} reads, "
-            f"{one.writes:,} writes{since}"
+        return f"no recent calls in namespace {namespace!r}"
+    return f"reporting processes: {merged.processes}"
+
+
+def _print(merged: Merged, namespace: str) -> None:
+    if not merged.keys:
+        echo(_summary(merged, namespace))
+    for key in merged.keys:
+        since = "" if key.since is None else f", hot for {max(merged.at - key.since, 0):.0f} s"
+        echo(
+            f"{key.name}: {key.estimate:,} (+{key.error:,}) calls/s, {key.reads:,} reads, "
+            f"{key.writes:,} writes{since}"
         )
 
 
-def _print_server(keys: list[ServerKey], as_json: bool) -> None:
+def _print_server(keys: list[ServerKey], namespace: str, as_json: bool) -> None:
     if as_json:
-        click.echo(json.dumps([one._asdict() for one in keys]))
+        echo_json([key._asdict() for key in keys])
         return
-    for one in keys:
-        if one.counter is not None:
-            said = f"counter {one.counter}"
+    if not keys:
+        echo(f"the server reports no keys in namespace {namespace!r}")
+    for key in keys:
+        if key.counter is not None:
+            echo(f"{key.key}: counter {key.counter}")
         else:
-            said = f"{one.cpu or 0:.1%} of the time, {one.net or 0:.1%} of the bytes"
-        click.echo(f"{safe(one.key)}: {said}")
+            echo(f"{key.key}: {key.cpu or 0:.1%} of CPU time, {key.net or 0:.1%} of traffic")
 
 
-def safe(name: str) -> str:
-    """Names are others' text: no control sequences reach the terminal."""
-    return "".join(sign if sign.isprintable() else "\ufffd" for sign in name)
-
-
-def _live(look: Any, every: float) -> None:
+def _live(read: Callable[[], Merged], every: float, namespace: str) -> None:
     from rich.live import Live
 
-    merged = look()
-    with Live(table(merged), auto_refresh=False, screen=True) as live:
-        try:
-            while True:
-                time.sleep(every)
-                live.update(table(look()), refresh=True)
-        except KeyboardInterrupt:
-            return
+    with (
+        Live(table(read(), namespace), auto_refresh=False, screen=True) as live,
+        contextlib.suppress(KeyboardInterrupt),
+    ):
+        while True:
+            time.sleep(every)
+            live.update(table(read(), namespace), refresh=True)
 
 
-def table(merged: Merged) -> Table:
-    """What a look shows."""
+def table(merged: Merged, namespace: str) -> Table:
+    """Build the table of the live view. ``Text`` keeps names from being parsed as markup."""
     from rich.table import Table
     from rich.text import Text
 
-    title = f"{merged.processes} processes count" if merged.processes else _NOBODY
-    shown = Table("key", title=title, expand=True)
-    for head in ("calls/s", "up to", "reads", "writes", "hot for"):
-        shown.add_column(head, justify="right")
-    for one in merged.keys:
-        since = "" if one.since is None else f"{max(merged.at - one.since, 0):.0f} s"
-        figures = (one.estimate, one.estimate + one.error, one.reads, one.writes)
-        name = Text(safe(one.name))  # no markup
-        shown.add_row(
-            name, *[f"{figure:,}" for figure in figures], since, style="bold" if one.hot else ""
-        )
-    return shown
+    result = Table("key", title=Text(_summary(merged, namespace)), expand=True)
+    for heading in ("calls/s", "up to", "reads", "writes", "hot for"):
+        result.add_column(heading, justify="right")
+    for key in merged.keys:
+        since = "" if key.since is None else f"{max(merged.at - key.since, 0):.0f} s"
+        rates = (key.estimate, key.estimate + key.error, key.reads, key.writes)
+        cells = [f"{rate:,}" for rate in rates]
+        result.add_row(Text(printable(key.name)), *cells, since, style="bold" if key.hot else "")
+    return result

@@ -1,4 +1,4 @@
-"""The keys that are asked for most, over all processes: counted by sample, merged each second."""
+"""Detect the most requested cache keys and liked items across all processes."""
 
 from fencepost.hotkeys.api import AsyncHotKeys, HotKeys
 from fencepost.hotkeys.options import HotKeysOptions

@@ -1,4 +1,4 @@
-"""What one process counts between two merges."""
+"""Count the sampled calls of one process between two merges."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _BATCH: Final = 1024
 
 
 class Row(NamedTuple):
-    """One key's calls a second, in one process: ``calls`` is sure, ``writes`` are some of them."""
+    """One key's confirmed calls per second in one process. ``calls`` includes ``writes``."""
 
     name: str
     calls: int
@@ -24,23 +24,18 @@ class Row(NamedTuple):
 
 
 class Report(NamedTuple):
-    """What a process says: no key has more than ``floor`` calls a second beyond what is said of it."""
+    """The busiest keys of a process. Any key's rate is at most ``floor`` above its reported rate."""
 
     floor: int
     rows: tuple[Row, ...]
 
     def text(self) -> str:
-        """As it is sent."""
-        return json.dumps([self.floor, *(word for row in self.rows for word in row)])
+        """Encode the report for the merge script."""
+        return json.dumps([self.floor, *(field for row in self.rows for field in row)])
 
 
 class Meter:
-    """Counts what the taps take; any thread may.
-
-    Args:
-        options: How.
-        now: Its clock, when the counting begins.
-    """
+    """A thread-safe counter of samples, starting at the local time ``now``."""
 
     def __init__(self, options: HotKeysOptions, now: float) -> None:
         self.options = options
@@ -48,48 +43,47 @@ class Meter:
         self._began = now
         self._sketch = SpaceSaving(options.counters)
         self._pending: list[tuple[str, str, bool]] = []
-        self._own: dict[str, tuple[str, str]] = {}
+        self._origins: dict[str, tuple[str, str]] = {}
 
     def tap(self, label: str) -> Sampler:
-        """A tap for a part."""
-        return Sampler(label, self.options.every, self.note)
+        """Create the sampler for one cache."""
+        return Sampler(label, self.options.every, self.record)
 
-    def note(self, label: str, key: str, write: bool) -> None:
-        """A call that was taken. No lock: what a thread adds to a list that was just fed is lost, for any key
-        alike."""
+    def record(self, label: str, key: str, write: bool) -> None:
+        """Buffer a sample without locking. A race can lose a sample, but favours no key."""
         pending = self._pending
         pending.append((label, key, write))
         if len(pending) >= _BATCH:
-            self._feed()
+            self._flush()
 
-    def _feed(self) -> None:
-        """Count what was taken, equal ones at once: that is several times as quick."""
+    def _flush(self) -> None:
+        """Add the buffered samples to the sketch. Grouping equal samples is several times faster."""
         with self._lock:
             pending, self._pending = self._pending, []
             for (label, key, write), times in Counter(pending).items():
-                # NUL ends the label: names in it are escaped, so none holds one.
+                # Labels are escaped, so they never contain NUL.
                 self._sketch.add(f"{label}\0{key}", write, times)
 
-    def harvest(self, now: float) -> Report:
-        """What was counted since the last harvest, as calls a second; counting begins anew."""
+    def take_report(self, now: float) -> Report:
+        """Return the rates since the previous report, and start a new interval."""
         options = self.options
-        self._feed()
+        self._flush()
         with self._lock:
             sketch, self._sketch = self._sketch, SpaceSaving(options.counters)
             began, self._began = self._began, now
-        # A harvest that comes at once after another one says nothing of a second.
+        # A very short interval would inflate the rates.
         scale = options.every / max(now - began, options.interval / 4)
         top, rest = sketch.top(options.rows)
-        rows, own = [], {}
-        for key, one in top:
+        rows, origins = [], {}
+        for key, counter in top:
             label, _, name = key.partition("\0")
             shown = options.shown(label, name)
-            own[shown] = (label, name)
-            if calls := math.floor(one.sure * scale):
-                rows.append(Row(shown, calls, math.floor(one.writes * scale)))
-        self._own = own
+            origins[shown] = (label, name)
+            if calls := math.floor(counter.confirmed * scale):
+                rows.append(Row(shown, calls, math.floor(counter.writes * scale)))
+        self._origins = origins
         return Report(math.ceil(rest * scale) + bool(sketch.events), tuple(rows))
 
-    def own(self, shown: str) -> tuple[str, str] | None:
-        """Label and key of a name, if this process told it at the last harvest."""
-        return self._own.get(shown)
+    def origin(self, name: str) -> tuple[str, str] | None:
+        """Return the cache label and the key behind a name in this process's latest report."""
+        return self._origins.get(name)

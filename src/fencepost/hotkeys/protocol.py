@@ -1,21 +1,16 @@
-"""Hot keys of a fleet: each process counts a sample of its calls, and once a second they are merged.
+"""The protocol that merges the sampled call rates of all processes.
 
-What is promised, and why:
+1. A key becomes hot only through confirmed samples, never through the error that its counter
+   inherited in the sketch.
+2. Nothing is counted twice. One script subtracts a process's previous report and adds the new one,
+   so a repeated or lost report is harmless.
+3. A report that is three intervals old is removed by the next merge. If all processes stop, the
+   keys expire.
+4. The script applies the thresholds, so all processes agree on which keys are hot.
+5. A burst is detected by the second merge of each process, which is the first to cover a full
+   interval of it.
 
-- *A key is hot only if it is proven to be.* What counts is what was seen of it, never what it may have
-  inherited from another key's counter (``sketch``).
-- *Nothing is counted twice.* A process says how many calls a second it saw, and that takes the place of what
-  it said before: the script takes the old report away and adds the new one in one step. Sent again after a lost
-  reply it changes nothing; a report that never arrived is followed by the next one.
-- *Who is gone is forgotten.* A process that is silent for three intervals is taken away by the others; when
-  all are, the five keys expire.
-- *All see the same.* Thresholds are compared in the script, so a key enters and leaves for the whole fleet at
-  once; between ``leave`` and ``enter`` it stays what it was.
-- *A burst is seen by the second merge.* Each process's first merge after it began may cover a part of a second,
-  its second one covers a whole one. The last process's second merge sees it, and ``top`` from then on.
-
-What is not: figures of one instant. They are sums of the last second of each process, seconds that began at
-different times.
+The totals are not a snapshot, because each process's interval starts at a different time.
 """
 
 from __future__ import annotations
@@ -32,46 +27,42 @@ from fencepost.hotkeys.scripts import MERGE, HotKey, Merged
 
 @dataclass(frozen=True, slots=True)
 class TrackerContext:
-    """Where a fleet's hot keys are: five keys in one slot."""
+    """The five keys that hold a namespace's totals. They share one cluster slot."""
 
     keys: tuple[str, ...]
     script: Script[Merged] = MERGE
 
     async def merge(
-        self, io: Port, process: str, report: Report, options: HotKeysOptions, most: int
+        self, io: Port, process: str, report: Report, options: HotKeysOptions, limit: int
     ) -> Merged:
-        """Say what this process saw, and hear what the fleet saw."""
-        asked = (options.enter, options.leave, options.keep_ms, most)
-        return await io.run(self.script(self.keys, (process, report.text(), *asked)))
+        """Replace this process's report, and return up to ``limit`` keys that may be hot."""
+        settings = (options.enter, options.leave, options.keep_ms, limit)
+        return await io.run(self.script(self.keys, (process, report.text(), *settings)))
 
-    async def look(self, io: Port, most: int) -> Merged:
-        """Hear it, and change nothing."""
-        return await io.run(self.script(self.keys, ("", "", 0, 0, 0, most)))
+    async def read(self, io: Port, limit: int) -> Merged:
+        """Return the ``limit`` busiest keys without reporting."""
+        return await io.run(self.script(self.keys, ("", "", 0, 0, 0, limit)))
 
 
 def tracker_context(namespace: str) -> TrackerContext:
-    """Where the hot keys of a namespace are."""
+    """Return the context for a namespace."""
     tag = f"{{{escape(namespace)}:hotkeys}}"
     return TrackerContext(tuple(f"{tag}:{letter}" for letter in "nwrah"))
 
 
 async def tick(
-    io: Port, place: TrackerContext, process: str, meter: Meter, most: int
+    io: Port, context: TrackerContext, process: str, meter: Meter, limit: int
 ) -> tuple[Report, Merged]:
-    """One merge of one process: what it saw, and what the fleet did.
-
-    Raises:
-        Unavailable, OutcomeUnknown: The second is lost, or was counted; the next one takes its place.
-    """
-    report = meter.harvest(io.now())
-    return report, await place.merge(io, process, report, meter.options, most)
+    """Report the latest interval. After an error, the next report replaces this one."""
+    report = meter.take_report(io.now())
+    return report, await context.merge(io, process, report, meter.options, limit)
 
 
 def changed(
     before: dict[str, HotKey], merged: Merged
 ) -> tuple[dict[str, HotKey], list[HotKey], list[HotKey]]:
-    """What is hot now; of this, what was not before; and what was and is not any more."""
-    now = {one.name: one for one in merged.keys if one.hot}
-    came = [one for name, one in now.items() if name not in before]
-    went = [one for name, one in before.items() if name not in now]
-    return now, came, went
+    """Return the hot keys by name, the keys that became hot, and the keys that cooled."""
+    hot = {key.name: key for key in merged.keys if key.hot}
+    heated = [key for name, key in hot.items() if name not in before]
+    cooled = [key for name, key in before.items() if name not in hot]
+    return hot, heated, cooled

@@ -1,4 +1,4 @@
-"""The script of hot keys: what it answers, as values."""
+"""The merge script and its typed reply."""
 
 from __future__ import annotations
 
@@ -10,17 +10,15 @@ from fencepost._core.script import Script, load_script
 
 @dataclass(frozen=True, slots=True)
 class HotKey:
-    """A key and its calls a second, over all processes that count.
+    """The call rate of one key, summed over all reporting processes.
 
-    Args:
-        name: Cache and key, as the policy of names shows it: ``cache:products:42``.
-        estimate: Calls a second that were seen: reads and writes.
-        error: How many more there may have been that were seen, too, but counted for other keys: the
-            truth of the *sample* is between ``estimate`` and ``estimate + error``. By chance a sample of one
-            call in ``every`` is off by about the root of ``estimate · every`` besides.
-        reads: Of the estimate.
-        writes: Of the estimate.
-        since: Since when it is hot, in seconds of the server's clock; None: it is not.
+    Attributes:
+        name: The cache and the key, such as ``cache:products:42``.
+        estimate: Estimated calls per second, which is ``reads + writes``.
+        error: The most by which the sketches can have undercounted. Sampling adds a random error.
+        reads: Estimated reads per second.
+        writes: Estimated writes per second.
+        since: Unix time at which the key became hot, or None if it is not hot.
     """
 
     name: str
@@ -32,33 +30,33 @@ class HotKey:
 
     @property
     def hot(self) -> bool:
-        """Whether it passed ``enter`` and did not fall below ``leave`` since."""
+        """Whether the rate reached ``enter`` and has not fallen below ``leave`` since."""
         return self.since is not None
 
 
 @dataclass(frozen=True, slots=True)
 class Merged:
-    """The fleet's hottest keys, the hottest first, as of ``at`` (seconds of the server's clock)."""
+    """The busiest keys in descending order, at the server's Unix time ``at``."""
 
     at: float
     processes: int
     keys: tuple[HotKey, ...]
 
 
-def _merged(reply: Any) -> Merged:
+def _parse(reply: Any) -> Merged:
     now_ms, processes, floor, *rows = reply
     keys = [
         HotKey(
             name.decode(),
-            sure,
+            calls,
             max(floor, 0),
-            sure - min(max(writes, 0), sure),
-            min(max(writes, 0), sure),
+            calls - min(max(writes, 0), calls),
+            min(max(writes, 0), calls),
             since / 1000 if since else None,
         )
-        for name, sure, writes, since in zip(*[iter(rows)] * 4, strict=True)
+        for name, calls, writes, since in zip(*[iter(rows)] * 4, strict=True)
     ]
     return Merged(now_ms / 1000, processes, tuple(keys))
 
 
-MERGE: Final[Script[Merged]] = load_script(__package__, "merge", _merged)
+MERGE: Final[Script[Merged]] = load_script(__package__, "merge", _parse)

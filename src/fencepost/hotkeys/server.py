@@ -1,5 +1,4 @@
-"""What the server says by itself of its hottest keys: what it measures for a moment (``HOTKEYS``, from Redis 8.6),
-or the counters of its LFU eviction (``OBJECT FREQ``)."""
+"""Read hot keys from the server, with ``HOTKEYS`` (Redis 8.6) or the LFU counters."""
 
 from __future__ import annotations
 
@@ -7,22 +6,26 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from fencepost._core import commands
+from fencepost._core import commands, validate
 from fencepost._core.keys import escape
 from fencepost._core.port import Port
 from fencepost._core.script import Call
+from fencepost._core.validate import Duration
 from fencepost.errors import Refused, ServerError
 
-_PAGE: Final = 500
-_MOST: Final = 64
-"""Keys that HOTKEYS tells."""
+_SCAN_COUNT: Final = 500
+_HOTKEYS_LIMIT: Final = 64
+"""The most keys that ``HOTKEYS`` reports."""
 
 
 class ServerKey(NamedTuple):
-    """A key of the server, and what it says of it; None: that is not how it was asked.
+    """The server's statistics for one key. Fields that the server does not provide are None.
 
-    ``cpu``, ``net``: the key's share of the time that its server spent on commands, and of the bytes that went in
-    and out. ``counter``: that of its eviction, 0 to 255: logarithmic, and decaying while nobody asks.
+    Attributes:
+        key: The Redis key.
+        cpu: The key's fraction of the server's command time.
+        net: The key's fraction of the server's network traffic.
+        counter: The logarithmic, decaying LFU counter, from 0 to 255.
     """
 
     key: str
@@ -36,68 +39,70 @@ async def server_top(
     servers: Callable[[], Sequence[str]],
     namespace: str,
     n: int,
-    seconds: float,
+    seconds: Duration,
     look_at: int,
 ) -> list[ServerKey]:
-    """See ``AsyncHotKeys.server_top``; ``servers`` gives a key of each, once one was spoken to."""
-    for name, value, most in (("n", n, 1_000), ("look_at", look_at, 10_000_000)):
-        if type(value) is not int or not 1 <= value <= most:
-            raise Refused(f"{name} is a whole number from 1 to {most:,}, got {value!r}")
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= 3600:
-        raise Refused(f"seconds is above 0 and at most 3600, got {seconds!r}")
-    policy = _policy(await io.run(commands.read("INFO", "memory")))
-    measured = await _measured(io, servers(), f"{{{escape(namespace)}:", seconds)
+    """Return the ``n`` hottest keys of a namespace. ``servers`` returns one key per primary."""
+    validate.integer("n", n, 1, 1_000)
+    validate.integer("look_at", look_at, 1, 10_000_000)
+    seconds = validate.seconds("seconds", seconds, 0, 3600)
+    if not seconds:
+        raise Refused("seconds must be positive, got 0")
+    policy = await _eviction_policy(io)  # This also loads the cluster topology for servers().
+    measured = await _measure(io, servers(), f"{{{escape(namespace)}:", seconds)
     if measured is not None:
-        return sorted(measured, key=lambda one: (-(one.cpu or 0), -(one.net or 0), one.key))[:n]
-    if "lfu" not in policy:
-        raise Refused(
-            f"the server has no HOTKEYS for us, and its maxmemory-policy is {policy or 'not told'}: it counts only "
-            "under allkeys-lfu or volatile-lfu; use top(), which asks the clients"
-        )
-    return await _counted(io, namespace, n, look_at)
+        return sorted(measured, key=lambda key: (-(key.cpu or 0), -(key.net or 0), key.key))[:n]
+    if policy and "lfu" not in policy:
+        raise _unsupported(f"maxmemory-policy is {policy}")
+    return await _top_by_lfu(io, namespace, n, look_at)
 
 
-# -- HOTKEYS
+def _unsupported(reason: object) -> Refused:
+    return Refused(
+        f"the server offers no HOTKEYS command and no LFU counters ({reason}); "
+        "use top(), which counts in the clients"
+    )
 
 
-async def _measured(
+async def _measure(
     io: Port, servers: Sequence[str], prefix: str, seconds: float
 ) -> list[ServerKey] | None:
-    """What each server measures in so many seconds, of the keys that begin so; None: one can't, or may not."""
+    """Run a ``HOTKEYS`` session on each server. Return None if any server lacks the command."""
     try:
-        await io.all([_hotkeys(one, "GET") for one in servers])
+        await io.all([_hotkeys(server, "GET") for server in servers])
     except ServerError:
         return None
-    # It ends by itself, whatever becomes of us. Where it is refused a measurement is under way already: then that
-    # one is read, and left as it is.
-    lasts = math.ceil(seconds) + 1
-    words = ("START", "METRICS", 2, "CPU", "NET", "COUNT", _MOST, "DURATION", lasts)
-    began = await io.all([_hotkeys(one, *words) for one in servers], return_exceptions=True)
+    # DURATION ends the session even if this process dies. If START fails, another session is
+    # running, which is read but not stopped.
+    duration = math.ceil(seconds) + 1
+    args = ("START", "METRICS", 2, "CPU", "NET", "COUNT", _HOTKEYS_LIMIT, "DURATION", duration)
+    starts = await io.all([_hotkeys(server, *args) for server in servers], return_exceptions=True)
     await io.sleep(seconds)
-    found = await io.all([_hotkeys(one, "GET") for one in servers])
-    ours = [one for one, answer in zip(servers, began, strict=True) if answer == b"OK"]
-    for verb in ("STOP", "RESET"):
-        await io.all([_hotkeys(one, verb) for one in ours], return_exceptions=True)
+    found = await io.all([_hotkeys(server, "GET") for server in servers])
+    started = [server for server, reply in zip(servers, starts, strict=True) if reply == b"OK"]
+    for subcommand in ("STOP", "RESET"):
+        await io.all([_hotkeys(server, subcommand) for server in started], return_exceptions=True)
     return [key for reply in found for key in _read(reply) if key.key.startswith(prefix)]
 
 
-def _hotkeys(server: str, *words: Any) -> Call[Any]:
-    """The command, for the server that has this key."""
-    return Call("hotkeys", ("HOTKEYS", *words), commands.same, (server,), resend=words == ("GET",))
+def _hotkeys(server: str, *args: Any) -> Call[Any]:
+    """Build a ``HOTKEYS`` call for the server that stores the key ``server``."""
+    return Call("hotkeys", ("HOTKEYS", *args), commands.same, (server,), resend=args == ("GET",))
 
 
 def _read(reply: Any) -> list[ServerKey]:
-    if reply is None:  # somebody else has ended it
+    if reply is None:  # Another client reset the session.
         return []
-    told = _fields(reply[0] if len(reply) == 1 else reply)
-    cpu = _shares(told, b"by-cpu-time-us", b"all-commands-all-slots-us")
-    net = _shares(told, b"by-net-bytes", b"net-bytes-all-commands-all-slots")
+    fields = _fields(reply[0] if len(reply) == 1 else reply)
+    cpu = _fractions(fields, b"by-cpu-time-us", b"all-commands-all-slots-us")
+    net = _fractions(fields, b"by-net-bytes", b"net-bytes-all-commands-all-slots")
     return [ServerKey(_text(key), cpu.get(key), net.get(key)) for key in {**cpu, **net}]
 
 
-def _shares(told: dict[bytes, Any], name: bytes, whole: bytes) -> dict[bytes, float]:
-    """Of a figure that may not be measured: each key's part of the whole."""
-    return {key: int(part) / int(told[whole]) for key, part in _fields(told.get(name, ())).items()}
+def _fractions(fields: dict[bytes, Any], name: bytes, total: bytes) -> dict[bytes, float]:
+    """Return each key's fraction of a metric's total. The metric may be absent."""
+    values = _fields(fields.get(name, ()))
+    return {key: int(value) / max(int(fields[total]), 1) for key, value in values.items()}
 
 
 def _fields(reply: Any) -> dict[bytes, Any]:
@@ -108,49 +113,45 @@ def _text(key: bytes) -> str:
     return key.decode(errors="backslashreplace")
 
 
-# -- OBJECT FREQ
-
-
-async def _counted(io: Port, namespace: str, n: int, look_at: int) -> list[ServerKey]:
-    """The ``n`` greatest counters of the first ``look_at`` keys of a namespace."""
-    signs = "".join(f"\\{sign}" if sign in "*?[]\\^-" else sign for sign in escape(namespace))
+async def _top_by_lfu(io: Port, namespace: str, n: int, look_at: int) -> list[ServerKey]:
+    """Return the ``n`` highest LFU counters among the first ``look_at`` keys of a namespace."""
+    literal = "".join(f"\\{char}" if char in "*?[]\\^-" else char for char in escape(namespace))
     cursor: Any = b"0"
     found: dict[bytes, int] = {}
     seen = 0
     while seen < look_at:
         cursor, names = await io.run(
-            commands.read("SCAN", cursor, "MATCH", f"{{{signs}:*", "COUNT", _PAGE)
+            commands.read("SCAN", cursor, "MATCH", f"{{{literal}:*", "COUNT", _SCAN_COUNT)
         )
         names = names[: look_at - seen]
         seen += len(names)
-        counters = await _counters(io, names)
-        found.update((key, count) for key, count in zip(names, counters, strict=True) if count >= 0)
+        found.update(await _lfu_counters(io, names))
         if cursor == b"0":
             break
-    best = sorted(found.items(), key=lambda one: (-one[1], one[0]))[:n]
+    best = sorted(found.items(), key=lambda item: (-item[1], item[0]))[:n]
     return [ServerKey(_text(key), counter=count) for key, count in best]
 
 
-async def _counters(io: Port, names: list[bytes]) -> list[int]:
-    """Of some keys, -1 where a key is gone; asking does not count as a use."""
-    counters = []
-    try:
-        replies = await io.all([commands.read("OBJECT", "FREQ", name) for name in names])
-        counters = [-1 if reply is None else int(reply) for reply in replies]
-    except ServerError:  # one of them is gone, and the server calls that an error
-        for name in names:
-            try:
-                reply = await io.run(commands.read("OBJECT", "FREQ", name))
-            except ServerError:
-                reply = None
-            counters.append(-1 if reply is None else int(reply))
+async def _lfu_counters(io: Port, names: list[bytes]) -> dict[bytes, int]:
+    """Read the counters of the keys that still exist. This does not count as an access."""
+    calls = [commands.read("OBJECT", "FREQ", name) for name in names]
+    counters = {}
+    for name, reply in zip(names, await io.all(calls, return_exceptions=True), strict=True):
+        if isinstance(reply, ServerError):
+            if "no such key" not in str(reply):
+                raise _unsupported(reply) from reply
+        elif isinstance(reply, Exception):
+            raise reply
+        elif reply is not None:
+            counters[name] = int(reply)
     return counters
 
 
-def _policy(info: bytes | str) -> str:
-    text = info.decode() if isinstance(info, bytes) else info
-    for line in text.splitlines():
-        name, _, value = line.partition(":")
-        if name == "maxmemory_policy":
-            return value.strip()
-    return ""
+async def _eviction_policy(io: Port) -> str:
+    """Return ``maxmemory-policy``, or an empty string if the server hides it."""
+    try:
+        info = await io.run(commands.read("INFO", "memory"))
+    except ServerError:
+        return ""
+    text: str = info.decode() if isinstance(info, bytes) else info
+    return text.partition("maxmemory_policy:")[2].partition("\n")[0].strip()

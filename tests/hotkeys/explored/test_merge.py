@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
-
-import pytest
 
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
@@ -17,18 +14,9 @@ from fencepost.hotkeys.meter import Report, Row
 from fencepost.hotkeys.protocol import TrackerContext, tracker_context
 from fencepost.hotkeys.scripts import MERGE
 from fencepost.testing import Faults, Scenario, ScratchServer, explore
-from support.require import require
-from support.servers.valkey import find_binary
 
 OPTIONS = HotKeysOptions(interval=60.0, enter=10.0, leave=5.0)
 CONTEXT = tracker_context("fp")
-
-
-@pytest.fixture(scope="module")
-def scratch() -> Iterator[ScratchServer]:
-    require("valkey", find_binary("valkey") is not None)
-    with ScratchServer(None) as server:
-        yield server
 
 
 def report(floor: int, *rows: tuple[str, int, int]) -> Report:
@@ -43,7 +31,7 @@ REPORTS = {
 
 def wrong(view: Any) -> str | None:
     """Check that the totals equal the sum of the stored reports."""
-    sure, writes, reports, _, hot = CONTEXT.keys
+    totals, writes, reports, _, hot = CONTEXT.keys
     calls: Counter[str] = Counter()
     written: Counter[str] = Counter()
     for text in (view.value(reports) or {}).values():
@@ -52,10 +40,10 @@ def wrong(view: Any) -> str | None:
         for name, seen, some in zip(*[iter(rows)] * 3, strict=True):
             calls[name] += seen
             written[name] += some
-    is_sure = {key: int(float(n)) for key, n in dict(view.value(sure) or {}).items() if key}
-    is_written = {key: int(n) for key, n in (view.value(writes) or {}).items() if int(n)}
-    if is_sure != dict(calls) or is_written != {key: n for key, n in written.items() if n}:
-        return f"{is_sure} and {is_written} are not {dict(calls)} and {dict(written)}"
+    stored_calls = {key: int(float(n)) for key, n in dict(view.value(totals) or {}).items() if key}
+    stored_writes = {key: int(n) for key, n in (view.value(writes) or {}).items() if int(n)}
+    if stored_calls != dict(calls) or stored_writes != {key: n for key, n in written.items() if n}:
+        return f"{stored_calls} and {stored_writes} are not {dict(calls)} and {dict(written)}"
     if any(calls[name] < OPTIONS.leave for name in view.value(hot) or {}):
         return "something is hot that is below leave"
     return None
@@ -64,9 +52,9 @@ def wrong(view: Any) -> str | None:
 def scenario(context: TrackerContext) -> Scenario:
     def process(name: str) -> Any:
         async def actor(io: Port) -> None:
-            for one in REPORTS[name]:
+            for item in REPORTS[name]:
                 try:
-                    await context.merge(io, name, one, OPTIONS, 8)
+                    await context.merge(io, name, item, OPTIONS, 8)
                 except FencepostError:
                     continue  # The next report replaces this one.
 

@@ -13,6 +13,7 @@ import pytest
 from fencepost import AsyncClient, AsyncQuorum, Client, Quorum
 from fencepost._core.aio import clock
 from support.keys import keys_like
+from support.loops import ASYNCIO, UVLOOP
 from support.until import until, until_sync
 
 if TYPE_CHECKING:
@@ -22,12 +23,8 @@ if TYPE_CHECKING:
 
 
 each_api = pytest.mark.parametrize(
-    ("kind", "anyio_backend"),
-    [
-        ("async", ("asyncio", {"use_uvloop": False})),
-        ("async", ("asyncio", {"use_uvloop": True})),
-        ("threads", ("asyncio", {"use_uvloop": False})),
-    ],
+    ("anyio_backend", "kind"),
+    [(ASYNCIO, "async"), (UVLOOP, "async"), (ASYNCIO, "threads")],
     ids=["asyncio", "uvloop", "threads"],
 )
 

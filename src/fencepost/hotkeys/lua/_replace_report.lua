@@ -1,6 +1,6 @@
--- Take away what an old report says and add what the new one does; only what differs is written. '[0]' says
--- nothing. Under '' stands the sum of the floors.
-local function fold(sure, writes, old, new)
+-- Subtract the old report from the totals and add the new one, writing only the differences. '[0]'
+-- is the empty report. The field '' holds the sum of the floors.
+local function replace_report(totals, writes, old, new)
   local calls, written, floor = {}, {}, 0
   for sign, report in pairs({[-1] = old, [1] = new}) do
     local rows = cjson.decode(report)
@@ -12,9 +12,9 @@ local function fold(sure, writes, old, new)
     end
   end
   redis.call('HINCRBY', writes, '', floor)
-  for name, more in pairs(calls) do
-    if more ~= 0 and tonumber(redis.call('ZINCRBY', sure, more, name)) <= 0 then
-      redis.call('ZREM', sure, name)
+  for name, delta in pairs(calls) do
+    if delta ~= 0 and tonumber(redis.call('ZINCRBY', totals, delta, name)) <= 0 then
+      redis.call('ZREM', totals, name)
       redis.call('HDEL', writes, name)
     elseif written[name] ~= 0 then
       redis.call('HINCRBY', writes, name, written[name])
