@@ -1,13 +1,10 @@
-"""Two services start the same batch at once. An election lets one begin; a gate in SQL decides.
+"""Run a nightly batch once, although its first leader is paused just before it writes.
 
     python examples/nightly_batch.py [redis://localhost:6379] [--without-gate]
 
-Without a URL it runs on an embedded server.
-
-The leader computes, looks at its term, which stands, and is paused just before it writes: by its machine,
-a debugger, a garbage collector. When its lease has ended the other one leads and pays the interest. Then
-the first goes on, with a check that lies long behind it. Its statement carries its fence, and changes no
-row where a newer one has been. Without that condition, interest is paid twice.
+Without a URL, the example uses an embedded server. While the first leader is paused, a second one
+is elected and pays the interest. The first then resumes, but its UPDATE has an old fencing token
+and matches no row. With --without-gate, the interest is paid twice.
 """
 
 from __future__ import annotations
@@ -49,40 +46,40 @@ batches = Table(
     metadata,
     Column("name", String(40), primary_key=True),
     Column("night", String(10), nullable=False),
-    Column("fence", BigInteger),  # of who ran it last
+    Column("fence", BigInteger),  # The fencing token of the last leader that ran the batch.
 )
 
 
-def pay_interest(engine: Engine, term: Term, gate: bool) -> str:
-    """The batch: all of it is one transaction, and begins with its gate."""
-    mine = batches.c.name == "interest"
+def pay_interest(engine: Engine, term: Term, fencing: bool) -> str:
+    """Pay the interest in one transaction that starts with the fencing check."""
+    this_batch = batches.c.name == "interest"
     with engine.begin() as connection:
-        done = connection.execute(select(batches.c.night).where(mine)).scalar_one() == NIGHT
+        done = connection.execute(select(batches.c.night).where(this_batch)).scalar_one() == NIGHT
     term.check(at_least=0.1)
-    print(f"leads, has looked (paid: {done}), and is about to write", flush=True)
-    sys.stdin.readline()  # whoever is paused, is paused here
+    print(f"leads, read the batch (paid: {done}), and is about to write", flush=True)
+    sys.stdin.readline()  # The parent process pauses the first leader here.
     with engine.begin() as connection:
         passed = connection.execute(
             update(batches)
-            .where(mine, fence_guard(batches.c.fence, term) if gate else True)
+            .where(this_batch, fence_guard(batches.c.fence, term) if fencing else True)
             .values({batches.c.night: NIGHT, **fence_values(batches.c.fence, term)})
         )
         if passed.rowcount == 0:
-            return "is refused: a newer leader has been here, and nothing was changed"
+            return "was rejected because a newer leader has written"
         if done:
-            return "finds that it is paid, and has nothing to do"
+            return "found the interest already paid"
         connection.execute(update(accounts).values(cents=accounts.c.cents + 5))
     return "has paid"
 
 
-def service(url: str, database: str, identity: str, gate: bool) -> None:
+def service(url: str, database: str, identity: str, fencing: bool) -> None:
     """One of the two services."""
     engine = create_engine(f"sqlite:///{database}")
     with Client.from_url(url, namespace="example") as client:
         election = client.election("nightly", ttl=3, renew_deadline=2, retry=0.5, identity=identity)
 
         def batch(term: Term) -> None:
-            print(pay_interest(engine, term, gate), flush=True)
+            print(pay_interest(engine, term, fencing), flush=True)
             election.stop()
 
         election.run(batch)
@@ -90,27 +87,27 @@ def service(url: str, database: str, identity: str, gate: bool) -> None:
 
 
 class Service:
-    """A process of this program."""
+    """A child process that runs ``service()``."""
 
-    def __init__(self, *words: str) -> None:
+    def __init__(self, *args: str) -> None:
         self.process = subprocess.Popen(
-            [sys.executable, __file__, *words],
+            [sys.executable, __file__, *args],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
         )
 
-    def says(self) -> str:
+    def read_line(self) -> str:
         assert self.process.stdout is not None
         return self.process.stdout.readline().strip()
 
-    def goes_on(self) -> None:
+    def proceed(self) -> None:
         assert self.process.stdin is not None
         self.process.stdin.write("\n")
         self.process.stdin.flush()
 
 
-def main(url: str, *more: str) -> None:
+def main(url: str, *flags: str) -> None:
     with tempfile.TemporaryDirectory() as home:
         database = str(Path(home) / "bank.sqlite3")
         engine = create_engine(f"sqlite:///{database}")
@@ -118,36 +115,36 @@ def main(url: str, *more: str) -> None:
         with engine.begin() as connection:
             connection.execute(insert(accounts), [{"id": n, "cents": 100} for n in range(3)])
             connection.execute(insert(batches).values(name="interest", night=""))
-        services = [Service("service", url, database, name, *more) for name in ("berlin", "paris")]
-        # Whoever leads says so; on a slow machine that need not be who was elected first.
-        outputs = {each.process.stdout: each for each in services}
-        one = outputs[wait(outputs)[0]]
-        [other] = [each for each in services if each is not one]
-        print(f"first : {one.says()}")
-        os.kill(one.process.pid, signal.SIGSTOP)
+        services = [Service("service", url, database, name, *flags) for name in ("berlin", "paris")]
+        # The first service to print a line is the leader.
+        outputs = {child.process.stdout: child for child in services}
+        first = outputs[wait(outputs)[0]]
+        [second] = [child for child in services if child is not first]
+        print(f"first : {first.read_line()}")
+        os.kill(first.process.pid, signal.SIGSTOP)
         print("first : is paused for longer than its lease lasts")
-        print(f"second: {other.says()}")
-        other.goes_on()
-        print(f"second: {other.says()}")
-        os.kill(one.process.pid, signal.SIGCONT)
-        one.goes_on()
-        print(f"first : {one.says()}")
-        for each in (one, other):
-            each.process.communicate("\n")
+        print(f"second: {second.read_line()}")
+        second.proceed()
+        print(f"second: {second.read_line()}")
+        os.kill(first.process.pid, signal.SIGCONT)
+        first.proceed()
+        print(f"first : {first.read_line()}")
+        for child in (first, second):
+            child.process.communicate("\n")
         with engine.begin() as connection:
             print("cents on each account:", *connection.scalars(select(accounts.c.cents)))
         engine.dispose()
 
 
 if __name__ == "__main__":
-    gated = "--without-gate" not in sys.argv
-    words = [word for word in sys.argv[1:] if word != "--without-gate"]
-    if words[:1] == ["service"]:
-        service(words[1], words[2], words[3], gated)
+    fencing = "--without-gate" not in sys.argv
+    args = [arg for arg in sys.argv[1:] if arg != "--without-gate"]
+    if args[:1] == ["service"]:
+        service(args[1], args[2], args[3], fencing)
     else:
-        more = [] if gated else ["--without-gate"]
-        if words:
-            main(words[0], *more)
+        flags = [] if fencing else ["--without-gate"]
+        if args:
+            main(args[0], *flags)
         else:
             with start() as server:
-                main(server.url, *more)
+                main(server.url, *flags)

@@ -1,10 +1,9 @@
-"""A holder is paused between its check and its act, for longer than its lease lasts.
+"""Pause a lock holder between its lease check and its write, until the lease has expired.
 
-    python examples/paused_holder.py [redis://localhost:6379]     # without a URL: on an embedded server
+    python examples/paused_holder.py [redis://localhost:6379]
 
-No lock can stop what it does when it goes on: it looked, and the lease stood. The resource can. Both
-holders here write a document with ``fenced_set``, which compares fences in the script that writes; the
-one that comes too late is refused. With a plain SET it would win.
+Without a URL, the example uses an embedded server. When the first holder resumes, its plain SET
+overwrites the second holder's value. Its ``fenced_set`` is rejected.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ def paused(url: str) -> None:
         try:
             with client.lock("document", ttl=1) as lease:
                 lease.check()
-                print("first : holds the lock, has checked it, and is paused here", flush=True)
+                print("first : checked its lease and is now paused", flush=True)
                 sys.stdin.readline()
                 for name, write in (
                     ("plain", lambda: client.command("SET", "example:plain", "first")),
@@ -32,11 +31,11 @@ def paused(url: str) -> None:
                 ):
                     try:
                         write()
-                        print(f"first : goes on, and has written the {name} document", flush=True)
+                        print(f"first : resumed and wrote the {name} document", flush=True)
                     except FenceRefused as error:
-                        print(f"first : goes on, and is refused: {error}", flush=True)
+                        print(f"first : resumed and was rejected: {error}", flush=True)
         except LeaseLost as error:
-            print(f"first : learns that {error}", flush=True)
+            print(f"first : {error}", flush=True)
 
 
 def main(url: str) -> None:
@@ -54,12 +53,12 @@ def main(url: str) -> None:
         with client.lock("document", wait=30) as lease:
             client.command("SET", "example:plain", "second")
             client.fenced_set("example:fenced", "second", lease)
-            print("second: got the lock when the lease had ended, and has written both")
+            print("second: acquired the expired lock and wrote both documents")
             os.kill(child.pid, signal.SIGCONT)
             print(child.communicate("go on\n")[0], end="")
         for name in ("plain", "fenced"):
             value = client.command("GET", f"example:{name}").decode()
-            print(f"the {name} document is by the {value}")
+            print(f"the {name} document was written by the {value} holder")
         client.command("DEL", "example:plain", "example:fenced", "{example:fenced}:fence")
 
 

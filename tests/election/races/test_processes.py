@@ -139,9 +139,9 @@ def test_nightly_batch_example(server_url: str, gate: bool) -> None:
         timeout=100,
         env={**os.environ, **bytecode(), "PYTHONPATH": os.pathsep.join(sys.path)},
     ).stdout
-    assert "second: leads, has looked (paid: False)" in result
+    assert "second: leads, read the batch (paid: False)" in result
     assert "second: has paid" in result
-    refused = "first : is refused: a newer leader has been here, and nothing was changed"
+    refused = "first : was rejected because a newer leader has written"
     assert (refused if gate else "first : has paid") in result
     cents = 105 if gate else 110
     assert result.splitlines()[-1] == f"cents on each account: {cents} {cents} {cents}"

@@ -159,7 +159,7 @@ def test_paused_holder_example(
         timeout=100,
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
     ).stdout
-    assert "first : goes on, and has written the plain document" in result
-    assert "first : goes on, and is refused" in result
-    assert "the plain document is by the first" in result
-    assert "the fenced document is by the second" in result
+    assert "first : resumed and wrote the plain document" in result
+    assert "first : resumed and was rejected" in result
+    assert "the plain document was written by the first" in result
+    assert "the fenced document was written by the second" in result
