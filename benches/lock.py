@@ -62,7 +62,7 @@ def _in_a_thread(path: str, kind: str) -> Iterator[Threaded]:
                 case "nothing":
                     for _ in range(calls):
                         for call in nothing.pair():
-                            client._server.run(call)
+                            client.transport().run(call)
                 case _:
                     for _ in range(calls):
                         with taken:
@@ -76,7 +76,7 @@ class _Nothing:
     """The calls of a lock's pair, with all they say, to scripts that do nothing: no pair costs less."""
 
     def __init__(self, client: Any, lock: Any) -> None:
-        self._place = getattr(lock, "_place", None)
+        self._target = getattr(lock, "_target", None)
         self._scripts = [
             getattr(SCRIPTS, verb).with_text(f"return {{{answer}}}")
             for verb, answer in (("acquire", "'TAKEN', '1'"), ("release", "'RELEASED'"))
@@ -87,8 +87,8 @@ class _Nothing:
         for script, call in zip(
             self._scripts,
             (
-                self._place.take(AcquireRequest(attempt, "host:1", 10.0, 10.0)),
-                self._place.give_back(attempt),
+                self._target.acquire_call(AcquireRequest(attempt, "host:1", 10.0, 10.0)),
+                self._target.release_call(attempt),
             ),
             strict=True,
         ):
@@ -282,9 +282,9 @@ def _after_a_crash(scale: Scale) -> list[Row]:
         ):
             for _ in range(scale.rounds * 2):
                 lease = await holder.lock("c", ttl=0.3).acquire()
-                lease._keeper.drop(lease)  # a dead process renews nothing
+                lease._renewer.drop(lease)  # a dead process renews nothing
                 waiting = asyncio.create_task(_stamped(waiter.lock("c").acquire))
-                left = await holder.command("PTTL", lease.place.keys.lock)
+                left = await holder.command("PTTL", lease.target.keys.lock)
                 ends = time.perf_counter() + left / 1000
                 got, at = await waiting
                 took.append(max(at - ends, 0) * 1000)

@@ -64,16 +64,16 @@ async def _pings(path: str) -> AsyncIterator[Load]:
 async def _nothing(paths: list[str]) -> AsyncIterator[Load]:
     """The floor: the same calls to all five, a majority awaited, and scripts that do nothing."""
     async with AsyncQuorum.from_urls([f"unix://{path}" for path in paths]) as quorum:
-        polls = quorum._place("b").polls
+        requests = quorum._target("b").requests
         scripts = replace(
-            polls.scripts,
-            vote=polls.scripts.vote.with_text("return {'TAKEN', '1', 'x'}"),
-            release=polls.scripts.release.with_text("return {'RELEASED'}"),
+            requests.scripts,
+            vote=requests.scripts.vote.with_text("return {'TAKEN', '1', 'x'}"),
+            release=requests.scripts.release.with_text("return {'RELEASED'}"),
         )
-        idle = replace(polls, scripts=scripts)
+        idle = replace(requests, scripts=scripts)
 
         def enough(answers: Sequence[Any]) -> bool:
-            return sum(answer is not None for answer in answers) >= polls.majority
+            return sum(answer is not None for answer in answers) >= requests.majority
 
         async def work(worker: int, calls: int) -> None:
             for _ in range(calls):
