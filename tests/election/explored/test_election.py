@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from fencepost.errors import FencepostError
 from fencepost.lock.scripts import SCRIPTS, Scripts
 from fencepost.testing import (
     Faults,
@@ -47,7 +48,7 @@ def run(scratch: ScratchServer) -> Run:
             invariant=more.pop("invariant", world.check_state),
             final=more.pop("final", world.all_over),
             observe=world.observe,
-            allowed=(Exception,),
+            allowed=(FencepostError, ValueError),
             **more,
         )
         return explore(scenario, server=scratch, limit=300_000)

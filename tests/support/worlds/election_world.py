@@ -60,15 +60,15 @@ class SimCandidate:
     async def acquire(self, floor: int) -> SimTerm:
         self.tries -= 1
         io, target = self.io, self.world.target
-        asked, progress = self.world.request(io, floor=floor), AcquireAttempt()
+        request, progress = self.world.make_request(io, floor=floor), AcquireAttempt()
         try:
-            grant = await protocol.acquire(io, target, asked, NullWaiter(), progress)
+            grant = await protocol.acquire(io, target, request, NullWaiter(), progress)
         except (FencepostError, Cancelled):
             if progress.open and self.undoes:
-                await protocol.undo(io, AcquireCleanup(target, asked.attempt), tries=4)
+                await protocol.undo(io, AcquireCleanup(target, request.attempt), tries=4)
             raise
         self.fences = (*self.fences, grant.fence)
-        return SimTerm(asked.attempt, grant, progress.in_doubt)
+        return SimTerm(request.attempt, grant, progress.in_doubt)
 
     async def leader(self) -> None:
         return None
