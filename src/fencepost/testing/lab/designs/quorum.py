@@ -15,7 +15,7 @@ from fencepost.errors import FencepostError, FenceRefused
 from fencepost.lock.protocol import AcquireRequest, Grant, Renewal
 from fencepost.lock.quorum import protocol
 from fencepost.lock.quorum.protocol import QuorumTarget
-from fencepost.lock.quorum.requests import Polls
+from fencepost.lock.quorum.requests import QuorumRequests
 from fencepost.lock.scripts import Holder, Lost
 from fencepost.testing.lab.story import Scene, Verdict
 from fencepost.testing.sim.fanout import SimFanout
@@ -119,10 +119,10 @@ class FencepostQuorum:
         keys = tuple(lock_keys(namespace, "x") for namespace in namespaces)
         incarnations = tuple(incarnation_key(namespace) for namespace in namespaces)
         self.stage, self.redis, self.gate = stage, stage.redis, gate
-        self.polls = Polls(keys, incarnations, MAX_TTL)
-        self.target = QuorumTarget("x", keys[0], polls=self.polls)
+        self.requests = QuorumRequests(keys, incarnations, MAX_TTL)
+        self.target = QuorumTarget("x", keys[0], requests=self.requests)
         for key in incarnations:
-            run_sync(stage.port.run(self.polls.scripts.init((key,), (0, 0, 0, 30_000, SERVER))))
+            run_sync(stage.port.run(self.requests.scripts.init((key,), (0, 0, 0, 30_000, SERVER))))
         self.holders: dict[str, Any] = {}
         self.messages: dict[str, str] = {}
         self.written: list[str] = []
@@ -160,12 +160,12 @@ class FencepostQuorum:
         async def actor(sim: SimPort) -> None:
             io: Any = SimFanout(sim, order)
             for _ in range(tries):
-                request, tried = (
+                request, attempt = (
                     AcquireRequest(sim.token(), name, 10.0, 0.0),
-                    self.target.new_tried(),
+                    self.target.new_attempt(),
                 )
                 try:
-                    grant = await protocol.acquire(io, self.target, request, NullWaiter(), tried)
+                    grant = await protocol.acquire(io, self.target, request, NullWaiter(), attempt)
                 except FencepostError as error:
                     self.messages[name] = f"{type(error).__name__}: {error}"
                     continue
@@ -175,7 +175,7 @@ class FencepostQuorum:
                 return
             if renews:
                 due = Renewal(self.target, request.attempt, 10.0, name, grant.fence)
-                [answer] = await protocol.tend(io, [due], [])
+                [answer] = await protocol.maintain(io, [due], [])
                 if isinstance(answer, Lost):
                     await sim.call(learn)
             await sim.call(write)
@@ -184,20 +184,20 @@ class FencepostQuorum:
 
     def world(self, server: int, *then: str) -> Actor:
         """Return an actor that restarts a server and then runs ``later`` or ``forward``."""
-        keys, born = self.polls.keys[server], self.polls.born[server]
+        keys, incarnation = self.requests.keys[server], self.requests.incarnations[server]
 
         def empty() -> None:
             """A server restarts without its data."""
-            self.redis.delete(keys.lock, keys.fences, born)
+            self.redis.delete(keys.lock, keys.fences, incarnation)
 
         def later() -> None:
             """The maximum TTL passes, so the votes expire and the quarantine ends."""
-            self.redis.delete(*(k.lock for k in self.polls.keys))
-            self.redis.hset(born, "since", 0)
+            self.redis.delete(*(k.lock for k in self.requests.keys))
+            self.redis.hset(incarnation, "since", 0)
 
         def forward() -> None:
             """The restarted server's clock jumps forward, which ends its quarantine early."""
-            self.redis.hset(born, "since", 0)
+            self.redis.hset(incarnation, "since", 0)
 
         async def actor(io: SimPort) -> None:
             await io.call(empty)
@@ -207,10 +207,12 @@ class FencepostQuorum:
         return actor
 
     def picture(self) -> dict[str, str]:
-        calls = [self.polls.scripts.look((k.lock, k.queue)) for k in self.polls.keys]
-        found = [run_sync(self.stage.port.run(look)) for look in calls]
+        calls = [self.requests.scripts.inspect((k.lock, k.queue)) for k in self.requests.keys]
+        found = [run_sync(self.stage.port.run(call)) for call in calls]
         votes = [state.owner if isinstance(state, Holder) else "–" for state in found]
-        voting = ["yes" if self.redis.hget(b, "open") == "1" else "no" for b in self.polls.born]
+        voting = [
+            "yes" if self.redis.hget(b, "open") == "1" else "no" for b in self.requests.incarnations
+        ]
         holders = ", ".join(
             f"{owner} (fence {grant.fence})" for owner, grant in self.holders.items()
         )

@@ -33,7 +33,7 @@ def _scene(stage: Stage, *, gate: bool) -> Scene:
 
 _SCHEDULE = (
     "ann.vote ann.vote ann.vote!cut ann.enter world.empty bob.vote bob.vote bob.vote bob.release "
-    "world.forward bob.vote bob.vote bob.vote bob.births bob.births bob.births bob.config bob.admit "
+    "world.forward bob.vote bob.vote bob.vote bob.status bob.status bob.status bob.config bob.admit "
     "bob.vote bob.vote bob.vote bob.agree bob.enter bob.write ann.write"
 )
 

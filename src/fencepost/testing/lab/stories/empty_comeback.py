@@ -79,8 +79,8 @@ STORY = Story(
             by="fencepost",
             schedule=(
                 "ann.vote ann.vote ann.vote!cut ann.enter world.empty bob.vote bob.vote bob.vote "
-                "bob.release ann.prolong ann.prolong ann.prolong ann.learn world.later "
-                "bob.vote bob.vote bob.vote bob.births bob.births bob.births bob.config bob.admit "
+                "bob.release ann.renew_vote ann.renew_vote ann.renew_vote ann.learn world.later "
+                "bob.vote bob.vote bob.vote bob.status bob.status bob.status bob.config bob.admit "
                 "bob.enter bob.write ann.write"
             ),
             scene=_fencepost,
