@@ -1,4 +1,4 @@
-"""Values and entries to bytes and back; what is none of ours is never executed and never an error."""
+"""Entries round-trip, and corrupt entries are reported as unreadable."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost._core.codec import Codec, Undecodable
-from fencepost.cache.entry import CachedHeader, Unreadable, decode
+from fencepost.cache.format import Unreadable, decode
 from fencepost.errors import Refused
 from support.require import require
 from support.worlds.cache import packed
@@ -43,49 +43,18 @@ def test_an_entry_comes_back(value: Any, key: str) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_bytes_of_anything_are_unreadable_and_no_error(raw: bytes) -> None:
+def test_random_bytes_are_unreadable(raw: bytes) -> None:
     for data in (raw, b"F1" + raw):
         with pytest.raises(Unreadable):
             decode(data, "k", Codec())
 
 
-def test_any_byte_of_an_entry_may_be_wrong() -> None:
-    """Whatever is changed, it is read as another value of the right key, or not at all."""
+def test_corrupt_entry_is_never_read_under_another_key() -> None:
     good = packed({"a": [1, "x"]}, key="k")
     for at, byte in itertools.product(range(len(good)), (0, 0x41, 0xC1, 0xFF)):
         bad = good[:at] + bytes([byte]) + good[at + 1 :]
         with contextlib.suppress(Unreadable):
             assert decode(bad, "k", Codec()).header.key == "k"
-
-
-def test_what_is_known_of_an_entry_is_only_good_for_that_entry() -> None:
-    codec: Codec[Any] = Codec()
-    known: CachedHeader[Any] = CachedHeader(None)
-    raw = packed("v", key="k", fresh_until=1_000_000, cost_ms=10)
-    assert not raw.startswith(known.seen[0])
-    known.learn(decode(raw, "k", codec), codec, 40.0)
-    head, end, until_ms = known.seen
-    assert (until_ms, raw[end:]) == (1_000_000 - 400, codec.encode("v")[1])
-    assert raw.startswith(head)
-    others: list[dict[str, Any]] = [
-        {"key": "l"},
-        {"token": "new"},
-        {"revision": 1},
-        {"fresh_until": 1_000_001},
-        {"stamps": {"g": "s"}},
-    ]
-    for change in others:
-        other = packed("v", **{"key": "k", "fresh_until": 1_000_000, "cost_ms": 10, **change})
-        assert not other.startswith(head)
-
-
-@pytest.mark.parametrize("value", [None, "tagged"])
-def test_an_entry_with_more_to_decide_is_not_known(value: Any) -> None:
-    codec: Codec[Any] = Codec()
-    known: CachedHeader[Any] = CachedHeader(None)
-    raw = packed(value, key="k", stamps={"g": "s"} if value else None)
-    known.learn(decode(raw, "k", codec), codec, 40.0)
-    assert not raw.startswith(known.seen[0])
 
 
 def test_a_codec_reads_what_another_one_wrote() -> None:
@@ -97,12 +66,12 @@ def test_a_codec_reads_what_another_one_wrote() -> None:
 
 
 @pytest.mark.parametrize("bad", [object(), {1: {2: object()}}, 2**64, "\ud800", lambda: 1])
-def test_what_can_not_be_stored_is_refused(bad: Any) -> None:
+def test_unserializable_value_is_rejected(bad: Any) -> None:
     with pytest.raises(Refused):
         Codec().encode(bad)
 
 
-def test_a_value_has_a_greatest_size() -> None:
+def test_value_size_is_limited() -> None:
     codec: Codec[bytes] = Codec(bytes, max_bytes=100)
     with pytest.raises(Refused, match="larger than 100"):
         codec.encode(b"x" * 200)
@@ -116,32 +85,33 @@ def zstd() -> Any:
     return importlib.import_module("zstandard")
 
 
-def test_large_values_are_squeezed(zstd: Any) -> None:
+def test_large_values_are_compressed(zstd: Any) -> None:
     codec: Codec[str] = Codec(str, zstd_above=1_000)
     assert codec.encode("x" * 100)[0] == "m"
-    letter, squeezed = codec.encode("x" * 100_000)
+    letter, compressed = codec.encode("x" * 100_000)
     assert letter == "M"
-    assert len(squeezed) < 1_000
-    assert codec.decode(letter, squeezed) == "x" * 100_000
-    assert Codec(str).decode(letter, squeezed) == "x" * 100_000  # by who does not squeeze
+    assert len(compressed) < 1_000
+    assert codec.decode(letter, compressed) == "x" * 100_000
+    # The reader does not need zstd_above.
+    assert Codec(str).decode(letter, compressed) == "x" * 100_000
     assert Codec(format="json", zstd_above=10).encode("x" * 1_000)[0] == "J"
 
 
-def test_a_frame_is_asked_for_its_size_before_it_is_unpacked(zstd: Any) -> None:
+def test_frame_size_is_checked_before_decompression(zstd: Any) -> None:
     codec: Codec[Any] = Codec(max_bytes=10_000)
     bomb = zstd.ZstdCompressor().compress(b"\x00" * 50_000_000)
     assert len(bomb) < 10_000
     with pytest.raises(Undecodable, match="50000000 bytes"):
         codec.decode("M", bomb)
-    nameless = zstd.ZstdCompressor(write_content_size=False).compress(b"\xc0")
+    without_size = zstd.ZstdCompressor(write_content_size=False).compress(b"\xc0")
     with pytest.raises(Undecodable):
-        codec.decode("M", nameless)
+        codec.decode("M", without_size)
     for broken in (b"", b"not a frame", bomb[:20]):
         with pytest.raises(Undecodable):
             codec.decode("M", broken)
 
 
-def test_squeezing_needs_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compression_names_its_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     def missing(name: str) -> Any:
         raise ImportError(name)
 

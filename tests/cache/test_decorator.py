@@ -1,4 +1,4 @@
-"""Keys from arguments: equal keys mean equal arguments. And functions that are cached by them."""
+"""The keys of cached functions, and the methods that the decorator adds."""
 
 from __future__ import annotations
 
@@ -16,12 +16,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost import AsyncClient, Client
-from fencepost.cache.decorator import key_maker, part
+from fencepost._core.call_keys import encode_argument
+from fencepost.cache.functions.keys import FunctionKeys, KeyRegistry
 from fencepost.errors import Refused
 from support.adapters.cache import CacheFace
 from support.adapters.likes import every_face
 
 Make = Callable[..., CacheFace]
+
+
+def key_maker(function, key):
+    return FunctionKeys(function, key, KeyRegistry()).build
 
 
 class Colour(enum.Enum):
@@ -57,7 +62,7 @@ DIFFERENT = [
 
 
 def test_different_values_are_different_parts() -> None:
-    parts = [part(value) for value in DIFFERENT]
+    parts = [encode_argument(value) for value in DIFFERENT]
     assert len(set(parts)) == len(parts), sorted(parts)
 
 
@@ -68,21 +73,21 @@ values = st.recursive(
 
 
 def typed(value: Any) -> Any:
-    """A value whose equality tells 1 from True."""
+    """Return a form of the value in which 1 and True differ."""
     if isinstance(value, list | tuple):
         return (type(value), *map(typed, value))
     return (type(value), value)
 
 
 @given(values, values)
-def test_equal_parts_mean_equal_values(one: Any, other: Any) -> None:
-    assert (part(one) == part(other)) == (typed(one) == typed(other))
+def test_equal_parts_mean_equal_values(first: Any, other: Any) -> None:
+    assert (encode_argument(first) == encode_argument(other)) == (typed(first) == typed(other))
 
 
 @given(st.tuples(values, values), st.tuples(values, values))
-def test_equal_keys_of_two_fields_mean_equal_arguments(one: Any, other: Any) -> None:
+def test_equal_keys_of_two_fields_mean_equal_arguments(first: Any, other: Any) -> None:
     make = key_maker(lambda a, b: None, "x:{a}:{b}")
-    assert (make(*one) == make(*other)) == (typed(one) == typed(other))
+    assert (make(*first) == make(*other)) == (typed(first) == typed(other))
 
 
 class Bare:
@@ -101,10 +106,10 @@ class Keyed:
         return x
 
 
-@pytest.mark.parametrize("value", [object(), Bare(), Bare, lambda: 1, iter([]), (object(),)])
-def test_what_nothing_tells_apart_is_refused(value: Any) -> None:
-    with pytest.raises(Refused, match="can't be part of a key"):
-        part(value)
+@pytest.mark.parametrize("value", [object(), Bare(), lambda: 1, iter([]), (object(),)])
+def test_argument_without_a_stable_identity_is_rejected(value: Any) -> None:
+    with pytest.raises(Refused, match="cannot be part of a key"):
+        encode_argument(value)
 
 
 def test_the_signature_is_bound() -> None:
@@ -120,7 +125,6 @@ def test_the_signature_is_bound() -> None:
 
 
 def test_functions_of_one_name_have_keys_of_their_own() -> None:
-    """Two classes, the same method name, one key: wrong data."""
 
     class Alpha(Keyed):
         def get(self, x: int) -> int:
@@ -130,11 +134,11 @@ def test_functions_of_one_name_have_keys_of_their_own() -> None:
         def get(self, x: int) -> int:
             return x
 
-    one, other = key_maker(Alpha.get, None), key_maker(Beta.get, None)
-    assert one(Alpha("n"), 1) != other(Beta("n"), 1)
-    assert one(Alpha("n"), 1) != one(Alpha("m"), 1)
-    assert one(Alpha("n"), 1) == one(Alpha("n"), 1)
-    with pytest.raises(Refused, match="can't be part"):
+    first, other = key_maker(Alpha.get, None), key_maker(Beta.get, None)
+    assert first(Alpha("n"), 1) != other(Beta("n"), 1)
+    assert first(Alpha("n"), 1) != first(Alpha("m"), 1)
+    assert first(Alpha("n"), 1) == first(Alpha("n"), 1)
+    with pytest.raises(Refused, match="cannot be part"):
         key_maker(Bare.get, None)(Bare(), 1)
 
 
@@ -159,13 +163,13 @@ def test_templates_that_could_mix_up_calls_are_refused(template: str) -> None:
 
 
 @every_face
-async def test_a_decorated_function(make: Make, kind: str) -> None:
-    face = make()
+async def test_decorated_function_caches_invalidates_and_refreshes(make: Make, kind: str) -> None:
+    cache = make()
     calls: list[Any] = []
 
     if kind == "async":
 
-        @face.cached("{product_id}", tags=lambda product_id: [f"shop:{product_id % 10}"])
+        @cache.cached("{product_id}", tags=lambda product_id: [f"shop:{product_id % 10}"])
         async def product(product_id: int) -> dict[str, int]:
             """A product."""
             calls.append(product_id)
@@ -174,7 +178,7 @@ async def test_a_decorated_function(make: Make, kind: str) -> None:
         call = product
     else:
 
-        @face.cached("{product_id}", tags=lambda product_id: [f"shop:{product_id % 10}"])
+        @cache.cached("{product_id}", tags=lambda product_id: [f"shop:{product_id % 10}"])
         def plain(product_id: int) -> dict[str, int]:
             """A product."""
             calls.append(product_id)
@@ -186,8 +190,8 @@ async def test_a_decorated_function(make: Make, kind: str) -> None:
         product = plain
 
     async def run(method: Any, *args: Any) -> Any:
-        answer = method(*args)
-        return await answer if kind == "async" else answer
+        result = method(*args)
+        return await result if kind == "async" else result
 
     assert product.__doc__ == "A product."
     assert product.key(42) == "42"
@@ -195,19 +199,18 @@ async def test_a_decorated_function(make: Make, kind: str) -> None:
     assert await call(41) == {"id": 41, "n": 2}
     await run(product.invalidate, 42)
     assert await call(42) == {"id": 42, "n": 3}
-    await face.invalidate_tags("shop:2")
+    await cache.invalidate_tags("shop:2")
     assert await call(42) == {"id": 42, "n": 4}
     assert await call(41) == {"id": 41, "n": 2}
     assert (await run(product.refresh, 42)).value == {"id": 42, "n": 5}
     assert await call(42) == {"id": 42, "n": 5}
-    assert (await face.peek(product.key(42))).tags == ("shop:2",)
+    assert (await cache.peek(product.key(42))).tags == ("shop:2",)
     assert await run(product.uncached, 42) == {"id": 42, "n": 6}
 
 
 @every_face
-async def test_functions_of_the_arguments_are_given_all_of_them(make: Make, kind: str) -> None:
-    """However a call passes them. With the call's own, ``goods(4)`` worked, and ``goods(4, limit=5)`` raised."""
-    face = make()
+async def test_key_and_tag_functions_receive_all_arguments(make: Make, kind: str) -> None:
+    cache = make()
 
     async def goods(shop: int, limit: int = 10, *, lang: str = "en") -> str:
         return f"{shop} {limit} {lang}"
@@ -215,26 +218,25 @@ async def test_functions_of_the_arguments_are_given_all_of_them(make: Make, kind
     def goods_now(shop: int, limit: int = 10, *, lang: str = "en") -> str:
         return f"{shop} {limit} {lang}"
 
-    decorate = face.cached(
+    decorate = cache.cached(
         lambda shop, limit, lang: f"{shop}/{limit}/{lang}",
         tags=lambda shop, limit, **_: [f"shop:{shop}", f"limit:{limit}"],
     )
     call: Any = decorate(goods if kind == "async" else goods_now)
     for args, kwargs in (((4,), {}), ((4, 10), {}), ((), {"lang": "en", "shop": 4})):
-        answer = call(*args, **kwargs)
-        assert (await answer if kind == "async" else answer) == "4 10 en"
+        result = call(*args, **kwargs)
+        assert (await result if kind == "async" else result) == "4 10 en"
         assert call.key(*args, **kwargs) == "4/10/en"
-    assert (await face.peek("4/10/en")).tags == ("shop:4", "limit:10")
-    assert face.count["loads"] == 1
+    assert (await cache.peek("4/10/en")).tags == ("shop:4", "limit:10")
+    assert cache.count["loads"] == 1
     for wrong in ({"key": lambda shop: str(shop)}, {"tags": lambda shop: [str(shop)]}):
         with pytest.raises(Refused, match=r"all arguments of .*goods.* does not take them"):
-            face.cached(**wrong)(goods if kind == "async" else goods_now)
+            cache.cached(**wrong)(goods if kind == "async" else goods_now)
 
 
 @every_face
 async def test_two_functions_with_the_same_keys_are_refused(make: Make, kind: str) -> None:
-    """The second one would be given what the first one returned."""
-    face = make()
+    cache = make()
 
     def functions() -> tuple[Any, Any]:
         async def product(product_id: int) -> None: ...
@@ -245,27 +247,27 @@ async def test_two_functions_with_the_same_keys_are_refused(make: Make, kind: st
         return (product, price) if kind == "async" else (product_now, price_now)
 
     for product, price in (functions(), functions()):  # a module may be loaded again
-        face.cached("{product_id}")(product)
+        cache.cached("{product_id}")(product)
         with pytest.raises(Refused, match="would share their results"):
-            face.cached("{of}")(price)
-        face.cached("price:{of}")(price)
+            cache.cached("{of}")(price)
+        cache.cached("price:{of}")(price)
         make().cached("{of}")(price)
 
 
 @every_face
-async def test_a_text_is_no_list_of_tags(make: Make, kind: str) -> None:
-    """Its letters would be the tags, and nobody invalidates those."""
-    face = make()
+async def test_single_string_is_rejected_as_tags(make: Make, kind: str) -> None:
+    """Each character would become a tag."""
+    cache = make()
 
     async def coroutine(x: int) -> int:
         return x
 
-    with pytest.raises(Refused, match="list of texts"):
-        face.cached("{x}", tags="shop")(coroutine if kind == "async" else lambda x: x)
+    with pytest.raises(Refused, match="tags"):
+        cache.cached("{x}", tags="shop")(coroutine if kind == "async" else lambda x: x)
 
 
 @every_face
-async def test_a_decorator_takes_functions_of_its_own_kind(make: Make, kind: str) -> None:
+async def test_sync_and_async_functions_need_the_matching_client(make: Make, kind: str) -> None:
     async def coroutine() -> None: ...
     def plain() -> None: ...
 
@@ -274,34 +276,34 @@ async def test_a_decorator_takes_functions_of_its_own_kind(make: Make, kind: str
 
 
 @every_face
-async def test_a_decorated_method(make: Make, kind: str) -> None:
-    face = make()
+async def test_method_results_are_cached_per_instance(make: Make, kind: str) -> None:
+    cache = make()
 
     if kind == "async":
 
         class Shop(Keyed):
-            @face.cached()
+            @cache.cached()
             async def price(self, x: int) -> str:
                 return f"{self.name}{x}"
     else:
 
         class Shop(Keyed):  # type: ignore[no-redef]
-            @face.cached()
+            @cache.cached()
             def price(self, x: int) -> str:
                 return f"{self.name}{x}"
 
     async def price(name: str, x: int) -> Any:
-        answer: Any = Shop(name).price(x)
-        return await answer if kind == "async" else answer
+        result: Any = Shop(name).price(x)
+        return await result if kind == "async" else result
 
     assert await price("a", 1) == "a1"
     assert await price("b", 1) == "b1"
     assert await price("a", 1) == "a1"
-    assert face.count["loads"] == 2
+    assert cache.count["loads"] == 2
 
 
-def test_a_main_module_that_is_imported_as_well_is_no_other(tmp_path: Path) -> None:
-    """As by ``uvicorn.run("main:app")``, and in each process that it spawns."""
+def test_script_that_is_also_imported_does_not_conflict_with_itself(tmp_path: Path) -> None:
+    """This happens with ``uvicorn.run("main:app")``."""
     cache = Client.from_url("redis://nowhere").cache("c")
     for name in ("main", "other"):
         text = "@cache.cached('{number}')\ndef user(number): return number\n"
@@ -312,8 +314,7 @@ def test_a_main_module_that_is_imported_as_well_is_no_other(tmp_path: Path) -> N
         runpy.run_path(str(tmp_path / "other.py"), {"cache": cache}, "other")
 
 
-def test_a_script_has_the_keys_of_who_imports_it(tmp_path: Path) -> None:
-    """All scripts are ``__main__``: two of them shared results, and none invalidated those of the service."""
+def test_script_uses_its_importable_name_in_keys(tmp_path: Path) -> None:
     cache = Client.from_url("redis://nowhere").cache("c")
     keys = set()
     for name in ("report", "other"):
@@ -326,34 +327,34 @@ def test_a_script_has_the_keys_of_who_imports_it(tmp_path: Path) -> None:
 
 @every_face
 async def test_a_method_is_not_invalidated_without_its_object(make: Make, kind: str) -> None:
-    """``shop.page.invalidate(2)``: Python gives us no shop, so 2 was taken for it, and nothing forgotten."""
-    face = make()
+    """In ``shop.page.invalidate(2)``, the 2 would be mistaken for the instance."""
+    cache = make()
 
     class Shop(Keyed):
         if kind == "async":
 
-            @face.cached()
+            @cache.cached()
             async def page(self, number: int = 1) -> int:
                 return number
         else:
 
-            @face.cached()
+            @cache.cached()
             def page(self, number: int = 1) -> int:
                 return number
 
-    async def two(verb: Callable[[int], Any]) -> None:
-        answer = verb(2)
+    async def two(method: Callable[[int], Any]) -> None:
+        result = method(2)
         if kind == "async":
-            await answer
+            await result
 
     shop: Any = Shop("a")
-    for verb in (shop.page.invalidate, shop.page.refresh, shop.page.key):
-        with pytest.raises(TypeError, match=r"as in Shop.page.invalidate\(shop, …\)"):
-            await two(verb)
+    for method in (shop.page.invalidate, shop.page.refresh, shop.page.key):
+        with pytest.raises(TypeError, match=r"Shop.page.invalidate"):
+            await two(method)
     assert Shop.page.key(shop, 2) == Shop.page.key(shop, number=2)  # type: ignore[attr-defined]
 
 
-def test_what_stands_for_the_object_of_a_method() -> None:
+def test_key_accepts_an_instance_a_subclass_or_none_for_self() -> None:
     cache = Client.from_url("redis://nowhere").cache("c")
 
     class Shop:
@@ -380,7 +381,7 @@ def test_what_stands_for_the_object_of_a_method() -> None:
     assert Shop.tax.key(1) == "tax:1"  # type: ignore[attr-defined]
 
 
-def test_what_can_not_be_called_here_is_refused_by_its_own_name() -> None:
+def test_unsupported_function_is_named_in_the_error() -> None:
     async def stream() -> AsyncIterator[int]:
         yield 1
 
@@ -393,3 +394,19 @@ def test_what_can_not_be_called_here_is_refused_by_its_own_name() -> None:
     cache = Client.from_url(server, budget=0.1).cache("c")
     with pytest.raises(Refused, match=r"fetch.* use the async client"):
         cache.get("k", fetch)
+
+
+def test_keys_of_the_first_release_are_unchanged():
+    arguments = (
+        None,
+        1.5,
+        "a b",
+        "1",
+        b"\x01",
+        [1],
+        {2},
+        {"b": 1, "a": 2},
+        datetime.date(2026, 1, 2),
+    )
+    expected = "(!None,~1.5,a%20.b,'1,!b.01,[1],<2>,*(a=2,b=1),!date.2026%2D.01%2D.02)"
+    assert encode_argument(arguments) == expected

@@ -83,7 +83,7 @@ class FunctionIdentity:
         elif hasattr(function, "__wrapped__"):
             self._visit_callable(function.__wrapped__, depth)
         else:
-            self._visit_value("self", function, type(function).__call__, depth)
+            self._visit_value("self", function, None, depth)
 
     def _visit_value(self, name: str, value: Any, user: Any, depth: int) -> None:
         """Record a captured value. ``user`` is the function that uses it."""
@@ -96,8 +96,9 @@ class FunctionIdentity:
         elif not (_is_immutable(value) and self._add_constant(name, value)):
             self._objects.append(value)
             # Attributes that the code reads, such as self.tenant, identify the object elsewhere.
-            _, read, _ = _analyze(user.__code__) if hasattr(user, "__code__") else ("", (), ())
-            for attribute in read:
+            users = (user, type(value).__call__)
+            codes = [function.__code__ for function in users if hasattr(function, "__code__")]
+            for attribute in sorted({name for code in codes for name in _analyze(code)[1]}):
                 part = inspect.getattr_static(value, attribute, None)
                 if inspect.ismemberdescriptor(part):
                     part = getattr(value, attribute, None)

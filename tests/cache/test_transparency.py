@@ -1,0 +1,255 @@
+"""A cached function returns what the plain function would return, on every read path."""
+
+import asyncio
+import functools
+import itertools
+import threading
+from collections import OrderedDict
+from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import pytest
+from django.utils.datastructures import MultiValueDict
+from hypothesis import HealthCheck, given, settings
+from starlette.datastructures import QueryParams
+
+from fencepost import AsyncClient, Client
+from fencepost.cache import Loaded, NearOptions
+from fencepost.cache.protocol.freshness import EARLY
+from support.until import until_sync
+from support.values import EXAMPLES, describe, standard_values
+
+NAMES = (f"cache{number}" for number in itertools.count())
+
+
+@pytest.fixture(params=["sync", "async"])
+def api(request, server_url, namespace):
+    """Run either API from blocking test code. The async client's loop has its own thread."""
+    if request.param == "sync":
+        with Client.from_url(server_url, namespace=namespace) as client:
+            yield SimpleNamespace(client=client, run=lambda result: result, adapt=lambda f: f)
+        return
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+
+    def run(coroutine):
+        return asyncio.run_coroutine_threadsafe(coroutine, loop).result(60)
+
+    def adapt(function):
+        @functools.wraps(function)
+        async def wrapper(*args, **kwargs):
+            return await asyncio.to_thread(function, *args, **kwargs)
+
+        return wrapper
+
+    client = AsyncClient.from_url(server_url, namespace=namespace)
+    yield SimpleNamespace(client=client, run=run, adapt=adapt)
+    run(client.aclose())
+    run(loop.shutdown_default_executor())
+    loop.call_soon_threadsafe(loop.stop)
+    thread.join()
+    loop.close()
+
+
+def check_every_path(api, annotation, value, argument):
+    loads, release = [], threading.Event()
+
+    def plain(argument):
+        assert release.wait(60)
+        loads.append(describe(argument))
+        return value
+
+    def decorate(**options):
+        cache = api.client.cache(next(NAMES), ttl=600, **options)
+        return cache, cache.cached()(api.adapt(plain))
+
+    def check(function):
+        result = api.run(function(argument))
+        assert describe(result) == describe(value)
+        if isinstance(result, list | dict | set):
+            result.clear()  # No other caller may see this change.
+
+    plain.__annotations__["return"] = annotation
+    cache, function = decorate(stale=600, beta=0, near=NearOptions())
+    with ThreadPoolExecutor(3) as pool:  # A miss and two shared misses.
+        futures = [pool.submit(check, function) for _ in range(3)]
+        until_sync(lambda: cache.stats()["loads"])
+        release.set()
+        for future in futures:
+            future.result()
+    until_sync(lambda: check(function) or cache.stats()["near"])  # Hits, then a near hit.
+    assert len(loads) == 1
+
+    api.run(cache.invalidate(function.key(argument), hard=False))
+    until_sync(lambda: check(function) or len(loads) > 1)  # A stale read and its refresh.
+
+    cache, function = decorate()
+    check(function)
+    with mock.patch("fencepost.cache.protocol.lookup.classify", return_value=EARLY):
+        check(function)  # An early refresh.
+    assert cache.stats()["loads"] == 2
+    assert all(seen == describe(argument) for seen in loads)
+
+
+def test_annotated_values_are_unchanged_on_every_path(api):
+    for annotation, value in EXAMPLES:
+        check_every_path(api, annotation, value, 1)
+
+
+@settings(max_examples=20, suppress_health_check=list(HealthCheck))
+@given(value=standard_values, argument=standard_values)
+def test_random_calls_are_unchanged_on_every_path(api, value, argument):
+    check_every_path(api, dict[str, Any], {"value": value}, argument)
+
+
+@settings(max_examples=20, suppress_health_check=list(HealthCheck))
+@given(value=standard_values)
+def test_get_many_returns_values_unchanged(api, value):
+    cache = api.client.cache(next(NAMES), type=list)
+    for load in (lambda keys: {key: [value] for key in keys}, pytest.fail):
+        assert describe(api.run(cache.get_many(["a", "b"], load))["b"]) == describe([value])
+
+
+class Repository:
+    def __init__(self, tenant):
+        self.tenant = tenant
+
+    def read(self, id):
+        return self.tenant
+
+    __call__ = read
+
+
+def closure(tenant):
+    return lambda id: tenant
+
+
+def closure_over_object(tenant):
+    repository = Repository(tenant)
+    return lambda id: repository.tenant
+
+
+def closure_over_function(tenant):
+    read = closure(tenant)
+    return lambda id: read(id=id)
+
+
+CALLABLES = {
+    "closure": closure,
+    "closure over an object": closure_over_object,
+    "closure over a function": closure_over_function,
+    "bound method": lambda tenant: Repository(tenant).read,
+    "callable object": Repository,
+    "partial": lambda tenant: functools.partial(lambda tenant, id: tenant, tenant),
+}
+each_callable = pytest.mark.parametrize("build", CALLABLES.values(), ids=CALLABLES)
+each_key = pytest.mark.parametrize(
+    "key", [None, "{id}", lambda id: f"k{id}"], ids=["default", "template", "function"]
+)
+
+
+@each_key
+@each_callable
+def test_callables_with_one_name_do_not_share_results(api, build, key):
+    cache = api.client.cache("c")
+    functions = [cache.cached(key)(api.adapt(build(tenant))) for tenant in "ab"]
+    assert [api.run(function(1)) for function in functions * 2] == list("abab")
+
+
+@each_key
+@each_callable
+def test_separate_clients_share_results_only_for_equal_captures(open_client, build, key):
+    caches = [open_client().cache("c") for _ in range(3)]
+    results = [cache.cached(key)(build(name))(1) for cache, name in zip(caches, "abb", strict=True)]
+    assert results == list("abb")
+    assert [cache.stats()["loads"] for cache in caches] == [1, 1, 0]
+
+
+def test_control_without_the_origin_another_client_gets_the_wrong_result(open_client, monkeypatch):
+    monkeypatch.setattr("fencepost.cache.functions.identity._is_immutable", lambda value: False)
+    assert [open_client().cache("c").cached()(closure(name))(1) for name in "ab"] == ["a", "a"]
+
+
+def test_invalidation_reaches_a_client_that_decorated_in_another_order(open_client):
+    first, second = open_client().cache("c"), open_client().cache("c")
+    here = {name: first.cached()(closure(name)) for name in "ab"}
+    there = {name: second.cached()(closure(name)) for name in "ba"}
+    for name in "ab":
+        here[name](1)
+        there[name].invalidate(1)
+        assert first.peek(here[name].key(1)) is None
+
+
+def test_closures_over_different_objects_get_private_keys(client, caplog):
+    cache = client.cache("c")
+    assert [cache.cached()(closure([name]))(1) for name in "abc"] == [["a"], ["b"], ["c"]]
+    assert caplog.text.count("__cache_key__") == 1
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        (QueryParams("t=a&t=z"), QueryParams("t=b&t=z")),
+        (MultiValueDict({"t": ["a", "z"]}), MultiValueDict({"t": ["b", "z"]})),
+        (OrderedDict(a=1, b=1), OrderedDict(b=1, a=1)),
+        ("商" * 5000 + "a", "商" * 5000 + "b"),
+    ],
+    ids=["query", "multi-value", "ordered", "long"],
+)
+def test_similar_arguments_do_not_share_results(client, arguments):
+    cache = client.cache("c")
+    function = cache.cached()(lambda value: f"{value!r}")
+    assert list(map(function, arguments * 2)) == list(map(repr, arguments * 2))
+    assert cache.stats()["loads"] == 2
+
+
+class Cart(list):
+    def __cache_key__(self):
+        return list(self)
+
+
+@pytest.mark.parametrize(("kind", "verdict"), [(list, "published"), (Cart, "failed")])
+def test_changing_an_argument_does_not_corrupt_a_background_refresh(api, kind, verdict):
+    cache, changed, verdicts = api.client.cache("c", stale=600), threading.Event(), []
+
+    @cache.cached()
+    @api.adapt
+    def total(items) -> int:
+        assert changed.wait(60)
+        return sum(items)
+
+    items = kind([1])
+    key = total.key(items)
+    api.run(cache.set(key, 1))
+    api.run(cache.invalidate(key, hard=False))
+    api.client.observe(lambda event: verdicts.append(getattr(event, "verdict", None)))
+    assert api.run(total(items)) == 1
+    items.append(100)
+    changed.set()
+    until_sync(lambda: verdict in verdicts)
+    assert api.run(total(kind([1]))) == 1
+
+
+@pytest.mark.parametrize("key", [None, "{id}"])
+def test_clear_removes_only_the_results_of_its_function(api, key):
+    cache, counter = api.client.cache("c"), itertools.count()
+    function = cache.cached(key)(api.adapt(lambda id: next(counter)))
+    api.run(cache.set("other:1", "kept"))
+    assert [api.run(function(id)) for id in (1, 2, 1)] == [0, 1, 0]
+    api.run(function.clear())
+    assert [api.run(function(id)) for id in (1, 2)] == [2, 3]
+    assert api.run(cache.peek("other:1")).value == "kept"
+
+
+@pytest.mark.parametrize("annotation", ["Decimal", "Loaded[Decimal] | None", "NotImported"])
+def test_string_annotations_are_resolved(client, annotation):
+    def price():
+        return Loaded(Decimal("1.50"))
+
+    price.__annotations__["return"] = annotation
+    cached = client.cache("c").cached()(price)
+    assert cached() + cached() == Decimal(3)
