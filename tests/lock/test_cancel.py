@@ -398,6 +398,9 @@ class RacingLease:
     def remaining(self) -> float:
         return self.left.pop(0) if self.left else 0.0
 
+    def _orphaned(self) -> bool:
+        return False
+
     def _describe(self) -> str:
         return "the lease"
 

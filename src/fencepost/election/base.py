@@ -24,6 +24,7 @@ from fencepost.errors import FencepostError, LockTimeout, Refused
 from fencepost.lock.base import LockBase
 from fencepost.lock.context import LockContext
 from fencepost.lock.factories import LockFactory
+from fencepost.lock.lease.scope import Scope
 from fencepost.lock.lease.state import LeaseState
 from fencepost.lock.services import default_owner
 from fencepost.wire.push.subscriber import BROADCAST
@@ -96,10 +97,10 @@ class ElectionBase(ABC, Generic[TermT]):
         finally:
             self._waiters.discard(waiter)
 
-    async def _acquire(self, floor: int) -> TermT:
+    async def _acquire(self, floor: int, scope: Scope | None = None) -> TermT:
         """Try once to become the leader."""
         try:
-            lease = await self._lock()._acquire(floor=floor)
+            lease = await self._lock()._acquire(floor=floor, scope=scope)
         except LockTimeout as error:
             raise self._other_leader_error(error) from None
         term = self._start_term(lease)

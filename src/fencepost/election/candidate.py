@@ -15,6 +15,7 @@ from fencepost.election.base import ElectionBase, TermT
 from fencepost.election.leader import Leader
 from fencepost.election.term import AsyncTerm, Term
 from fencepost.errors import FenceRefused, LeaseLost, Refused
+from fencepost.lock.lease.scope import Scope
 
 Callback = Callable[[Any], object]
 
@@ -31,10 +32,17 @@ class Callbacks(NamedTuple):
 class CandidateBase(ABC, Generic[TermT]):
     """The state of one call of ``run()``, ``lead()`` or ``observe()``."""
 
-    def __init__(self, election: ElectionBase[TermT], callbacks: Callbacks | None = None) -> None:
+    def __init__(
+        self,
+        election: ElectionBase[TermT],
+        callbacks: Callbacks | None = None,
+        scope: Scope | None = None,
+    ) -> None:
         self.reported_fence = 0
         self._election = election
         self._callbacks = callbacks or Callbacks()
+        self._closed = False
+        self._scope = scope or (lambda: not self._closed)
         self._term: TermT | None = None
         self._started = False
 
@@ -43,7 +51,7 @@ class CandidateBase(ABC, Generic[TermT]):
         return self._election.stopping
 
     async def acquire(self, floor: int) -> TermT:
-        term = self._term = await self._election._acquire(floor)
+        term = self._term = await self._election._acquire(floor, self._scope)
         return term
 
     async def leader(self) -> Leader | None:
@@ -67,6 +75,7 @@ class CandidateBase(ABC, Generic[TermT]):
 
     def close(self) -> None:
         """Release the term in the background if the campaign ended without releasing it."""
+        self._closed = True
         if self._term is not None:
             self._election._abandon(self._term)
 

@@ -17,6 +17,7 @@ from fencepost.election.candidate import AsyncCandidate, CandidateBase, SyncCand
 from fencepost.election.term import AsyncTerm, Term
 from fencepost.errors import LockTimeout, Refused
 from fencepost.lock.lease.cancel import CancelOnLoss
+from fencepost.lock.lease.scope import statement_scope, tracked_exit
 from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
 
 
@@ -57,10 +58,12 @@ class AsyncLead(_Lead[AsyncTerm]):
     """Waits to be elected, and holds the term for one ``async with`` block."""
 
     async def __aenter__(self) -> AsyncTerm:
-        term = await self._campaign(AsyncCandidate(self._election), AsyncWaiter)
+        candidate = AsyncCandidate(self._election, scope=statement_scope(self))
+        term = await self._campaign(candidate, AsyncWaiter)
         self._guard = CancelOnLoss(term)
         return term
 
+    @tracked_exit
     async def __aexit__(
         self,
         kind: type[BaseException] | None,
@@ -76,8 +79,10 @@ class Lead(_Lead[Term]):
     """Waits to be elected, and holds the term for one ``with`` block."""
 
     def __enter__(self) -> Term:
-        return run_sync(self._campaign(SyncCandidate(self._election), SyncWaiter))
+        candidate = SyncCandidate(self._election, scope=statement_scope(self))
+        return run_sync(self._campaign(candidate, SyncWaiter))
 
+    @tracked_exit
     def __exit__(
         self,
         kind: type[BaseException] | None,

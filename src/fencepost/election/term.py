@@ -114,7 +114,7 @@ class TermBase(Expiring, Generic[LeaseT]):
 
     def is_finished(self) -> bool:
         """Return whether no work runs under this term any more."""
-        return self.ended
+        return self.ended or (self._orphaned() and self.lost)
 
     def mark_ended(self) -> None:
         """Record that the work has stopped and the term has been released."""
@@ -136,6 +136,9 @@ class TermBase(Expiring, Generic[LeaseT]):
             return await self.lease._release()
         except FencepostError:
             return False
+
+    def _orphaned(self) -> bool:
+        return self.lease._orphaned()
 
     def _should_wake(self) -> bool:
         return self.stopping or self.remaining() <= 0

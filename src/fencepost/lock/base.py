@@ -14,6 +14,7 @@ from fencepost._core.validate import Duration
 from fencepost.errors import Refused
 from fencepost.lock.context import LockContext
 from fencepost.lock.lease.api import AsyncLease, Lease
+from fencepost.lock.lease.scope import Scope
 from fencepost.lock.manager import AsyncManager, Manager, SyncManager
 from fencepost.lock.options import MAX_FENCE, LeaseOptions
 from fencepost.lock.ownership import L, OpenBlocks
@@ -44,6 +45,7 @@ class LockBase(Manager[L]):
         floor: int = 0,
         target: LockTarget | None = None,
         retry_errors: bool = True,
+        scope: Scope | None = None,
     ) -> L:
         """Acquire a lease. In the sync API, this never suspends."""
         target = target or self._target
@@ -64,7 +66,7 @@ class LockBase(Manager[L]):
             for attempt in progress.abandoned:
                 self._undo(services, target, attempt)
             return self._lease_class(
-                services.renewer, port, target, request, options.max_hold, grant, progress
+                services.renewer, port, target, request, options.max_hold, grant, progress, scope
             )
         except BaseException:
             for attempt in progress.to_undo(request.attempt):

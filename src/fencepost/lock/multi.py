@@ -20,6 +20,7 @@ from fencepost.errors import FencepostError, LockTimeout, Refused
 from fencepost.lock.base import LockBase
 from fencepost.lock.lease.api import AsyncLease, Lease
 from fencepost.lock.lease.block import AsyncBlock, Releasable, SyncBlock
+from fencepost.lock.lease.scope import Scope
 from fencepost.lock.lease.state import LeaseState
 from fencepost.lock.manager import AsyncManager, Manager, SyncManager
 from fencepost.lock.ownership import L, OpenBlocks
@@ -77,6 +78,13 @@ class _Leases(Releasable, Generic[LeaseT]):
 
     def _describe(self) -> str:
         return f"the lease group {self.name!r}"
+
+    def _bind(self, scope: Scope) -> None:
+        for lease in self._leases.values():
+            lease._bind(scope)
+
+    def _orphaned(self) -> bool:
+        return all(lease._orphaned() for lease in self._leases.values())
 
     def _watch(self, watcher: Callable[[], None]) -> None:
         for lease in self._leases.values():
@@ -145,13 +153,13 @@ class _Locks(Manager[L]):
         self.name = ", ".join([lock.name for lock in self._locks])
         self._blocks = OpenBlocks()
 
-    async def _acquire(self, *, wait: Duration | None = None) -> L:
+    async def _acquire(self, *, wait: Duration | None = None, scope: Scope | None = None) -> L:
         left = self._locks[0].options.wait if wait is None else validate.seconds("wait", wait)
         held: dict[str, LeaseState] = {}
         leases, deadline = self._leases_class(held), clock() + left
         try:
             for lock in self._locks:
-                held[lock.name] = await lock._acquire(wait=left)
+                held[lock.name] = await lock._acquire(wait=left, scope=scope)
                 left = max(deadline - clock(), 0.0)
             leases.check()
         except BaseException:

@@ -19,6 +19,7 @@ from types import FrameType
 from typing import Any, Final, Generic, TypeVar
 
 from fencepost.lock.lease.block import Releasable
+from fencepost.lock.lease.scope import Scope
 
 L = TypeVar("L", bound=Releasable)
 
@@ -29,6 +30,7 @@ class _Block(Generic[L]):
     """The task or the thread id that entered the block."""
     frame: FrameType | None
     lease: L
+    scope: Scope
 
 
 # The references are weak because a context, and every copy of it, can outlive its blocks.
@@ -46,7 +48,7 @@ class OpenBlocks(Generic[L]):
     """The open blocks of one lock object. Each change is atomic, so threads need no lock."""
 
     def __init__(self) -> None:
-        self._blocks: dict[_Block[L], None] = {}
+        self._blocks: dict[_Block[L], bool] = {}
 
     def __len__(self) -> int:
         return len(self._blocks)
@@ -57,11 +59,13 @@ class OpenBlocks(Generic[L]):
             return []
         # A sync wait in an event loop's thread blocks all of that loop's tasks.
         blocks_loop = type(caller) is int and _get_running_loop() is not None
-        return [
-            block.lease
-            for block in (list(self._blocks) if blocks_loop else self._in_context())
-            if block.caller == caller and block.lease.name == name and block.lease.remaining()
-        ]
+        leases = []
+        for block in list(self._blocks) if blocks_loop else self._in_context():
+            if not block.scope():
+                self._discard_interrupted(block)
+            elif block.caller == caller and block.lease.name == name and block.lease.remaining():
+                leases.append(block.lease)
+        return leases
 
     def entered_here(self, lease: L) -> bool:
         """Return whether the running code is inside a block that holds ``lease``."""
@@ -71,10 +75,10 @@ class OpenBlocks(Generic[L]):
         """Return whether any open block holds ``lease``."""
         return any(block.lease is lease for block in list(self._blocks))
 
-    def enter(self, caller: object, frame: FrameType | None, lease: L) -> None:
+    def enter(self, caller: object, frame: FrameType | None, lease: L, scope: Scope) -> None:
         """Record the start of a block."""
-        block = _Block(caller, frame, lease)
-        self._blocks[block] = None
+        block = _Block(caller, frame, lease, scope)
+        self._blocks[block] = True
         _entered.set((*[ref for ref in _entered.get() if ref()], weakref.ref(block)))
 
     def leave(self, caller: object, frame: FrameType | None, name: str) -> L:
@@ -85,6 +89,11 @@ class OpenBlocks(Generic[L]):
             block = self._find(caller, frame, name)
         del self._blocks[block]
         return block.lease
+
+    def _discard_interrupted(self, block: _Block[L]) -> None:
+        """Finish a block whose statement has ended without calling ``leave()``."""
+        if self._blocks.pop(block, False) and not self.holds(block.lease):
+            block.lease._abandon()  # noqa: SLF001
 
     def _in_context(self) -> list[_Block[L]]:
         return [block for ref in _entered.get() if (block := ref()) and block in self._blocks]

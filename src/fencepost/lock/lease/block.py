@@ -11,6 +11,7 @@ from fencepost._core.port import run_sync
 from fencepost.errors import FencepostError, Refused
 from fencepost.lock.lease.cancel import CancelOnLoss
 from fencepost.lock.lease.expiring import Expiring
+from fencepost.lock.lease.scope import Scope, statement_scope, tracked_exit
 
 
 class Releasable(Expiring):
@@ -28,6 +29,10 @@ class Releasable(Expiring):
     @abstractmethod
     def _abandon(self) -> None:
         """Release in the background."""
+
+    @abstractmethod
+    def _bind(self, scope: Scope) -> None:
+        """Add a scope. Renewal stops when all scopes have ended."""
 
     def _already_entered(self) -> Refused:
         # The inner block would release the lease that the outer block relies on.
@@ -60,9 +65,12 @@ class AsyncBlock(Releasable):
         guard.settle(error)
 
     async def __aenter__(self) -> Self:
+        scope = statement_scope(self)
         self._enter(None)
+        self._bind(scope)
         return self
 
+    @tracked_exit
     async def __aexit__(
         self,
         kind: type[BaseException] | None,
@@ -91,9 +99,12 @@ class SyncBlock(Releasable):
         self._raise_if_lost(error)
 
     def __enter__(self) -> Self:
+        scope = statement_scope(self)
         self._enter()
+        self._bind(scope)
         return self
 
+    @tracked_exit
     def __exit__(
         self,
         kind: type[BaseException] | None,

@@ -88,6 +88,8 @@ class CancelOnLoss:
         left = self._lease.remaining()
         if left > 0:
             self._timer.check_within(left)
+        elif self._lease._orphaned():
+            self.close()  # The task has left the block, so it must not be cancelled.
         elif self._lease.lost:
             self._timer.guards.discard(self)
             self.cancelled = True

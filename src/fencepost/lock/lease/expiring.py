@@ -45,6 +45,10 @@ class Expiring(ABC):
         """Whether the holder has released it."""
 
     @abstractmethod
+    def _orphaned(self) -> bool:
+        """Return whether the ``with`` statement or campaign that held it has ended."""
+
+    @abstractmethod
     def _describe(self) -> str:
         """Name this object in an error message."""
 

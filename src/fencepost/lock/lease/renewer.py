@@ -4,6 +4,9 @@ The async API uses a thread too, because a blocked or closed event loop could re
 cancelled task cannot await its own cleanup. The thread has a dedicated connection, so it never
 queues behind callers. It is not shared between clients, so one unresponsive server cannot delay
 renewals on another. Failed renewals are retried until the lease expires.
+
+The renewer refers to leases weakly. A lease that was garbage collected is left to expire rather than
+released, because code such as ``if lock.try_acquire():`` may still be working under it.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import math
 import threading
 import weakref
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
@@ -51,6 +54,20 @@ class RenewalTransport(Protocol):
 
 
 @dataclass(slots=True)
+class _Entry:
+    """A weak reference to a lease, with the fields needed to report its garbage collection."""
+
+    lease: weakref.ref[LeaseState]
+    name: str
+    owner: str
+    fence: int
+
+
+def _alive(entries: Iterable[_Entry]) -> list[LeaseState]:
+    return [lease for entry in entries if (lease := entry.lease()) is not None]
+
+
+@dataclass(slots=True)
 class _PendingCleanup:
     cleanup: AcquireCleanup
     due: float
@@ -84,7 +101,7 @@ class LeaseRenewer:
         self._cleaned_up = threading.Condition(self._lock)
         self._cleanups: dict[str, _PendingCleanup] = {}
         # Callers change this dict without the lock, so iterate only over a copy.
-        self._held: dict[str, LeaseState] = {}
+        self._held: dict[str, _Entry] = {}
         self._next_step = math.inf
         self._used = False
         self._exit_at = 0.0
@@ -96,7 +113,7 @@ class LeaseRenewer:
         """Start renewing a lease. This usually takes no lock and does not wake the thread."""
         # Add the lease before reading _next_step. _schedule() uses the opposite order, so either
         # it sees the lease or this check wakes the thread.
-        self._held[lease.attempt] = lease
+        self._held[lease.attempt] = _Entry(weakref.ref(lease), lease.name, lease.owner, lease.fence)
         self._used = True
         if lease.due < self._next_step:
             self._thread.start()
@@ -107,7 +124,7 @@ class LeaseRenewer:
 
     def leases(self) -> list[LeaseState]:
         """Return the leases that are being renewed."""
-        return list(self._held.copy().values())
+        return _alive(self._held.copy().values())
 
     def renew_by(self, lease: LeaseState, due: float) -> None:
         """Bring the next renewal of a lease forward to the local time ``due``."""
@@ -174,22 +191,27 @@ class LeaseRenewer:
     def _schedule(self) -> float | None:
         """Return the seconds until the next step, or None if the thread should exit."""
         now, scanned = clock(), self._held.copy()
-        dues = [lease.due for lease in scanned.values()]
+        dues = [lease.due for lease in _alive(scanned.values())]
         dues += [pending.due for pending in self._cleanups.copy().values()]
-        if dues or self._used:
+        if dues or scanned or self._used:
             self._used, self._exit_at = False, now + _LINGER
         due = self._next_step = min(
             dues, default=self._exit_at if now < self._exit_at else math.inf
         )
         # A lease that was added during the scan was compared with the old _next_step.
         added = [entry for attempt, entry in self._held.copy().items() if attempt not in scanned]
-        due = min([due, *(lease.due for lease in added)])
+        due = min([due, *(lease.due for lease in _alive(added))])
         return None if due == math.inf else max(due - clock(), 0.0)
 
     def _drop_ended(self) -> None:
         now = clock()
-        for lease in self.leases():
-            if lease.until <= now:
+        for attempt, entry in self._held.copy().items():
+            lease = entry.lease()
+            if lease is None:
+                if self._held.pop(attempt, None):  # It may have been released since the copy.
+                    reason = "it was garbage collected without release() and will expire"
+                    self._report(LeaseEnded(entry.name, entry.owner, entry.fence, reason))
+            elif lease.until <= now:
                 self.drop(lease)
                 self.counts["expired"] += 1
                 lease.notify_expired()
@@ -210,6 +232,7 @@ class LeaseRenewer:
                 self.emit(
                     RenewalLate(lease.name, lease.owner, lease.fence, late, lease.remaining())
                 )
+            lease.expire_if_orphaned()
             if lease.renewal_span(now):
                 batch.append(lease)
             else:

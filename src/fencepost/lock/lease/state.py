@@ -15,6 +15,7 @@ from fencepost._core.aio import clock
 from fencepost._core.port import Port
 from fencepost._core.validate import Duration
 from fencepost.lock.lease.expiring import Expiring, total_seconds
+from fencepost.lock.lease.scope import Scope
 from fencepost.lock.protocol import (
     AcquireAttempt,
     AcquireCleanup,
@@ -68,6 +69,7 @@ class LeaseState(Expiring):
         max_hold: float,
         grant: Grant,
         progress: AcquireAttempt,
+        scope: Scope | None = None,
     ) -> None:
         self.target = target
         self.attempt = grant.attempt or request.attempt
@@ -82,6 +84,8 @@ class LeaseState(Expiring):
         self._renewer = renewer
         self._port = port
         self._hold_until = grant.sent + max_hold
+        self._hold_reason = "max_hold was reached"
+        self._scopes = [] if scope is None else [scope]
         self._progress = progress
         self._pid = forks.pid()
         self._lock = threading.RLock()
@@ -135,16 +139,30 @@ class LeaseState(Expiring):
     def let_run_out(self, within: Duration) -> None:
         """Do not renew beyond ``within`` seconds from now. The current deadline is unchanged."""
         self._hold_until = min(self._hold_until, clock() + total_seconds(within))
+        self._hold_reason = "its renewal was stopped"
+
+    def _bind(self, scope: Scope) -> None:
+        self._scopes = [*[other for other in self._scopes if other is not scope and other()], scope]
+
+    def _orphaned(self) -> bool:
+        return bool(self._scopes) and not any(scope() for scope in self._scopes)
 
     def _expiry_reason(self) -> str:
         if not self.renewal_span(self.until):
-            return "max_hold was reached"
+            return self._hold_reason
         return "it was not renewed in time" + (self.renewal_error and f": {self.renewal_error}")
 
     def _describe(self) -> str:
         return f"the lease on {self.name!r}"
 
     # The renewer calls the following methods.
+
+    def expire_if_orphaned(self) -> None:
+        """Stop extending the lease if its ``with`` statement has ended without releasing it."""
+        # Releasing it here could overtake an async release that has only just started.
+        if self._orphaned():
+            self.let_run_out(0.0)
+            self._hold_reason = "its holder was interrupted before releasing it"
 
     def renewal_span(self, now: float) -> float:
         """Return the TTL to request in a renewal, or 0 if it would not extend the lease."""

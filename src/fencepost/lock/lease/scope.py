@@ -1,0 +1,63 @@
+"""Detect that a ``with`` statement has ended, even if its ``__exit__`` never ran.
+
+Task queues enforce time limits by raising from a signal handler. That exception can arrive at the
+end of ``__enter__`` or at the start of ``__exit__``, where no ``try`` can catch it. Garbage
+collection does not help if the lock object or a traceback still refers to the lease.
+
+A ``with`` statement looks up ``__exit__`` before it calls ``__enter__``, and holds the result until
+the statement ends. A weak reference to that result therefore shows whether the statement is running.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, TypeVar, cast
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+Scope = Callable[[], object]
+"""Returns a true value for as long as the code that holds a lease is running."""
+
+
+class _ThreadState(threading.local):
+    last_exit: weakref.ref[partial[Any]] | None = None
+
+
+_thread: Final = _ThreadState()
+
+
+class _TrackedExit:
+    def __init__(self, method: Callable[..., Any]) -> None:
+        self._method = method
+
+    def __get__(self, manager: object, owner: type | None = None) -> Callable[..., Any]:
+        if manager is None:
+            return self._method
+        # Unlike a bound method, a partial stays alive until its call has returned.
+        bound = partial(self._method, manager)
+        _thread.last_exit = weakref.ref(bound)
+        return bound
+
+
+def tracked_exit(method: F) -> F:
+    """Decorate ``__exit__`` or ``__aexit__`` so that ``statement_scope()`` works."""
+    return cast("F", _TrackedExit(method))
+
+
+def statement_scope(manager: object) -> Scope:
+    """Return the scope of the statement that is entering ``manager``. Call this before any I/O.
+
+    If ``__enter__`` was called directly, as by ``ExitStack``, the scope never ends.
+    """
+    reference, _thread.last_exit = _thread.last_exit, None
+    # The partial must not be stored in a local variable, where a traceback would keep it alive.
+    if reference is not None and getattr(reference(), "args", None) == (manager,):
+        return reference
+    return _unlimited
+
+
+def _unlimited() -> bool:
+    return True

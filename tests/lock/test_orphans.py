@@ -1,0 +1,200 @@
+"""A lease is renewed only while its holder exists."""
+
+import asyncio
+import contextlib
+import gc
+import inspect
+import itertools
+import sys
+from pathlib import Path
+
+import pytest
+
+import fencepost
+from fencepost import Quorum
+from fencepost._core.aio import clock
+from fencepost.lock.lease.state import LeaseState
+from fencepost.observe import LeaseEnded
+from support.adapters.lock import each_api, renew_now
+from support.until import until, until_sync
+
+SOURCES = tuple(str(Path(fencepost.__file__).parent / package) for package in ("lock", "election"))
+LOCKS = {
+    "lock": lambda client, name: client.lock(name, ttl=600),
+    "lock_all": lambda client, name: client.lock_all([name, f"{name}b"], ttl=600),
+    "semaphore": lambda client, name: client.semaphore(name, permits=1, ttl=600),
+    "read": lambda client, name: client.rwlock(name, ttl=600).read(),
+    "write": lambda client, name: client.rwlock(name, ttl=600).write(),
+}
+MANAGERS = {**LOCKS, "lead": lambda client, name: client.election(name, ttl=600).lead()}
+
+
+class TimeLimit(Exception):
+    """The exception that a task queue raises from its signal handler."""
+
+
+@contextlib.contextmanager
+def interrupt(when):
+    """Raise TimeLimit at the first call or return in the lock code for which ``when`` is true.
+
+    The exception is kept with its traceback, as an error reporter would keep it.
+    """
+    errors = []
+
+    def profile(frame, event, result):
+        code = frame.f_code
+        resumable = code.co_flags & (inspect.CO_COROUTINE | inspect.CO_GENERATOR)
+        eligible = event in ("call", "return") and not resumable and not inspect.iscoroutine(result)
+        if eligible and code.co_filename.startswith(SOURCES) and when(code.co_name):
+            raise TimeLimit  # This also removes the profile function.
+
+    sys.setprofile(profile)
+    try:
+        yield errors
+    except TimeLimit as error:
+        errors.append(error)
+    finally:
+        sys.setprofile(None)
+
+
+def still_renewed(client):
+    """Make every lease due, and return those that the renewer extends."""
+    renewer = client.lock_services().renewer
+    deadlines = {lease: lease.until for lease in renewer.leases()}
+    for lease in deadlines:
+        renew_now(lease)
+    until_sync(lambda: all(lease.due > clock() for lease in renewer.leases()))
+    return [lease for lease, deadline in deadlines.items() if lease.until > deadline]
+
+
+def interrupt_everywhere(run):
+    """Interrupt ``run(name)`` at each point in turn, and return the exceptions."""
+    kept = []
+    for point in itertools.count():
+        countdown = itertools.count(point, -1)
+        with interrupt(lambda _, countdown=countdown: next(countdown) == 0) as errors:
+            run(f"n{point}")
+        if not errors:
+            break
+        kept += errors
+    assert len(kept) > 20
+    return kept
+
+
+def block_on(client, make):
+    def run(name):
+        manager = make(client, name)
+        with manager:
+            pass
+
+    return run
+
+
+@pytest.mark.parametrize("make", MANAGERS.values(), ids=MANAGERS)
+def test_interrupted_block_is_not_renewed(client, make):
+    errors = interrupt_everywhere(block_on(client, make))
+    assert still_renewed(client) == []
+    assert errors
+
+
+def test_control_interrupted_block_is_renewed_without_scopes(client, monkeypatch):
+    monkeypatch.setattr(LeaseState, "_orphaned", lambda self: False)
+    errors = interrupt_everywhere(block_on(client, LOCKS["lock"]))
+    assert still_renewed(client)
+    assert errors
+
+
+def test_interrupted_quorum_block_is_not_renewed(server_url, namespace):
+    with Quorum([server_url], namespace=namespace, max_ttl=600, patience=20) as quorum:
+        quorum.init()
+        lock = quorum.lock("x", ttl=600)
+        with interrupt("__exit__".__eq__), lock as lease:
+            pass
+        assert not lease.released
+        assert still_renewed(quorum) == []
+
+
+def test_interrupted_campaign_is_not_renewed(client):
+    def run(name):
+        election = client.election(name, ttl=600)
+        election.run(lambda term: setattr(election, "stopping", True))
+
+    errors = interrupt_everywhere(run)
+    assert still_renewed(client) == []
+    assert errors
+
+
+@pytest.mark.parametrize("make", LOCKS.values(), ids=LOCKS)
+def test_interrupted_block_on_an_acquired_lease_is_not_renewed(client, make):
+    with interrupt("__exit__".__eq__), make(client, "x").acquire() as lease:
+        pass
+    assert not lease.released
+    assert still_renewed(client) == []
+
+
+@pytest.mark.parametrize("reentrant", [False, True])
+def test_lock_can_be_used_again_after_an_interrupted_exit(client, reentrant):
+    lock = client.lock("x", ttl=600, wait=60, reentrant=reentrant)
+    with interrupt("__exit__".__eq__), lock as first:
+        pass
+    with lock as second:
+        assert second.fence > first.fence
+    assert lock.locked_by() is None
+
+
+@pytest.mark.parametrize("make", MANAGERS.values(), ids=MANAGERS)
+async def test_interrupted_async_block_expires_without_cancelling_its_task(rival, make):
+    manager = make(rival.client, "x")
+    with interrupt(("__aexit__", "close").__contains__):
+        async with manager as held:
+            pass
+    assert still_renewed(rival.client) == []
+    for lease in rival.renewer.leases():
+        lease.until = clock()
+        lease.notify_expired()
+    await rival.command("PING")
+    assert held.lost
+    assert not asyncio.current_task().cancelling()
+
+
+@pytest.mark.parametrize("make", MANAGERS.values(), ids=MANAGERS)
+def test_running_blocks_are_renewed(client, make):
+    def generator():
+        with make(client, "generator"):
+            yield
+
+    with make(client, "plain"), contextlib.ExitStack() as stack:
+        stack.enter_context(make(client, "stack"))
+        next(stack.enter_context(contextlib.closing(generator())))
+        manual = make(client, "manual")
+        assert hasattr(manual, "__exit__")
+        manual.__enter__()
+        gc.collect()
+        leases = client.lock_services().renewer.leases()
+        assert len(leases) >= 4
+        assert still_renewed(client) == leases
+        manual.__exit__(None, None, None)
+
+
+def test_reentrant_lease_is_renewed_after_its_inner_block(client):
+    lock = client.lock("x", ttl=600, reentrant=True)
+    with lock as lease:
+        with lock:
+            pass
+        assert still_renewed(client) == [lease]
+
+
+@each_api
+@pytest.mark.parametrize("make", LOCKS.values(), ids=LOCKS)
+async def test_unreachable_lease_is_reported_and_left_to_expire(api, make):
+    events = []
+    api.client.observe(events.append)
+    lock = make(api.client, "x")
+    await api.call(lock.acquire)
+    kept = await api.call(api.lock("kept", ttl=600).acquire)
+    await until(lambda: api.renewer.leases() == [kept])
+    renew_now(kept)
+    await until(lambda: any(isinstance(e, LeaseEnded) and e.lock == "x" for e in events))
+    assert await api.call(kept.release)
+    # Code such as `if lock.try_acquire():` is still working, so it keeps the rest of its TTL.
+    assert "l" in await api.keys()
