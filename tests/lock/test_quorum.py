@@ -27,6 +27,7 @@ from fencepost.errors import (
     Unavailable,
 )
 from fencepost.lock.base import LockBase
+from fencepost.lock.quorum import protocol
 from support.adapters.lock import LockAdapter, QuorumAdapter, renew_now, renewed
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
@@ -325,6 +326,51 @@ async def test_force_release_ends_the_lease(three: list[ServerProcess], open_quo
     assert await lease.wait_lost(30)
     assert "0 of 3 servers" in lease.why
     await api.settled()
+
+
+def has_vote(server: ServerProcess, lease: Any, *, delete: bool = False) -> bool:
+    with Client.from_url(server.url, budget=20) as client:
+        return bool(client.command("DEL" if delete else "EXISTS", lease.target.keys.lock))
+
+
+async def acquire_everywhere(api: QuorumAdapter, servers: list[ServerProcess]) -> Any:
+    await api.init()
+    lease = await api.call(api.lock(ttl=30).acquire)
+    await until(lambda: all(has_vote(server, lease) for server in servers))
+    return lease
+
+
+@each_api
+@pytest.mark.parametrize("mutant", [False, True], ids=["two phases", "control"])
+async def test_renewal_does_not_recreate_a_force_released_lock(
+    three, open_quorum, kind, mutant, monkeypatch
+):
+    api = open_quorum(three, kind)
+    lease = await acquire_everywhere(api, three)
+    monkeypatch.setattr(api.renewer, "clean_up", lambda *_: None)  # It would hide the result.
+    if mutant:
+        build = protocol._renew_calls
+        monkeypatch.setattr(protocol, "_renew_calls", lambda renewal: build(renewal, range(3)))
+    await api.call(api.lock().force_release)
+    renew_now(lease)
+    await until(lambda: lease.lost)
+    assert [has_vote(server, lease) for server in three] == [mutant] * 3
+
+
+async def test_renewal_restores_a_minority_but_cleans_up_after_a_loss(three, open_quorum):
+    api = open_quorum(three)
+    lease = await acquire_everywhere(api, three)
+    for server in three:
+        assert has_vote(server, lease, delete=True)
+        await renewed(lease)
+        assert has_vote(server, lease)
+    assert not lease.lost
+    for server in three[:2]:
+        assert has_vote(server, lease, delete=True)
+    renew_now(lease)
+    await until(lambda: lease.lost)
+    await api.settled()
+    assert await api.left() == set()
 
 
 async def test_closed_quorum_raises_client_closed(

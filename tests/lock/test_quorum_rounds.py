@@ -136,7 +136,7 @@ def kept(servers: int) -> list[Any]:
     [
         (kept(5), Renewed()),
         ([*kept(3), SILENT, Lost()], Renewed(settled=False)),
-        ([*kept(3), Joined(), Lost()], Renewed(settled=False)),
+        ([*kept(3), Lost(), Lost()], Renewed()),
         ([*kept(2), Joined(), Joined(), Joined()], Lost),
         ([*kept(2), Lost(), Quarantined(9, 0, 0, "s"), Lost()], Lost),
         ([*kept(2), SILENT, None, Lost()], Unavailable),

@@ -17,7 +17,8 @@ from fencepost._core.script import SERVER
 from fencepost.lock.protocol import Grant, drift
 from fencepost.lock.quorum import protocol, tally
 from fencepost.lock.quorum.requests import QuorumAttempt
-from fencepost.lock.quorum.scripts import VOTE_SCRIPTS, Joined, Kept, Vote, VoteScripts
+from fencepost.lock.quorum.scripts import VOTE_SCRIPTS, Kept, Vote, VoteScripts
+from fencepost.lock.scripts import Lost
 from fencepost.testing import Faults, Move, Play, Report, Scenario, ScratchServer, explore
 from support.explore import clean, found, mutate
 from support.worlds.lock import History
@@ -369,7 +370,7 @@ def test_control_admission_without_the_highest_fence(run: Run) -> None:
 
 def count_missing_votes(answers: Any, majority: int) -> Any:
     """A mutant that counts a missing vote as renewed."""
-    some = [Kept(f"s{n}") if isinstance(item, Joined) else item for n, item in enumerate(answers)]
+    some = [Kept(f"s{n}") if isinstance(item, Lost) else item for n, item in enumerate(answers)]
     return tally.renewal_outcome(some, majority)
 
 

@@ -287,6 +287,8 @@ class LeaseRenewer:
     def _apply(self, lease: LeaseState, sent: float, span: float, reply: Any) -> None:
         if isinstance(reply, Lost):
             self.drop(lease)
+            # A minority of a quorum may still have the lease.
+            self.clean_up(AcquireCleanup(lease.target, lease.attempt), lease.ttl)
             lease.lose(reply.why)
             self.report_loss(lease)
             self.counts["lost"] += 1

@@ -11,8 +11,8 @@ A *vote* is the lock on one server. These properties hold as long as clock rates
 3. Fencing tokens increase. The highest token of the majority is stored on a majority before the
    lease is returned, and the next majority overlaps that one. The overlap may be a restarted
    server, so admission first gives it the highest token of the others.
-4. A renewal counts only servers that still had the vote. A restored vote counts from the next
-   renewal, because another attempt may have held it in between.
+4. A renewal counts only servers that still had the vote. It restores missing votes only after a
+   majority has confirmed the lease, so it cannot recreate a lock that was lost or force-released.
 5. An abandoned attempt is removed from every server, and its tombstones block delayed requests.
 
 Every round goes to all servers. A lease on a bare majority would not survive one more failure.
@@ -227,13 +227,20 @@ async def maintain(
     rows += [_requests_of(cleanup).undo(cleanup.attempt) for cleanup in cleanups]
     results = await _pipeline(io, rows)
     outcomes: list[Renewed | Lost | Undone | Exception] = []
+    repairs = []
     admission: tuple[QuorumRequests, Replies] | None = None
     for renewal, replies in zip(renewals, results, strict=False):
         requests = _requests_of(renewal)
         outcome = renewal_outcome(replies, requests.majority)
+        missing = [server for server, reply in enumerate(replies) if isinstance(reply, Lost)]
+        if missing and isinstance(outcome, Renewed):
+            repairs.append(_renew_calls(renewal, rejoin=missing))
+            outcome = Renewed(settled=False)  # A delayed repair must find a tombstone.
         outcomes.append(outcome)
         if any(map(quarantine_elapsed, replies)):
             admission = requests, replies
+    if repairs:
+        await _pipeline(io, repairs)
     if admission is not None:  # There may be no acquire for a long time to do this.
         await admit(io, *admission)
     return [*outcomes, *map(cleanup_outcome, results[len(renewals) :])]
@@ -243,10 +250,10 @@ def _requests_of(item: Renewal | AcquireCleanup) -> QuorumRequests:
     return cast("QuorumTarget", item.target).requests
 
 
-def _renew_calls(renewal: Renewal) -> list[Call[Any]]:
+def _renew_calls(renewal: Renewal, rejoin: Sequence[int] = ()) -> list[Call[Any]]:
     requests = _requests_of(renewal)
     servers = range(len(requests.keys))
-    return [requests.renew(server, renewal, rejoin=len(servers) > 1) for server in servers]
+    return [requests.renew(server, renewal, rejoin=server in rejoin) for server in servers]
 
 
 async def _pipeline(io: FanoutPort, rows: Sequence[Sequence[Call[Any]]]) -> list[Replies]:

@@ -31,7 +31,6 @@ from fencepost.lock.quorum.requests import QuorumRequests, Replies
 from fencepost.lock.quorum.scripts import (
     Denial,
     InfoDenied,
-    Joined,
     Kept,
     Mismatch,
     Quarantined,
@@ -163,7 +162,7 @@ def renewal_outcome(replies: Replies, majority: int) -> Renewed | Lost | Fencepo
     kept = len({reply.server for reply in replies if isinstance(reply, Kept)})
     unknown = sum(reply is None or isinstance(reply, Exception) for reply in replies)
     if kept >= majority:
-        return Renewed(settled=not unknown and not count(replies, Joined))
+        return Renewed(settled=not unknown)
     if kept + unknown < majority:
         return Lost(f"only {kept} of {len(replies)} servers still have it")
     return no_majority(f"{kept} of {len(replies)} servers renewed the lease", majority, replies)
