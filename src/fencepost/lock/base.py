@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, Self, TypeVar, cast
 
 from fencepost._core import validate
 from fencepost._core.aio import token
@@ -16,6 +17,7 @@ from fencepost.lock.context import LockContext
 from fencepost.lock.lease.api import AsyncLease, Lease
 from fencepost.lock.lease.scope import Scope
 from fencepost.lock.manager import AsyncManager, Manager, SyncManager
+from fencepost.lock.names import name_template
 from fencepost.lock.options import MAX_FENCE, LeaseOptions
 from fencepost.lock.ownership import L, OpenBlocks
 from fencepost.lock.protocol import OVERTAKES, AcquireCleanup, AcquireRequest, LockTarget
@@ -76,6 +78,13 @@ class LockBase(Manager[L]):
     def _undo(self, services: Services, target: LockTarget, attempt: str) -> None:
         services.renewer.clean_up(AcquireCleanup(target, attempt), self.options.ttl)
 
+    def _renamed(self, name: str) -> Self:
+        """Return a copy for another name. It shares the open blocks, so nesting is detected."""
+        lock = copy.copy(self)
+        lock.name = name
+        lock._target = self._target.renamed(self._client.namespace, name)  # noqa: SLF001
+        return lock
+
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r}, ttl={self.options.ttl:g})"
 
@@ -89,16 +98,19 @@ class AsyncLockBase(LockBase[AsyncLease], AsyncManager[AsyncLease]):
     def __call__(self, function: F) -> F:
         """Decorate a coroutine function so that each call holds a lease.
 
+        ``{parameter}`` fields in the name are filled in from the arguments of each call.
+
         Raises:
-            Refused: The function is a generator or is not a coroutine function.
+            Refused: A field is invalid, or the function is a generator or is not a coroutine function.
         """
         _reject_generator(function)
         if not inspect.iscoroutinefunction(function):
             raise Refused(f"{function!r} is not a coroutine function; use Client to decorate it")
+        template = name_template(self.name, function)
 
         @functools.wraps(function)
         async def locked(*args: Any, **kwargs: Any) -> Any:
-            async with self:
+            async with self._renamed(template(*args, **kwargs)) if template else self:
                 return await function(*args, **kwargs)
 
         return cast("F", locked)
@@ -135,16 +147,19 @@ class SyncLockBase(LockBase[Lease], SyncManager[Lease]):
     def __call__(self, function: F) -> F:
         """Decorate a function so that each call holds a lease.
 
+        ``{parameter}`` fields in the name are filled in from the arguments of each call.
+
         Raises:
-            Refused: The function is a generator or a coroutine function.
+            Refused: A field is invalid, or the function is a generator or a coroutine function.
         """
         _reject_generator(function)
         if inspect.iscoroutinefunction(function):
             raise Refused(f"{function!r} is a coroutine function; use AsyncClient to decorate it")
+        template = name_template(self.name, function)
 
         @functools.wraps(function)
         def locked(*args: Any, **kwargs: Any) -> Any:
-            with self:
+            with self._renamed(template(*args, **kwargs)) if template else self:
                 return function(*args, **kwargs)
 
         return cast("F", locked)

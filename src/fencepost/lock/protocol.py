@@ -26,11 +26,11 @@ with a backward clock step can repeat a token, so fencing checks also compare th
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from fencepost._core.backoff import Backoff
-from fencepost._core.keys import LockKeys
+from fencepost._core.keys import LockKeys, lock_keys
 from fencepost._core.port import Port, Waiter
 from fencepost._core.script import Argument, Call
 from fencepost.errors import ClientClosed, LeaseLost, LockTimeout, OutcomeUnknown, Unavailable
@@ -73,6 +73,10 @@ class LockTarget:
     def weight(self) -> int:
         """The number of permits that a lease holds."""
         return 1
+
+    def renamed(self, namespace: str, name: str) -> LockTarget:
+        """Return the same kind of target under another name."""
+        return replace(self, name=name, keys=lock_keys(namespace, name))
 
     def acquire_call(self, request: AcquireRequest) -> Call[Any]:
         """Build the idempotent call that acquires the lock or joins its queue."""

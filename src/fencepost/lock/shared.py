@@ -56,6 +56,10 @@ class SharedTarget(LockTarget):
             return ""
         return "read" if self.rank == _READER_RANK else "write"
 
+    def renamed(self, namespace: str, name: str) -> SharedTarget:
+        keys = lock_keys(namespace, name, "rwlock" if self.mode else "semaphore")
+        return replace(self, name=name, keys=keys)
+
     def acquire_call(self, request: AcquireRequest) -> Call[Any]:
         keys, tombstone = self.keys, self.keys.ended(request.attempt)
         return self.scripts.acquire(

@@ -74,6 +74,9 @@ class QuorumTarget(LockTarget):
 
     requests: QuorumRequests = field(kw_only=True)
 
+    def renamed(self, namespace: str, name: str) -> QuorumTarget:
+        return quorum_target(namespace, name, len(self.requests.keys), self.requests.max_ttl)
+
     async def acquire(
         self, io: FanoutPort, request: AcquireRequest, waiter: Waiter, progress: AcquireAttempt
     ) -> Grant:
