@@ -13,6 +13,7 @@ import pytest
 from fencepost.election import ElectionOptions, Leader
 from fencepost.election.term import AsyncTerm
 from fencepost.errors import LeaseLost, LockTimeout, Refused
+from fencepost.observe import TermEnded, TermStarted
 from support.adapters.lock import each_api
 from support.loops import eager_too
 from support.until import PATIENCE, until
@@ -336,6 +337,21 @@ async def test_stop_ends_a_waiting_campaign(api: ElectionAdapter, rival: Electio
         assert await ended(campaign) is None
         assert waits is not None
         assert isinstance(await ended(waits), LockTimeout)
+
+
+@each_api
+async def test_each_term_emits_a_start_and_an_end_event(api):
+    events = []
+    api.client.observe(events.append)
+    election = api.election(identity="me", **LONG)
+    await api.lead(election, lambda term: None)
+    with pytest.raises(LeaseLost):
+        await api.lead(election, overrun)
+    terms = [event for event in events if isinstance(event, TermStarted | TermEnded)]
+    assert [type(event) for event in terms] == [TermStarted, TermEnded] * 2
+    assert {(event.election, event.identity) for event in terms} == {("x", "me")}
+    assert terms[0].fence == terms[1].fence < terms[2].fence == terms[3].fence
+    assert [(end.lost, bool(end.reason)) for end in terms[1::2]] == [(False, False), (True, True)]
 
 
 # Observers

@@ -27,6 +27,7 @@ from fencepost.lock.factories import LockFactory
 from fencepost.lock.lease.scope import Scope
 from fencepost.lock.lease.state import LeaseState
 from fencepost.lock.services import default_owner
+from fencepost.observe import TermStarted
 from fencepost.wire.push.subscriber import BROADCAST
 from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
 
@@ -123,6 +124,7 @@ class ElectionBase(ABC, Generic[TermT]):
         )
         term = self._term = self._term_class(lease, leader, self.options)
         term.holder = self._caller()
+        lease._renewer.emit(TermStarted(self.name, term.identity, term.fence))
         if self.stopping:  # stop() ran before it could see this term.
             term.request_stop()
         return term

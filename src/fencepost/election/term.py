@@ -20,6 +20,7 @@ from fencepost.errors import FencepostError
 from fencepost.lock.lease.api import AsyncLease, Lease
 from fencepost.lock.lease.expiring import Expiring, total_seconds
 from fencepost.lock.lease.state import LeaseState
+from fencepost.observe import TermEnded
 
 LeaseT = TypeVar("LeaseT", bound=LeaseState)
 
@@ -40,6 +41,7 @@ class TermBase(Expiring, Generic[LeaseT]):
         self.ended = False
         self.holder: object = None
         self._options = options
+        self._started_at = clock()
         self._loss = ""
         self._drain_deadline = math.inf
         self._watchers = []
@@ -118,6 +120,11 @@ class TermBase(Expiring, Generic[LeaseT]):
 
     def mark_ended(self) -> None:
         """Record that the work has stopped and the term has been released."""
+        if not self.ended:
+            seconds, why = clock() - self._started_at, self.why
+            self.lease._renewer.emit(
+                TermEnded(self.name, self.identity, self.fence, seconds, bool(why), why)
+            )
         self.ended = True
         self.lease._unwatch(self._notify)
         self._notify()

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 
 from fencepost.observe.base import Event
 
-__all__ = ["LeaseEnded", "RenewalLate"]
+__all__ = ["LeaseEnded", "RenewalLate", "TermEnded", "TermStarted"]
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseEnded(Event):
-    """A lease was lost before its holder released it."""
+    """A lease was lost before its holder released it. Each lease emits this at most once."""
 
     lock: str
     owner: str
@@ -31,3 +31,27 @@ class RenewalLate(Event):
     fence: int
     late: float
     left: float
+
+
+@dataclass(frozen=True, slots=True)
+class TermStarted(Event):
+    """A candidate of this client became the leader of ``election``."""
+
+    election: str
+    identity: str
+    fence: int
+
+
+@dataclass(frozen=True, slots=True)
+class TermEnded(Event):
+    """A candidate of this client stopped leading after ``seconds``.
+
+    If ``lost`` is true, ``reason`` explains the loss. Otherwise the candidate released the term.
+    """
+
+    election: str
+    identity: str
+    fence: int
+    seconds: float
+    lost: bool
+    reason: str

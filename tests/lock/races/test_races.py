@@ -385,8 +385,11 @@ async def test_each_lost_lease_emits_one_event(api: LockAdapter, rival: LockAdap
     await api.call(kept.release)
     assert ends() == [("taken", taken.fence), ("late", late.fence)]
     assert "not renewed" in [item.reason for item in events if isinstance(item, LeaseEnded)][1]
-    for lease in (taken, late):
+    unnoticed = await api.call(api.lock("unnoticed", ttl=600).acquire)
+    await rival.lock("unnoticed").force_release()
+    for lease in (taken, late, unnoticed, unnoticed):
         assert not await api.call(lease.release)
+    assert [name for name, _ in ends()] == ["taken", "late", "unnoticed"]
 
 
 @each_api

@@ -168,18 +168,11 @@ class LeaseRenewer:
 
     def emit(self, event: Event) -> None:
         """Deliver an event to the client's listeners."""
+        if isinstance(event, LeaseEnded):
+            # The log may be the only sign, because a thread that lost its lease is not interrupted.
+            log.warning("the lease on %r was lost while it was held: %s", event.lock, event.reason)
         if self._hook.listener is not None:
             self._hook.listener(event)
-
-    def report_loss(self, lease: LeaseState) -> None:
-        """Log a lost lease and emit its event."""
-        if lease.lost:
-            self._report(LeaseEnded(lease.name, lease.owner, lease.fence, lease.why))
-
-    def _report(self, event: LeaseEnded) -> None:
-        # The log may be the only sign, because a thread that lost its lease is not interrupted.
-        log.warning("the lease on %r was lost while it was held: %s", event.lock, event.reason)
-        self.emit(event)
 
     # The remaining methods run in the thread.
 
@@ -210,12 +203,11 @@ class LeaseRenewer:
             if lease is None:
                 if self._held.pop(attempt, None):  # It may have been released since the copy.
                     reason = "it was garbage collected without release() and will expire"
-                    self._report(LeaseEnded(entry.name, entry.owner, entry.fence, reason))
+                    self.emit(LeaseEnded(entry.name, entry.owner, entry.fence, reason))
             elif lease.until <= now:
                 self.drop(lease)
                 self.counts["expired"] += 1
                 lease.notify_expired()
-                self.report_loss(lease)
 
     def _due_leases(self) -> list[LeaseState]:
         with self._lock:
@@ -290,7 +282,6 @@ class LeaseRenewer:
             # A minority of a quorum may still have the lease.
             self.clean_up(AcquireCleanup(lease.target, lease.attempt), lease.ttl)
             lease.lose(reply.why)
-            self.report_loss(lease)
             self.counts["lost"] += 1
         elif isinstance(reply, Renewed):
             if not reply.settled:

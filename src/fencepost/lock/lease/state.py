@@ -25,6 +25,7 @@ from fencepost.lock.protocol import (
     Renewal,
     drift,
 )
+from fencepost.observe import Event, LeaseEnded
 
 _RELEASED: Final = "released"
 
@@ -39,6 +40,8 @@ class Renewer(Protocol):
     def renew_by(self, lease: LeaseState, due: float) -> None: ...
 
     def clean_up(self, cleanup: AcquireCleanup, ttl: float) -> None: ...
+
+    def emit(self, event: Event) -> None: ...
 
 
 def _alias(name: str) -> Any:
@@ -90,6 +93,7 @@ class LeaseState(Expiring):
         self._pid = forks.pid()
         self._lock = threading.RLock()
         self._ended = ""  # Empty while held. Later _RELEASED, or the reason for the loss.
+        self._loss_reported = False
         self._watchers = []
         renewer.add(self)
 
@@ -187,8 +191,9 @@ class LeaseState(Expiring):
         self._progress.in_doubt = True
 
     def notify_expired(self) -> None:
-        """Wake the watchers after the deadline has passed."""
+        """Wake the watchers and report the loss after the deadline has passed."""
         self._notify()
+        self._report_loss()
 
     def lose(self, why: str) -> None:
         """Mark the lease as lost, unless it has already ended."""
@@ -196,6 +201,15 @@ class LeaseState(Expiring):
             if not self._ended:
                 self._ended = why
         self._notify()
+        self._report_loss()
+
+    def _report_loss(self) -> None:
+        """Emit one event, whether the renewer or the holder notices the loss first."""
+        with self._lock:
+            if self._loss_reported or not self.lost:
+                return
+            self._loss_reported = True
+        self._renewer.emit(LeaseEnded(self.name, self.owner, self.fence, self.why))
 
     # Release
 
@@ -209,6 +223,8 @@ class LeaseState(Expiring):
                 return False
             self._ended = self.why or _RELEASED
         self._notify()
+        if self._ended != _RELEASED:
+            self._report_loss()
         return True
 
     async def _release(self) -> bool:
@@ -229,6 +245,7 @@ class LeaseState(Expiring):
             raise
         if not held:
             self._ended = "it was force-released, or the server lost it"
+            self._report_loss()
         return held
 
     def _abandon(self) -> None:
