@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import cache
 from typing import Final
 
 from fencepost._core.backoff import Backoff
@@ -37,7 +38,9 @@ from fencepost.lock.quorum.scripts import (
     Vote,
 )
 from fencepost.lock.scripts import Busy, Ended, Free, Holder, Lost, Renewed, Undone
+from fencepost.observe import log
 
+_NO_IDENTITY: Final = "?"
 _SPLIT_VOTE_BACKOFF: Final = Backoff(0.002, 0.1)
 _TRANSIENT: Final = (Unavailable, OutcomeUnknown, Overloaded)
 
@@ -68,11 +71,22 @@ def check_identities(replies: Replies) -> None:
     seen: dict[str, int] = {}
     for index, reply in enumerate(replies):
         identity = None if isinstance(reply, Exception) else getattr(reply, "server", None)
-        if identity is not None and seen.setdefault(identity, index) != index:
+        if identity == _NO_IDENTITY:
+            _warn_once_about_identity()
+        elif identity is not None and seen.setdefault(identity, index) != index:
             raise Refused(
                 f"quorum addresses {seen[identity] + 1} and {index + 1} reach the same server; "
                 "use independent servers"
             )
+
+
+@cache
+def _warn_once_about_identity() -> None:
+    log.warning(
+        "a server reports no run_id, so quorum locks and after_restart='wait' detect only restarts "
+        "that lose all data; a failover, partial data loss or a duplicate address can admit a "
+        "second holder, so check fencing tokens"
+    )
 
 
 def poll_delay(majority: int, replies: Replies, rounds: int, left: float, chance: float) -> float:
@@ -159,7 +173,8 @@ def _strongest_rival(replies: Replies) -> tuple[Busy | None, int]:
 def renewal_outcome(replies: Replies, majority: int) -> Renewed | Lost | FencepostError:
     """Decide a renewal. Only servers that still had the vote count."""
     # Two addresses may have come to reach one server since the vote, so count identities.
-    kept = len({reply.server for reply in replies if isinstance(reply, Kept)})
+    identities = [reply.server for reply in replies if isinstance(reply, Kept)]
+    kept = len(set(identities) - {_NO_IDENTITY}) + identities.count(_NO_IDENTITY)
     unknown = sum(reply is None or isinstance(reply, Exception) for reply in replies)
     if kept >= majority:
         return Renewed(settled=not unknown)

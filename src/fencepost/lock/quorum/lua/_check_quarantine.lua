@@ -5,6 +5,12 @@ local function info_field(info, name)
   return colon and info:match('^%x+', colon + 1)
 end
 
+local function acl_denies_info()
+  local reply = redis.pcall('INFO', 'server')
+  local message = type(reply) == 'table' and reply.err or ''
+  return message:find('ACL failure') or message:find("can't run this command")
+end
+
 -- Return a refusal reply if this server may not vote. Otherwise return nil, the server's identity
 -- and its highest fencing token. A server whose process or replication history differs from its
 -- incarnation record may have lost a vote, so it is quarantined for the longest possible lease. A
@@ -19,8 +25,12 @@ local function check_quarantine(incarnation, server, max_ttl_ms)
   local run_id, replication_id = info_field(info, 'run_id:'), info_field(info, 'master_replid:')
   -- Without INFO in scripts, use the identity from the handshake. A restart closes that connection.
   local identity = run_id and replication_id and run_id .. ':' .. replication_id or server
-  if identity == '?' then return {'NAMELESS'} end
   local stored = redis.call('HMGET', incarnation, 'id', 'max_ttl', 'open', 'high')
+  if not identity:find('[1-9a-f]') then
+    if acl_denies_info() then return {'NAMELESS'} end -- The operator can fix this.
+    -- Some managed servers have no identity. Only a missing record then reveals a restart.
+    identity, stored[1] = '?', stored[1] and '?'
+  end
   if stored[2] and stored[2] ~= max_ttl_ms then return {'MISMATCH', stored[2]} end
   local open, high = stored[3] == '1', stored[4] or '0'
   if open and stored[1] == identity then return nil, identity, tonumber(high) end
