@@ -119,10 +119,10 @@ def test_epochs_need_the_counter_where_the_clock_stands_still(run: Run) -> None:
 
 LATE_ACKS = altered(
     "turn",
-    "said = settle(q, ARGV, 10, KEYS, 16, now_ms)\npromote(q, now_ms, room > 0 and most or 0)\n"
-    "local reclaimed = reclaim(q, now_ms, most)\n",
-    "promote(q, now_ms, room > 0 and most or 0)\nlocal reclaimed = reclaim(q, now_ms, most)\n"
-    "said = settle(q, ARGV, 10, KEYS, 16, now_ms)\n",
+    "codes = acknowledge(q, ARGV, 10, KEYS, 16, now_ms)\npromote(q, now_ms, slots > 0 and batch or 0)\n"
+    "local reclaimed = reclaim(q, now_ms, batch)\n",
+    "promote(q, now_ms, slots > 0 and batch or 0)\nlocal reclaimed = reclaim(q, now_ms, batch)\n"
+    "codes = acknowledge(q, ARGV, 10, KEYS, 16, now_ms)\n",
 )
 
 
@@ -191,7 +191,7 @@ def test_a_duplicate_of_a_turn_that_comes_late_does_nothing(run: Run, scripts: S
         found(report, "took", "after a later one")
 
 
-COUNTS_ALL = altered("turn", "if saw >= tonumber(turn or '0') then", "if true then")
+COUNTS_ALL = altered("turn", "if confirmed >= tonumber(turn or '0') then", "if true then")
 
 
 def test_j1_a_crash_counts_only_if_the_worker_knew(run: Run) -> None:
@@ -419,11 +419,11 @@ def test_a_renewal_prolongs_what_stands_and_nothing_else(run: Run) -> None:
 
 
 RENEWS_ANY = altered(
-    "renew", "local stands = claim and claim:match('^%d+') == epoch", "local stands = claim"
+    "renew", "local valid = claim and claim:match('^%d+') == epoch", "local valid = claim"
 )
 MAKES_ANEW = altered(
     "renew",
-    "  if stands then redis.call('ZADD', claimed, 'XX', 'GT', digits(now_ms + lease_ms), id) end\n",
+    "  if valid then redis.call('ZADD', claimed, 'XX', 'GT', digits(now_ms + lease_ms), id) end\n",
     "  redis.call('ZADD', claimed, digits(now_ms + lease_ms), id)\n",
 )
 
@@ -477,7 +477,7 @@ def test_a_job_is_added_once_whatever_is_lost(run: Run) -> None:
     clean(run(world, [], actors, faults=faults, ids=["1", "2"], limit=600_000))
 
 
-ADDS_ALL = altered("add", "if there[n] or new[id] then", "if new[id] then")
+ADDS_ALL = altered("add", "if existing[n] or new[id] then", "if new[id] then")
 
 
 def test_jobs_that_are_alike_are_added_once_by_two_senders(run: Run) -> None:
@@ -550,7 +550,7 @@ def test_j3_nobody_sleeps_while_there_is_work(run: Run) -> None:
             found(report, "all sleep", "deadlock")
 
 
-CALLS_NOBODY = altered("turn", "  chain(q, room - #taken / 4, wait_us, look_ms)\n", "")
+CALLS_NOBODY = altered("turn", "  pass_wakeup(q, slots - #taken / 4, wait_us, poll_ms)\n", "")
 
 
 def test_a_late_word_is_no_word(run: Run) -> None:

@@ -165,7 +165,7 @@ class QueueModel(RuleBasedStateMachine):
 
     @rule(id=JOBS)
     def replay(self, id: str) -> None:
-        revived = run_sync(protocol.revive(self.bench.io, self.bench.place, [id]))
+        revived = run_sync(protocol.replay(self.bench.io, self.bench.place, [id]))
         job = self.jobs.get(id)
         assert revived == (job is not None and job.state == "dead")
         if revived and job is not None:
@@ -356,7 +356,7 @@ def test_a_queue_does_what_its_model_does_for_long(server_url: str) -> None:
 KEEPS_NO_KEY = altered(
     "turn", "regain_key(q, id, window, key)\n  if verdict", "if verdict", CLOCKED
 )
-FORGIVES_NOTHING = altered("revive", "redis.call('HDEL', counts, id)\n", "", CLOCKED)
+FORGIVES_NOTHING = altered("replay", "redis.call('HDEL', counts, id)\n", "", CLOCKED)
 
 
 def _failed_and_waits(model: QueueModel) -> None:

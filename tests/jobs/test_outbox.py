@@ -152,10 +152,10 @@ def test_who_waits_for_a_job_may_come_before_its_relay(
 
     def look(*words: Any) -> Any:
         looked.set()
-        return scripts.look(*words)
+        return scripts.status(*words)
 
     asked = client.jobs("mail")
-    place = replace(asked._place, scripts=replace(scripts, look=look))  # type: ignore[arg-type]
+    place = replace(asked._place, scripts=replace(scripts, status=look))  # type: ignore[arg-type]
     asked._asked.place = place
     with ThreadPoolExecutor(1) as thread:
         with engine.begin() as connection:
@@ -355,7 +355,7 @@ class Dying:
 
 @pytest.mark.parametrize(
     ("step", "added"),
-    [("time", 0), ("read", 0), ("relay", 0), ("delete", 1), ("let_go", 1)],
+    [("time", 0), ("read", 0), ("relay", 0), ("delete", 1), ("expire_rows", 1)],
 )
 def test_relay_that_dies_between_two_steps(
     step: str, added: int, engine: Engine, client: Client, mail: Mail

@@ -153,7 +153,7 @@ def test_two_rows(scratch: ScratchServer) -> None:
         # One that died before it deleted its row: the next one adds the job again when it has ended.
         ("relay", "digits(now_ms + keep_ms)", "digits(now_ms)"),
         # It is let go as soon as it is gone, and another one still holds it.
-        ("let_go", "digits(now_ms + keep_ms)", "digits(now_ms)"),
+        ("expire_rows", "digits(now_ms + keep_ms)", "digits(now_ms)"),
     ],
 )
 def test_each_guard_is_missed(scratch: ScratchServer, verb: str, old: str, new: str) -> None:

@@ -130,7 +130,7 @@ def run(
         cells=[night.added],
         crashes=frozenset({"b"}),
         invariant=night.invariant,
-        observe={"occur": night.saw},
+        observe={"schedule": night.saw},
         final=night.came,
         **more,
     )

@@ -455,7 +455,7 @@ def test_the_dead_are_run_again_or_forgotten(bench: Bench) -> None:
     claims = bench.take(me)
     bench.turn(me, 0, *[says(claim, "X", 0, "no") for claim in claims])
     assert bench.client.command("EXISTS", bench.keys.unique) == 0
-    assert run_sync(protocol.revive(bench.io, bench.place, ["1", "1", "nobody"])) == 1
+    assert run_sync(protocol.replay(bench.io, bench.place, ["1", "1", "nobody"])) == 1
     assert bench.letters(a_job("3", window="r", key="k")) == ["kept"]
     [claim] = bench.take(me)
     assert (claim.id, claim.counts.tries) == ("1", 0)
@@ -570,6 +570,6 @@ def test_the_scripts_on_redis() -> None:
         assert [(claim.id, claim.counts.tries) for claim in again] == [("1", 1), ("2", 0)]
         bench.turn(me, 0, says(again[0], "X", 0, "for good"), done(again[1], keep=1000))
         assert [bench.state(one) for one in "123"] == ["dead", "done", "gone"]
-        assert run_sync(protocol.revive(bench.io, bench.place, ["1"])) == 1
+        assert run_sync(protocol.replay(bench.io, bench.place, ["1"])) == 1
         assert run_sync(protocol.cancel(bench.io, bench.place, "1", False)).value == "cancelled"
         assert run_sync(protocol.count(bench.io, bench.place)).ready == 0

@@ -382,7 +382,7 @@ class AsyncDead:
         Returns:
             How many of these ids were dead, and wait again.
         """
-        return await protocol.revive(self._asked.port, self._asked.place, _stored(ids))
+        return await protocol.replay(self._asked.port, self._asked.place, _stored(ids))
 
     async def discard(self, *ids: str) -> int:
         """Forget them; how many of these ids were dead."""
@@ -401,7 +401,7 @@ class DeadJobs:
         return [dead_job(it) for it in found]
 
     def replay(self, *ids: str) -> int:
-        return run_sync(protocol.revive(self._asked.port, self._asked.place, _stored(ids)))
+        return run_sync(protocol.replay(self._asked.port, self._asked.place, _stored(ids)))
 
     def discard(self, *ids: str) -> int:
         return run_sync(protocol.discard(self._asked.port, self._asked.place, _stored(ids)))

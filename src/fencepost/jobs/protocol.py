@@ -254,7 +254,7 @@ async def look(io: Port, place: QueueContext, job: str) -> JobStatus:
         *(keys.bodies, keys.due, keys.ready, keys.claims, keys.counts, keys.dead),
         keys.result(job),
     )
-    return await io.run(place.scripts.look(names, (job,)))
+    return await io.run(place.scripts.status(names, (job,)))
 
 
 async def ended(
@@ -384,12 +384,12 @@ async def dead_list(io: Port, place: QueueContext, first: int, most: int) -> lis
     )
 
 
-async def revive(io: Port, place: QueueContext, jobs: Sequence[str]) -> int:
+async def replay(io: Port, place: QueueContext, jobs: Sequence[str]) -> int:
     """Run jobs again that were given up; how many were."""
     keys = place.keys
     names = (keys.bodies, keys.due, keys.ready, keys.counts, keys.unique, keys.dead)
     more = (keys.wake, keys.history)
-    return await io.run(place.scripts.revive((*names, *more), jobs)) if jobs else 0
+    return await io.run(place.scripts.replay((*names, *more), jobs)) if jobs else 0
 
 
 async def discard(io: Port, place: QueueContext, jobs: Sequence[str]) -> int:

@@ -96,11 +96,11 @@ class RelayScripts:
     """The scripts of a relay; tests put others in their place to see a guard matter."""
 
     relay: Script[str | None]
-    let_go: Script[bool]
+    expire_rows: Script[bool]
 
 
 SCRIPTS: Final = RelayScripts(
-    load_script(__package__, "relay", _relayed), load_script(__package__, "let_go", bool)
+    load_script(__package__, "relay", _relayed), load_script(__package__, "expire_rows", bool)
 )
 
 
@@ -134,6 +134,6 @@ async def relay(
         # Only now: a row that is deleted before its job is there is a job that is lost.
         await io.call(store.delete, [row.number for row in mine])
         gone = [row.name for row in mine]
-        await io.run(scripts.let_go((keys.remembered,), (2 * ms(PATIENCE), *gone)))
+        await io.run(scripts.expire_rows((keys.remembered,), (2 * ms(PATIENCE), *gone)))
         done += len(mine)
     return done

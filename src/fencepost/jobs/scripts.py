@@ -267,9 +267,9 @@ class Scripts:
     renew: Script[str]
     cancel: Script[Cancelling]
     move: Script[Moved | NotMoved]
-    look: Script[JobStatus]
+    status: Script[JobStatus]
     dead_list: Script[list[Dead]]
-    revive: Script[int]
+    replay: Script[int]
     discard: Script[int]
     pause: Script[bool]
     count: Script[Figures]
@@ -281,9 +281,9 @@ _READ: Final[dict[str, Any]] = {
     "renew": _letters,
     "cancel": _cancelled,
     "move": _moved,
-    "look": _seen,
+    "status": _seen,
     "dead_list": _dead,
-    "revive": int,
+    "replay": int,
     "discard": int,
     "pause": _paused,
     "count": _figures,

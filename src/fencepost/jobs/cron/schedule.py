@@ -71,7 +71,7 @@ def _occurred(reply: list[Any]) -> Seen | Early:
 
 
 RETRY: Final = Backoff(0.1, 5.0)
-OCCUR: Final[Script[Seen | Early]] = load_script("fencepost.jobs", "occur", _occurred)
+OCCUR: Final[Script[Seen | Early]] = load_script("fencepost.jobs", "schedule", _occurred)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,15 +1,17 @@
--- When: ``+n`` is n milliseconds from now, by this clock; else a time of its own.
-local function time_of(when, now_ms)
+-- Converts a due time: '+n' is n milliseconds from now, and anything else is a Unix time in milliseconds.
+local function due_time(when, now_ms)
   local number = tonumber(when)
   if when:sub(1, 1) == '+' then return now_ms + number end
   return number
 end
+
 local function is_remembered(q, name, now_ms)
   local until_ms = redis.call('ZSCORE', q.remembered, name)
   return until_ms and tonumber(until_ms) > now_ms
 end
--- What stands in the way of a job with a unique key: a letter and the holder's id, or nothing.
-local function hindered(q, id, key, now_ms)
+
+-- Returns a result code and the holder's id if the unique key is unavailable.
+local function key_conflict(q, id, key, now_ms)
   local holder = redis.call('HGET', q.unique, key)
   if holder and holder ~= id and redis.call('HEXISTS', q.bodies, holder) == 1 then
     if redis.call('HEXISTS', q.claims, holder) == 1 then return 'R', holder end
@@ -17,36 +19,36 @@ local function hindered(q, id, key, now_ms)
   end
   if is_remembered(q, 'k' .. key, now_ms) then return 'L', '' end
 end
--- Adds one job: C created, K kept (it, or one with its key, is there), M moved, R one with its key is
--- running, L one has ended lately. Also answers whose id it is, and when it is due.
+
+-- Adds one job. Returns a result code (see add.lua), the id of the job in the queue, and its due time.
 local function add_one(q, id, when, mode, remember_ms, record, result, now_ms)
-  local due_ms = time_of(when, now_ms)
-  -- What most heads are like is looked at closely, and costs less.
+  local due_ms = due_time(when, now_ms)
+  -- Fast path: most headers have no unique key.
   local priority, window = record:match('^1 %d+ (%d) %d+ (%-) ')
   local key
   if window then
     priority = tonumber(priority)
   else
     local _
-    _, priority, _, window, key = head_of(record)
+    _, priority, _, window, key = parse_header(record)
   end
   if remember_ms ~= '0' and is_remembered(q, 'i' .. id, now_ms) then return 'K', id end
-  -- Given where the reply to a first request was lost: it may have been added, run and ended since.
+  -- The result key is passed after a lost reply, because the job may have run and finished since.
   if result and redis.call('EXISTS', result) == 1 then return 'K', id end
   if window ~= '-' then
-    local letter, holder = hindered(q, id, key, now_ms)
-    if letter == 'K' and mode == 'm' then
-      redis.call('HDEL', q.counts, holder) -- it was of other arguments
-      local there = put(q, holder, priority, due_ms, now_ms)
-      redis.call('ZREM', there == q.due and q.ready or q.due, holder)
+    local code, holder = key_conflict(q, id, key, now_ms)
+    if code == 'K' and mode == 'm' then
+      redis.call('HDEL', q.counts, holder) -- The failures belonged to the old arguments.
+      local existing = put(q, holder, priority, due_ms, now_ms)
+      redis.call('ZREM', existing == q.due and q.ready or q.due, holder)
       redis.call('HSET', q.bodies, holder, record)
-      tell(q, 'A', holder, now_ms, digits(due_ms))
+      log_event(q, 'A', holder, now_ms, digits(due_ms))
       return 'M', holder, due_ms
     end
-    if letter then return letter, holder end
+    if code then return code, holder end
   end
   if redis.call('HEXISTS', q.bodies, id) == 1 then return 'K', id end
-  -- First what fails if a key is not ours: an error undoes nothing.
+  -- Write the sorted set first. It can fail with WRONGTYPE, and an error does not roll back a script.
   put(q, id, priority, due_ms, now_ms)
   redis.call('HSET', q.bodies, id, record)
   if window ~= '-' then redis.call('HSET', q.unique, key, id) end
@@ -54,11 +56,12 @@ local function add_one(q, id, when, mode, remember_ms, record, result, now_ms)
     local until_text = digits(now_ms + tonumber(remember_ms))
     redis.call('ZADD', q.remembered, until_text, 'i' .. id)
   end
-  tell(q, 'A', id, now_ms, digits(due_ms))
+  log_event(q, 'A', id, now_ms, digits(due_ms))
   return 'C', id, due_ms
 end
--- Calls a worker if something is ready, or due so soon that one who sleeps would come late.
-local function call_for(q, due_ms, now_ms, look_ms)
-  if due_ms and due_ms < now_ms + look_ms then call_one(q) end
+
+-- Wakes a worker if the job is due before an idle worker would poll again.
+local function wake_if_due(q, due_ms, now_ms, poll_ms)
+  if due_ms and due_ms < now_ms + poll_ms then wake_worker(q) end
 end
 

@@ -1,14 +1,16 @@
--- What happened to jobs, the last so many entries, where somebody wants them: a letter (A added; the verdict
--- of a try; L its worker was lost), the job and when; then when it is due, or of a claim its epoch, when it
--- was due and begun, and by whom. People and relays may not know whether it is kept: what they do is told if there is any.
-local function tell(q, letter, id, now_ms, rest)
-  if (q.told or 0) > 0 then redis.call('RPUSH', q.history, table.concat({letter, id, digits(now_ms), rest}, ' ')) end
+-- Appends 'code id time details' to the optional history; inspect.py lists the codes. The details are a due
+-- time, or the epoch, due time, start time and worker of an attempt. The CLI and relays do not know the
+-- queue's options, so their scripts append only if the list exists.
+local function log_event(q, code, id, now_ms, rest)
+  if (q.history_size or 0) > 0 then redis.call('RPUSH', q.history, table.concat({code, id, digits(now_ms), rest}, ' ')) end
 end
-local function tell_try(q, letter, id, now_ms, claim)
-  if (q.told or 0) <= 0 then return end
-  local epoch, _, since_ms, place_ms, _, worker = claim:match('^(%d+) (%d+) (%d+) (%d+) (%S) (%S+)$')
-  tell(q, letter, id, now_ms, table.concat({epoch or '0', place_ms or '0', since_ms or '0', worker or '?'}, ' '))
+
+local function log_attempt(q, code, id, now_ms, claim)
+  if (q.history_size or 0) <= 0 then return end
+  local epoch, _, since_ms, ready_ms, _, worker = claim:match('^(%d+) (%d+) (%d+) (%d+) (%S) (%S+)$')
+  log_event(q, code, id, now_ms, table.concat({epoch or '0', ready_ms or '0', since_ms or '0', worker or '?'}, ' '))
 end
-local function trim(q)
-  if (q.told or 0) > 0 then redis.call('LTRIM', q.history, -q.told, -1) end
+
+local function trim_history(q)
+  if (q.history_size or 0) > 0 then redis.call('LTRIM', q.history, -q.history_size, -1) end
 end

@@ -1,8 +1,8 @@
--- What is due becomes ready, a bounded number of jobs.
-local function promote(q, now_ms, most)
-  if most <= 0 then return end
+-- Moves up to `batch` jobs whose time has come from the delayed set to the ready set.
+local function promote(q, now_ms, batch)
+  if batch <= 0 then return end
   local below = digits(now_ms + 1)
-  local found = redis.call('ZRANGEBYSCORE', q.due, '-inf', '(' .. below, 'WITHSCORES', 'LIMIT', 0, most)
+  local found = redis.call('ZRANGEBYSCORE', q.due, '-inf', '(' .. below, 'WITHSCORES', 'LIMIT', 0, batch)
   if #found == 0 then return end
   local adds, gone = {}, {}
   for i = 1, #found, 2 do

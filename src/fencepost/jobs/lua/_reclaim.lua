@@ -1,36 +1,36 @@
--- Claims whose lease has ended, a bounded number: the jobs are ready again, where they were.
--- A crash counts only if the worker had said that it knew of the claim: else a reply was lost, no more.
--- One that comes back unseen time and again kills its readers before they can say a word.
--- Answers how many there were, and the ids of those that are given up.
-local function reclaim(q, now_ms, most)
-  if most <= 0 then return '0' end
-  local ended = redis.call('ZRANGEBYSCORE', q.claimed, '-inf', digits(now_ms), 'LIMIT', 0, most)
-  local said = {digits(#ended)}
+-- Returns up to `batch` jobs with expired leases to their old positions in the ready set. A loss counts as
+-- a crash only if the worker had confirmed the claim; otherwise the reply may have been lost. Ten
+-- unconfirmed losses mean that merely receiving the job kills a worker. The result is the number of expired
+-- leases, followed by the ids of the dead-lettered jobs.
+local function reclaim(q, now_ms, batch)
+  if batch <= 0 then return '0' end
+  local ended = redis.call('ZRANGEBYSCORE', q.claimed, '-inf', digits(now_ms), 'LIMIT', 0, batch)
+  local codes = {digits(#ended)}
   for _, id in ipairs(ended) do
     local claim = redis.call('HGET', q.claims, id) or ''
-    local _, turn, _, place_ms, _, worker = claim:match('^(%d+) (%d+) (%d+) (%d+) (%S) (%S+)$')
+    local _, turn, _, ready_ms, _, worker = claim:match('^(%d+) (%d+) (%d+) (%d+) (%S) (%S+)$')
     redis.call('ZREM', q.claimed, id)
     redis.call('HDEL', q.claims, id)
     local record = redis.call('HGET', q.bodies, id)
-    tell_try(q, 'L', id, now_ms, claim)
+    log_attempt(q, 'L', id, now_ms, claim)
     if record then
-      local _, priority, most_crashes, window, key = head_of(record)
-      local tries, crashes, unseen = counts_of(redis.call('HGET', q.counts, id))
-      -- By a later turn, be it this one.
+      local _, priority, max_crashes, window, key = parse_header(record)
+      local tries, crashes, unseen = parse_counts(redis.call('HGET', q.counts, id))
+      -- A later poll, including the current one, confirms all earlier polls of its worker.
       local later = tonumber((redis.call('HGET', q.workers, worker or '') or '0'):match('^%d+')) - 1
       if worker == q.worker then later = tonumber(q.turn) - 1 end
-      local saw = math.max(tonumber(redis.call('HGET', q.known, worker or '') or '0'), later)
-      if saw >= tonumber(turn or '0') then crashes = crashes + 1 else unseen = unseen + 1 end
+      local confirmed = math.max(tonumber(redis.call('HGET', q.known, worker or '') or '0'), later)
+      if confirmed >= tonumber(turn or '0') then crashes = crashes + 1 else unseen = unseen + 1 end
       set_counts(q, id, tries, crashes, unseen, 'lost by worker ' .. (worker or '?'))
-      if crashes >= most_crashes or unseen >= 10 then
-        bury(q, id, window, key, now_ms)
-        said[#said + 1] = id
+      if crashes >= max_crashes or unseen >= 10 then
+        dead_letter(q, id, window, key, now_ms)
+        codes[#codes + 1] = id
       else
         regain_key(q, id, window, key)
-        make_ready(q, id, priority, tonumber(place_ms or '0'))
+        make_ready(q, id, priority, tonumber(ready_ms or '0'))
       end
     end
   end
-  return table.concat(said, ' ')
+  return table.concat(codes, ' ')
 end
 

@@ -1,18 +1,19 @@
--- A job's head, which stands before its body: lease, priority, crashes that it may cause, the window
--- of its unique key, the key, and for how long what becomes of it is kept. What is no record of ours gets
--- a claim like any other; the worker that can't read it says so.
-local function head_of(record)
+-- Returns the lease, priority, crash limit, uniqueness window, unique key and result TTL of a record. A
+-- malformed record gets defaults, so that a worker can claim it and report it.
+local function parse_header(record)
   local lease_ms, priority, crashes, window, key, keep_ms =
     record:match('^1 (%d+) (%d) (%d+) (%S+) (%S+) (%d+)\n')
   return tonumber(lease_ms or '20000'), tonumber(priority or '5'), tonumber(crashes or '3'),
     window or '-', key or '-', tonumber(keep_ms or '0')
 end
--- Failed tries, crashes that a worker knew of, claims that came back unseen, and the last words about it.
-local function counts_of(text)
-  local tries, crashes, unseen, why = (text or ''):match('^(%d+) (%d+) (%d+) (.*)$')
-  return tonumber(tries or '0'), tonumber(crashes or '0'), tonumber(unseen or '0'), why or ''
+
+-- Returns the failed attempts, crashes, unconfirmed lost claims and last failure reason of a job.
+local function parse_counts(text)
+  local tries, crashes, unseen, reason = (text or ''):match('^(%d+) (%d+) (%d+) (.*)$')
+  return tonumber(tries or '0'), tonumber(crashes or '0'), tonumber(unseen or '0'), reason or ''
 end
-local function set_counts(q, id, tries, crashes, unseen, why)
-  redis.call('HSET', q.counts, id, string.format('%d %d %d %s', tries, crashes, unseen, why))
+
+local function set_counts(q, id, tries, crashes, unseen, reason)
+  redis.call('HSET', q.counts, id, string.format('%d %d %d %s', tries, crashes, unseen, reason))
 end
 

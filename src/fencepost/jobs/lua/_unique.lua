@@ -1,4 +1,5 @@
--- The job lets go of its unique key: at its start (``p``), at its end (``r``), or so many milliseconds after.
+-- Releases a job's unique key. The window is 'p' (held while pending), 'r' (held until the job ends), or
+-- the milliseconds for which the key stays blocked after the end.
 local function release_key(q, id, window, key, now_ms)
   if window == '-' then return end
   if redis.call('HGET', q.unique, key) == id then redis.call('HDEL', q.unique, key) end
@@ -7,7 +8,8 @@ local function release_key(q, id, window, key, now_ms)
     redis.call('ZADD', q.remembered, until_text, 'k' .. key)
   end
 end
--- It waits again: it holds its key again, if nobody took it meanwhile.
+
+-- A requeued job takes its 'pending' key back, unless another job has taken it.
 local function regain_key(q, id, window, key)
   if window == 'p' then redis.call('HSETNX', q.unique, key, id) end
 end

@@ -1,36 +1,36 @@
--- add: put jobs into the queue, each at its time, each once.
+-- add: enqueue jobs, skipping duplicates.
 -- KEYS   bodies {ns:jobs:queue}:b, due :d, ready :r, claims :e, unique :u, remembered :o, wake :t,
 --        history :h, counts :m, results {ns:jobs:queue}:R:id…
--- ARGV   look_ms, told, runs…
--- needs: clock, record, place, history, add, alike
--- ->     said id…    of each job of a run (count, when, mode, remember_ms, then id, record of each; their heads
---        are alike) a letter: C created, K kept, M moved, R one with its key is running, L one has ended
---        lately; and for each letter but C the id of the one that is there
+-- ARGV   poll_ms, history_size, runs…
+-- needs: clock, record, position, history, add, add_batch
+-- ->     codes id…    One code per job: C created, K duplicate kept, M debounced job moved, R a job with
+--        the key is running, L a job with the key ended recently. Each code but C adds the existing id.
+--        A run in ARGV is count, when, mode, remember_ms, then id and record of jobs with one header.
 local bodies, due, ready, claims = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local unique, remembered, wake, history, counts = KEYS[5], KEYS[6], KEYS[7], KEYS[8], KEYS[9]
-local look_ms, told = tonumber(ARGV[1]), tonumber(ARGV[2])
+local poll_ms, history_size = tonumber(ARGV[1]), tonumber(ARGV[2])
 
 local q = {bodies = bodies, due = due, ready = ready, claims = claims, unique = unique, remembered = remembered,
-  wake = wake, history = history, counts = counts, told = told}
+  wake = wake, history = history, counts = counts, history_size = history_size}
 local _, now_ms = clock()
-local letters, others, first_ms, results, at = {}, {}, nil, 9, 3
+local codes, existing_ids, first_ms, results, at = {}, {}, nil, 9, 3
 while at < #ARGV do
   local count, when, mode, remember_ms = tonumber(ARGV[at]), ARGV[at + 1], ARGV[at + 2], ARGV[at + 3]
   local due_ms
-  if #KEYS == 9 and count > 1 and are_plain(remember_ms, ARGV[at + 5]) then
-    due_ms = add_alike(q, ARGV, at + 4, count, when, now_ms, letters, others)
+  if #KEYS == 9 and count > 1 and can_batch(remember_ms, ARGV[at + 5]) then
+    due_ms = add_batch(q, ARGV, at + 4, count, when, now_ms, codes, existing_ids)
   else
     for i = at + 4, at + 2 + 2 * count, 2 do
       results = results + 1
-      local letter, id, one_ms = add_one(q, ARGV[i], when, mode, remember_ms, ARGV[i + 1], KEYS[results], now_ms)
-      letters[#letters + 1] = letter
-      if letter ~= 'C' then others[#others + 1] = id end
-      due_ms = one_ms or due_ms
+      local code, id, job_due_ms = add_one(q, ARGV[i], when, mode, remember_ms, ARGV[i + 1], KEYS[results], now_ms)
+      codes[#codes + 1] = code
+      if code ~= 'C' then existing_ids[#existing_ids + 1] = id end
+      due_ms = job_due_ms or due_ms
     end
   end
   if due_ms then first_ms = math.min(first_ms or due_ms, due_ms) end
   at = at + 4 + 2 * count
 end
-call_for(q, first_ms, now_ms, look_ms)
-trim(q)
-return {table.concat(letters), unpack(others)}
+wake_if_due(q, first_ms, now_ms, poll_ms)
+trim_history(q)
+return {table.concat(codes), unpack(existing_ids)}

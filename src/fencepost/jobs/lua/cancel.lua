@@ -1,13 +1,13 @@
--- cancel: take a job out of the queue; one that runs is told only if that is asked for.
+-- cancel: remove a job. A running job is removed only if `running` is 1.
 -- KEYS   bodies {ns:jobs:queue}:b, due :d, ready :r, claimed :c, claims :e, counts :m, unique :u,
 --        remembered :o, dead :x, result {ns:jobs:queue}:R:id, head :q, history :h
 -- ARGV   id, running, channel
--- needs: clock, record, place, history, unique, settle
+-- needs: clock, record, position, history, unique, acknowledge
 -- flags: allow-oom
--- ->     CANCELLED    it never ran, and will not
--- ->     STOPPED      its claim was taken away: its worker is told, and nothing that it says counts any more
--- ->     RUNNING      it runs; nothing was done
--- ->     GONE         it has ended, or never was
+-- ->     CANCELLED    The job was not running and has been removed.
+-- ->     STOPPED      The job's claim was revoked. Its acknowledgement will be rejected.
+-- ->     RUNNING      The job is running. Nothing changed.
+-- ->     GONE         The job is not in the queue.
 local bodies, due, ready, claimed, claims = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local counts, unique, remembered, dead, result = KEYS[6], KEYS[7], KEYS[8], KEYS[9], KEYS[10]
 local head, history = KEYS[11], KEYS[12]
@@ -15,7 +15,7 @@ local id, running, channel = ARGV[1], ARGV[2], ARGV[3]
 
 local q = {bodies = bodies, due = due, ready = ready, claimed = claimed, claims = claims, counts = counts,
   unique = unique, remembered = remembered, dead = dead, channel = channel, history = history,
-  told = redis.call('EXISTS', history)}
+  history_size = redis.call('EXISTS', history)}
 local _, now_ms = clock()
 q.head, q.now_ms = head, now_ms
 local record = redis.call('HGET', bodies, id)
@@ -29,8 +29,8 @@ redis.call('ZREM', ready, id)
 redis.call('ZREM', dead, id)
 redis.call('HDEL', bodies, id)
 redis.call('HDEL', counts, id)
-local _, _, _, window, key, keep_ms = head_of(record)
+local _, _, _, window, key, keep_ms = parse_header(record)
 if redis.call('HGET', unique, key) == id then redis.call('HDEL', unique, key) end
-keep_outcome(q, id, result, keep_ms, 'C', '')
-if runs then tell_try(q, 'C', id, now_ms, runs) else tell(q, 'C', id, now_ms, '0') end
+store_result(q, id, result, keep_ms, 'C', '')
+if runs then log_attempt(q, 'C', id, now_ms, runs) else log_event(q, 'C', id, now_ms, '0') end
 return {runs and 'STOPPED' or 'CANCELLED'}

@@ -1,17 +1,16 @@
--- count: how much waits, runs and was given up, and since when the longest waits.
+-- count: return the number of jobs in each state, and the lateness of the oldest due job.
 -- KEYS   due {ns:jobs:queue}:d, ready :r, claimed :c, dead :x, head :q
 -- ARGV
 -- needs: clock
--- resend: harmless, it changes nothing
--- ->     ready due overdue running dead paused late_ms    due: not ready yet; overdue: of these, those whose
---        time has come; late_ms: of what is due and not begun
+-- resend: harmless, it is read-only
+-- ->     ready due overdue running dead paused late_ms    See QueueStats in scripts.py.
 local due, ready, claimed, dead, head = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 
 local _, now_ms = clock()
 local late_ms = 0
 local first = redis.call('ZRANGE', due, 0, 0, 'WITHSCORES')[2]
 if first then late_ms = math.max(late_ms, now_ms - math.floor(tonumber(first))) end
--- Of each priority the first: what is ready stands by priority, then by time.
+-- The ready set sorts by priority first, so check the oldest job of each priority.
 for priority = 0, 9 do
   local from, to = digits(priority * 4398046511104), digits((priority + 1) * 4398046511104)
   first = redis.call('ZRANGEBYSCORE', ready, from, '(' .. to, 'WITHSCORES', 'LIMIT', 0, 1)[2]

@@ -1,9 +1,9 @@
--- discard: forget jobs that were given up.
+-- discard: delete dead-lettered jobs.
 -- KEYS   bodies {ns:jobs:queue}:b, counts :m, dead :x
 -- ARGV   ids…
 -- flags: allow-oom
--- resend: harmless, who is not dead is left alone
--- ->     discarded    how many
+-- resend: harmless, jobs that are not dead are skipped
+-- ->     discarded    The number of deleted jobs.
 local bodies, counts, dead = KEYS[1], KEYS[2], KEYS[3]
 
 local discarded = 0

@@ -1,8 +1,8 @@
--- pause: let no job begin any more, or let them begin again; what runs goes on.
+-- pause: stop or resume the start of new jobs. Running jobs continue.
 -- KEYS   head {ns:jobs:queue}:q, wake :t
 -- ARGV   paused
--- needs: place
--- resend: harmless, it is paused or it is not
+-- needs: position
+-- resend: harmless, it sets a flag
 -- ->     PAUSED
 -- ->     RESUMED
 local head, wake = KEYS[1], KEYS[2]
@@ -13,5 +13,5 @@ if paused == '1' then
   return {'PAUSED'}
 end
 redis.call('HDEL', head, 'paused')
-call_one({wake = wake})
+wake_worker({wake = wake})
 return {'RESUMED'}

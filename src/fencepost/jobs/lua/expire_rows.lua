@@ -1,9 +1,9 @@
--- let_go: remember rows of an outbox for a while only, now that they are gone.
+-- expire_rows: shorten the deduplication entries of outbox rows that have been deleted.
 -- KEYS   remembered {ns:jobs:queue}:o
 -- ARGV   keep_ms, rows…
 -- needs: clock
 -- flags: allow-oom
--- resend: harmless, never longer than before
+-- resend: harmless, an entry is never extended
 -- ->     OK
 local remembered = KEYS[1]
 local keep_ms = tonumber(ARGV[1])

@@ -1,13 +1,13 @@
--- look: where a job is, and what became of it.
+-- status: return the state of one job.
 -- KEYS   bodies {ns:jobs:queue}:b, due :d, ready :r, claims :e, counts :m, dead :x, result {ns:jobs:queue}:R:id
 -- ARGV   id
--- resend: harmless, it changes nothing
--- ->     ENDED outcome            its first letter: D done, C cancelled, X failed for good
--- ->     RUNNING claim counts     epoch, turn, since in ms, its place, flag, worker
+-- resend: harmless, it is read-only
+-- ->     ENDED outcome            The outcome starts with D (done) or C (cancelled).
+-- ->     RUNNING claim counts     See _claim.lua for the claim format.
 -- ->     DUE ms counts
 -- ->     READY counts
 -- ->     DEAD ms counts
--- ->     GONE                     it has ended and nothing was kept, or it never was
+-- ->     GONE                     The job never existed, or its result is no longer stored.
 local bodies, due, ready, claims, counts, dead = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5], KEYS[6]
 local result = KEYS[7]
 local id = ARGV[1]

@@ -1,8 +1,8 @@
--- Takes what is ready, each job under an epoch of its own. The epoch is the queue's, never the job's: an
--- id that is used again, or a queue that was lost, must never draw one that was drawn before.
-local function take(q, worker, turn, room, now_us, now_ms)
-  if room <= 0 then return {}, '', 0 end
-  local popped = redis.call('ZPOPMIN', q.ready, room)
+-- Claims ready jobs, each with a new epoch. The counter belongs to the queue and never falls behind the
+-- clock, so neither a reused job id nor a server that lost its data can repeat an epoch.
+local function claim_ready(q, worker, turn, slots, now_us, now_ms)
+  if slots <= 0 then return {}, '', 0 end
+  local popped = redis.call('ZPOPMIN', q.ready, slots)
   if #popped == 0 then return {}, '', 0 end
   local ids, taken, claims, leases, kept = {}, {}, {}, {}, {}
   local late_ms, at, t = 0, 0, 0
@@ -10,24 +10,24 @@ local function take(q, worker, turn, room, now_us, now_ms)
   local records = redis.call('HMGET', q.bodies, unpack(ids))
   local counts = redis.call('HMGET', q.counts, unpack(ids))
   local epoch = math.max(tonumber(redis.call('HGET', q.head, 'epoch') or '0') + 1, now_us)
-  -- Of a claim: its epoch, the turn, when it began, its place, a letter (u: it holds a key, m: something is
-  -- counted against it, b: both), its worker.
+  -- A claim is 'epoch poll start_ms ready_ms flag worker'. The flag is u (holds a unique key), m (has
+  -- failure counts), b (both) or '-'.
   local since = ' ' .. turn .. ' ' .. digits(now_ms) .. ' '
-  -- Neighbours are mostly alike: what a head and a score say is read once.
-  local top, until_text, window, key, score, place, middle
+  -- Consecutive jobs usually share a header and a score, so each is parsed only when it changes.
+  local header, until_text, window, key, score, ready_ms, middle
   for i, id in ipairs(ids) do
     local record = records[i]
     if popped[2 * i] ~= score then
       score = popped[2 * i]
-      place = tonumber(score) % 4398046511104
-      middle = since .. digits(place) .. ' '
+      ready_ms = tonumber(score) % 4398046511104
+      middle = since .. digits(ready_ms) .. ' '
     end
-    late_ms = late_ms + math.max(now_ms - place, 0)
+    late_ms = late_ms + math.max(now_ms - ready_ms, 0)
     if record then
-      if not top or record:sub(1, #top) ~= top then
+      if not header or record:sub(1, #header) ~= header then
         local lease_ms, _
-        top = record:match('^[^\n]*\n')
-        lease_ms, _, _, window, key = head_of(record)
+        header = record:match('^[^\n]*\n')
+        lease_ms, _, _, window, key = parse_header(record)
         until_text = digits(now_ms + lease_ms)
       end
       local flag = '-'
@@ -49,8 +49,9 @@ local function take(q, worker, turn, room, now_us, now_ms)
   end
   return taken, table.concat(kept, ' '), late_ms
 end
--- The same claims once more, as far as they still stand: the reply to the turn was lost.
-local function take_again(q, kept)
+
+-- Returns the still valid claims of a poll whose reply was lost.
+local function replay_claims(q, kept)
   local taken = {}
   for id, epoch in kept:gmatch('(%S+) (%S+)') do
     local claim, record = redis.call('HGET', q.claims, id), redis.call('HGET', q.bodies, id)

@@ -1,4 +1,4 @@
--- Microseconds until something is due or a lease ends; 0 if there is work now, -1 if nothing is known.
+-- Returns the microseconds until a job is due or a lease expires, or -1 if there is neither.
 local function next_us(q, now_us)
   local wait_us = -1
   for _, key in ipairs({q.due, q.claimed}) do
@@ -10,20 +10,23 @@ local function next_us(q, now_us)
   end
   return wait_us
 end
--- Whoever leaves work that others could do, or sees something due that it has no room for, calls the next
--- one: the token that woke it is gone, and the others sleep on what they knew.
-local function chain(q, left, wait_us, look_ms)
-  local soon = left <= 0 and wait_us >= 0 and wait_us < look_ms * 1000
-  if soon or redis.call('ZCARD', q.ready) > 0 then call_one(q) end
+
+-- Wakes another worker if this one leaves ready jobs behind, or has no slot for a job that is due soon.
+-- This worker consumed the wake-up token, so the others would otherwise keep sleeping.
+local function pass_wakeup(q, left, wait_us, poll_ms)
+  local soon = left <= 0 and wait_us >= 0 and wait_us < poll_ms * 1000
+  if soon or redis.call('ZCARD', q.ready) > 0 then wake_worker(q) end
 end
--- Whether anything may be taken now: not while the queue is paused, nor above its limit of running jobs.
-local function open_for(q, limit)
+
+-- Returns how many jobs may start, given the pause flag and the queue's concurrency limit.
+local function capacity(q, limit)
   if redis.call('HEXISTS', q.head, 'paused') == 1 then return 0 end
   if limit <= 0 then return math.huge end
   return math.max(limit - redis.call('ZCARD', q.claimed), 0)
 end
--- What is too old to matter goes, a little at a time.
-local function forget(q, now_ms, keep_ms)
+
+-- Deletes a bounded number of departed workers and expired deduplication entries.
+local function prune(q, now_ms, keep_ms)
   for _, worker in ipairs(redis.call('ZRANGEBYSCORE', q.alive, '-inf', digits(now_ms - keep_ms), 'LIMIT', 0, 2)) do
     redis.call('ZREM', q.alive, worker)
     redis.call('HDEL', q.workers, worker)
