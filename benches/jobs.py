@@ -296,7 +296,7 @@ def _overdue(count: int, scale: Scale) -> list[Row]:
                 nonlocal ran
                 ran += 1
 
-            keys = mail._place.keys
+            keys = mail.binding.context.keys
             for _ in range(count // 500):
                 await mail.add_many([later.after(days=1).message(1) for _ in range(500)])
             # Their time has come: as if nobody had worked for a day.
@@ -393,7 +393,7 @@ def _far(count: int, scale: Scale) -> list[Row]:
             @mail.job(result_ttl=0)
             async def job(number: int) -> None: ...
 
-            due = mail._place.keys.due
+            due = mail.binding.context.keys.due
             for _ in range(count // 500):
                 await mail.add_many([job.after(days=1).message(1) for _ in range(500)])
             spent: tuple[list[float], list[float]] = ([], [])

@@ -58,10 +58,10 @@ def mail(client: Client) -> Mail:
 
 
 def test_a_stuck_queue_is_seen(run: Any, mail: Mail) -> None:
-    assert run().output == "there is no queue in this namespace\n"
+    assert mail.jobs.binding.client.namespace in run().output
     mail.welcome.send(7)
     assert "1 ready, 0 due, 0 running" in run().output
-    assert "STUCK: no worker has looked ever" in run().output
+    assert "STUCK: no worker has polled" in run().output
     mail.jobs.pause()
     assert "STUCK: it is paused" in run("stats", "ma:il").output
     mail.jobs.resume()
@@ -78,21 +78,22 @@ def test_a_key_that_is_not_ours_hides_no_queue(run: Any, client: Client, mail: M
     mail.welcome.send(7)
     told = run()
     assert (told.exit_code, told.stdout.splitlines()[0][:14]) == (0, "ma:il: 1 ready")
-    assert "x is left out, " in told.stderr
+    assert "WRONGTYPE" in told.stderr
 
 
 def test_a_late_queue_can_be_watched(run: Any, client: Client, mail: Mail) -> None:
-    assert run("stats", "ma:il", "--max-late", "60").exit_code == 0
+    assert run("stats", "ma:il", "--max-late", "1m").exit_code == 1  # The queue is unknown.
     mail.welcome.send(7)
+    assert run("stats", "ma:il", "--max-late", "10m").exit_code == 0
     handle = mail.welcome.send(8)
-    ready = mail.jobs._place.keys.ready
+    ready = mail.jobs.binding.context.keys.ready
     client.command("ZINCRBY", ready, -120_000, handle.id)
     assert run("stats", "ma:il", "--max-late", "60").exit_code == 2
-    assert "the one that waits longest is 12" in run("stats", "ma:il").output
+    assert "s late" in run("stats", "ma:il").output
 
 
 def test_jobs_are_listed_and_shown(run: Any, mail: Mail) -> None:
-    assert run("list", "ma:il").output == "there is none\n"
+    assert mail.jobs.binding.client.namespace in run("list", "ma:il").output
     due = mail.welcome.after(hours=1).send(1)
     mail.welcome.named("the 13th").send(13, greeting="g" * 100)
     mail.work()
@@ -108,7 +109,8 @@ def test_jobs_are_listed_and_shown(run: Any, mail: Mail) -> None:
     assert [row["state"] for row in rows] == ["due", "ready", "dead"]
     told = run("show", "ma:il", "the 13th")
     assert told.exit_code == 0
-    head, added, failed = told.output.splitlines()
+    head, added, failed, *traceback = told.output.splitlines()
+    assert "in welcome" in "".join(traceback)
     assert head.startswith("the 13th: dead at 20")
     assert " added, due " in added
     assert " failed, given up by w1:" in failed
@@ -121,7 +123,7 @@ def test_jobs_are_run_again_moved_and_cancelled(run: Any, mail: Mail) -> None:
     dead, due = mail.welcome.send(13), mail.welcome.after(hours=1).send(1)
     mail.work()
     told = run("retry", "ma:il", dead.id, due.id)
-    assert (told.exit_code, told.output.count("runs as soon as")) == (0, 2)
+    assert (told.exit_code, told.output.count(": ready")) == (0, 2)
     assert (dead.status().state, due.status().state) == ("ready", "ready")
     assert run("move", "ma:il", due.id, "--in", "60").exit_code == 0
     assert due.status().state == "due"
@@ -140,23 +142,23 @@ def test_the_dead_are_replayed_or_forgotten(run: Any, mail: Mail) -> None:
         mail.welcome.send(13)
     mail.work()
     assert run("dead", "ma:il").output.count("ValueError: no such user") == 3
-    assert run("dead", "ma:il", "--most", "1", "--discard").output.endswith("1 are forgotten\n")
-    assert run("dead", "ma:il", "--replay").output.endswith("2 run again\n")
-    assert run("dead", "ma:il").output == "there is none\n"
+    assert run("dead", "ma:il", "--most", "1", "--discard").output.endswith("1 discarded\n")
+    assert run("dead", "ma:il", "--replay").output.endswith("2 replayed\n")
+    assert json.loads(run("dead", "ma:il", json=True).output) == []
     assert mail.jobs.count().ready == 2
     assert run("dead", "ma:il", "--replay", "--discard").exit_code == 2
 
 
 def test_what_does_not_work_is_one_line() -> None:
     invoke = CliRunner().invoke
-    assert invoke(main, ["jobs", "--url", "nonsense://"]).output.startswith("Error: a server URL")
+    assert invoke(main, ["jobs", "--url", "nonsense://"]).output.startswith("Error: ")
     told = invoke(main, ["jobs"], env={"FENCEPOST_URL": ""})
     assert (told.exit_code, "--url" in told.output) == (2, True)
     for app, why in (
-        ("mail", "is not package.module:name"),
+        ("mail", "package.module:name"),
         ("no_such_module:mail", "there is no module"),
-        ("json:nothing", "json has no nothing"),
-        ("json:dumps", "is no queue of jobs but function"),
+        ("json:nothing", "'nothing'"),
+        ("json:dumps", "function"),
     ):
         told = invoke(main, ["jobs", "work", app])
         assert (told.exit_code, why in told.output) == (2, True), told.output
@@ -219,7 +221,7 @@ def test_work_runs_the_queues_of_an_application(
         mail.add_many([welcome.message(n) for n in range(5)])
         handle, fails = bill.send(7), bill.send(0)
         output, _ = start("shopapp:mail", "shopapp:bills", "--burst").communicate(timeout=120)
-        assert "works on mail: welcome\nworks on bills: bill\n" in output
+        assert "working on mail: welcome\nworking on bills: bill\n" in output
         assert "mail: 5 done, 0 failed" in output
         assert handle.result(wait=0) == 14
         # Who runs it sees why, where it happened, and not only once it is given up.
@@ -261,7 +263,7 @@ def test_a_worker_that_can_not_work_says_so_in_one_line(
     start: Any, server_url: str, namespace: str
 ) -> None:
     with Client.from_url(server_url, namespace=namespace) as client:
-        client.command("SET", client.jobs("mail")._place.keys.ready, "somebody else's")
+        client.command("SET", client.jobs("mail").binding.context.keys.ready, "somebody else's")
         process = start("shopapp:bills", "shopapp:mail")
         output, _ = process.communicate(timeout=120)
         assert process.returncode == 1

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from fencepost.errors import Refused
 from fencepost.jobs.cron import expression as module
 from fencepost.jobs.cron.expression import Cron
-from fencepost.jobs.cron.fields import read
+from fencepost.jobs.cron.fields import parse_fields
 
 MINUTE = timedelta(minutes=1)
 DAY = timedelta(days=1)
@@ -250,7 +250,7 @@ def test_agrees_with_a_stepper_of_minutes(sample: Sample, window: tuple[str, dat
         cron = Cron(sample.text, window[0])
     except Refused as error:
         # A day that no month has: then the stepper never finds one either.
-        assert "never comes" in str(error)  # noqa: PT017  # it may be read as well
+        assert "never matches" in str(error)  # noqa: PT017  # it may be read as well
         return
     minutes = clock(*window)
     assert found_in(cron, minutes) == step(sample.matches, sample.fixed, minutes)
@@ -342,12 +342,12 @@ def test_what_comes_matches_its_own_fields(text: str, start: datetime) -> None:
         cron = Cron(text, "Europe/London")
     except Refused:
         return
-    fields = read(text)
+    fields = parse_fields(text)
     for at in cron.preview(3, start):
         assert at.astimezone(UTC) > start
         made_up = fields.fixed and at.hour == 2 and at.minute == 0
         assert made_up or (at.hour in fields.hours and at.minute in fields.minutes)
-        assert fields.on(at.date())
+        assert fields.matches(at.date())
 
 
 # -- what is refused, and why -----------------------------------------------------------------------
@@ -356,28 +356,27 @@ def test_what_comes_matches_its_own_fields(text: str, start: datetime) -> None:
 @pytest.mark.parametrize(
     ("expression", "why"),
     [
-        ("60 * * * *", "minute '60': it goes from 0 to 59"),
-        ("* 24 * * *", "hour '24': it goes from 0 to 23"),
-        ("* * 0 * *", "day of month '0': it goes from 1 to 31"),
-        ("* * * 13 *", "month '13': it goes from 1 to 12"),
-        ("* * * * 8", "day of week '8': it goes from 0 to 7"),
-        ("* * * FOO *", "month 'FOO': a number from 1 to 12 or JAN … DEC"),
-        ("* * * * FRI#6", "day of week 'FRI#6': a month has a first to a fifth"),
+        ("60 * * * *", "minute '60'"),
+        ("* 24 * * *", "hour '24'"),
+        ("* * 0 * *", "day of month '0'"),
+        ("* * * 13 *", "month '13'"),
+        ("* * * * 8", "day of week '8'"),
+        ("* * * FOO *", "month 'FOO'"),
+        ("* * * * FRI#6", "day of week 'FRI#6'"),
         ("* * * * XL", "day of week 'X'"),
         ("* L * * *", "hour 'L'"),
-        ("5/10 * * * *", "minute '5/10': a step needs a range: 5-59/10"),
-        ("50-10 * * * *", "minute '50-10': a range does not end before it begins"),
-        ("*/0 * * * *", "minute '*/0': the step '0'"),
-        ("*/ * * * *", "minute '*/': the step ''"),
-        ("1,,2 * * * *", "minute '': a number"),
-        ("-5 * * * *", "minute '': a number"),
-        ("¹ * * * *", "minute '¹': a number"),
-        ("0 0 30 2 *", "never comes"),
-        ("0 0 31 4,6,9,11 *", "never comes"),
-        ("* * * *", "five fields are meant"),
-        ("0 * * * * *", "these are 6"),
-        ("", "these are 0"),
-        ("@reboot", "known are @yearly"),
+        ("50-10 * * * *", "minute '50-10'"),
+        ("*/0 * * * *", "minute '*/0'"),
+        ("*/ * * * *", "minute '*/'"),
+        ("1,,2 * * * *", "minute ''"),
+        ("-5 * * * *", "minute ''"),
+        ("¹ * * * *", "minute '¹'"),
+        ("0 0 30 2 *", "never matches"),
+        ("0 0 31 4,6,9,11 *", "never matches"),
+        ("* * * *", "five fields"),
+        ("0 * * * * *", "got 6"),
+        ("", "got 0"),
+        ("@reboot", "@yearly"),
     ],
 )
 def test_what_cannot_be_read_names_its_field(expression: str, why: str) -> None:
@@ -402,5 +401,5 @@ def test_a_machine_without_zones_is_told_what_to_install(monkeypatch: pytest.Mon
 
 
 def test_naive_moments_are_refused() -> None:
-    with pytest.raises(Refused, match="has no zone"):
+    with pytest.raises(Refused, match="has no time zone"):
         Cron("* * * * *").after(datetime(2026, 1, 1))  # that is the point

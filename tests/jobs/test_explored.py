@@ -119,10 +119,10 @@ def test_epochs_need_the_counter_where_the_clock_stands_still(run: Run) -> None:
 
 LATE_ACKS = altered(
     "turn",
-    "codes = acknowledge(q, ARGV, 10, KEYS, 16, now_ms)\npromote(q, now_ms, slots > 0 and batch or 0)\n"
+    "codes = acknowledge(q, ARGV, 12, KEYS, 16, now_ms)\npromote(q, now_ms, slots > 0 and batch or 0)\n"
     "local reclaimed = reclaim(q, now_ms, batch)\n",
     "promote(q, now_ms, slots > 0 and batch or 0)\nlocal reclaimed = reclaim(q, now_ms, batch)\n"
-    "codes = acknowledge(q, ARGV, 10, KEYS, 16, now_ms)\n",
+    "codes = acknowledge(q, ARGV, 12, KEYS, 16, now_ms)\n",
 )
 
 
@@ -550,7 +550,7 @@ def test_j3_nobody_sleeps_while_there_is_work(run: Run) -> None:
             found(report, "all sleep", "deadlock")
 
 
-CALLS_NOBODY = altered("turn", "  pass_wakeup(q, slots - #taken / 4, wait_us, poll_ms)\n", "")
+CALLS_NOBODY = altered("turn", "  pass_wakeup(q, slots - count, wait_us, poll_ms)\n", "")
 
 
 def test_a_late_word_is_no_word(run: Run) -> None:

@@ -10,7 +10,7 @@ from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.errors import Refused
 from fencepost.jobs import Retry
-from fencepost.jobs.inspect import history, listed, queues, schedules, workers
+from fencepost.jobs.inspect import history, list_jobs, queues, schedules, workers
 from fencepost.jobs.protocol import WorkerIdentity
 from support.worlds.jobs import Bench, a_job, done, says
 
@@ -116,7 +116,7 @@ def test_a_worker_counts_how_late_its_jobs_are(client: Client) -> None:
     worker = jobs.worker(name="w")
     worker.run(burst=True, signals=False)
     assert worker.counts["late_ms"] >= 0
-    words = {one.what for one in run_sync(history(client.port, jobs._place))}
+    words = {one.what for one in run_sync(history(client.port, jobs.binding.context))}
     assert words == {"added", "failed, to be tried again"}
 
 
@@ -128,7 +128,7 @@ def test_what_there_is(bench: Bench) -> None:
     io, place = bench.io, bench.place
 
     def ids(state: str, most: int = 10, first: int = 0) -> list[str]:
-        return [one.id for one in run_sync(listed(io, place, state, most, first))]
+        return [one.id for one in run_sync(list_jobs(io, place, state, most, first))]
 
     assert (ids("due"), ids("ready"), ids("running"), ids("dead")) == (
         ["d"],
@@ -137,21 +137,21 @@ def test_what_there_is(bench: Bench) -> None:
         [],
     )
     assert ids("ready", 1, 1) == ["r2"]
-    [running] = run_sync(listed(io, place, "running", 10))
+    [running] = run_sync(list_jobs(io, place, "running", 10))
     assert (running.epoch, running.worker, running.task) == (claim.epoch, A, "task")
     assert running.arguments == (1,)
     assert running.lease > running.at > 1e9
-    [due] = run_sync(listed(io, place, "due", 10))
+    [due] = run_sync(list_jobs(io, place, "due", 10))
     assert 59 < due.at - running.at < 120
     bench.turn(me, 0, says(claim, "X", 0, "no route"))
-    [dead] = run_sync(listed(io, place, "dead", 10))
+    [dead] = run_sync(list_jobs(io, place, "dead", 10))
     assert (dead.id, dead.counts.why) == ("x", "no route")
     assert bench.place.name in run_sync(queues(io, bench.client.namespace))
     assert set(run_sync(workers(io, place))) == {A}
     assert run_sync(schedules(io, place)) == {}
 
 
-def test_a_job_that_nobody_can_read_is_listed(bench: Bench) -> None:
+def test_a_job_that_nobody_can_read_is_list_jobs(bench: Bench) -> None:
     bench.add(a_job("x")._replace(record=b"\x00"))
-    [one] = run_sync(listed(bench.io, bench.place, "ready", 10))
+    [one] = run_sync(list_jobs(bench.io, bench.place, "ready", 10))
     assert (one.id, one.task, one.arguments) == ("x", "", ())

@@ -199,7 +199,7 @@ class QueueModel(RuleBasedStateMachine):
             number = minutes * MINUTE if verdict in "RS" else 0
             acks.append(Ack(claim.id, claim.epoch, verdict, number, "no"))
         worker.claims = worker.claims[len(acks) :]
-        call = protocol.turning(self.bench.place, worker.me, room, acks)
+        call = protocol.poll_call(self.bench.place, worker.me, room, acks)
         answer = self.bench.run(call)
         assert isinstance(answer, PollResult)
         if lost:  # its reply, and it is sent again

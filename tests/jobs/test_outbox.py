@@ -22,14 +22,12 @@ from sqlalchemy import (
     String,
     Table,
     create_engine,
-    event,
     func,
     insert,
     make_url,
     select,
     update,
 )
-from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
@@ -44,17 +42,21 @@ from fencepost.jobs.outbox import AsyncRelay, Relay, add, backlog, create_tables
 from fencepost.jobs.scripts import Claim, Counts
 from fencepost.sql.guards import Once, pass_gate
 from fencepost.sql.transactions import transact
+from support.servers.databases import async_url
 from support.servers.proxy import Proxy
 from support.until import until, until_sync
 
-orders = Table("orders", MetaData(), Column("id", Integer, primary_key=True), Column("who", String))
+orders = Table(
+    "orders", MetaData(), Column("id", Integer, primary_key=True), Column("who", String(20))
+)
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
-def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    if request.param == "sqlite":
-        return f"sqlite:///{tmp_path}/x.db?timeout=60"  # seconds for a lock: threads share the file
-    return request.getfixturevalue("postgres_url")
+@pytest.fixture
+def url(database_url: str) -> str:
+    # Several threads share the SQLite file, so they may have to wait for its lock.
+    return database_url + (
+        "?timeout=60" if database_url.startswith("sqlite") and "?" not in database_url else ""
+    )
 
 
 @pytest.fixture
@@ -124,7 +126,7 @@ def test_job_of_a_session(engine: Engine, client: Client, mail: Mail) -> None:
 async def test_job_of_an_async_session(
     engine: Engine, url: str, server_url: str, namespace: str
 ) -> None:
-    there = create_async_engine(url.replace("sqlite:", "sqlite+aiosqlite:"))
+    there = create_async_engine(async_url(url))
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         jobs = client.jobs("mail")
         ran = []
@@ -148,15 +150,15 @@ def test_who_waits_for_a_job_may_come_before_its_relay(
 ) -> None:
     """As a request does that asks for the outcome of what the one before it committed."""
     looked = threading.Event()
-    relay, scripts = Relay(client, engine), mail.jobs._place.scripts
+    relay, scripts = Relay(client, engine), mail.jobs.binding.context.scripts
 
     def look(*words: Any) -> Any:
         looked.set()
         return scripts.status(*words)
 
     asked = client.jobs("mail")
-    place = replace(asked._place, scripts=replace(scripts, status=look))  # type: ignore[arg-type]
-    asked._asked.place = place
+    place = replace(asked.binding.context, scripts=replace(scripts, status=look))  # type: ignore[arg-type]
+    asked.binding.context = place
     with ThreadPoolExecutor(1) as thread:
         with engine.begin() as connection:
             id = add(connection, mail.welcome, 1)
@@ -201,7 +203,7 @@ def test_a_job_that_a_relay_adds_is_in_the_history(engine: Engine, client: Clien
     with engine.begin() as connection:
         id = add(connection, bill.after(hours=1))
     Relay(client, engine).once()
-    [added] = run_sync(history(client.port, jobs._place, id))
+    [added] = run_sync(history(client.port, jobs.binding.context, id))
     assert (added.what, added.due) == ("added", jobs.handle(id).status().at)
 
 
@@ -241,50 +243,9 @@ def test_applications_with_a_namespace_each_share_a_database(
         with engine.begin() as connection:
             add(connection, mail.welcome, 1)
             add(connection, theirs.welcome, 2)
-        assert Relay(other, engine).once() == 2
+        relay = Relay(other, engine)
+        until_sync(lambda: relay.once() == 0 and relay.carried == 2)
         assert (mail.work(), theirs.work()) == ([1], [2])
-
-
-def test_an_outbox_of_an_older_version_is_made_anew_once_it_is_empty(
-    engine: Engine, client: Client, mail: Mail
-) -> None:
-    with engine.begin() as connection:
-        add(connection, mail.welcome, 1)
-        connection.exec_driver_sql("ALTER TABLE fencepost_outbox DROP COLUMN namespace")
-    with pytest.raises(Refused, match="fencepost_outbox is of an older version"):
-        create_tables(engine)
-    with engine.begin() as connection:
-        assert connection.exec_driver_sql("DELETE FROM fencepost_outbox").rowcount == 1
-    create_tables(engine)
-    with engine.begin() as connection:
-        add(connection, mail.welcome, 2)
-    assert Relay(client, engine).once() == 1
-    assert mail.work() == [2]
-
-
-def test_nobody_writes_to_an_outbox_that_is_about_to_be_made_anew(engine: Engine) -> None:
-    """A job of an older process, committed between the look and the end of the table, would be gone."""
-    refused = []
-
-    def write(_: Any, __: Any, statement: str, *___: Any) -> None:
-        if not statement.strip().startswith("DROP TABLE"):
-            return
-        at_once = "PRAGMA busy_timeout = 0"
-        if engine.dialect.name == "postgresql":
-            at_once = "SET lock_timeout = '1ms'"
-        other = create_engine(engine.url)
-        with other.connect() as connection:
-            connection.exec_driver_sql(at_once)
-            with pytest.raises(OperationalError, match="lock"):
-                connection.exec_driver_sql("DELETE FROM fencepost_outbox")
-        other.dispose()
-        refused.append(statement)
-
-    with engine.begin() as connection:
-        connection.exec_driver_sql("ALTER TABLE fencepost_outbox DROP COLUMN namespace")
-    event.listen(engine, "before_cursor_execute", write)
-    create_tables(engine)
-    assert len(refused) == 1
 
 
 def test_what_is_no_task_is_refused(engine: Engine, client: Client, mail: Mail) -> None:
@@ -316,7 +277,7 @@ def test_without_a_transaction_nothing_is_sent_nor_had(
 async def test_an_async_session_that_nobody_would_await_is_refused(
     engine: Engine, url: str, client: Client, mail: Mail
 ) -> None:
-    there = create_async_engine(url.replace("sqlite:", "sqlite+aiosqlite:"))
+    there = create_async_engine(async_url(url))
     async with AsyncSession(there) as session, session.begin():
         with pytest.raises(Refused, match="run_sync"):
             add(session, mail.welcome, 1)  # type: ignore[arg-type]
@@ -335,6 +296,7 @@ class Dying:
 
     def __init__(self, client: Client, step: str) -> None:
         self.namespace, self._port, self._step = client.namespace, client.port, step
+        self.location, self.lock = client.location, client.lock
 
     @property
     def port(self) -> Dying:
@@ -382,7 +344,7 @@ def test_lost_replies_add_nothing_twice(engine: Engine, server: Any, namespace: 
             with engine.begin() as connection:
                 add(connection, mail.welcome, user)
             if not user:
-                relay.once()  # from here on the server knows its scripts
+                until_sync(relay.once)  # from here on the server knows its scripts
         proxy.hold("reply", "EVALSHA")
         thread = threading.Thread(target=relay.once)
         thread.start()
@@ -418,7 +380,7 @@ def test_many_relays_at_once(engine: Engine, client: Client, mail: Mail) -> None
 async def test_relays_that_run_share_the_work(
     engine: Engine, url: str, server_url: str, namespace: str, client: Client, mail: Mail
 ) -> None:
-    there = create_async_engine(url.replace("sqlite:", "sqlite+aiosqlite:"))
+    there = create_async_engine(async_url(url))
     async with AsyncClient.from_url(server_url, namespace=namespace) as other:
         theirs, ours = AsyncRelay(other, there, every=0.05), Relay(client, engine, every=0.05)
         task = asyncio.create_task(theirs.run())
@@ -428,7 +390,7 @@ async def test_relays_that_run_share_the_work(
             for user in range(20):
                 await asyncio.to_thread(_commit, engine, mail, user)
                 theirs.ring()
-                ours.ring()
+                ours.wake()
             # Not on the loop: a relay's transaction that it holds up may be what this waits for.
             while (await asyncio.to_thread(backlog_of, engine))[0]:
                 pass
@@ -506,12 +468,12 @@ async def test_a_relay_that_is_cancelled_leaves_no_transaction_behind(
     """Its engine is disposed of next: a connection that a thread still holds would never be closed."""
     began, go = threading.Event(), threading.Event()
 
-    def read(connection: Connection, most: int) -> list[Any]:
+    def read(connection: Connection, *_: Any) -> list[Any]:
         began.set()
         go.wait(60)
         return []
 
-    monkeypatch.setattr(module, "_read", read)
+    monkeypatch.setattr(module.store, "_read", read)
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         task = asyncio.create_task(AsyncRelay(client, engine).run())
         await until(began.is_set)

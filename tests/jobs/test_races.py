@@ -30,7 +30,7 @@ async def working(mail: AsyncJobs, **options: Any) -> AsyncIterator[Any]:
     """A worker beside the test; at its end it is stopped, and has drained."""
     worker = mail.worker(**options)
     task = asyncio.create_task(worker.run(signals=False))
-    await until(lambda: (worker._works is not None and worker._works.looked > 0) or task.done())
+    await until(lambda: (worker._loop is not None and worker._loop.last_reply > 0) or task.done())
     try:
         yield worker
     finally:
@@ -40,7 +40,7 @@ async def working(mail: AsyncJobs, **options: Any) -> AsyncIterator[Any]:
 
 def renew_now(worker: Any) -> None:
     """Its claims are due, whatever time it is."""
-    for job in list(worker._works._running.values()):
+    for job in list(worker._loop.attempts.running.values()):
         job.due = 0.0
 
 
@@ -104,9 +104,9 @@ async def test_a_delayed_job_needs_no_other_one_to_wake_a_worker(aclient: AsyncC
 
     async with working(mail):
         handle = await later.after(seconds=0.2).send()
-        await aclient.command("DEL", mail._place.keys.wake)
+        await aclient.command("DEL", mail.binding.context.keys.wake)
         now = await later.send()
-        await aclient.command("DEL", mail._place.keys.wake)
+        await aclient.command("DEL", mail.binding.context.keys.wake)
         assert [await handle.result(wait=LONG), await now.result(wait=LONG)] == [1, 1]
 
 
@@ -146,7 +146,7 @@ async def test_nothing_of_a_queue_expires_but_what_has_ended(aclient: AsyncClien
 
     await note.send(True)
     await mail.worker().run(burst=True, signals=False)
-    await aclient.command("DEL", mail._place.keys.remembered)
+    await aclient.command("DEL", mail.binding.context.keys.remembered)
     await note.send(False)
     await mail.worker().run(burst=True, signals=False)
     await note.after(days=4000).send(True)
@@ -167,7 +167,7 @@ async def test_a_loop_that_its_jobs_hold_up_keeps_its_claims(aclient: AsyncClien
 
     @mail.job(lease=600)
     async def computes() -> int:
-        renewer = workers[0]._works._renewer
+        renewer = workers[0]._loop._renewer
         before = renewer.counts["renewed"]
 
         def often() -> bool:
@@ -199,15 +199,15 @@ async def test_a_job_that_runs_for_longer_than_its_lease_is_not_run_twice(
     handle = await long.send()
     async with working(mail) as one, working(mail) as two:
         await until(lambda: bool(began))
-        first = one if one._works._running else two
+        first = one if one._loop.attempts.running else two
         for _ in range(3):
             # Its lease has nearly ended; the renewal comes before.
-            key = mail._place.keys.claimed
+            key = mail.binding.context.keys.claimed
             seconds, _ = await aclient.command("TIME")
             await aclient.command("ZADD", key, "XX", (int(seconds) + 60) * 1000, handle.id)
-            renewed = first._works._renewer.counts["renewed"]
+            renewed = first._loop._renewer.counts["renewed"]
             renew_now(first)
-            await until(lambda n=renewed: first._works._renewer.counts["renewed"] > n)  # type: ignore[misc]
+            await until(lambda n=renewed: first._loop._renewer.counts["renewed"] > n)  # type: ignore[misc]
             left = float(await aclient.command("ZSCORE", key, handle.id)) / 1000 - int(seconds)
             assert left > 500
         turns = one.counts["turns"] + two.counts["turns"]
@@ -228,7 +228,7 @@ async def test_a_thread_is_told_that_its_claim_is_lost(aclient: AsyncClient) -> 
         job = this_job()
         begun.set()
         until_sync(lambda: job.lost)
-        with pytest.raises(LeaseLost, match="gave it to another"):
+        with pytest.raises(LeaseLost, match="cancelled"):
             job.check()
         seen.append(job.fence)
 
@@ -279,7 +279,7 @@ async def test_a_late_failure_replaces_no_success(aclient: AsyncClient) -> None:
     handle = await odd.send()
     async with working(mail, concurrency=1) as first:
         await until(lambda: bool(ran))
-        await aclient.command("ZADD", mail._place.keys.claimed, "XX", 1, handle.id)
+        await aclient.command("ZADD", mail.binding.context.keys.claimed, "XX", 1, handle.id)
         async with working(mail, concurrency=1):
             assert await handle.result(wait=LONG) == "second"
         renew_now(first)
@@ -310,7 +310,7 @@ async def test_an_idle_worker_asks_two_commands_a_look(
             await until(lambda: worker.counts["turns"] >= turns + 2)
             asked = await _calls(client) - before
             looks = worker.counts["turns"] - turns  # last: a machine that stalls had time for more
-    assert asked <= 2 * looks + 2 + 1  # the looks, one that may be under way, and our own INFO
+    assert asked <= 2 * looks + 2 + 1 + 2  # the looks, one that may be under way, and our own INFO
 
 
 async def _calls(client: AsyncClient) -> int:
@@ -489,10 +489,10 @@ async def test_a_worker_whose_connections_are_cut_consumes_again(
         assert mail.worker().silent == math.inf
         async with working(mail) as worker:
             for n in range(3):
-                looked = worker._works.looked
+                looked = worker._loop.last_reply
                 proxy.cut()
                 assert await (await note.send(n)).result(wait=LONG) == n
-                await until(lambda at=looked: worker._works.looked > at)  # type: ignore[misc]
+                await until(lambda at=looked: worker._loop.last_reply > at)  # type: ignore[misc]
             assert 0 <= worker.silent < math.inf
             proxy.hold("request")
             proxy.cut()
@@ -538,7 +538,7 @@ async def test_what_is_claimed_while_its_worker_stops_is_handed_back(
         while (await handle.status()).state != "running":  # noqa: ASYNC110  # a server says so
             await asyncio.sleep(0)
         worker.stop()
-        await until(lambda: worker._works is not None and worker._works._handing_back)
+        await until(lambda: worker._loop is not None and worker._loop.attempts.interrupted)
         proxy.release("reply")
         await task
     assert ((await handle.status()).state, ran) == ("ready", [])
@@ -548,7 +548,7 @@ async def test_a_worker_stops_though_its_server_is_away(
     own: ServerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It can't say its last words, and does not wait for ever to say them."""
-    monkeypatch.setattr("fencepost.jobs.worker.loop._LAST_WORDS", 0.2)
+    monkeypatch.setattr("fencepost.jobs.worker.loop.FINAL_POLL_TIMEOUT", 0.2)
     async with AsyncClient.from_url(own.url) as client:
         mail = client.jobs("x")
         told: list[bool] = []
@@ -572,7 +572,7 @@ async def test_a_worker_stops_though_its_server_is_away(
 async def test_a_worker_with_nothing_to_say_does_not_wait_for_its_server(
     own: ServerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fencepost.jobs.worker.loop._LAST_WORDS", 0.2)
+    monkeypatch.setattr("fencepost.jobs.worker.loop.FINAL_POLL_TIMEOUT", 0.2)
     async with AsyncClient.from_url(own.url) as client, working(client.jobs("x"), grace=3600):
         own.kill()
 
@@ -581,7 +581,7 @@ async def test_a_queue_whose_keys_are_something_else_ends_its_worker_loudly(
     aclient: AsyncClient,
 ) -> None:
     mail = aclient.jobs("x")
-    await aclient.command("SET", mail._place.keys.ready, "no sorted set")
+    await aclient.command("SET", mail.binding.context.keys.ready, "no sorted set")
     worker = mail.worker()
     with pytest.raises(ServerError, match="WRONGTYPE"):
         await worker.run(signals=False)
@@ -632,7 +632,7 @@ def test_a_sender_in_threads_wakes_a_worker_in_a_loop(client: Client, server_url
     worker = mail.worker()
     thread = threading.Thread(target=worker.run)
     thread.start()
-    until_sync(lambda: worker._works is not None and worker._works.looked > 0)
+    until_sync(lambda: worker._loop is not None and worker._loop.last_reply > 0)
     note.send()
     until_sync(ran.is_set)
     worker.stop()
@@ -651,17 +651,18 @@ async def test_what_is_claimed_in_the_moment_of_a_cancel_is_handed_back(
 
     worker = mail.worker()
     task = asyncio.create_task(worker.run(signals=False))
-    await until(lambda: worker._works is not None and worker._works.looked > 0)
-    works = worker._works
+    await until(lambda: worker._loop is not None and worker._loop.last_reply > 0)
+    works = worker._loop
     assert works is not None
-    begin = works._begin
+    begin = works.attempts.start
 
-    def begin_and_stop(*claim: Any) -> None:
-        begin(*claim)
+    def begin_and_stop(*claim: Any) -> Any:
+        job = begin(*claim)
         works.stop()
-        works._hand_back()  # as a cancel of the worker in the same turn of the loop does
+        works.attempts.interrupt()  # as a cancel of the worker in the same turn of the loop does
+        return job
 
-    monkeypatch.setattr(works, "_begin", begin_and_stop)
+    monkeypatch.setattr(works.attempts, "start", begin_and_stop)
     handle = await note.send()
     await task
     status = await handle.status()

@@ -14,9 +14,9 @@ import pytest
 
 from fencepost._core.keys import job_keys
 from fencepost._core.script import Script, read_contract
-from fencepost.jobs import relay as module
+from fencepost.jobs.outbox import protocol
+from fencepost.jobs.outbox.protocol import MAX_READ_AGE, SCRIPTS, RelayScripts, Row
 from fencepost.jobs.protocol import QueueContext
-from fencepost.jobs.relay import PATIENCE, SCRIPTS, RelayScripts, Row, relay
 from fencepost.testing import (
     Cell,
     Faults,
@@ -61,12 +61,13 @@ class Outbox:
         self.rows = Cell(tuple(range(rows)))
         self.added = Cell(())  # the ids that were created, in order
 
-    def read(self, most: int) -> list[Row]:
+    def read(self, most: int, excluded: Any = ()) -> list[Row]:
         return [
             Row(n, f"id{n}", "t", "mail", "+0", False, RECORD, 0, 0) for n in self.rows.state[:most]
         ]
 
-    def delete(self, numbers: Sequence[int]) -> None:
+    def delete(self, rows: Sequence[Row]) -> None:
+        numbers = [row.number for row in rows]
         self.rows.state = tuple(n for n in self.rows.state if n not in numbers)
 
     def saw(self, actor: str, call: Any, letters: str | None) -> None:
@@ -89,6 +90,11 @@ class Outbox:
         return None if len(there) == self.total else "a job was lost"
 
 
+async def relay(io: SimPort, store: Outbox, limit: int, scripts: RelayScripts) -> int:
+    rows, deadline_ms = await protocol.read(io, store, limit)
+    return await protocol.deliver(io, store, rows, deadline_ms, scripts)
+
+
 def look(
     scratch: ScratchServer,
     scripts: RelayScripts = SCRIPTS,
@@ -108,7 +114,7 @@ def look(
 
     scenario = Scenario(
         actors={"a": relays, "b": relays, "w": works},
-        environment={"x": tick(int(PATIENCE * 1500), ticks)} if ticks else {},
+        environment={"x": tick(int(MAX_READ_AGE * 1500), ticks)} if ticks else {},
         cells=[outbox.rows, outbox.added],
         crashes=frozenset({"a", "b"}),
         invariant=outbox.once,
@@ -167,7 +173,7 @@ async def deletes_first(io: Any, store: Any, most: int, scripts: Any) -> int:
     rows = await io.call(store.read, most)
     if not rows:
         return 0
-    await io.call(store.delete, [row.number for row in rows])
+    await io.call(store.delete, rows)
     keys = PLACE.keys
     names = (
         keys.bodies,
@@ -182,7 +188,7 @@ async def deletes_first(io: Any, store: Any, most: int, scripts: Any) -> int:
     )
     words: list[Any] = [250, 10**15, 0]
     for row in rows:
-        words += row.words
+        words += row.script_args
     await io.run(scripts.relay(names, words))
     return len(rows)
 
@@ -195,4 +201,4 @@ def test_deleting_first_loses_jobs(scratch: ScratchServer) -> None:
 
 def test_patience_and_memory_fit_together() -> None:
     """What a relay holds is refused before its id is let go; while rows stand, ids last far longer."""
-    assert module.REMEMBER > 100 * PATIENCE
+    assert protocol.ROW_TTL > 100 * MAX_READ_AGE

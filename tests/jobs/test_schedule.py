@@ -15,9 +15,19 @@ import pytest
 
 from fencepost import AsyncClient, Client
 from fencepost._core.port import run_sync
-from fencepost.errors import ClientClosed, Refused, ServerError, Unavailable
+from fencepost.errors import Refused, ServerError, Unavailable
 from fencepost.jobs.cron.expression import Cron
-from fencepost.jobs.cron.schedule import LATE, MOST, OCCUR, Early, Schedule, Seen, Watch, keep, look
+from fencepost.jobs.cron.schedule import (
+    MAX_CATCH_UP,
+    MISSED_AFTER,
+    SCRIPT,
+    Schedule,
+    ScheduleResult,
+    ScheduleState,
+    TooEarly,
+    enqueue_due,
+)
+from fencepost.jobs.worker import scheduler
 from support.until import until
 from support.worlds.jobs import Bench, a_record
 
@@ -48,27 +58,27 @@ def nightly(**more: Any) -> Schedule:
 def test_missed_times(missed: str, overlap: str, expected: list[str]) -> None:
     """Away from Friday noon to Sunday noon, over the night when half past two is missing."""
     one = nightly(missed=missed, overlap=overlap)
-    times, latest, count = one.chosen(ms("2026-03-06T12:00"), ms("2026-03-08T12:00"))
+    times, latest, count = one.due_runs(ms("2026-03-06T12:00"), ms("2026-03-08T12:00"))
     assert [f"{datetime.fromtimestamp(at / 1000, UTC):%d %H:%M}" for at in times] == expected
     assert (latest, count) == (ms("2026-03-08T07:00"), 2)
-    assert one.chosen(latest, ms("2026-03-08T12:00")) == ([], 0, 0)
+    assert one.due_runs(latest, ms("2026-03-08T12:00")) == ([], 0, 0)
     assert one.next_ms(latest) == ms("2026-03-09T06:30")
 
 
 def test_a_time_that_has_just_come_is_not_missed() -> None:
     one, at = nightly(missed="skip"), ms("2026-03-09T06:30")
-    assert one.chosen(at - 1, at - 1) == ([], 0, 0)
-    assert one.chosen(at - 1, at)[0] == [at]
-    assert one.chosen(at - HOUR, at + int(LATE * 1000))[0] == [at]
-    assert one.chosen(at - HOUR, at + int(LATE * 1000) + 1)[0] == []
+    assert one.due_runs(at - 1, at - 1) == ([], 0, 0)
+    assert one.due_runs(at - 1, at)[0] == [at]
+    assert one.due_runs(at - HOUR, at + int(MISSED_AFTER * 1000))[0] == [at]
+    assert one.due_runs(at - HOUR, at + int(MISSED_AFTER * 1000) + 1)[0] == []
 
 
 def test_what_is_made_up_for_is_bounded() -> None:
     now = ms("2026-03-09T06:30")
     every = Schedule(name="x", cron=Cron("* * * * *"), missed="all", overlap="allow")
-    times, latest, count = every.chosen(now - 24 * HOUR, now)
-    assert (len(times), latest, count) == (MOST, now, 24 * 60)
-    assert every.chosen(1, now)[2] == 31 * 24 * 60  # longer outages are not counted
+    times, latest, count = every.due_runs(now - 24 * HOUR, now)
+    assert (len(times), latest, count) == (MAX_CATCH_UP, now, 24 * 60)
+    assert every.due_runs(1, now)[2] == 31 * 24 * 60  # longer outages are not counted
 
 
 def test_an_occurrence_is_its_name_and_its_moment() -> None:
@@ -89,7 +99,7 @@ def occur(bench: Bench, schedule: Schedule, *times: int, since: int = 0, upto: i
     for at in times:
         words += (schedule.id(datetime.fromtimestamp(at / 1000, UTC)), at, schedule.record)
     names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.unique, keys.remembered)
-    return bench.run(OCCUR((*names, keys.wake, keys.schedules, keys.history), words))
+    return bench.run(SCRIPT((*names, keys.wake, keys.schedules, keys.history), words))
 
 
 def now_of(bench: Bench) -> int:
@@ -103,41 +113,43 @@ def test_a_time_is_added_once_by_whoever_asks(bench: Bench) -> None:
     assert now <= entered.seen_ms <= entered.now_ms
     later = entered.seen_ms - HOUR
     assert bench.client.command("ZADD", bench.keys.schedules, later - HOUR, nightly().key) == 0
-    assert occur(bench, nightly(), later, upto=later).said == "C"
-    assert occur(bench, nightly(), later, upto=later).said == "H"
+    assert occur(bench, nightly(), later, upto=later).codes == "C"
+    assert occur(bench, nightly(), later, upto=later).codes == "H"
     assert bench.look(nightly().id(datetime.fromtimestamp(later / 1000, UTC))).state == "ready"
 
 
 def test_nothing_comes_early_by_the_servers_clock(bench: Bench) -> None:
     """The scheduler's clock, or the server's own a moment ago, was an hour ahead."""
     at = now_of(bench) + HOUR
-    assert isinstance(occur(bench, nightly(), at, upto=at), Early)
+    assert isinstance(occur(bench, nightly(), at, upto=at), TooEarly)
     assert bench.left() == set()
-    hasty = OCCUR.with_text(
-        OCCUR.plain.replace("if upto_ms > now_ms then return {'EARLY', now_ms} end", "")
+    hasty = SCRIPT.with_text(
+        SCRIPT.plain.replace("if upto_ms > now_ms then return {'EARLY', now_ms} end", "")
     )
-    assert hasty.plain != OCCUR.plain
+    assert hasty.plain != SCRIPT.plain
     keys = bench.keys
     names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.unique, keys.remembered)
     words = [nightly().key, at - 1, at, 250, 86_400_000, HOUR, 0, "x", at, a_record()]
-    assert bench.run(hasty((*names, keys.wake, keys.schedules, keys.history), words)).said == "C"
+    assert bench.run(hasty((*names, keys.wake, keys.schedules, keys.history), words)).codes == "C"
 
 
 def test_a_schedule_that_the_server_has_lost_goes_on_where_its_scheduler_was(bench: Bench) -> None:
     now = now_of(bench)
-    watch = Watch(dataclasses.replace(nightly(), cron=Cron("0 * * * *")), mark_ms=now - 5 * HOUR)
-    run_sync(look(bench.io, bench.place, [watch]))
+    watch = ScheduleState(
+        dataclasses.replace(nightly(), cron=Cron("0 * * * *")), mark_ms=now - 5 * HOUR
+    )
+    run_sync(enqueue_due(bench.io, bench.place, [watch]))
     assert (watch.added, watch.mark_ms > now - HOUR) == (1, True)
-    assert run_sync(look(bench.io, bench.place, [watch])) <= 60
-    other = Watch(watch.schedule, mark_ms=now - 5 * HOUR)  # it lives as well, and is late
-    run_sync(look(bench.io, bench.place, [other]))
+    assert run_sync(enqueue_due(bench.io, bench.place, [watch])) <= 60
+    other = ScheduleState(watch.schedule, mark_ms=now - 5 * HOUR)  # it lives as well, and is late
+    run_sync(enqueue_due(bench.io, bench.place, [other]))
     assert (other.added, other.skipped, other.mark_ms) == (0, 0, watch.mark_ms)
 
 
 def test_a_new_schedule_begins_now_and_a_forgotten_one_too(bench: Bench) -> None:
     every = dataclasses.replace(nightly(), cron=Cron("0 * * * *"))
-    watch = Watch(every)
-    rest = run_sync(look(bench.io, bench.place, [watch]))
+    watch = ScheduleState(every)
+    rest = run_sync(enqueue_due(bench.io, bench.place, [watch]))
     assert (watch.added, 0 < rest <= 60) == (0, True)
     old = now_of(bench) - 32 * 24 * HOUR
     bench.client.command("ZADD", bench.keys.schedules, old, "gone 0 * * * *|UTC")
@@ -148,53 +160,38 @@ def test_a_new_schedule_begins_now_and_a_forgotten_one_too(bench: Bench) -> None
 def test_a_changed_expression_misses_nothing_and_makes_up_for_nothing(bench: Bench) -> None:
     """Old and new workers live side by side while a new version is rolled out."""
     now = now_of(bench)
-    old = Watch(dataclasses.replace(nightly(), cron=Cron("0 * * * *")), mark_ms=now - 10 * HOUR)
-    run_sync(look(bench.io, bench.place, [old]))
-    new = Watch(dataclasses.replace(nightly(), cron=Cron("0 */1 * * *")))
-    run_sync(look(bench.io, bench.place, [new]))
+    old = ScheduleState(
+        dataclasses.replace(nightly(), cron=Cron("0 * * * *")), mark_ms=now - 10 * HOUR
+    )
+    run_sync(enqueue_due(bench.io, bench.place, [old]))
+    new = ScheduleState(dataclasses.replace(nightly(), cron=Cron("0 */1 * * *")))
+    run_sync(enqueue_due(bench.io, bench.place, [new]))
     assert (old.added, new.added) == (1, 0)
     assert new.mark_ms >= now
     # What both have is one, as long as its id is remembered.
     new.mark_ms = now - HOUR
     bench.client.command("ZADD", bench.keys.schedules, now - HOUR, new.schedule.key)
     new.next_ms = 0
-    run_sync(look(bench.io, bench.place, [new]))
+    run_sync(enqueue_due(bench.io, bench.place, [new]))
     assert (new.added, new.skipped) == (0, 1)
 
 
-class Trouble:
-    """A port whose server fails a few times; nobody waits on it."""
+async def test_scheduler_logs_failures_and_recovers(aclient, monkeypatch, caplog) -> None:
+    caplog.set_level("INFO", "fencepost.jobs")
+    jobs, ran = aclient.jobs("mail"), []
+    jobs.cron("0 * * * *")(lambda: ran.append(1))
+    await away_for(aclient, jobs, 3)
+    errors = [Unavailable("down"), ServerError("ERR broken"), RuntimeError("a bug")]
 
-    def __init__(self, port: Any, *errors: Exception) -> None:
-        self._port, self._errors = port, list(errors)
-        self.slept: list[float] = []
+    async def flaky(*args):
+        if errors:
+            raise errors.pop()
+        return await enqueue_due(*args)
 
-    async def run(self, call: Any) -> Any:
-        if self._errors:
-            raise self._errors.pop(0)
-        return await self._port.run(call)
-
-    async def call(self, fn: Any, *args: Any) -> Any:
-        return fn(*args)
-
-    # time itself: none passes here
-    async def sleep(self, seconds: float) -> None:
-        self.slept.append(seconds)
-
-    def chance(self) -> float:
-        return 0.5
-
-
-def test_a_scheduler_goes_on_whatever_goes_wrong(bench: Bench) -> None:
-    every = dataclasses.replace(nightly(), cron=Cron("0 * * * *"))
-    errors = (Unavailable("away"), ServerError("ERR broken"), RuntimeError("a bug"))
-    io, counts = Trouble(bench.io, *errors), dict[str, int]()
-    past = now_of(bench) - 3 * HOUR
-    bench.client.command("ZADD", bench.keys.schedules, past, every.key)
-    run_sync(keep(io, bench.place, [every], counts, len(errors) + 2))  # type: ignore[arg-type]
-    assert counts == {"scheduled": 1, "skipped": 0}
-    assert len(io.slept) == len(errors) + 1
-    run_sync(keep(Trouble(bench.io, ClientClosed("closed")), bench.place, [every], counts))  # type: ignore[arg-type]
+    monkeypatch.setattr(scheduler, "enqueue_due", flaky)
+    async with jobs.worker():
+        await until(lambda: ran and "recovered" in caplog.text)
+    assert all(message in caplog.text for message in ("down", "ERR broken", "a bug"))
 
 
 # -- the faces --------------------------------------------------------------------------------------
@@ -204,7 +201,7 @@ def away_for(client: Any, jobs: Any, hours: int) -> Any:
     """As if all workers had been away."""
     [schedule] = jobs.tasks.schedules
     now = datetime.now(UTC) - timedelta(hours=hours)
-    keys = jobs._place.keys
+    keys = jobs.binding.context.keys
     return client.command("ZADD", keys.schedules, int(now.timestamp() * 1000), schedule.key)
 
 
@@ -258,10 +255,10 @@ async def test_a_time_whose_predecessor_still_runs_is_left_out(aclient: AsyncCli
     await until(lambda: ran == [1])
     await away_for(aclient, jobs, 3)
     # Two hours later: the ids of those times are not the ones that were added.
-    keys = jobs._place.keys
+    keys = jobs.binding.context.keys
     await aclient.command("DEL", keys.remembered)
-    watch = Watch(tidy.schedule)
-    await look(aclient.port, jobs._place, [watch])
+    watch = ScheduleState(tidy.schedule)
+    await enqueue_due(aclient.port, jobs.binding.context, [watch])
     assert (watch.added, watch.skipped) == (0, 1)
     go.set()
     first.stop()
@@ -278,7 +275,7 @@ def test_preview(client: Client) -> None:
     times = nightly.preview(2, datetime(2026, 3, 8, tzinfo=UTC))
     assert [f"{at:%d %H:%M %z}" for at in times] == ["08 03:00 -0400", "09 02:30 -0400"]
     assert nightly.preview(1)[0] > datetime.now(UTC)
-    with pytest.raises(Refused, match="has no zone"):
+    with pytest.raises(Refused, match="has no time zone"):
         nightly.preview(1, datetime(2026, 3, 8))  # that is the point
 
 
@@ -286,10 +283,10 @@ def test_preview(client: Client) -> None:
     ("options", "why"),
     [
         ({"tz": "Mars/Olympus"}, "unknown time zone"),
-        ({"missed": "two"}, "missed is 'one', 'all' or 'skip'"),
-        ({"overlap": "some"}, "overlap is 'skip' or 'allow'"),
-        ({"missed": "all"}, "choose"),
-        ({"unique": "pending"}, "cron does not take unique"),
+        ({"missed": "two"}, "missed"),
+        ({"overlap": "some"}, "overlap"),
+        ({"missed": "all"}, "overlap"),
+        ({"unique": "pending"}, "unique"),
         ({"retries": -1}, "retries"),
     ],
 )
@@ -306,5 +303,5 @@ def test_a_function_that_needs_arguments_is_refused(client: Client) -> None:
 
 
 def test_seen_is_told_apart_from_early() -> None:
-    assert OCCUR.parse([b"EARLY", 7]) == Early(7)
-    assert OCCUR.parse([b"SEEN", 7, 8, b"CH"]) == Seen(7, 8, "CH")
+    assert SCRIPT.parse([b"EARLY", 7]) == TooEarly(7)
+    assert SCRIPT.parse([b"SEEN", 7, 8, b"CH"]) == ScheduleResult(7, 8, "CH")

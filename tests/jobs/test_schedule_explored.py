@@ -18,7 +18,7 @@ from fencepost._core import commands
 from fencepost._core.script import Script, read_contract
 from fencepost.errors import FencepostError
 from fencepost.jobs.cron.expression import Cron
-from fencepost.jobs.cron.schedule import OCCUR, Schedule, Watch, look
+from fencepost.jobs.cron.schedule import SCRIPT, Schedule, ScheduleState, enqueue_due
 from fencepost.testing import (
     Cell,
     Faults,
@@ -71,7 +71,7 @@ class Night:
         self.added = Cell(())
 
     def saw(self, actor: str, call: Any, answer: Any) -> None:
-        count = getattr(answer, "said", "").count("C")
+        count = getattr(answer, "codes", "").count("C")
         self.added.state = (*self.added.state, *[actor] * count)
 
     def invariant(self, view: View) -> str | None:
@@ -91,7 +91,7 @@ class Night:
 
 def run(
     scratch: ScratchServer,
-    occur: Any = OCCUR,
+    occur: Any = SCRIPT,
     schedules: tuple[Schedule, Schedule] = (SCHEDULE, SCHEDULE),
     environment: dict[str, Move] | None = None,
     work: Any = None,
@@ -103,12 +103,12 @@ def run(
     def scheduler(schedule: Schedule) -> Any:
         async def keeps(io: SimPort) -> None:
             # It has been here since the evening; what it does not know it asks.
-            watch = Watch(schedule, mark_ms=DUE - 1000)
+            watch = ScheduleState(schedule, mark_ms=DUE - 1000)
             for _ in range(2):
                 try:
-                    await (work or look)(io, PLACE, [watch], occur)
+                    await (work or enqueue_due)(io, PLACE, [watch], occur)
                 except FencepostError:  # as a worker does
-                    await (work or look)(io, PLACE, [watch], occur)
+                    await (work or enqueue_due)(io, PLACE, [watch], occur)
 
         return keeps
 
@@ -120,8 +120,8 @@ def run(
         await io.run(RUN((PLACE.keys.ready, PLACE.keys.bodies, PLACE.keys.unique)))
 
     async def heals(io: SimPort) -> None:
-        watch = Watch(schedules[0], mark_ms=DUE - 1000)
-        await look(io, PLACE, [watch], occur)
+        watch = ScheduleState(schedules[0], mark_ms=DUE - 1000)
+        await enqueue_due(io, PLACE, [watch], occur)
 
     scenario = Scenario(
         actors={"a": waits, "b": scheduler(schedules[1]), "w": works},
@@ -143,8 +143,8 @@ def run(
 
 
 def without(old: str, new: str) -> Any:
-    assert OCCUR.plain.count(old) == 1
-    return OCCUR.with_text(OCCUR.plain.replace(old, new))
+    assert SCRIPT.plain.count(old) == 1
+    return SCRIPT.with_text(SCRIPT.plain.replace(old, new))
 
 
 def exhausted(report: Report) -> Report:
@@ -196,7 +196,7 @@ def test_the_memory_of_ids_is_missed(scratch: ScratchServer) -> None:
 def test_the_mark_moves_with_the_jobs_only(scratch: ScratchServer) -> None:
     """The usual order of those who fear to run it twice: note first, add then, and die between."""
 
-    async def notes_first(io: Any, place: Any, watches: list[Watch], occur: Any) -> None:
+    async def notes_first(io: Any, place: Any, watches: list[ScheduleState], occur: Any) -> None:
         [watch] = watches
         keys = place.keys
         names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.unique, keys.remembered)
@@ -219,7 +219,7 @@ def test_the_mark_moves_with_the_jobs_only(scratch: ScratchServer) -> None:
 def test_schedulers_that_know_of_no_occurrences_run_it_twice(scratch: ScratchServer) -> None:
     """The usual beat: each adds a job of its own when the time has come."""
 
-    async def beats(io: Any, place: Any, watches: list[Watch], occur: Any) -> None:
+    async def beats(io: Any, place: Any, watches: list[ScheduleState], occur: Any) -> None:
         seconds, _ = await io.run(commands.read("TIME"))
         if int(seconds) * 1000 < DUE or watches[0].next_ms:
             return

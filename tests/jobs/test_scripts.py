@@ -12,7 +12,7 @@ from fencepost._core.port import run_sync
 from fencepost.errors import ServerError
 from fencepost.jobs import protocol
 from fencepost.jobs.protocol import Ack, WorkerIdentity
-from fencepost.jobs.scripts import NONE, Late
+from fencepost.jobs.scripts import NO_FAILURES, StalePoll
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
 from support.worlds.jobs import Bench, a_job, done, keys_of, says
@@ -117,12 +117,12 @@ def test_promotion_and_reclaim_are_bounded(bench: Bench) -> None:
         bench.client.command("ZADD", bench.keys.due, 1, f"{n:04}")
     taken = bench.take(WorkerIdentity(A), 10)
     assert len(taken) == 10
-    assert bench.client.command("ZCARD", bench.keys.due) == 500 - protocol.PROMOTE
+    assert bench.client.command("ZCARD", bench.keys.due) == 500 - protocol.PROMOTE_BATCH
     assert len(bench.take(WorkerIdentity(B), 490)) == 490  # those that there is room for, at least
     lapsed = [f"{n:04}" for n in range(500)]
     for name in lapsed:
         bench.client.command("ZADD", bench.keys.claimed, "XX", 1, name)
-    assert bench.turn(WorkerIdentity("c"), 0).reclaimed == protocol.PROMOTE
+    assert bench.turn(WorkerIdentity("c"), 0).reclaimed == protocol.PROMOTE_BATCH
 
 
 # -- epochs
@@ -180,7 +180,7 @@ def test_j1_a_repeated_turn_is_the_same_turn(bench: Bench) -> None:
     bench.add(a_job("1"), a_job("2"), a_job("3"))
     me = WorkerIdentity(A)
     [first] = bench.take(me, 1)
-    call = protocol.turning(bench.place, me, 1, [done(first)])
+    call = protocol.poll_call(bench.place, me, 1, [done(first)])
     told: Any = bench.run(call)
     again: Any = bench.run(call)
     assert (told.applied, told.claims) == (again.applied, again.claims)
@@ -190,7 +190,7 @@ def test_j1_a_repeated_turn_is_the_same_turn(bench: Bench) -> None:
     me.turn += 1
     assert [one.id for one in bench.take(me, 1)] == ["3"]
     me.turn -= 1
-    assert bench.run(call) == Late()  # a duplicate that was long on its way
+    assert bench.run(call) == StalePoll()  # a duplicate that was long on its way
 
 
 def test_j1_a_claim_that_its_worker_never_saw_is_no_crash(bench: Bench) -> None:
@@ -201,7 +201,7 @@ def test_j1_a_claim_that_its_worker_never_saw_is_no_crash(bench: Bench) -> None:
     assert (claim.counts.crashes, claim.counts.unseen) == (0, 4)
     me = WorkerIdentity(A)
     [claim] = bench.take(me)
-    bench.run(protocol.knowing(bench.place, me))
+    bench.run(protocol.confirm_call(bench.place, me))
     bench.lapse("1")
     assert bench.take(WorkerIdentity(B)) == []
     assert bench.state("1") == "dead"
@@ -220,7 +220,7 @@ def test_j1_a_worker_shows_that_it_knows_by_its_next_word(bench: Bench, shows: s
             held = [(claim.id, claim.epoch, 20.0)]
             run_sync(protocol.renew(bench.io, bench.place, me, held))
         case "known":
-            bench.run(protocol.knowing(bench.place, me))
+            bench.run(protocol.confirm_call(bench.place, me))
     bench.lapse("1")
     [again] = bench.take(WorkerIdentity(B))
     assert (again.counts.crashes, again.counts.tries) == (1, 0)
@@ -391,7 +391,7 @@ def test_newer_arguments_have_all_their_tries(bench: Bench) -> None:
     assert bench.look("1").counts.tries == 1
     assert bench.letters(a_job("2", window="r", key="k", moves=True)) == ["moved"]
     [claim] = bench.take(me)
-    assert (claim.id, claim.counts) == ("1", NONE)
+    assert (claim.id, claim.counts) == ("1", NO_FAILURES)
 
 
 def test_an_id_that_is_remembered_is_not_used_again(bench: Bench) -> None:

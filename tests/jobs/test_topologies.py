@@ -100,7 +100,7 @@ async def test_a_queue_goes_on_while_its_slot_moves(
             ran.append(number)
             return number
 
-        slot = slot_of(mail._place.keys.bodies)
+        slot = slot_of(mail.binding.context.keys.bodies)
         home = cluster.owner(slot)
         async with mail.worker(concurrency=5):
             for to in ((home + 1) % 3, home):

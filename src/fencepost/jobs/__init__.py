@@ -1,24 +1,20 @@
-"""Delayed execution: later, at a time, again and again; once at a time, and again if the worker is lost."""
+"""Background jobs with delays, retries, schedules and at-least-once delivery."""
 
-from fencepost.jobs.api import (
-    AsyncDead,
-    AsyncJobs,
-    AsyncTask,
-    AsyncTiming,
-    DeadJobs,
-    Jobs,
-    SyncTask,
-    SyncTiming,
-)
-from fencepost.jobs.handles import AsyncJobHandle, DeadJob, JobHandle
+from fencepost.jobs.api import AsyncDead, AsyncJobs, Jobs
+from fencepost.jobs.dead import AsyncDeadJobs, DeadJob, DeadJobs
+from fencepost.jobs.handles import AsyncJobHandle, JobHandle
 from fencepost.jobs.job import Cancel, Job, JobFailed, Retry, Snooze, this_job
 from fencepost.jobs.options import Backoff, QueueOptions, TaskOptions
-from fencepost.jobs.scripts import Cancelling, Figures, JobStatus
+from fencepost.jobs.recurring import AsyncCronTask, CronTask
+from fencepost.jobs.scripts import Cancelling, CancelResult, Figures, JobStatus, QueueStats
 from fencepost.jobs.task import Message
+from fencepost.jobs.task_api import AsyncTask, AsyncTiming, SyncTask, SyncTiming
 from fencepost.jobs.worker.api import AsyncWorker, Worker
 
 __all__ = [
+    "AsyncCronTask",
     "AsyncDead",
+    "AsyncDeadJobs",
     "AsyncJobHandle",
     "AsyncJobs",
     "AsyncTask",
@@ -26,7 +22,9 @@ __all__ = [
     "AsyncWorker",
     "Backoff",
     "Cancel",
+    "CancelResult",
     "Cancelling",
+    "CronTask",
     "DeadJob",
     "DeadJobs",
     "Figures",
@@ -37,6 +35,7 @@ __all__ = [
     "Jobs",
     "Message",
     "QueueOptions",
+    "QueueStats",
     "Retry",
     "Snooze",
     "SyncTask",

@@ -1,256 +1,211 @@
-"""Handles: what a sender has in hand of a job."""
+"""Handles for inspecting, moving, cancelling and awaiting one job."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Generic, TypeVar
 
-import msgspec
-
+from fencepost._core import validate
 from fencepost._core.keys import unescape
-from fencepost._core.port import run_sync
+from fencepost._core.port import Port, run_sync
+from fencepost._core.validate import Duration
 from fencepost.errors import Refused, WaitTimeout
 from fencepost.jobs import protocol
+from fencepost.jobs.binding import QueueBinding
+from fencepost.jobs.dead import DeadJob
+from fencepost.jobs.ids import GENERATED_ID
 from fencepost.jobs.job import JobFailed
-from fencepost.jobs.options import check_wait
-from fencepost.jobs.protocol import QueueContext
-from fencepost.jobs.record import Unreadable, unpack, unpack_value
-from fencepost.jobs.scripts import Cancelling, Dead, JobStatus, Moved
-from fencepost.jobs.task import Task, Tasks, when_after, when_at
+from fencepost.jobs.options import unix_ms
+from fencepost.jobs.record import Unreadable, unpack_value
+from fencepost.jobs.scripts import CancelResult, JobStatus, Moved
+from fencepost.jobs.task import Task, relative_time
 from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
+
+__all__ = ["AsyncJobHandle", "DeadJob", "JobHandle"]
 
 R = TypeVar("R")
 
 
-class Asked:
-    """How the handles of a queue reach the server."""
-
-    def __init__(self, client: Any, place: QueueContext, tasks: Tasks) -> None:
-        self.client = client
-        self.place = place
-        self.tasks = tasks
-        self._numbers = 0
-
-    @property
-    def port(self) -> Any:
-        return self.client.port
-
-    def listener(self) -> Any:
-        """Who hears for this process that jobs have ended."""
-        return self.client.subscriber  # a client's parts share it
-
-
-@dataclass(frozen=True, slots=True)
-class DeadJob:
-    """A job that was given up.
-
-    Args:
-        id: Of the job.
-        task: Its name; empty if that can't be read.
-        args: Its arguments, as they are stored.
-        kwargs: Likewise.
-        at: When it was given up, in seconds of the server's clock.
-        tries: How often it failed.
-        crashes: How many workers were lost while they ran it.
-        why: The last words about it.
-    """
-
-    id: str
-    task: str
-    args: tuple[Any, ...]
-    kwargs: dict[str, Any]
-    at: float
-    tries: int
-    crashes: int
-    why: str
-
-
-def dead_job(one: Dead) -> DeadJob:
-    """What people see of it."""
-    try:
-        task, args, kwargs = unpack(one.record)
-    except Unreadable:
-        task, args, kwargs = "", [], {}
-    counts = one.counts
-    return DeadJob(
-        unescape(one.id),
-        task,
-        tuple(args),
-        kwargs,
-        one.at,
-        counts.tries,
-        counts.crashes,
-        counts.why,
-    )
-
-
 class _Handle(Generic[R]):
-    """What both faces share.
+    __slots__ = ("_queue", "_stored_id", "_task", "verdict")
 
-    Attributes:
-        id: Of the job that is there: of another one, if that has the key of what was sent.
-        verdict: ``created``; ``kept`` or ``moved`` (a job with this key or id was there); ``running`` or
-            ``recent`` (refused: one with this key runs, or has ended lately); empty if nothing was sent.
-    """
-
-    __slots__ = ("_asked", "_stored", "_task", "verdict")
-
-    def __init__(self, asked: Asked, id: str, verdict: str, task: Task[..., Any] | None) -> None:
-        self._asked = asked
-        self._stored = id
-        self.verdict = verdict
+    def __init__(
+        self, queue: QueueBinding, id: str, verdict: str, task: Task[..., Any] | None
+    ) -> None:
+        self._queue = queue
+        self._stored_id = id
         self._task = task
+        self.verdict = verdict
+        """The effect of ``send()``: ``created``, ``kept`` (a duplicate exists), ``moved`` (debounced),
+        ``running`` (a duplicate is running) or ``recent`` (a duplicate finished recently). It is
+        empty for a handle from ``queue.handle()``."""
 
     @property
     def id(self) -> str:
-        return unescape(self._stored)
+        """The job's id. For a duplicate, this is the id of the existing job."""
+        return unescape(self._stored_id)
 
     @property
     def created(self) -> bool:
-        """Whether a job was created."""
+        """Whether ``send()`` created a new job."""
         return self.verdict == "created"
 
-    def _known(self) -> str:
-        if not self._stored:
-            raise Refused(f"nothing was sent ({self.verdict}), and the job with this key has ended")
-        return self._stored
+    def _target(self) -> tuple[Port, protocol.QueueContext, str]:
+        if not self._stored_id:
+            raise Refused("this handle has no job, because a job with its key finished recently")
+        return self._queue.client.port, self._queue.context, self._stored_id
 
-    def _value(self, seen: JobStatus, wait: float) -> R:
-        match seen.state:
+    async def _cancel(self, running: bool) -> CancelResult:
+        result = await protocol.cancel(*self._target(), running)
+        if (
+            result is not CancelResult.GONE
+            or self.verdict
+            or not await self._queue.destination.in_use()
+        ):
+            return result
+        # A stored result proves that the job left the outbox, unless its id may have been reused.
+        ended = (await protocol.status(*self._target())).state in ("done", "cancelled")
+        return result if ended and GENERATED_ID.fullmatch(self._stored_id) else CancelResult.UNKNOWN
+
+    async def _move(self, at: datetime | None, delay: str) -> bool:
+        if at is not None and delay != "+0":
+            raise Refused("move() takes either at= or a delay, not both")
+        when = delay if at is None else str(unix_ms(at))
+        return isinstance(await protocol.move(*self._target(), when), Moved)
+
+    async def _result(self, wait: Duration, waiter_type: type[AsyncWaiter | SyncWaiter]) -> R:
+        seconds = validate.seconds("wait", wait)
+        io, queue, id = self._target()
+        if seconds:
+            waiter = waiter_type(self._queue.client.subscriber, queue.keys.channel, id)
+            status = await protocol.wait_for_end(io, queue, id, seconds, waiter, bool(self.verdict))
+        else:
+            status = await protocol.status(io, queue, id)
+        match status.state:
             case "done":
-                type = Any if self._task is None else self._task.returns
                 try:
-                    value: R = unpack_value(seen.outcome, type)
-                except (TypeError, msgspec.MsgspecError):  # as it is stored, then
-                    value = unpack_value(seen.outcome)
-                return value
+                    value: R = unpack_value(
+                        status.outcome, self._task.returns if self._task else Any
+                    )
+                except Unreadable as error:
+                    problem = f"succeeded, but {error}"
+                else:
+                    return value
             case "dead":
-                raise JobFailed(f"job {self.id!r} was given up: {seen.counts.why}", state="dead")
+                problem = f"is dead: {status.counts.why}"
             case "cancelled":
-                why = seen.outcome.decode(errors="replace")
-                raise JobFailed(
-                    f"job {self.id!r} was cancelled: {why or 'from outside'}", state="cancelled"
+                problem = (
+                    f"was cancelled: {status.outcome.decode(errors='replace') or 'by request'}"
                 )
             case "gone":
-                raise JobFailed(
-                    f"nothing is known of job {self.id!r}: it has ended and nothing was kept "
-                    "(result_ttl), or it never was",
-                    state="gone",
+                problem = "is unknown; it never existed, or its result_ttl has passed"
+            case state:
+                raise WaitTimeout(
+                    f"job {self.id!r} is {state} and did not finish within {seconds:g} s"
                 )
-        raise WaitTimeout(f"job {self.id!r} is {seen.state} and has not ended within {wait:g} s")
+        raise JobFailed(f"job {self.id!r} {problem}", state=status.state)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id!r} {self.verdict}>"
 
 
-def _moved(answer: Any) -> bool:
-    return isinstance(answer, Moved)
-
-
-def _when(at: datetime | None, seconds: float, minutes: float, hours: float, days: float) -> str:
-    if at is None:
-        return when_after(seconds, minutes, hours, days)
-    if seconds or minutes or hours or days:
-        raise Refused("move to a moment (at), or so long from now, not both")
-    return when_at(at)
-
-
 class AsyncJobHandle(_Handle[R]):
-    """A job that was sent."""
+    """A reference to one job, for an async client."""
 
     __slots__ = ()
 
-    async def cancel(self, *, running: bool = False) -> Cancelling:
-        """Take the job out of the queue.
+    async def cancel(self, *, running: bool = False) -> CancelResult:
+        """Remove the job from the queue.
 
         Args:
-            running: Stop it even if it runs: its claim is taken away, and its worker learns of that
-                when it renews it, within a third of the lease.
+            running: Also stop a running job. Its worker notices within a third of the lease.
 
         Returns:
-            ``"cancelled"`` or ``"stopped"``, which are true; ``"running"`` or ``"gone"``, which are not.
+            ``"cancelled"`` or ``"stopped"``, which are truthy. Otherwise ``"running"``, ``"gone"``,
+            or ``"unknown"`` if the job may still be in an outbox.
         """
-        answer: Cancelling = await protocol.cancel(
-            self._asked.port, self._asked.place, self._known(), running
-        )
-        return answer
+        return await self._cancel(running)
 
     async def move(
         self,
         *,
         at: datetime | None = None,
-        seconds: float = 0,
+        seconds: Duration = 0,
         minutes: float = 0,
         hours: float = 0,
         days: float = 0,
     ) -> bool:
-        """Give it another time: a moment, or so long from now by the server's clock.
+        """Reschedule the job for ``at``, or for a delay from now on the server's clock.
 
         Returns:
-            False if it does not wait any more: it runs, has ended or was given up.
+            False if the job is not waiting in the queue.
         """
-        when = _when(at, seconds, minutes, hours, days)
-        one = self._asked
-        return _moved(await protocol.move(one.port, one.place, self._known(), when))
+        return await self._move(at, relative_time(seconds, minutes, hours, days))
 
     async def status(self) -> JobStatus:
-        """Where it is."""
-        status: JobStatus = await protocol.look(self._asked.port, self._asked.place, self._known())
-        return status
+        """Return the job's current state and failure history."""
+        return await protocol.status(*self._target())
 
-    async def result(self, *, wait: float = 0) -> R:
-        """What its function returned.
+    async def result(self, *, wait: Duration = 0) -> R:
+        """Return the value that the job's function returned.
 
         Args:
-            wait: Seconds to wait for its end; ``math.inf`` for as long as it takes. Of ``jobs.handle(id)``
-                up to ten of them are for a job that is not known yet: it may be in an outbox.
+            wait: How long to wait for the job to finish; ``math.inf`` is allowed. A handle from
+                ``queue.handle()`` gives an unknown job up to 10 s of this to arrive from an outbox.
 
         Raises:
-            JobFailed: It was given up or cancelled, or nothing was kept of it.
-            WaitTimeout: It has not ended in that time.
+            JobFailed: The job is dead, cancelled or unknown, or its result could not be stored.
+            WaitTimeout: The job did not finish in time.
         """
-        check_wait(wait)
-        one, id = self._asked, self._known()
-        bell = AsyncWaiter(one.listener(), one.place.keys.channel, id) if wait > 0 else None
-        sent = bool(self.verdict)
-        seen = await protocol.ended(one.port, one.place, id, wait, bell, sent)  # type: ignore[arg-type]  # not rung at once
-        return self._value(seen, wait)
+        return await self._result(wait, AsyncWaiter)
 
 
 class JobHandle(_Handle[R]):
-    """A job that was sent, for threads; see ``AsyncJobHandle``."""
+    """A reference to one job, for a sync client."""
 
     __slots__ = ()
 
-    def cancel(self, *, running: bool = False) -> Cancelling:
-        work = protocol.cancel(self._asked.port, self._asked.place, self._known(), running)
-        answer: Cancelling = run_sync(work)
-        return answer
+    def cancel(self, *, running: bool = False) -> CancelResult:
+        """Remove the job from the queue.
+
+        Args:
+            running: Also stop a running job. Its worker notices within a third of the lease.
+
+        Returns:
+            ``"cancelled"`` or ``"stopped"``, which are truthy. Otherwise ``"running"``, ``"gone"``,
+            or ``"unknown"`` if the job may still be in an outbox.
+        """
+        return run_sync(self._cancel(running))
 
     def move(
         self,
         *,
         at: datetime | None = None,
-        seconds: float = 0,
+        seconds: Duration = 0,
         minutes: float = 0,
         hours: float = 0,
         days: float = 0,
     ) -> bool:
-        when = _when(at, seconds, minutes, hours, days)
-        one = self._asked
-        return _moved(run_sync(protocol.move(one.port, one.place, self._known(), when)))
+        """Reschedule the job for ``at``, or for a delay from now on the server's clock.
+
+        Returns:
+            False if the job is not waiting in the queue.
+        """
+        return run_sync(self._move(at, relative_time(seconds, minutes, hours, days)))
 
     def status(self) -> JobStatus:
-        status: JobStatus = run_sync(
-            protocol.look(self._asked.port, self._asked.place, self._known())
-        )
-        return status
+        """Return the job's current state and failure history."""
+        return run_sync(protocol.status(*self._target()))
 
-    def result(self, *, wait: float = 0) -> R:
-        check_wait(wait)
-        one, id = self._asked, self._known()
-        bell = SyncWaiter(one.listener(), one.place.keys.channel, id) if wait > 0 else None
-        sent = bool(self.verdict)
-        seen = run_sync(protocol.ended(one.port, one.place, id, wait, bell, sent))  # type: ignore[arg-type]  # not rung at once
-        return self._value(seen, wait)
+    def result(self, *, wait: Duration = 0) -> R:
+        """Return the value that the job's function returned.
+
+        Args:
+            wait: How long to wait for the job to finish; ``math.inf`` is allowed. A handle from
+                ``queue.handle()`` gives an unknown job up to 10 s of this to arrive from an outbox.
+
+        Raises:
+            JobFailed: The job is dead, cancelled or unknown, or its result could not be stored.
+            WaitTimeout: The job did not finish in time.
+        """
+        return run_sync(self._result(wait, SyncWaiter))

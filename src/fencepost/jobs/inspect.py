@@ -1,4 +1,4 @@
-"""A queue looked at from outside: which jobs there are, and what happened to them. Nothing is changed."""
+"""Read-only queries about queues, their jobs and their workers. Times are Unix times of the server."""
 
 from __future__ import annotations
 
@@ -8,13 +8,16 @@ from typing import Any, Final
 from fencepost._core import commands
 from fencepost._core.keys import escape, unescape
 from fencepost._core.port import Port
-from fencepost.jobs.protocol import QueueContext
-from fencepost.jobs.record import Unreadable, unpack
-from fencepost.jobs.scripts import NONE, Counts, counts_of
+from fencepost.jobs.protocol import MAX_BATCH, QueueContext, server_time_ms
+from fencepost.jobs.record import unpack_for_display
+from fencepost.jobs.scripts import NO_FAILURES, Counts, parse_counts
 
 STATES: Final = ("due", "ready", "running", "dead")
-_ORDER: Final = 4_398_046_511_104  # what is ready stands by priority, then by its time
-_WORDS: Final = {
+_PRIORITY_STEP: Final = (
+    1 << 42
+)  # A ready job's score is its priority times this, plus its due time.
+# These strings appear in the JSON output of the CLI, so they must stay stable.
+_HISTORY_EVENTS: Final = {
     "A": "added",
     "V": "moved",
     "N": "replayed",
@@ -24,26 +27,27 @@ _WORDS: Final = {
     "S": "put off",
     "B": "handed back",
     "X": "failed, given up",
+    "K": "crashed, to be tried again",
+    "Z": "crashed, given up",
     "P": "could not be read",
     "L": "lost with its worker",
 }
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
-    """A job in a queue; times in seconds of the server's clock.
+class JobSummary:
+    """A job in a listing.
 
-    Args:
-        id: Of the job.
-        state: ``due`` (its time has not come, or was not looked at since), ``ready``, ``running``
-            or ``dead``.
-        at: When it is or was due; of one that runs, when it began; of a dead one, when it was given up.
-        task: Its name; empty if it can't be read.
-        arguments: As they are stored.
-        counts: What was counted against it.
-        epoch: Of the claim by which it runs.
-        worker: That runs it.
-        lease: When its lease ends, if it is not renewed.
+    Attributes:
+        id: The job's id.
+        state: One of ``STATES``.
+        at: When the job is due, started or was dead-lettered, depending on its state.
+        task: Name of the task, or an empty string if the record is unreadable.
+        arguments: The positional arguments, followed by ``name=value`` strings.
+        counts: The job's failure history.
+        epoch: Fencing token of the current claim.
+        worker: Name of the worker that is running the job.
+        lease: When the lease expires unless it is renewed.
     """
 
     id: str
@@ -51,24 +55,24 @@ class Listed:
     at: float
     task: str = ""
     arguments: tuple[Any, ...] = ()
-    counts: Counts = NONE
+    counts: Counts = NO_FAILURES
     epoch: int = 0
     worker: str = ""
     lease: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
-    """Something that happened to a job; times in seconds of the server's clock.
+class HistoryEntry:
+    """One event in a queue's history.
 
-    Args:
-        id: Of the job.
-        what: In words.
-        at: When.
-        due: When the job was due; 0 where that is over.
-        began: When this try began; 0 where there was none.
-        epoch: Of its claim.
-        worker: That ran it.
+    Attributes:
+        id: The job's id.
+        what: Description of the event.
+        at: When the event happened.
+        due: When the job was due, or 0.
+        began: When the attempt started, or 0 if the event did not end an attempt.
+        epoch: Fencing token of the attempt.
+        worker: Name of the worker that ran the attempt.
     """
 
     id: str
@@ -81,102 +85,100 @@ class Entry:
 
     @property
     def late(self) -> float:
-        """Seconds between when it was due and when this try began."""
+        """Seconds between the due time and the start of the attempt."""
         return max(self.began - self.due, 0.0) if self.began else 0.0
 
 
-async def history(io: Port, place: QueueContext, id: str = "") -> list[Entry]:
-    """What happened, in order, as far as it was kept (``history=`` of the queue).
-
-    Args:
-        io: The port.
-        place: Which queue.
-        id: Of one job alone.
-    """
-    lines = await io.run(commands.read("LRANGE", place.keys.history, 0, -1))
-    entries = (_entry(line.decode()) for line in lines)
-    return [one for one in entries if not id or one.id == id]
+async def history(io: Port, queue: QueueContext, id: str = "") -> list[HistoryEntry]:
+    """Return the stored events of a queue, or of the job ``id``, oldest first."""
+    lines = await io.run(commands.read("LRANGE", queue.keys.history, 0, -1))
+    entries = (_parse_entry(line.decode()) for line in lines)
+    return [entry for entry in entries if not id or entry.id == id]
 
 
-def _entry(line: str) -> Entry:
-    letter, stored, at, *more = line.split(" ", 6)
-    id = unescape(stored)
-    what = _WORDS.get(letter, letter)
-    if len(more) == 1:
-        return Entry(id, what, int(at) / 1000, int(more[0]) / 1000)
-    epoch, due, began, worker = more
-    return Entry(id, what, int(at) / 1000, int(due) / 1000, int(began) / 1000, int(epoch), worker)
+def _parse_entry(line: str) -> HistoryEntry:
+    code, id, at_ms, *details = line.split(" ", 6)
+    event = unescape(id), _HISTORY_EVENTS.get(code, code), int(at_ms) / 1000
+    if len(details) == 1:
+        return HistoryEntry(*event, int(details[0]) / 1000)
+    epoch, due_ms, began_ms, worker = details
+    return HistoryEntry(*event, int(due_ms) / 1000, int(began_ms) / 1000, int(epoch), worker)
 
 
-async def listed(
-    io: Port, place: QueueContext, state: str, most: int, first: int = 0
-) -> list[Listed]:
-    """Jobs of one state: those that come first, of the dead the latest."""
-    keys = place.keys
+async def list_jobs(
+    io: Port, queue: QueueContext, state: str, limit: int, offset: int = 0
+) -> list[JobSummary]:
+    """Return the jobs in one state in queue order. Dead jobs are listed newest first."""
+    keys = queue.keys
     key = {"due": keys.due, "ready": keys.ready, "running": keys.claimed, "dead": keys.dead}[state]
-    verb = "ZREVRANGE" if state == "dead" else "ZRANGE"
-    scores = await _scores(io, verb, key, first, first + most - 1)
-    if not scores:
-        return []
-    ids = list(scores)
-    records, counts, claims = [
-        await io.run(commands.read("HMGET", which, *ids))
-        for which in (keys.bodies, keys.counts, keys.claims)
-    ]
-    return [
-        _listed(unescape(id), state, scores[id], record, counts_of(count or b""), claim)
-        for id, record, count, claim in zip(ids, records, counts, claims, strict=True)
-        if record is not None  # it may have ended meanwhile
-    ]
+    scores = await _scores(io, key, offset, offset + limit - 1, reverse=state == "dead")
+    jobs = []
+    for start in range(0, len(scores), MAX_BATCH):
+        ids = list(scores)[start : start + MAX_BATCH]
+        hashes = (keys.bodies, keys.counts, keys.claims)
+        columns = await io.all([commands.read("HMGET", name, *ids) for name in hashes])
+        jobs += [
+            _summarize(unescape(id), state, scores[id], record, parse_counts(counts or b""), claim)
+            for id, record, counts, claim in zip(ids, *columns, strict=True)
+            if record is not None  # The job may have finished since the first read.
+        ]
+    return jobs
 
 
-def _listed(
+def _summarize(
     id: str, state: str, score: float, record: bytes, counts: Counts, claim: bytes | None
-) -> Listed:
-    try:
-        task, args, kwargs = unpack(record)
-    except Unreadable:
-        task, args, kwargs = "", [], {}
-    arguments = (*args, *(f"{name}={value!r}" for name, value in kwargs.items()))
-    at = (score % _ORDER if state == "ready" else int(score)) / 1000
+) -> JobSummary:
+    body = unpack_for_display(record)
+    arguments = (*body.args, *(f"{name}={value!r}" for name, value in body.kwargs.items()))
+    at = (score % _PRIORITY_STEP if state == "ready" else int(score)) / 1000
     if state != "running" or claim is None:
-        return Listed(id, state, at, task, arguments, counts)
+        return JobSummary(id, state, at, body.task, arguments, counts)
     epoch, _, since_ms, *_, worker = claim.decode().split(" ")
-    began = int(since_ms) / 1000
-    return Listed(id, state, began, task, arguments, counts, int(epoch), worker, at)
+    return JobSummary(
+        id, state, int(since_ms) / 1000, body.task, arguments, counts, int(epoch), worker, at
+    )
 
 
 async def queues(io: Port, namespace: str) -> list[str]:
-    """The queues of a namespace, by name."""
+    """Return the sorted names of the queues in a namespace."""
     prefix = f"{{{escape(namespace)}:jobs:"
-    pattern = "".join(f"\\{sign}" if sign in "*?[]\\^-" else sign for sign in prefix) + "*}:[bqwk]"
-    found, cursor = set[str](), b"0"
+    pattern = "".join(f"\\{char}" if char in "*?[]\\^-" else char for char in prefix) + "*}:[bqwk]"
+    names, cursor = set[str](), b"0"
     while True:
         cursor, keys = await io.run(commands.read("SCAN", cursor, "MATCH", pattern, "COUNT", 1000))
-        found |= {_name(key.decode(), prefix) for key in keys}
+        names |= {unescape(key.decode().removeprefix(prefix).rpartition("}:")[0]) for key in keys}
         if cursor == b"0":
-            return sorted(found)
+            return sorted(names)
 
 
-def _name(key: str, prefix: str) -> str:
-    return unescape(key[len(prefix) : key.rindex("}:")])
+async def exists(io: Port, queue: QueueContext) -> bool:
+    """Return whether a queue has jobs, or has been used by a worker."""
+    return bool(await io.run(commands.read("EXISTS", *queue.keys.turn)))
 
 
-async def workers(io: Port, place: QueueContext) -> dict[str, float]:
-    """Each worker that has been here lately, and when, in seconds of the server's clock."""
-    found = await _scores(io, "ZRANGE", place.keys.alive, 0, -1)
-    return {name: score / 1000 for name, score in found.items()}
+async def workers(io: Port, queue: QueueContext) -> dict[str, float]:
+    """Return the seconds since the last poll of each recent worker."""
+    last_polls = await _scores(io, queue.keys.alive)
+    now_ms = await server_time_ms(io)
+    return {name: max(now_ms - at_ms, 0) / 1000 for name, at_ms in last_polls.items()}
 
 
-async def schedules(io: Port, place: QueueContext) -> dict[str, float]:
-    """Each schedule, and up to when it has been looked at, in seconds of the server's clock."""
-    found = await _scores(io, "ZRANGE", place.keys.schedules, 0, -1)
-    return {name: score / 1000 for name, score in found.items()}
+async def schedules(io: Port, queue: QueueContext) -> dict[str, float]:
+    """Return the watermark of each schedule."""
+    return {name: at_ms / 1000 for name, at_ms in (await _scores(io, queue.keys.schedules)).items()}
 
 
-async def _scores(io: Port, verb: str, key: str, first: int, last: int) -> dict[str, float]:
-    words = await io.run(commands.read(verb, key, first, last, "WITHSCORES"))
-    # A pair each where the server speaks RESP3, one flat list where it does not.
-    paired = words and isinstance(words[0], list)
-    pairs = words if paired else zip(words[::2], words[1::2], strict=True)
+async def _scores(
+    io: Port, key: str, first: int = 0, last: int = -1, *, reverse: bool = False
+) -> dict[str, float]:
+    reply = await io.run(
+        commands.read("ZREVRANGE" if reverse else "ZRANGE", key, first, last, "WITHSCORES")
+    )
+    # RESP3 returns pairs, and RESP2 returns a flat list.
+    pairs = (
+        reply if reply and isinstance(reply[0], list) else zip(reply[::2], reply[1::2], strict=True)
+    )
     return {name.decode(): float(score) for name, score in pairs}
+
+
+listed = list_jobs

@@ -1,48 +1,66 @@
-"""What a function learns of the job that it runs."""
+"""The running job as its handler sees it, and the exceptions that control its outcome."""
 
 from __future__ import annotations
 
 import contextvars
 import hashlib
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, Final
 
+from fencepost._core import validate
 from fencepost._core.aio import clock
 from fencepost._core.keys import unescape
+from fencepost._core.validate import Duration
 from fencepost.errors import FencepostError, LeaseLost, Refused
-from fencepost.jobs.options import delay_of
-from fencepost.jobs.protocol import trusted
+from fencepost.jobs.options import MAX_DELAY, as_seconds
 
 if TYPE_CHECKING:
     import asyncio
 
     from fencepost.jobs.scripts import Claim
 
-_current: contextvars.ContextVar[Job] = contextvars.ContextVar("fencepost.jobs.job")
+current_job: Final[contextvars.ContextVar[Job]] = contextvars.ContextVar("fencepost.jobs.job")
+
+# The rest of the lease allows for clock drift, and for a failover to a server whose clock is ahead.
+_TRUSTED_SHARE: Final = 0.9
+_MAX_TOKEN_LENGTH: Final = 64  # The width of the token column of an SQL fencing check.
+_EMPTY: Final[Mapping[str, Any]] = MappingProxyType({})
 
 
 class Job:
-    """A job while it runs: its claim, and whether that still stands. Any thread may ask it.
+    """One attempt of a job. ``this_job()`` returns it, and any thread may read it.
 
     Attributes:
-        id: Of the job.
-        queue: That it is in.
-        fence: Greater than that of whoever ran it before: give it to what the job changes.
-        token: Who drew the fence: the job's id, or what is made of a long one.
-        tries: How often it has failed before.
-        crashes: How many workers were lost while they ran it.
+        queue: Name of the queue.
+        name: Name of the task.
+        args: Positional arguments of the handler.
+        kwargs: Keyword arguments of the handler.
+        headers: Strings that the sender's ``before_send`` hooks attached.
+        fence: Fencing token, greater than that of every earlier attempt in the queue.
+        tries: Number of earlier attempts that failed.
+        crashes: Number of earlier attempts whose worker died, whichever job caused that.
+        late: Seconds between the job's due time and this attempt's claim.
+        lease: Length of the lease in seconds.
     """
 
     __slots__ = (
-        "_sent",
-        "_why",
+        "args",
         "crashes",
         "due",
         "ended",
         "fence",
+        "headers",
         "keep_ms",
+        "kwargs",
+        "late",
         "lease",
+        "loss_reason",
+        "name",
         "queue",
         "record",
+        "renewed_at",
+        "started_at",
         "stored",
         "task",
         "tries",
@@ -50,71 +68,75 @@ class Job:
 
     def __init__(self, queue: str, claim: Claim, lease: float, keep_ms: int, sent: float) -> None:
         self.queue = queue
-        self.stored, self.fence, counts, self.record = claim
+        self.name = ""
+        self.args: tuple[Any, ...] = ()
+        self.kwargs: Mapping[str, Any] = _EMPTY
+        self.headers: Mapping[str, str] = _EMPTY
+        self.stored, self.fence, counts, self.record, late_ms = claim  # `stored` is the escaped id.
         self.tries = counts.tries
         self.crashes = counts.crashes
+        self.late = late_ms / 1000
         self.lease = lease
-        self.keep_ms = keep_ms
-        self.due = sent + lease / 3
-        self.task: asyncio.Task[Any] | None = None
+        # The remaining attributes are the worker's bookkeeping. Times are on the local clock.
+        self.keep_ms = keep_ms  # The result's TTL.
+        self.renewed_at = sent  # When the last successful claim or renewal request was sent.
+        self.due = sent + lease / 3  # When the next renewal is due.
+        self.started_at = 0.0
+        self.task: asyncio.Task[Any] | None = None  # None while a thread runs the handler.
         self.ended = False
-        self._sent = sent  # the request that took or prolonged it
-        self._why = ""
+        self.loss_reason = ""
 
     @property
     def id(self) -> str:
+        """The job's id, which is the same for every attempt."""
         return unescape(self.stored)
 
     @property
     def token(self) -> str:
-        name = self.stored  # one word
-        # A gate in SQL keeps so many letters.
-        return name if len(name) <= 64 else hashlib.sha256(name.encode()).hexdigest()
+        """The owner token that accompanies ``fence``: the escaped id, or the hash of a long id."""
+        id = self.stored
+        return id if len(id) <= _MAX_TOKEN_LENGTH else hashlib.sha256(id.encode()).hexdigest()
 
     @property
     def ends(self) -> float:
-        """When its lease ends, by the local clock, if nobody renews it any more."""
-        return self._sent + self.lease
+        """The time on the local monotonic clock at which the lease expires without a renewal."""
+        return self.renewed_at + self.lease
 
     def remaining(self) -> float:
-        """Seconds for which the claim may still be trusted, by the local clock and without I/O."""
-        return 0.0 if self._why else max(trusted(self._sent, self.lease) - clock(), 0.0)
+        """Return the seconds for which the claim can still be trusted. This does no I/O."""
+        if self.loss_reason:
+            return 0.0
+        return max(self.renewed_at + self.lease * _TRUSTED_SHARE - clock(), 0.0)
 
     @property
     def lost(self) -> bool:
-        """Whether another worker may run this job by now; asked of the clock each time."""
+        """Whether the handler should stop, because another worker may be running the job."""
         return not self.remaining()
 
-    def check(self, at_least: float = 0.0) -> float:
-        """Make sure that the claim stands, just before an act that rests on it; no I/O.
-
-        Args:
-            at_least: Seconds that must be left.
-
-        Returns:
-            Seconds that are left.
+    def check(self, at_least: Duration = 0.0) -> float:
+        """Verify the claim before a side effect, without I/O, and return the seconds left.
 
         Raises:
-            LeaseLost: It is over, or has less than that left.
+            LeaseLost: The claim is lost, or has less than ``at_least`` left.
         """
-        left = self.remaining()
-        if left <= 0 or not left >= at_least:  # no time is enough for NaN
-            why = self._why or "it was not renewed in time"
+        left, required = self.remaining(), as_seconds(at_least)
+        if left <= 0:
+            reason = self.loss_reason or "the lease was not renewed in time"
+            raise LeaseLost(f"the claim on job {self.id!r} is lost: {reason}")
+        if not left >= required:  # This also rejects NaN.
             raise LeaseLost(
-                f"the claim on job {self.id!r} is over: {why}"
-                if left <= 0
-                else f"the claim on job {self.id!r} has {left:.3g} s left, {at_least:g} s were asked for"
+                f"the claim on job {self.id!r} has {left:.3g} s left, but at_least is {required:g} s"
             )
         return left
 
     def renewed(self, sent: float) -> None:
-        """The server prolonged it, by a request that was sent then."""
-        self._sent = max(self._sent, sent)
+        """Record a successful renewal whose request was sent at ``sent``. The worker calls this."""
+        self.renewed_at = max(self.renewed_at, sent)
         self.due = sent + self.lease / 3
 
     def lose(self, why: str) -> None:
-        """It is over, says somebody who knows."""
-        self._why = self._why or why
+        """Mark the claim as lost, keeping the first reason. The worker calls this."""
+        self.loss_reason = self.loss_reason or why
 
     def __repr__(self) -> str:
         return (
@@ -123,61 +145,48 @@ class Job:
 
 
 def this_job() -> Job:
-    """The job that the caller runs.
+    """Return the job that the calling handler is running.
 
     Raises:
-        Refused: No job runs here: the function was called, not sent.
+        Refused: The function was called directly rather than by a worker.
     """
     try:
-        return _current.get()
+        return current_job.get()
     except LookupError:
-        raise Refused("no job runs here; a function that is called, not sent, has none") from None
-
-
-def running(job: Job) -> None:
-    """What this task or thread runs from now on is this job."""
-    _current.set(job)
+        raise Refused("this_job() works only in a job that a worker runs; use send()") from None
 
 
 class Retry(Exception):
-    """Raised by a job: this try failed, try again. Counts as a failed try.
+    """Raise this in a handler to fail the attempt and retry, regardless of ``retry_on``.
 
     Args:
-        after: Seconds until then; None is the task's back-off.
-        why: For people.
+        why: Reason to show in logs and in the job's status.
+        after: Delay before the retry. None uses the task's backoff.
     """
 
-    def __init__(self, why: str = "", *, after: float | None = None) -> None:
-        super().__init__(why or "asked for another try")
-        self.after = None if after is None else delay_of(after, 0, 0, 0)
+    def __init__(self, why: str = "", *, after: Duration | None = None) -> None:
+        super().__init__(why or "the job requested a retry")
+        self.after = None if after is None else validate.seconds("after", after, 0, MAX_DELAY)
 
 
 class Snooze(Exception):
-    """Raised by a job: not now, run it again later. Counts as nothing.
+    """Raise this in a handler to run the job again ``after`` a delay, without using a retry."""
 
-    Args:
-        after: Seconds until then.
-    """
-
-    def __init__(self, after: float) -> None:
-        self.after = delay_of(after, 0, 0, 0)
-        super().__init__(f"put off by {self.after:g} s")
+    def __init__(self, after: Duration) -> None:
+        self.after = validate.seconds("after", after, 0, MAX_DELAY)
+        super().__init__(f"snoozed for {self.after:g} s")
 
 
 class Cancel(Exception):
-    """Raised by a job: it is not wanted any more, and ends as cancelled.
-
-    Args:
-        why: For people.
-    """
+    """Raise this in a handler to end the job as cancelled. The message is stored as the reason."""
 
 
 class JobFailed(FencepostError):
-    """What ``JobHandle.result`` raises for a job that was given up or cancelled; says why.
+    """``result()`` has no value to return.
 
-    Args:
-        message: What became of it.
-        state: ``dead``, ``cancelled`` or ``gone``.
+    Attributes:
+        state: ``dead``, ``cancelled``, ``gone``, or ``done`` if the job succeeded but its return
+            value could not be stored.
     """
 
     def __init__(self, message: str, *, state: str) -> None:

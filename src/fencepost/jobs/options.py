@@ -1,150 +1,196 @@
-"""How jobs, queues and workers behave; checked at birth."""
+"""Options of tasks, queues and workers. Invalid values raise ``Refused`` on construction."""
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from datetime import datetime, timedelta
-from typing import Any, Final, TypedDict
+from datetime import UTC, datetime, timedelta
+from typing import Final, Literal, TypeAlias, TypedDict
 
+from fencepost._core import validate
+from fencepost._core.validate import Duration
 from fencepost.errors import Refused
 
 MIN_LEASE: Final = 0.1
 MAX_LEASE: Final = 3600.0
 MAX_DELAY: Final = 100 * 366 * 86_400.0
 MAX_CONCURRENCY: Final = 1000
-PRIORITY: Final = 5
+MAX_PAYLOAD: Final = 16 * 1024 * 1024
+UNIX_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+_MAX_TIME_MS: Final = 4_000_000_000_000  # Scores in the ready set have 42 bits for the time.
+
+ExceptionTypes: TypeAlias = type[BaseException] | tuple[type[BaseException], ...]
 
 
-def _number(value: object) -> bool:
-    return isinstance(value, int | float) and not isinstance(value, bool) and not math.isnan(value)
+def as_seconds(duration: Duration) -> float:
+    """Return a duration that has already been validated as a number of seconds."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
-def _within(name: str, value: Any, least: float, most: float) -> None:
-    if not _number(value) or not least <= value <= most:
-        raise Refused(f"{name} is in seconds or a factor, {least:g} to {most:g}, got {value!r}")
-
-
-def _whole(name: str, value: Any, least: int, most: int) -> None:
-    if type(value) is not int or not least <= value <= most:
-        raise Refused(f"{name} is a whole number, {least} to {most}, got {value!r}")
+def _normalize(options: object, name: str, minimum: float = 0, maximum: float = MAX_DELAY) -> None:
+    """Validate a duration field of a frozen dataclass, and store it as seconds."""
+    seconds = validate.seconds(name, getattr(options, name), minimum, maximum)
+    object.__setattr__(options, name, seconds)
 
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """How long a job waits after a failed try: ``base * factor ** (tries - 1)``, with jitter.
+    """The delay before a retry: ``base * factor ** (tries - 1)``, capped and randomized.
 
     Args:
-        base: Seconds after the first failure.
-        factor: What each later wait is multiplied by.
-        jitter: The part of a wait that is left to chance, 0 to 1: 0.5 waits between half of it and all.
-        cap: Seconds, the longest wait.
-
-    Raises:
-        Refused: A value that can't work.
+        base: Delay after the first failure.
+        factor: Multiplier for each further failure.
+        jitter: Random share of the delay, from 0 to 1. With 0.5, a job waits 50% to 100% of it.
+        cap: Maximum delay.
     """
 
-    base: float = 1.0
+    base: Duration = 1.0
     factor: float = 2.0
     jitter: float = 0.5
-    cap: float = 3600.0
+    cap: Duration = 3600.0
 
     def __post_init__(self) -> None:
-        _within("base", self.base, 0.0, MAX_DELAY)
-        _within("factor", self.factor, 1.0, 1000.0)
-        _within("jitter", self.jitter, 0.0, 1.0)
-        _within("cap", self.cap, 0.0, MAX_DELAY)
+        _normalize(self, "base")
+        validate.number("factor", self.factor, 1, 1000)
+        validate.number("jitter", self.jitter, 0, 1)
+        _normalize(self, "cap")
 
     def delay(self, tries: int, chance: float) -> float:
-        """Seconds to wait after so many failed tries; ``chance`` is a number in [0, 1)."""
+        """Return the seconds to wait after ``tries`` failures. ``chance`` is a number in [0, 1)."""
         try:
-            whole = self.base * self.factor ** max(tries - 1, 0)
+            delay = as_seconds(self.base) * self.factor ** max(tries - 1, 0)
         except OverflowError:
-            whole = self.cap
-        whole = min(whole, self.cap)
-        return whole * (1 - self.jitter + self.jitter * chance)
+            delay = math.inf
+        return min(delay, as_seconds(self.cap)) * (1 - self.jitter + self.jitter * chance)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskOptions:
-    """Options of a task; keyword-only and frozen.
+    """Options of a task. Durations are seconds or ``timedelta`` objects.
 
     Args:
-        name: What the task is called on the wire; None is the function's name. Keep it when the
-            function moves: jobs that wait are found by it.
-        retries: How often a try that failed is repeated.
-        backoff: How long it waits before.
-        lease: Seconds without a sign of life of its worker after which others may run it, 0.1 to an
-            hour. It is renewed three times in that time, however long the job runs.
-        time_limit: Seconds that a try may take; async functions only, since a thread can't be stopped.
-        crashes: Lost workers after which a job is given up: one that kills whoever runs it.
-        priority: 0 (first) to 9 (last).
-        unique: The window in which no second job with the same key is added: ``"pending"`` (it waits),
-            ``"running"`` (it waits or runs), or seconds after its end. None is ``"running"``; with
-            ``debounce`` ``"pending"``, so that what is sent while a job runs is not left out.
-        debounce: Seconds. A job is sent for so long from now; one with its key that waits is moved
-            there, with the newer arguments. Sent more often than that, it never runs.
-        result_ttl: Seconds for which what became of a job can be asked for; 0 keeps nothing.
-
-    Raises:
-        Refused: A value that can't work, and what to do.
+        name: Name stored with each job; the default is the function's name. Keep it when you rename
+            the function, so that waiting jobs still find their task.
+        retries: Number of retries after the first failed attempt.
+        backoff: Delay before each retry.
+        retry_on: Exception types that cause a retry. Any other type dead-letters the job at once.
+        no_retry_on: Exception types that never cause a retry, even if ``retry_on`` includes them.
+        lease: Time after which a dead worker's job runs again, from 0.1 s to 1 hour. A live worker
+            renews the lease, so it does not limit the job's duration.
+        time_limit: Maximum duration of one attempt, which then fails with ``TimeoutError``. A
+            coroutine is cancelled, a child process is killed, and a thread is abandoned.
+        expires: Cancel the job if an attempt cannot start within this time after it became due.
+        crashes: Number of crashes after which a job that kills its process is dead-lettered.
+        priority: From 0 (runs first) to 9 (runs last).
+        unique: How long a job's ``key`` blocks duplicates: ``"pending"`` (until it starts),
+            ``"running"`` (until it ends), or a duration after its end. The default is
+            ``"running"``, or ``"pending"`` with ``debounce``.
+        debounce: Delay each job by this time. Sending the same key again restarts the delay and
+            replaces the arguments, so a key that is sent continuously never runs.
+        result_ttl: How long the result is stored. With 0, nothing is stored, and ``send()`` cannot
+            recover from a lost reply.
     """
 
     name: str | None = None
     retries: int = 3
     backoff: Backoff = Backoff()
-    lease: float = 20.0
-    time_limit: float | None = None
+    retry_on: ExceptionTypes = BaseException
+    no_retry_on: ExceptionTypes = ()
+    lease: Duration = 20.0
+    time_limit: Duration | None = None
+    expires: Duration | None = None
     crashes: int = 3
-    priority: int = PRIORITY
-    unique: str | float | None = None
-    debounce: float | None = None
-    result_ttl: float = 600.0
+    priority: int = 5
+    unique: str | Duration | None = None
+    debounce: Duration | None = None
+    result_ttl: Duration = 600.0
 
     def __post_init__(self) -> None:
         if self.name is not None and not (isinstance(self.name, str) and 0 < len(self.name) <= 200):
-            raise Refused(f"name is text of 1 to 200 letters, got {self.name!r}")
-        _whole("retries", self.retries, 0, 1_000_000)
+            raise Refused(f"name must be a str of 1 to 200 characters, got {self.name!r}")
         if not isinstance(self.backoff, Backoff):
-            raise Refused(f"backoff is a Backoff, got {self.backoff!r}")
-        _within("lease", self.lease, MIN_LEASE, MAX_LEASE)
-        if self.time_limit is not None:
-            _within("time_limit", self.time_limit, 0.001, MAX_DELAY)
-        _whole("crashes", self.crashes, 1, 1000)
-        _whole("priority", self.priority, 0, 9)
-        if self.unique not in (None, "pending", "running"):
-            if isinstance(self.unique, str):
-                raise Refused(f"unique is 'pending', 'running' or seconds, got {self.unique!r}")
-            _within("unique", self.unique, 0.001, MAX_DELAY)
-        if self.debounce is not None:
-            _within("debounce", self.debounce, 0.001, MAX_DELAY)
-        _within("result_ttl", self.result_ttl, 0.0, MAX_DELAY)
+            raise Refused(f"backoff must be a Backoff, got {self.backoff!r}")
+        validate.integer("retries", self.retries, 0, 1_000_000)
+        validate.integer("crashes", self.crashes, 1, 1000)
+        validate.integer("priority", self.priority, 0, 9)
+        _check_exception_types("retry_on", self.retry_on)
+        _check_exception_types("no_retry_on", self.no_retry_on)
+        _normalize(self, "lease", MIN_LEASE, MAX_LEASE)
+        _normalize(self, "result_ttl")
+        for name in ("time_limit", "expires", "debounce"):
+            if getattr(self, name) is not None:
+                _normalize(self, name, 0.001)
+        if isinstance(self.unique, str):
+            validate.choice("unique", self.unique, ("pending", "running"))
+        elif self.unique is not None:
+            _normalize(self, "unique", 0.001)
+
+
+def _check_exception_types(name: str, value: object) -> None:
+    for item in value if isinstance(value, tuple) else (value,):
+        if not (isinstance(item, type) and issubclass(item, BaseException)):
+            raise Refused(f"{name} must be an exception class or a tuple of them, got {value!r}")
+
+
+class _RecordKwargs(TypedDict, total=False):
+    lease: Duration
+    expires: Duration | None
+    crashes: int
+    priority: int
+    result_ttl: Duration
+
+
+class SenderKwargs(_RecordKwargs, total=False):
+    """The ``TaskOptions`` that are stored with each job, and are therefore set by the sender."""
+
+    unique: Literal["pending", "running"] | Duration | None
+    debounce: Duration | None
+
+
+class ScheduleKwargs(_RecordKwargs, total=False):
+    """The ``TaskOptions`` that ``cron()`` and ``every()`` accept."""
+
+    name: str | None
+    retries: int
+    backoff: Backoff
+    retry_on: ExceptionTypes
+    no_retry_on: ExceptionTypes
+    time_limit: Duration | None
+
+
+class TaskKwargs(ScheduleKwargs, SenderKwargs, total=False):
+    """The keyword arguments of ``job()``. ``TaskOptions`` describes each of them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueueOptions:
-    """Options of a queue; give them alike wherever it is used.
+    """Options of a queue. Use the same values in every process.
 
     Args:
-        limit: How many of its jobs may run at once, over all workers; 0 is no limit.
-        history: How many entries of what happened to jobs are kept, for ``fencepost jobs show``; 0 is none.
-        max_body: Bytes that the arguments of a job may take.
-        max_result: Bytes that what a function returns may take.
-
-    Raises:
-        Refused: A value that can't work.
+        limit: Maximum number of running jobs across all workers, or 0 for no limit.
+        history: Number of job events to keep for ``fencepost jobs show``.
+        max_body: Maximum size of a job's encoded arguments, in bytes.
+        max_result: Maximum size of a job's encoded result, in bytes.
+        max_dead: Number of dead jobs above which workers delete the oldest. None keeps all.
+        dead_ttl: Time after which workers delete a dead job. None keeps it indefinitely.
     """
 
     limit: int = 0
     history: int = 0
     max_body: int = 64 * 1024
     max_result: int = 64 * 1024
+    max_dead: int | None = None
+    dead_ttl: Duration | None = None
 
     def __post_init__(self) -> None:
-        _whole("limit", self.limit, 0, 1_000_000)
-        _whole("history", self.history, 0, 1_000_000)
-        _whole("max_body", self.max_body, 16, 16 * 1024 * 1024)
-        _whole("max_result", self.max_result, 16, 16 * 1024 * 1024)
+        validate.integer("limit", self.limit, 0, 1_000_000)
+        validate.integer("history", self.history, 0, 1_000_000)
+        validate.integer("max_body", self.max_body, 16, MAX_PAYLOAD)
+        validate.integer("max_result", self.max_result, 16, MAX_PAYLOAD)
+        if self.max_dead is not None:
+            validate.integer("max_dead", self.max_dead, 1)
+        if self.dead_ttl is not None:
+            _normalize(self, "dead_ttl", 0.001)
 
 
 class QueueKwargs(TypedDict, total=False):
@@ -154,65 +200,26 @@ class QueueKwargs(TypedDict, total=False):
     history: int
     max_body: int
     max_result: int
+    max_dead: int | None
+    dead_ttl: Duration | None
 
 
-def delay_of(seconds: float, minutes: float, hours: float, days: float) -> float:
-    """Seconds of a delay.
-
-    Raises:
-        Refused: It is negative, no number, or longer than a hundred years.
-    """
-    for name, value in (
-        ("seconds", seconds),
-        ("minutes", minutes),
-        ("hours", hours),
-        ("days", days),
-    ):
-        if not _number(value):
-            raise Refused(f"{name} is a number, got {value!r}")
-    delay = seconds + 60 * minutes + 3600 * hours + 86_400 * days
-    _within("a delay", delay, 0.0, MAX_DELAY)
-    return delay
+def total_delay(seconds: Duration, minutes: float = 0, hours: float = 0, days: float = 0) -> float:
+    """Add up the parts of a delay. The sum must be between 0 and 100 years."""
+    delay = validate.seconds("seconds", seconds, -math.inf)
+    delay += 60 * validate.number("minutes", minutes, -math.inf)
+    delay += 3600 * validate.number("hours", hours, -math.inf)
+    delay += 86_400 * validate.number("days", days, -math.inf)
+    return validate.seconds("the delay", delay, 0, MAX_DELAY)
 
 
-def check_wait(wait: object) -> None:
-    """Refuse what is no time to wait.
-
-    Raises:
-        Refused: It is no number, NaN or negative.
-    """
-    if not _number(wait) or wait < 0:  # type: ignore[operator]
-        raise Refused(f"wait is in seconds, 0 (look once) to math.inf, got {wait!r}")
-
-
-def ms_of(at: Any) -> int:
-    """The milliseconds since 1970 of a moment; never earlier than it.
-
-    Raises:
-        Refused: It is no datetime, or one without a zone.
-    """
-    if not isinstance(at, datetime):
-        raise Refused(f"a time is a datetime with a zone, got {at!r}")
-    if at.tzinfo is None or at.utcoffset() is None:
-        raise Refused(
-            f"{at!r} has no zone: the same digits are another moment elsewhere. "
-            "Give one, as in datetime(…, tzinfo=ZoneInfo('Europe/Berlin'))"
-        )
-    since = at - _EPOCH
-    ms = -(-(since // timedelta(microseconds=1)) // 1000)
-    if not 0 <= ms < 4_000_000_000_000:
-        raise Refused(f"{at!r} is not between 1970 and 2096")
-    return ms
-
-
-_EPOCH: Final = datetime.fromisoformat("1970-01-01T00:00:00+00:00")
-
-
-def check_workers(concurrency: object, grace: object) -> None:
-    """Refuse what can't be a worker.
-
-    Raises:
-        Refused: A value that can't work.
-    """
-    _whole("concurrency", concurrency, 1, MAX_CONCURRENCY)
-    _within("grace", grace, 0.0, 86_400.0)
+def unix_ms(moment: object) -> int:
+    """Return an aware datetime as a Unix time in milliseconds, rounded up."""
+    if not isinstance(moment, datetime):
+        raise Refused(f"expected a datetime with a time zone, got {moment!r}")
+    if moment.utcoffset() is None:
+        raise Refused(f"{moment!r} has no time zone; pass tzinfo=ZoneInfo(...) or tzinfo=UTC")
+    milliseconds = -((UNIX_EPOCH - moment) // timedelta(milliseconds=1))
+    if not 0 <= milliseconds < _MAX_TIME_MS:
+        raise Refused(f"{moment!r} is not between 1970 and 2096")
+    return milliseconds

@@ -1,28 +1,32 @@
-"""How jobs wait, run once at a time, and come back when their worker is lost.
+"""The queue protocol: enqueue, claim, renew and acknowledge jobs.
 
-What holds, whatever pauses, crashes or loses a reply, while the server keeps its data:
+These properties hold under pauses, crashes and lost replies, as long as the server keeps its data:
 
-1. A job that was added runs to its end at least once, and nothing about it counts but the words of
-   whoever holds its claim: each claim has an epoch of its own (the greatest of the server's clock in
-   microseconds and the last epoch + 1, one counter a queue), and acknowledgement, retry and renewal
-   carry it.
-2. Nothing begins before its time by the server's clock; no other clock is asked.
-3. A lost worker's jobs are ready again when their leases end. That is counted as a crash, not as a
-   failure, and only if the worker had said that it knew of the claim.
-4. A turn that is repeated is the same turn: it carries its worker and a number, and the server keeps
-   what it answered last. So a lost reply neither loses an acknowledgement nor orphans a claim.
-5. In a turn acknowledgements come first, then what is due, then what is lost, then what is taken.
-6. Who sleeps looks by itself within two seconds; a token wakes one sooner, and whoever leaves work
-   behind pushes the next token.
+1. Every job runs to completion at least once. It is always in exactly one of the delayed, ready,
+   claimed and dead sets, because each transition is one script.
+2. Only the current claim can change a running job. Each claim has an epoch, which is the greater of
+   the queue's last epoch + 1 and the server time in microseconds. Acknowledgements and renewals
+   must present it.
+3. No job starts before its due time. Only the server's clock is consulted.
+4. A dead worker's jobs become ready when their leases expire. That counts as a crash rather than a
+   failed attempt, and only if the worker had confirmed the claim.
+5. Polls are idempotent. A poll carries the worker's name and a sequence number, and the server
+   stores its last reply. A lost reply therefore loses no acknowledgement and orphans no claim.
+6. An idle worker polls every ``POLL_INTERVAL``. A wake-up token makes one worker poll sooner, and
+   a worker that leaves jobs behind pushes the next token.
 
-Where it ends: a worker that is paused may go on after its claim was given to another. Its words are
-refused and it is told, but what it does elsewhere only the resource can refuse: by ``job.fence``. A
-server that loses its data loses jobs; epochs go on all the same, unless its clock went back too.
+One poll (the ``turn`` script) acknowledges, promotes, reclaims and claims, in that order. Under
+load, one round trip therefore serves a whole batch of jobs.
+
+A paused worker can resume after its job was given to another worker. The server rejects its
+acknowledgement, but only the resource can reject its side effects, by checking ``job.fence``.
+Epochs keep increasing after a server loses its data, unless its clock also goes back.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -30,42 +34,55 @@ from fencepost._core import commands
 from fencepost._core.backoff import Backoff
 from fencepost._core.keys import JobKeys
 from fencepost._core.port import Port, Waiter
-from fencepost._core.script import Call
-from fencepost.errors import ClientClosed, Denied, OutcomeUnknown, Overloaded, Unavailable
+from fencepost._core.script import Call, Script
+from fencepost.errors import (
+    ClientClosed,
+    Denied,
+    FencepostError,
+    OutcomeUnknown,
+    Overloaded,
+    Unavailable,
+)
 from fencepost.jobs.scripts import (
     SCRIPTS,
     VERDICTS,
-    Cancelling,
-    Dead,
+    CancelResult,
+    DeadRecord,
     EnqueueResult,
-    Figures,
     JobStatus,
-    Late,
+    MaintenanceResult,
     Moved,
     NotMoved,
     PollResult,
+    QueueStats,
     Scripts,
+    StalePoll,
 )
 
-LOOK: Final = 2.0
-"""Seconds after which a worker that sleeps looks by itself, at the latest."""
-REMEMBER: Final = 86_400.0
-"""Seconds of silence after which a worker's last turn is forgotten: longer than any lease."""
-PROMOTE: Final = 200
-"""How many jobs become ready, and how many lost ones are taken back, in one turn at most."""
+POLL_INTERVAL: Final = 2.0
+"""Maximum seconds between two polls of a worker."""
+WORKER_TTL: Final = 86_400.0
+"""Seconds for which the server keeps a worker's last poll. This exceeds the longest lease."""
+PROMOTE_BATCH: Final = 200
+"""Number of jobs that one poll promotes or reclaims, unless the worker has more free slots."""
+MAX_BATCH: Final = 500
+"""Maximum number of jobs in one request. Some managed servers accept only 3,999 arguments."""
+MAX_BATCH_BYTES: Final = 256 * 1024
+"""Maximum size of the records or results in one message. A larger job travels alone."""
+RESULT_POLL_INTERVAL: Final = 1.0
+"""Seconds between status checks while waiting for a result, in case a notification is lost."""
+WAITER_TTL: Final = 10.0
+"""Seconds for which the server publishes finished jobs after a waiter has registered."""
+OUTBOX_WAIT: Final = 10.0
+"""Seconds for which a waiter expects that an unknown job may still arrive from an outbox."""
 RETRY: Final = Backoff(0.02, 1.0)
 RESENDS: Final = 3
-POLL: Final = 1.0
-WAITS: Final = 10.0
-"""Seconds for which one who waits for an end is to be told of it; it says so again and again."""
-COMES: Final = 10.0
-"""Seconds for which a job that is not known may yet come, from an outbox."""
-ENDED: Final = frozenset({"done", "cancelled", "dead", "gone"})
+FINAL_STATES: Final = frozenset({"done", "cancelled", "dead", "gone"})
 
 
 @dataclass(frozen=True, slots=True)
 class QueueContext:
-    """One queue, as its protocols see it."""
+    """The name, keys, scripts and history length of one queue."""
 
     name: str
     keys: JobKeys
@@ -74,15 +91,15 @@ class QueueContext:
 
 
 class NewJob(NamedTuple):
-    """A job to add.
+    """A job to enqueue.
 
-    Args:
-        id: Its id; a job that has it already stays as it is.
-        when: ``+n`` milliseconds from now by the server's clock, or milliseconds since 1970.
-        record: Its head and its body.
-        moves: One that waits and has its unique key is moved, and takes its arguments.
-        remember: Seconds for which the id is not used again, whatever becomes of the job.
-        kept: What becomes of it is kept, so that a repeated request can see that it has ended.
+    Attributes:
+        id: Escaped job id. An existing job with this id is left unchanged.
+        when: ``+n`` for n milliseconds from now, or a Unix time in milliseconds.
+        record: The header and body to store.
+        moves: Whether to replace the time and arguments of a waiting job with the same unique key.
+        remember: Seconds for which the id cannot be reused, even after the job has finished.
+        kept: Whether a stored result proves that this job ran, which makes a resend safe.
     """
 
     id: str
@@ -94,19 +111,20 @@ class NewJob(NamedTuple):
 
 
 Added = tuple[str, str]
-"""What became of a job that was to be added (see ``VERDICTS``), and the id of the one that is there."""
+"""The verdict for an enqueued job (see ``VERDICTS``) and the id of the job in the queue."""
 
 
 class Ack(NamedTuple):
-    """What a worker says of a job that it has run.
+    """A worker's acknowledgement of one attempt.
 
-    Args:
-        id: Of the job.
-        epoch: Of the claim.
-        verdict: ``D`` done, ``C`` cancelled by itself, ``R`` failed and to be tried again, ``S`` put off,
-            ``B`` handed back, ``X`` failed for good, ``P`` not to be read.
-        number: Milliseconds: after how long it is tried again, or for how long the outcome is kept.
-        text: The outcome, or what went wrong.
+    Attributes:
+        id: Escaped job id.
+        epoch: Epoch of the claim.
+        verdict: ``D`` (done) and ``C`` (cancelled) finish the job. ``R`` (failed), ``K`` (crashed),
+            ``S`` (snoozed) and ``B`` (returned) requeue it. ``X`` (failed), ``Z`` (crashed) and
+            ``P`` (unreadable) dead-letter it.
+        number: The result's TTL, or the delay before the next attempt, in milliseconds.
+        text: The encoded result, or the reason.
     """
 
     id: str
@@ -118,193 +136,198 @@ class Ack(NamedTuple):
 
 @dataclass(slots=True)
 class WorkerIdentity:
-    """A worker, as the server knows it.
-
-    Args:
-        name: Unpredictable in its last part, and never used again.
-        turn: The number of its last turn that was answered.
-    """
+    """A worker's unique name, and the sequence number (``turn``) of its last answered poll."""
 
     name: str
     turn: int = 0
 
 
 def ms(seconds: float) -> int:
-    """Whole milliseconds, never fewer than were meant."""
+    """Convert seconds to milliseconds, rounding up."""
     return -int(-seconds * 1000 // 1)
 
 
-# -- adding
+async def server_time_ms(io: Port) -> int:
+    """Read the server's clock as a Unix time in milliseconds."""
+    seconds, micros = await io.run(commands.read("TIME"))
+    return int(seconds) * 1000 + int(micros) // 1000
+
+
+def batch_length(sizes: Sequence[int]) -> int:
+    """Return how many of the leading items fit in one request, given their sizes in bytes."""
+    total = 0
+    for count, size in enumerate(sizes):
+        total += size
+        if count == MAX_BATCH or (count and total > MAX_BATCH_BYTES):
+            return count
+    return len(sizes)
+
+
+# -- Producers
 
 
 async def add(io: Port, place: QueueContext, jobs: Sequence[NewJob]) -> list[Added]:
-    """Add jobs, each once, even where a reply is lost.
-
-    Returns:
-        What became of each, in order.
+    """Enqueue each job at most once in the queue ``place``, and return the verdicts in order.
 
     Raises:
-        Unavailable: None was added.
-        OutcomeUnknown: Some were added or not, and it could not be learned.
+        Unavailable: No job was added.
+        OutcomeUnknown: The jobs may have been added.
     """
     unknown: OutcomeUnknown | None = None
-    for number in range(RESENDS + 1):
+    for attempt in range(RESENDS + 1):
         try:
-            return became(jobs, await io.run(adding(place, jobs, again=unknown is not None)))
+            return verdicts(jobs, await io.run(add_call(place, jobs, again=unknown is not None)))
         except OutcomeUnknown as error:
             unknown = error
-            # Of a job whose outcome nobody keeps, nobody could tell whether it has run meanwhile.
+            # A job that leaves no trace may already have run, so a resend could repeat it.
             if not all(job.kept or job.remember for job in jobs):
                 raise
         except Unavailable:
             if unknown is None:
                 raise
-        await io.sleep(RETRY.delay(number, io.chance()))
+        await io.sleep(RETRY.delay(attempt, io.chance()))
     raise unknown or AssertionError
 
 
-def adding(place: QueueContext, jobs: Sequence[NewJob], again: bool = False) -> Call[EnqueueResult]:
-    """The call that adds jobs; ``again`` once a reply to it was lost.
+def enqueue_keys(keys: JobKeys) -> tuple[str, ...]:
+    """Return the leading keys of every script that adds jobs."""
+    return keys.bodies, keys.due, keys.ready, keys.claims, keys.unique, keys.remembered, keys.wake
 
-    What neighbours have in common is said once, and the server does it once.
+
+def add_call(
+    queue: QueueContext, jobs: Sequence[NewJob], again: bool = False
+) -> Call[EnqueueResult]:
+    """Build the call that adds jobs. Pass ``again`` if an earlier reply was lost.
+
+    Consecutive jobs with the same header and options form a run, which the server adds in bulk.
     """
-    keys = place.keys
-    names: tuple[str, ...] = (
-        keys.bodies,
-        keys.due,
-        keys.ready,
-        keys.claims,
-        keys.unique,
-        keys.remembered,
-        keys.wake,
-        keys.history,
-        keys.counts,
-    )
-    words: list[Any] = [ms(LOOK), place.history]
-    common: tuple[Any, ...] = ()
-    top, begin = b"", 0
+    keys = queue.keys
+    names = (*enqueue_keys(keys), keys.history, keys.counts)
+    args: list[Any] = [ms(POLL_INTERVAL), queue.history]
+    options: tuple[Any, ...] = ()
+    header, count_index = b"", 0
     for id, when, record, moves, remember, _ in jobs:
-        if common != (when, moves, remember) or not record.startswith(top):
-            common, top = (when, moves, remember), record[: record.find(b"\n") + 1]
-            begin = len(words)
-            words += (0, when, "m" if moves else "k", ms(remember) if remember else 0)
-        words[begin] += 1
-        words += (id, record)
+        if options != (when, moves, remember) or not record.startswith(header):
+            options, header = (when, moves, remember), record[: record.find(b"\n") + 1]
+            count_index = len(args)
+            args += (0, when, "m" if moves else "k", ms(remember) if remember else 0)
+        args[count_index] += 1
+        args += (id, record)
     if again:
         names += tuple([keys.result(job.id) for job in jobs])
-    return place.scripts.add(names, words)
+    return queue.scripts.add(names, args)
 
 
-def became(jobs: Sequence[NewJob], said: EnqueueResult) -> list[Added]:
-    """What the server said of each job."""
-    others = iter(said.others)
-    ids = [
-        job.id if letter == "C" else next(others)
-        for job, letter in zip(jobs, said.letters, strict=True)
+def verdicts(jobs: Sequence[NewJob], reply: EnqueueResult) -> list[Added]:
+    """Pair each job's verdict with the id of the job that is now in the queue."""
+    existing_ids = iter(reply.existing_ids)
+    return [
+        (VERDICTS[code], job.id if code == "C" else next(existing_ids))
+        for job, code in zip(jobs, reply.codes, strict=True)
     ]
-    return list(zip([VERDICTS[letter] for letter in said.letters], ids, strict=True))
 
 
-# -- one job
-
-
-async def cancel(io: Port, place: QueueContext, job: str, running: bool) -> Cancelling:
-    """Take a job out of the queue.
+async def cancel(io: Port, place: QueueContext, job: str, running: bool) -> CancelResult:
+    """Remove a job from the queue ``place``. With ``running``, also revoke its claim.
 
     Raises:
-        OutcomeUnknown: It was cancelled or not; do it again, it is harmless.
+        OutcomeUnknown: The job may have been cancelled. It is safe to call again.
     """
     keys = place.keys
     names = (
         *(keys.bodies, keys.due, keys.ready, keys.claimed, keys.claims, keys.counts),
-        *(keys.unique, keys.remembered, keys.dead, keys.result(job), keys.head),
-        keys.history,
+        *(keys.unique, keys.remembered, keys.dead, keys.result(job), keys.head, keys.history),
     )
     unknown: OutcomeUnknown | None = None
-    for number in range(RESENDS + 1):
+    for attempt in range(RESENDS + 1):
         try:
-            answer = await io.run(place.scripts.cancel(names, (job, int(running), keys.channel)))
-            if unknown is None or answer is not Cancelling.GONE:
-                return answer
-            # Perhaps the work of the request whose reply was lost.
-            seen = await look(io, place, job)
-            if seen.state == "gone":  # nothing was kept that could tell
+            result = await io.run(place.scripts.cancel(names, (job, int(running), keys.channel)))
+            if unknown is None or result is not CancelResult.GONE:
+                return result
+            # The request whose reply was lost may have removed the job. Only its result shows that.
+            state = (await status(io, place, job)).state
+            if state == "gone":
                 break
-            return Cancelling.CANCELLED if seen.state == "cancelled" else answer
+            return CancelResult.CANCELLED if state == "cancelled" else result
         except OutcomeUnknown as error:
             unknown = error
         except Unavailable:
             if unknown is None:
                 raise
-        await io.sleep(RETRY.delay(number, io.chance()))
+        await io.sleep(RETRY.delay(attempt, io.chance()))
     raise unknown or AssertionError
 
 
-async def move(io: Port, place: QueueContext, job: str, when: str) -> Moved | NotMoved:
-    """Give a job that waits another time."""
-    keys = place.keys
+async def move(io: Port, queue: QueueContext, job: str, when: str) -> Moved | NotMoved:
+    """Change the due time of a waiting job."""
+    keys = queue.keys
     names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.wake, keys.history)
-    return await io.run(place.scripts.move(names, (job, when, ms(LOOK))))
+    return await io.run(queue.scripts.move(names, (job, when, ms(POLL_INTERVAL))))
 
 
-async def look(io: Port, place: QueueContext, job: str) -> JobStatus:
-    """Where a job is, and what became of it."""
-    keys = place.keys
-    names = (
-        *(keys.bodies, keys.due, keys.ready, keys.claims, keys.counts, keys.dead),
-        keys.result(job),
-    )
-    return await io.run(place.scripts.status(names, (job,)))
+async def status(io: Port, queue: QueueContext, job: str) -> JobStatus:
+    """Return the current state of a job."""
+    keys = queue.keys
+    names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.counts, keys.dead)
+    return await io.run(queue.scripts.status((*names, keys.result(job)), (job,)))
 
 
-async def ended(
-    io: Port, place: QueueContext, job: str, wait: float, bell: Waiter, was_sent: bool = True
+async def wait_for_end(
+    io: Port, queue: QueueContext, job: str, wait: float, waiter: Waiter, was_sent: bool = True
 ) -> JobStatus:
-    """Wait until a job has ended or was given up; where it is if it has not in that time."""
-    deadline, listening = io.now() + wait, False
-    comes_by = 0.0 if was_sent else io.now() + min(wait, COMES)
+    """Return a job's status once it is final, or after ``wait`` seconds."""
+    deadline, subscribed = io.now() + wait, False
+    arrival_deadline = 0.0 if was_sent else io.now() + min(wait, OUTBOX_WAIT)
     try:
         while True:
-            seen = await look(io, place, job)
-            left = deadline - io.now()
-            coming = seen.state == "gone" and io.now() < comes_by
-            if (seen.state in ENDED and not coming) or left <= 0:
-                return seen
-            if not listening:
-                # Listen, then look again: an end between the two would never be heard.
-                listening = True
-                await io.call(bell.listen)
+            current = await status(io, queue, job)
+            remaining = deadline - io.now()
+            may_arrive = current.state == "gone" and io.now() < arrival_deadline
+            if (current.state in FINAL_STATES and not may_arrive) or remaining <= 0:
+                return current
+            if not subscribed:
+                # Check again after subscribing, because the job may finish in between.
+                subscribed = True
+                await io.call(waiter.listen)
                 continue
-            # Else nobody is told: most jobs end and nobody waits for it.
-            until = int(io.server_ms()) + ms(WAITS)
-            await io.run(commands.hset(place.keys.head, "waits", until))
-            seen = await look(io, place, job)
-            if seen.state not in ENDED or coming:
-                await io.call(bell.wait, min(left, POLL))
+            # Most jobs have no waiter, so the server publishes only while one is registered.
+            until = int(io.server_ms()) + ms(WAITER_TTL)
+            with contextlib.suppress(Overloaded):  # Polling still works on a full server.
+                await io.run(commands.hset(queue.keys.head, "waits", until))
+            current = await status(io, queue, job)
+            if current.state not in FINAL_STATES or may_arrive:
+                await io.call(waiter.wait, min(remaining, RESULT_POLL_INTERVAL))
     finally:
-        if listening:
-            bell.close()
+        if subscribed:
+            waiter.close()
 
 
-# -- a worker
+# -- Workers
 
 
-def turning(
-    place: QueueContext,
-    me: WorkerIdentity,
-    room: int,
+def poll_call(
+    queue: QueueContext,
+    worker: WorkerIdentity,
+    slots: int,
     acks: Sequence[Ack],
     limit: int = 0,
-    most: int = PROMOTE,
-) -> Call[PollResult | Late]:
-    """The call of a worker's next turn; the same each time until ``me.turn`` is raised."""
-    keys = place.keys
-    words: list[Any] = [me.name, me.turn + 1, room, limit, max(most, room), ms(LOOK), ms(REMEMBER)]
-    words += (keys.channel, place.history)
+    held: int = -1,
+) -> Call[PollResult | StalePoll]:
+    """Build a worker's next poll. ``turn`` describes the arguments."""
+    keys = queue.keys
+    args: list[Any] = [worker.name, worker.turn + 1, slots, limit, max(PROMOTE_BATCH, slots)]
+    args += (ms(POLL_INTERVAL), ms(WORKER_TTL), keys.channel, queue.history, held, MAX_BATCH_BYTES)
     for ack in acks:
-        words += ack
-    outcome = keys.result("")
-    return place.scripts.turn((*keys.turn, *[outcome + ack.id for ack in acks]), words)
+        args += ack
+    result_prefix = keys.result("")
+    return queue.scripts.turn((*keys.turn, *[result_prefix + ack.id for ack in acks]), args)
+
+
+def is_transient(error: FencepostError) -> bool:
+    """Return whether an error usually goes away without an operator's help."""
+    if isinstance(error, ClientClosed | Denied):
+        return False
+    return isinstance(error, Unavailable | OutcomeUnknown | Overloaded)
 
 
 async def turn(
@@ -314,112 +337,112 @@ async def turn(
     room: int,
     acks: Sequence[Ack],
     limit: int = 0,
-) -> PollResult | Late:
-    """Do a worker's next turn, and go on until the server has answered it.
+    *,
+    held: int = -1,
+    should_retry: Callable[[FencepostError], bool] = is_transient,
+) -> PollResult | StalePoll:
+    """Run a worker's next poll, repeating the same request until the server answers.
 
     Args:
-        io: The port.
-        place: Which queue.
-        me: Which worker; one turn at a time.
-        room: How many jobs it has room for.
-        acks: What it has to say of jobs that it ran.
-        limit: How many jobs may run over all workers; 0 is no limit.
+        io: The I/O port.
+        place: The queue.
+        me: The worker, which must have only one poll in flight.
+        room: Maximum number of jobs to claim.
+        acks: Acknowledgements of finished attempts.
+        limit: Maximum number of running jobs across all workers, or 0 for no limit.
+        held: Number of other jobs in the worker's process. A crash dead-letters only a job that
+            was alone. With -1, every job is treated as if it were.
+        should_retry: Called with each error, which is raised if this returns False.
 
     Returns:
-        What the server answered. ``Late`` if another process uses the worker's name.
-
-    Raises:
-        ClientClosed: Of an embedded server, whose client is closed.
-        Denied: Wrong credentials or certificate.
-        ServerError: The server answered with an error.
+        The server's reply. ``StalePoll`` means that another process uses the worker's name.
     """
-    call, failures = turning(place, me, room, acks, limit), 0
+    call, failures = poll_call(place, me, room, acks, limit, held), 0
     while True:
         try:
-            answer = await io.run(call)
-        except (Unavailable, OutcomeUnknown, Overloaded) as error:
-            if isinstance(error, ClientClosed | Denied):
-                raise  # no try helps
+            reply = await io.run(call)
+        except FencepostError as error:
+            if not should_retry(error):
+                raise
             failures += 1
             await io.sleep(RETRY.delay(failures, io.chance()))
             continue
         me.turn += 1
-        return answer
+        return reply
 
 
-def knowing(place: QueueContext, me: WorkerIdentity) -> Call[Any]:
-    """The call by which a worker says, before it runs them, that it knows of its claims."""
-    return commands.raw("HSET", place.keys.known, me.name, me.turn)
+def confirm_call(queue: QueueContext, worker: WorkerIdentity) -> Call[Any]:
+    """Build the call with which a worker confirms its claims before it runs them."""
+    return commands.raw("HSET", queue.keys.known, worker.name, worker.turn)
 
 
 async def renew(
-    io: Port, place: QueueContext, me: WorkerIdentity, held: Sequence[tuple[str, int, float]]
+    io: Port, queue: QueueContext, worker: WorkerIdentity, claims: Sequence[tuple[str, int, float]]
 ) -> str:
-    """Prolong claims.
-
-    Args:
-        io: The port.
-        place: Which queue.
-        me: Whose.
-        held: The id, the epoch and the lease in seconds of each.
-
-    Returns:
-        A letter each: ``R`` renewed, ``L`` lost.
-    """
-    keys = place.keys
-    words: list[Any] = [me.name, me.turn]
-    for job, epoch, lease in held:
-        words += (job, epoch, ms(lease))
-    return await io.run(place.scripts.renew((keys.claimed, keys.claims, keys.known), words))
+    """Renew ``(id, epoch, lease)`` claims. Return ``R`` (renewed) or ``L`` (lost) for each."""
+    keys = queue.keys
+    args: list[Any] = [worker.name, worker.turn]
+    for job, epoch, lease in claims:
+        args += (job, epoch, ms(lease))
+    return await io.run(queue.scripts.renew((keys.claimed, keys.claims, keys.known), args))
 
 
-# -- for people
+async def maintain(
+    io: Port, queue: QueueContext, cursor: int, max_dead: int | None, dead_ttl: float | None
+) -> MaintenanceResult:
+    """Apply the retention limits for dead jobs, and recover one page of orphaned jobs."""
+    keys = queue.keys
+    names = (keys.bodies, keys.due, keys.ready, keys.claimed, keys.claims, keys.counts, keys.dead)
+    limits = (-1 if max_dead is None else max_dead, -1 if dead_ttl is None else ms(dead_ttl))
+    return await io.run(queue.scripts.maintain(names, (cursor, *limits)))
 
 
-async def dead_list(io: Port, place: QueueContext, first: int, most: int) -> list[Dead]:
-    """Jobs that were given up, the latest first."""
-    keys = place.keys
-    return await io.run(
-        place.scripts.dead_list((keys.dead, keys.bodies, keys.counts), (first, most))
-    )
+# -- Operators
 
 
-async def replay(io: Port, place: QueueContext, jobs: Sequence[str]) -> int:
-    """Run jobs again that were given up; how many were."""
-    keys = place.keys
+async def dead_list(io: Port, queue: QueueContext, offset: int, limit: int) -> list[DeadRecord]:
+    """Return a page of dead-lettered jobs, newest first."""
+    names = (queue.keys.dead, queue.keys.bodies, queue.keys.counts)
+    return await io.run(queue.scripts.dead_list(names, (offset, limit)))
+
+
+async def replay(io: Port, queue: QueueContext, jobs: Sequence[str]) -> int:
+    """Requeue dead-lettered jobs, and return how many were found."""
+    keys = queue.keys
     names = (keys.bodies, keys.due, keys.ready, keys.counts, keys.unique, keys.dead)
-    more = (keys.wake, keys.history)
-    return await io.run(place.scripts.replay((*names, *more), jobs)) if jobs else 0
+    return await _in_batches(io, queue.scripts.replay, (*names, keys.wake, keys.history), jobs)
 
 
-async def discard(io: Port, place: QueueContext, jobs: Sequence[str]) -> int:
-    """Forget jobs that were given up; how many were."""
-    keys = place.keys
-    names = (keys.bodies, keys.counts, keys.dead)
-    return await io.run(place.scripts.discard(names, jobs)) if jobs else 0
+async def discard(io: Port, queue: QueueContext, jobs: Sequence[str]) -> int:
+    """Delete dead-lettered jobs, and return how many were found."""
+    keys = queue.keys
+    return await _in_batches(io, queue.scripts.discard, (keys.bodies, keys.counts, keys.dead), jobs)
 
 
-async def pause(io: Port, place: QueueContext, paused: bool) -> None:
-    """Let no job begin any more, or let them begin again."""
-    await io.run(place.scripts.pause((place.keys.head, place.keys.wake), (int(paused),)))
+async def _in_batches(
+    io: Port, script: Script[int], keys: Sequence[str], ids: Sequence[str]
+) -> int:
+    total = 0
+    for start in range(0, len(ids), MAX_BATCH):
+        total += await io.run(script(keys, ids[start : start + MAX_BATCH]))
+    return total
 
 
-async def count(io: Port, place: QueueContext) -> Figures:
-    """How much there is."""
-    keys = place.keys
+async def pause(io: Port, queue: QueueContext, paused: bool) -> None:
+    """Pause or resume a queue."""
+    await io.run(queue.scripts.pause((queue.keys.head, queue.keys.wake), (int(paused),)))
+
+
+async def count(io: Port, queue: QueueContext) -> QueueStats:
+    """Return the number of jobs in each state."""
+    keys = queue.keys
     names = (keys.due, keys.ready, keys.claimed, keys.dead, keys.head)
-    return await io.run(place.scripts.count(names))
-
-
-def trusted(sent: float, lease: float) -> float:
-    """Until when a claim may be trusted by a request that was sent then.
-
-    A tenth is left out: clocks run differently, and that of a server that takes over may be ahead.
-    """
-    return sent + lease * 0.9
+    return await io.run(queue.scripts.count(names))
 
 
 # Names from release 0.1.0.
 Place = QueueContext
 Me = WorkerIdentity
 New = NewJob
+look = status
+knowing = confirm_call

@@ -1,143 +1,203 @@
-"""What a queue stores of a job: a head that scripts read, and a body that only workers read.
+"""The stored formats of jobs and their results. Pickle is never used.
 
-    1 lease_ms priority crashes window key keep_ms \\n  msgpack of [task, args, kwargs]
+A record is a header line for the Lua scripts, followed by a msgpack body for workers::
 
-Never pickle. A worker that can't read a record says so, and the job is set aside.
+    1 lease_ms priority crashes window key result_ttl_ms
+    [task, args, kwargs, metadata]
+
+Empty trailing elements are omitted, and readers ignore elements and metadata that they do not know.
+A result is the msgpack of the return value, or one of the two extension types below.
 """
 
 from __future__ import annotations
 
-import itertools
-import os
-import secrets
-from typing import Any, Final
+import functools
+from datetime import datetime
+from typing import Any, Final, NamedTuple
 
 import msgspec
+from msgspec.msgpack import Ext
 
 from fencepost._core.codec import as_model, of_model
-from fencepost._core.keys import bounded
 from fencepost.errors import Refused
+from fencepost.jobs.zones import Zone, collect_zones, restore_zones
+
+_ZONED_RESULT: Final = 126  # Extension type that contains [value, zones].
+_MISSING_RESULT: Final = 127  # Extension type that contains the reason why there is no result.
+_TIMESTAMP_TYPE: Final = 0xFF  # Every msgpack timestamp contains this byte.
+_MAX_ERROR_LENGTH: Final = 500
+_CODEC_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError)
 
 
 class Unreadable(Exception):
-    """A record that this worker can't run; its text says why."""
+    """This process cannot decode a job or a result. The message gives the reason."""
 
 
-_WORDS: Final = 500  # letters of an error that are kept
-UNSTORABLE: Final = (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError)
+class Header(NamedTuple):
+    """The header fields that workers need. The defaults match ``parse_header`` in Lua."""
+
+    lease: float = 20.0
+    max_crashes: int = 3
+    result_ttl_ms: int = 0
+
+
+class Metadata(msgspec.Struct, omit_defaults=True):
+    """Optional parts of a job.
+
+    Attributes:
+        headers: Strings that ``before_send`` hooks attached.
+        expires: ``+n`` for n milliseconds after the due time, or a Unix time in milliseconds.
+        zones: Time zones of the datetimes in the arguments.
+        exact: Type-preserving copies, by position, of the objects that plain msgpack would alter.
+    """
+
+    headers: dict[str, str] = {}
+    expires: str = ""
+    zones: list[Zone] = []
+    exact: dict[int, bytes] = {}
+
+
+class Body(msgspec.Struct, array_like=True):
+    """A decoded job, before its arguments are converted to the task's annotations."""
+
+    task: str
+    args: list[Any]
+    kwargs: dict[str, Any] = {}
+    metadata: Metadata | None = None
+
+
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=of_model).encode
-_decode: Final = msgspec.msgpack.Decoder().decode
+_decode_body: Final = msgspec.msgpack.Decoder(Body).decode
 
 
-def words_of(error: BaseException) -> bytes:
-    """What an error says, as it is stored; one that can't be told ends its job all the same."""
+def error_message(error: BaseException) -> str:
+    """Return an exception's message, shortened and safe to encode, even if ``__str__`` fails."""
     try:
-        return str(error)[:_WORDS].encode(errors="backslashreplace")
+        return str(error)[:_MAX_ERROR_LENGTH].encode(errors="backslashreplace").decode()
     except Exception:
-        return b"(it can't be told)"
+        return "<exception str() failed>"
 
 
 def head(
     lease: float, priority: int, crashes: int, window: str, key: str, result_ttl: float
 ) -> bytes:
-    """The head of a record; ``window`` is ``-``, ``p``, ``r`` or milliseconds."""
+    """Encode a record's header. ``window`` is ``-``, ``p``, ``r`` or a number of milliseconds."""
     text = f"1 {int(lease * 1000)} {priority} {crashes} {window} {key} {int(result_ttl * 1000)}\n"
     return text.encode()
 
 
-def pack(task: str, args: tuple[Any, ...], kwargs: dict[str, Any], most: int) -> bytes:
-    """The body of a record.
+def parse_header(record: bytes) -> Header:
+    """Decode a record's header. A malformed header yields the defaults."""
+    return _parse_header_line(record[: record.find(b"\n") + 1])
+
+
+@functools.lru_cache(maxsize=1024)
+def _parse_header_line(line: bytes) -> Header:
+    try:
+        _, lease_ms, _, crashes, _, _, result_ttl_ms = line.split(b" ")
+        return Header(int(lease_ms) / 1000, int(crashes), int(result_ttl_ms))
+    except (ValueError, OverflowError):
+        return Header()
+
+
+def pack(
+    task: str,
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    most: int,
+    metadata: Metadata | None = None,
+) -> bytes:
+    """Encode a record's body.
 
     Raises:
-        Refused: The arguments can't be stored, or take more than ``most`` bytes.
+        Refused: The arguments cannot be encoded, or need more than ``most`` bytes.
     """
     try:
         body = _encode([task, args, kwargs] if kwargs else [task, args])
-    except UNSTORABLE as error:
-        raise Refused(f"the arguments of {task!r} can't be stored as msgpack: {error}") from error
-    if len(body) > most:
+        size = len(body)
+        if size <= most and _TIMESTAMP_TYPE in body and (zones := _zones_of([args, kwargs])):
+            metadata = msgspec.structs.replace(metadata or Metadata(), zones=zones)
+        if metadata is not None:
+            body = _encode([task, args, kwargs, metadata])
+    except _CODEC_ERRORS as error:
+        raise Refused(f"the arguments of {task!r} cannot be stored as msgpack: {error}") from error
+    if size > most:
         raise Refused(
-            f"the arguments of {task!r} take {len(body)} bytes, more than max_body {most}: "
-            "store them elsewhere and send their key"
+            f"the arguments of {task!r} take {size} bytes, more than max_body ({most}); "
+            "store the data elsewhere and send its key"
         )
     return body
 
 
-def unpack(record: bytes) -> tuple[str, list[Any], dict[str, Any]]:
-    """The task, and its arguments as msgpack has them.
+def _zones_of(value: Any) -> list[Zone]:
+    def expand(item: Any) -> Any:
+        return None if isinstance(item, Ext | msgspec.Raw) else of_model(item)
+
+    return collect_zones(
+        msgspec.to_builtins(value, builtin_types=(bytes, datetime), enc_hook=expand)
+    )
+
+
+def unpack(record: bytes) -> Body:
+    """Decode a record's body.
 
     Raises:
-        Unreadable: It is no record of ours.
+        Unreadable: The record is corrupt or has an unknown format version.
     """
-    top, newline, body = record.partition(b"\n")
-    if not newline or not top.startswith(b"1 "):
-        raise Unreadable("it is no record of this version")
+    header, newline, encoded = record.partition(b"\n")
+    if not newline or not header.startswith(b"1 "):
+        raise Unreadable("the job record has an unknown format")
     try:
-        task, args, *more = _decode(body)
-        kwargs: dict[str, Any] = more[0] if more else {}
-    except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
-        raise Unreadable(f"its body can't be decoded: {error}") from None
-    if not (isinstance(task, str) and isinstance(args, list) and isinstance(kwargs, dict)):
-        raise Unreadable("its body is no task with arguments")
-    return task, args, kwargs
+        body = _decode_body(encoded)
+        if body.metadata is not None and body.metadata.zones:
+            body.args, body.kwargs = restore_zones([body.args, body.kwargs], body.metadata.zones)
+    except _CODEC_ERRORS as error:
+        raise Unreadable(f"the job record cannot be decoded: {error}") from None
+    return body
 
 
-_heads: Final[dict[bytes, tuple[float, int]]] = {}
+def unpack_for_display(record: bytes) -> Body:
+    """Decode a record's body, or return an empty body if the record is unreadable."""
+    try:
+        return unpack(record)
+    except Unreadable:
+        return Body("", [])
 
 
-def terms_of(record: bytes) -> tuple[float, int]:
-    """Seconds of its lease, and milliseconds for which what becomes of it is kept, as the server has them."""
-    top = record.partition(b"\n")[0]
-    found = _heads.get(top)
-    if found is None:
-        words = top.split(b" ")
-        well = len(words) == 7 and words[1].isdigit() and words[6].isdigit()
-        found = (int(words[1]) / 1000, int(words[6])) if well else (20.0, 0)
-        if len(_heads) > 1000:  # heads with keys are many
-            _heads.clear()
-        _heads[top] = found
-    return found
-
-
-def pack_value(value: Any, what: str) -> bytes:
-    """A value as msgpack.
+def pack_value(value: Any, description: str) -> bytes:
+    """Encode a job's result.
 
     Raises:
-        Refused: It can't be stored.
+        Refused: The value cannot be encoded. The message starts with ``description``.
     """
     try:
-        return _encode(value)
-    except UNSTORABLE as error:
-        raise Refused(f"{what} can't be stored as msgpack: {error}") from error
+        packed = _encode(value)
+        if _TIMESTAMP_TYPE in packed and (zones := _zones_of(value)):
+            packed = _encode(Ext(_ZONED_RESULT, _encode([msgspec.Raw(packed), zones])))
+    except _CODEC_ERRORS as error:
+        raise Refused(f"{description} cannot be stored as msgpack: {error}") from error
+    return packed
+
+
+def pack_missing_value(reason: str) -> bytes:
+    """Encode the placeholder for a result that could not be stored."""
+    return _encode(Ext(_MISSING_RESULT, reason.encode()))
 
 
 def unpack_value(packed: bytes, type: Any = Any) -> Any:
-    """The value of such bytes, as ``type`` says."""
-    return msgspec.msgpack.decode(packed, type=type, dec_hook=as_model)
+    """Decode a job's result as ``type``, or as plain values if it does not match that type.
 
-
-# -- ids
-
-_process = ""
-_numbers = itertools.count()
-
-
-def _born() -> None:
-    """A process has a name of its own, a forked child another."""
-    global _process, _numbers
-    # No dash: an id that began with one would be an option on a command line.
-    _process, _numbers = secrets.token_urlsafe(9).replace("-", "_"), itertools.count()
-
-
-_born()
-os.register_at_fork(after_in_child=_born)
-
-
-def new_id() -> str:
-    """An id that no other job has; those of one process sort in the order in which they were made."""
-    return f"{_process}{next(_numbers):08x}"
-
-
-def given_id(id: str) -> str:
-    """An id that the caller chose, as it is stored: escaped, so that it stays one word."""
-    return bounded(id)
+    Raises:
+        Unreadable: The worker could not store the result.
+    """
+    value = msgspec.msgpack.decode(packed)
+    extension = value.code if isinstance(value, Ext) else None
+    if extension == _MISSING_RESULT:
+        raise Unreadable(bytes(value.data).decode())
+    try:
+        if extension == _ZONED_RESULT:
+            value = restore_zones(*msgspec.msgpack.decode(value.data))
+            return msgspec.convert(value, type, dec_hook=as_model)
+        return msgspec.msgpack.decode(packed, type=type, dec_hook=as_model)
+    except (TypeError, msgspec.MsgspecError):
+        return value

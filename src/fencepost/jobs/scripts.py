@@ -1,4 +1,4 @@
-"""The scripts of a queue of jobs: what each answers, as values."""
+"""The Lua scripts of a job queue, and the values that their replies are parsed into."""
 
 from __future__ import annotations
 
@@ -8,135 +8,168 @@ from typing import Any, Final, NamedTuple
 
 from fencepost._core.script import Script, load_script
 
+TRACEBACK_SEPARATOR: Final = "\x1e"
+"""Separates a stored failure reason from the traceback that may follow it."""
+
+VERDICTS: Final = {"C": "created", "K": "kept", "M": "moved", "R": "running", "L": "recent"}
+"""The public name of each result code of the add script."""
+
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """What was counted against a job.
+    """The failure history of a job.
 
-    Args:
-        tries: That failed.
-        crashes: Claims that were lost by a worker that knew of them.
-        unseen: Claims that were lost, and whose worker never said that it knew of them.
-        why: The last words about it.
+    Attributes:
+        tries: Number of failed attempts.
+        crashes: Number of workers that died or lost the lease while they ran the job.
+        unseen: Number of expired claims that their worker never confirmed.
+        why: Reason for the most recent failure or delay.
+        traceback: Shortened traceback of the failure that dead-lettered the job.
     """
 
     tries: int = 0
     crashes: int = 0
     unseen: int = 0
     why: str = ""
+    traceback: str = ""
 
 
-NONE: Final = Counts()
+NO_FAILURES: Final = Counts()
 
 
 class Claim(NamedTuple):
-    """A job that a worker has taken.
+    """A job that a worker has claimed.
 
-    Args:
-        id: Of the job.
-        epoch: Greater than that of every claim in this queue before; every word about it carries it.
-        counts: What was counted against it.
-        record: Its head and its body.
+    Attributes:
+        id: Escaped job id.
+        epoch: Fencing token, greater than that of every earlier claim in the queue.
+        counts: The job's failure history.
+        record: The stored header and body.
+        late_ms: Milliseconds between the job's due time and this claim.
     """
 
     id: str
     epoch: int
     counts: Counts
     record: bytes
+    late_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class PollResult:
-    """A turn was done.
+    """The reply to a worker's poll.
 
-    Args:
-        applied: Of each acknowledgement, whether it counted; False if the claim stood no more.
-        wait: Seconds until something is due or a lease ends; None if nothing is known.
-        reclaimed: How many lost claims were taken back.
-        claims: What was taken.
-        late: Seconds by which all of that together was late.
-        buried: Ids of jobs that were given up, since workers were lost while they ran them.
+    Attributes:
+        applied: For each acknowledgement, whether its claim was still valid.
+        wait: Seconds until a job is due or a lease expires, or None if there is neither.
+        reclaimed: Number of expired leases that the poll found.
+        claims: The newly claimed jobs.
+        dead: Ids of the reclaimed jobs that reached their crash limit.
     """
 
     applied: tuple[bool, ...]
     wait: float | None
     reclaimed: int
     claims: tuple[Claim, ...]
-    late: float = 0.0
-    buried: tuple[str, ...] = ()
+    dead: tuple[str, ...] = ()
+
+    @property
+    def late(self) -> float:
+        """The total lateness of the claimed jobs, in seconds."""
+        return sum([claim.late_ms for claim in self.claims]) / 1000
 
 
 @dataclass(frozen=True, slots=True)
-class Late:
-    """A later turn of this worker was here before; nothing was done."""
+class StalePoll:
+    """The server has already seen a later poll of this worker, and changed nothing."""
 
 
 class EnqueueResult(NamedTuple):
-    """What became of jobs that were to be added.
+    """The reply of the add script.
 
-    Args:
-        letters: One of each job.
-        others: For each that was not created, the id of the job that is there.
+    Attributes:
+        codes: One result code per job; see ``VERDICTS``.
+        existing_ids: For each job that was not created, the id of the job that prevented it.
     """
 
-    letters: str
-    others: tuple[str, ...]
+    codes: str
+    existing_ids: tuple[str, ...]
 
 
-class Cancelling(StrEnum):
-    """What became of a cancel; true if the job was taken out.
+class MaintenanceResult(NamedTuple):
+    """The reply of the maintain script.
 
-    ``cancelled``: it never ran, and will not; ``stopped``: it ran; ``running``: it runs, and nothing was
-    done; ``gone``: it has ended, or never was.
+    Attributes:
+        cursor: Position at which the scan for orphaned jobs continues.
+        unfinished: Nonzero if orphans or excess dead jobs remain.
+        dead: Number of dead jobs that remain.
+        deleted: Number of dead jobs that the retention limits removed.
+        recovered: Number of orphaned jobs that were restored.
     """
+
+    cursor: int
+    unfinished: int
+    dead: int
+    deleted: int
+    recovered: int
+
+
+class CancelResult(StrEnum):
+    """The result of cancelling a job. It is truthy if the job was removed."""
 
     CANCELLED = "cancelled"
+    """The job was waiting or dead, and will not run."""
     STOPPED = "stopped"
+    """The job was running, and its claim was revoked."""
     RUNNING = "running"
+    """The job is running, and was left alone."""
     GONE = "gone"
+    """The job has finished or never existed."""
+    UNKNOWN = "unknown"
+    """The job is not in the queue, but may be in the outbox. Use ``Relay.cancel()``."""
 
     def __bool__(self) -> bool:
-        return self in (Cancelling.CANCELLED, Cancelling.STOPPED)
+        return self in (CancelResult.CANCELLED, CancelResult.STOPPED)
 
 
 @dataclass(frozen=True, slots=True)
 class Moved:
-    """It has another time, in milliseconds of the server's clock."""
+    """The job is now due at this Unix time in milliseconds."""
 
     due_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class NotMoved:
-    """It runs (``running``), or waits no more."""
+    """The job was not moved, because it is running or no longer in the queue."""
 
     running: bool
 
 
 @dataclass(frozen=True, slots=True)
 class JobStatus:
-    """Where a job is.
+    """The current state of a job.
 
-    Args:
-        state: ``due``, ``ready``, ``running``, ``dead``, ``done``, ``cancelled`` or ``gone``.
-        at: When it is due, has begun or was given up, in seconds of the server's clock; 0 if unknown.
-        epoch: Of the claim by which it runs.
-        worker: That runs it.
-        counts: What was counted against it.
-        outcome: What its function returned, as it is stored.
+    Attributes:
+        state: ``due`` (delayed), ``ready``, ``running``, ``dead``, ``done``, ``cancelled`` or ``gone``.
+        at: Unix time at which the job is due, started or was dead-lettered; otherwise 0.
+        epoch: Fencing token of the current claim.
+        worker: Name of the worker that is running the job.
+        counts: The job's failure history.
+        outcome: The encoded return value, or the reason for a cancellation.
     """
 
     state: str
     at: float = 0.0
     epoch: int = 0
     worker: str = ""
-    counts: Counts = NONE
+    counts: Counts = NO_FAILURES
     outcome: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
-class Dead:
-    """A job that was given up: its id, when (seconds of the server's clock), why, and its record."""
+class DeadRecord:
+    """A dead-lettered job as the server stores it. ``at`` is a Unix time."""
 
     id: str
     at: float
@@ -145,17 +178,17 @@ class Dead:
 
 
 @dataclass(frozen=True, slots=True)
-class Figures:
-    """How much there is in a queue.
+class QueueStats:
+    """The number of jobs in each state.
 
-    Args:
-        ready: Jobs that a worker may take.
-        due: Jobs whose time has not come, or that were not looked at since it came.
-        overdue: Of ``due``, those whose time has come.
-        running: Jobs that a worker holds.
-        dead: Jobs that were given up.
-        paused: Whether none may begin.
-        late: Seconds by which the job that waits longest is late.
+    Attributes:
+        ready: Jobs that a worker can claim now.
+        due: Delayed jobs, including those that wait for a retry.
+        overdue: Delayed jobs whose time has come, and that no worker has promoted yet.
+        running: Jobs that workers have claimed.
+        dead: Dead-lettered jobs.
+        paused: Whether the queue is paused.
+        late: Seconds for which the oldest runnable job has been waiting.
     """
 
     ready: int
@@ -167,127 +200,125 @@ class Figures:
     late: float
 
 
-def counts_of(text: bytes) -> Counts:
-    """What ``counts`` holds of a job."""
-    if not text:
-        return NONE
-    tries, crashes, unseen, why = text.split(b" ", 3)
-    return Counts(int(tries), int(crashes), int(unseen), why.decode(errors="replace"))
+def parse_counts(stored: bytes) -> Counts:
+    """Parse a job's entry in the counts hash."""
+    if not stored:
+        return NO_FAILURES
+    tries, crashes, unseen, text = stored.split(b" ", 3)
+    reason, _, traceback = text.decode(errors="replace").partition(TRACEBACK_SEPARATOR)
+    return Counts(int(tries), int(crashes), int(unseen), reason, traceback)
 
 
-def _turned(reply: list[Any]) -> PollResult | Late:
+def _rows(values: list[Any], width: int) -> zip[tuple[Any, ...]]:
+    return zip(*[iter(values)] * width, strict=True)
+
+
+def _parse_poll(reply: list[Any]) -> PollResult | StalePoll:
     if reply[0] == b"LATE":
-        return Late()
-    said, wait_us = reply[1], reply[2]
-    reclaimed, *buried = reply[3].decode().split(" ")
-    claims = tuple(
-        [
-            Claim(reply[n].decode(), int(reply[n + 1]), counts_of(reply[n + 2]), reply[n + 3])
-            for n in range(5, len(reply), 4)
-        ]
-    )
-    applied = () if said == b"-" else tuple([letter == 65 for letter in said])
+        return StalePoll()
+    _, codes, wait_us, expired, *values = reply
+    reclaimed, *dead = expired.decode().split(" ")
+    claims = [
+        Claim(id.decode(), int(epoch), parse_counts(counts), record, late_ms)
+        for id, epoch, counts, record, late_ms in _rows(values, 5)
+    ]
+    applied = [code == "A" for code in codes.decode().strip("-")]
     wait = None if wait_us < 0 else wait_us / 1e6
-    late = int(reply[4]) / 1000
-    return PollResult(applied, wait, int(reclaimed), claims, late, tuple(buried))
+    return PollResult(tuple(applied), wait, int(reclaimed), tuple(claims), tuple(dead))
 
 
-VERDICTS: Final[dict[str, str]] = {
-    "C": "created",
-    "K": "kept",
-    "M": "moved",
-    "R": "running",
-    "L": "recent",
-}
-"""What became of a job that was to be added, by its letter."""
+def _parse_add(reply: list[bytes]) -> EnqueueResult:
+    codes, *existing_ids = reply
+    return EnqueueResult(codes.decode(), tuple([id.decode() for id in existing_ids]))
 
 
-def _said(reply: list[bytes]) -> EnqueueResult:
-    letters, *others = reply
-    return EnqueueResult(letters.decode(), tuple([id.decode() for id in others]))
+def _parse_renew(reply: bytes) -> str:
+    return reply.decode()
 
 
-def _cancelled(reply: list[bytes]) -> Cancelling:
-    return Cancelling(reply[0].decode().lower())
+def _parse_cancel(reply: list[bytes]) -> CancelResult:
+    return CancelResult(reply[0].decode().lower())
 
 
-def _moved(reply: list[bytes]) -> Moved | NotMoved:
+def _parse_move(reply: list[bytes]) -> Moved | NotMoved:
     if reply[0] == b"MOVED":
         return Moved(int(reply[1]))
     return NotMoved(reply[0] == b"RUNNING")
 
 
-def _seen(reply: list[Any]) -> JobStatus:
+def _parse_status(reply: list[Any]) -> JobStatus:
     match reply:
         case [b"ENDED", outcome]:
-            state = {68: "done", 67: "cancelled"}[outcome[0]]
-            return JobStatus(state, outcome=outcome[1:])
+            return JobStatus({b"D": "done", b"C": "cancelled"}[outcome[:1]], outcome=outcome[1:])
         case [b"RUNNING", claim, counts]:
             epoch, _, since_ms, _, _, worker = claim.decode().split(" ")
-            return JobStatus("running", int(since_ms) / 1000, int(epoch), worker, counts_of(counts))
-        case [b"DUE" | b"DEAD" as word, at_ms, counts]:
-            at = int(float(at_ms)) / 1000  # the priority stands in the fraction
-            return JobStatus(word.decode().lower(), at, counts=counts_of(counts))
+            return JobStatus(
+                "running", int(since_ms) / 1000, int(epoch), worker, parse_counts(counts)
+            )
+        case [b"DUE" | b"DEAD" as state, score, counts]:
+            at = int(float(score)) / 1000  # The fraction of the score is the priority.
+            return JobStatus(state.decode().lower(), at, counts=parse_counts(counts))
         case [b"READY", counts]:
-            return JobStatus("ready", counts=counts_of(counts))
+            return JobStatus("ready", counts=parse_counts(counts))
     return JobStatus("gone")
 
 
-def _dead(reply: list[bytes]) -> list[Dead]:
+def _parse_dead_list(reply: list[bytes]) -> list[DeadRecord]:
     return [
-        Dead(
-            reply[n].decode(),
-            int(float(reply[n + 1])) / 1000,
-            counts_of(reply[n + 2]),
-            reply[n + 3],
-        )
-        for n in range(0, len(reply), 4)
+        DeadRecord(id.decode(), int(float(score)) / 1000, parse_counts(counts), record)
+        for id, score, counts, record in _rows(reply, 4)
     ]
 
 
-def _letters(reply: bytes) -> str:
-    return reply.decode()
-
-
-def _figures(reply: list[Any]) -> Figures:
+def _parse_count(reply: list[Any]) -> QueueStats:
     ready, due, overdue, running, dead, paused, late_ms = map(int, reply)
-    return Figures(ready, due, overdue, running, dead, bool(paused), late_ms / 1000)
+    return QueueStats(ready, due, overdue, running, dead, bool(paused), late_ms / 1000)
 
 
-def _paused(reply: list[bytes]) -> bool:
+def _parse_pause(reply: list[bytes]) -> bool:
     return reply[0] == b"PAUSED"
+
+
+def _parse_maintain(reply: list[Any]) -> MaintenanceResult:
+    return MaintenanceResult(*map(int, reply))
 
 
 @dataclass(frozen=True, slots=True)
 class Scripts:
-    """All scripts of a queue; tests put others in their place to see a guard matter."""
+    """The scripts of a queue. Tests substitute mutants as negative controls."""
 
     add: Script[EnqueueResult]
-    turn: Script[PollResult | Late]
+    turn: Script[PollResult | StalePoll]
     renew: Script[str]
-    cancel: Script[Cancelling]
+    cancel: Script[CancelResult]
     move: Script[Moved | NotMoved]
     status: Script[JobStatus]
-    dead_list: Script[list[Dead]]
+    dead_list: Script[list[DeadRecord]]
     replay: Script[int]
     discard: Script[int]
     pause: Script[bool]
-    count: Script[Figures]
+    count: Script[QueueStats]
+    maintain: Script[MaintenanceResult]
 
 
-_READ: Final[dict[str, Any]] = {
-    "add": _said,
-    "turn": _turned,
-    "renew": _letters,
-    "cancel": _cancelled,
-    "move": _moved,
-    "status": _seen,
-    "dead_list": _dead,
+_PARSERS: Final[dict[str, Any]] = {
+    "add": _parse_add,
+    "turn": _parse_poll,
+    "renew": _parse_renew,
+    "cancel": _parse_cancel,
+    "move": _parse_move,
+    "status": _parse_status,
+    "dead_list": _parse_dead_list,
     "replay": int,
     "discard": int,
-    "pause": _paused,
-    "count": _figures,
+    "pause": _parse_pause,
+    "count": _parse_count,
+    "maintain": _parse_maintain,
 }
 SCRIPTS: Final = Scripts(
-    **{verb: load_script(__package__, verb, read) for verb, read in _READ.items()}
+    **{name: load_script(__package__, name, parse) for name, parse in _PARSERS.items()}
 )
+
+# Names from release 0.1.0.
+Cancelling = CancelResult
+Figures = QueueStats

@@ -1,21 +1,23 @@
-"""Tasks: functions that can be sent, each with its name, its options and its types."""
+"""Tasks: functions with a name and options, whose calls are encoded as jobs."""
 
 from __future__ import annotations
 
+import functools
 import inspect
-import typing
 from collections.abc import Callable
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar
 
-import msgspec
-
-from fencepost._core.codec import as_model
+from fencepost._core import validate
 from fencepost._core.keys import bounded
+from fencepost._core.validate import Duration, Key
 from fencepost.errors import Refused
-from fencepost.jobs.options import MAX_DELAY, TaskOptions, delay_of, ms_of
+from fencepost.jobs.arguments import ArgumentConverter
+from fencepost.jobs.binding import QueueBinding
+from fencepost.jobs.ids import new_id
+from fencepost.jobs.options import MAX_DELAY, TaskOptions, as_seconds, total_delay, unix_ms
 from fencepost.jobs.protocol import NewJob, ms
-from fencepost.jobs.record import Unreadable, given_id, head, new_id, pack, unpack, words_of
+from fencepost.jobs.record import Body, Metadata, Unreadable, head, pack
 
 if TYPE_CHECKING:
     from fencepost.jobs.cron.schedule import Schedule
@@ -25,7 +27,7 @@ R = TypeVar("R")
 
 
 class Message:
-    """A job that was not sent yet, for ``add_many``."""
+    """An encoded job that has not been sent. Pass it to ``add_many()``."""
 
     __slots__ = ("new", "task")
 
@@ -34,15 +36,19 @@ class Message:
         self.new = new
 
 
-class Task(Generic[P, R]):
-    """What both faces share of a task.
+def remote_function(*_args: Any, **_kwargs: Any) -> Any:
+    """Placeholder for the function of a task that only another program defines."""
+    raise Refused("this task is defined in another program; use send() to run it")
 
-    Args:
-        queue: Its queue; sends.
-        function: What it runs.
-        options: How.
-        key: Makes the unique key of a job from its arguments.
-        most: Bytes that arguments may take.
+
+class Task(Generic[P, R]):
+    """The part of a task that the sync and async APIs share.
+
+    Attributes:
+        queue: The ``Jobs`` or ``AsyncJobs`` object that created the task.
+        function: The undecorated function.
+        name: The name that is stored with each job.
+        options: The task's options.
     """
 
     def __init__(
@@ -50,48 +56,76 @@ class Task(Generic[P, R]):
         queue: Any,
         function: Callable[P, Any],
         options: TaskOptions,
-        key: Callable[..., str] | None,
-        most: int,
+        key: Callable[..., Key] | None,
     ) -> None:
+        if isinstance(function, Task):  # The function has several job or schedule decorators.
+            function = function.function
         if not callable(function):
-            raise Refused(f"a job is a function, got {function!r}")
+            raise Refused(f"a task must be a function, got {function!r}")
         self.queue = queue
-        self.function = function
+        self.binding: QueueBinding = queue.binding
+        self.function: Callable[P, Any] = function
         self.options = options
         self.name = str(options.name or getattr(function, "__name__", ""))
         self.is_async = inspect.iscoroutinefunction(function)
         if not self.name:
-            raise Refused(f"{function!r} has no name: give one, name=…")
+            raise Refused(f"{function!r} has no __name__; pass name=")
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise Refused(f"{self.name} is a generator: a call runs nothing of it; let it return")
-        if options.time_limit is not None and not self.is_async:
-            raise Refused(
-                f"{self.name} is a plain function and runs in a thread, which can't be stopped: "
-                "leave time_limit out, or make it a coroutine function and let it await"
-            )
+            raise Refused(f"task {self.name!r} is a generator, so calling it would run nothing")
         if options.debounce is not None and key is None:
-            raise Refused(f"{self.name}: debounce needs a key, by which jobs are the same")
+            raise Refused(f"debounce needs a key= function to identify duplicates of {self.name!r}")
         self._key = key
-        self._most = most
         unique = options.unique or ("running" if options.debounce is None else "pending")
-        self._window = {"pending": "p", "running": "r"}.get(str(unique)) or str(ms(float(unique)))
-        self._head = self._head_with("-", "-")
-        self._when = f"+{ms(options.debounce or 0)}"
-        self._moves, self._kept = options.debounce is not None, options.result_ttl > 0
+        self._window = unique[0] if isinstance(unique, str) else str(ms(as_seconds(unique)))
+        self._header = self._encode_header("-", "-")
+        self._when = relative_time(options.debounce or 0)
+        self._expires = "" if options.expires is None else relative_time(options.expires)
         self._signature = inspect.signature(function)
-        self._fit: _Fit | None = None
-        self._plain = plain_arguments(self._signature)
         self.__name__ = self.name
         self.__doc__ = function.__doc__
         self.__wrapped__ = function
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:
-        """Just run it, here and now: no queue, no retries."""
+        """Call the function directly, without the queue, middleware or retries."""
         return self.function(*args, **kwargs)
 
-    def _head_with(self, window: str, key: str) -> bytes:
-        one = self.options
-        return head(one.lease, one.priority, one.crashes, window, key, one.result_ttl)
+    @functools.cached_property
+    def converter(self) -> ArgumentConverter:
+        """The converter for the function's arguments."""
+        return ArgumentConverter(self.name, self.function, self._signature)
+
+    def _encode_header(self, window: str, key: str) -> bytes:
+        options = self.options
+        lease, result_ttl = as_seconds(options.lease), as_seconds(options.result_ttl)
+        return head(lease, options.priority, options.crashes, window, key, result_ttl)
+
+    def encode(
+        self,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        headers: dict[str, str],
+        expires: str = "",
+    ) -> bytes:
+        """Validate a call and return the record to store.
+
+        Raises:
+            Refused: The arguments do not match the function, cannot be encoded or are too large.
+        """
+        plain = self.converter.is_plain(args, kwargs)
+        header = self._header
+        if self._key is not None:
+            key = validate.key("the unique key", self._key(*args, **kwargs))
+            header = self._encode_header(self._window, bounded(key))
+        expires = expires or self._expires
+        metadata = Metadata(headers, expires) if headers or expires else None
+        max_body = self.binding.options.max_body
+        record = header + pack(self.name, args, kwargs, max_body, metadata)
+        if plain or self.function is remote_function:
+            return record
+        if exact := self.converter.verify(record, (*args, *kwargs.values())):
+            metadata = Metadata(headers, expires, exact=exact)
+            record = header + pack(self.name, args, kwargs, max_body, metadata)
+        return record
 
     def new(
         self,
@@ -100,178 +134,105 @@ class Task(Generic[P, R]):
         when: str = "",
         id: str = "",
         remember: float = 0.0,
+        expires: str = "",
     ) -> NewJob:
-        """The job of such arguments.
-
-        Raises:
-            Refused: They can't be stored, are too large, or are not the function's.
-        """
-        if kwargs or len(args) != self._plain:  # a plain call needs no look: most are
-            try:
-                self._signature.bind(*args, **kwargs)
-            except TypeError as error:
-                raise Refused(f"{self.name}: {error}") from None
-        top = self._head
-        if self._key is not None:
-            key = self._key(*args, **kwargs)
-            top = self._head_with(self._window, bounded(key))
-        record = top + pack(self.name, args, kwargs, self._most)
-        # What is kept under an id that was used before may be of an earlier job.
-        kept = self._kept and not id
-        return NewJob(id or new_id(), when or self._when, record, self._moves, remember, kept)
+        """Run the ``before_send`` hooks and build a job. Applications use ``message()`` instead."""
+        hooks, options = self.binding.hooks, self.options
+        headers = hooks.headers_for(self.name) if hooks.before_send else {}
+        record = self.encode(args, kwargs, headers, expires)
+        # A result that is stored under a caller's id may belong to an earlier job.
+        kept = not id and options.result_ttl != 0
+        moves = options.debounce is not None
+        return NewJob(id or new_id(), when or self._when, record, moves, remember, kept)
 
     def fit(
         self, args: list[Any], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Arguments as the function's annotations have them.
-
-        Raises:
-            Unreadable: They are not the function's.
-        """
-        fit = self._fit
-        if fit is None:
-            fit = self._fit = _Fit(self.function, self._signature)
-        return fit(args, kwargs)
+        """Convert decoded arguments to the function's annotations, or raise ``Unreadable``."""
+        return self.converter.convert(Body(self.name, args, kwargs))
 
     @property
     def returns(self) -> Any:
-        """The type that the function says it returns."""
-        return _hints(self.function).get("return", Any)
+        """The function's return annotation, or ``Any``."""
+        return self.converter.returns
 
     def message(self, *args: P.args, **kwargs: P.kwargs) -> Message:
-        """A job of these arguments, for ``add_many``."""
+        """Encode a job with these arguments for ``add_many()``, without sending it."""
         return Message(self, self.new(args, kwargs))
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r} of {self.queue.name!r}>"
+        return f"<{type(self).__name__} {self.name!r} of {self.binding.name!r}>"
 
 
 class Timing(Generic[P, R]):
-    """What both faces share of a task that is to be sent at a time, or under an id."""
+    """A task with scheduling options. Each method returns a copy, so calls can be chained."""
 
-    def __init__(
-        self, task: Task[P, R], when: str = "", id: str = "", remember: float = 0.0
-    ) -> None:
+    _when = _id = _expires = ""
+    _remember = 0.0
+
+    def __init__(self, task: Task[P, R]) -> None:
         self.task = task
-        self._when, self._id, self._remember = when, id, remember
+
+    def after(
+        self, seconds: Duration = 0, *, minutes: float = 0, hours: float = 0, days: float = 0
+    ) -> Self:
+        """Delay the job by the sum of the arguments, measured on the server's clock."""
+        return self._replace(_when=relative_time(seconds, minutes, hours, days))
+
+    def at(self, at: datetime) -> Self:
+        """Delay the job until ``at``, which must have a time zone."""
+        return self._replace(_when=str(unix_ms(at)))
+
+    def named(self, id: Key, *, remember: Duration = 0) -> Self:
+        """Set the job's id. Duplicates are dropped while the job exists, and for ``remember``."""
+        seconds = validate.seconds("remember", remember, 0, MAX_DELAY)
+        return self._replace(_id=stored_id(id), _remember=seconds)
+
+    def expires(self, deadline: datetime | Duration) -> Self:
+        """Cancel the job unless it starts by a datetime, or within a duration of becoming due."""
+        if isinstance(deadline, datetime):
+            return self._replace(_expires=str(unix_ms(deadline)))
+        return self._replace(_expires=relative_time(validate.seconds("deadline", deadline, 0.001)))
 
     def message(self, *args: P.args, **kwargs: P.kwargs) -> Message:
-        """A job of these arguments, for ``add_many``."""
+        """Encode a job with these arguments for ``add_many()``, without sending it."""
         return Message(self.task, self._new(args, kwargs))
 
     def _new(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> NewJob:
-        return self.task.new(args, kwargs, self._when, self._id, self._remember)
+        return self.task.new(args, kwargs, self._when, self._id, self._remember, self._expires)
+
+    def _replace(self, **attributes: object) -> Self:
+        clone = type(self)(self.task)
+        vars(clone).update(vars(self), **attributes)
+        return clone
 
 
-def when_after(seconds: float, minutes: float, hours: float, days: float) -> str:
-    """From now by the server's clock."""
-    return f"+{ms(delay_of(seconds, minutes, hours, days))}"
+def relative_time(seconds: Duration, minutes: float = 0, hours: float = 0, days: float = 0) -> str:
+    """Encode a delay in the ``+milliseconds`` form that the scripts accept."""
+    return f"+{ms(total_delay(seconds, minutes, hours, days))}"
 
 
-def when_at(at: datetime) -> str:
-    """At a moment; ``Refused`` without a zone."""
-    return str(ms_of(at))
-
-
-def naming(id: str, remember: float) -> tuple[str, float]:
-    """An id that the caller chose, and for how long it is not used again."""
-    if not isinstance(remember, int | float) or not 0 <= remember <= MAX_DELAY:
-        raise Refused(f"remember is in seconds, 0 to {MAX_DELAY:g}, got {remember!r}")
-    return given_id(id), remember
-
-
-def _hints(function: Any) -> dict[str, Any]:
-    try:
-        return typing.get_type_hints(function)
-    except Exception:  # a name that is not there at run time: nothing is known of it
-        return {}
-
-
-def _checkable(type: Any) -> Any:
-    """The type, or ``Any`` for one that values of msgpack can't be told by, such as ``str | datetime``."""
-    try:
-        msgspec.msgpack.Decoder(type)
-    except TypeError:
-        return Any
-    return type
-
-
-def plain_arguments(signature: inspect.Signature) -> int:
-    """How many arguments a function takes, if it takes just those, by position; else -1."""
-    some = signature.parameters.values()
-    plain = all(
-        one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD) and one.default is one.empty
-        for one in some
-    )
-    return len(some) if plain else -1
-
-
-class _Fit:
-    """Arguments of the wire, checked against and converted to a function's annotations."""
-
-    def __init__(self, function: Any, signature: inspect.Signature) -> None:
-        hints = _hints(function)
-        self._positional: list[Any] = []
-        self._named: dict[str, Any] = {}
-        self._rest: Any = None
-        self._whole: dict[int, Any] = {}
-        self._signature = signature
-        for name, one in signature.parameters.items():
-            type = _checkable(hints.get(name, Any))
-            if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD):
-                self._positional.append(type)
-            elif one.kind is one.VAR_POSITIONAL:
-                self._rest = type
-            if one.kind in (one.KEYWORD_ONLY, one.POSITIONAL_OR_KEYWORD):
-                self._named[name] = type
-        self._plain = plain_arguments(signature)
-
-    def __call__(
-        self, args: list[Any], kwargs: dict[str, Any]
-    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        count = len(args)
-        try:
-            if kwargs or count != self._plain:
-                self._signature.bind(*args, **kwargs)
-            whole = self._whole.get(count)
-            if whole is None:
-                types = self._positional[:count]
-                types += [self._rest] * (count - len(types))
-                # One type an argument; made at run time, so no checker can know it.
-                whole = self._whole[count] = tuple.__class_getitem__(tuple(types))
-            fitted: tuple[Any, ...] = msgspec.convert(args, whole, dec_hook=as_model)
-            if not kwargs:
-                return fitted, kwargs
-            return fitted, {
-                name: msgspec.convert(value, self._named.get(name, Any), dec_hook=as_model)
-                for name, value in kwargs.items()
-            }
-        except Exception as error:  # a type of the application's may raise anything
-            why = words_of(error).decode()
-            raise Unreadable(f"its arguments are not the function's: {why}") from None
+def stored_id(id: Key) -> str:
+    """Validate and escape a job id that the caller chose."""
+    return bounded(validate.key("id", id))
 
 
 class Tasks:
-    """The tasks of a queue, by name."""
+    """The tasks and schedules that are registered on a queue."""
 
     def __init__(self) -> None:
         self.by_name: dict[str, Task[..., Any]] = {}
         self.schedules: list[Schedule] = []
 
     def add(self, task: Task[..., Any]) -> None:
-        """Refuses a second one of a name."""
+        """Register a task, or raise ``Refused`` if its name is taken."""
         if task.name in self.by_name:
-            raise Refused(f"there is a task {task.name!r} already: give one another name=…")
+            raise Refused(f"a task named {task.name!r} already exists; pass a different name=")
         self.by_name[task.name] = task
 
-    def read(self, record: bytes) -> tuple[Task[..., Any], tuple[Any, ...], dict[str, Any]]:
-        """The task of a record and its arguments.
-
-        Raises:
-            Unreadable: There is none of this name here, or they are not its arguments.
-        """
-        name, args, kwargs = unpack(record)
-        task = self.by_name.get(name)
-        if task is None:
-            raise Unreadable(f"there is no task {name!r} in this worker")
-        return (task, *task.fit(args, kwargs))
+    def find(self, name: str) -> Task[..., Any]:
+        """Return the task of a stored job, or raise ``Unreadable``."""
+        try:
+            return self.by_name[name]
+        except KeyError:
+            raise Unreadable(f"this worker has no task {name[:200]!r}") from None

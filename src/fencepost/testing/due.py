@@ -1,42 +1,34 @@
-"""A worker for tests: it runs what is due at once, and lets time pass for a queue.
+"""Run delayed jobs in tests without waiting.
 
-    due = DueJobs(mail)                   # AsyncDueJobs(mail) for an async client
-    welcome.after(hours=24).send(7)
-    assert due.run_due() == 0
-    assert due.advance(hours=24) == 1     # not a second has passed for anybody else
-
-The queue is real, on a real server: times of jobs, leases and unique windows are moved nearer instead of
-the clock. What a job sends while time passes gets its own time in it: a retry after five minutes of a job
-that came after one hour has come after one hour and five minutes. Results keep their own TTL, and
-schedules (``cron``) go by the calendar, which can't be moved: ask their ``preview``.
+The queue is real. ``advance`` moves due times, leases and uniqueness windows closer instead of
+changing a clock. It stops at each due job, so retries and follow-up jobs run in the right order.
+Result TTLs, absolute expiry times and schedules are not affected; test a schedule with ``preview``.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
-
 from fencepost._core.port import run_sync
-from fencepost._core.script import Call, load_script
-from fencepost.jobs.options import delay_of
+from fencepost._core.script import load_script
+from fencepost._core.validate import Duration
+from fencepost.jobs import AsyncJobs, Jobs
+from fencepost.jobs.binding import QueueBinding
+from fencepost.jobs.options import total_delay
 from fencepost.jobs.protocol import ms
-
-if TYPE_CHECKING:
-    from fencepost.jobs import AsyncJobs, Jobs
 
 _SHIFT = load_script(__package__, "shift_jobs", int)
 
 
-def _shift(place: Any, most: int) -> Call[int]:
-    keys = place.keys
-    return _SHIFT((keys.due, keys.claimed, keys.remembered), (most,))
+async def _shift(queue: QueueBinding, max_ms: int) -> int:
+    keys = queue.context.keys
+    return await queue.client.port.run(_SHIFT((keys.due, keys.claimed, keys.remembered), (max_ms,)))
 
 
 class AsyncDueJobs:
-    """Runs the due jobs of a queue.
+    """Runs the jobs of an async queue on demand, without waiting for their delays.
 
     Args:
         jobs: The queue, with its tasks.
-        concurrency: How many jobs run at once.
+        concurrency: Number of jobs to run at once.
     """
 
     def __init__(self, jobs: AsyncJobs, *, concurrency: int = 10) -> None:
@@ -44,42 +36,48 @@ class AsyncDueJobs:
         self._concurrency = concurrency
 
     async def run_due(self) -> int:
-        """Run what is due now, and what that sends for now; how many tries were begun."""
+        """Run the due jobs and the jobs that they send, and return the number of attempts."""
         worker = self._jobs.worker(concurrency=self._concurrency)
         await worker.run(burst=True, signals=False)
-        return worker.counts.get("begun", 0)
+        return worker.counts["begun"]
 
     async def advance(
-        self, *, seconds: float = 0, minutes: float = 0, hours: float = 0, days: float = 0
+        self, seconds: Duration = 0, *, minutes: float = 0, hours: float = 0, days: float = 0
     ) -> int:
-        """Let time pass for the queue, and run everything at its time; how many tries were begun."""
-        left = ms(delay_of(seconds, minutes, hours, days))
-        begun = await self.run_due()
-        while left > 0:
-            left -= await self._jobs._client.port.run(_shift(self._jobs._place, left))  # noqa: SLF001
-            begun += await self.run_due()
-        return begun
+        """Advance the queue's time, run each job when it is due, and return the number of attempts."""
+        remaining_ms = ms(total_delay(seconds, minutes, hours, days))
+        attempts = await self.run_due()
+        while remaining_ms > 0:
+            remaining_ms -= await _shift(self._jobs.binding, remaining_ms)
+            attempts += await self.run_due()
+        return attempts
 
 
 class DueJobs:
-    """Runs the due jobs of a queue, for threads; see ``AsyncDueJobs``."""
+    """Runs the jobs of a sync queue on demand, without waiting for their delays.
+
+    Args:
+        jobs: The queue, with its tasks.
+        concurrency: Number of jobs to run at once.
+    """
 
     def __init__(self, jobs: Jobs, *, concurrency: int = 10) -> None:
         self._jobs = jobs
         self._concurrency = concurrency
 
     def run_due(self) -> int:
+        """Run the due jobs and the jobs that they send, and return the number of attempts."""
         worker = self._jobs.worker(concurrency=self._concurrency)
         worker.run(burst=True, signals=False)
-        return worker.counts.get("begun", 0)
+        return worker.counts["begun"]
 
     def advance(
-        self, *, seconds: float = 0, minutes: float = 0, hours: float = 0, days: float = 0
+        self, seconds: Duration = 0, *, minutes: float = 0, hours: float = 0, days: float = 0
     ) -> int:
-        left = ms(delay_of(seconds, minutes, hours, days))
-        begun = self.run_due()
-        while left > 0:
-            shift = self._jobs._client.port.run(_shift(self._jobs._place, left))  # noqa: SLF001
-            left -= run_sync(shift)
-            begun += self.run_due()
-        return begun
+        """Advance the queue's time, run each job when it is due, and return the number of attempts."""
+        remaining_ms = ms(total_delay(seconds, minutes, hours, days))
+        attempts = self.run_due()
+        while remaining_ms > 0:
+            remaining_ms -= run_sync(_shift(self._jobs.binding, remaining_ms))
+            attempts += self.run_due()
+        return attempts

@@ -66,7 +66,7 @@ class Bench:
         return run_sync(self.io.run(call))
 
     def add(self, *jobs: NewJob, again: bool = False) -> list[Added]:
-        return protocol.became(jobs, self.run(protocol.adding(self.place, jobs, again)))
+        return protocol.verdicts(jobs, self.run(protocol.add_call(self.place, jobs, again)))
 
     def letters(self, *jobs: NewJob) -> list[str]:
         return [verdict for verdict, _ in self.add(*jobs)]
@@ -80,10 +80,10 @@ class Bench:
         return list(self.turn(me, room, *acks, limit=limit).claims)
 
     def state(self, job: str) -> str:
-        return run_sync(protocol.look(self.io, self.place, job)).state
+        return run_sync(protocol.status(self.io, self.place, job)).state
 
     def look(self, job: str) -> Any:
-        return run_sync(protocol.look(self.io, self.place, job))
+        return run_sync(protocol.status(self.io, self.place, job))
 
     def lapse(self, *jobs: str) -> None:
         """The leases of claims have ended."""

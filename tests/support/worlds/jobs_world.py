@@ -13,13 +13,13 @@ from fencepost.jobs import protocol
 from fencepost.jobs.protocol import Ack, NewJob, WorkerIdentity
 from fencepost.jobs.scripts import (
     SCRIPTS,
-    Cancelling,
+    CancelResult,
     Claim,
     EnqueueResult,
     Moved,
     PollResult,
     Scripts,
-    counts_of,
+    parse_counts,
 )
 from fencepost.testing import Cell, SimPort, View
 from support.worlds.jobs import make_place
@@ -68,7 +68,7 @@ class Seen:
 
 def acks_of(call: Any) -> list[Ack]:
     """What a turn has to say."""
-    words = call.args[9:]
+    words = call.args[11:]
     return [Ack(*words[n : n + 5]) for n in range(0, len(words), 5)]
 
 
@@ -202,7 +202,7 @@ class JobsWorld:
     def _added(self, name: str, call: Any, answer: Any) -> None:
         if isinstance(answer, EnqueueResult):
             new = [
-                id for id, letter in zip(ids_of(call), answer.letters, strict=True) if letter == "C"
+                id for id, letter in zip(ids_of(call), answer.codes, strict=True) if letter == "C"
             ]
             again = set(new) & set(self.seen.state.added)
             if again:
@@ -210,9 +210,9 @@ class JobsWorld:
             self._note(added=(*self.seen.state.added, *new))
 
     def _cancelled(self, name: str, call: Any, answer: Any) -> None:
-        if answer in (Cancelling.CANCELLED, Cancelling.STOPPED):
+        if answer in (CancelResult.CANCELLED, CancelResult.STOPPED):
             id = str(call.args[0])
-            if answer is Cancelling.CANCELLED and self._runs(id):
+            if answer is CancelResult.CANCELLED and self._runs(id):
                 self._wrong(f"{id} was cancelled as if it had never begun")
             self._note(cancelled=(*self.seen.state.cancelled, id))
 
@@ -269,7 +269,7 @@ class JobsWorld:
                 acks = []
                 if answer.claims and knows:
                     with contextlib.suppress(FencepostError):
-                        await io.run(protocol.knowing(place, me))
+                        await io.run(protocol.confirm_call(place, me))
                 for claim in answer.claims:
                     await io.call(begin, claim.id, claim.epoch)
                     if renews:
@@ -328,7 +328,9 @@ class JobsWorld:
             await io.until(
                 lambda view: any(one[:2] == (worker, turn) for one in self.seen.state.turns), "sent"
             )
-            await io.run(protocol.turning(self.place, WorkerIdentity(worker, turn - 1), room, acks))
+            await io.run(
+                protocol.poll_call(self.place, WorkerIdentity(worker, turn - 1), room, acks)
+            )
 
         return actor
 
@@ -401,7 +403,7 @@ class JobsWorld:
         for id, text in view.value(self.keys.counts, {}).items():
             if id not in bodies:
                 return f"counts of {id} are left, and it has ended"
-            counts = counts_of(text.encode())
+            counts = parse_counts(text.encode())
             ended = {one[1] for one in seen.ended}
             known = [
                 one

@@ -1,15 +1,16 @@
-"""When a cron expression comes due in a zone, changes of its clock included. Pure: no clock, no I/O.
+"""Compute the run times of a cron expression in a time zone, without a clock or I/O.
 
-The rule is Debian's. Where neither minutes nor hours begin with a star, an expression names *times*:
-each named time of each day comes once. One that the clock jumps over comes when it has jumped; one
-that the clock shows twice comes the first time. Every other expression counts *elapsed time*: what
-the clock never shows does not come, what it shows twice comes twice.
+Daylight saving changes follow Debian's cron. If neither the minute nor the hour starts with ``*``,
+the expression names fixed times, and each runs once per day. A skipped time runs right after the
+change, and a repeated time runs on its first occurrence. Any other expression follows elapsed time:
+skipped times do not run, and repeated times run twice.
 
-Why the walk below keeps that rule: it goes through UTC a day at a time, where nothing jumps. In a
-stretch without a change local time is UTC plus a constant, so a stretch is a plain list; a day with
-a change is two stretches and the moment between them. No zone has changed twice within a day since
-1972 (looked up in every one). A change of a whole day (Samoa had no 30 December 2011) is another
-date, not another time: nothing is made up for.
+The search walks through UTC one day at a time. Walking local time, as cronsim 2.8 does, mishandles
+changes of 30 minutes and changes at midnight. Between changes, local time is UTC plus a constant,
+so a day with a change consists of two such spans. No zone has changed twice in one day since 1972.
+
+Debian treats a change of three hours or more as a clock correction. This module draws that line at
+a full day, such as Samoa's missing 30 December 2011, whose runs are dropped.
 """
 
 from __future__ import annotations
@@ -23,70 +24,68 @@ from typing import TYPE_CHECKING, Final
 from zoneinfo import ZoneInfo
 
 from fencepost.errors import Refused
-from fencepost.jobs.cron.fields import read
+from fencepost.jobs.cron.fields import parse_fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 _DAY: Final = timedelta(days=1)
 _SECOND: Final = timedelta(seconds=1)
-_ERA: Final = 146_097  # days until the calendar repeats itself, weekdays and all
+_ERA: Final = 146_097  # The Gregorian calendar, including weekdays, repeats after this many days.
 _LAST: Final = datetime.max - 4 * _DAY
 
 
 class Cron:
-    """One expression in one zone.
+    """A cron expression in a time zone.
 
     Args:
-        expression: Minute, hour, day of month, month, day of week; or ``@daily`` and its kind.
-        tz: The zone whose clock it means, by its name in the tz database.
+        expression: Minute, hour, day of month, month and weekday, or an alias like ``@daily``.
+        tz: The time zone, or its IANA name.
 
     Raises:
-        Refused: The expression can't be read (the message names the field), never comes, or the
-            zone is not known here.
+        Refused: The expression is invalid or never matches, or the time zone is unknown.
     """
 
     def __init__(self, expression: str, tz: str | ZoneInfo = "UTC") -> None:
-        self.fields = read(expression)
+        self.fields = parse_fields(expression)
         self.expression = " ".join(expression.split())
         self.zone = zone_of(tz)
+        self.key = f"{self.expression}|{self.zone.key}"
         if self._next_day(date(2000, 1, 1)) is None:
             raise Refused(
-                f"cron expression {expression!r}: no month has such a day, it never comes"
+                f"cron expression {expression!r} never matches, because no month has that day"
             )
 
     def __repr__(self) -> str:
         return f"Cron({self.expression!r}, tz={self.zone.key!r})"
 
     def after(self, moment: datetime) -> Iterator[datetime]:
-        """The times later than a moment, in order, in UTC.
-
-        Args:
-            moment: Aware.
-
-        Raises:
-            Refused: The moment is naive.
-        """
-        start = _utc(moment).replace(tzinfo=None)
+        """Return the run times after an aware datetime, in order and in UTC."""
+        start = to_utc(moment).replace(tzinfo=None)
         return (at.replace(tzinfo=UTC) for at in self._walk(start) if at > start)
 
     def between(self, after: datetime, until: datetime) -> Iterator[datetime]:
-        """The times later than ``after`` and not later than ``until``, both aware; in UTC."""
-        # Two times of one zone compare by what the clock shows: in an hour that comes twice, wrongly.
-        end = _utc(until)
+        """Return the run times in ``(after, until]``, in UTC. Both bounds must be aware."""
+        # Datetimes of one zone compare by wall time, which is wrong in a repeated hour.
+        end = to_utc(until)
         return takewhile(lambda at: at <= end, self.after(after))
 
     def preview(self, n: int, after: datetime) -> list[datetime]:
-        """The next ``n`` times later than an aware moment, as the zone's clock shows them."""
+        """Return the next ``n`` run times after an aware datetime, in the expression's zone."""
         return [at.astimezone(self.zone) for at in islice(self.after(after), n)]
 
-    # -- the walk, in naive UTC
+    def latest(self, after: datetime, until: datetime, limit: int) -> tuple[list[datetime], int]:
+        """Return the last ``limit`` run times in ``(after, until]``, and the total in that range."""
+        times = list(self.between(after, until))
+        return times[-limit:], len(times)
+
+    # -- The methods below use naive datetimes, in UTC unless they are named local.
 
     def _walk(self, start: datetime) -> Iterator[datetime]:
-        """Every time from the beginning of ``start``'s day on, in order."""
+        """Yield every run time from the start of ``start``'s day."""
         begin = datetime.combine(start.date(), time())
         while begin < _LAST:
-            # Local dates within this day of UTC: its own and its neighbours.
+            # A UTC day overlaps the same local date and one of the adjacent dates.
             near = begin.date() - _DAY
             if (found := self._next_day(near)) is None:
                 return
@@ -96,9 +95,9 @@ class Cron:
             begin += _DAY
 
     def _next_day(self, day: date) -> date | None:
-        """The first date that matches, from ``day`` on."""
+        """Return the first matching date on or after ``day``."""
         for _ in range(_ERA):
-            if self.fields.on(day):
+            if self.fields.matches(day):
                 return day
             if day.month not in self.fields.months:
                 day = (day.replace(day=1) + 32 * _DAY).replace(day=1)
@@ -111,27 +110,27 @@ class Cron:
     def _day(self, begin: datetime, end: datetime) -> Iterator[datetime]:
         old, new = self._offset(begin), self._offset(end)
         if old == new:
-            yield from self._stretch(begin, end, old)
+            yield from self._span(begin, end, old)
             return
         change = self._change(begin, end, old)
-        yield from self._stretch(begin, change, old)
+        yield from self._span(begin, change, old)
         jumped = self.fields.fixed and timedelta() < new - old < _DAY
         if jumped and any(True for _ in self._local(change + old, change + new)):
             yield change
-            # Named as well: the same moment, not a second one.
+            # The moment of the change may also match, and must not run twice.
             change += _SECOND
-        yield from self._stretch(change, end, new)
+        yield from self._span(change, end, new)
 
-    def _stretch(self, begin: datetime, end: datetime, offset: timedelta) -> Iterator[datetime]:
+    def _span(self, begin: datetime, end: datetime, offset: timedelta) -> Iterator[datetime]:
         for local in self._local(begin + offset, end + offset):
             if not (self.fields.fixed and self._shown_before(local, offset)):
                 yield local - offset
 
     def _local(self, begin: datetime, end: datetime) -> Iterator[datetime]:
-        """The times that are named within a stretch of local time."""
+        """Yield the matching local times in ``[begin, end)``."""
         day = begin.date()
         while (midnight := datetime.combine(day, time())) < end:
-            if self.fields.on(day):
+            if self.fields.matches(day):
                 first = bisect_left(self._times, begin - midnight)
                 for since in islice(self._times, first, None):
                     if (at := midnight + since) >= end:
@@ -141,7 +140,7 @@ class Cron:
 
     @cached_property
     def _times(self) -> list[timedelta]:
-        """Of a day that matches, since its midnight."""
+        """The run times of a matching day, as offsets from midnight."""
         return [
             timedelta(hours=hour, minutes=minute)
             for hour in self.fields.hours
@@ -149,16 +148,16 @@ class Cron:
         ]
 
     def _shown_before(self, local: datetime, offset: timedelta) -> bool:
-        """Whether the clock shows a time for the second time, at this offset."""
+        """Return whether this is the second occurrence of a repeated local time."""
         earlier = local.replace(tzinfo=self.zone, fold=0).utcoffset() or timedelta()
-        # In a gap fold 0 has the smaller offset; there is no such local time in a stretch.
+        # In a gap, fold 0 has the smaller offset, but a span contains no such times.
         return timedelta() < earlier - offset < _DAY
 
     def _offset(self, at: datetime) -> timedelta:
         return at.replace(tzinfo=UTC).astimezone(self.zone).utcoffset() or timedelta()
 
     def _change(self, begin: datetime, end: datetime, old: timedelta) -> datetime:
-        """The first second of a day at which the offset is not the old one any more."""
+        """Return the first second of the day whose UTC offset differs from ``old``."""
         low, high = 0, int((end - begin) / _SECOND)
         while high - low > 1:
             middle = (low + high) // 2
@@ -169,31 +168,26 @@ class Cron:
         return begin + high * _SECOND
 
 
-def _utc(moment: datetime) -> datetime:
+def to_utc(moment: datetime) -> datetime:
+    """Convert an aware datetime to UTC, or raise ``Refused`` for a naive one."""
     if moment.utcoffset() is None:
-        raise Refused(f"{moment!r} has no zone; give an aware datetime")
+        raise Refused(f"{moment!r} has no time zone; pass an aware datetime")
     return moment.astimezone(UTC)
 
 
 def zone_of(tz: str | ZoneInfo) -> ZoneInfo:
-    """A zone of the tz database.
-
-    Raises:
-        Refused: It is not known here.
-    """
+    """Return the time zone with an IANA name, or raise ``Refused`` if it is unknown."""
     if isinstance(tz, ZoneInfo):
         if not tz.key:
-            raise Refused(
-                "a zone without a name can't be told from another; give one of the tz database"
-            )
+            raise Refused("the time zone has no name; use an IANA name such as Europe/Berlin")
         return tz
     try:
         return ZoneInfo(tz)
     except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError, TypeError):
         missing = not zoneinfo.available_timezones()
-        why = (
+        hint = (
             "this machine has no tz database: pip install tzdata"
             if missing
             else "use a name of the tz database such as Europe/Berlin"
         )
-        raise Refused(f"unknown time zone {tz!r}; {why}") from None
+        raise Refused(f"unknown time zone {tz!r}; {hint}") from None

@@ -1,8 +1,8 @@
-"""The five fields of a cron expression, each read into what it matches; what is wrong names its field.
+"""Parse the five fields of a cron expression.
 
-As Debian's cron reads them: lists, ranges, steps over a range or ``*``, names of months and days, 7
-for Sunday. Beyond it, for days only: ``L`` (the month's last), ``LW`` (its last weekday), ``FRIL``
-(its last Friday), ``FRI#2`` (its second).
+The syntax is that of Debian's cron: lists, ranges, steps, names of months and weekdays, and 7 for
+Sunday. The extensions are ``5/15`` (every 15, starting at 5), ``L`` (last day of the month), ``LW``
+(last working day), ``FRIL`` (last Friday) and ``FRI#2`` (second Friday).
 """
 
 from __future__ import annotations
@@ -44,29 +44,29 @@ _ALIASES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class _Field:
-    """One field: what it is called, and what its numbers and names may be."""
+    """The name, bounds and symbolic values of one field."""
 
     name: str
     low: int
     high: int
     names: tuple[str, ...] = ()
 
-    def fault(self, text: str, why: str) -> Refused:
-        return Refused(f"{self.name} {text!r}: {why}")
+    def error(self, text: str, reason: str) -> Refused:
+        return Refused(f"{self.name} {text!r}: {reason}")
 
     def number(self, text: str) -> int:
-        """A number or a name within the field's bounds."""
+        """Parse a number or a name, and check the field's bounds."""
         if text in self.names:
             return self.names.index(text) + self.low
         if not (text.isascii() and text.isdecimal()):
             named = f" or {self.names[0]} … {self.names[-1]}" if self.names else ""
-            raise self.fault(text, f"a number from {self.low} to {self.high}{named} is meant here")
+            raise self.error(text, f"expected a number from {self.low} to {self.high}{named}")
         if not self.low <= (value := int(text)) <= self.high:
-            raise self.fault(text, f"it goes from {self.low} to {self.high}")
+            raise self.error(text, f"must be between {self.low} and {self.high}")
         return value
 
     def values(self, text: str) -> set[int]:
-        """What one item of a list matches: ``*``, ``7``, ``1-5``, ``*/10`` or ``8-18/2``."""
+        """Expand one list item, such as ``*``, ``7``, ``1-5``, ``*/10``, ``5/15`` or ``8-18/2``."""
         base, slash, step_text = text.partition("/")
         first, dash, last = base.partition("-")
         if base == "*":
@@ -74,15 +74,15 @@ class _Field:
         elif dash:
             low, high = self.number(first), self.number(last)
             if self.names is _DAYS and high == 0 < low:
-                high = 7  # a week may end with its Sunday
+                high = 7  # A range such as FRI-SUN ends on Sunday.
             if low > high:
-                raise self.fault(text, "a range does not end before it begins; give two of them")
+                raise self.error(text, "the range ends before it starts; split it into two ranges")
         else:
             low = high = self.number(first)
             if slash:
-                raise self.fault(text, f"a step needs a range: {first}-{self.high}/{step_text}")
+                high = max(low, 6) if self.names is _DAYS else self.high  # Do not wrap to Sunday.
         if slash and not (step_text.isascii() and step_text.isdecimal() and int(step_text) > 0):
-            raise self.fault(text, f"the step {step_text!r} is not a number from 1 on")
+            raise self.error(text, f"the step {step_text!r} must be a positive integer")
         return set(range(low, high + 1, int(step_text) if slash else 1))
 
 
@@ -96,19 +96,19 @@ _ORDER: Final = (_MINUTE, _HOUR, _DAY, _MONTH, _WEEKDAY)
 
 @dataclass(frozen=True, slots=True)
 class Fields:
-    """What an expression matches, of a local date and of a local time.
+    """The local dates and times that an expression matches.
 
-    Args:
-        minutes: Of the hour, in order.
-        hours: Of the day, in order.
-        days: Of the month.
-        months: Of the year.
-        weekdays: 0 is Sunday.
-        last_day: The month's last day.
-        last_workday: The month's last day that is no Saturday or Sunday.
-        nth: (weekday, n): its n-th of the month; n is -1 for the last.
-        both: Day of month and day of week must both match, not either.
-        fixed: Neither minutes nor hours begin with a star.
+    Attributes:
+        minutes: Matching minutes, sorted.
+        hours: Matching hours, sorted.
+        days: Matching days of the month.
+        months: Matching months.
+        weekdays: Matching weekdays, where 0 is Sunday.
+        last_day: Whether the last day of the month matches.
+        last_workday: Whether the month's last day from Monday to Friday matches.
+        nth: Pairs of a weekday and its occurrence in the month, where -1 is the last.
+        both: Whether both day fields must match, rather than either.
+        fixed: Whether neither the minute nor the hour starts with ``*``.
     """
 
     minutes: tuple[int, ...]
@@ -122,15 +122,15 @@ class Fields:
     both: bool
     fixed: bool
 
-    def on(self, day: date) -> bool:
-        """Whether a date matches."""
+    def matches(self, day: date) -> bool:
+        """Return whether a date matches."""
         if day.month not in self.months:
             return False
         if self.both:
-            return self._of_month(day) and self._of_week(day)
-        return self._of_month(day) or self._of_week(day)
+            return self._matches_day(day) and self._matches_weekday(day)
+        return self._matches_day(day) or self._matches_weekday(day)
 
-    def _of_month(self, day: date) -> bool:
+    def _matches_day(self, day: date) -> bool:
         if day.day in self.days:
             return True
         if day.day < 26 or not (self.last_day or self.last_workday):
@@ -143,7 +143,7 @@ class Fields:
             (weekday < 5 and day.day == end) or (weekday == 4 and day.day >= end - 2)
         )
 
-    def _of_week(self, day: date) -> bool:
+    def _matches_weekday(self, day: date) -> bool:
         weekday = day.isoweekday() % 7
         if weekday in self.weekdays:
             return True
@@ -153,50 +153,48 @@ class Fields:
         return (weekday, (day.day + 6) // 7) in self.nth or (last and (weekday, -1) in self.nth)
 
 
-def read(expression: str) -> Fields:
-    """Read an expression of five fields, or one of ``@hourly`` … ``@yearly``.
-
-    Raises:
-        Refused: It can't be read; the message names the field.
-    """
+def parse_fields(expression: str) -> Fields:
+    """Parse an expression or an alias like ``@daily``. ``Refused`` names the invalid field."""
+    if not isinstance(expression, str) or len(expression) > 1000:
+        raise Refused("a cron expression must be a str of at most 1000 characters")
     try:
-        return _read(expression)
-    except Refused as fault:
-        raise Refused(f"cron expression {expression!r}: {fault}") from None
+        return _parse(expression)
+    except Refused as error:
+        raise Refused(f"cron expression {expression!r}: {error}") from None
 
 
-def _read(expression: str) -> Fields:
+def _parse(expression: str) -> Fields:
     if expression.startswith("@") and expression not in _ALIASES:
-        raise Refused(f"known are {', '.join(_ALIASES)}")
+        raise Refused(f"the supported aliases are {', '.join(_ALIASES)}")
     parts = _ALIASES.get(expression, expression).upper().split()
     if len(parts) != len(_ORDER):
         raise Refused(
-            f"five fields are meant ({', '.join(one.name for one in _ORDER)}), these are {len(parts)}"
+            f"expected five fields ({', '.join(field.name for field in _ORDER)}), got {len(parts)}"
         )
     minutes, hours, days, months, weekdays = parts
     of_month, last_day, last_workday = _days(days)
     of_week, nth = _weekdays(weekdays)
     return Fields(
-        minutes=tuple(sorted(_plain(_MINUTE, minutes))),
-        hours=tuple(sorted(_plain(_HOUR, hours))),
+        minutes=tuple(sorted(_expand(_MINUTE, minutes))),
+        hours=tuple(sorted(_expand(_HOUR, hours))),
         days=frozenset(of_month),
-        months=frozenset(_plain(_MONTH, months)),
-        weekdays=frozenset(one % 7 for one in of_week),
+        months=frozenset(_expand(_MONTH, months)),
+        weekdays=frozenset(weekday % 7 for weekday in of_week),
         last_day=last_day,
         last_workday=last_workday,
         nth=frozenset(nth),
-        # Debian's cron: a day field that begins with a star narrows the other one, `*/2` too.
+        # As in Debian's cron, a day field that starts with `*` (even `*/2`) restricts the other.
         both=days.startswith("*") or weekdays.startswith("*"),
         fixed=not minutes.startswith("*") and not hours.startswith("*"),
     )
 
 
-def _plain(field: _Field, text: str) -> set[int]:
+def _expand(field: _Field, text: str) -> set[int]:
     return {value for item in text.split(",") for value in field.values(item)}
 
 
 def _days(text: str) -> tuple[set[int], bool, bool]:
-    """Days of the month; whether its last, and its last weekday, count."""
+    """Return the listed days of the month, and whether ``L`` and ``LW`` are present."""
     items = text.split(",")
     plain = [item for item in items if item not in ("L", "LW")]
     found = {value for item in plain for value in _DAY.values(item)}
@@ -204,14 +202,14 @@ def _days(text: str) -> tuple[set[int], bool, bool]:
 
 
 def _weekdays(text: str) -> tuple[set[int], set[tuple[int, int]]]:
-    """Days of the week; those of one week of the month."""
+    """Return the plain weekdays, and the weekdays that are limited to one week of the month."""
     plain: set[int] = set()
     nth: set[tuple[int, int]] = set()
     for item in text.split(","):
         day, sign, count = item.partition("#")
         if sign:
             if count not in ("1", "2", "3", "4", "5"):
-                raise _WEEKDAY.fault(item, "a month has a first to a fifth: #1 to #5")
+                raise _WEEKDAY.error(item, "the occurrence must be between #1 and #5")
             nth.add((_WEEKDAY.number(day) % 7, int(count)))
         elif item.endswith("L") and len(item) > 1:
             nth.add((_WEEKDAY.number(item[:-1]) % 7, -1))

@@ -1,266 +1,217 @@
-"""Schedules: jobs that come by the calendar, with any number of schedulers and no leader.
+"""Enqueue scheduled runs from any number of workers, without a leader.
 
-Each worker looks at the server's clock, finds the times that have come, and asks for their jobs. Why a
-time comes once, whoever asks:
+Each worker reads the server's clock and enqueues the runs that are due. Two things prevent
+duplicates:
 
-1. An occurrence is its schedule's name and its moment in UTC: all schedulers find the same ones, and
-   the job's id is made of them. An id is remembered for a day after it was added, and for as long as
-   its job is there.
-2. The server notes up to when a schedule has been looked at, in the script that adds the jobs. Who
-   comes later, by a second or a week, finds its times behind that mark.
+1. A run's job id consists of the task name and the UTC time, so all schedulers derive the same id.
+   The server remembers that id for a day, and for as long as the job exists.
+2. The script that adds the jobs also advances the schedule's watermark. A scheduler that arrives
+   later, even by a week, finds its runs behind the watermark.
 
-Why none is left out: the mark moves only together with the jobs up to it. When all workers were away,
-the first one back finds the mark where it was, and all times since: that is what ``missed`` decides on.
+No run is lost, because the watermark moves only together with the jobs. After an outage, the first
+worker finds every run since the watermark, and the ``missed`` policy selects among them.
 
-Where it ends: a server that loses its data loses marks and ids. A scheduler that lives goes on from
-where it was, so a time comes at least once; it may come twice. Put ``once`` in SQL where that matters.
+If the server loses its data, a live scheduler continues from its own copy of the watermark. A run
+may then happen twice.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
-from fencepost._core import commands
-from fencepost._core.backoff import Backoff
+from fencepost._core import validate
 from fencepost._core.keys import bounded
 from fencepost._core.port import Port
 from fencepost._core.script import Script, load_script
-from fencepost.errors import ClientClosed, FencepostError, Refused
+from fencepost.errors import Refused
 from fencepost.jobs.cron.expression import Cron
-from fencepost.jobs.protocol import LOOK, QueueContext, ms
-from fencepost.jobs.record import given_id
-from fencepost.observe import log
+from fencepost.jobs.cron.interval import Interval
+from fencepost.jobs.options import UNIX_EPOCH
+from fencepost.jobs.protocol import POLL_INTERVAL, QueueContext, enqueue_keys, ms, server_time_ms
 
-LATE: Final = 60.0
-"""Seconds after which a time that has come counts as missed."""
-MOST: Final = 100
-"""How many missed times ``missed="all"`` makes up for: the latest ones."""
-KEEP: Final = 31 * 86_400.0
-"""Seconds for which a schedule that nobody looks at is kept; longer outages are not made up for."""
-REMEMBER: Final = 86_400.0
-REST: Final = 60.0
-"""Seconds after which the clock is looked at again, if nothing is due before: it may have been set."""
-NOTE: Final = 3600.0
-"""Seconds after which a schedule that had nothing to do is noted as looked at."""
+MISSED_AFTER: Final = 60.0
+"""Seconds of lateness after which a run counts as missed."""
+MAX_CATCH_UP: Final = 100
+"""Number of missed runs that ``missed="all"`` enqueues."""
+WATERMARK_TTL: Final = 31 * 86_400.0
+"""Seconds for which an unused watermark is kept. Older runs are not caught up on."""
+ID_TTL: Final = 86_400.0
+CHECK_INTERVAL: Final = 60.0
+"""Maximum seconds between reads of the server's clock, which may be adjusted."""
+_NEVER_MS: Final = 1 << 52
+
+Trigger: TypeAlias = Cron | Interval
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
-    """Up to when a schedule had been looked at, the server's clock, and a letter for each time."""
+class ScheduleResult:
+    """The previous watermark, the server time, and one result code per run."""
 
     seen_ms: int
     now_ms: int
-    said: str
+    codes: str
 
 
 @dataclass(frozen=True, slots=True)
-class Early:
-    """The server's clock is not that far; nothing was done."""
+class TooEarly:
+    """The requested watermark is in the server's future, so nothing changed."""
 
     now_ms: int
 
 
-def _occurred(reply: list[Any]) -> Seen | Early:
+def _parse_reply(reply: list[Any]) -> ScheduleResult | TooEarly:
     if reply[0] == b"EARLY":
-        return Early(int(reply[1]))
-    return Seen(int(reply[1]), int(reply[2]), reply[3].decode())
+        return TooEarly(int(reply[1]))
+    return ScheduleResult(int(reply[1]), int(reply[2]), reply[3].decode())
 
 
-RETRY: Final = Backoff(0.1, 5.0)
-OCCUR: Final[Script[Seen | Early]] = load_script("fencepost.jobs", "schedule", _occurred)
+ScheduleScript: TypeAlias = Script[ScheduleResult | TooEarly]
+SCRIPT: Final[ScheduleScript] = load_script("fencepost.jobs", "schedule", _parse_reply)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Schedule:
-    """When a task comes by itself.
+    """The run times and policies of a scheduled task.
 
     Args:
-        name: Of the task; what its occurrences are called by.
-        cron: The expression and its zone.
-        missed: What becomes of times at which no worker was there to see them come: ``one`` runs the
-            latest of them, ``all`` runs each (the latest 100), ``skip`` none.
-        overlap: What becomes of a time whose predecessor has not ended: ``skip`` leaves it out,
-            ``allow`` runs both.
-        record: Of each job.
-
-    Raises:
-        Refused: A word that is not known, or two that contradict each other.
+        name: Name of the task.
+        cron: The cron expression or the interval.
+        missed: Runs to catch up on after an outage: ``one``, ``all`` or ``skip``.
+        overlap: Whether to ``skip`` or ``allow`` a run while the previous one is unfinished.
+        record: The record to store for each run.
     """
 
     name: str
-    cron: Cron
+    cron: Trigger
     missed: str = "one"
     overlap: str = "skip"
     record: bytes = field(default=b"", repr=False)
 
     def __post_init__(self) -> None:
-        check_words(self.missed, self.overlap)
+        check_policies(self.missed, self.overlap)
+        self.id(UNIX_EPOCH)  # Reject a name that is too long now, rather than at the first run.
 
     @property
     def key(self) -> str:
-        """What the server knows it by: a changed expression is another schedule, which begins now."""
-        return f"{bounded(self.name)} {self.cron.expression}|{self.cron.zone.key}"
+        """The name of the watermark. A changed expression is a new schedule that starts now."""
+        return f"{bounded(self.name)} {self.cron.key}"
 
     def id(self, at: datetime) -> str:
-        """The id of the job of a time, as it is stored."""
-        return given_id(f"{self.name}@{at.astimezone(UTC):%Y-%m-%dT%H%M%S}Z")
+        """Return the escaped job id of the run at ``at``."""
+        return bounded(f"{self.name}@{at.astimezone(UTC):%Y-%m-%dT%H%M%S}Z")
 
-    def chosen(self, after_ms: int, now_ms: int) -> tuple[list[int], int, int]:
-        """Of the times that have come since it was looked at: those to run, the latest, and how many.
+    def due_runs(self, after_ms: int, now_ms: int) -> tuple[list[int], int, int]:
+        """Apply the ``missed`` policy to the runs in ``(after_ms, now_ms]``.
 
-        Args:
-            after_ms: When it was looked at, in milliseconds since 1970.
-            now_ms: Now.
+        Returns:
+            The times to enqueue, the latest time in the range, and the number of runs in it.
         """
-        start, now = _at(max(after_ms, now_ms - ms(KEEP))), _at(now_ms)
-        count, kept = 0, deque[int](maxlen=1 if self.missed == "one" else MOST)
-        for at in self.cron.between(start, now):
-            kept.append(_ms(at))
-            count += 1
-        if not kept:
+        start = _to_datetime(max(after_ms, now_ms - ms(WATERMARK_TTL)))
+        limit = MAX_CATCH_UP if self.missed == "all" else 1
+        runs, count = self.cron.latest(start, _to_datetime(now_ms), limit)
+        if not runs:
             return [], 0, 0
-        times = list(kept)
-        if self.missed == "skip":
-            times = [at for at in times if now_ms - at <= ms(LATE)]
-        return times, kept[-1], count
+        times = [_to_ms(run) for run in runs]
+        skip = self.missed == "skip" and now_ms - times[-1] > ms(MISSED_AFTER)
+        return [] if skip else times, times[-1], count
 
     def next_ms(self, after_ms: int) -> int:
-        """The first time later than a moment; very far away if there is none."""
-        return next((_ms(at) for at in self.cron.after(_at(after_ms))), 1 << 52)
+        """Return the first run time after ``after_ms``."""
+        return next(map(_to_ms, self.cron.after(_to_datetime(after_ms))), _NEVER_MS)
 
 
-def check_words(missed: str, overlap: str) -> None:
-    """Refuse words that are not known, or that contradict each other.
-
-    Raises:
-        Refused: Likewise.
-    """
-    if missed not in ("one", "all", "skip"):
-        raise Refused(f"missed is 'one', 'all' or 'skip', got {missed!r}")
-    if overlap not in ("skip", "allow"):
-        raise Refused(f"overlap is 'skip' or 'allow', got {overlap!r}")
+def check_policies(missed: str, overlap: str) -> None:
+    """Raise ``Refused`` for unknown or contradictory policies."""
+    validate.choice("missed", missed, ("one", "all", "skip"))
+    validate.choice("overlap", overlap, ("skip", "allow"))
     if (missed, overlap) == ("all", "skip"):
-        raise Refused(
-            "missed='all' runs several at once, overlap='skip' leaves out all but one: choose"
-        )
+        raise Refused("missed='all' enqueues several runs at once, so it needs overlap='allow'")
 
 
-def _at(milliseconds: int) -> datetime:
-    return datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=milliseconds)
+def _to_datetime(milliseconds: int) -> datetime:
+    return UNIX_EPOCH + timedelta(milliseconds=milliseconds)
 
 
-def _ms(at: datetime) -> int:
-    return (at - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1)
+def _to_ms(moment: datetime) -> int:
+    return (moment - UNIX_EPOCH) // timedelta(milliseconds=1)
 
 
 @dataclass(slots=True)
-class Watch:
-    """One schedule as one scheduler knows it.
+class ScheduleState:
+    """One scheduler's view of a schedule.
 
-    Args:
-        schedule: Which.
-        mark_ms: Up to when it has been looked at; 0 before the server has told.
-        next_ms: The time after that, once it is known.
-        noted_ms: When the server was last told.
-        added: How many jobs this scheduler added.
-        skipped: How many it left out because another was there.
+    Attributes:
+        schedule: The schedule.
+        mark_ms: Local copy of the watermark, or 0 before the first request.
+        next_ms: First run time after the watermark, or 0 if it has not been computed.
+        synced_ms: Server time of the last request.
+        added: Number of runs that this scheduler enqueued.
+        skipped: Number of runs that it skipped because the previous run was unfinished.
+        missed: Number of runs that it dropped under the ``missed`` policy.
     """
 
     schedule: Schedule
     mark_ms: int = 0
     next_ms: int = 0
-    noted_ms: int = 0
+    synced_ms: int = 0
     added: int = 0
     skipped: int = 0
+    missed: int = 0
 
 
-async def look(
-    io: Port, place: QueueContext, watches: Iterable[Watch], occur: Any = OCCUR
+async def enqueue_due(
+    io: Port, queue: QueueContext, states: Iterable[ScheduleState], script: ScheduleScript = SCRIPT
 ) -> float:
-    """Look at the clock once, and add the jobs of all times that have come.
+    """Enqueue all runs that are due, and return the seconds until the next check.
 
-    Returns:
-        Seconds until it is worth looking again.
-
-    Raises:
-        Unavailable: The server could not be reached; do it again, nothing is left out.
-        OutcomeUnknown: Likewise.
+    After any error, it is safe to call again.
     """
-    seconds, micros = await io.run(commands.read("TIME"))
-    now_ms = int(seconds) * 1000 + int(micros) // 1000
-    rest_ms = ms(REST)
-    for watch in watches:
-        if not watch.mark_ms:
-            await _say(io, place, watch, (), 0, occur)
-        if watch.mark_ms and (not watch.next_ms or now_ms >= watch.next_ms):
-            schedule = watch.schedule
-            times, latest_ms, _ = await io.call(schedule.chosen, watch.mark_ms, now_ms)
+    now_ms = await server_time_ms(io)
+    wait_ms = ms(CHECK_INTERVAL)
+    for state in states:
+        if not state.mark_ms:
+            await _advance(io, queue, state, script)
+        if state.mark_ms and (not state.next_ms or now_ms >= state.next_ms):
+            schedule = state.schedule
+            times, latest_ms, count = await io.call(schedule.due_runs, state.mark_ms, now_ms)
             if latest_ms:
-                await _say(io, place, watch, times, latest_ms, occur)
-            watch.next_ms = await io.call(schedule.next_ms, watch.mark_ms)
-        elif now_ms - watch.noted_ms > ms(NOTE):
-            # So that it is not forgotten. A little behind: what has come since is looked at first.
-            await _say(io, place, watch, (), min(now_ms - 1000, watch.next_ms - 1), occur)
-        rest_ms = min(rest_ms, max(watch.next_ms - now_ms, 1))
-    return rest_ms / 1000
+                await _advance(io, queue, state, script, latest_ms, times, count - len(times))
+            state.next_ms = await io.call(schedule.next_ms, state.mark_ms)
+        elif now_ms - state.synced_ms >= ms(CHECK_INTERVAL):
+            # Record that the schedule is still in use, without passing its next run.
+            await _advance(io, queue, state, script, min(now_ms - 1000, state.next_ms - 1))
+        wait_ms = min(wait_ms, max(state.next_ms - now_ms, 1))
+    return wait_ms / 1000
 
 
-async def keep(
+async def _advance(
     io: Port,
-    place: QueueContext,
-    schedules: Sequence[Schedule],
-    counts: dict[str, int],
-    rounds: int | None = None,
+    queue: QueueContext,
+    state: ScheduleState,
+    script: ScheduleScript,
+    upto_ms: int = 0,
+    times: Sequence[int] = (),
+    missed: int = 0,
 ) -> None:
-    """Look again and again, whatever goes wrong; until it is cancelled, or its client is closed.
-
-    Args:
-        io: The port.
-        place: Which queue.
-        schedules: All of it.
-        counts: Where to count what was ``scheduled`` and ``skipped``.
-        rounds: How often to look; None: for ever.
-    """
-    watches, failures = [Watch(one) for one in schedules], 0
-    while True:
-        try:
-            rest = await look(io, place, watches)
-            failures = 0
-        except ClientClosed:
-            return
-        except FencepostError as error:
-            failures += 1
-            log.warning("schedules of %s wait: %s", place.name, error)
-            rest = RETRY.delay(failures, io.chance())
-        except Exception:  # whatever it is, the next time must not be missed for it
-            failures += 1
-            log.exception("schedules of %s", place.name)
-            rest = RETRY.delay(failures, io.chance())
-        counts["scheduled"] = sum(one.added for one in watches)
-        counts["skipped"] = sum(one.skipped for one in watches)
-        rounds = rounds and rounds - 1
-        if rounds == 0:
-            return
-        await io.sleep(rest)
-
-
-async def _say(
-    io: Port, place: QueueContext, watch: Watch, times: Sequence[int], upto_ms: int, occur: Any
-) -> None:
-    schedule, keys = watch.schedule, place.keys
-    words: list[Any] = [schedule.key, watch.mark_ms, upto_ms, ms(LOOK), ms(REMEMBER), ms(KEEP)]
-    words.append(place.history)
+    """Enqueue the runs at ``times``, and move the watermark to ``upto_ms``."""
+    schedule, keys = state.schedule, queue.keys
+    args: list[Any] = [schedule.key, state.mark_ms, upto_ms, ms(POLL_INTERVAL)]
+    args += (ms(ID_TTL), ms(WATERMARK_TTL), queue.history)
     for at in times:
-        words += (schedule.id(_at(at)), at, schedule.record)
-    names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.unique, keys.remembered)
-    answer = await io.run(occur((*names, keys.wake, keys.schedules, keys.history), words))
-    if isinstance(answer, Early):
-        return  # its clock was set back; the next look finds the time again
-    watch.mark_ms = max(answer.seen_ms, upto_ms)
-    watch.noted_ms = answer.now_ms
-    watch.added += answer.said.count("C")
-    watch.skipped += answer.said.count("K") + answer.said.count("R")
+        args += (schedule.id(_to_datetime(at)), at, schedule.record)
+    reply = await io.run(script((*enqueue_keys(keys), keys.schedules, keys.history), args))
+    if isinstance(reply, TooEarly):
+        return  # The server's clock was set back. A later check finds these runs again.
+    if missed and reply.seen_ms < schedule.next_ms(state.mark_ms):  # No other scheduler ran them.
+        state.missed += missed
+    state.mark_ms = max(reply.seen_ms, upto_ms)
+    state.synced_ms = reply.now_ms
+    state.added += reply.codes.count("C")
+    state.skipped += reply.codes.count("K") + reply.codes.count("R")
+
+
+Watch = ScheduleState
+look = enqueue_due

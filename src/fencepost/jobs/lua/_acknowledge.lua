@@ -23,10 +23,12 @@ local function requeue(q, id, claim, verdict, number, text, now_ms)
   local record = redis.call('HGET', q.bodies, id)
   if not record then return end
   local _, priority, _, window, key = parse_header(record)
-  local tries, crashes, unseen, reason = parse_counts(redis.call('HGET', q.counts, id))
-  if verdict == 'R' or verdict == 'X' then set_counts(q, id, tries + 1, crashes, unseen, text) end
-  if verdict == 'P' then set_counts(q, id, tries, crashes, unseen, text) end
-  if verdict == 'X' or verdict == 'P' then return dead_letter(q, id, window, key, now_ms) end
+  local tries, crashes, unseen = parse_counts(redis.call('HGET', q.counts, id))
+  local failed, crashed = verdict == 'R' or verdict == 'X', verdict == 'K' or verdict == 'Z'
+  if failed then tries = tries + 1 end
+  if crashed then crashes = crashes + 1 end
+  if failed or crashed or text ~= '' then set_counts(q, id, tries, crashes, unseen, text) end
+  if verdict == 'X' or verdict == 'P' or verdict == 'Z' then return dead_letter(q, id, window, key, now_ms) end
   regain_key(q, id, window, key)
   if verdict == 'B' then -- A returned job keeps its position.
     make_ready(q, id, priority, tonumber(claim:match('^%d+ %d+ %d+ (%d+)') or '0'))

@@ -5,7 +5,7 @@
 local function reclaim(q, now_ms, batch)
   if batch <= 0 then return '0' end
   local ended = redis.call('ZRANGEBYSCORE', q.claimed, '-inf', digits(now_ms), 'LIMIT', 0, batch)
-  local codes = {digits(#ended)}
+  local reply = {digits(#ended)}
   for _, id in ipairs(ended) do
     local claim = redis.call('HGET', q.claims, id) or ''
     local _, turn, _, ready_ms, _, worker = claim:match('^(%d+) (%d+) (%d+) (%d+) (%S) (%S+)$')
@@ -17,20 +17,23 @@ local function reclaim(q, now_ms, batch)
       local _, priority, max_crashes, window, key = parse_header(record)
       local tries, crashes, unseen = parse_counts(redis.call('HGET', q.counts, id))
       -- A later poll, including the current one, confirms all earlier polls of its worker.
-      local later = tonumber((redis.call('HGET', q.workers, worker or '') or '0'):match('^%d+')) - 1
+      local last_poll = redis.call('HGET', q.workers, worker or '') or '0'
+      local later = tonumber(last_poll:match('^%d+')) - 1
       if worker == q.worker then later = tonumber(q.turn) - 1 end
       local confirmed = math.max(tonumber(redis.call('HGET', q.known, worker or '') or '0'), later)
       if confirmed >= tonumber(turn or '0') then crashes = crashes + 1 else unseen = unseen + 1 end
       set_counts(q, id, tries, crashes, unseen, 'lost by worker ' .. (worker or '?'))
-      if crashes >= max_crashes or unseen >= 10 then
+      -- Any job in the process may have caused the crash, so only a job that ran alone is dead-lettered.
+      local alone = not last_poll:match('^%d+%+')
+      if alone and (crashes >= max_crashes or unseen >= 10) then
         dead_letter(q, id, window, key, now_ms)
-        codes[#codes + 1] = id
+        reply[#reply + 1] = id
       else
         regain_key(q, id, window, key)
         make_ready(q, id, priority, tonumber(ready_ms or '0'))
       end
     end
   end
-  return table.concat(codes, ' ')
+  return table.concat(reply, ' ')
 end
 

@@ -1,13 +1,15 @@
 -- pause: stop or resume the start of new jobs. Running jobs continue.
 -- KEYS   head {ns:jobs:queue}:q, wake :t
 -- ARGV   paused
--- needs: position
+-- needs: position, full
+-- flags: allow-oom
 -- resend: harmless, it sets a flag
 -- ->     PAUSED
 -- ->     RESUMED
 local head, wake = KEYS[1], KEYS[2]
 local paused = ARGV[1]
 
+allow_writes_when_full(head)
 if paused == '1' then
   redis.call('HSET', head, 'paused', '1')
   return {'PAUSED'}

@@ -1,7 +1,7 @@
 -- renew: extend the leases of valid claims, and confirm that the worker received them.
 -- KEYS   claimed {ns:jobs:queue}:c, claims :e, known :k
 -- ARGV   worker, turn, held…
--- needs: clock
+-- needs: clock, full
 -- flags: allow-oom
 -- resend: harmless, leases are extended from the current time
 -- ->     codes    One code per claim (id, epoch, lease_ms): R renewed, L lost.
@@ -10,6 +10,7 @@ local worker, turn = ARGV[1], ARGV[2]
 
 local _, now_ms = clock()
 local codes = {}
+allow_writes_when_full(known)
 if tonumber(redis.call('HGET', known, worker) or '0') < tonumber(turn) then
   redis.call('HSET', known, worker, turn)
 end

@@ -19,6 +19,14 @@ local _, now_ms = clock()
 if upto_ms > now_ms then return {'EARLY', now_ms} end
 -- A new schedule starts now. If the server lost the watermark, use the scheduler's copy.
 local seen_ms = tonumber(redis.call('ZSCORE', schedules, schedule) or (since_ms > 0 and since_ms or now_ms))
+-- After a rollback to an earlier expression, do not catch up on the time that the other expression covered.
+if since_ms == 0 then
+  local name = schedule:match('^%S+ ')
+  local newer = redis.call('ZRANGEBYSCORE', schedules, digits(seen_ms), '+inf', 'WITHSCORES')
+  for i = 1, #newer, 2 do
+    if newer[i]:match('^%S+ ') == name then seen_ms = tonumber(newer[i + 1]) end
+  end
+end
 local codes, first_ms = {}, nil
 for i = 8, #ARGV, 3 do
   local id, at_ms, record = ARGV[i], ARGV[i + 1], ARGV[i + 2]

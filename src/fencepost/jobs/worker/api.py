@@ -1,4 +1,4 @@
-"""The two faces of a worker, side by side; the docstrings stand on the async one."""
+"""The sync and async workers that ``queue.worker()`` returns."""
 
 from __future__ import annotations
 
@@ -11,97 +11,129 @@ import socket
 import threading
 from collections import Counter
 from types import TracebackType
-from typing import Any, Self
+from typing import Final, Self
 
+from fencepost._core import validate
 from fencepost._core.aio import clock, new_task
 from fencepost._core.keys import bounded
+from fencepost._core.validate import Duration
 from fencepost.errors import Refused
-from fencepost.jobs.worker.loop import Works, stopped_by_signals
+from fencepost.jobs.base import QueueBase
+from fencepost.jobs.options import MAX_CONCURRENCY
+from fencepost.jobs.worker.execution import Executor, LocalExecutor
+from fencepost.jobs.worker.loop import WorkerLoop
+from fencepost.jobs.worker.signals import run_event_loop, stop_on_signals
+
+MAX_SILENCE: Final = 10.0
+"""Seconds without a poll after which a worker counts as unhealthy."""
+
+
+def name_prefix(name: str) -> str:
+    """Return the prefix of the unique names of the workers called ``name``."""
+    # The name is not part of a key, so its colons can stay readable.
+    return bounded(name).replace("%3A", ":") + ":"
 
 
 class _Worker:
-    def __init__(self, jobs: Any, concurrency: int, grace: float, name: str | None) -> None:
-        self._jobs = jobs
-        self._settings = (concurrency, grace)
-        who = name or f"{socket.gethostname()}:{os.getpid()}"
-        # One word that people read; it is no key, so a colon does no harm.
-        self.name = f"{bounded(who).replace('%3A', ':')}:{secrets.token_hex(4)}"
-        self._works: Works | None = None
+    def __init__(
+        self,
+        queue: QueueBase,
+        concurrency: int,
+        grace: Duration,
+        name: str | None,
+        executor: Executor | None = None,
+    ) -> None:
+        self._queue = queue
+        self._concurrency = validate.integer("concurrency", concurrency, 1, MAX_CONCURRENCY)
+        self._grace = validate.seconds("grace", grace, 0, 86_400)
+        self._executor = executor
+        self.name = name_prefix(
+            name or f"{socket.gethostname()}:{os.getpid()}"
+        ) + secrets.token_hex(4)
+        self._loop: WorkerLoop | None = None
         self._stopped = False
-        self._begun = threading.Event()
+        self._started = threading.Event()
 
     @property
     def counts(self) -> Counter[str]:
-        """What it did so far; what it never did counts 0.
+        """The worker's counters.
 
-        ``turns``, ``begun``, ``late_ms`` (of all that were begun together), ``done``, ``failed``, ``applied``
-        and ``refused`` acknowledgements, ``lost`` claims; ``scheduled`` and ``skipped`` times of schedules.
+        - Polls: ``turns``.
+        - Claims: ``begun``, their total lateness ``late_ms``, and ``lost``.
+        - Outcomes: ``done``, ``failed``, ``crashed``, ``cancelled``, ``expired``, ``snoozed``, ``returned``.
+        - Acknowledgements: ``applied``, ``refused``.
+        - Scheduled runs: ``scheduled``, ``skipped`` (overlap), ``missed``.
         """
-        return Counter() if self._works is None else Counter(self._works.counts)
+        return Counter() if self._loop is None else Counter(self._loop.reporter.counts)
 
     @property
     def silent(self) -> float:
-        """Seconds since the server last answered it: one that is well looks every 2 s.
+        """Seconds since the last answered poll, or ``inf``. Even a busy worker polls every 2 s."""
+        return math.inf if self._loop is None else clock() - self._loop.last_reply
 
-        Of a worker that has not begun, or had no answer yet, ``inf``. A process that is up says nothing:
-        probe this.
+    @property
+    def healthy(self) -> bool:
+        """Whether the worker is running, has usable slots, and reached the server within 10 s."""
+        loop = self._loop
+        return loop is not None and not (loop.ended or loop.exhausted) and self.silent < MAX_SILENCE
+
+    @property
+    def abandoned(self) -> int:
+        """The number of timed-out or cancelled handlers that are still running."""
+        return 0 if self._loop is None else self._loop.attempts.abandoned
+
+    def stop(self, force: bool = False) -> None:
+        """Stop claiming jobs, without waiting. Any thread may call this.
+
+        Args:
+            force: Return running jobs to the queue at once, instead of after the grace period.
         """
-        if self._works is None or not self._works.looked:
-            return math.inf
-        return clock() - self._works.looked
+        self._stopped = True
+        if self._loop is not None:
+            self._loop.stop(force)
 
-    def _refuse_again(self) -> None:
-        if self._works is not None:
-            raise Refused(f"{self!r} runs, or has run: make another one")
+    def _check_unused(self) -> None:
+        if self._loop is not None:
+            raise Refused(f"{self!r} has already been started; create a new worker")
 
-    def _begin(self) -> Works:
-        self._refuse_again()
-        works: Works = self._jobs._works(*self._settings, self.name)  # noqa: SLF001  # its own queue
-        self._works = works
-        if self._stopped:  # asked for before there was anything to stop
-            works.stop()
-        self._begun.set()
-        return works
+    def _create_loop(self, burst: bool) -> WorkerLoop:
+        self._check_unused()
+        executor = self._executor or LocalExecutor(self._queue.binding, self._concurrency)
+        self._loop = loop = WorkerLoop(self._queue, executor, self.name, self._grace, burst)
+        if self._stopped:
+            loop.stop()
+        self._started.set()
+        return loop
 
-    async def _work(self, burst: bool, signals: bool) -> None:
-        works = self._begin()
-        with stopped_by_signals(works) if signals else contextlib.nullcontext():
-            await works.run(burst)
+    async def _run(self, burst: bool, signals: bool) -> None:
+        loop = self._create_loop(burst)
+        with stop_on_signals(self.stop) if signals else contextlib.nullcontext():
+            await loop.run()
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r} of {self._jobs.name!r}>"
+        return f"<{type(self).__name__} {self.name!r} of {self._queue.name!r}>"
 
 
 class AsyncWorker(_Worker):
-    """Runs the jobs of a queue; see ``AsyncJobs.worker``.
+    """Runs a queue's jobs on the current event loop, and its sync handlers in threads.
 
-    ``await worker.run()`` is a process of its own. ``async with worker:`` works beside an application
-    while the block runs, and installs no signal handlers; at its end it takes no more jobs, and waits
-    until what runs has ended or was handed back.
+    Use ``await worker.run()`` in a dedicated process. Inside an application, ``async with worker:``
+    works in the background without signal handlers, and shuts down gracefully on exit.
     """
 
     _task: asyncio.Task[None] | None = None
 
     async def run(self, *, burst: bool = False, signals: bool = True) -> None:
-        """Work until ``stop``.
+        """Run jobs until ``stop()`` is called. A worker can run only once.
 
         Args:
-            burst: Return as soon as nothing is due any more.
-            signals: SIGTERM and SIGINT stop it, in the main thread.
-
-        Raises:
-            Refused: It runs already.
+            burst: Return as soon as no job is due.
+            signals: In the main thread, stop on SIGTERM and SIGINT. A further SIGINT forces the stop.
         """
-        await self._work(burst, signals)
-
-    def stop(self) -> None:
-        """Take no more jobs; ``run`` returns when what runs has ended or was handed back."""
-        self._stopped = True
-        if self._works is not None:
-            self._works.stop()
+        await self._run(burst, signals)
 
     async def __aenter__(self) -> Self:
-        self._task = new_task(self._begin().run(False), "fencepost-jobs-worker")
+        self._task = new_task(self._create_loop(burst=False).run(), "fencepost-jobs-worker")
         return self
 
     async def __aexit__(
@@ -117,44 +149,44 @@ class AsyncWorker(_Worker):
         try:
             await task
         except Exception:
-            if error is None:  # the body's own error is never masked
+            if error is None:  # Do not mask the exception of the block.
                 raise
 
 
 class Worker(_Worker):
-    """Runs the jobs of a queue on an event loop of its own; plain functions run in threads."""
+    """Runs a queue's jobs on its own event loop, and its sync handlers in threads.
 
-    _loop: asyncio.AbstractEventLoop | None = None
+    Use ``worker.run()`` in a dedicated process. Inside an application, ``with worker:`` works in a
+    background thread, and shuts down gracefully on exit.
+    """
+
     _thread: threading.Thread | None = None
     _error: BaseException | None = None
 
     def run(self, *, burst: bool = False, signals: bool = True) -> None:
-        asyncio.run(self._run(burst, signals))
+        """Run jobs until ``stop()`` is called. A worker can run only once.
 
-    async def _run(self, burst: bool, signals: bool) -> None:
-        self._loop = asyncio.get_running_loop()
-        await self._work(burst, signals)
-
-    def stop(self) -> None:
-        self._stopped = True
-        if self._works is not None and self._loop is not None:
-            with contextlib.suppress(RuntimeError):  # its loop is closed: it has ended
-                self._loop.call_soon_threadsafe(self._works.stop)
+        Args:
+            burst: Return as soon as no job is due.
+            signals: In the main thread, stop on SIGTERM and SIGINT. A further SIGINT forces the stop.
+        """
+        run_event_loop(self._run(burst, signals))
 
     def __enter__(self) -> Self:
-        self._refuse_again()
-        self._thread = threading.Thread(target=self._beside, name="fencepost-jobs-worker")
+        self._check_unused()
+        # This is not a daemon thread, so the process cannot exit in the middle of a shutdown.
+        self._thread = threading.Thread(target=self._run_in_thread, name="fencepost-jobs-worker")
         self._thread.start()
-        self._begun.wait()  # so that ``stop`` finds it
+        self._started.wait()
         return self
 
-    def _beside(self) -> None:
+    def _run_in_thread(self) -> None:
         try:
             self.run(signals=False)
-        except Exception as error:  # raised where the block ends
+        except Exception as error:  # The loop has logged it, and __exit__ raises it.
             self._error = error
         finally:
-            self._begun.set()
+            self._started.set()
 
     def __exit__(
         self,

@@ -1,115 +1,84 @@
-"""The renewer: a thread of a worker that prolongs its claims, whatever its loop and its jobs do.
+"""Renew a worker's leases from a thread with its own connection.
 
-It has a connection of its own. A loop that a job holds up for minutes loses no claim; a thread that
-hangs keeps its claim for as long as its process lives. Only what stops all threads stops it: a paused
-process, or C code that keeps the interpreter lock.
+Leases therefore survive a handler that blocks the event loop. They expire only if every thread
+stops, as in a paused process or in C code that holds the GIL.
 """
 
 from __future__ import annotations
 
-import threading
 from collections import Counter
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from fencepost._core.aio import clock
+from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost._core.port import run_sync
 from fencepost._core.sync import SyncPort
 from fencepost.errors import FencepostError
-from fencepost.jobs.protocol import QueueContext, WorkerIdentity, renew
-from fencepost.observe import log
-from fencepost.wire.transport import Transport
+from fencepost.jobs.binding import QueueBinding
+from fencepost.jobs.job import Job
+from fencepost.jobs.log import log
+from fencepost.jobs.protocol import MAX_BATCH, WorkerIdentity, renew
+from fencepost.jobs.worker.attempts import Attempts
+from fencepost.wire.factory import open_sync
 
-if TYPE_CHECKING:
-    from fencepost.jobs.job import Job
-
-_TOGETHER: Final = 500
-_TICK: Final = 0.5
+_MAX_INTERVAL: Final = 0.5
 
 
 class Renewer:
-    """See the module.
+    """Renews each running job's lease three times per lease period."""
 
-    Args:
-        server: A connection of its own.
-        place: Which queue.
-        me: Which worker.
-        running: The jobs that run; asked in the thread.
-        lost: Told of a job whose claim is over, in the thread.
-    """
-
-    def __init__(
-        self,
-        server: Transport,
-        place: QueueContext,
-        me: WorkerIdentity,
-        running: Callable[[], Iterable[Job]],
-        lost: Callable[[Job, str], None],
-    ) -> None:
-        self._server = server
-        self._port = SyncPort(server.run, server.all, server.server_ms)
-        self._place = place
-        self._me = me
-        self._running = running
-        self._lost = lost
-        self._stir = threading.Event()
-        self._closed = False
-        self._shortest = 60.0
-        self._thread = threading.Thread(target=self._main, name="fencepost-renewer", daemon=True)
-        self.counts: Counter[str] = Counter()
+    def __init__(self, queue: QueueBinding, worker: WorkerIdentity, attempts: Attempts) -> None:
+        client = queue.client
+        self._transport = transport = open_sync(client.endpoint, client.wire_options, client.hook)
+        self._port = SyncPort(transport.run, transport.all, transport.server_ms)
+        self._queue = queue.context
+        self._worker = worker
+        self._attempts = attempts
+        self._interval = _MAX_INTERVAL
+        self._failures = FailureLog(f"lease renewal for queue {queue.name!r}", log)
+        self._thread = BackgroundThread("fencepost-renewer", self._step)
+        self.counts = Counter[str]()
 
     def start(self) -> None:
-        """Begin."""
+        """Start the thread."""
         self._thread.start()
 
-    def knows(self, lease: float) -> None:
-        """A job with such a lease begins."""
-        if lease < self._shortest:
-            self._shortest = lease
-            # The pause that is under way may be too long for it.
-            self._stir.set()
+    def watch(self, job: Job) -> None:
+        """Check often enough for the lease of a job that has just started."""
+        if job.lease / 10 < self._interval:
+            self._interval = max(job.lease / 10, 0.01)
+            self._thread.wake()
 
     def close(self) -> None:
-        """Stop."""
-        self._closed = True
-        self._stir.set()
-        if self._thread.is_alive() and self._thread is not threading.current_thread():
-            self._thread.join(5.0)
-        self._server.close()
+        """Stop the thread and close its connection."""
+        self._thread.close(timeout=5.0)
+        self._transport.close()
 
-    def _main(self) -> None:
-        while not self._closed:
-            self._stir.wait(min(self._shortest / 10, _TICK))
-            self._stir.clear()
-            try:
-                self._look()
-            except FencepostError as error:
-                self.counts["failed"] += 1
-                log.debug("claims could not be renewed: %s", error)
-            except Exception:
-                log.exception("claims could not be renewed")
-
-    def _look(self) -> None:
-        now = clock()
-        due = []
-        for job in self._running():
+    def _step(self) -> float:
+        now, due = clock(), []
+        for job in list(self._attempts.running.values()):
             if job.ended:
                 continue
             if job.lost:
-                self._lost(job, "it was not renewed in time")
+                self._attempts.claim_lost(job, "the lease was not renewed in time")
             elif job.due <= now:
                 due.append(job)
-        for at in range(0, len(due), _TOGETHER):
-            self._renew(due[at : at + _TOGETHER])
+        try:
+            for start in range(0, len(due), MAX_BATCH):
+                self._renew(due[start : start + MAX_BATCH])
+        except FencepostError as error:  # Do not back off, because the leases are running out.
+            self._failures.failed(error)
+        return self._interval
 
     def _renew(self, jobs: list[Job]) -> None:
         sent = clock()
-        held = [(job.stored, job.fence, job.lease) for job in jobs]
-        said = run_sync(renew(self._port, self._place, self._me, held))
-        for job, letter in zip(jobs, said, strict=True):
-            if letter == "R":
-                self.counts["renewed"] += 1
+        claims = [(job.stored, job.fence, job.lease) for job in jobs]
+        codes = run_sync(renew(self._port, self._queue, self._worker, claims))
+        self._failures.succeeded()
+        for job, code in zip(jobs, codes, strict=True):
+            if code == "R":
                 job.renewed(sent)
+                self.counts["renewed"] += 1
             elif not job.ended:
                 self.counts["lost"] += 1
-                self._lost(job, "the server gave it to another, or cancelled it")
+                self._attempts.claim_lost(job, "the job was cancelled or given to another worker")

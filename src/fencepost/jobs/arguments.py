@@ -1,0 +1,183 @@
+"""Convert decoded job arguments to a function's annotations, and check them before sending."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import types
+import typing
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from fencepost._core.codec import as_model
+from fencepost._core.exact import ExactFormat
+from fencepost._core.values import differences
+from fencepost.errors import Refused
+from fencepost.jobs.log import log
+from fencepost.jobs.record import Body, Unreadable, error_message, unpack
+
+_SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
+
+
+class ArgumentConverter:
+    """The argument types of one task. Create it on first use, when forward references resolve."""
+
+    def __init__(
+        self, task: str, function: Callable[..., Any], signature: inspect.Signature
+    ) -> None:
+        self._task = task
+        self._signature = signature
+        hints, self._strict = _resolve_hints(function, signature)
+        self.returns = hints.get("return", Any)
+        self._types = {name: _convertible(hints.get(name, Any)) for name in signature.parameters}
+        self._positional: list[str] = []
+        self._keywords: set[str] = set()
+        self._var_positional = self._var_keyword = ""
+        for name, parameter in signature.parameters.items():
+            kind = parameter.kind
+            if kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD):
+                self._positional.append(name)
+            if kind in (parameter.KEYWORD_ONLY, parameter.POSITIONAL_OR_KEYWORD):
+                self._keywords.add(name)
+            if kind is parameter.VAR_POSITIONAL:
+                self._var_positional = name
+            if kind is parameter.VAR_KEYWORD:
+                self._var_keyword = name
+        # Calls that bind and need no conversion, by their keyword names and scalar argument types.
+        self._plain_calls: set[tuple[Any, ...]] = set()
+        self._exact_formats: dict[str, ExactFormat] = {}
+        self._warned: set[str] = set()
+
+    def is_plain(self, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
+        """Return whether a call is valid and survives encoding without any conversion.
+
+        Raises:
+            Refused: The call does not match the function's signature.
+        """
+        shape = (*map(type, args), *kwargs, *map(type, kwargs.values()))
+        if shape in self._plain_calls:
+            return True
+        try:
+            self._signature.bind(*args, **kwargs)
+        except TypeError as error:
+            raise Refused(f"invalid arguments for {self._task!r}: {error}") from None
+        plain = all(
+            type(value) in _SCALARS and self._types[name] in (Any, type(value))
+            for name, value in self._with_parameters(args, kwargs)
+        )
+        if plain and len(self._plain_calls) < 100:
+            self._plain_calls.add(shape)
+        return plain
+
+    def convert(self, body: Body) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return the positional and keyword arguments of a decoded job.
+
+        Raises:
+            Unreadable: The arguments do not match the signature or the annotations.
+        """
+        args, kwargs = body.args, body.kwargs
+        exact = body.metadata.exact if body.metadata else None
+        try:
+            if self.is_plain(args, kwargs) and not exact:
+                return tuple(args), kwargs
+        except Refused as error:
+            raise Unreadable(str(error)) from None
+        values = []
+        for index, (name, value) in enumerate(self._with_parameters(args, kwargs)):
+            values.append(self._convert(name, value))
+            if exact and index in exact:
+                with contextlib.suppress(Exception):  # The class changed, so keep the plain copy.
+                    values[index] = self._exact_format(name).decode(exact[index])
+        return tuple(values[: len(args)]), dict(zip(kwargs, values[len(args) :], strict=True))
+
+    def verify(self, record: bytes, sent: Sequence[Any]) -> dict[int, bytes]:
+        """Decode a record as a worker would, and compare the result with the ``sent`` values.
+
+        Returns:
+            Exact copies of the objects that would arrive altered, such as an instance of a subclass
+            or a model with excluded fields.
+
+        Raises:
+            Refused: A worker would reject the arguments.
+        """
+        try:
+            body = unpack(record)
+            decoded = self._with_parameters(body.args, body.kwargs)
+            received = [(name, self._convert(name, value)) for name, value in decoded]
+        except Unreadable as error:
+            raise Refused(str(error)) from None
+        exact = {}
+        for index, (name, value) in enumerate(received):
+            changes = differences(sent[index], value)
+            if changes and all(new is None or isinstance(old, type(new)) for old, new in changes):
+                with contextlib.suppress(TypeError, ValueError, RecursionError):
+                    exact[index] = self._exact_format(name).encode(sent[index])
+            for old, new in changes:
+                # Programs rely on receiving plain values here, so this is not corrected.
+                if type(new) in (str, int, list, dict) and not isinstance(old, type(new)):
+                    self._warn_once(name, type(old), type(new))
+        return exact
+
+    def _warn_once(self, name: str, sent: type, received: type) -> None:
+        if name not in self._warned:
+            self._warned.add(name)
+            log.warning(
+                "a %s in argument %r of task %r will arrive as a %s; annotate its exact type",
+                *(sent.__name__, name, self._task, received.__name__),
+            )
+
+    def _exact_format(self, name: str) -> ExactFormat:
+        if name not in self._exact_formats:
+            self._exact_formats[name] = ExactFormat(self._types[name], _reject_other_schema)
+        return self._exact_formats[name]
+
+    def _with_parameters(
+        self, args: Sequence[Any], kwargs: dict[str, Any]
+    ) -> list[tuple[str, Any]]:
+        """Pair each argument of a valid call with the name of its parameter."""
+        names = self._positional[: len(args)]
+        names += [self._var_positional] * (len(args) - len(names))
+        names += [name if name in self._keywords else self._var_keyword for name in kwargs]
+        return list(zip(names, (*args, *kwargs.values()), strict=True))
+
+    def _convert(self, name: str, value: Any) -> Any:
+        try:
+            return msgspec.convert(value, self._types[name], dec_hook=as_model)
+        except Exception as error:  # An application's validator may raise anything.
+            implicit_optional = value is None and self._signature.parameters[name].default is None
+            # Release 0.1.0 ran these calls unchecked, so they must keep working.
+            if implicit_optional or not self._strict or name == self._var_keyword:
+                return value
+            reason = error_message(error)
+            raise Unreadable(f"invalid argument {name!r} for {self._task!r}: {reason}") from None
+
+
+def _resolve_hints(function: Any, signature: inspect.Signature) -> tuple[dict[str, Any], bool]:
+    """Return the annotations that can be evaluated, and whether that is all of them."""
+    try:
+        return typing.get_type_hints(function), True
+    except Exception:  # For example, a name is imported only under TYPE_CHECKING.
+        hints: dict[str, Any] = {}
+    scope = getattr(inspect.unwrap(function), "__globals__", {})
+    annotations = {name: parameter.annotation for name, parameter in signature.parameters.items()}
+    for name, annotation in {**annotations, "return": signature.return_annotation}.items():
+        if annotation is not signature.empty:
+            holder = types.SimpleNamespace(__annotations__={name: annotation})
+            with contextlib.suppress(Exception):
+                hints |= typing.get_type_hints(holder, scope)
+    return hints, False
+
+
+def _convertible(annotation: Any) -> Any:
+    """Return the annotation, or ``Any`` if it is ambiguous in msgpack, like ``str | datetime``."""
+    try:
+        msgspec.msgpack.Decoder(annotation)
+    except (TypeError, NameError):
+        return Any
+    return annotation
+
+
+def _reject_other_schema(_: Any) -> Any:
+    raise ValueError("the sender declared a different type")

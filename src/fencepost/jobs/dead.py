@@ -1,0 +1,120 @@
+"""List, replay and discard dead-lettered jobs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from fencepost._core import validate
+from fencepost._core.keys import unescape
+from fencepost._core.port import run_sync
+from fencepost._core.validate import Key
+from fencepost.jobs import protocol
+from fencepost.jobs.binding import QueueBinding
+from fencepost.jobs.record import unpack_for_display
+from fencepost.jobs.scripts import DeadRecord
+from fencepost.jobs.task import stored_id
+
+
+@dataclass(frozen=True, slots=True)
+class DeadJob:
+    """A job that will not run again unless it is replayed.
+
+    Attributes:
+        id: The job's id.
+        task: Name of the task, or an empty string if the record is unreadable.
+        args: Positional arguments, as plain msgpack values.
+        kwargs: Keyword arguments, as plain msgpack values.
+        at: Unix time at which the job was dead-lettered.
+        tries: Number of failed attempts.
+        crashes: Number of processes that died while they ran the job.
+        why: Reason for the last failure.
+        traceback: The last 4,000 characters of that failure's traceback, if it had one.
+    """
+
+    id: str
+    task: str
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    at: float
+    tries: int
+    crashes: int
+    why: str
+    traceback: str = ""
+
+
+def _decode(dead: DeadRecord) -> DeadJob:
+    body, counts = unpack_for_display(dead.record), dead.counts
+    return DeadJob(
+        id=unescape(dead.id),
+        task=body.task,
+        args=tuple(body.args),
+        kwargs=body.kwargs,
+        at=dead.at,
+        tries=counts.tries,
+        crashes=counts.crashes,
+        why=counts.why,
+        traceback=counts.traceback,
+    )
+
+
+async def _read_page(queue: QueueBinding, offset: int, limit: int) -> list[DeadJob]:
+    offset, limit = validate.integer("first", offset), validate.integer("limit", limit)
+    records = await protocol.dead_list(queue.client.port, queue.context, offset, limit)
+    return [_decode(record) for record in records]
+
+
+class AsyncDeadJobs:
+    """The dead-lettered jobs of an async client's queue, available as ``queue.dead``."""
+
+    def __init__(self, queue: QueueBinding) -> None:
+        self._queue = queue
+
+    async def list(
+        self, *, first: int = 0, limit: int = 100, most: int | None = None
+    ) -> list[DeadJob]:
+        """Return dead jobs, newest first.
+
+        Args:
+            first: Number of jobs to skip.
+            limit: Maximum number of jobs to return.
+            most: Former name of ``limit``.
+        """
+        return await _read_page(self._queue, first, limit if most is None else most)
+
+    async def replay(self, *ids: Key) -> int:
+        """Requeue dead jobs with their failure counts reset, and return how many were found."""
+        stored = [stored_id(id) for id in ids]
+        return await protocol.replay(self._queue.client.port, self._queue.context, stored)
+
+    async def discard(self, *ids: Key) -> int:
+        """Delete dead jobs permanently, and return how many were found."""
+        stored = [stored_id(id) for id in ids]
+        return await protocol.discard(self._queue.client.port, self._queue.context, stored)
+
+
+class DeadJobs:
+    """The dead-lettered jobs of a sync client's queue, available as ``queue.dead``."""
+
+    def __init__(self, queue: QueueBinding) -> None:
+        self._queue = queue
+
+    def list(self, *, first: int = 0, limit: int = 100, most: int | None = None) -> list[DeadJob]:
+        """Return dead jobs, newest first.
+
+        Args:
+            first: Number of jobs to skip.
+            limit: Maximum number of jobs to return.
+            most: Former name of ``limit``.
+        """
+        return run_sync(_read_page(self._queue, first, limit if most is None else most))
+
+    def replay(self, *ids: Key) -> int:
+        """Requeue dead jobs with their failure counts reset, and return how many were found."""
+        stored = [stored_id(id) for id in ids]
+        return run_sync(protocol.replay(self._queue.client.port, self._queue.context, stored))
+
+    def discard(self, *ids: Key) -> int:
+        """Delete dead jobs permanently, and return how many were found."""
+        stored = [stored_id(id) for id in ids]
+        return run_sync(protocol.discard(self._queue.client.port, self._queue.context, stored))

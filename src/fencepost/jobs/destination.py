@@ -1,0 +1,85 @@
+"""Decide which server an outbox row is meant for.
+
+A row stores a digest of the server address that its producer uses. Comparing addresses is not
+enough, because a relay may reach the same server through another name, a proxy or a Unix socket.
+The producer therefore also registers the digest on its own server. A relay accepts a row if it has
+the producer's address and namespace, or if it finds that registration on its server.
+
+Registration runs in the background, so the outbox accepts jobs while the server is down.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import math
+from typing import Final
+
+from fencepost._context import ClientContext
+from fencepost._core import commands
+from fencepost._core.aio import clock
+from fencepost._core.background import BackgroundThread, FailureLog
+from fencepost._core.keys import JobKeys, job_keys
+from fencepost.jobs.log import log
+from fencepost.wire.factory import open_sync
+
+_USED_FIELD: Final = "outbox"
+_REFRESH_INTERVAL: Final = 60.0  # Registering again repairs a server that lost its data.
+_FIRST_WAIT: Final = 0.5  # A short-lived producer must not exit before it has registered.
+
+
+def destination_of(client: ClientContext) -> str:
+    """Return the digest of a client's server address."""
+    return hashlib.sha256(client.location.encode(errors="replace")).hexdigest()[:32]
+
+
+async def serves(client: ClientContext, namespace: str, queue: str, destination: str) -> bool:
+    """Return whether an outbox row is meant for the server of ``client``."""
+    if namespace == client.namespace and destination in ("", destination_of(client)):
+        return True
+    keys = job_keys(namespace, queue)
+    if not destination:  # The row is from release 0.1.0. Accept it if its queue is on this server.
+        call = commands.read("EXISTS", keys.head, keys.workers, keys.bodies)
+    else:
+        call = commands.read("HEXISTS", keys.head, f"{_USED_FIELD}:{destination}")
+    return bool(await client.port.run(call))
+
+
+class Destination:
+    """Registers a producer's server address for one queue."""
+
+    def __init__(self, client: ClientContext, keys: JobKeys) -> None:
+        self._client = client
+        self._keys = keys
+        self._refresh_at = -math.inf
+        self._thread: BackgroundThread | None = None
+
+    def register(self) -> str:
+        """Start a registration if one is due, and return the digest to store in the row."""
+        if clock() >= self._refresh_at:
+            self._refresh_at = clock() + _REFRESH_INTERVAL
+            wait = 0.0
+            if self._thread is None:
+                failures = FailureLog("registration of the outbox destination", log)
+                self._thread = BackgroundThread(
+                    "fencepost-outbox", self._write, failure_log=failures
+                )
+                wait = _FIRST_WAIT
+            with contextlib.suppress(RuntimeError):  # No thread can start at interpreter shutdown.
+                self._thread.start()
+            self._thread.join(wait)
+        return destination_of(self._client)
+
+    async def in_use(self) -> bool:
+        """Return whether any process has sent jobs to this queue through an outbox."""
+        call = commands.read("HEXISTS", self._keys.head, _USED_FIELD)
+        return self._thread is not None or bool(await self._client.port.run(call))
+
+    def _write(self) -> None:
+        client = self._client
+        if client.closed:
+            return
+        field = f"{_USED_FIELD}:{destination_of(client)}"
+        transport = open_sync(client.endpoint, client.wire_options, client.hook)
+        with contextlib.closing(transport):
+            transport.run(commands.raw("HSET", self._keys.head, _USED_FIELD, 1, field, 1))

@@ -1,0 +1,51 @@
+-- maintain: apply the retention limits for dead jobs, and recover one page of orphaned jobs.
+-- KEYS   bodies {ns:jobs:queue}:b, due :d, ready :r, claimed :c, claims :e, counts :m, dead :x
+-- ARGV   cursor, max_dead, dead_ttl_ms
+-- needs: clock, record, position, full
+-- flags: allow-oom
+-- resend: harmless, it only removes what exceeds the limits and restores what is missing
+-- ->     cursor unfinished dead deleted recovered    See MaintenanceResult in scripts.py.
+local bodies, due, ready, claimed = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
+local claims, counts, dead = KEYS[5], KEYS[6], KEYS[7]
+local cursor, max_dead, dead_ttl_ms = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+
+local DELETE_BATCH, SCAN_BATCH = 500, 50
+local _, now_ms = clock()
+allow_writes_when_full(counts)
+
+-- A negative limit is disabled. Both limits remove the oldest jobs first.
+local excess = 0
+if max_dead >= 0 then excess = math.max(redis.call('ZCARD', dead) - max_dead, 0) end
+if dead_ttl_ms >= 0 then
+  excess = math.max(excess, redis.call('ZCOUNT', dead, '-inf', digits(now_ms - dead_ttl_ms)))
+end
+local deleted = math.min(excess, DELETE_BATCH)
+if deleted > 0 then
+  local ids = redis.call('ZRANGE', dead, 0, deleted - 1)
+  redis.call('HDEL', bodies, unpack(ids))
+  redis.call('HDEL', counts, unpack(ids))
+  redis.call('ZREM', dead, unpack(ids))
+end
+
+-- Every job belongs to exactly one of four sorted sets. An orphan is in none of them, because a key was
+-- evicted or deleted, or because a script failed halfway.
+local page, recovered = redis.call('HSCAN', bodies, cursor, 'COUNT', SCAN_BATCH), 0
+for i = 1, #page[2], 2 do
+  local id = page[2][i]
+  if not (redis.call('ZSCORE', due, id) or redis.call('ZSCORE', ready, id)
+      or redis.call('ZSCORE', claimed, id) or redis.call('ZSCORE', dead, id)) then
+    local lease_ms, priority = parse_header(page[2][i + 1])
+    if redis.call('HEXISTS', claims, id) == 1 then
+      -- Its worker may still be running it, so restore the lease instead of requeueing the job.
+      redis.call('ZADD', claimed, digits(now_ms + lease_ms), id)
+    else
+      make_ready({ready = ready}, id, priority, now_ms)
+    end
+    recovered = recovered + 1
+  end
+end
+
+local indexed = 0
+for _, key in ipairs({due, ready, claimed, dead}) do indexed = indexed + redis.call('ZCARD', key) end
+local unfinished = excess > deleted or redis.call('HLEN', bodies) > indexed
+return {page[1], unfinished and 1 or 0, redis.call('ZCARD', dead), deleted, recovered}

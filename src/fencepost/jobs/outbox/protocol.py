@@ -1,0 +1,163 @@
+"""Move each outbox row to its queue exactly once, with any number of relays.
+
+A relay reads a row, enqueues its job, deletes the row, and then shortens the server's record of it.
+
+No job is lost, because a row is deleted only after the server has answered, and because a deletion
+can never match a later row.
+
+No job is enqueued twice:
+
+1. When the server accepts a row, it remembers that row for ``ROW_TTL`` and ignores repetitions.
+2. Only a relay that read a row before its deletion can still send it. The server rejects a request
+   ``MAX_READ_AGE`` after the relay read the clock, which it did before reading the row. A deleted
+   row is remembered for twice that time. A slow relay is therefore either ignored or rejected.
+
+A server that loses acknowledged writes, as in a failover, loses the jobs of deleted rows. A job can
+be enqueued twice if its relay dies before the deletion and no relay runs for ``ROW_TTL``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple, Protocol
+
+from fencepost._core import commands
+from fencepost._core.keys import job_keys
+from fencepost._core.port import Port
+from fencepost._core.script import Script, load_script
+from fencepost.jobs.protocol import POLL_INTERVAL, batch_length, enqueue_keys, ms, server_time_ms
+
+MAX_READ_AGE: Final = 600.0
+"""Seconds after which the server rejects rows that a relay has read."""
+ROW_TTL: Final = 30 * 86_400.0
+"""Seconds for which the server remembers a delivered row that has not been deleted."""
+
+
+class Route(NamedTuple):
+    """The queue and the server that a row is meant for."""
+
+    namespace: str
+    queue: str
+    destination: str
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A job in the outbox.
+
+    Attributes:
+        number: The primary key.
+        id: Escaped job id.
+        namespace: Namespace of the producer's client.
+        queue: Name of the queue.
+        due: ``+n`` for n milliseconds after the insert, or a Unix time in milliseconds. A second
+            number is the milliseconds for which the job's id is remembered.
+        moves: Whether the job is debounced.
+        record: The job's header and body.
+        at_ms: Time of the insert, by the database's clock.
+        age_ms: Time since the insert, by the database's clock.
+        destination: Digest of the producer's server address. It is empty in rows of release 0.1.0.
+    """
+
+    number: int
+    id: str
+    namespace: str
+    queue: str
+    due: str
+    moves: bool
+    record: bytes
+    at_ms: int
+    age_ms: int
+    destination: str = ""
+
+    @property
+    def route(self) -> Route:
+        """Where the row must be delivered."""
+        return Route(self.namespace, self.queue, self.destination)
+
+    @property
+    def name(self) -> str:
+        """The row's identity on the server. The number alone may also occur in another database."""
+        return f"{self.number}:{self.at_ms}:{self.id}"
+
+    @property
+    def script_args(self) -> tuple[str, str, str, str, str, bytes]:
+        """The row's arguments for the relay script."""
+        when, _, remember = self.due.partition(" ")
+        if when.startswith("+"):
+            when = f"+{max(int(when) - self.age_ms, 0)}"
+        return self.name, self.id, when, "m" if self.moves else "k", remember or "0", self.record
+
+
+class Store(Protocol):
+    """An outbox table. Each method is one transaction, and may be sync or async."""
+
+    def read(self, limit: int, excluded: Sequence[Route]) -> Any:
+        """Return the oldest rows that do not have one of the excluded routes."""
+
+    def delete(self, rows: Sequence[Row]) -> Any:
+        """Delete rows, ignoring those that are already gone."""
+
+
+def _parse_relay(reply: list[bytes]) -> str | None:
+    return None if reply[0] == b"LATE" else b"".join(reply[::2]).decode()
+
+
+@dataclass(frozen=True, slots=True)
+class RelayScripts:
+    """The scripts of a relay. Tests substitute mutants as negative controls."""
+
+    relay: Script[str | None]
+    expire_rows: Script[bool]
+
+
+SCRIPTS: Final = RelayScripts(
+    load_script("fencepost.jobs", "relay", _parse_relay),
+    load_script("fencepost.jobs", "expire_rows", bool),
+)
+
+
+async def read(
+    io: Port, store: Store, limit: int, excluded: Sequence[Route] = ()
+) -> tuple[list[Row], int]:
+    """Return the oldest rows, and the server time until which they may be delivered."""
+    deadline_ms = await server_time_ms(io) + ms(MAX_READ_AGE)  # The clock must be read first.
+    return await io.call(store.read, limit, excluded), deadline_ms
+
+
+async def deliver(
+    io: Port, store: Store, rows: Sequence[Row], deadline_ms: int, scripts: RelayScripts = SCRIPTS
+) -> int:
+    """Enqueue and delete rows of one route, and return their number. Errors lose nothing."""
+    delivered = 0
+    while count := batch_length([len(row.record) for row in rows[delivered:]]):
+        batch = rows[delivered : delivered + count]
+        keys = job_keys(batch[0].namespace, batch[0].queue)
+        args: list[Any] = [ms(POLL_INTERVAL), deadline_ms, ms(ROW_TTL)]
+        for row in batch:
+            args += row.script_args
+        if (
+            await io.run(scripts.relay((*enqueue_keys(keys), keys.history, keys.counts), args))
+            is None
+        ):
+            break
+        await io.call(store.delete, batch)
+        names = [row.name for row in batch]
+        await io.run(scripts.expire_rows((keys.remembered,), (2 * ms(MAX_READ_AGE), *names)))
+        delivered += count
+    return delivered
+
+
+async def withdraw(io: Port, store: Store, row: Row) -> bool:
+    """Prevent the delivery of a row, and return False if it has already been delivered.
+
+    Deleting the row would not stop a relay that has read it. The row is therefore first marked as
+    delivered on the server. The mark names the row, so it cannot affect a later job with its id.
+    """
+    remembered = job_keys(row.namespace, row.queue).remembered
+    until_ms = await server_time_ms(io) + ms(ROW_TTL)
+    marked = await io.run(commands.raw("ZADD", remembered, "NX", until_ms, f"r{row.name}"))
+    await io.call(store.delete, [row])
+    await io.run(SCRIPTS.expire_rows((remembered,), (2 * ms(MAX_READ_AGE), row.name)))
+    return bool(marked)

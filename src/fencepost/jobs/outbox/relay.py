@@ -1,0 +1,280 @@
+"""The sync and async relays, which move committed outbox rows to their queues."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import threading
+from collections.abc import Collection
+from functools import partial
+from typing import TYPE_CHECKING, Final, Protocol
+
+from sqlalchemy import Engine
+
+from fencepost._context import AsyncContext, ClientContext, SyncContext
+from fencepost._core import validate
+from fencepost._core.background import FailureLog
+from fencepost._core.port import run_sync
+from fencepost._core.validate import Duration, Key
+from fencepost.errors import ClientClosed, LeaseLost, LockTimeout, Refused, ServerError
+from fencepost.jobs.base import QueueBase
+from fencepost.jobs.destination import serves
+from fencepost.jobs.log import ThrottledLog, log
+from fencepost.jobs.outbox import protocol
+from fencepost.jobs.outbox.protocol import Route, Row
+from fencepost.jobs.outbox.store import AsyncStore, SyncStore
+from fencepost.jobs.protocol import cancel
+from fencepost.jobs.scripts import CancelResult
+from fencepost.jobs.task import stored_id
+from fencepost.lock import AsyncLock, Lock
+from fencepost.lock.factories import LockFactory
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+# The lock only avoids duplicate work. A relay on standby still delivers one batch after each wait,
+# because the holder may serve a different database that has the same URL on another machine.
+_LOCK_TTL: Final = 5.0
+_LOCK_WAIT: Final = 2.0
+_STRANDED_AFTER_MS: Final = 60_000
+
+
+class _SyncClient(SyncContext, LockFactory[Lock], Protocol): ...
+
+
+class _AsyncClient(AsyncContext, LockFactory[AsyncLock], Protocol): ...
+
+
+def _lock_name(engine: Engine | AsyncEngine) -> str:
+    url = engine.url.set(drivername=engine.dialect.name, username=None, password=None)
+    schemas = engine.get_execution_options().get("schema_translate_map")
+    return "fencepost:outbox:" + hashlib.sha256(f"{url} {schemas}".encode()).hexdigest()[:16]
+
+
+class _Relay:
+    _store: SyncStore | AsyncStore
+    _woken: threading.Event | asyncio.Event
+
+    def __init__(
+        self, client: ClientContext, every: Duration, batch: int, adopt: Collection[str]
+    ) -> None:
+        self._client = client
+        self._every = validate.seconds("every", every, 0.01, 3600)
+        self._batch = validate.integer("batch", batch, 1, 1000)
+        self._adopted = {adopt} if isinstance(adopt, str) else set(adopt)
+        self._stopping = False
+        self._failures = FailureLog("the outbox relay", log)
+        self._log = ThrottledLog(per_minute=1)
+        self.carried = 0
+        """The number of rows that this relay has delivered."""
+
+    def wake(self) -> None:
+        """Check the outbox now. Call this after a commit to avoid the polling delay."""
+        self._woken.set()
+
+    ring = wake  # The name from release 0.1.0.
+
+    def stop(self) -> None:
+        """Make ``run()`` return after the current batch."""
+        self._stopping = True
+        self.wake()
+
+    async def _deliver_batch(self) -> int:
+        """Deliver one batch. Rows of other servers and of broken queues do not block the rest."""
+        io, delivered, failure = self._client.port, 0, None
+        excluded: list[Route] = []
+        while True:
+            limit, already_excluded = self._batch - delivered, len(excluded)
+            rows, deadline_ms = await protocol.read(io, self._store, limit, excluded)
+            for route in dict.fromkeys(row.route for row in rows):
+                group = [row for row in rows if row.route == route]
+                try:
+                    if await self._accepts(group[0]):
+                        count = await protocol.deliver(io, self._store, group, deadline_ms)
+                        delivered += count
+                        self.carried += count
+                        continue
+                except ServerError as error:
+                    failure = error
+                excluded.append(route)
+            if len(rows) < limit or len(excluded) == already_excluded:
+                break
+        if failure is not None and not delivered:
+            raise failure
+        if failure is not None:
+            self._log.warning("the outbox relay skipped a queue: %s", str(failure))
+        return delivered
+
+    async def _accepts(self, row: Row) -> bool:
+        if row.destination in self._adopted or await serves(self._client, *row.route):
+            return True
+        if row.age_ms > _STRANDED_AFTER_MS:
+            self._log.warning(
+                "outbox rows for namespace %s and queue %s are waiting for a relay of another server; "
+                "if this server has replaced it, pass adopt=[%r] to the relay",
+                *row.route,
+            )
+        return False
+
+    async def _cancel(self, queue: QueueBase, id: Key, running: bool) -> CancelResult:
+        if not isinstance(queue, QueueBase):
+            raise Refused(f"queue must be the result of client.jobs(), got {queue!r}")
+        io, job, withdrawn = self._client.port, stored_id(id), False
+        # A job moves from the outbox to the queue, so checking in this order cannot miss it.
+        for row in await io.call(self._store.find, queue.name, job):
+            if row.namespace == queue.binding.client.namespace and await self._accepts(row):
+                withdrawn |= await protocol.withdraw(io, self._store, row)
+        result = await cancel(io, queue.binding.context, job, running)
+        return CancelResult.CANCELLED if withdrawn and result is CancelResult.GONE else result
+
+    async def _step(self) -> bool:
+        """Deliver one batch and log any failure. Return whether more rows may be waiting."""
+        try:
+            delivered = await self._deliver_batch()
+        except Exception as error:
+            self._failed(error)
+            return False
+        self._failures.succeeded()
+        return delivered == self._batch
+
+    def _failed(self, error: Exception) -> None:
+        self._failures.failed(error)
+        if isinstance(error, ClientClosed):  # Retrying would only keep the process from exiting.
+            self.stop()
+
+
+class AsyncRelay(_Relay):
+    """Moves committed jobs from an outbox to their queues. Any number of relays may run.
+
+    Args:
+        client: A client of the queues' server. Rows for other servers are left in the outbox.
+        engine: The database that contains the outbox.
+        every: Time between polls of an empty outbox.
+        batch: Number of rows to deliver at once, from 1 to 1000.
+        adopt: Further ``destination`` values to deliver, after their server has been replaced.
+    """
+
+    _woken: asyncio.Event
+
+    def __init__(
+        self,
+        client: _AsyncClient,
+        engine: AsyncEngine | Engine,
+        *,
+        every: Duration = 0.5,
+        batch: int = 100,
+        adopt: Collection[str] = (),
+    ) -> None:
+        super().__init__(client, every, batch, adopt)
+        self._store = AsyncStore(engine)
+        self._woken = asyncio.Event()
+        self._lock = partial(client.lock, _lock_name(engine), ttl=_LOCK_TTL, wait=_LOCK_WAIT)
+
+    async def once(self) -> int:
+        """Deliver one batch of the oldest rows, and return their number.
+
+        Raises:
+            Unavailable: The database or the server is unreachable. It is safe to call again.
+            OutcomeUnknown: A reply was lost. It is safe to call again.
+        """
+        return await self._deliver_batch()
+
+    async def cancel(self, queue: QueueBase, id: Key, *, running: bool = False) -> CancelResult:
+        """Cancel a committed job, whether it is still in the outbox or already in its queue.
+
+        A job that is committed later with the same id is not affected.
+
+        Args:
+            queue: The job's queue, which must be on this relay's server.
+            id: The id that ``outbox.add()`` returned.
+            running: Also stop the job if it is running.
+        """
+        return await self._cancel(queue, id, running)
+
+    async def run(self) -> None:
+        """Deliver rows until ``stop()`` or the client's close. Failures are logged and retried."""
+        while not self._stopping:
+            try:
+                async with self._lock() as lease:
+                    while not (self._stopping or lease.lost):
+                        if not await self._step():
+                            await self._pause()
+            except (LockTimeout, LeaseLost):
+                await self._step()
+            except Exception as error:
+                self._failed(error)
+                await self._pause()
+
+    async def _pause(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._every):
+                await self._woken.wait()
+        self._woken.clear()
+
+
+class Relay(_Relay):
+    """Moves committed jobs from an outbox to their queues. Any number of relays may run.
+
+    Args:
+        client: A client of the queues' server. Rows for other servers are left in the outbox.
+        engine: The database that contains the outbox.
+        every: Time between polls of an empty outbox.
+        batch: Number of rows to deliver at once, from 1 to 1000.
+        adopt: Further ``destination`` values to deliver, after their server has been replaced.
+    """
+
+    _woken: threading.Event
+
+    def __init__(
+        self,
+        client: _SyncClient,
+        engine: Engine,
+        *,
+        every: Duration = 0.5,
+        batch: int = 100,
+        adopt: Collection[str] = (),
+    ) -> None:
+        super().__init__(client, every, batch, adopt)
+        self._store = SyncStore(engine)
+        self._woken = threading.Event()
+        self._lock = partial(client.lock, _lock_name(engine), ttl=_LOCK_TTL, wait=_LOCK_WAIT)
+
+    def once(self) -> int:
+        """Deliver one batch of the oldest rows, and return their number.
+
+        Raises:
+            Unavailable: The database or the server is unreachable. It is safe to call again.
+            OutcomeUnknown: A reply was lost. It is safe to call again.
+        """
+        return run_sync(self._deliver_batch())
+
+    def cancel(self, queue: QueueBase, id: Key, *, running: bool = False) -> CancelResult:
+        """Cancel a committed job, whether it is still in the outbox or already in its queue.
+
+        A job that is committed later with the same id is not affected.
+
+        Args:
+            queue: The job's queue, which must be on this relay's server.
+            id: The id that ``outbox.add()`` returned.
+            running: Also stop the job if it is running.
+        """
+        return run_sync(self._cancel(queue, id, running))
+
+    def run(self) -> None:
+        """Deliver rows until ``stop()`` or the client's close. Failures are logged and retried."""
+        while not self._stopping:
+            try:
+                with self._lock() as lease:
+                    while not (self._stopping or lease.lost):
+                        if not run_sync(self._step()):
+                            self._pause()
+            except (LockTimeout, LeaseLost):
+                run_sync(self._step())
+            except Exception as error:
+                self._failed(error)
+                self._pause()
+
+    def _pause(self) -> None:
+        self._woken.wait(self._every)
+        self._woken.clear()

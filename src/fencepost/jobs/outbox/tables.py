@@ -1,0 +1,75 @@
+"""The outbox table and its migrations."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from sqlalchemy import BigInteger, Boolean, Column, Engine, Integer, MetaData, String, Table, Text
+from sqlalchemy.ext.compiler import compiles
+from sqlalchemy.sql.functions import FunctionElement
+
+from fencepost.sql import guards, migrations
+from fencepost.sql.types import LONG_BINARY, MYSQL, exact_string
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+metadata: Final = MetaData()
+
+# `Row` in protocol.py describes the columns. `task` exists only for operators to read.
+outbox: Final = Table(
+    "fencepost_outbox",
+    metadata,
+    Column("number", BigInteger().with_variant(Integer, "sqlite"), primary_key=True),
+    Column("id", exact_string(255), nullable=False),
+    Column(
+        "namespace", exact_string(1024).with_variant(Text, "sqlite", "postgresql"), nullable=False
+    ),
+    Column("queue", exact_string(255), nullable=False),
+    Column("task", String(255), nullable=False),
+    Column("due", String(40), nullable=False),
+    Column("moves", Boolean, nullable=False),
+    Column("record", LONG_BINARY, nullable=False),
+    Column("at_ms", BigInteger, nullable=False),
+    Column("destination", String(32), nullable=False, server_default=""),
+    # If numbers were reused, a slow relay could delete a new row that it has never delivered.
+    sqlite_autoincrement=True,
+)
+
+SCHEMA: Final = migrations.Schema(
+    "outbox", metadata.sorted_tables, Path(__file__).parent / "revisions"
+)
+
+
+def create_tables(engine: Engine) -> None:
+    """Create or upgrade the tables of the outbox and of ``once``. Every process may call this."""
+    migrations.upgrade(engine, SCHEMA, guards.SCHEMA)
+
+
+async def create_tables_async(engine: AsyncEngine) -> None:
+    """Create or upgrade the tables of the outbox and of ``once`` on an async engine."""
+    await migrations.upgrade_async(engine, SCHEMA, guards.SCHEMA)
+
+
+class NowMs(FunctionElement[int]):
+    """The database's clock as a Unix time in milliseconds."""
+
+    type = BigInteger()
+    inherit_cache = True
+
+
+@compiles(NowMs, "sqlite")
+def _sqlite_now(*_: Any, **__: Any) -> str:
+    return "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
+
+
+@compiles(NowMs, "postgresql")
+def _postgres_now(*_: Any, **__: Any) -> str:
+    return "CAST(EXTRACT(EPOCH FROM clock_timestamp()) * 1000 AS BIGINT)"
+
+
+@compiles(NowMs, *MYSQL)
+def _mysql_now(*_: Any, **__: Any) -> str:
+    # UNIX_TIMESTAMP(NOW()) would be ambiguous when the session's time zone leaves summer time.
+    return "(TIMESTAMPDIFF(MICROSECOND, '1970-01-01 00:00:00', UTC_TIMESTAMP(6)) DIV 1000)"

@@ -1,0 +1,135 @@
+"""The sync and async task objects that ``@queue.job()`` returns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from datetime import datetime
+from typing import Any, ParamSpec, Protocol, TypeVar, overload
+
+from fencepost._core.port import run_sync
+from fencepost._core.validate import Duration, Key
+from fencepost.jobs.handles import AsyncJobHandle, JobHandle
+from fencepost.jobs.task import Task, Timing
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class AsyncTask(Task[P, R]):
+    """A task of an async client. ``send()`` enqueues a job, and a plain call runs the function."""
+
+    async def send(self, *args: P.args, **kwargs: P.kwargs) -> AsyncJobHandle[R]:
+        """Enqueue a job that calls the function with these arguments.
+
+        Returns:
+            A handle, whose ``verdict`` shows whether the job was created or was a duplicate.
+
+        Raises:
+            Refused: The arguments do not match the function, cannot be encoded or are too large.
+            Unavailable: The job was not sent.
+            OutcomeUnknown: The job may have been sent.
+        """
+        [(verdict, id)] = await self.binding.enqueue([self.new(args, kwargs)])
+        return AsyncJobHandle(self.binding, id, verdict, self)
+
+    def after(
+        self, seconds: Duration = 0, *, minutes: float = 0, hours: float = 0, days: float = 0
+    ) -> AsyncTiming[P, R]:
+        """Delay the job on the server's clock, as in ``welcome.after(hours=24).send(7)``."""
+        return AsyncTiming(self).after(seconds, minutes=minutes, hours=hours, days=days)
+
+    def at(self, at: datetime) -> AsyncTiming[P, R]:
+        """Delay the job until ``at``, which must have a time zone."""
+        return AsyncTiming(self).at(at)
+
+    def named(self, id: Key, *, remember: Duration = 0) -> AsyncTiming[P, R]:
+        """Set the job's id. Duplicates are dropped while the job exists, and for ``remember``."""
+        return AsyncTiming(self).named(id, remember=remember)
+
+    def expires(self, deadline: datetime | Duration) -> AsyncTiming[P, R]:
+        """Cancel the job unless it starts by a datetime, or within a duration of becoming due."""
+        return AsyncTiming(self).expires(deadline)
+
+
+class AsyncTiming(Timing[P, R]):
+    """A task of an async client, with a delay, an id or an expiry."""
+
+    async def send(self, *args: P.args, **kwargs: P.kwargs) -> AsyncJobHandle[R]:
+        """Enqueue a job with these arguments and the chosen options, and return its handle.
+
+        Raises:
+            Refused: The arguments do not match the function, cannot be encoded or are too large.
+            Unavailable: The job was not sent.
+            OutcomeUnknown: The job may have been sent.
+        """
+        [(verdict, id)] = await self.task.binding.enqueue([self._new(args, kwargs)])
+        return AsyncJobHandle(self.task.binding, id, verdict, self.task)
+
+
+class AsyncDecorator(Protocol):
+    """Turns a function into a task of an async client, and keeps its signature."""
+
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncTask[P, R]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> AsyncTask[P, R]: ...
+
+
+class SyncTask(Task[P, R]):
+    """A task of a sync client. ``send()`` enqueues a job, and a plain call runs the function."""
+
+    def send(self, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]:
+        """Enqueue a job that calls the function with these arguments.
+
+        Returns:
+            A handle, whose ``verdict`` shows whether the job was created or was a duplicate.
+
+        Raises:
+            Refused: The arguments do not match the function, cannot be encoded or are too large.
+            Unavailable: The job was not sent.
+            OutcomeUnknown: The job may have been sent.
+        """
+        [(verdict, id)] = run_sync(self.binding.enqueue([self.new(args, kwargs)]))
+        return JobHandle(self.binding, id, verdict, self)
+
+    def after(
+        self, seconds: Duration = 0, *, minutes: float = 0, hours: float = 0, days: float = 0
+    ) -> SyncTiming[P, R]:
+        """Delay the job on the server's clock, as in ``welcome.after(hours=24).send(7)``."""
+        return SyncTiming(self).after(seconds, minutes=minutes, hours=hours, days=days)
+
+    def at(self, at: datetime) -> SyncTiming[P, R]:
+        """Delay the job until ``at``, which must have a time zone."""
+        return SyncTiming(self).at(at)
+
+    def named(self, id: Key, *, remember: Duration = 0) -> SyncTiming[P, R]:
+        """Set the job's id. Duplicates are dropped while the job exists, and for ``remember``."""
+        return SyncTiming(self).named(id, remember=remember)
+
+    def expires(self, deadline: datetime | Duration) -> SyncTiming[P, R]:
+        """Cancel the job unless it starts by a datetime, or within a duration of becoming due."""
+        return SyncTiming(self).expires(deadline)
+
+
+class SyncTiming(Timing[P, R]):
+    """A task of a sync client, with a delay, an id or an expiry."""
+
+    def send(self, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]:
+        """Enqueue a job with these arguments and the chosen options, and return its handle.
+
+        Raises:
+            Refused: The arguments do not match the function, cannot be encoded or are too large.
+            Unavailable: The job was not sent.
+            OutcomeUnknown: The job may have been sent.
+        """
+        [(verdict, id)] = run_sync(self.task.binding.enqueue([self._new(args, kwargs)]))
+        return JobHandle(self.task.binding, id, verdict, self.task)
+
+
+class Decorator(Protocol):
+    """Turns a function into a task of a sync client, and keeps its signature."""
+
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> SyncTask[P, R]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> SyncTask[P, R]: ...

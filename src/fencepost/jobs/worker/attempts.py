@@ -1,0 +1,229 @@
+"""Track a worker's jobs from their claim to their acknowledgement."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from typing import Final, Protocol
+
+from fencepost._core.aio import clock, new_task
+from fencepost.jobs.job import Job
+from fencepost.jobs.options import TaskOptions, as_seconds
+from fencepost.jobs.protocol import Ack
+from fencepost.jobs.record import parse_header, unpack
+from fencepost.jobs.scripts import NO_FAILURES, Claim
+from fencepost.jobs.task import Tasks
+from fencepost.jobs.worker.execution import Executor
+from fencepost.jobs.worker.isolation import is_suspect, isolation
+from fencepost.jobs.worker.outcome import (
+    EXPIRED,
+    RETURNED,
+    Outcome,
+    raised,
+    time_limit_error,
+    unreadable,
+)
+from fencepost.jobs.worker.reporting import Reporter
+
+UNKNOWN_TASK_WAIT: Final = 600.0
+"""Seconds for which an unreadable job is left to other workers. This outlasts a rolling deployment."""
+UNKNOWN_TASK_DELAY: Final = 5.0
+CANCEL_TIMEOUT: Final = 5.0
+"""Seconds after which a coroutine that ignores its cancellation is abandoned."""
+_STOPPING: Final = "its worker is shutting down"
+
+
+class Poller(Protocol):
+    """The worker loop, as its attempts see it."""
+
+    burst: bool
+
+    def wake(self) -> None:
+        """Poll soon."""
+
+    def stop(self) -> None:
+        """Stop claiming jobs."""
+
+    def server_ms(self) -> float:
+        """Estimate the server time in milliseconds."""
+
+    async def wait_until_alone(self) -> None:
+        """Wait until the suspect is the only job in the process."""
+
+
+class Attempts:
+    """The running jobs of one worker.
+
+    Attributes:
+        running: The jobs that occupy a slot, by epoch.
+        acks: Acknowledgements that the server has not answered yet.
+        interrupted: Whether the shutdown grace period is over.
+    """
+
+    def __init__(
+        self, poller: Poller, queue: str, tasks: Tasks, executor: Executor, reporter: Reporter
+    ) -> None:
+        self._poller = poller
+        self._queue = queue
+        self._tasks = tasks
+        self._executor = executor
+        self._reporter = reporter
+        self._loop = asyncio.get_running_loop()
+        self.running: dict[int, Job] = {}
+        self.acks: list[Ack] = []
+        self.interrupted = False
+        self._abandoned: set[Job] = set()
+        self._unreadable_since: dict[str, float] = {}
+
+    @property
+    def abandoned(self) -> int:
+        """The number of handlers that are still running without a claim."""
+        return len(self._abandoned | self._executor.abandoned)
+
+    def start(self, claim: Claim, sent: float) -> Job:
+        """Start a job that was claimed by a poll sent at ``sent``."""
+        header = parse_header(claim.record)
+        job = Job(self._queue, claim, header.lease, header.result_ttl_ms, sent)
+        if self.interrupted:
+            job.lose(_STOPPING)
+        suspect = claim.counts is not NO_FAILURES and is_suspect(claim.counts, header.max_crashes)
+        if suspect and not isolation.reserve(job):
+            job.lose("another job must run alone first")
+        self.running[job.fence] = job
+        job.task = new_task(self._run(job))
+        return job
+
+    async def _run(self, job: Job) -> None:
+        outcome, backstop = RETURNED, None
+        try:
+            if isolation.suspect is job:
+                self._reporter.log.warning(
+                    "job %s may have crashed a worker, so it runs alone", job.id
+                )
+                await self._poller.wait_until_alone()
+            if job.lost:  # For example, the reply to the poll arrived after the lease had expired.
+                return
+            body = unpack(job.record)
+            job.name = body.task
+            if body.metadata is not None and self._has_expired(job, body.metadata.expires):
+                outcome = EXPIRED
+                return
+            task = self._tasks.find(body.task)
+            if not task.is_async and not threading.main_thread().is_alive():
+                # The interpreter is shutting down, and may refuse to start threads.
+                self._reporter.log.warning(
+                    "the worker is stopping, because the main thread has ended"
+                )
+                self._poller.stop()
+                return
+            if task.options.time_limit is not None:
+                delay = as_seconds(task.options.time_limit) + CANCEL_TIMEOUT
+                backstop = self._loop.call_later(delay, self._force_timeout, job, task.options)
+            self._reporter.started(job)
+            outcome = await self._executor.execute(job, task, body)
+        except Exception as error:  # The executor handles every exception of the handler itself.
+            outcome = unreadable(error)
+        finally:
+            if backstop is not None:
+                backstop.cancel()
+            self._abandoned.discard(job)
+            self._finish(job, outcome)
+
+    def _has_expired(self, job: Job, expires: str) -> bool:
+        if expires.startswith("+"):
+            return job.late * 1000 > int(expires)
+        return bool(expires) and self._poller.server_ms() > int(expires)
+
+    def _finish(self, job: Job, outcome: Outcome) -> None:
+        if job.ended:
+            return
+        job.ended = True
+        if outcome.verdict == "P":
+            outcome = self._defer_unreadable(job, outcome)
+        elif outcome.name == "snoozed" and isolation.suspect is job:
+            outcome.reason = "snoozed"  # A new reason ends the suspicion.
+        self.acks.append(outcome.ack(job))
+        self._free_slot(job)
+        self._reporter.finished(job, outcome)
+
+    def _free_slot(self, job: Job) -> None:
+        self.running.pop(job.fence, None)
+        if isolation.suspect is job:
+            isolation.release()
+        self._poller.wake()
+
+    def _defer_unreadable(self, job: Job, dead: Outcome) -> Outcome:
+        """Leave a job to other workers for a while, because they may run a newer release."""
+        if len(self._unreadable_since) > 10_000:  # Other workers have run most of these by now.
+            self._unreadable_since.clear()
+        now = clock()
+        since = self._unreadable_since.setdefault(job.stored, now)
+        if self._poller.burst or now - since >= UNKNOWN_TASK_WAIT:
+            del self._unreadable_since[job.stored]
+            return dead
+        if since == now:
+            self._reporter.log.warning("job %s is left to other workers: %s", job.id, dead.reason)
+        return Outcome("returned", "S", dead.reason, UNKNOWN_TASK_DELAY)
+
+    # -- Lost claims and time limits
+
+    def claim_lost(self, job: Job, reason: str) -> None:
+        """Stop a job whose claim is lost. The renewer calls this from its own thread."""
+        if job.loss_reason:
+            return
+        job.lose(reason)
+        self._reporter.counts["lost"] += 1
+        self._reporter.log.warning("job %s lost its claim: %s", job.id, reason)
+        with contextlib.suppress(RuntimeError):  # The event loop is closed.
+            self._loop.call_soon_threadsafe(self._cancel_or_abandon, job)
+
+    def _cancel_or_abandon(self, job: Job) -> None:
+        if job.task is None:
+            self._abandon(job)
+        elif job.task.cancel():
+            self._loop.call_later(CANCEL_TIMEOUT, self._abandon, job)
+
+    def _abandon(self, job: Job) -> None:
+        """Free the slot of a handler that cannot be stopped. The server judges its late outcome."""
+        if not job.ended:
+            self._abandoned.add(job)
+            self._free_slot(job)
+
+    def _force_timeout(self, job: Job, options: TaskOptions) -> None:
+        job.lose("it exceeded its time limit")
+        self._abandon(job)
+        self._finish(job, raised(job, options, time_limit_error(options)))
+
+    # -- Shutdown
+
+    def interrupt(self) -> None:
+        """Cancel the coroutines, which returns their jobs. Threads see ``job.lost``."""
+        if self.interrupted:
+            return
+        self.interrupted = True
+        for job in self.running.values():
+            job.lose(_STOPPING)
+            if job.task is not None:
+                # A task that is cancelled before its first step would never acknowledge its job.
+                self._loop.call_soon(job.task.cancel)
+
+    def return_unfinished(self, *, immediately: bool) -> None:
+        """Requeue the jobs that are still running, so that a shutdown does not count as a crash.
+
+        Unless ``immediately`` is set, each job waits out its lease, because its handler continues.
+        """
+        for job in list(self.running.values()):
+            self._abandon(job)
+            delayed = Outcome("returned", "S", delay=max(job.ends - clock(), 0.0))
+            self._finish(job, RETURNED if immediately else delayed)
+
+    async def close(self) -> None:
+        """Cancel all remaining jobs. Their leases expire on the server."""
+        self.interrupt()
+        tasks = [job.task for job in self.running.values() if job.task is not None]
+        try:
+            if tasks:
+                await asyncio.wait(tasks, timeout=1.0)
+        finally:
+            self.return_unfinished(immediately=True)

@@ -1,0 +1,154 @@
+"""Run handlers in the current process, with their middleware and time limits."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import inspect
+import os
+import sys
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol
+
+from fencepost._core import forks
+from fencepost._core.aio import call_function
+from fencepost.jobs.binding import QueueBinding
+from fencepost.jobs.job import Job, current_job
+from fencepost.jobs.options import as_seconds
+from fencepost.jobs.record import Body, Unreadable
+from fencepost.jobs.task import Task
+from fencepost.jobs.worker import outcome
+from fencepost.jobs.worker.outcome import Outcome
+from fencepost.jobs.worker.threads import HandlerThreads
+
+
+class Executor(Protocol):
+    """Runs the handlers of one worker."""
+
+    abandoned: set[Job]
+    """Jobs whose attempt has ended, but whose thread is still running."""
+
+    @property
+    def capacity(self) -> int:
+        """The number of jobs that can run at once."""
+
+    async def start(self, on_capacity: Callable[[], None]) -> None:
+        """Prepare to run jobs. ``on_capacity`` is called whenever the capacity grows."""
+
+    async def execute(self, job: Job, task: Task[..., Any], body: Body) -> Outcome:
+        """Run one attempt."""
+
+    async def close(self) -> None:
+        """Run the shutdown hooks and release all resources."""
+
+
+class LocalExecutor:
+    """Runs coroutines on the event loop, and sync functions in threads."""
+
+    def __init__(self, queue: QueueBinding, capacity: int) -> None:
+        self.capacity = capacity
+        self.abandoned: set[Job] = set()
+        self._hooks = queue.hooks
+        self._max_result = queue.options.max_result
+        self._threads = HandlerThreads()
+        self._pid = forks.pid()
+
+    async def start(self, on_capacity: Callable[[], None]) -> None:
+        """Run the start-up hooks."""
+        await self._hooks.run_startup()
+
+    async def close(self) -> None:
+        """Stop the idle threads and run the shutdown hooks."""
+        self._threads.close()
+        await self._hooks.run_shutdown()
+
+    async def execute(self, job: Job, task: Task[..., Any], body: Body) -> Outcome:
+        """Run one attempt. No exception of the handler escapes, not even ``SystemExit``."""
+        current_job.set(job)
+        try:
+            job.args, job.kwargs = task.converter.convert(body)
+        except Unreadable as error:
+            return outcome.unreadable(error)
+        if body.metadata is not None:
+            job.headers = body.metadata.headers
+        has_middleware = self._hooks.sync_middleware or self._hooks.async_middleware
+        try:
+            try:
+                value = await (self._call_with_middleware if has_middleware else self._call)(
+                    job, task
+                )
+            finally:
+                self._exit_if_forked()
+        except BaseException as error:
+            if isinstance(error, asyncio.CancelledError) and job.lost:
+                return outcome.RETURNED
+            return outcome.raised(job, task.options, error)
+        return outcome.succeeded(job, value, self._max_result)
+
+    async def _call_with_middleware(self, job: Job, task: Task[..., Any]) -> Any:
+        async with contextlib.AsyncExitStack() as stack:
+            for async_middleware in self._hooks.async_middleware:
+                await stack.enter_async_context(async_middleware(job))
+            if task.is_async:
+                for middleware in self._hooks.sync_middleware:
+                    stack.enter_context(middleware(job))
+            return await self._call(job, task)
+        return None  # A middleware suppressed the handler's exception.
+
+    def _call(self, job: Job, task: Task[..., Any]) -> Awaitable[Any]:
+        call: Awaitable[Any] = (
+            task.function(*job.args, **job.kwargs) if task.is_async else self._in_thread(job, task)
+        )
+        return call if task.options.time_limit is None else _with_time_limit(call, task)
+
+    async def _in_thread(self, job: Job, task: Task[..., Any]) -> Any:
+        context = contextvars.copy_context()
+        future = self._threads.submit(lambda: context.run(self._call_sync, job, task))
+        awaiting, job.task = job.task, None  # A thread cannot be cancelled.
+        try:
+            value, error = await asyncio.shield(future)
+        except asyncio.CancelledError:
+            job.lose("its attempt timed out or was interrupted")
+            self.abandoned.add(job)
+            future.add_done_callback(lambda _: self.abandoned.discard(job))
+            raise
+        job.task = awaiting
+        if error is not None:
+            raise error
+        return value
+
+    def _call_sync(self, job: Job, task: Task[..., Any]) -> Any:
+        def handler() -> Any:
+            value = None
+            with contextlib.ExitStack() as stack:
+                for middleware in self._hooks.sync_middleware:
+                    stack.enter_context(middleware(job))
+                value = task.function(*job.args, **job.kwargs)
+                if inspect.iscoroutine(value):
+                    value.close()
+                    raise TypeError(f"{task.name} returned a coroutine; declare it with async def")
+            return value
+
+        try:
+            return call_function(handler)
+        finally:
+            self._exit_if_forked()
+
+    def _exit_if_forked(self) -> None:
+        """End a process that a handler forked, so that it does not continue as a second worker."""
+        if forks.pid() != self._pid:
+            error = sys.exception()
+            code = error.code if isinstance(error, SystemExit) else error
+            os._exit(code if isinstance(code, int) else int(code is not None))
+
+
+async def _with_time_limit(call: Awaitable[Any], task: Task[..., Any]) -> Any:
+    try:
+        async with asyncio.timeout(as_seconds(task.options.time_limit or 0)) as timeout:
+            return await call
+    except TimeoutError as error:
+        if timeout.expired():
+            # The cause is the cancellation, whose traceback shows where the coroutine was waiting.
+            raise outcome.time_limit_error(task.options) from error.__cause__
+        raise

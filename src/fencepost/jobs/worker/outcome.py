@@ -1,0 +1,133 @@
+"""Turn a handler's return value or exception into the outcome of an attempt."""
+
+from __future__ import annotations
+
+import random
+import traceback
+from typing import Any, Final
+
+import msgspec
+
+from fencepost.errors import Refused
+from fencepost.jobs.job import Cancel, Job, Retry, Snooze
+from fencepost.jobs.options import TaskOptions, as_seconds
+from fencepost.jobs.protocol import Ack, ms
+from fencepost.jobs.record import error_message, pack_missing_value, pack_value, parse_header
+from fencepost.jobs.scripts import TRACEBACK_SEPARATOR
+
+MAX_TRACEBACK_LENGTH: Final = 4000
+
+
+class Outcome(msgspec.Struct, array_like=True):
+    """The result of one attempt.
+
+    Attributes:
+        name: The outcome as ``JobFinished`` reports it.
+        verdict: The code for the server; see ``Ack``.
+        reason: Why the attempt did not succeed, or why its result is missing.
+        delay: Seconds before the next attempt.
+        result: The encoded return value.
+        traceback: The end of the exception's traceback.
+        error: The exception, if it was raised in this process.
+    """
+
+    name: str
+    verdict: str
+    reason: str = ""
+    delay: float = 0.0
+    result: bytes = b""
+    traceback: str = ""
+    error: Any = None
+
+    def ack(self, job: Job) -> Ack:
+        """Build the acknowledgement for the server."""
+        if self.verdict == "D":
+            return Ack(job.stored, job.fence, "D", job.keep_ms, self.result)
+        text = self.reason.replace(TRACEBACK_SEPARATOR, " ")
+        if self.name == "dead" and self.traceback:
+            text += TRACEBACK_SEPARATOR + self.traceback
+        number = job.keep_ms if self.verdict == "C" else ms(self.delay)
+        # Lua's string.format would cut the text at a null byte.
+        return Ack(
+            job.stored, job.fence, self.verdict, number, text.replace("\0", r"\x00").encode()
+        )
+
+
+RETURNED: Final = Outcome("returned", "B")
+EXPIRED: Final = Outcome("expired", "C", "it expired before it could start")
+_DONE: Final = Outcome("done", "D")
+
+
+def succeeded(job: Job, value: object, max_result: int) -> Outcome:
+    """Encode a return value. The job is done even if the value cannot be stored."""
+    if not job.keep_ms:
+        return _DONE
+    try:
+        result = pack_value(value, "its result")
+        if len(result) <= max_result:
+            return Outcome("done", "D", result=result)
+        reason = f"its result takes {len(result)} bytes, more than max_result ({max_result})"
+    except Refused as error:
+        reason = error_message(error)
+    except Exception as error:  # An application's serializer may raise anything.
+        reason = f"its result cannot be stored: {error_message(error)}"
+    return Outcome("done", "D", reason, result=pack_missing_value(reason))
+
+
+def raised(job: Job, options: TaskOptions, error: BaseException) -> Outcome:
+    """Decide whether an exception snoozes, cancels, retries or dead-letters the job."""
+    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+        error = error.exceptions[0]  # A TaskGroup wraps the exception of its one failed task.
+    if isinstance(error, Snooze):
+        return Outcome("snoozed", "S", delay=error.after)
+    if isinstance(error, Cancel):
+        return Outcome("cancelled", "C", error_message(error))
+    outcome = Outcome("dead", "X", f"{type(error).__name__}: {error_message(error)}")
+    if job.tries < options.retries and _is_retryable(error, options):
+        outcome.name, outcome.verdict = "retry", "R"
+        outcome.delay = options.backoff.delay(job.tries + 1, random.random())
+        if isinstance(error, Retry):
+            outcome.delay = outcome.delay if error.after is None else error.after
+            return outcome
+    if error.__traceback__ is not None:
+        outcome.error, outcome.traceback = error, _format_traceback(error)
+    return outcome
+
+
+def crashed(job: Job, options: TaskOptions, reason: str) -> Outcome:
+    """Requeue or dead-letter a job whose child process died."""
+    if job.crashes + 1 >= parse_header(job.record).max_crashes:
+        return Outcome("dead", "Z", reason)
+    return Outcome("crashed", "K", reason, options.backoff.delay(job.crashes + 1, random.random()))
+
+
+def unreadable(error: Exception) -> Outcome:
+    """Dead-letter a job that this worker cannot decode."""
+    return Outcome("dead", "P", error_message(error))
+
+
+def time_limit_error(options: TaskOptions) -> TimeoutError:
+    """Return the exception for an attempt that exceeded its time limit."""
+    return TimeoutError(
+        f"the job exceeded its time_limit of {as_seconds(options.time_limit or 0):g} s"
+    )
+
+
+def _is_retryable(error: BaseException, options: TaskOptions) -> bool:
+    if isinstance(error, Retry):
+        return True
+    if isinstance(error, options.no_retry_on):
+        return False
+    if isinstance(error, BaseExceptionGroup):
+        return all(_is_retryable(member, options) for member in error.exceptions)
+    return isinstance(error, options.retry_on)
+
+
+def _format_traceback(error: BaseException) -> str:
+    try:
+        parts = traceback.format_exception(error)
+    except Exception:  # The exception has a broken attribute, such as __notes__.
+        parts = traceback.format_tb(error.__traceback__)
+    # Shorten each part first, so that a long message cannot displace the frames.
+    text = "\n".join(part[:1000].rstrip() for part in parts)
+    return text.encode(errors="backslashreplace").decode()[-MAX_TRACEBACK_LENGTH:]

@@ -1,0 +1,84 @@
+"""Report a worker's activity to its counters, the log and the client's observers."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final
+
+from fencepost._core.aio import clock
+from fencepost._core.keys import unescape
+from fencepost.jobs.binding import QueueBinding
+from fencepost.jobs.job import Job
+from fencepost.jobs.log import ThrottledLog
+from fencepost.jobs.protocol import Ack
+from fencepost.jobs.scripts import PollResult
+from fencepost.jobs.worker.outcome import Outcome
+from fencepost.observe.jobs import JobFinished, JobsReclaimed, JobStarted
+
+_COUNTERS: Final = {"D": "done", "R": "failed", "X": "failed", "K": "crashed", "Z": "crashed"}
+_MESSAGES: Final = {
+    "done": (logging.WARNING, "job %s of %s succeeded, but %s"),
+    "retry": (logging.INFO, "job %s of %s failed: %s"),
+    "dead": (logging.WARNING, "job %s of %s is dead: %s"),
+    "crashed": (logging.WARNING, "job %s of %s crashed: %s"),
+    "expired": (logging.WARNING, "job %s of %s was cancelled: %s"),
+}
+
+
+class Reporter:
+    """The counters, log and events of one worker."""
+
+    def __init__(self, queue: QueueBinding) -> None:
+        self._queue = queue.name
+        self._hook = queue.client.hook
+        self.counts = Counter[str]()
+        self.log = ThrottledLog()
+
+    def polled(self, acks: Sequence[Ack], reply: PollResult) -> None:
+        """Report the reply to a poll."""
+        counts = self.counts
+        counts["turns"] += 1
+        if reply.claims:
+            counts["begun"] += len(reply.claims)
+            counts["late_ms"] += round(1000 * reply.late)
+        counts["applied"] += sum(reply.applied)
+        for ack, applied in zip(acks, reply.applied, strict=True):
+            if not applied:
+                counts["refused"] += 1
+                if ack.verdict != "B":
+                    self.log.warning(
+                        "job %s lost its claim, so its outcome is ignored", unescape(ack.id)
+                    )
+        if reply.reclaimed:
+            dead = tuple(map(unescape, reply.dead))
+            self.log.warning(
+                "queue %s: reclaimed %d jobs with expired leases", self._queue, reply.reclaimed
+            )
+            for id in dead:
+                self.log.warning("job %s is dead: it reached its crash limit", id)
+            if self._hook.listener is not None:
+                self._hook.listener(JobsReclaimed(self._queue, reply.reclaimed, dead))
+
+    def started(self, job: Job) -> None:
+        """Report that a handler is about to run."""
+        job.started_at = clock()
+        if self._hook.listener is not None:
+            self._hook.listener(JobStarted(job.queue, job.name, job.id, job.tries, job.late))
+
+    def finished(self, job: Job, outcome: Outcome) -> None:
+        """Report the end of an attempt."""
+        self.counts[_COUNTERS.get(outcome.verdict, outcome.name)] += 1
+        if outcome.reason and outcome.name in _MESSAGES:
+            args = (job.id, job.name or "an unknown task", outcome.reason)
+            self.log.write(
+                *_MESSAGES[outcome.name], *args, error=outcome.error, traceback=outcome.traceback
+            )
+        if self._hook.listener is not None:
+            seconds = clock() - job.started_at if job.started_at else 0.0
+            self._hook.listener(
+                JobFinished(
+                    job.queue, job.name, job.id, outcome.name, job.late, seconds, outcome.reason
+                )
+            )

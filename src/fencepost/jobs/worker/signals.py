@@ -1,0 +1,107 @@
+"""Stop workers on SIGTERM and SIGINT, and keep handlers from ending the worker by accident."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any, Final, TypeVar
+
+from fencepost.jobs.job import current_job
+from fencepost.jobs.log import log
+
+T = TypeVar("T")
+_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+_callbacks: Final[list[Callable[[bool], None]]] = []
+_previous_handlers: Final[dict[signal.Signals, Any]] = {}
+_forking: Final = threading.local()
+
+
+@contextlib.contextmanager
+def stop_on_signals(stop: Callable[[bool], None]) -> Iterator[None]:
+    """Call ``stop(force)`` on each signal. ``force`` is true for a SIGINT after the first signal.
+
+    ``stop`` runs in a signal handler, so it works even while a job blocks the event loop. Outside the
+    main thread this does nothing. Several workers can use it at once, and all of them are stopped.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    loop, signalled = asyncio.get_running_loop(), False
+
+    def handle(number: int, _frame: object) -> None:
+        nonlocal signalled
+        # A repeated SIGTERM does not force, because process managers often deliver it twice.
+        force, signalled = signalled and number == signal.SIGINT, True
+        message = (
+            "returning running jobs" if force else "press Ctrl-C to return running jobs at once"
+        )
+        loop.call_soon_threadsafe(log.info, "stopping; %s", message)
+        for callback in _callbacks:
+            callback(force)
+
+    _callbacks.append(stop)
+    if len(_callbacks) == 1:
+        _previous_handlers.update({number: signal.signal(number, handle) for number in _SIGNALS})
+    try:
+        yield
+    finally:
+        _callbacks.remove(stop)
+        if not _callbacks:
+            for number, handler in _previous_handlers.items():
+                signal.signal(number, signal.SIG_DFL if handler is None else handler)
+
+
+def run_event_loop(main: Coroutine[Any, Any, T]) -> T:
+    """Run ``main`` like ``asyncio.run``, but survive ``sys.exit()`` in a task that a job started.
+
+    asyncio raises such an exit out of the event loop, in addition to storing it in the task.
+    """
+
+    async def wait_for_main() -> None:
+        await task
+
+    with asyncio.Runner() as runner:
+        task = runner.get_loop().create_task(main)
+        while not task.done():
+            try:
+                runner.run(wait_for_main())
+            except (SystemExit, KeyboardInterrupt) as error:
+                # Unless our handlers are installed, the main thread may be reacting to a signal.
+                in_main_thread = threading.current_thread() is threading.main_thread()
+                if task.done() or (in_main_thread and not _callbacks):
+                    raise
+                log.warning("a task raised %r, which does not stop the worker", error)
+        return task.result()
+
+
+# A process that a job forks inherits the signal handlers and the event loop's wake-up descriptor.
+# It would ignore terminate(), and its signals would stop the worker instead. The signals stay
+# blocked during the fork, so that none reaches the child before its handlers are reset.
+
+
+def _before_fork() -> None:
+    in_worker = _callbacks or current_job.get(None) is not None
+    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS) if in_worker else None
+
+
+def _restore_mask() -> None:
+    if (mask := getattr(_forking, "mask", None)) is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _reset_in_child() -> None:
+    if getattr(_forking, "mask", None) is not None:
+        _callbacks.clear()
+        signal.set_wakeup_fd(-1)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        _restore_mask()
+
+
+os.register_at_fork(
+    before=_before_fork, after_in_parent=_restore_mask, after_in_child=_reset_in_child
+)
