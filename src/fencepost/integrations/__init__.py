@@ -1,0 +1,1 @@
+"""Optional adapters for frameworks and monitoring systems. Each has its own extra."""
