@@ -1,21 +1,24 @@
-"""Servers that a test may hurt, and clients that are closed after it."""
+"""Private servers, proxies and clients for the transport tests."""
 
 from __future__ import annotations
 
+import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 import pytest
 
-from support.adapters.likes import Face
+from fencepost.wire import notices
 from support.require import require
 from support.servers.proxy import Proxy
 from support.servers.valkey import ServerProcess, find_binary
 
+from .clients import Api
+
 
 @pytest.fixture
-def own() -> Iterator[ServerProcess]:
-    """A server of this test alone."""
+def own_server() -> Iterator[ServerProcess]:
+    """A private server that the test may kill or reconfigure."""
     require("valkey", find_binary("valkey") is not None)
     with ServerProcess("valkey", port=0) as server:
         yield server
@@ -23,24 +26,37 @@ def own() -> Iterator[ServerProcess]:
 
 @pytest.fixture
 def proxy(server: ServerProcess) -> Iterator[Proxy]:
-    """A proxy before the shared server."""
+    """A fault-injecting proxy in front of the shared server."""
     with Proxy(server) as proxy:
         yield proxy
 
 
-OpenFace = Callable[..., Face]
+Connect = Callable[..., Api]
 
 
 @pytest.fixture
-async def open_face(kind: str) -> AsyncIterator[OpenFace]:
+async def connect(kind: str) -> AsyncIterator[Connect]:
     """Make clients; they are closed after the test."""
-    opened: list[Face] = []
+    opened: list[Api] = []
 
-    def make(url: str, **options: Any) -> Face:
-        face = Face(kind, url, **options)
-        opened.append(face)
-        return face
+    def make(url: str, **options: Any) -> Api:
+        api = Api(kind, url, **options)
+        opened.append(api)
+        return api
 
     yield make
-    for face in opened:
-        await face.close()
+    for api in opened:
+        await api.close()
+
+
+@pytest.fixture
+def closed_port():
+    """A port that is reserved for this test and refuses connections."""
+    with socket.socket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        yield sock.getsockname()[1]
+
+
+@pytest.fixture(autouse=True)
+def _repeat_warnings():
+    notices._occurrences.clear()

@@ -1,4 +1,4 @@
-"""URLs, and the ways to a server: TCP, unix, TLS."""
+"""URL parsing, and connections over TCP, Unix sockets and TLS."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ import trustme
 
 from fencepost import Client, Denied, Refused, Unavailable
 from fencepost.wire.address import Address, parse_url
-from support.adapters.likes import every_face
 from support.servers.proxy import Proxy
 
+from .clients import every_api
+
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
     from pathlib import Path
 
-    from support.adapters.likes import Face
     from support.servers.valkey import ServerProcess
 
 
@@ -45,46 +45,44 @@ if TYPE_CHECKING:
         ("redis://h:0", Address("h", 0)),
     ],
 )
-def test_url_is_understood(url: str, address: Address) -> None:
+def test_valid_url(url: str, address: Address) -> None:
     assert parse_url(url) == address
 
 
 @pytest.mark.parametrize(
-    ("url", "why"),
+    ("url", "message"),
     [
         ("", "begins with one of"),
         ("localhost:6379", "begins with one of"),
         ("http://h", "begins with one of"),
         ("redis:/h", "begins with one of"),
-        ("redis://h:port", "not understood"),
-        ("redis://h:99999", "not understood"),
+        ("redis://h:port", "port"),
+        ("redis://h:99999", "port"),
         ("redis://h/name", "database number"),
         ("redis://h/-1", "database number"),
         ("redis://h/1/2", "database number"),
         ("redis://h?db=-1", "database number"),
-        ("redis://h?db=x", "not understood.*db"),
+        ("redis://h?db=x", "database number"),
         ("redis://h?colour=red", "unknown options.*colour"),
-        ("redis://h?max_connections=5", "unknown options.*max_connections"),
         ("redis://h?ssl_ca_certs=/x", "need a rediss"),
-        ("rediss://h?ssl_ca_certs=/nowhere", "do not work"),
-        ("rediss://h?ssl_cert_reqs=maybe", "do not work"),
+        ("rediss://h?ssl_ca_certs=/nowhere", "cannot be used"),
+        ("rediss://h?ssl_cert_reqs=maybe", "cannot be used"),
         ("unix://", "needs the path"),
         ("unix://run/s", "three slashes"),
         ("unix:///run/a#b", "write # as %23"),
-        ("redis://h?port=7", "unknown options.*port"),
         ("redis-cluster://h", "begins with one of.*redis.cluster://"),
-        ("redis://a,b", "several hosts are redis.sentinel"),
-        ("redis://ann:p@a:1,b:2/0", "several hosts are redis.sentinel"),
+        ("redis://a,b", "several hosts need redis.sentinel"),
+        ("redis://ann:p@a:1,b:2/0", "several hosts need redis.sentinel"),
     ],
 )
-def test_url_is_refused_with_the_part_that_is_wrong(url: str, why: str) -> None:
-    with pytest.raises(Refused, match=why):
+def test_invalid_url_names_the_problem(url: str, message: str) -> None:
+    with pytest.raises(Refused, match=message):
         parse_url(url)
-    with pytest.raises(Refused, match=why):
+    with pytest.raises(Refused, match=message):
         Client.from_url(url)
 
 
-def test_tls_url_verifies_unless_told_otherwise() -> None:
+def test_tls_verifies_by_default() -> None:
     strict = parse_url("rediss://h").tls
     assert strict is not None
     assert strict.verify_mode == ssl.CERT_REQUIRED
@@ -114,9 +112,7 @@ def test_password_is_never_shown() -> None:
 @pytest.mark.parametrize(
     "form", ["redis://{}@h", "redis+cluster://{}@h", "redis+sentinel://{}@h/s"]
 )
-def test_a_password_that_ends_the_host_too_early_is_refused_and_not_shown(
-    form: str, login: str, sign: str
-) -> None:
+def test_unescaped_password_is_rejected_and_hidden(form: str, login: str, sign: str) -> None:
     """Else ``ann`` would be the host, and 12 its port."""
     with pytest.raises(Refused, match="%23") as caught:
         Client.from_url(form.format(login.format(sign)))
@@ -124,42 +120,43 @@ def test_a_password_that_ends_the_host_too_early_is_refused_and_not_shown(
     Client.from_url(form.format(login.format(quote(sign, safe=""))))
 
 
-# -- the ways
+@every_api
+async def test_tcp_and_unix_lead_to_the_same_server(connect, own_server: ServerProcess) -> None:
+    for url in (
+        own_server.url,
+        own_server.url.replace("127.0.0.1", "localhost"),
+        own_server.unix_url,
+    ):
+        assert await connect(url).command("INCR", "n") > 0
+    assert await connect(own_server.unix_url).command("GET", "n") == b"3"
 
 
-@every_face
-async def test_tcp_and_unix_lead_to_the_same_server(
-    open_face: Callable[..., Face], own: ServerProcess
-) -> None:
-    for url in (own.url, own.url.replace("127.0.0.1", "localhost"), own.unix_url):
-        assert await open_face(url).command("INCR", "n") > 0
-    assert await open_face(own.unix_url).command("GET", "n") == b"3"
+@every_api
+async def test_unreachable_server_is_named_in_error(connect, closed_port, tmp_path):
+    for url in (f"redis://127.0.0.1:{closed_port}", f"unix://{tmp_path}/s"):
+        with pytest.raises(Unavailable, match=url):
+            await connect(url, budget=1).command("PING")
 
 
-@every_face
-@pytest.mark.parametrize(
-    "url",
-    [
-        "redis://127.0.0.1:1",
-        "unix:///nowhere/s",
-        "redis://no.such.host.invalid",
-        "redis://" + "a" * 70,
-    ],
-)
-async def test_nobody_there_is_unavailable_and_named(
-    open_face: Callable[..., Face], url: str
-) -> None:
-    with pytest.raises(Unavailable, match=f"no server answers at {url[:20]}"):
-        await open_face(url).command("PING")
+@every_api
+@pytest.mark.parametrize("error", [socket.gaierror("unknown name"), UnicodeError("label too long")])
+async def test_failed_name_lookup_is_unavailable(connect, monkeypatch, error):
+    def fail(*_, **__):
+        raise error
+
+    monkeypatch.setattr(type(asyncio.get_running_loop()), "getaddrinfo", fail)
+    monkeypatch.setattr(socket, "getaddrinfo", fail)
+    with pytest.raises(Unavailable, match="redis://host"):
+        await connect("redis://host", budget=0.5).command("PING")
 
 
 @pytest.fixture
-def silent_beside(own: ServerProcess) -> Iterator[str]:
-    """An address where nobody takes a connection, at the port of the server."""
+def unresponsive_host(own_server: ServerProcess) -> Iterator[str]:
+    """Another loopback address where connections to the server's port hang."""
     with socket.socket() as hole, contextlib.ExitStack() as stack:
-        hole.bind(("127.0.0.2", own.port))
+        hole.bind(("127.0.0.2", own_server.port))
         hole.listen(0)
-        for _ in range(3):  # its queue is full from then on
+        for _ in range(3):  # Fill the accept queue.
             waiting = stack.enter_context(socket.socket())
             waiting.setblocking(False)
             waiting.connect_ex(hole.getsockname())
@@ -167,26 +164,26 @@ def silent_beside(own: ServerProcess) -> Iterator[str]:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere a full queue refuses")
-@every_face
-async def test_a_host_with_a_silent_address_is_reached_at_another(
-    open_face: Callable[..., Face],
-    own: ServerProcess,
-    silent_beside: str,
+@every_api
+async def test_next_address_of_host_is_tried_when_first_hangs(
+    connect,
+    own_server: ServerProcess,
+    unresponsive_host: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Such as one whose IPv6 leads nowhere, or one of several servers behind a name."""
+    """This happens when a host has an IPv6 address without a route."""
 
     def find(host: str, port: int, **_: Any) -> Any:
-        hosts = (silent_beside, "127.0.0.1") if host == "several.example" else (host,)
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (one, port)) for one in hosts]
+        hosts = (unresponsive_host, "127.0.0.1") if host == "several.example" else (host,)
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (item, port)) for item in hosts]
 
     async def find_async(_: Any, host: str, port: int, **__: Any) -> Any:
         return find(host, port)
 
     monkeypatch.setattr(type(asyncio.get_running_loop()), "getaddrinfo", find_async)
     monkeypatch.setattr(socket, "getaddrinfo", find)
-    face = open_face(f"redis://several.example:{own.port}", budget=1.0)
-    assert await face.command("PING") == b"PONG"
+    api = connect(f"redis://several.example:{own_server.port}", budget=1.0)
+    assert await api.command("PING") == b"PONG"
 
 
 @pytest.fixture(scope="module")
@@ -209,48 +206,44 @@ def ca_file(authority: trustme.CA, tmp_path: Path) -> Path:
     return path
 
 
-@every_face
+@every_api
 async def test_tls_carries_small_and_big_values(
-    open_face: Callable[..., Face], tls_proxy: Proxy, ca_file: Path, namespace: str
+    connect, tls_proxy: Proxy, ca_file: Path, namespace: str
 ) -> None:
-    face = open_face(f"{tls_proxy.url}?ssl_ca_certs={ca_file}", budget=20)
+    api = connect(f"{tls_proxy.url}?ssl_ca_certs={ca_file}", budget=20)
     for size in (1, 1000, 1 << 20):
-        await face.command("SET", namespace, b"x" * size)
-        assert await face.command("GET", namespace) == b"x" * size
+        await api.command("SET", namespace, b"x" * size)
+        assert await api.command("GET", namespace) == b"x" * size
     tls_proxy.fault("reply", "GET", "cut")
     from fencepost._core import commands
 
-    assert len(await face.run(commands.get(namespace)) or b"") == 1 << 20
+    assert len(await api.run(commands.get(namespace)) or b"") == 1 << 20
 
 
-@every_face
-async def test_tls_refuses_a_certificate_of_somebody_else(
-    open_face: Callable[..., Face], tls_proxy: Proxy, tmp_path: Path
-) -> None:
+@every_api
+async def test_tls_rejects_untrusted_certificate(connect, tls_proxy: Proxy, tmp_path: Path) -> None:
     other = tmp_path / "other.pem"
     trustme.CA().cert_pem.write_to_path(other)
     for url in (tls_proxy.url, f"{tls_proxy.url}?ssl_ca_certs={other}"):
         with pytest.raises(Denied, match=r"(?i)certificate"):
-            await open_face(url, budget=60).command("PING")
-    # The negative control: told not to look, it connects.
-    assert await open_face(f"{tls_proxy.url}?ssl_cert_reqs=none").command("PING") == b"PONG"
+            await connect(url, budget=60).command("PING")
+    # Negative control: it connects when verification is off.
+    assert await connect(f"{tls_proxy.url}?ssl_cert_reqs=none").command("PING") == b"PONG"
 
 
-@every_face
-async def test_tls_refuses_another_host_name(
-    open_face: Callable[..., Face], tls_proxy: Proxy, ca_file: Path
-) -> None:
+@every_api
+async def test_tls_refuses_another_host_name(connect, tls_proxy: Proxy, ca_file: Path) -> None:
     url = f"{tls_proxy.url.replace('localhost', '127.0.0.1')}?ssl_ca_certs={ca_file}"
     with pytest.raises(Denied, match=r"(?i)certificate"):
-        await open_face(url, budget=60).command("PING")
-    face = open_face(f"{url}&ssl_check_hostname=false")
-    assert await face.command("PING") == b"PONG"
+        await connect(url, budget=60).command("PING")
+    api = connect(f"{url}&ssl_check_hostname=false")
+    assert await api.command("PING") == b"PONG"
 
 
-@every_face
+@every_api
 async def test_tls_to_a_server_without_it_is_unavailable(
-    open_face: Callable[..., Face], own: ServerProcess
+    connect, own_server: ServerProcess
 ) -> None:
-    url = own.url.replace("redis://", "rediss://")
+    url = own_server.url.replace("redis://", "rediss://")
     with pytest.raises(Unavailable):
-        await open_face(url).command("PING")
+        await connect(url).command("PING")

@@ -1,4 +1,4 @@
-"""A cluster: each call at the node of its keys, and slots that move under it (R46)."""
+"""Cluster routing, slot migration and node failures."""
 
 from __future__ import annotations
 
@@ -30,12 +30,11 @@ from fencepost._core.script import SERVER, Call
 from fencepost.cache import NearOptions
 from fencepost.cache.engine.breaker import FAILURES
 from fencepost.observe import Disconnected, Hook
-from fencepost.wire import handshake as hello
 from fencepost.wire.address import parse_url
-from fencepost.wire.cluster.aio import Cluster
+from fencepost.wire.cluster.aio import AsyncCluster
 from fencepost.wire.cluster.slots import Slots, slot_of, tag_within
 from fencepost.wire.cluster.sync import SyncCluster
-from fencepost.wire.endpoint import parse_endpoint
+from fencepost.wire.config import parse_endpoint
 from fencepost.wire.options import WireOptions
 from fencepost.wire.sync.server import SyncServer
 from support.keys import keys_like
@@ -51,103 +50,101 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from support.adapters.likes import Face
 
-WHO = script("""-- who: who the caller greeted, and who answers.
+WHO = script("""-- who: Return the identity from the handshake and the actual run id.
 -- KEYS   key…
 -- ARGV   server
 -- ->     both
 local run_id = string.match(redis.call('INFO', 'server'), 'run_id:(%w+)')
 return {ARGV[1], run_id}
 """)
-RENEW = script("""-- renew: take a key away, and put another value there.
+RENEW = script("""-- renew: Delete a key, then write it again.
 -- KEYS   key
 -- ->     OK
 redis.call('DEL', KEYS[1])
 return redis.call('SET', KEYS[1], 'new')
 """)
-HASTY = WireOptions(budget=1.0)
+SHORT_TIMEOUT = WireOptions(budget=1.0)
 both = pytest.mark.parametrize("kind", ["async", "threads"])
 
 
 def slots(namespace: str, number: int) -> list[str]:
     """Keys of one test in different slots."""
-    return [f"{namespace}:{one}" for one in range(number)]
+    return [f"{namespace}:{item}" for item in range(number)]
 
 
 # -- the map
 
 
 @pytest.mark.parametrize(
-    ("url", "why"),
+    ("url", "message"),
     [
         ("redis+cluster://", "host is missing"),
         ("redis+cluster://a,,b", "host is missing"),
-        ("redis+cluster://a/1", "no databases but 0"),
-        ("redis+cluster://a?db=1", "no databases but 0"),
-        ("redis+cluster://a,redis://b", "stand once"),
-        ("redis+cluster://ann:p@a:1,ann:p@b:1", "stand once"),
+        ("redis+cluster://a/1", "database 0"),
+        ("redis+cluster://a?db=1", "database 0"),
+        ("redis+cluster://a,redis://b", "credentials once"),
+        ("redis+cluster://ann:p@a:1,ann:p@b:1", "credentials once"),
         ("redis+cluster://a?colour=red", "unknown options.*colour"),
-        ("unix+cluster:///s", "is found at"),
+        ("unix+cluster:///s", "begins with"),
     ],
 )
-def test_url_is_refused_with_the_part_that_is_wrong(url: str, why: str) -> None:
-    with pytest.raises(Refused, match=why):
+def test_invalid_url_names_the_problem(url: str, message: str) -> None:
+    with pytest.raises(Refused, match=message):
         AsyncClient.from_url(url)
 
 
 def test_url_names_seeds_without_passwords() -> None:
-    place: Any = parse_endpoint("valkey+cluster://ann:hidden@a,[::1]:7")
-    assert [(one.host, one.port, one.password) for one in place.seeds] == [
+    endpoint: Any = parse_endpoint("valkey+cluster://ann:hidden@a,[::1]:7")
+    assert [(item.host, item.port, item.password) for item in endpoint.seeds] == [
         ("a", 6379, "hidden"),
         ("::1", 7, "hidden"),
     ]
-    assert "hidden" not in f"{place} {place!r}"
+    assert "hidden" not in f"{endpoint} {endpoint!r}"
 
 
 @given(st.one_of(st.binary(max_size=20), st.text("{}ab", max_size=8)))
-def test_a_slot_is_what_the_servers_say(cluster: ClusterProcess, key: str | bytes) -> None:
+def test_slot_matches_cluster_keyslot(cluster: ClusterProcess, key: str | bytes) -> None:
     assert slot_of(key) == cluster.ask(0, "CLUSTER", "KEYSLOT", key)
 
 
-def test_a_tag_for_any_slots() -> None:
+def test_tag_exists_for_any_slot_range() -> None:
     for first, last in ((0, 0), (5461, 10922), (16383, 16383)):
         assert first <= slot_of(tag_within(first, last)) <= last
 
 
 @both
 async def test_a_server_without_a_cluster_is_refused(
-    open_face: Callable[..., Face], server: ServerProcess
+    connect, closed_port, server: ServerProcess
 ) -> None:
-    with ServerProcess("valkey", port=0) as own:
-        face = open_face(own.url.replace("redis://", "redis+cluster://"))
-        with pytest.raises(Refused, match="no node of a cluster"):
-            await face.command("GET", "k")
-    with pytest.raises(Unavailable, match="no node of the cluster tells"):
-        await open_face("redis+cluster://127.0.0.1:1").command("GET", "k")
+    with ServerProcess("valkey", port=0) as own_server:
+        api = connect(own_server.url.replace("redis://", "redis+cluster://"))
+        with pytest.raises(Refused, match="not a cluster node"):
+            await api.command("GET", "k")
+    with pytest.raises(Unavailable, match="slot map"):
+        await connect(f"redis+cluster://127.0.0.1:{closed_port}").command("GET", "k")
 
 
 @both
-async def test_wrong_credentials_are_told_as_by_one_server(
-    open_face: Callable[..., Face], cluster: ClusterProcess
+async def test_wrong_credentials_raise_denied(
+    connect, closed_port, cluster: ClusterProcess
 ) -> None:
-    """Workers and candidates go on for ever after anything else."""
-    url = cluster.url.replace("://", "://ann:wrong@").replace("@", "@127.0.0.1:1,")
+    """Workers and election candidates would retry forever after any other error."""
+    url = cluster.url.replace("://", "://ann:wrong@").replace("@", f"@127.0.0.1:{closed_port},")
     with pytest.raises(Denied, match="refused the credentials"):
-        await open_face(url).command("GET", "k")
+        await connect(url).command("GET", "k")
 
 
 @both
-async def test_one_server_url_of_a_node_says_what_to_give(
-    open_face: Callable[..., Face], cluster: ClusterProcess, caplog: pytest.LogCaptureFixture
+async def test_plain_url_for_cluster_node_suggests_cluster_url(
+    connect, cluster: ClusterProcess, caplog: pytest.LogCaptureFixture
 ) -> None:
-    hello._warn.cache_clear()
-    face = open_face(cluster.nodes[(cluster.owner(slot_of("k")) + 1) % 3].url)
+    api = connect(cluster.nodes[(cluster.owner(slot_of("k")) + 1) % 3].url)
     with pytest.raises(ServerError, match=r"MOVED.*redis\+cluster://"):
-        await face.command("GET", "k")
-    assert "has a part of the keys alone" in caplog.text  # a SCAN would not be refused
+        await api.command("GET", "k")
+    assert "redis+cluster://" in caplog.text  # SCAN would silently miss keys.
     caplog.clear()
-    await open_face(cluster.url).command("GET", "k")
+    await connect(cluster.url).command("GET", "k")
     assert not caplog.text
 
 
@@ -155,58 +152,57 @@ async def test_one_server_url_of_a_node_says_what_to_give(
 
 
 @both
-async def test_each_call_finds_its_node(
-    open_face: Callable[..., Face], cluster: ClusterProcess, namespace: str
-) -> None:
-    face = open_face(cluster.url)
+async def test_each_call_finds_its_node(connect, cluster: ClusterProcess, namespace: str) -> None:
+    api = connect(cluster.url)
     keys = slots(namespace, 200)
     assert len({cluster.owner(slot_of(key)) for key in keys[:20]}) == 3
-    assert await face.all([commands.raw("SET", key, key) for key in keys]) == [b"OK"] * 200
-    assert await face.all([commands.get_text(key) for key in keys]) == keys
-    assert await keys_like(face.command, f"{namespace}:*") == {key.encode() for key in keys}
-    assert await face.command("OBJECT", "ENCODING", keys[0]) == b"embstr"
-    assert await face.command("LPOS", f"{namespace}:none", "x") is None  # a node says where
-    assert await face.command("BITOP", "NOT", f"{{{keys[0]}}}", keys[0]) == len(keys[0])
-    assert await face.command("PING") == b"PONG"
-    stamps = await face.all([WHO([key], [SERVER]) for key in keys[:20]])
+    assert await api.all([commands.raw("SET", key, key) for key in keys]) == [b"OK"] * 200
+    assert await api.all([commands.get_text(key) for key in keys]) == keys
+    assert await keys_like(api.command, f"{namespace}:*") == {key.encode() for key in keys}
+    assert await api.command("OBJECT", "ENCODING", keys[0]) == b"embstr"
+    # Routed with COMMAND GETKEYS.
+    assert await api.command("LPOS", f"{namespace}:none", "x") is None
+    assert await api.command("BITOP", "NOT", f"{{{keys[0]}}}", keys[0]) == len(keys[0])
+    assert await api.command("PING") == b"PONG"
+    stamps = await api.all([WHO([key], [SERVER]) for key in keys[:20]])
     assert len({answered for _, answered in stamps}) == 3
     assert all(stamp.startswith(answered + b":") for stamp, answered in stamps)
 
 
 @both
-async def test_keys_of_several_slots_are_refused_whole(
-    open_face: Callable[..., Face], cluster: ClusterProcess, namespace: str
+async def test_cross_slot_call_changes_nothing(
+    connect, cluster: ClusterProcess, namespace: str
 ) -> None:
-    face = open_face(cluster.url)
-    one, other = slots(namespace, 2)
-    for words in (("MSET", one, 1, other, 1), ("DEL", one, other)):
+    api = connect(cluster.url)
+    item, other = slots(namespace, 2)
+    for args in (("MSET", item, 1, other, 1), ("DEL", item, other)):
         with pytest.raises(Refused, match="hash tag"):
-            await face.command(*words)
-    assert await face.command("GET", one) is None
+            await api.command(*args)
+    assert await api.command("GET", item) is None
     for verb in ("KEYS", "FLUSHALL", "DBSIZE"):
-        with pytest.raises(Refused, match="SCAN goes over all"):
-            await face.command(verb, "*")
+        with pytest.raises(Refused, match="use SCAN"):
+            await api.command(verb, "*")
 
 
 @both
 async def test_more_than_a_slice_in_one_batch(
-    open_face: Callable[..., Face], cluster: ClusterProcess, namespace: str
+    connect, cluster: ClusterProcess, namespace: str
 ) -> None:
-    face = open_face(cluster.url, budget=LONG)
+    api = connect(cluster.url, budget=LONG)
     keys = slots(namespace, 30)
     big = "x" * 100_000
     calls = [commands.raw("SETRANGE", keys[n % 30], 0, f"{n}:{big}") for n in range(90)]
-    assert await face.all(calls) == [len(f"{n}:{big}") for n in range(90)]
+    assert await api.all(calls) == [len(f"{n}:{big}") for n in range(90)]
     asked = [commands.read("GETRANGE", keys[n % 30], 0, 1) for n in range(3000)]
-    assert await face.all(asked) == [f"{60 + n % 30}".encode() for n in range(3000)]
+    assert await api.all(asked) == [f"{60 + n % 30}".encode() for n in range(3000)]
 
 
-async def test_a_call_that_is_not_sent_leaves_no_other_without_its_reply(
+async def test_unsendable_call_in_batch_leaks_no_futures(
     cluster: ClusterProcess, namespace: str
 ) -> None:
     keys = slots(namespace, 10)
-    told: list[dict[str, Any]] = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
+    results: list[dict[str, Any]] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: results.append(context))
     async with AsyncClient.from_url(cluster.url) as client:
         for key in keys:
             await client.command("SET", key, "text")
@@ -218,19 +214,19 @@ async def test_a_call_that_is_not_sent_leaves_no_other_without_its_reply(
             await client.port.all([elsewhere, *wrong])
         await client.command("PING")
     gc.collect()
-    assert not told
+    assert not results
 
 
 @both
 async def test_a_closed_client_refuses_at_every_node(
-    open_face: Callable[..., Face], cluster: ClusterProcess, namespace: str
+    connect, cluster: ClusterProcess, namespace: str
 ) -> None:
-    face, keys = open_face(cluster.url), slots(namespace, 10)
-    await face.command("GET", keys[0])
-    await face.close()
+    api, keys = connect(cluster.url), slots(namespace, 10)
+    await api.command("GET", keys[0])
+    await api.close()
     for key in keys:
         with pytest.raises(ClientClosed):
-            await face.command("GET", key)
+            await api.command("GET", key)
 
 
 async def test_one_client_on_several_loops_at_once(cluster: ClusterProcess, namespace: str) -> None:
@@ -246,112 +242,118 @@ async def test_one_client_on_several_loops_at_once(cluster: ClusterProcess, name
     await client.aclose()
 
 
-def test_who_is_sent_on_goes_together(
+def test_redirected_calls_are_resent_as_a_batch(
     cluster: ClusterProcess, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All but a third of a first batch, whose map is not known; one by one they would take a round trip each."""
-    alone: list[Any] = []
-    careful = SyncServer.carry_on
+    """Two thirds of the first batch are redirected, because the slot map is not loaded yet."""
+    single: list[Any] = []
+    original = SyncServer.retry
 
     def counted(self: SyncServer, call: Any, *args: Any) -> Any:
-        alone.append(call)
-        return careful(self, call, *args)
+        single.append(call)
+        return original(self, call, *args)
 
-    monkeypatch.setattr(SyncServer, "carry_on", counted)
+    monkeypatch.setattr(SyncServer, "retry", counted)
     keys = slots(namespace, 300)
-    place = Slots(tuple(parse_url(one.url) for one in cluster.nodes))
-    way = SyncCluster(place, WireOptions(budget=LONG), Hook())
-    assert way.all([commands.raw("SET", key, key) for key in keys]) == [b"OK"] * 300
-    assert not alone
-    assert len({way.nodes.of(key) for key in keys}) == 3
-    way.close()
+    endpoint = Slots(tuple(parse_url(item.url) for item in cluster.nodes))
+    transport = SyncCluster(endpoint, WireOptions(budget=LONG), Hook())
+    assert transport.all([commands.raw("SET", key, key) for key in keys]) == [b"OK"] * 300
+    assert not single
+    assert len({transport.nodes.for_key(key) for key in keys}) == 3
+    transport.close()
 
 
 @both
-async def test_a_node_that_has_left_is_let_go_of(
+async def test_removed_node_is_disconnected_once_idle(
     cluster: ClusterProcess, namespace: str, kind: str
 ) -> None:
-    """Once nothing is under way to it; a call that is sent there again opens a connection of its own."""
+    """A later redirect to that node opens a new connection."""
     keys = slots(namespace, 30)
-    place = Slots(tuple(parse_url(one.url) for one in cluster.nodes))
+    endpoint = Slots(tuple(parse_url(item.url) for item in cluster.nodes))
     options = WireOptions(budget=LONG)
     ended: list[Any] = []
 
     def listen(event: Any) -> None:
-        """Does what a call would do, whenever a connection ends."""
+        """Re-enter the router from the listener, as a call would."""
         if isinstance(event, Disconnected):
-            ended.append(way.nodes.next_for(commands.get("any"), place, None))
+            ended.append(transport.nodes.next_for(commands.get("any"), endpoint, None))
 
     hook = Hook(listen)
-    way = Cluster(place, options, hook) if kind == "async" else SyncCluster(place, options, hook)
+    transport = (
+        AsyncCluster(endpoint, options, hook)
+        if kind == "async"
+        else SyncCluster(endpoint, options, hook)
+    )
 
     async def answer(key: str) -> Any:
-        reply = way.run(commands.get(key))
+        reply = transport.run(commands.get(key))
         return await reply if asyncio.iscoroutine(reply) else reply
 
     async def answers() -> set[Any]:
         return {await answer(key) for key in keys}
 
     assert await answers() == {None}
-    nodes, ranges = way.nodes, place.ranges
-    place.look_soon = lambda: None  # type: ignore[method-assign]  # the map is what this test says
+    nodes, ranges = transport.nodes, endpoint.ranges
+    endpoint.refresh_soon = lambda: None  # type: ignore[method-assign]  # the map is what this test says
     assert await answers() == {None}
-    assert len(nodes.known) == 3
+    assert len(nodes.by_address) == 3
     gone = ranges[0].primary
-    left: Any = nodes.known[gone]
-    assert left.linked
+    left: Any = nodes.by_address[gone]
+    assert left.connected
 
     def without() -> None:
-        """By a new map the first node has no slots; whoever meets an error looks at it."""
-        place.ranges = ranges[1:]
-        nodes.next_for(commands.get("any"), place, None)
+        """Remove the first node from the slot map and make the router apply it."""
+        endpoint.ranges = ranges[1:]
+        nodes.next_for(commands.get("any"), endpoint, None)
 
-    busy = left._main if kind == "async" else left
-    field = "turns" if kind == "async" else "_places"
+    busy = left._pool
+    field = "queued" if kind == "async" else "_size"
     setattr(busy, field, getattr(busy, field) + 1)
     without()
-    assert gone in nodes.known  # somebody is on the way there
+    assert gone in nodes.by_address  # It is still in use.
     setattr(busy, field, getattr(busy, field) - 1)
-    place.ranges = ranges
-    nodes.next_for(commands.get("any"), place, None)
+    endpoint.ranges = ranges
+    nodes.next_for(commands.get("any"), endpoint, None)
     assert await answers() == {None}
     without()
-    assert set(nodes.known) == {one.primary for one in ranges[1:]}
-    assert not left.linked
+    assert set(nodes.by_address) == {item.primary for item in ranges[1:]}
+    assert not left.connected
     assert ended
-    assert await answers() == {None}  # it was no lie: the others send on to it
-    assert gone in nodes.known
-    if isinstance(way, Cluster):
-        await way.aclose()
+    assert await answers() == {None}  # The other nodes redirect to it.
+    assert gone in nodes.by_address
+    if isinstance(transport, AsyncCluster):
+        await transport.aclose()
     else:
-        way.close()
+        transport.close()
 
 
-# -- nodes that are silent
+# -- unresponsive nodes
 
 
 @pytest.fixture
-def way(hurt: ClusterProcess) -> Iterator[SyncCluster]:
-    """Of threads, to nodes that may be stopped."""
-    way = SyncCluster(Slots(tuple(parse_url(one.url) for one in hurt.nodes)), HASTY, Hook())
-    way.run(commands.get("any"))  # now it knows the map, and speaks to one of them
-    yield way
-    way.close()
+def transport(pausable_cluster: ClusterProcess) -> Iterator[SyncCluster]:
+    """A sync transport to a cluster whose nodes may be paused."""
+    transport = SyncCluster(
+        Slots(tuple(parse_url(item.url) for item in pausable_cluster.nodes)), SHORT_TIMEOUT, Hook()
+    )
+    transport.run(commands.get("any"))  # Loads the slot map and connects to one node.
+    yield transport
+    transport.close()
 
 
 @pytest.fixture(scope="module")
-def hurt() -> Iterator[ClusterProcess]:
-    """It gives up no node, however long that is silent."""
+def pausable_cluster() -> Iterator[ClusterProcess]:
+    """A cluster that does not fail over while a node is paused."""
     require("valkey", find_binary("valkey") is not None)
     with ClusterProcess(timeout=600_000) as cluster:
         yield cluster
 
 
 @contextlib.contextmanager
-def silent(cluster: ClusterProcess, *servers: SyncServer) -> Iterator[None]:
+def paused(cluster: ClusterProcess, *servers: SyncServer) -> Iterator[None]:
     """These nodes keep their sockets and answer nothing."""
-    ports = {one._locate().port for one in servers}
-    nodes = [one for one in cluster.nodes if one.port in ports]
+    ports = {item._endpoint().port for item in servers}
+    nodes = [item for item in cluster.nodes if item.port in ports]
     assert len(nodes) == len(servers)
     for node in nodes:
         node.pause()
@@ -362,154 +364,163 @@ def silent(cluster: ClusterProcess, *servers: SyncServer) -> Iterator[None]:
             node.resume()
 
 
-def gets(way: SyncCluster) -> dict[SyncServer, Any]:
+def gets(transport: SyncCluster) -> dict[SyncServer, Any]:
     """A read for each node, in the order in which they are sent to."""
-    calls = {way.nodes.of(tag): commands.get(tag) for tag in way.place.primaries().values()}
+    calls = {
+        transport.nodes.for_key(tag): commands.get(tag)
+        for tag in transport.endpoint.primaries().values()
+    }
     return {node: calls[node] for node in sorted(calls, key=id)}
 
 
-def test_a_node_that_is_not_reached_leaves_time_for_the_others(
-    hurt: ClusterProcess, way: SyncCluster
+def test_unreachable_node_leaves_time_for_other_nodes(
+    pausable_cluster: ClusterProcess, transport: SyncCluster
 ) -> None:
-    calls = gets(way)
-    first, second = (node for node in calls if not node.linked)
-    with silent(hurt, first):
-        # A starved machine may need more than one try; a node that is not served never has an answer.
+    calls = gets(transport)
+    first, second = (node for node in calls if not node.connected)
+    with paused(pausable_cluster, first):
+        # An overloaded machine may need several tries. With the bug, no try succeeds.
         for _ in range(10):
-            outcomes = dict(zip(calls, way.outcomes([*calls.values()]), strict=True))
+            outcomes = dict(zip(calls, transport.outcomes([*calls.values()]), strict=True))
             assert isinstance(outcomes.pop(first), Unavailable)
             if set(outcomes.values()) == {None}:
                 return
     pytest.fail(f"{second} was not served: {outcomes}")
 
 
-def test_silent_nodes_are_waited_for_together(hurt: ClusterProcess, way: SyncCluster) -> None:
-    calls = gets(way)
+def test_unresponsive_nodes_share_one_deadline(
+    pausable_cluster: ClusterProcess, transport: SyncCluster
+) -> None:
+    calls = gets(transport)
     took = []
     for _ in range(10):
-        way.all([*calls.values()])  # now it is connected to each
-        with silent(hurt, *[*calls][:2]):
+        transport.all([*calls.values()])  # now it is connected to each
+        with paused(pausable_cluster, *[*calls][:2]):
             began = monotonic()
-            outcomes = way.outcomes([*calls.values()])
+            outcomes = transport.outcomes([*calls.values()])
             took.append(monotonic() - began)
-            assert [type(one) for one in outcomes[:2]] == [OutcomeUnknown] * 2
-        if took[-1] < 2 * HASTY.budget:  # the least that one after the other would take
+            assert [type(item) for item in outcomes[:2]] == [OutcomeUnknown] * 2
+        # Waiting for each in turn takes at least this long.
+        if took[-1] < 2 * SHORT_TIMEOUT.budget:
             return
     pytest.fail(f"each batch took more than its budget: {took}")
 
 
 @both
-async def test_a_silent_node_keeps_no_cache_from_the_others(
-    hurt: ClusterProcess, open_face: Callable[..., Face], namespace: str
+async def test_unresponsive_node_does_not_disable_cache_on_other_nodes(
+    pausable_cluster: ClusterProcess, connect, namespace: str
 ) -> None:
     """Else the loss of one of many nodes would send all readers to the source."""
-    face = open_face(hurt.url, namespace=namespace, budget=HASTY.budget)
-    cache = face.client.cache("c", ttl=LONG)
+    api = connect(pausable_cluster.url, namespace=namespace, budget=SHORT_TIMEOUT.budget)
+    cache = api.client.cache("c", ttl=LONG)
 
-    async def ask(method: Callable[..., Any], *words: Any) -> Any:
-        return await (method(*words) if face.kind == "async" else asyncio.to_thread(method, *words))
+    async def request(method: Callable[..., Any], *args: Any) -> Any:
+        return await (method(*args) if api.kind == "async" else asyncio.to_thread(method, *args))
 
     names = [str(number) for number in range(30)]
-    lost = {name for name in names if not hurt.owner(slot_of(cache._region.entry(name)))}
+    lost = {
+        name for name in names if not pausable_cluster.owner(slot_of(cache._context.entry(name)))
+    }
     for name in names:
-        await ask(cache.set, name, "cached")
-    hurt.nodes[0].pause()
+        await request(cache.set, name, "cached")
+    pausable_cluster.nodes[0].pause()
     try:
-        asking = (ask(cache.get, name, lambda: "loaded") for name in [*lost][:FAILURES])
+        asking = (request(cache.get, name, lambda: "loaded") for name in [*lost][:FAILURES])
         assert await asyncio.gather(*asking) == ["loaded"] * FAILURES
         assert cache.stats()["bypassed"]
         expected = {name: "loaded" if name in lost else "cached" for name in names}
         for name in set(names) - lost:
-            assert await ask(cache.get, name, lambda: "loaded") == "cached"
-        assert await ask(cache.get_many, names, _all_loaded) == expected
+            assert await request(cache.get, name, lambda: "loaded") == "cached"
+        assert await request(cache.get_many, names, _all_loaded) == expected
     finally:
-        hurt.nodes[0].resume()
+        pausable_cluster.nodes[0].resume()
 
 
 def _all_loaded(names: list[str]) -> dict[str, str]:
     return dict.fromkeys(names, "loaded")
 
 
-def test_a_silent_node_ends_no_lease_of_another(hurt: ClusterProcess) -> None:
+def test_unresponsive_node_does_not_block_renewals_on_other_nodes(
+    pausable_cluster: ClusterProcess,
+) -> None:
     here, gone = (
-        next(name for name in map(str, range(100)) if owner(hurt, name) == n) for n in (0, 1)
+        next(name for name in map(str, range(100)) if owner(pausable_cluster, name) == n)
+        for n in (0, 1)
     )
-    with Client.from_url(hurt.url, budget=HASTY.budget) as client:
+    with Client.from_url(pausable_cluster.url, budget=SHORT_TIMEOUT.budget) as client:
         lost, kept = (client.lock(name, ttl=5.0).acquire() for name in (gone, here))
         until = kept.until
-        hurt.nodes[1].pause()
+        pausable_cluster.nodes[1].pause()
         try:
             assert lost.wait_lost()
-            assert kept.until > until  # it was prolonged meanwhile
+            assert kept.until > until  # It was renewed.
         finally:
-            hurt.nodes[1].resume()
+            pausable_cluster.nodes[1].resume()
 
 
 def owner(cluster: ClusterProcess, lock: str) -> int:
     return cluster.owner(slot_of(lock_keys("fp", lock).lock))
 
 
-# -- R46: slots that move
+# -- slot migration
 
 
 @both
-async def test_r46_a_slot_moves_key_by_key(
-    open_face: Callable[..., Face], cluster: ClusterProcess, namespace: str
-) -> None:
-    face = open_face(cluster.url, budget=LONG)
+async def test_slot_migrates_key_by_key(connect, cluster: ClusterProcess, namespace: str) -> None:
+    api = connect(cluster.url, budget=LONG)
     tag = f"{{{namespace}}}"
     slot = slot_of(tag)
     source = cluster.owner(slot)
-    there = (source + 1) % 3
-    alone = open_face(cluster.nodes[source].url)  # the control: it follows nobody
-    for one in "abc":
-        await face.command("SET", f"{tag}:{one}", one)
-        assert await alone.command("GET", f"{tag}:{one}") == one.encode()
-    cluster.begin_move(slot, there)
+    target = (source + 1) % 3
+    single = connect(cluster.nodes[source].url)  # Negative control: does not follow redirects.
+    for item in "abc":
+        await api.command("SET", f"{tag}:{item}", item)
+        assert await single.command("GET", f"{tag}:{item}") == item.encode()
+    cluster.begin_move(slot, target)
     gone, stays = f"{tag}:a", f"{tag}:b"
-    cluster.move_keys(source, there, gone)
-    assert await face.command("GET", gone) == gone[-1:].encode()  # asked for, over there
-    assert await face.command("SET", f"{tag}:new", "n") == b"OK"
-    assert await face.command("GET", stays) == stays[-1:].encode()
+    cluster.move_keys(source, target, gone)
+    assert await api.command("GET", gone) == gone[-1:].encode()  # Follows ASK.
+    assert await api.command("SET", f"{tag}:new", "n") == b"OK"
+    assert await api.command("GET", stays) == stays[-1:].encode()
     with pytest.raises(ServerError, match="ASK"):
-        await alone.command("GET", gone)
-    # A script that has one key here and one there waits for the rest to come.
-    both_keys = asyncio.create_task(face.run(WHO([gone, stays], [SERVER])))
-    await until(lambda: b"errorstat_TRYAGAIN" in _errors(cluster, source, there))
+        await single.command("GET", gone)
+    # A script whose keys are split between nodes waits for the migration to finish.
+    both_keys = asyncio.create_task(api.run(WHO([gone, stays], [SERVER])))
+    await until(lambda: b"errorstat_TRYAGAIN" in _errors(cluster, source, target))
     assert not both_keys.done()
-    cluster.end_move(slot, source, there)
+    cluster.end_move(slot, source, target)
     _, answered = await both_keys
-    assert answered == _run_id(cluster, there)  # by who has it now
-    assert await face.all([commands.get(f"{tag}:{one}") for one in "abc"]) == [b"a", b"b", b"c"]
+    assert answered == _run_id(cluster, target)
+    assert await api.all([commands.get(f"{tag}:{item}") for item in "abc"]) == [b"a", b"b", b"c"]
     with pytest.raises(ServerError, match="MOVED"):
-        await alone.command("GET", stays)
+        await single.command("GET", stays)
 
 
 @both
-async def test_r46_a_script_is_not_stopped_midway(
-    open_face: Callable[..., Face], cluster: ClusterProcess, namespace: str
+async def test_migration_does_not_abort_script_midway(
+    connect, cluster: ClusterProcess, namespace: str
 ) -> None:
-    """It empties a key and uses it again, while that key's slot is on its way."""
-    face = open_face(cluster.url, budget=LONG)
+    """The script deletes a key and writes it again while its slot is migrating."""
+    api = connect(cluster.url, budget=LONG)
     ours, usual = f"{{{namespace}}}:ours", f"{{{namespace}}}:usual"
     slot = slot_of(ours)
     source = cluster.owner(slot)
-    there = (source + 1) % 3
-    alone = open_face(cluster.nodes[source].url)
+    target = (source + 1) % 3
+    single = connect(cluster.nodes[source].url)
     for key in (ours, usual):
-        await face.command("SET", key, "old")
-    cluster.begin_move(slot, there)
+        await api.command("SET", key, "old")
+    cluster.begin_move(slot, target)
     with pytest.raises(ServerError, match="non local key"):
-        await alone.run(RENEW([usual]))
+        await single.run(RENEW([usual]))
     with pytest.raises(ServerError, match="ASK"):  # half of it was done: the key is gone
-        await alone.command("GET", usual)
+        await single.command("GET", usual)
     refused = _count(cluster, source, "TRYAGAIN")
-    renewing = asyncio.create_task(face.run(RENEW([ours])))
+    renewing = asyncio.create_task(api.run(RENEW([ours])))
     await until(lambda: _count(cluster, source, "TRYAGAIN") > refused)
-    assert await face.command("GET", ours) == b"old"
-    cluster.end_move(slot, source, there)
+    assert await api.command("GET", ours) == b"old"
+    cluster.end_move(slot, source, target)
     assert await renewing == b"OK"
-    assert await face.command("GET", ours) == b"new"
+    assert await api.command("GET", ours) == b"new"
 
 
 def _count(cluster: ClusterProcess, node: int, error: str) -> int:
@@ -523,16 +534,16 @@ def _errors(cluster: ClusterProcess, *nodes: int) -> bytes:
 
 
 def _run_id(cluster: ClusterProcess, node: int) -> bytes:
-    said = cluster.raw(node, "INFO", "server")
-    return next(line[7:] for line in said.split(b"\r\n") if line.startswith(b"run_id:"))
+    reply = cluster.raw(node, "INFO", "server")
+    return next(line[7:] for line in reply.split(b"\r\n") if line.startswith(b"run_id:"))
 
 
 @both
-async def test_r46_slots_move_under_traffic(
-    open_face: Callable[..., Face], cluster: ClusterProcess, namespace: str
+async def test_slots_migrate_under_traffic(
+    connect, cluster: ClusterProcess, namespace: str
 ) -> None:
     """No call fails, none is applied twice, and each answer is the newest."""
-    face = open_face(cluster.url, budget=LONG)
+    api = connect(cluster.url, budget=LONG)
     keys = slots(namespace, 12)
     counts = dict.fromkeys(keys, 0)
     stop = False
@@ -540,7 +551,7 @@ async def test_r46_slots_move_under_traffic(
     async def count(key: str) -> None:
         while not stop:
             counts[key] += 1
-            assert await face.command("INCR", key) == counts[key]
+            assert await api.command("INCR", key) == counts[key]
 
     counting = [asyncio.create_task(count(key)) for key in keys]
     for move in (cluster.move, cluster.move_whole):
@@ -551,7 +562,7 @@ async def test_r46_slots_move_under_traffic(
             await asyncio.to_thread(move, slot, (cluster.owner(slot) + 1) % 3)
     stop = True
     await asyncio.gather(*counting)
-    assert await face.all([commands.read("GET", key) for key in keys]) == [
+    assert await api.all([commands.read("GET", key) for key in keys]) == [
         b"%d" % counts[key] for key in keys
     ]
     assert b"errorstat_MOVED" in _errors(cluster, 0, 1, 2)
@@ -561,7 +572,7 @@ async def test_r46_slots_move_under_traffic(
 
 
 def use(client: Client) -> None:
-    """The parts of threads; the others have the same code below."""
+    """Exercise the features of the sync client."""
     products = client.cache("threads", type=int)
     names = [f"k{number}" for number in range(20)]
     assert products.get_many(names, lambda keys: dict.fromkeys(keys, 1)) == dict.fromkeys(names, 1)
@@ -576,7 +587,7 @@ def use(client: Client) -> None:
         assert double.send(4).result(wait=LONG) == 8
 
 
-async def test_every_part_on_a_cluster_and_after_a_failover(tmp_path: Path) -> None:
+async def test_features_survive_cluster_failover(tmp_path: Path) -> None:
     require("valkey", find_binary("valkey") is not None)
     with ClusterProcess(replicas=True, timeout=500) as cluster:
         client = AsyncClient.from_url(cluster.url, budget=LONG)
@@ -606,10 +617,10 @@ async def test_every_part_on_a_cluster_and_after_a_failover(tmp_path: Path) -> N
                 await parts.close()
 
 
-async def test_r46_likes_while_their_slots_move(
+async def test_likes_survive_slot_migration(
     cluster: ClusterProcess, namespace: str, tmp_path: Path
 ) -> None:
-    """Each answered like is in SQL in the end, once, whichever node had it on the way."""
+    """Every acknowledged like reaches SQL exactly once."""
     client = AsyncClient.from_url(cluster.url, namespace=namespace, budget=LONG)
     parts = Parts(client, tmp_path, shards=3)
     slots_of = [slot_of(shard.keys.opening) for shard in parts.hearts._shards]

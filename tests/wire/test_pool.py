@@ -1,4 +1,4 @@
-"""What is the threads' own: sockets that are taken, given back, waited for and interrupted."""
+"""The connection pool of the sync client."""
 
 from __future__ import annotations
 
@@ -19,8 +19,9 @@ from fencepost._core import commands
 from fencepost.observe import Hook
 from fencepost.wire.address import Address, parse_url
 from fencepost.wire.options import WireOptions
-from fencepost.wire.sync import server as pool
-from fencepost.wire.sync.connection import Connection, open_connection
+from fencepost.wire.sync import pool
+from fencepost.wire.sync.connect import open_connection
+from fencepost.wire.sync.connection import Connection
 from fencepost.wire.sync.server import SyncServer
 from support.scripted import ScriptedServer
 from support.until import until_sync
@@ -68,12 +69,12 @@ def test_threads_over_the_bound_wait_in_order(proxy: Proxy) -> None:
             if number == 0:
                 proxy.wait(lambda: proxy.waiting == 1)
             else:
-                until_sync(lambda: len(client._server._queue) == number)  # noqa: B023
+                until_sync(lambda: len(client._server._pool._waiters) == number)  # noqa: B023
         proxy.release("reply")
         for number, worker in enumerate(workers):
             worker.join()
             assert worker.outcome == b"%d" % number
-        order = [int(words[1]) for words in proxy.requests if words[0] == b"ECHO"]
+        order = [int(args[1]) for args in proxy.requests if args[0] == b"ECHO"]
         assert order == list(range(6))
         assert proxy.connections == 1
 
@@ -89,8 +90,7 @@ def test_thread_that_waited_its_whole_budget_is_overloaded(proxy: Proxy) -> None
         for worker in (first, second, third):
             worker.join()
         assert isinstance(first.outcome, OutcomeUnknown)
-        # Who waits goes on when the first one's socket is given up, if there is time left: for a
-        # connection and a reply, for a connection only, or for neither.
+        # The outcome depends on how much time a waiter has left when the first call times out.
         assert {type(w.outcome) for w in (second, third)} <= {
             Overloaded,
             Unavailable,
@@ -98,8 +98,8 @@ def test_thread_that_waited_its_whole_budget_is_overloaded(proxy: Proxy) -> None
         }
         proxy.release("reply")
         assert client.command("ECHO", "again") == b"again"
-        assert client._server._places == 1
-        assert not client._server._queue
+        assert client._server._pool._size == 1
+        assert not client._server._pool._waiters
 
 
 def test_sockets_that_die_make_room_for_new_ones(proxy: Proxy) -> None:
@@ -109,11 +109,11 @@ def test_sockets_that_die_make_room_for_new_ones(proxy: Proxy) -> None:
             proxy.fault("reply", "ECHO", "cut")
             with pytest.raises(OutcomeUnknown):
                 client.command("ECHO", "x")
-        assert client._server._places <= 2
+        assert client._server._pool._size <= 2
 
 
-def test_sockets_that_died_in_silence_are_not_asked_one_after_the_other(proxy: Proxy) -> None:
-    """An idle NAT cut ends all of them: a call has no time to find that out of each."""
+def test_failed_health_check_discards_all_idle_connections(proxy: Proxy) -> None:
+    """A NAT drops all idle connections, and one call has no time to probe each."""
     with Client.from_url(proxy.url) as client:
         proxy.hold("reply", "ECHO")
         workers = [Worker(client.command, "ECHO", n) for n in range(8)]
@@ -121,16 +121,17 @@ def test_sockets_that_died_in_silence_are_not_asked_one_after_the_other(proxy: P
         proxy.release("reply")
         for worker in workers:
             worker.join()
-        for connection in client._server._idle:
-            connection.used -= 60.0
-            proxy.fault("request", "PING", "drop")
+        for connection in client._server._pool._idle:
+            connection.checked_at -= 60.0
+        proxy.fault("request", "INFO", "drop")
         assert client.command("ECHO", "x") == b"x"
-        assert proxy.count("PING") == 1
+        assert proxy.connections == 9
+        assert client._server._pool._size == 1
 
 
-@pytest.mark.parametrize("ask", [Connection.ask, lambda one, *more: one.ask_all(*more)])
-def test_who_reads_slowly_is_not_sent_to_beyond_the_budget(ask: Any) -> None:
-    """The kernel's limit is that of one step: a peer that takes a little at a time never meets it."""
+@pytest.mark.parametrize("send", [Connection.request, lambda item, *more: item.request_all(*more)])
+def test_send_to_slow_reader_respects_deadline(send: Any) -> None:
+    """A timeout per send() call would never expire for a peer that keeps reading a little."""
     ours, theirs = socket.socketpair()
     size, done = 8 << 20, threading.Event()
 
@@ -139,17 +140,17 @@ def test_who_reads_slowly_is_not_sent_to_beyond_the_budget(ask: Any) -> None:
         with theirs:
             while some := len(theirs.recv(1 << 16)):
                 got += some
-                done.wait(0.005)  # time itself: what a slow connection takes
+                done.wait(0.005)
         return got
 
     reader = Worker(read_slowly)
     connection = Connection(ours, "slow", 0.05)
     packed: Any = bytes(size)
-    if ask is Connection.ask:
+    if send is Connection.request:
         with pytest.raises(Unavailable):
-            ask(connection, packed, monotonic() + 0.05)
+            send(connection, packed, monotonic() + 0.05)
     else:
-        assert ask(connection, (packed,), monotonic() + 0.05) == []
+        assert send(connection, (packed,), monotonic() + 0.05) == []
     assert connection.lost
     done.set()
     reader.join()
@@ -157,17 +158,17 @@ def test_who_reads_slowly_is_not_sent_to_beyond_the_budget(ask: Any) -> None:
 
 
 @pytest.mark.parametrize("more", ["+two\r\n", "+tw"])
-def test_socket_with_more_than_was_asked_for_is_left(more: str) -> None:
-    """What is left of it would be read by the next caller."""
+def test_unexpected_reply_closes_connection(more: str) -> None:
+    """Otherwise the next caller would read it."""
     with ScriptedServer(GET=f"+one\r\n{more}".encode()) as scripted:
         connection = open_connection(parse_url(scripted.url), 20, 20)
         get = hiredis.pack_command(("GET", "k"))
-        assert connection.ask_all([get], monotonic() + 20) == [b"one"]
-        assert connection.lost == "the server sent more than was asked for"
+        assert connection.request_all([get], monotonic() + 20) == [b"one"]
+        assert "unexpected" in connection.lost
 
 
-def test_threads_that_fail_together_fail_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else eight threads would push the next try eight steps away."""
+def test_concurrent_connect_failures_count_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise eight threads would double the backoff eight times."""
     together = threading.Barrier(8)
 
     def refuse(*_: Any) -> Connection:
@@ -176,18 +177,18 @@ def test_threads_that_fail_together_fail_once(monkeypatch: pytest.MonkeyPatch) -
 
     monkeypatch.setattr(pool, "open_connection", refuse)
     with Client.from_url("redis://h") as client:
-        server = client._server
+        server = client._server._pool
         workers = [Worker(server._open, monotonic() + 60) for _ in range(8)]
         for worker in workers:
             worker.join()
             assert isinstance(worker.outcome, Unavailable)
-        assert server._failures == 1
+        assert server._backoff.failures == 1
 
 
-def test_who_has_to_be_asked_for_the_address_has_a_part_of_the_time(
+def test_discovery_gets_half_of_the_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """On a clock of its own, on which all are silent for as long as they may."""
+    """Uses a fake clock on which every step takes all the time it is allowed."""
     now, took = 100.0, []
 
     def silent(within: float) -> None:
@@ -195,11 +196,11 @@ def test_who_has_to_be_asked_for_the_address_has_a_part_of_the_time(
         now += within
         took.append(within)
 
-    class Asked:
+    class SlowEndpoint:
         def __call__(self) -> Address:
             raise AssertionError("it was given no limit")
 
-        def ask(self, within: float) -> Address:
+        def discover(self, within: float) -> Address:
             silent(within)
             return Address("h")
 
@@ -209,8 +210,8 @@ def test_who_has_to_be_asked_for_the_address_has_a_part_of_the_time(
 
     monkeypatch.setattr(pool, "monotonic", lambda: now)
     monkeypatch.setattr(pool, "open_connection", connect)
-    server = SyncServer(Asked(), WireOptions(budget=2.0), Hook())
-    server._places += 1
+    server = pool.Pool(SlowEndpoint(), WireOptions(budget=2.0), Hook())
+    server._size += 1
     with pytest.raises(Unavailable):
         server._open(now + 2.0)
     assert took == [1.0, 1.0]
@@ -243,24 +244,24 @@ def test_ctrl_c_before_a_reply_ends_the_socket(proxy: Proxy) -> None:
         interrupt_a_read(client, proxy)
         assert client.command("ECHO", "new") == b"new"
         assert proxy.connections == 2
-        assert client._server._places == 1
+        assert client._server._pool._size == 1
 
 
 def test_socket_kept_after_ctrl_c_gives_the_next_caller_the_old_reply(
     proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The negative control: returned to the pool, it mixes replies."""
+    """Negative control: returned to the pool, it mixes replies."""
     with Client.from_url(proxy.url, budget=60) as client:
         client.command("PING")
         with monkeypatch.context() as patch:
             patch.setattr(Connection, "close", lambda *_: None)
             patch.setattr(Connection, "alive", lambda *_: True)
             interrupt_a_read(client, proxy)
-            [connection] = client._server._idle
+            [connection] = client._server._pool._idle
             select.select([connection._sock], [], [])  # the old reply is there, and alone:
             proxy.hold("reply", "ECHO")
             deadline = connection.used + 60
-            assert connection.ask(b"*2\r\n$4\r\nECHO\r\n$3\r\nnew\r\n", deadline) == b"old"
+            assert connection.request(b"*2\r\n$4\r\nECHO\r\n$3\r\nnew\r\n", deadline) == b"old"
 
 
 def test_batches_are_sent_in_slices_and_answered_in_order(server_url: str, namespace: str) -> None:
@@ -270,7 +271,7 @@ def test_batches_are_sent_in_slices_and_answered_in_order(server_url: str, names
         big = [commands.raw("SET", namespace, b"x" * 300_000) for _ in range(20)]
         assert client._server.all(big) == [b"OK"] * 20
         assert client._server.all([]) == []
-        assert len(client._server._all) == 1
+        assert len(client._server._pool._all) == 1
 
 
 def test_batch_over_a_cut_repeats_only_what_is_harmless(proxy: Proxy, namespace: str) -> None:
@@ -281,7 +282,7 @@ def test_batch_over_a_cut_repeats_only_what_is_harmless(proxy: Proxy, namespace:
         assert client._server.all(calls) == [b"v"] * 20
 
 
-def test_place_is_given_back_when_an_argument_is_wrong(server_url: str) -> None:
+def test_connection_is_released_after_encoding_error(server_url: str) -> None:
     with Client.from_url(server_url, max_connections=1) as client:
         server: SyncServer = client._server
         for _ in range(3):
@@ -290,9 +291,9 @@ def test_place_is_given_back_when_an_argument_is_wrong(server_url: str) -> None:
         assert client.command("PING") == b"PONG"
 
 
-@pytest.mark.parametrize("pack", ["fencepost.wire.sync.server.pack", "hiredis.pack_command"])
-def test_a_signal_that_raises_while_a_command_is_packed_is_no_crash(pack: str) -> None:
-    """Ctrl-C, or a worker that is told to end; the second one is the control."""
+@pytest.mark.parametrize("pack", ["fencepost.wire.resp.pack", "hiredis.pack_command"])
+def test_signal_during_encoding_does_not_crash(pack: str) -> None:
+    """Calling hiredis directly is the negative control."""
     module, _, name = pack.rpartition(".")
     code = f"""
 import signal

@@ -1,10 +1,11 @@
-"""A primary that sentinels watch: found at each connect, left when it is none any more."""
+"""Primary discovery and failover through Sentinel."""
 
 from __future__ import annotations
 
 import asyncio
 import subprocess
 import sys
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -12,21 +13,20 @@ import redis
 
 from fencepost import AsyncClient, Client, Denied, OutcomeUnknown, Quorum, Refused, Unavailable
 from fencepost._core import commands
-from fencepost.wire.address import Address
-from fencepost.wire.endpoint import parse_endpoint
+from fencepost.wire.address import Address, parse_url
+from fencepost.wire.config import parse_endpoint
 from fencepost.wire.sentinel import Sentinels
-from support.adapters.likes import every_face
 from support.parts import LONG, Parts
 from support.require import require
 from support.servers.sentinels import SERVICE, Watched
 from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
+from .clients import every_api
 
-    from support.adapters.likes import Face
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
 
 
 @pytest.fixture
@@ -40,66 +40,64 @@ def watched(request: pytest.FixtureRequest) -> Iterator[Watched]:
 @pytest.mark.parametrize(
     ("url", "service", "watchers", "primary"),
     [
-        ("redis+sentinel://a/main", "main", ("redis://a:26379",), Address("a", 26379)),
+        ("redis+sentinel://a/main", "main", ("redis://a:26379",), Address()),
         (
             "Valkey+Sentinel://ann:p%40s@a:1,[::1],c:3/m%2Fn/2",
             "m/n",
             ("redis://a:1", "redis://[::1]:26379", "redis://c:3"),
-            Address("a", 1, db=2, username="ann", password="p@s"),
+            Address(db=2, username="ann", password="p@s"),
         ),
         (
             "redis+sentinel://:p@a/main?db=3&sentinel_username=bob&sentinel_password=s%2Fs",
             "main",
             ("redis://bob:s%2Fs@a:26379",),
-            Address("a", 26379, db=3, password="p"),
+            Address(db=3, password="p"),
         ),
     ],
 )
-def test_url_is_understood(
-    url: str, service: str, watchers: tuple[str, ...], primary: Address
-) -> None:
-    place = parse_endpoint(url)
-    assert place == Sentinels(service, watchers, primary)
-    assert "p@s" not in f"{place} {place!r}"
-    assert "s/s" not in f"{place} {place!r}"
-    assert "s%2Fs" not in f"{place} {place!r}"
+def test_valid_url(url: str, service: str, watchers: tuple[str, ...], primary: Address) -> None:
+    endpoint = parse_endpoint(url)
+    assert endpoint == Sentinels(service, tuple(map(sentinel_address, watchers)), primary)
+    assert "p@s" not in f"{endpoint} {endpoint!r}"
+    assert "s/s" not in f"{endpoint} {endpoint!r}"
+    assert "s%2Fs" not in f"{endpoint} {endpoint!r}"
 
 
 @pytest.mark.parametrize(
-    ("url", "why"),
+    ("url", "message"),
     [
-        ("redis+sentinel://a", "names a service"),
+        ("redis+sentinel://a", "service name"),
         ("redis+sentinel://a,,b/main", "host is missing"),
         ("redis+sentinel:///main", "host is missing"),
-        ("redis+sentinel://a:x/main", "not understood"),
-        ("redis+sentinel://a,b:x/main", "not understood"),
+        ("redis+sentinel://a:x/main", "port"),
+        ("redis+sentinel://a,b:x/main", "port"),
         ("redis+sentinel://a/main/zero", "database number"),
         ("redis+sentinel://a/main?colour=red", "unknown options.*colour"),
         ("redis+sentinel://a/main?ssl_ca_certs=/x", "need a rediss"),
-        ("unix+sentinel:///s/main", "is found at"),
+        ("unix+sentinel:///s/main", "begins with"),
         ("redis+guard://a/main", "begins with one of"),
     ],
 )
-def test_url_is_refused_with_the_part_that_is_wrong(url: str, why: str) -> None:
-    with pytest.raises(Refused, match=why):
+def test_invalid_url_names_the_problem(url: str, message: str) -> None:
+    with pytest.raises(Refused, match=message):
         AsyncClient.from_url(url)
 
 
 def test_tls_is_for_the_servers_and_the_sentinels() -> None:
-    place: Any = parse_endpoint("rediss+sentinel://a,b/main?ssl_cert_reqs=none")
-    assert place.primary.tls is not None
-    assert place.watchers == tuple(f"rediss://{host}:26379?ssl_cert_reqs=none" for host in "ab")
+    endpoint: Any = parse_endpoint("rediss+sentinel://a,b/main?ssl_cert_reqs=none")
+    assert endpoint.primary.tls is not None
+    assert [address.tls for address in endpoint.watchers] == [endpoint.primary.tls] * 2
 
 
 def test_a_quorum_takes_no_sentinels() -> None:
-    with pytest.raises(Refused, match="URL of its own"):
+    with pytest.raises(Refused):
         Quorum.from_urls([f"redis+sentinel://{host}/main" for host in "abc"])
 
 
-def test_an_operator_lets_locks_begin_behind_sentinels(watched: Watched) -> None:
+def test_quorum_init_works_through_sentinel(watched: Watched) -> None:
     """As on a new server: ``fencepost quorum init URL``."""
-    with Quorum([watched.url]) as one:
-        assert [standing.votes for standing in one.init()] == [True]
+    with Quorum([watched.url]) as item:
+        assert [standing.votes for standing in item.init()] == [True]
     with (
         Client.from_url(watched.url, budget=LONG) as client,
         client.lock("x", after_restart="wait", wait=0) as lease,
@@ -107,7 +105,7 @@ def test_an_operator_lets_locks_begin_behind_sentinels(watched: Watched) -> None
         assert not lease.lost
 
 
-def test_no_part_of_it_is_imported_before_it_is_needed() -> None:
+def test_sentinel_support_is_imported_lazily() -> None:
     code = (
         "import fencepost, sys; from fencepost import Client, AsyncClient; "
         "assert not {'redis', 'fencepost.wire.sentinel'} & set(sys.modules)"
@@ -116,23 +114,21 @@ def test_no_part_of_it_is_imported_before_it_is_needed() -> None:
 
 
 @pytest.mark.parametrize("watched", ["valkey", "redis"], indirect=True)
-@pytest.mark.parametrize("kind", ["threads"])  # the parts below are on a loop
-async def test_a_dead_primary_is_replaced_and_found(
-    open_face: Callable[..., Face], watched: Watched
-) -> None:
-    face = open_face(watched.url, budget=LONG)
+@pytest.mark.parametrize("kind", ["threads"])  # The last test covers the async client.
+async def test_a_dead_primary_is_replaced_and_found(connect, watched: Watched) -> None:
+    api = connect(watched.url, budget=LONG)
     answered = 0
 
     async def count() -> None:
         nonlocal answered
         for _ in range(40):
             try:
-                await face.command("INCR", "n")
+                await api.command("INCR", "n")
             except OutcomeUnknown:  # it was on its way when the server was killed
                 continue
             answered += 1
 
-    assert await face.command("SET", "n", 0) == b"OK"
+    assert await api.command("SET", "n", 0) == b"OK"
     first = watched.sentinels.pop(0)
     first.kill()  # one of three may be gone
     counting = [asyncio.create_task(count()) for _ in range(4)]
@@ -140,63 +136,64 @@ async def test_a_dead_primary_is_replaced_and_found(
     watched.primary.kill()
     await asyncio.gather(*counting)
     assert answered >= 4 * 39  # each lost one at most
-    assert b"tcp_port:%d" % watched.pair.replica.port in await face.command("INFO", "server")
+    assert b"tcp_port:%d" % watched.pair.replica.port in await api.command("INFO", "server")
 
 
-def test_silent_sentinels_share_the_time_that_is_given(monkeypatch: pytest.MonkeyPatch) -> None:
-    place: Any = parse_endpoint("redis+sentinel://127.0.0.1:1,127.0.0.1:2/main")
-    waits: list[float] = []
+def sentinel_address(url):
+    return replace(parse_url(url), sentinel=True, protocol=2)
 
-    make = redis.Redis.from_url
 
-    def noted(url: str, **options: Any) -> Any:
-        waits.append(options["socket_timeout"])
-        return make(url, **options)
+def test_unresponsive_sentinels_share_the_timeout(monkeypatch):
+    endpoint = parse_endpoint("redis+sentinel://a,b/main")
+    waits = []
 
-    monkeypatch.setattr(redis.Redis, "from_url", noted)
-    for within, total in ((0.25, 0.25), (60.0, 1.0)):
+    def connect(_address, _budget, timeout):
+        waits.append(timeout)
+        raise Unavailable("timed out")
+
+    monkeypatch.setattr("fencepost.wire.sentinel.open_connection", connect)
+    for timeout, total in ((0.25, 0.25), (60.0, 1.0)):
         waits.clear()
         with pytest.raises(Unavailable):
-            place.ask(within)
+            endpoint.discover(timeout)
         assert sum(waits) == total
 
 
-@every_face
-async def test_sentinels_that_do_not_answer_are_named(open_face: Callable[..., Face]) -> None:
-    face = open_face("redis+sentinel://127.0.0.1:1,127.0.0.1:2/main")
-    with pytest.raises(Unavailable, match=r"no primary of 'main'.*:1: .*refused.*:2: "):
-        await face.command("PING")
+@every_api
+async def test_sentinels_that_do_not_answer_are_named(connect, closed_port) -> None:
+    api = connect(f"redis+sentinel://127.0.0.1:{closed_port}/main")
+    with pytest.raises(Unavailable, match=f"'main'.*:{closed_port}"):
+        await api.command("PING")
 
 
-@every_face
-async def test_sentinels_that_will_never_tell_are_no_outage(open_face: Callable[..., Face]) -> None:
-    """Workers and candidates go on for ever after anything that may pass."""
-    watch = "sentinel monitor main 127.0.0.1 1 1\nrequirepass secret\n"
+@every_api
+async def test_sentinel_misconfiguration_raises_denied(connect, closed_port) -> None:
+    """Workers and election candidates would retry forever after any other error."""
+    watch = f"sentinel monitor main 127.0.0.1 {closed_port} 1\nrequirepass secret\n"
     with ServerProcess("valkey", "--sentinel", port=0, config=watch) as sentinel:
-        url = f"redis+sentinel://127.0.0.1:1,127.0.0.1:{sentinel.port}"
+        url = f"redis+sentinel://127.0.0.1:{closed_port},127.0.0.1:{sentinel.port}"
         for wrong in ("/main", "/main?sentinel_password=wrong", "/other?sentinel_password=secret"):
-            with pytest.raises(Denied, match="tell of no primary"):
-                await open_face(f"{url}{wrong}").command("PING")
+            with pytest.raises(Denied, match="no primary"):
+                await connect(f"{url}{wrong}").command("PING")
 
 
-@every_face
-async def test_a_primary_that_was_replaced_is_left_before_it_is_told(
-    open_face: Callable[..., Face], watched: Watched
-) -> None:
-    """It takes writes for ten seconds more, and loses them when it becomes a replica."""
-    face = open_face(watched.url, budget=LONG)
-    await face.command("SET", "k", "v")
+@every_api
+async def test_replaced_primary_is_dropped_before_its_demotion(connect, watched: Watched) -> None:
+    """It would accept writes for ten more seconds, then lose them."""
+    api = connect(watched.url, budget=LONG)
+    await api.command("SET", "k", "v")
     old, new = watched.pair.primary, f"tcp_port:{watched.pair.replica.port}".encode()
-    with redis.Redis(port=watched.sentinels[0].port or 0) as sentinel:
-        await until(lambda: any(one["sub"] == "1" for one in sentinel.client_list()))
+    watched.sentinels[0].pause()  # A frozen sentinel must not delay the switch.
+    with redis.Redis(port=watched.sentinels[1].port or 0) as sentinel:
+        await until(lambda: any(item["sub"] == "1" for item in sentinel.client_list()))
         sentinel.execute_command("SENTINEL", "FAILOVER", SERVICE)
-    while new not in await face.run(commands.read("INFO", "server")):
+    while new not in await api.run(commands.read("INFO", "server")):
         pass
     with redis.Redis(port=old.port or 0) as client:
         assert client.info("replication")["role"] == "master"
 
 
-async def test_every_part_goes_on_at_the_new_primary(watched: Watched, tmp_path: Path) -> None:
+async def test_features_survive_sentinel_failover(watched: Watched, tmp_path: Path) -> None:
     client = AsyncClient.from_url(watched.url, budget=LONG)
     parts = Parts(client, tmp_path, replicas=1, replicated_wait=LONG)
     async with AsyncClient.from_url(watched.url.replace(SERVICE, "other")) as other:

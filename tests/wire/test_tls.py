@@ -1,7 +1,4 @@
-"""TLS to servers that have certificates themselves: a cluster, and a primary behind a sentinel.
-
-Both are Redis as Debian has it, of an older age than the servers of the other tests.
-"""
+"""Cluster and Sentinel over TLS, on the system's Redis."""
 
 from __future__ import annotations
 
@@ -14,7 +11,6 @@ from redis import Redis
 from fencepost import Denied
 from fencepost._core import commands
 from fencepost.wire.cluster.slots import slot_of
-from support.adapters.likes import every_face
 from support.keys import keys_like
 from support.parts import LONG
 from support.require import require
@@ -22,15 +18,15 @@ from support.servers.cluster import ClusterProcess
 from support.servers.valkey import ServerProcess, find_binary, free_port
 from support.until import until
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+from .clients import every_api
 
-    from support.adapters.likes import Face
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 
 @pytest.fixture(scope="module")
 def tls(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, ...]:
-    """Options of a server with a certificate; the last one is the file of who signed it."""
+    """Server arguments for TLS. The last one is the path of the CA certificate."""
     require("redis", find_binary("redis") is not None)
     home, authority = tmp_path_factory.mktemp("tls"), trustme.CA()
     issued = authority.issue_cert("127.0.0.1")
@@ -49,26 +45,24 @@ def cluster(tls: tuple[str, ...]) -> Iterator[ClusterProcess]:
         yield cluster
 
 
-@every_face
-async def test_each_node_of_a_cluster_is_spoken_to_in_secret(
-    open_face: Callable[..., Face], cluster: ClusterProcess, tls: tuple[str, ...], namespace: str
+@every_api
+async def test_cluster_uses_tls_for_every_node(
+    connect, cluster: ClusterProcess, tls: tuple[str, ...], namespace: str
 ) -> None:
-    """Also one that a slot has moved to, whose address another node gives."""
-    face = open_face(f"{cluster.url}?ssl_ca_certs={tls[-1]}", budget=LONG)
+    """This includes a node that is reached through a redirect."""
+    api = connect(f"{cluster.url}?ssl_ca_certs={tls[-1]}", budget=LONG)
     keys = [f"{namespace}:{number}" for number in range(50)]
-    assert await face.all([commands.raw("SET", key, key) for key in keys]) == [b"OK"] * 50
-    assert await keys_like(face.command, f"{namespace}:*") == {key.encode() for key in keys}
+    assert await api.all([commands.raw("SET", key, key) for key in keys]) == [b"OK"] * 50
+    assert await keys_like(api.command, f"{namespace}:*") == {key.encode() for key in keys}
     slot = slot_of(keys[0])
     cluster.move(slot, (cluster.owner(slot) + 1) % 3)
-    assert await face.all([commands.get_text(key) for key in keys]) == keys
-    with pytest.raises(Denied, match="not to be trusted"):
-        await open_face(cluster.url, budget=2.0).command("GET", keys[0])
+    assert await api.all([commands.get_text(key) for key in keys]) == keys
+    with pytest.raises(Denied, match="certificate"):
+        await connect(cluster.url, budget=2.0).command("GET", keys[0])
 
 
-@every_face
-async def test_sentinel_and_primary_are_spoken_to_in_secret(
-    open_face: Callable[..., Face], tls: tuple[str, ...]
-) -> None:
+@every_api
+async def test_sentinel_and_primary_use_tls(connect, tls: tuple[str, ...]) -> None:
     ports = [free_port(), free_port()]
     secure = [("--tls-port", str(port), "--tls-replication", "yes", *tls) for port in ports]
     watch = f"sentinel monitor main 127.0.0.1 {ports[0]} 1\n"
@@ -77,11 +71,11 @@ async def test_sentinel_and_primary_are_spoken_to_in_secret(
         ServerProcess("redis", "--sentinel", *secure[1], port=0, config=watch),
     ):
         where = f"rediss+sentinel://127.0.0.1:{ports[1]}/main"
-        face = open_face(f"{where}?ssl_ca_certs={tls[-1]}", budget=LONG)
-        assert await face.command("SET", "k", "v") == b"OK"
-        assert b"tcp_port:%d" % ports[0] in await face.command("INFO", "server")
-        # Who listens to the sentinel has come: Python leaks the socket of a handshake that a server's end meets.
+        api = connect(f"{where}?ssl_ca_certs={tls[-1]}", budget=LONG)
+        assert await api.command("SET", "k", "v") == b"OK"
+        assert b"tcp_port:%d" % ports[0] in await api.command("INFO", "server")
+        # Wait for the subscription: Python leaks the socket if the server exits mid-handshake.
         with Redis("127.0.0.1", ports[1], ssl=True, ssl_ca_certs=tls[-1]) as watcher:
             await until(lambda: bool(watcher.client_list("pubsub")))
-        with pytest.raises(Denied, match="tell of no primary"):
-            await open_face(where, budget=2.0).command("PING")
+        with pytest.raises(Denied, match="no primary"):
+            await connect(where, budget=2.0).command("PING")

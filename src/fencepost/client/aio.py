@@ -86,7 +86,7 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         ]
         for transport in transports:
             try:
-                loop.call_soon_threadsafe(transport.shut)
+                loop.call_soon_threadsafe(transport.close_nowait)
             except RuntimeError:  # The loop is closed.
                 transport.forget()
 
@@ -112,7 +112,7 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         if transport is None:
             address = replica_of(self.endpoint, host, port)
             transport = current[host, port] = open_async(
-                address, self.wire_options.hasty, self.hook
+                address, self.wire_options.for_replica, self.hook
             )
         return AsyncPort(transport.run_shared, transport.all, transport.server_ms)
 
@@ -248,7 +248,7 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         except asyncio.CancelledError:
             # These are the last references, so start closing them now.
             for transport in transports:
-                transport.shut()
+                transport.close_nowait()
             raise
         await asyncio.to_thread(self._close_embedded)
 

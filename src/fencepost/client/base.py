@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, Unpack
 
 from fencepost._core import commands
 from fencepost._core.forks import after_fork
@@ -24,9 +24,9 @@ from fencepost.errors import ClientClosed, Refused
 from fencepost.lock.services import LockServices
 from fencepost.observe import Event, Hook, log
 from fencepost.wire.address import Address
-from fencepost.wire.endpoint import Endpoint, parse_endpoint
+from fencepost.wire.config import ServerUrl, WireKwargs, configure, url_text
+from fencepost.wire.endpoint import Endpoint
 from fencepost.wire.factory import open_tracker
-from fencepost.wire.options import WireOptions
 from fencepost.wire.push.subscriber import Subscriber
 from fencepost.wire.resp import SHARED, why_not_shared
 
@@ -37,14 +37,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 _MAX_UNREFERENCED_CACHES: Final = 100
-
-
-class WireKwargs(TypedDict, total=False):
-    budget: float
-    health: float
-    max_requests: int
-    max_bytes: int
-    max_connections: int
 
 
 class ClientKwargs(WireKwargs, total=False):
@@ -88,8 +80,8 @@ class BaseClient(ABC):
         self.namespace = namespace
         self.hook = Hook(observe)
         self.taps = Samplers()
-        self.wire_options = WireOptions(**options)
-        self._address = parse_endpoint(source) if isinstance(source, str) else None
+        url = source if isinstance(source, str) else None
+        self._address, self.wire_options = configure(url, **options)
         self.endpoint: Endpoint = self._address or self._start_embedded
         self._data = None if isinstance(source, str) else source
         self._embedded: EmbeddedServer | None = None
@@ -105,23 +97,23 @@ class BaseClient(ABC):
         after_fork(self._after_fork)
 
     @classmethod
-    def from_url(cls, url: str, **options: Unpack[ClientKwargs]) -> Self:
+    def from_url(cls, url: ServerUrl, **options: Unpack[ClientKwargs]) -> Self:
         """Create a client for the server at ``url``. It connects on first use.
 
         Args:
             url: A ``redis://``, ``rediss://``, ``valkey://``, ``valkeys://`` or ``unix://`` URL.
                 Use ``redis+sentinel://host,host/service`` for Sentinel and
-                ``redis+cluster://host,host`` for Cluster.
+                ``redis+cluster://host,host`` for Cluster. The URL forms of redis-py and Celery
+                are accepted, as are pydantic DSNs.
             **options: ``namespace`` is the prefix of every key (default ``fp``). ``budget`` is the
                 timeout of each call (default 2 seconds). ``observe`` is an event listener.
-                ``fencepost.wire.options.WireOptions`` describes the connection options.
+                ``username``, ``password``, ``credential_provider`` and ``ssl_context`` override the
+                URL. ``fencepost.wire.config.ConnectionKwargs`` describes these and the rest.
 
         Raises:
             Refused: The URL or an option is invalid.
         """
-        if not isinstance(url, str):
-            raise Refused(f"url must be a str, got {type(url).__name__}; or use embedded()")
-        return cls(url, **options)
+        return cls(url_text(url), **options)
 
     @classmethod
     def from_env(cls, *, use_env_namespace: bool = False, **options: Unpack[ClientKwargs]) -> Self:

@@ -70,7 +70,7 @@ class Client(BaseClient, LockMethods):
                 self._check_open()
                 address = replica_of(self.endpoint, host, port)
                 transport = self._replicas.setdefault(
-                    (host, port), open_sync(address, self.wire_options.hasty, self.hook)
+                    (host, port), open_sync(address, self.wire_options.for_replica, self.hook)
                 )
         return SyncPort(transport.run_shared, transport.all, transport.server_ms)
 

@@ -1,6 +1,6 @@
-"""Bytes to and from servers: a multiplexed connection a server and loop, a pool for threads.
+"""The network layer: connections, timeouts, retries and routing for all topologies.
 
-What holds here: replies are answered in order, and a cancelled caller's reply is read and dropped;
-a lost connection turns every unanswered request into ``OutcomeUnknown``; nothing is sent twice
-unless its script says that this is harmless; what waits is bounded in number, bytes and time.
+``aio`` multiplexes the calls of an event loop over one connection per server. ``sync`` gives
+threads a connection pool. ``cluster`` routes calls over either, and ``push`` receives pub/sub and
+invalidation messages. ``retry`` decides for all of them which calls may be sent again.
 """

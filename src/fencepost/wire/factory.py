@@ -1,10 +1,10 @@
-"""Which class serves a place: chosen once, when a way is opened, so that no call asks."""
+"""Choose the transport for an endpoint once, so that calls never check the topology."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fencepost.wire.aio.server import Server
+from fencepost.wire.aio.server import AsyncServer
 from fencepost.wire.cluster.slots import Slots
 from fencepost.wire.push.tracking import InvalidationListener, Tracker
 from fencepost.wire.sync.server import SyncServer
@@ -17,30 +17,30 @@ if TYPE_CHECKING:
     from fencepost.wire.transport import AsyncTransport, Transport
 
 
-def open_async(place: Endpoint, options: WireOptions, hook: Hook) -> AsyncTransport:
-    """The way to the servers of a place, for one event loop."""
-    if isinstance(place, Slots):
-        from fencepost.wire.cluster.aio import Cluster
+def open_async(endpoint: Endpoint, options: WireOptions, hook: Hook) -> AsyncTransport:
+    """Create a transport for one event loop. It connects on first use."""
+    if isinstance(endpoint, Slots):
+        from fencepost.wire.cluster.aio import AsyncCluster
 
-        return Cluster(place, options, hook)
-    return Server(place, options, hook)
+        return AsyncCluster(endpoint, options, hook)
+    return AsyncServer(endpoint, options, hook)
 
 
-def open_sync(place: Endpoint, options: WireOptions, hook: Hook) -> Transport:
-    """The way to the servers of a place, for the threads of one process."""
-    if isinstance(place, Slots):
+def open_sync(endpoint: Endpoint, options: WireOptions, hook: Hook) -> Transport:
+    """Create a transport for the threads of one process. It connects on first use."""
+    if isinstance(endpoint, Slots):
         from fencepost.wire.cluster.sync import SyncCluster
 
-        return SyncCluster(place, options, hook)
-    return SyncServer(place, options, hook)
+        return SyncCluster(endpoint, options, hook)
+    return SyncServer(endpoint, options, hook)
 
 
 def open_tracker(
-    place: Endpoint, options: WireOptions, prefix: str, held: InvalidationListener
+    endpoint: Endpoint, options: WireOptions, prefix: str, listener: InvalidationListener
 ) -> Tracker | Trackers:
-    """Who tells of changes at the servers of a place."""
-    if isinstance(place, Slots):
+    """Create a tracker that reports changes to keys under ``prefix``, once it is started."""
+    if isinstance(endpoint, Slots):
         from fencepost.wire.cluster.tracking import Trackers
 
-        return Trackers(place, options, prefix, held)
-    return Tracker(place, options, prefix, held)
+        return Trackers(endpoint, options, prefix, listener)
+    return Tracker(endpoint, options, prefix, listener)

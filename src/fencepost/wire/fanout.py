@@ -1,8 +1,8 @@
-"""Several independent servers asked at once, on a loop and from threads.
+"""Send calls to several independent servers at once, for quorum locks.
 
-An answer is a value, an error, or None as long as it is not in. Whoever asks says when enough are;
-the others are waited for in the background, each no longer than the budget of its server. A server
-that is known to be gone is asked by a few at a time only: nobody else waits for it.
+Each answer is a value, an exception, or None while it is pending. The caller decides when it has
+enough answers. The remaining calls finish in the background, within their timeout. Only a few calls
+at a time go to a server that is known to be down; the others fail immediately.
 """
 
 from __future__ import annotations
@@ -16,30 +16,28 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from fencepost._core.aio import AsyncPort, new_task
+from fencepost._core.background import FailureLog
 from fencepost._core.sync import SyncPort
 from fencepost.errors import ClientClosed, FencepostError, Unavailable
-from fencepost.observe import OnceAMinute, log
-from fencepost.wire.shortcut import wait
 
 if TYPE_CHECKING:
     from fencepost._core.script import Call
-    from fencepost.wire.aio.server import Server
-    from fencepost.wire.shortcut import Shortcut
     from fencepost.wire.sync.server import SyncServer
+    from fencepost.wire.transport import AsyncTransport
 
-_PROBES: Final = 4
-"""How many at a time ask a server that does not answer."""
-_THREADS: Final = 16
+_MAX_PROBES: Final = 4
+"""Maximum concurrent calls to a server whose last call failed."""
+_THREADS_PER_SERVER: Final = 16
 
 
-class _Unasked:
-    """The answer of a server that was asked nothing."""
+class _NotSent:
+    """The answer of a server for which there was no call."""
 
     def __repr__(self) -> str:
-        return "UNASKED"
+        return "NOT_SENT"
 
 
-NOT_SENT: Final = _Unasked()
+NOT_SENT: Final = _NotSent()
 Answers = Sequence[Any]
 
 
@@ -49,9 +47,9 @@ def wall_ms() -> float:
 
 
 class _Round:
-    """One question to all servers."""
+    """The answers to one fan-out."""
 
-    __slots__ = ("answers", "done", "enough", "late", "left", "over")
+    __slots__ = ("answers", "decided", "done", "enough", "late", "pending")
 
     def __init__(
         self,
@@ -60,69 +58,68 @@ class _Round:
         late: Callable[[Answers], None] | None,
     ) -> None:
         self.answers: list[Any] = [NOT_SENT if call is None else None for call in calls]
-        self.left = sum(call is not None for call in calls)
+        self.pending = sum(call is not None for call in calls)
         self.enough = enough
         self.late = late
-        self.over = not self.left
-        self.done: asyncio.Future[None] | None = None  # on a loop: the asker waits for it
+        self.decided = not self.pending
+        self.done: asyncio.Future[None] | None = None  # An async caller waits for this.
 
-    def put(self, number: int, answer: Any) -> bool:
-        """An answer is in; whether the asker may go on by it."""
-        self.answers[number] = answer
-        self.left -= 1
-        if self.over:
+    def put(self, index: int, answer: Any) -> bool:
+        """Record an answer and return whether it lets the caller continue."""
+        self.answers[index] = answer
+        self.pending -= 1
+        if self.decided:
             return False
-        self.over = not self.left or self.enough(self.answers)
-        return self.over
+        self.decided = not self.pending or self.enough(self.answers)
+        return self.decided
 
-    def tell(self) -> None:
-        """The last answer is in."""
-        if not self.left and self.late is not None:
+    def notify_if_complete(self) -> None:
+        """Call ``late`` once, when all answers have arrived."""
+        if not self.pending and self.late is not None:
             late, self.late = self.late, None
             late(self.answers)
 
 
 class _Health:
-    """What is known of one server: whether it answered last, and how many wait for it with care."""
+    """Whether a server's last call failed, and how many slow-path calls are waiting for it."""
 
-    __slots__ = ("_line", "_number", "failed", "waiting")
+    __slots__ = ("_log", "failed", "waiting")
 
-    def __init__(self, number: int) -> None:
-        self._number = number
-        self._line = OnceAMinute()
+    def __init__(self, index: int) -> None:
+        self._log = FailureLog(f"server {index + 1} of the quorum")
         self.failed = False
         self.waiting = 0
 
-    def note(self, failure: BaseException | None) -> None:
-        """It was asked with care. Nobody else would notice that it is gone: the others do without it."""
+    def record(self, failure: BaseException | None) -> None:
+        """Record an outcome. Failures are logged because the majority hides them from callers."""
         self.failed = failure is not None
-        if not isinstance(failure, Unavailable) or isinstance(failure, ClientClosed):
-            return
-        if self._line.due(time.monotonic()):
-            log.warning("server %d of the quorum does not answer: %s", self._number + 1, failure)
+        if failure is None:
+            self._log.succeeded()
+        elif isinstance(failure, Unavailable) and not isinstance(failure, ClientClosed):
+            self._log.failed(failure)
 
-    def refuse(self) -> Unavailable | None:
-        """Why nobody else should ask it now; None if one may."""
-        if self.failed and self.waiting >= _PROBES:
+    def rejection(self) -> Unavailable | None:
+        """Return an error if a new call must fail immediately."""
+        if self.failed and self.waiting >= _MAX_PROBES:
             return Unavailable("the server has not answered for a while. Nothing was sent")
         return None
 
 
 class AsyncFanout(AsyncPort):
-    """Several servers for the callers of an event loop; see ``lock.quorum.place.Fan``.
+    """Fan-out port for an event loop.
 
     Args:
-        servers: Finds each of them, of the running loop.
+        servers: For each server, a function that returns its transport on the running loop.
     """
 
-    def __init__(self, servers: Sequence[Callable[[], Server]]) -> None:
+    def __init__(self, servers: Sequence[Callable[[], AsyncTransport]]) -> None:
         first = servers[0]
         super().__init__(
             lambda call: first().run(call), lambda calls, each: first().all(calls, each), wall_ms
         )
         self.last: Answers = ()
         self._servers = servers
-        self._health = [_Health(number) for number in range(len(servers))]
+        self._health = [_Health(index) for index in range(len(servers))]
         self._tasks: set[asyncio.Task[Any]] = set()
 
     async def each(
@@ -131,108 +128,97 @@ class AsyncFanout(AsyncPort):
         enough: Callable[[Answers], bool],
         late: Callable[[Answers], None] | None = None,
     ) -> list[Any]:
-        """See ``Fan.each``."""
-        turn = _Round(calls, enough, late)
-        asked = [
-            _Asked(self._health[number], self._tasks, turn, number, call)
-            for number, call in enumerate(calls)
-            if call is not None
-        ]
-        wait(filter(None, [one.begin(self._servers[one.number]) for one in asked]))
-        for one in asked:
-            one.go_on()
-        if not turn.over:
-            turn.done = asyncio.get_running_loop().create_future()
-            await turn.done
-        turn.tell()
-        return turn.answers
+        """Send ``calls[i]`` to server ``i`` and return the answers once ``enough`` accepts them.
+
+        A call of None skips its server. ``late`` is called when all answers have arrived.
+        """
+        round_ = _Round(calls, enough, late)
+        for index, call in enumerate(calls):
+            if call is not None:
+                request = _Request(self._health[index], self._tasks, round_, index, call)
+                request.send(self._servers[index])
+        if not round_.decided:
+            round_.done = asyncio.get_running_loop().create_future()
+            await round_.done
+        round_.notify_if_complete()
+        return round_.answers
 
 
-class _Asked:
-    """One server's part in a round, on a loop.
+class _Request:
+    """One server's call in an async fan-out.
 
     Args:
-        health: Of the server.
-        tasks: Keeps those that go the careful way: a loop holds them only weakly.
-        turn: The round.
-        number: Which server.
-        call: What it is asked.
+        health: The state of that server.
+        tasks: Keeps retry tasks alive, because the loop references them weakly.
+        round_: Receives the answer.
+        index: Position of the server.
+        call: The call to send.
     """
 
-    __slots__ = ("_call", "_future", "_health", "_server", "_tasks", "_turn", "number")
+    __slots__ = ("_call", "_health", "_round", "_server", "_tasks", "index")
 
     def __init__(
         self,
         health: _Health,
         tasks: set[asyncio.Task[Any]],
-        turn: _Round,
-        number: int,
+        round_: _Round,
+        index: int,
         call: Call[Any],
     ) -> None:
         self._health, self._tasks = health, tasks
-        self._turn, self.number, self._call = turn, number, call
+        self._round, self.index, self._call = round_, index, call
 
-    def begin(self, find: Callable[[], Server]) -> Shortcut | None:
-        """Ask; the way by which the reply may come at once, if there is one."""
-        self._future: asyncio.Future[Any] | FencepostError | None
+    def send(self, transport: Callable[[], AsyncTransport]) -> None:
+        """Send the call. Its answer is recorded in the round when it arrives."""
         try:
-            self._server = find()
-            self._future = self._server.begin(self._call)
+            self._server = transport()
+            future = self._server.try_send(self._call)
         except FencepostError as error:
-            self._future = error
-            return None
-        return None if self._future is None else self._server.shortcut
-
-    def go_on(self) -> None:
-        """Take the reply that is there, or wait for it."""
-        future = self._future
+            self._put(error)
+            return
         if future is None:
-            self._carefully(None)
-        elif isinstance(future, FencepostError):
-            self._put(future)
-        elif future.done():
-            self._came(future)
+            self._retry(None)
         else:
-            future.add_done_callback(self._came)
+            future.add_done_callback(self._on_reply)
 
     def _put(self, answer: Any) -> None:
-        turn = self._turn
-        if turn.put(self.number, answer) and turn.done is not None and not turn.done.done():
-            turn.done.set_result(None)
-        turn.tell()
+        round_ = self._round
+        if round_.put(self.index, answer) and round_.done is not None and not round_.done.done():
+            round_.done.set_result(None)
+        round_.notify_if_complete()
 
-    def _came(self, future: asyncio.Future[Any]) -> None:
+    def _on_reply(self, future: asyncio.Future[Any]) -> None:
         if future.cancelled():
-            self._put(Unavailable("the request was given up"))
+            self._put(Unavailable("the request was cancelled"))
             return
         error = future.exception()
         if error is None:
             self._health.failed = False
             self._put(_parsed(self._call, future.result()))
         elif isinstance(error, FencepostError):
-            self._carefully(error)
+            self._retry(error)
         else:
             self._put(error)
 
-    def _carefully(self, error: FencepostError | None) -> None:
+    def _retry(self, error: FencepostError | None) -> None:
         health = self._health
-        if error is None and (refusal := health.refuse()) is not None:
+        if error is None and (refusal := health.rejection()) is not None:
             self._put(refusal)
             return
-        work = self._server.carry_on(self._call, error)
+        work = self._server.retry(self._call, error)
         task = new_task(work)
         self._tasks.add(task)
         health.waiting += 1
-        task.add_done_callback(self._carried)
+        task.add_done_callback(self._on_retry_done)
 
-    def _carried(self, task: asyncio.Task[Any]) -> None:
+    def _on_retry_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         health = self._health
         health.waiting -= 1
         failure = asyncio.CancelledError() if task.cancelled() else task.exception()
-        health.note(failure)
+        health.record(failure)
         if task.cancelled():
-            self._put(Unavailable("the request was given up"))
+            self._put(Unavailable("the request was cancelled"))
         else:
             self._put(failure or task.result())
 
@@ -245,11 +231,11 @@ def _parsed(call: Call[Any], reply: Any) -> Any:
 
 
 class SyncFanout(SyncPort):
-    """Several servers for threads; see ``lock.quorum.place.Fan``.
+    """Fan-out port for threads, with one thread pool per server.
 
     Args:
-        servers: Each of them.
-        budget: Seconds that one may be silent.
+        servers: The transport of each server.
+        budget: Seconds that a server may take to answer.
     """
 
     def __init__(self, servers: Sequence[SyncServer], budget: float) -> None:
@@ -261,14 +247,14 @@ class SyncFanout(SyncPort):
         self.forget()
 
     def forget(self) -> None:
-        """In a forked child: its threads are the parent's."""
+        """Drop the parent's thread pools in a forked child."""
         self._pools: list[ThreadPoolExecutor | None] = [None] * len(self._servers)
-        self._health = [_Health(number) for number in range(len(self._servers))]
+        self._health = [_Health(index) for index in range(len(self._servers))]
         self._lock = threading.Lock()
         self._closed = False
 
     def close(self) -> None:
-        """Start no more threads."""
+        """Shut the thread pools down without waiting. Later calls fail."""
         with self._lock:
             self._closed = True
             pools, self._pools = self._pools, [None] * len(self._servers)
@@ -282,55 +268,58 @@ class SyncFanout(SyncPort):
         enough: Callable[[Answers], bool],
         late: Callable[[Answers], None] | None = None,
     ) -> list[Any]:
-        """See ``Fan.each``."""
-        turn = _Round(calls, enough, late)
+        """Send ``calls[i]`` to server ``i`` and return the answers once ``enough`` accepts them.
+
+        A call of None skips its server. ``late`` is called when all answers have arrived.
+        """
+        round_ = _Round(calls, enough, late)
         changed = threading.Condition()
-        for number, call in enumerate(calls):
+        for index, call in enumerate(calls):
             if call is None:
                 continue
-            put = partial(_put_and_notify, turn, changed, number)
-            if turn.left == 1 and len(calls) == 1:
-                put(_outcome(self._servers[number], call))
+            put = partial(_put_and_notify, round_, changed, index)
+            if round_.pending == 1 and len(calls) == 1:
+                put(_outcome(self._servers[index], call))
             else:
-                self._start(number, partial(_outcome, self._servers[number], call), put)
+                self._start(index, partial(_outcome, self._servers[index], call), put)
         with changed:
-            while not turn.over:
+            while not round_.decided:
                 changed.wait()
-        turn.tell()
-        return turn.answers
+        round_.notify_if_complete()
+        return round_.answers
 
     async def columns(self, calls: Sequence[Sequence[Call[Any]]]) -> list[list[Any]]:
-        """See ``Fan.columns``."""
+        """Send the batch ``calls[i]`` to server ``i`` and return each server's outcomes."""
         within = self.within
-        columns: list[list[Any]] = [[None] * len(some) for some in calls]
+        columns: list[list[Any]] = [[None] * len(batch) for batch in calls]
         suspect = [health.failed for health in self._health]
-        need = len(calls) // 2 + 1
+        majority = len(calls) // 2 + 1
 
-        def enough(some: Answers) -> bool:
-            # Who was silent the last time is not waited for; but there must be a majority.
-            healthy = all(doubt or some[n] is not None for n, doubt in enumerate(suspect))
-            return healthy and sum(one is not None for one in some) >= need
+        def enough(batch: Answers) -> bool:
+            # Wait for a majority, and for every server whose previous call succeeded.
+            healthy = all(failed or batch[n] is not None for n, failed in enumerate(suspect))
+            return healthy and sum(item is not None for item in batch) >= majority
 
-        turn = _Round(calls, enough, None)  # type: ignore[arg-type]  # only whether there are any
+        round_ = _Round(calls, enough, None)  # type: ignore[arg-type]  # It only checks for None.
         changed = threading.Condition()
-        for number, some in enumerate(calls):
+        for index, batch in enumerate(calls):
 
-            def ask(number: int = number, some: Sequence[Call[Any]] = some) -> Any:
-                found = columns[number] = self._servers[number].outcomes(some, within)
-                failed = all(isinstance(one, FencepostError) for one in found)
-                return found[0] if failed else found
+            def send_batch(index: int = index, batch: Sequence[Call[Any]] = batch) -> Any:
+                outcomes = columns[index] = self._servers[index].outcomes(batch, within)
+                failed = all(isinstance(item, FencepostError) for item in outcomes)
+                return outcomes[0] if failed else outcomes
 
-            self._start(number, ask, partial(_put_and_notify, turn, changed, number))
+            self._start(index, send_batch, partial(_put_and_notify, round_, changed, index))
         with changed:
-            changed.wait_for(lambda: turn.over, within * 2)
-        for number, answer in enumerate(turn.answers):
+            changed.wait_for(lambda: round_.decided, within * 2)
+        for index, answer in enumerate(round_.answers):
             if isinstance(answer, Exception):
-                columns[number] = [answer] * len(calls[number])
+                columns[index] = [answer] * len(calls[index])
         return columns
 
-    def _start(self, number: int, work: Callable[[], Any], put: Callable[[Any], None]) -> None:
-        health = self._health[number]
-        refusal = health.refuse()
+    def _start(self, index: int, work: Callable[[], Any], put: Callable[[Any], None]) -> None:
+        health = self._health[index]
+        refusal = health.rejection()
         if refusal is not None:
             put(refusal)
             return
@@ -338,22 +327,22 @@ class SyncFanout(SyncPort):
 
         def run() -> None:
             try:
-                if time.monotonic() > deadline:  # it stood behind others that wait for this server
-                    answer: Any = Unavailable("the server kept others waiting. Nothing was sent")
+                if time.monotonic() > deadline:  # The call expired in the pool's queue.
+                    answer: Any = Unavailable("timed out behind other calls. Nothing was sent")
                 else:
                     answer = work()
             except Exception as error:
                 answer = error
             with self._lock:
                 health.waiting -= 1
-                health.note(answer if isinstance(answer, Exception) else None)
+                health.record(answer if isinstance(answer, Exception) else None)
             put(answer)
 
         with self._lock:
-            pool = self._pools[number]
+            pool = self._pools[index]
             if pool is None and not self._closed:
-                pool = self._pools[number] = ThreadPoolExecutor(
-                    _THREADS, thread_name_prefix=f"fencepost-server-{number + 1}"
+                pool = self._pools[index] = ThreadPoolExecutor(
+                    _THREADS_PER_SERVER, thread_name_prefix=f"fencepost-server-{index + 1}"
                 )
             health.waiting += 1
         if pool is None:
@@ -364,14 +353,14 @@ class SyncFanout(SyncPort):
         try:
             pool.submit(run)
         except RuntimeError:
-            run()  # the interpreter ends, and starts no threads: one after the other then
+            run()  # No thread can start during interpreter shutdown, so run it here.
 
 
-def _put_and_notify(turn: _Round, changed: threading.Condition, number: int, answer: Any) -> None:
+def _put_and_notify(round_: _Round, changed: threading.Condition, index: int, answer: Any) -> None:
     with changed:
-        turn.put(number, answer)
+        round_.put(index, answer)
         changed.notify_all()
-    turn.tell()
+    round_.notify_if_complete()
 
 
 def _outcome(server: SyncServer, call: Call[Any]) -> Any:

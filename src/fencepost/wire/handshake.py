@@ -1,177 +1,201 @@
-"""The handshake, written once for both worlds: a generator yields commands and is sent replies.
+"""The connection handshake, shared by the sync and async transports.
 
-An error reply is sent in as a value. What comes out is what the link must know of its server: who
-it is (run id and replication id), what it can do, and which protocol it speaks.
+It authenticates, selects the database, and reads the server's identity, version, role, eviction
+policy and clock. Only authentication and SELECT are required; the other steps have fallbacks for
+servers that restrict commands.
 """
 
 from __future__ import annotations
 
-import logging
 import re
 import time
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from fencepost._core.aio import clock
 from fencepost.errors import Denied, ServerError, Unavailable
+from fencepost.wire.address import Address
+from fencepost.wire.failures import handshake_failed
+from fencepost.wire.notices import warn_once
+from fencepost.wire.resp import PING, as_dict, pack
 
-if TYPE_CHECKING:
-    from collections.abc import Generator
+Pipeline = Callable[[list[bytes]], Awaitable[list[Any]]]
+"""Sends encoded commands and returns their replies, with error replies as exceptions."""
 
-    from fencepost.wire.address import Address
-
-log = logging.getLogger("fencepost.wire")
-
-Words = tuple[Any, ...]
-_WITHHELD: Final = ("NOPROTO", "NOPERM")
-_DENIED: Final = frozenset({"WRONGPASS", "NOAUTH", "NOPERM"})
-_NO_DATABASE: Final = _DENIED | {"ERR"}  # LOADING and the like pass; an index out of range stays
+_AUTH_ERRORS: Final = frozenset({"WRONGPASS", "NOAUTH", "NOPERM"})
+_TOO_MANY_CLIENTS: Final = "ERR max number of clients"
+_SAFE_ERRORS: Final = (_TOO_MANY_CLIENTS, *_AUTH_ERRORS, "BUSY", "DENIED", "ERR", "LOADING")
+_INFO_REPLICATION: Final = pack(("INFO", "replication"))
+_INFO: Final = [pack(("INFO", "server")), _INFO_REPLICATION, pack(("INFO", "memory"))]
+_OLDEST_SUPPORTED: Final = "6.2"
+TIME: Final = pack(("TIME",))
 
 
 @dataclass(frozen=True, slots=True)
 class ServerInfo:
-    """What a handshake learned.
+    """What the handshake found out about a server.
 
-    ``identity`` is ``run_id:replication_id``: another process or another replication history is
-    another identity. It is ``?`` where INFO is forbidden (then a failover goes unnoticed).
+    Attributes:
+        identity: ``run_id:replication_id``, which changes on a restart or a failover. It is ``?``
+            if the server reports neither.
+        offset_ms: Add this to ``clock()`` in milliseconds to get the server's time. The error is
+            at most half a round trip.
+        eviction_policy: The ``maxmemory-policy``, or "" if the server does not report it.
+        health_check: The encoded command for health checks. Its reply includes the server's role
+            if the connection needs a primary and the server can report it.
+        flagged: Whether the server supports script flags (``#!lua``).
     """
 
     identity: str
     version: tuple[int, ...]
     protocol: int
     offset_ms: float = field(default=0.0, compare=False)
-    """What to add to ``clock()`` in milliseconds for the server's time; off by half a round trip at most."""
+    eviction_policy: str = ""
+    health_check: bytes = PING
     flagged: bool = field(init=False)
-    """Whether scripts may carry flags (``#!lua``)."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "flagged", self.version >= (7,))
 
 
-def handshake(address: Address) -> Generator[Words, Any, ServerInfo]:
-    """Greet, authenticate, select, identify.
-
-    Yields:
-        The words of each command; the reply is sent in, an error reply as an exception.
-
-    Returns:
-        What the server said of itself.
+async def handshake(address: Address, send: Pipeline) -> ServerInfo:
+    """Prepare a new connection for use.
 
     Raises:
-        Denied: Wrong credentials, or no such database.
-        Unavailable: The server is a replica, or too busy to greet.
+        Denied: The credentials are wrong, or the database does not exist.
+        Unavailable: The server is a replica, or does not accept clients now.
     """
-    known = bool(address.password or address.username)
-    auth = ("AUTH", address.username or "default", address.password) if known else ()
-    greeting = yield ("HELLO", "3", *auth)
-    protocol = 3
-    if _withheld(greeting):
-        protocol = 2
-        _warn(f"{address} refuses RESP3: going on with RESP2")
-        greeting = None
-        if known:
-            greeting = yield (auth if address.username else ("AUTH", address.password))
-    if known and isinstance(greeting, ServerError):
-        greeting = ServerError(greeting.code)  # The text can quote the password.
-    _must(greeting, address, "refused the credentials")
-    if address.db:
-        _must(
-            (yield ("SELECT", address.db)), address, f"has no database {address.db}", _NO_DATABASE
-        )
-    if address.any_role:
-        yield ("READONLY",)  # a replica of a cluster answers then; elsewhere it is refused
-    server = yield ("INFO", "server")
-    replication = yield ("INFO", "replication")
-    if _withheld(server):
-        _warn(f"{address} forbids INFO: a failover or a restart behind it goes unnoticed")
-        said = _greeted(greeting)
-        _must_be_primary(said.get("role", ""), address)
-        offset = yield from _offset()
-        return ServerInfo("?", _version(said.get("version", "6.2")), protocol, offset)
-    _must(server, address, "did not say who it is")
-    _must(replication, address, "did not say who it is")
-    _must_be_primary(_info(replication, "role"), address)
-    if not address.node and "cluster" in (
-        _info(server, "redis_mode"),
-        _info(server, "server_mode"),
-    ):
-        _warn(
-            f"{address} is a node of a cluster, and has a part of the keys alone: give a redis+cluster:// URL"
-        )
-    offset = yield from _offset()
+    protocol, hello = await _authenticate(address, send)
+    if address.sentinel:
+        return ServerInfo("?", (), protocol)
+    await _configure_connection(address, send)
+    info = await _read_info(address, send)
+    if not address.any_role and _is_replica(hello | info):
+        raise Unavailable(f"{address} is a replica. Nothing was sent; use the URL of the primary")
+    if not address.node and "cluster" in (info.get("redis_mode"), info.get("server_mode")):
+        warn_once(f"{address} is a cluster node with only some keys; use a redis+cluster:// URL")
+    health_check = PING
+    if not address.any_role and "role" in hello | info:
+        health_check = _INFO_REPLICATION if "role" in info else pack(("HELLO", protocol))
+    version = info.get("valkey_version") or info.get("redis_version") or hello.get("version")
     return ServerInfo(
-        identity=f"{_info(server, 'run_id')}:{_info(replication, 'master_replid')}",
-        version=_version(_info(server, "valkey_version") or _info(server, "redis_version")),
+        identity=_identity(address, info),
+        version=tuple(map(int, re.findall(r"\d+", version or _OLDEST_SUPPORTED)[:3])),
         protocol=protocol,
-        offset_ms=offset,
+        eviction_policy=info.get("maxmemory_policy") or await _configured_policy(send),
+        offset_ms=await _clock_offset(send),
+        health_check=health_check,
     )
 
 
-def _offset() -> Generator[Words, Any, float]:
-    sent = clock()
-    reply = yield ("TIME",)
-    offset = read_time(reply, sent, clock())
-    return time.time() * 1000 - clock() * 1000 if offset is None else offset
+def reports_replica(reply: Any) -> bool:
+    """Return whether the reply to a health check shows that the server has been demoted."""
+    return _is_replica(_fields(reply))
 
 
-def read_time(reply: Any, sent: float, got: float) -> float | None:
-    """How far the server's clock is from ours, in milliseconds; None where it does not say.
+def read_time(reply: Any, sent: float, received: float) -> float | None:
+    """Return the server's clock offset in milliseconds, or None if TIME failed.
 
     Args:
-        reply: To TIME.
-        sent: When that was sent, by ``clock()``.
-        got: When the reply was there.
+        reply: The reply to TIME.
+        sent: The value of ``clock()`` when the command was sent.
+        received: The value of ``clock()`` when the reply arrived.
     """
     if not isinstance(reply, list) or len(reply) != 2:
-        return None  # an ACL may forbid it
-    return int(reply[0]) * 1000 + int(reply[1]) / 1000 - (sent + got) / 2 * 1000
+        return None
+    return int(reply[0]) * 1000 + int(reply[1]) / 1000 - (sent + received) / 2 * 1000
 
 
-def _withheld(reply: Any) -> bool:
-    """Whether a command is not there for us: an ACL, a proxy or ``rename-command`` took it away."""
-    return isinstance(reply, ServerError) and (
-        reply.code in _WITHHELD or "unknown command" in str(reply).lower()
-    )
+async def _authenticate(address: Address, send: Pipeline) -> tuple[int, dict[str, str]]:
+    """Authenticate, and return the RESP version and the fields of the HELLO reply."""
+    username = address.username.encode(errors="surrogateescape")
+    password = address.password.encode(errors="surrogateescape")
+    auth = ("AUTH", username or "default", password) if username or password else ()
+    if address.protocol == 3:
+        [reply] = await send([pack(("HELLO", 3, *auth))])
+        # A proxy that does not know HELLO may answer NOAUTH despite the credentials.
+        if not _is_rejected(reply) and not (auth and _code(reply) == "NOAUTH"):
+            _check(reply, address, "refused the credentials")
+            return 3, _fields(reply)
+        warn_once(f"{address} does not accept HELLO 3; using RESP2, which supports all features")
+    if auth:
+        [reply] = await send([pack(auth if username else ("AUTH", password))])
+        _check(reply, address, "refused the credentials")
+    return 2, {}
 
 
-@lru_cache(128)
-def _warn(what: str) -> None:
-    """Once a process: each connection meets the same."""
-    log.warning(what)
+async def _configure_connection(address: Address, send: Pipeline) -> None:
+    if address.db:
+        [reply] = await send([pack(("SELECT", address.db))])
+        _check(reply, address, f"has no database {address.db}, or denies access to it")
+    if address.client_name:
+        [reply] = await send([pack(("CLIENT", "SETNAME", address.client_name))])
+        if isinstance(reply, Exception):
+            warn_once(f"{address} rejected CLIENT SETNAME, so client_name has no effect")
+    if address.any_role:
+        await send([pack(("READONLY",))])  # Cluster replicas need it, and others reject it.
 
 
-def _greeted(reply: Any) -> dict[str, str]:
-    """What HELLO says: the next best where INFO is forbidden."""
-    if not isinstance(reply, dict):
-        return {}
-    return {
-        name.decode(): value.decode(errors="replace")
-        for name, value in reply.items()
-        if isinstance(name, bytes) and isinstance(value, bytes)
-    }
+async def _read_info(address: Address, send: Pipeline) -> dict[str, str]:
+    info: dict[str, str] = {}
+    for reply in await send(_INFO):  # Redis 6.2 accepts only one section per command.
+        if not _is_rejected(reply):
+            _check(reply, address, "refused the credentials")
+            info |= _fields(reply)
+    return info
 
 
-def _version(text: str) -> tuple[int, ...]:
-    return tuple(int(part) for part in re.findall(r"\d+", text)[:3])
+def _identity(address: Address, info: dict[str, str]) -> str:
+    run_id, replication_id = info.get("run_id", ""), info.get("master_replid", "")
+    if not run_id:
+        problem = "reports no run_id" if info else "forbids INFO"
+        warn_once(f"{address} {problem}, so a restart or failover may go undetected")
+    return f"{run_id}:{replication_id}" if run_id or replication_id else "?"
 
 
-def _must_be_primary(role: str, address: Address) -> None:
-    if not address.any_role and role in ("slave", "replica"):
-        raise Unavailable(
-            f"{address} is a replica; the primary is needed. "
-            "Nothing was sent; give the primary's URL"
-        )
+async def _configured_policy(send: Pipeline) -> str:
+    [reply] = await send([pack(("CONFIG", "GET", "maxmemory-policy"))])
+    return as_dict(reply).get("maxmemory-policy", "")
 
 
-def _must(reply: Any, address: Address, what: str, codes: frozenset[str] = _DENIED) -> None:
-    if isinstance(reply, Exception):
-        if isinstance(reply, ServerError) and reply.code in codes:
-            raise Denied(f"{address} {what}: {reply}") from reply
-        raise Unavailable(f"{address} lets nobody in now: {reply}. Nothing was sent") from reply
+async def _clock_offset(send: Pipeline) -> float:
+    sent = clock()
+    [reply] = await send([TIME])
+    offset = read_time(reply, sent, clock())
+    return (time.time() - clock()) * 1000 if offset is None else offset
 
 
-def _info(reply: Any, name: str) -> str:
-    text = reply if isinstance(reply, str) else bytes(reply).decode(errors="replace")
-    match = re.search(rf"^{name}:(\S+)", text, re.MULTILINE)
-    return match[1] if match else ""
+def _fields(reply: Any) -> dict[str, str]:
+    """Return the fields of an INFO or HELLO reply."""
+    if isinstance(reply, bytes):
+        return dict(re.findall(r"^(\w+):(\S+)", reply.decode(errors="replace"), re.MULTILINE))
+    return as_dict(reply)
+
+
+def _is_replica(fields: dict[str, str]) -> bool:
+    return fields.get("role") in ("slave", "replica")
+
+
+def _code(reply: Any) -> str:
+    return reply.code if isinstance(reply, ServerError) else ""
+
+
+def _is_rejected(reply: Any) -> bool:
+    """Return whether a reply is a permanent rejection, rather than a success or a passing error."""
+    if not isinstance(reply, ServerError) or str(reply).startswith(_TOO_MANY_CLIENTS):
+        return False
+    return reply.code in ("ERR", "NOPROTO", "NOPERM") or "unknown command" in str(reply).lower()
+
+
+def _check(reply: Any, address: Address, problem: str) -> None:
+    """Raise if ``reply`` is an error, without revealing credentials that it may quote."""
+    if not isinstance(reply, Exception):
+        return
+    reason = str(reply)
+    if address.username or address.password:
+        # An echoed password may be truncated or escaped, so replacing it would not be enough.
+        reason = next(filter(reason.startswith, _SAFE_ERRORS), "unrecognized error")
+    if _code(reply) in _AUTH_ERRORS or _is_rejected(reply):
+        raise Denied(f"{address} {problem}: {reason}")
+    raise handshake_failed(str(address), reason)

@@ -1,28 +1,24 @@
-"""How a client talks to a server: budgets and bounds, checked at birth."""
+"""Timeouts and limits of a client's connections."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Final, get_args
 
-from fencepost.errors import Refused
+from fencepost._core import validate
+from fencepost.wire.eviction import EvictionCheck
 
-_HASTE: Final = 0.25
+_REPLICA_TIMEOUT: Final = 0.25
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WireOptions:
-    """How a client talks to a server.
+    """Validated timeouts and limits. ``fencepost.wire.config.WireKwargs`` describes each field.
 
-    Args:
-        budget: Seconds that a call may take, waiting included, before it fails.
-        health: Seconds of silence after which an idle connection is probed.
-        max_requests: Unanswered requests a server and event loop; above it callers wait, in order.
-        max_bytes: Unanswered bytes likewise, looked at once a write.
-        max_connections: Sockets that threads share a server; above it they wait, in order.
+    ``budget`` is the call timeout and ``health`` is the health-check interval, both in seconds.
 
     Raises:
-        Refused: A value that can't work.
+        Refused: A value is invalid.
     """
 
     budget: float = 2.0
@@ -30,18 +26,16 @@ class WireOptions:
     max_requests: int = 32_768
     max_bytes: int = 64 * 1024 * 1024
     max_connections: int = 64
+    eviction_check: EvictionCheck = "warn"
 
     def __post_init__(self) -> None:
         for name in ("budget", "health"):
-            value = getattr(self, name)
-            if not isinstance(value, int | float) or not 0.001 <= value <= 3600:
-                raise Refused(f"{name} is in seconds, 0.001 to 3600, got {value!r}")
+            object.__setattr__(self, name, validate.seconds(name, getattr(self, name), 0.001, 3600))
         for name in ("max_requests", "max_bytes", "max_connections"):
-            value = getattr(self, name)
-            if not isinstance(value, int) or value < 1:
-                raise Refused(f"{name} is a whole number of at least 1, got {value!r}")
+            validate.integer(name, getattr(self, name), 1)
+        validate.choice("eviction_check", self.eviction_check, get_args(EvictionCheck))
 
     @property
-    def hasty(self) -> WireOptions:
-        """The same for a server that others can stand in for: it is not waited for as long."""
-        return replace(self, budget=min(self.budget, _HASTE))
+    def for_replica(self) -> WireOptions:
+        """These options with a short timeout, because the primary can serve the read instead."""
+        return replace(self, budget=min(self.budget, _REPLICA_TIMEOUT))

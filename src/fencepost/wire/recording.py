@@ -1,7 +1,7 @@
-"""A tap on the clients of this process: which keys they read, for a trace.
+"""Record which keys the clients of this process read, as a trace for cache simulation.
 
-It stands in place of the servers' own methods while it is open, and costs nothing when it is not. What is
-recorded is what callers read (``GET`` and the like, one a read of a cache), not what scripts touch.
+A recording wraps the transports' methods while it is open, so it costs nothing at other times. It
+covers read commands such as GET, which means one per cache read, and not keys that scripts touch.
 """
 
 from __future__ import annotations
@@ -17,84 +17,74 @@ from typing import Any, Final
 from fencepost._core.script import Call
 from fencepost.errors import Refused
 from fencepost.local.record import Recorder
-from fencepost.wire.aio.server import Server
+from fencepost.wire.aio.server import AsyncServer
 from fencepost.wire.sync.server import SyncServer
 from fencepost.wire.transport import Transport
 
 _READS: Final = frozenset({"get", "hget", "hmget", "hgetall", "smembers", "zrange", "lrange"})
-_TAPPED: Final[tuple[tuple[type[Any], str], ...]] = (
-    (Server, "run"),
-    (Server, "begin"),
-    (Server, "_issue"),
+_ENTRY_POINTS: Final[tuple[tuple[type[Any], str], ...]] = (
+    (AsyncServer, "try_send"),
+    (AsyncServer, "_try_send_all"),
     (SyncServer, "run"),
     (SyncServer, "run_shared"),
     (Transport, "all"),
 )
-_MANY: Final = frozenset({"all", "_issue"})
-_MAY_NOT: Final = frozenset({"begin", "_issue"})
-"""They answer None where they send nothing; then it is run, and noted there."""
-_open = threading.Lock()
-_inside = threading.local()
-"""One tapped method may use another one: a request is noted by the outer."""
+_recording = threading.Lock()
+_thread = threading.local()
 
 
 @contextlib.contextmanager
 def recording(
     path: Path | str, rate: float = 0.1, *, limit: int = 10_000_000, match: str = "*"
 ) -> Iterator[Recorder]:
-    """Record the keys that all clients of this process read, until the end of the block.
+    """Record the keys that all clients of this process read, until the block ends.
 
     Args:
-        path: Of the trace, 4 bytes a request, made anew.
-        rate: The share of the keys that are followed.
-        limit: Requests after which nothing more is written.
-        match: A pattern of keys, as the server knows them: ``*:cache:products:*``.
+        path: The trace file, which is overwritten. It takes 4 bytes per request.
+        rate: The fraction of keys to sample.
+        limit: Maximum number of requests to record.
+        match: A glob pattern for server keys, such as ``*:cache:products:*``.
 
     Raises:
-        Refused: A recording is under way, or an option can't work.
-        OSError: The file can't be made.
+        Refused: Another recording is in progress, or an option is invalid.
+        OSError: The file cannot be created.
     """
-    if not _open.acquire(blocking=False):
-        raise Refused("a recording is under way in this process; end it first")
-    try:
+    if not _recording.acquire(blocking=False):
+        raise Refused("a recording is already in progress in this process; end it first")
+    with contextlib.ExitStack() as stack:
+        stack.callback(_recording.release)
         recorder = Recorder(path, rate, limit)
+        stack.callback(recorder.close)
 
-        def note(call: Call[Any]) -> None:
+        def record(call: Call[Any]) -> None:
             if call.script is None and call.verb.lower() in _READS:
-                key = str(call.keys[0] if call.keys else _text(call.args[1]))
+                key = _text(call.keys[0] if call.keys else call.args[1])
                 if match == "*" or fnmatchcase(key, match):
                     recorder.see(key)
 
-        own = [(home, name, getattr(home, name)) for home, name in _TAPPED]
-        try:
-            for home, name, method in own:
-                setattr(home, name, _tapped(method, note))
-            yield recorder
-        finally:
-            for home, name, method in own:
-                setattr(home, name, method)
-            recorder.close()
-    finally:
-        _open.release()
+        for cls, name in _ENTRY_POINTS:
+            method = getattr(cls, name)
+            stack.callback(setattr, cls, name, method)
+            setattr(cls, name, _wrap(method, record))
+        yield recorder
 
 
-def _text(word: Any) -> str:
-    return word.decode("utf-8", "replace") if isinstance(word, bytes) else str(word)
+def _text(key: object) -> str:
+    return key.decode("utf-8", "replace") if isinstance(key, bytes) else str(key)
 
 
-def _tapped(method: Callable[..., Any], note: Callable[[Call[Any]], None]) -> Callable[..., Any]:
+def _wrap(method: Callable[..., Any], record: Callable[[Call[Any]], None]) -> Callable[..., Any]:
     @functools.wraps(method)
-    def tapped(self: Any, asked: Any, *more: Any, **named: Any) -> Any:
-        if getattr(_inside, "now", False):
-            return method(self, asked, *more, **named)
-        _inside.now = True
+    def wrapper(self: Any, calls: Any, *args: Any, **kwargs: Any) -> Any:
+        if getattr(_thread, "nested", False):  # The outer entry point records the call.
+            return method(self, calls, *args, **kwargs)
+        _thread.nested = True
         try:
-            answer = method(self, asked, *more, **named)
+            result = method(self, calls, *args, **kwargs)
         finally:
-            _inside.now = False
-        if answer is not None or method.__name__ not in _MAY_NOT:
-            for call in asked if method.__name__ in _MANY else (asked,):
-                note(call)
-        return answer
+            _thread.nested = False
+        for call in (calls,) if isinstance(calls, Call) else calls:
+            record(call)
+        return result
 
-    return tapped
+    return wrapper

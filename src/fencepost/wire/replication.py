@@ -1,17 +1,14 @@
-"""The barrier: have replicas (or a disk) got everything that this server has answered so far?
+"""Replication barrier: wait until replicas, or disks, have everything acknowledged so far.
 
-One connection of its own a server and client, never the shared link: WAIT holds up whatever stands
-behind it. A group of callers shares one round: a small write, then WAIT (or WAITAOF). The write is
-what makes it true. WAIT asks about the offset of its *own* connection's last write; on a connection
-that wrote nothing it answers at once, with a frozen replica too. The replication stream is ordered,
-so whoever has our write has everything before it.
+WAIT blocks its connection, so each barrier has a dedicated one. Concurrent callers share one
+round, which is a small write followed by WAIT or WAITAOF. The write is essential: WAIT only covers
+the writes of its own connection, and without one it returns at once even if a replica is frozen.
+The replication stream is ordered, so a replica that has this write has all earlier ones.
 
-The write goes to a key beside those of a caller, so that it is the same server of a cluster, and lasts a
-minute.
+The written key shares a slot with the caller's keys and expires after a minute.
 
-Not every server can be believed about its disk: where the file is synced once a second, Redis 7.4.0 to
-7.4.2 and Valkey (9.1 still) answer WAITAOF before it was (redis/redis#13793). So it is tried before it is
-relied on.
+With ``appendfsync everysec``, Redis 7.4.0 to 7.4.2 and Valkey (as of 9.1) answer WAITAOF before the
+file is synced (redis/redis#13793). Each server is therefore tested before WAITAOF is trusted.
 """
 
 from __future__ import annotations
@@ -25,11 +22,11 @@ from typing import TYPE_CHECKING, Any, Literal
 from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit
 from fencepost._core.port import run_sync
 from fencepost.errors import FencepostError, OutcomeUnknown, Refused, ServerError, Unavailable
-from fencepost.wire.aio.connection import pack
-from fencepost.wire.aio.reconnect import Lane
-from fencepost.wire.resp import NotPrimary
-from fencepost.wire.retry import closed
-from fencepost.wire.sync.connection import Connection, open_connection
+from fencepost.wire.aio.pool import AsyncPool
+from fencepost.wire.failures import closed
+from fencepost.wire.resp import NotPrimary, pack
+from fencepost.wire.sync.connect import open_connection
+from fencepost.wire.sync.connection import Connection
 
 if TYPE_CHECKING:
     from fencepost.observe import Hook
@@ -37,38 +34,40 @@ if TYPE_CHECKING:
     from fencepost.wire.handshake import ServerInfo
     from fencepost.wire.options import WireOptions
 
-_MOST = 10_000
-_LIFE_MS = 60_000
-_ON_DISK = pack(("WAITAOF", 1, 0, 300))
-_SYNC_EVERY = 1.0  # seconds: what `appendfsync everysec` means
+_MAX_BATCH = 10_000
+_SCRATCH_TTL_MS = 60_000
+_WAIT_FOR_DISK = pack(("WAITAOF", 1, 0, 300))
+_FSYNC_INTERVAL = 1.0  # Seconds between syncs with `appendfsync everysec`.
 Caller = tuple[str, str]
-"""The identity of the server that answered it, and a key that may be written there."""
-Ask = Callable[[bytes], Awaitable[Any]]
-"""Sends a packed command; its reply, an error too."""
+"""The identity of the server that applied a change, and a scratch key on that server."""
+Request = Callable[[bytes], Awaitable[Any]]
+"""Sends an encoded command and returns its reply, which may be an exception."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicationRequirement:
-    """What ``replicated`` asks for.
+    """Where a change must be stored before it counts as replicated.
 
     Args:
-        replicas: How many replicas must have it.
-        where: ``memory``: they have received it; ``aof``: it is on their disks, and on the
-            primary's (Redis 7.2, Valkey), with an append-only file there.
-        wait: Seconds that may take.
+        replicas: Number of replicas that must have the change.
+        where: ``memory`` if receiving it is enough. ``aof`` if it must be in the append-only
+            files of the primary and the replicas, which needs Redis 7.2 or Valkey.
+        wait: Maximum seconds to wait.
     """
 
     replicas: int
     where: Literal["memory", "aof"]
     wait: float
 
-    def words(self) -> tuple[Any, ...]:
+    def command(self) -> tuple[Any, ...]:
+        """Return the WAIT or WAITAOF command."""
         wait_ms = max(1, round(self.wait * 1000))
         if self.where == "memory":
             return ("WAIT", self.replicas, wait_ms)
         return ("WAITAOF", 1, self.replicas, wait_ms)
 
-    def enough(self, reply: Any) -> bool:
+    def is_met(self, reply: Any) -> bool:
+        """Return whether the command's reply meets the requirement."""
         if self.where == "memory":
             return bool(reply >= self.replicas)
         return bool(reply[0] >= 1 and reply[1] >= self.replicas)
@@ -79,211 +78,216 @@ class ReplicationRequirement:
 
 
 def _write(key: str) -> bytes:
-    return pack(("SET", key, "", "PX", _LIFE_MS))
+    return pack(("SET", key, "", "PX", _SCRATCH_TTL_MS))
 
 
 def _list(reply: Any) -> list[Any]:
     return reply if isinstance(reply, list) else []
 
 
-def _silent(error: OutcomeUnknown) -> Unavailable:
+def _unresponsive(error: OutcomeUnknown) -> Unavailable:
     return Unavailable(f"the server did not answer; nothing was changed: {error}")
 
 
 class _Barrier:
-    """What both worlds share: the words, and how their replies are read."""
+    """Logic shared by the sync and async barriers."""
 
-    def __init__(self, copies: ReplicationRequirement, ours: bool) -> None:
-        self._copies = copies
-        self._ours = ours
-        self._wait = pack(copies.words())
-        self._fit: set[str] = set()  # servers that can do what is asked
+    def __init__(self, requirement: ReplicationRequirement, ours: bool) -> None:
+        self._requirement = requirement
+        self._embedded = ours
+        self._wait = pack(requirement.command())
+        self._fit: set[str] = set()  # Identities of servers whose WAITAOF is reliable.
 
-    async def _examine(self, ask: Ask, info: ServerInfo, key: str) -> None:
-        """See whether a server tells the truth of its disk.
+    async def _examine(self, request: Request, info: ServerInfo, key: str) -> None:
+        """Check that WAITAOF on this server really waits for the disk.
 
         Raises:
-            Refused: It has no such command, no such file, or it does not.
+            Refused: WAITAOF is missing or answers early, or the server has no append-only file.
         """
-        reply = await ask(_ON_DISK)
+        reply = await request(_WAIT_FOR_DISK)
         if isinstance(reply, ServerError):
             raise Refused(
-                f"replicated to disk needs WAITAOF (Redis 7.2, Valkey) and an append-only file on "
+                f"replication to disk needs WAITAOF (Redis 7.2, Valkey) and an append-only file on "
                 f"the server: {reply}. Nothing was changed"
             )
-        if self._ours:  # it syncs before it answers from now on, for those who asked for it
-            await ask(pack(("CONFIG", "SET", "appendfsync", "always")))
-        policy = await ask(pack(("CONFIG", "GET", "appendfsync")))
+        if self._embedded:  # The embedded server is ours to configure.
+            await request(pack(("CONFIG", "SET", "appendfsync", "always")))
+        policy = await request(pack(("CONFIG", "GET", "appendfsync")))
         always = b"always" in (policy.values() if isinstance(policy, dict) else _list(policy))
         while not always:
             began = monotonic()
-            if not await self._two_synced(ask, key):
+            if not await self._confirms_two_writes(request, key):
                 break
-            if monotonic() - began < _SYNC_EVERY:
+            if monotonic() - began < _FSYNC_INTERVAL:
                 raise Refused(
-                    "replicated to disk needs `appendfsync always` on this server: its WAITAOF answers before a "
-                    "file that is synced every second has been (redis/redis#13793). Nothing was changed"
+                    "replication to disk needs `appendfsync always` on this server: with everysec, "
+                    "its WAITAOF answers before the sync (redis/redis#13793). Nothing was changed"
                 )
         self._fit.add(info.identity)
 
-    async def _two_synced(self, ask: Ask, key: str) -> bool:
-        """Whether two writes, the second after the first was on disk, are both said to be there at once."""
+    async def _confirms_two_writes(self, request: Request, key: str) -> bool:
+        """Return whether WAITAOF quickly confirms two consecutive writes."""
         for _ in range(2):
-            await ask(_write(key))
-            await ask(pack(("PING",)))  # a turn of the server's loop with nothing to write
-            reply = await ask(_ON_DISK)
+            await request(_write(key))
+            await request(pack(("PING",)))  # Let the server's loop run once with nothing to write.
+            reply = await request(_WAIT_FOR_DISK)
             if isinstance(reply, Exception) or not reply[0]:
                 return False
         return True
 
-    def _judge(self, callers: Sequence[Caller], identity: str, wrote: Any, reply: Any) -> list[str]:
-        """Why not, for each caller; '' where its change has arrived."""
+    def _failure_reasons(
+        self, callers: Sequence[Caller], identity: str, wrote: Any, reply: Any
+    ) -> list[str]:
+        """Return a failure reason for each caller, or "" if its change is replicated."""
         for answer in (wrote, reply):
             if isinstance(answer, Exception):
                 return [str(answer)] * len(callers)
-        why = ""
-        if not self._copies.enough(reply):
-            why = f"within {self._copies.wait:g} s it was not in {self._copies} (got {reply})"
-        # A change that another server answered is not before our write in this one's stream.
-        return [why if one == identity else "the server changed meanwhile" for one, _ in callers]
+        reason = ""
+        if not self._requirement.is_met(reply):
+            reason = f"within {self._requirement.wait:g} s it was not in {self._requirement} (got {reply})"
+        # A change applied by another server does not precede our write in this server's stream.
+        return [reason if server == identity else "the primary changed" for server, _ in callers]
 
-    def _unknown(self, why: str) -> OutcomeUnknown:
+    def _unknown(self, reason: str) -> OutcomeUnknown:
         return OutcomeUnknown(
-            f"applied here, not known to be replicated: {why}. Repeating it is harmless"
+            f"applied here, not known to be replicated: {reason}. It is safe to repeat the call"
         )
 
 
 class AsyncBarrier(_Barrier):
-    """The barrier of one server, for one event loop.
+    """Replication barrier for one server and one event loop.
 
     Args:
-        locate: Finds the address.
-        options: Budgets and bounds.
-        hook: Where events go.
-        copies: What to wait for.
-        ours: Whether it is the embedded server: how that one syncs is for us to say.
+        endpoint: Resolves the server's address.
+        options: Timeouts and limits.
+        hook: Receives connection events.
+        requirement: What to wait for.
+        ours: Whether this is the embedded server, whose fsync policy may be changed.
     """
 
     def __init__(
         self,
-        locate: Endpoint,
+        endpoint: Endpoint,
         options: WireOptions,
         hook: Hook,
-        copies: ReplicationRequirement,
+        requirement: ReplicationRequirement,
         ours: bool = False,
     ) -> None:
-        super().__init__(copies, ours)
+        super().__init__(requirement, ours)
         self._budget = options.budget
-        self._within = options.budget + copies.wait
-        # A reply may take as long as the server waits, and that is no sign of a dead connection.
-        self._lane = Lane(locate, replace(options, budget=self._within), hook)
-        self._group: AsyncGroupCommit[Caller, str] = AsyncGroupCommit(self._round, _MOST)
+        self._timeout = options.budget + requirement.wait
+        # Time spent in WAIT must not count as an unresponsive connection.
+        self._pool = AsyncPool(endpoint, replace(options, budget=self._timeout), hook)
+        self._group: AsyncGroupCommit[Caller, str] = AsyncGroupCommit(self._round, _MAX_BATCH)
 
     async def ready(self, key: str) -> None:
-        """Connect, and see that the server can do it: before anything is changed.
+        """Connect and check that the server supports the requirement. Call before making a change.
 
         Args:
-            key: What may be written there; it holds nothing.
+            key: A scratch key on the server.
 
         Raises:
-            Refused: It can't.
-            Unavailable: It does not answer.
+            Refused: The server cannot meet the requirement.
+            Unavailable: The server could not be reached.
         """
-        link = await self._lane.enter(monotonic() + self._budget)
-        if self._copies.where == "aof" and link.info.identity not in self._fit:
+        connection = await self._pool.acquire(monotonic() + self._budget)
+        if self._requirement.where == "aof" and connection.info.identity not in self._fit:
 
-            async def ask(packed: bytes) -> Any:
+            async def request(packed: bytes) -> Any:
                 try:
-                    return await link.send(packed)
+                    return await connection.send(packed)
                 except ServerError as error:
                     return error
 
             try:
-                await self._examine(ask, link.info, key)
+                await self._examine(request, connection.info, key)
             except OutcomeUnknown as error:
-                raise _silent(error) from error
+                raise _unresponsive(error) from error
 
     async def confirm(self, server: str, key: str) -> None:
-        """Return when what ``server`` answered before this call is where it shall be.
+        """Wait until everything that ``server`` acknowledged before this call is replicated.
 
         Args:
-            server: Its identity.
-            key: What may be written there; it holds nothing.
+            server: Identity of the server that applied the change.
+            key: A scratch key on that server.
 
         Raises:
-            OutcomeUnknown: It is applied on the server; whether it is there is not known.
+            OutcomeUnknown: The change was applied, but its replication was not confirmed.
         """
         try:
-            why = await self._group.join((server, key), 2 * self._within + 1.0)
+            reason = await self._group.join((server, key), 2 * self._timeout + 1.0)
         except (FencepostError, TimeoutError) as error:
             raise self._unknown(str(error)) from error
-        if why:
-            raise self._unknown(why)
+        if reason:
+            raise self._unknown(reason)
 
     async def _round(self, callers: Sequence[Caller]) -> list[str]:
-        link = await self._lane.enter(monotonic() + self._budget)
-        write, wait = link.send(_write(callers[0][1])), link.send(self._wait)
+        connection = await self._pool.acquire(monotonic() + self._budget)
+        write, wait = connection.send(_write(callers[0][1])), connection.send(self._wait)
         answers: list[Any] = []
         for future in (write, wait):
             try:
                 answers.append(await future)
             except FencepostError as error:
                 answers.append(error)
-        return self._judge(callers, link.info.identity, *answers)
+        return self._failure_reasons(callers, connection.info.identity, *answers)
 
     async def aclose(self) -> None:
-        await self._lane.aclose()
+        """Close the connection."""
+        await self._pool.aclose()
 
-    def shut(self) -> None:
-        self._lane.shut()
+    def close_nowait(self) -> None:
+        """Start closing the connection, from a callback of its event loop."""
+        self._pool.close_nowait()
 
     def forget(self) -> None:
-        self._lane.forget()
+        """Drop the connection after a fork, or after its event loop has closed."""
+        self._pool.forget()
 
 
 class Barrier(_Barrier):
-    """The barrier of one server, for threads: the first to come asks for all. See ``AsyncBarrier``."""
+    """Replication barrier for one server, shared by threads. Arguments match ``AsyncBarrier``."""
 
     def __init__(
         self,
-        locate: Endpoint,
+        endpoint: Endpoint,
         options: WireOptions,
-        copies: ReplicationRequirement,
+        requirement: ReplicationRequirement,
         ours: bool = False,
     ) -> None:
-        super().__init__(copies, ours)
-        self._locate = locate
+        super().__init__(requirement, ours)
+        self._endpoint = endpoint
         self._options = options
-        self._within = options.budget + copies.wait
-        self._group: GroupCommit[Caller, str] = GroupCommit(self._round, _MOST)
+        self._timeout = options.budget + requirement.wait
+        self._group: GroupCommit[Caller, str] = GroupCommit(self._round, _MAX_BATCH)
         self._closed = False
         self._connection: Connection | None = None
         self._lock = threading.Lock()
 
     def ready(self, key: str) -> None:
-        """See ``AsyncBarrier.ready``."""
-        if self._connection is not None and self._copies.where == "memory":
-            return  # it is looked at again when it is used
+        """Connect and check that the server supports the requirement, using the scratch ``key``."""
+        if self._connection is not None and self._requirement.where == "memory":
+            return  # The connection is checked again when it is used.
         with self._lock:
             connection = self._open()
-            if self._copies.where == "aof" and connection.info.identity not in self._fit:
+            if self._requirement.where == "aof" and connection.info.identity not in self._fit:
 
-                async def ask(packed: bytes) -> Any:
-                    return connection.ask(packed, monotonic() + self._options.budget)
+                async def request(packed: bytes) -> Any:
+                    return connection.request(packed, monotonic() + self._options.budget)
 
                 try:
-                    run_sync(self._examine(ask, connection.info, key))
+                    run_sync(self._examine(request, connection.info, key))
                 except OutcomeUnknown as error:
-                    raise _silent(error) from error
+                    raise _unresponsive(error) from error
 
     def confirm(self, server: str, key: str) -> None:
-        """See ``AsyncBarrier.confirm``."""
+        """Wait until all that ``server`` acknowledged is replicated, or raise ``OutcomeUnknown``."""
         try:
-            why = self._group.join((server, key), 2 * self._within + 1.0)
+            reason = self._group.join((server, key), 2 * self._timeout + 1.0)
         except (FencepostError, TimeoutError) as error:
             raise self._unknown(str(error)) from error
-        if why:
-            raise self._unknown(why)
+        if reason:
+            raise self._unknown(reason)
 
     def _open(self) -> Connection:
         connection = self._connection
@@ -291,21 +295,20 @@ class Barrier(_Barrier):
             if self._closed:
                 raise closed()
             budget = self._options.budget
-            connection = open_connection(self._locate(), self._within, budget)
+            connection = open_connection(self._endpoint(), self._timeout, budget)
             self._connection = connection
         return connection
 
     def _round(self, callers: Sequence[Caller]) -> list[str]:
         with self._lock:
             connection = self._open()
-            connection.limit(self._within)
-            answers = connection.ask_all(
-                (_write(callers[0][1]), self._wait), monotonic() + self._within
+            answers = connection.request_all(
+                (_write(callers[0][1]), self._wait), monotonic() + self._timeout
             )
             answers += [self._unknown(connection.lost)] * (2 - len(answers))
             if any(isinstance(answer, NotPrimary) for answer in answers):
                 connection.close("the server is not the primary any more")
-            return self._judge(callers, connection.info.identity, *answers)
+            return self._failure_reasons(callers, connection.info.identity, *answers)
 
     def close(self) -> None:
         """End the connection; a thread that waits on it gets ``OutcomeUnknown``."""
@@ -316,10 +319,10 @@ class Barrier(_Barrier):
             self._connection.close("the client was closed")
             self._lock.release()
         else:
-            self._connection.interrupt("the client was closed")  # its thread closes it
+            self._connection.interrupt("the client was closed")  # The waiting thread closes it.
 
     def forget(self) -> None:
-        """In a forked child: let go of the parent's socket."""
+        """Drop the parent's connection in a forked child."""
         self._lock = threading.Lock()
         if self._connection is not None:
             self._connection.close("it belongs to the parent process")

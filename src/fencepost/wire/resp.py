@@ -1,4 +1,4 @@
-"""Replies and errors: what the parser makes of bytes, and what each error says was done."""
+"""Encode commands, parse replies, and turn error replies into exceptions."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ def pack(args: tuple[Any, ...]) -> bytes:
         arg if type(arg) is str else f"{arg}" if type(arg) is int else _float_to_str(arg)
         for arg in args
     ]
-    return hiredis.pack_command(tuple(strings))
+    packed: bytes = hiredis.pack_command(tuple(strings))
+    return packed
 
 
 def _float_to_str(arg: object) -> object:
@@ -29,57 +30,58 @@ def _float_to_str(arg: object) -> object:
 
 ASKING: Final = pack(("ASKING",))
 BULK_BYTES: Final = 64 * 1024
-"""A request or reply above this goes over a second connection, beside the small ones."""
+"""The async transport uses a second connection for requests and replies larger than this."""
+PING: Final = pack(("PING",))
+
+# Reasons why a connection ended, as they appear in errors and Disconnected events.
+CLOSED_BY_CLIENT: Final = "the client was closed"
+CLOSED_BY_SERVER: Final = "the server closed the connection"
+DEMOTED: Final = "the server is no longer the primary"
+REPLACED: Final = "another server has become the primary"
 
 
 class NotPrimary(ServerError):
-    """READONLY: the server became a replica; STALELINK: a script of ours saw that it was one.
+    """READONLY, or STALELINK from a script that found a different server identity.
 
-    Nothing was applied; reconnect, and greet whoever is there now.
+    Nothing was applied. The call is retried on a new connection.
     """
 
 
 class NotReady(ServerError):
-    """LOADING, BUSY, MASTERDOWN, TRYAGAIN, CLUSTERDOWN: nothing was applied; try again soon."""
+    """LOADING, BUSY, MASTERDOWN, TRYAGAIN or CLUSTERDOWN. Nothing was applied."""
 
 
 class NoWrites(Overloaded):
-    """NOREPLICAS, MISCONF: too few replicas follow the server, or its disk is full. Nothing was applied."""
+    """NOREPLICAS (too few replicas) or MISCONF (a failing disk). Nothing was applied."""
 
 
 class Moved(NotReady):
-    """MOVED: another node of the cluster has the slot of these keys; nothing was applied.
-
-    Args:
-        message: The server's own words: ``MOVED slot host:port``.
-    """
+    """``MOVED slot host:port``: another cluster node owns the slot. Nothing was applied."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message)
-        _, slot, where = message.split(" ")[:3]
+        _, slot, target = message.split(" ")[:3]
         self.slot = int(slot)
-        self.host, _, port = where.rpartition(":")
-        """Empty where the node does not know it: then it is the host that was asked."""
+        self.host, _, port = target.rpartition(":")
+        """An empty host means the host of the node that sent this reply."""
         self.port = int(port)
 
     def __str__(self) -> str:
-        return f"{self.args[0]}: the server is a node of a cluster; give a redis+cluster:// URL"
+        return f"{self.args[0]}: the server is a node of a cluster; use a redis+cluster:// URL"
 
 
-class Asked(Moved):
-    """ASK: the slot is on its way to another node, which has these keys by now, if anybody has."""
+class AskRedirect(Moved):
+    """ASK: the slot is migrating, and only its target node can have these keys."""
 
 
 _NOT_READY: Final = ("LOADING", "BUSY", "MASTERDOWN", "TRYAGAIN", "CLUSTERDOWN")
 _NO_WRITES: Final = ("NOREPLICAS", "MISCONF")
-"""Too few replicas (``min-replicas-to-write``); a disk that is full or fails."""
-# Redis 6.2 wraps an error that a script met:
-# "ERR Error running script (…): @user_script:3: -READONLY You …"
+# Redis 6.2 wraps errors from scripts: "ERR Error running script ... @user_script:3: -READONLY ..."
 _WRAPPED: Final = re.compile(r"^ERR Error running script .*?@user_script: ?\d+: -?(?=[A-Z]+ )")
 
 
 def error_of(text: str) -> Exception:
-    """The exception that an error reply becomes."""
+    """Return the exception for an error reply."""
     text = _WRAPPED.sub("", text)
     code = text.partition(" ")[0]
     if code == "NOSCRIPT":
@@ -89,23 +91,36 @@ def error_of(text: str) -> Exception:
     if code == "MOVED":
         return Moved(text)
     if code == "ASK":
-        return Asked(text)
+        return AskRedirect(text)
     if code == "CROSSSLOT":
         return Refused(
-            f"{text}. A cluster takes the keys of one call only if they share a slot: give them one "
-            "hash tag, {like this}:a and {like this}:b, or send a call a key. Nothing was applied"
+            f"{text}. In a cluster, the keys of a call must share a slot. Use a common "
+            "hash tag, as in {tag}:a and {tag}:b, or one call per key. Nothing was applied"
         )
     if code in _NOT_READY:
         return NotReady(text)
     if code == "OOM":
-        return Overloaded(f"the server is out of memory and refused the request whole: {text}")
-    if code in _NO_WRITES:  # of a script, its first write
-        return NoWrites(f"the server takes no writes now and refused the request whole: {text}")
+        return Overloaded(f"the server is out of memory and applied nothing: {text}")
+    if code in _NO_WRITES:  # A script is rejected at its first write.
+        return NoWrites(f"the server is rejecting writes and applied nothing: {text}")
     return ServerError(text)
 
 
+def as_dict(reply: Any) -> dict[str, str]:
+    """Return the string fields of a RESP3 map or a flat RESP2 list. Other replies have none."""
+    if isinstance(reply, list):
+        pairs = list(zip(reply[::2], reply[1::2], strict=False))
+    else:
+        pairs = list(reply.items()) if isinstance(reply, dict) else []
+    return {
+        name.decode(errors="replace"): value.decode(errors="replace")
+        for name, value in pairs
+        if isinstance(name, bytes) and isinstance(value, bytes)
+    }
+
+
 def make_reader() -> Any:
-    """A parser whose error replies are exceptions (returned, not raised)."""
+    """Return a RESP parser that returns error replies as exceptions."""
     return hiredis.Reader(protocolError=ConnectionError, replyError=error_of, notEnoughData=NOTHING)
 
 
@@ -117,7 +132,7 @@ NOTHING: Final = _Nothing()
 Push: Final = hiredis.PushNotification
 
 
-# Words that change the connection for everybody on it, or block it: refused on a shared link.
+# Commands that block a connection, or change it for all of its callers.
 _NOT_SHARED: Final = frozenset(
     (
         *("AUTH", "HELLO", "RESET", "QUIT", "SELECT", "MONITOR", "SYNC", "PSYNC"),
@@ -127,7 +142,7 @@ _NOT_SHARED: Final = frozenset(
         *("WAIT", "WAITAOF", "REPLCONF"),
     )
 )
-_NOT_SHARED_SECOND: Final = {
+_NOT_SHARED_SUBCOMMANDS: Final = {
     "CLIENT": frozenset(
         ("REPLY", "TRACKING", "CACHING", "SETNAME", "SETINFO", "NO-EVICT", "NO-TOUCH", "CAPA")
     ),
@@ -135,11 +150,10 @@ _NOT_SHARED_SECOND: Final = {
 }
 
 
-# Of these no form is refused, and to look at every word costs a fifth of a call: each with its name
-# in a play.
+# Common commands that are safe with any arguments and so skip the check, with their call names.
 SHARED: Final[dict[Any, str]] = {
-    verb: verb.lower()
-    for verb in (
+    name: name.lower()
+    for name in (
         *("GET", "SET", "DEL", "UNLINK", "EXISTS", "MGET", "MSET", "INCR", "INCRBY", "DECR"),
         *("EXPIRE", "PEXPIRE", "TTL", "PTTL", "HGET", "HSET", "HDEL", "HMGET", "HGETALL"),
         *("SADD", "SREM", "SISMEMBER", "SMEMBERS", "SCARD", "ZADD", "ZREM", "ZSCORE", "ZRANGE"),
@@ -148,15 +162,15 @@ SHARED: Final[dict[Any, str]] = {
 }
 
 
-def why_not_shared(words: tuple[Any, ...]) -> str:
-    """Why a raw command can't go over the shared link; empty when it can."""
-    parts = [w.decode(errors="replace") if isinstance(w, bytes) else str(w) for w in words]
-    verb = parts[0].upper() if parts else ""
-    if not verb:
+def why_not_shared(args: tuple[Any, ...]) -> str:
+    """Return why a raw command is unsafe on a shared connection, or "" if it is safe."""
+    parts = [arg.decode(errors="replace") if isinstance(arg, bytes) else str(arg) for arg in args]
+    name = parts[0].upper() if parts else ""
+    if not name:
         return "a command needs at least its name"
-    second = parts[1].upper() if len(parts) > 1 else ""
-    if verb in _NOT_SHARED or second in _NOT_SHARED_SECOND.get(verb, ()):
-        return f"{verb} changes or blocks the connection that all callers share"
-    if verb in ("XREAD", "XREADGROUP") and any(p.upper() == "BLOCK" for p in parts):
-        return f"{verb} with BLOCK would block the connection that all callers share"
+    subcommand = parts[1].upper() if len(parts) > 1 else ""
+    if name in _NOT_SHARED or subcommand in _NOT_SHARED_SUBCOMMANDS.get(name, ()):
+        return f"{name} changes or blocks the connection that all callers share"
+    if name in ("XREAD", "XREADGROUP") and any(part.upper() == "BLOCK" for part in parts):
+        return f"{name} with BLOCK would block the connection that all callers share"
     return ""

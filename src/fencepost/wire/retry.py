@@ -1,19 +1,20 @@
-"""What an error permits next: written once, for the link of a loop and for the sockets of threads.
+"""The retry policy of all transports.
 
-May be tried again: what was not sent, what the server refused whole, and what its script declares
-harmless. All else is told to the caller as it is. And once one try may have been applied, no later
-failure may claim that nothing was: the call ends with that ``OutcomeUnknown``.
+A call is sent again only if it was not sent, if the server rejected it without applying anything,
+or if it is marked as safe to resend. Once one attempt may have been applied, no later failure may
+claim that nothing was, so the call ends with that attempt's ``OutcomeUnknown``.
 """
 
 from __future__ import annotations
 
 import random
-import ssl
-from enum import Enum
-from typing import TYPE_CHECKING, Any, Final
+from enum import Enum, auto
+from time import monotonic
+from typing import Any, Final
 
 from fencepost._core.backoff import Backoff
 from fencepost._core.port import OtherServer
+from fencepost._core.script import Call
 from fencepost.errors import (
     ClientClosed,
     Denied,
@@ -26,125 +27,106 @@ from fencepost.errors import (
 )
 from fencepost.wire import resp
 
-if TYPE_CHECKING:
-    from fencepost._core.script import Call
-
 RECONNECT: Final = Backoff(0.02, 1.0)
-_REPLY: Final = 0.01  # seconds: what a reply may take even on a busy machine
+MIN_ATTEMPT_SECONDS: Final = 0.01
+"""An attempt with less time than this would turn a clear rejection into an unknown outcome."""
 
 
 class RetryAction(Enum):
-    """What to do with a call that failed once."""
+    """How a failed call continues."""
 
-    AGAIN = "send it again"
-    TEXT = "send its script's text"
-    ELSEWHERE = "drop this connection, then send it again"
+    RESEND = auto()
+    LOAD_SCRIPT = auto()
+    RECONNECT = auto()
+    AGAIN = RESEND  # Former name.
+    ELSEWHERE = RECONNECT  # Former name.
 
 
 class RetryState:
-    """What one call has met so far.
+    """The failures of one call so far.
 
     Args:
-        follows: Whether there are other nodes, to which a slot may have moved.
+        follows_redirects: Whether the call can be redirected to another cluster node.
+
+    Attributes:
+        pause: Seconds to wait before the next attempt.
+        script_misses: Number of NOSCRIPT replies.
     """
 
-    __slots__ = ("_follows", "_tries", "pause", "unknown", "whole")
+    __slots__ = ("_failures", "_follows_redirects", "_unknown", "pause", "script_misses")
 
-    def __init__(self, *, follows: bool = False) -> None:
-        self._follows = follows
-        self._tries = 0
-        self.pause = 0.0  # seconds to wait before the next try
-        self.unknown: OutcomeUnknown | None = None
-        self.whole = False  # the next try sends the script's text
+    def __init__(self, *, follows_redirects: bool = False) -> None:
+        self._follows_redirects = follows_redirects
+        self._failures = 0
+        self._unknown: OutcomeUnknown | None = None
+        self.pause = 0.0
+        self.script_misses = 0
 
-    def meet(self, call: Call[Any], error: FencepostError, *, left: float) -> RetryAction:
-        """Judge one more failure.
-
-        Args:
-            call: What was tried.
-            error: How it failed.
-            left: Seconds of its budget; 0 if there may be no other try.
-
-        Returns:
-            How to go on, after ``pause``.
+    def on_failure(self, call: Call[Any], error: FencepostError, *, left: float) -> RetryAction:
+        """Record a failure and return how to continue, given ``left`` seconds until the deadline.
 
         Raises:
-            FencepostError: The call ends here.
+            FencepostError: The call must not be retried, or has run out of time.
         """
-        after = self._judge(call, error)
-        self.pause = 0.0
-        if after is not None and after is not RetryAction.TEXT:
-            if self._tries:
-                self.pause = RECONNECT.delay(self._tries, random.random())
-            self._tries += 1
-        # A try with no time left for its reply would turn a clear refusal into an unknown outcome.
-        if after is None or self.pause + _REPLY >= left:
-            raise self._final(error, judged=after is not None)
-        # For good: another node may not have the script either, and the first must not be asked in turns.
-        self.whole = self.whole or after is RetryAction.TEXT
-        return after
+        action = self._classify(call, error)
+        if action is RetryAction.LOAD_SCRIPT:
+            earlier, self.script_misses = self.script_misses, self.script_misses + 1
+        else:
+            earlier, self._failures = self._failures, self._failures + 1
+        self.pause = RECONNECT.delay(earlier, random.random()) if earlier else 0.0
+        if action is None or self.pause + MIN_ATTEMPT_SECONDS >= left:
+            raise self._final_error(error, retryable=action is not None)
+        return action
 
-    def _judge(self, call: Call[Any], error: FencepostError) -> RetryAction | None:
+    meet = on_failure  # Former name.
+
+    def _classify(self, call: Call[Any], error: FencepostError) -> RetryAction | None:
         if isinstance(error, ScriptMissing):
-            return RetryAction.TEXT if call.script is not None and not self.whole else None
+            return None if call.script is None else RetryAction.LOAD_SCRIPT
         if isinstance(error, resp.NotPrimary):
-            return RetryAction.ELSEWHERE
+            return RetryAction.RECONNECT
         if isinstance(error, ClientClosed | Denied | OtherServer | Refused):
             return None
         if isinstance(error, OutcomeUnknown):
-            self.unknown = error
-            return RetryAction.AGAIN if call.resend else None
-        if isinstance(error, resp.Moved) and not self._follows:
+            self._unknown = error
+            return RetryAction.RESEND if call.resend else None
+        if isinstance(error, resp.Moved) and not self._follows_redirects:
             return None
         if isinstance(error, resp.NotReady | Unavailable):
-            return RetryAction.AGAIN
+            return RetryAction.RESEND
         return None
 
-    def _final(self, error: FencepostError, *, judged: bool) -> FencepostError:
+    def _final_error(self, error: FencepostError, *, retryable: bool) -> FencepostError:
         if isinstance(error, OtherServer):
-            return error  # a protocol decides anew
-        if self.unknown is not None and isinstance(
-            error, resp.NotReady | resp.NotPrimary | ScriptMissing | Unavailable | Overloaded
-        ):
-            self.unknown.__cause__ = error
-            return self.unknown
-        if judged and isinstance(error, resp.NotReady | resp.NotPrimary):
-            refused = Unavailable(f"the server refuses for now, nothing was applied: {error}")
-            refused.__cause__ = error
-            return refused
-        return error
+            return error  # The protocol starts over on the new server.
+        internal = isinstance(error, resp.NotReady | resp.NotPrimary | ScriptMissing)
+        final: FencepostError
+        if self._unknown and (internal or isinstance(error, Unavailable | Overloaded | Refused)):
+            final = self._unknown
+        elif retryable and internal:
+            reason = "a script had to be loaded" if isinstance(error, ScriptMissing) else error
+            final = Unavailable(f"the call timed out and nothing was applied: {reason}")
+        else:
+            return error
+        final.__cause__ = error
+        return final
 
 
-def lost(reason: str) -> OutcomeUnknown:
-    """The error of a request whose bytes went out and whose reply will not come."""
-    return OutcomeUnknown(
-        f"the reply was lost ({reason}): the request was applied once or not at all"
-    )
+class ConnectBackoff:
+    """Spaces out connection attempts to one server, by at most a quarter of the call timeout."""
 
+    def __init__(self, call_timeout: float) -> None:
+        self._max_pause = call_timeout / 4
+        self.reset()
 
-def unsent(reason: str) -> Unavailable:
-    """The error of a request whose bytes did not go out."""
-    return Unavailable(f"the connection ended before the request was sent: {reason}")
+    def reset(self) -> None:
+        """Record a successful connection."""
+        self.failures = 0
+        self.not_before = 0.0
+        self.last_error = ""
 
-
-def unreachable(address: str, error: Exception) -> Unavailable:
-    """The error of a connection that could not be opened."""
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return Denied(
-            f"the certificate at {address} is not to be trusted: {error}. Nothing was sent; "
-            "give its authority (ssl_ca_certs) and the host name that it is made for"
-        )
-    why = str(error) or "timed out"  # the error of an event loop has no words
-    return Unavailable(f"no server answers at {address}: {why}. Nothing was sent")
-
-
-def no_connection(budget: float, why: str) -> Unavailable:
-    """The error of a call that found no connection in its time; ``why`` is the last failure."""
-    if why:
-        return Unavailable(f"{why} (tried for {budget:g} s)")
-    return Unavailable(f"no connection to the server within {budget:g} s. Nothing was sent")
-
-
-def closed() -> ClientClosed:
-    """The error of a call on a closed client."""
-    return ClientClosed("the client is closed; nothing was sent")
+    def failed(self) -> None:
+        """Record a failed attempt and set ``not_before`` for the next one."""
+        pause = RECONNECT.delay(self.failures, random.random())
+        self.not_before = monotonic() + min(pause, self._max_pause)
+        self.failures += 1

@@ -1,194 +1,215 @@
-"""A primary that sentinels watch: they are asked where it is at each connect, and never on a hit.
+"""Find the primary through Sentinel, and leave it as soon as it is replaced.
 
-What they answer is where to look, not whom to trust: the greeting refuses a server that says it is a
-replica, and one that is demoted later refuses writes; both are left, and the sentinels asked again.
+The sentinels are queried for each new connection, never for a call. Their answer is only a hint:
+the handshake rejects a server that turns out to be a replica.
 
-A primary that was replaced but not told so yet takes writes for some ten seconds, and loses them: after
-``SENTINEL FAILOVER``, or when it comes back from a pause. So one sentinel is listened to.
+After ``SENTINEL FAILOVER``, or after a pause, a replaced primary accepts writes for about ten more
+seconds and then loses them. The client therefore subscribes to ``+switch-master`` on every sentinel
+and disconnects at the first announcement, so a frozen sentinel delays nothing.
 """
 
 from __future__ import annotations
 
-from contextlib import suppress
-from dataclasses import dataclass, field, replace
-from itertools import cycle
-from ssl import SSLCertVerificationError
-from threading import Thread
-from time import sleep
-from typing import TYPE_CHECKING, Any, ClassVar, Final
-from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from time import monotonic
+from typing import Any, ClassVar, Final, Protocol
+from urllib.parse import unquote
 from weakref import ref
 
-from fencepost.errors import Denied, Refused, Unavailable
-from fencepost.wire.address import Address, hosts_of, parse_url
+from fencepost._core.forks import after_fork
+from fencepost.errors import Denied, FencepostError, Refused, ServerError, Unavailable
+from fencepost.wire.address import Address, pop_database
+from fencepost.wire.notices import warn_once
+from fencepost.wire.options import WireOptions
+from fencepost.wire.push.base import PushConnection, message_kind
+from fencepost.wire.resp import REPLACED, as_dict, pack
+from fencepost.wire.sync.connect import open_connection
+from fencepost.wire.sync.connection import Connection
+from fencepost.wire.url import Url
 
-if TYPE_CHECKING:
-    from redis import Redis
-
-_PORT: Final = 26379
-_PATIENCE: Final = 1.0
-"""Seconds that all sentinels together may be silent."""
-_BEAT: Final = 5.0
-"""Seconds after which who listens looks whether there are connections."""
-_CREDENTIALS: Final = ("sentinel_username", "sentinel_password")
-
-
-def _speak_to(url: str, patience: float) -> Redis:
-    """To a sentinel, which is given one try."""
-    from redis import Redis
-    from redis.backoff import NoBackoff
-    from redis.retry import Retry
-
-    once: Any = Retry(NoBackoff(), 0)
-    return Redis.from_url(
-        url, protocol=2, socket_timeout=patience, socket_connect_timeout=patience, retry=once
-    )
+_DEFAULT_PORT: Final = 26379
+_TIMEOUT: Final = 1.0
+"""Seconds that discovery may take across all sentinels."""
+_HEARTBEAT: Final = 2.0
 
 
-class Opened:
-    """The connections to the primary of a service: they are ended when another server takes its place.
+class _PrimaryConnection(Protocol):
+    server: str
+    lost: str
 
-    Args:
-        service: Its name, as the sentinels know it.
-        watchers: The URL of each sentinel.
-        primary: What is known of the primary but its host and port.
-    """
-
-    def __init__(self, service: str, watchers: tuple[str, ...], primary: Address) -> None:
-        self._service, self._watchers, self._primary = service, watchers, primary
-        self._all: set[ref[Any]] = set()
-        self._thread: Thread | None = None
-
-    def add(self, connection: Any) -> None:
-        """Know of one more; while there are any, a sentinel is listened to."""
-        self._all.add(ref(connection, self._all.discard))
-        if self._thread is None or not self._thread.is_alive():  # it is not in a forked child
-            thread = Thread(target=self._listen, name="fencepost-sentinels", daemon=True)
-            with suppress(RuntimeError):  # none is left, or the process ends
-                thread.start()
-                self._thread = thread
-
-    def _listen(self) -> None:
-        from redis.exceptions import RedisError
-
-        for url in cycle(self._watchers):
-            # Not by ``pubsub()``: that dials again at once, into a sentinel that is just ending.
-            with suppress(RedisError, OSError), _speak_to(url, _PATIENCE) as watcher:
-                ears = watcher.connection_pool.get_connection()
-                ears.send_command("SUBSCRIBE", "+switch-master")
-                ears.read_response()
-                while self._all:
-                    if ears.can_read(_BEAT):
-                        _, _, word = ears.read_response()
-                        self._hear(word.decode())
-            if not self._all:
-                return
-            sleep(_PATIENCE)
-
-    def _hear(self, word: str) -> None:
-        """A primary was replaced: ``service host port host port``, first the old one."""
-        service, host, port, *_ = word.split(" ")
-        old = str(replace(self._primary, host=host, port=int(port)))
-        for one in [*self._all]:
-            connection = one()
-            if service == self._service and connection is not None and connection.server == old:
-                connection.interrupt("another server is the primary by now")
+    def interrupt(self, reason: str) -> None: ...
 
 
-@dataclass(frozen=True)
+@dataclass(unsafe_hash=True)
 class Sentinels:
-    """The place of the primary of a service.
+    """The endpoint of a primary that sentinels monitor.
 
     Args:
-        service: Its name, as the sentinels know it.
-        watchers: The URL of each sentinel.
-        primary: What is known of the primary but its host and port: credentials, database, TLS.
+        service: The name under which the sentinels monitor it.
+        watchers: The address of each sentinel.
+        primary: The primary's credentials, database and TLS settings. Host and port are ignored.
     """
 
     service: str
-    watchers: tuple[str, ...] = field(repr=False)
+    watchers: tuple[Address, ...]
     primary: Address
-    opened: Opened = field(init=False, repr=False, compare=False)
-    runs: ClassVar[bool] = True
+    ready: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "opened", Opened(self.service, self.watchers, self.primary))
+        self._preferred = self.watchers[0]
+        self._connections: set[ref[_PrimaryConnection]] = set()
+        self._last_switch = ("", 0.0)  # The replaced primary, and when that was announced.
+        self._subscribers = [
+            _SwitchSubscriber(address, self._in_use, partial(self._on_switch, address))
+            for address in self.watchers
+        ]
+        after_fork(self._forget)
+
+    @classmethod
+    def from_url(cls, url: Url, settings: Address, service: str | None = None) -> Sentinels:
+        """Create the endpoint of ``redis+sentinel://[user:password@]host,host/service[/db]``.
+
+        The credentials are the primary's. The sentinels use the options ``sentinel_username`` and
+        ``sentinel_password``.
+        """
+        name, _, db = url.path.removeprefix("/").partition("/")
+        from_query = url.options.pop("master_name", "")
+        service = service or unquote(name) or from_query
+        if not service:
+            raise Refused(
+                "a sentinel URL needs a service name: write redis+sentinel://host,host/service "
+                "or pass master_name"
+            )
+        sentinel = Address(
+            username=url.options.pop("sentinel_username", ""),
+            password=url.options.pop("sentinel_password", ""),
+            tls=settings.tls,
+            sentinel=True,
+            protocol=2,
+        )
+        watchers = tuple(
+            replace(sentinel, host=host or "localhost", port=port or _DEFAULT_PORT)
+            for host, port in url.hosts
+        )
+        return cls(service, watchers, replace(settings, db=pop_database(url, db)))
 
     def __call__(self) -> Address:
-        return self.ask(_PATIENCE)
+        return self.discover(_TIMEOUT)
 
-    def ask(self, within: float) -> Address:
-        """Ask where the primary is; blocking.
+    def discover(self, timeout: float) -> Address:
+        """Query the sentinels in turn, starting with the last one that responded. This blocks.
 
         Args:
-            within: Seconds that all sentinels together may be silent.
+            timeout: Seconds for all sentinels together.
 
         Raises:
-            Denied: None will tell: of wrong credentials, of such a certificate, or they don't know the service.
-            Unavailable: No sentinel answers, or the primary is down.
+            Denied: The credentials, certificate or service name are wrong.
+            Unavailable: No sentinel is reachable, or the primary is down.
         """
-        from redis.exceptions import AuthenticationError, RedisError, ResponseError
-
-        patience = min(within, _PATIENCE) / len(self.watchers)
-        said = []
-        wrong = down = False
-        for url in self.watchers:
-            with _speak_to(url, patience) as watcher:
-                try:
-                    state: Any = watcher.sentinel_masters().get(self.service)
-                except (RedisError, OSError) as error:
-                    said.append(f"{_host(url)}: {error}")
-                    wrong |= isinstance(error, AuthenticationError | ResponseError)
-                    wrong |= isinstance(error.__context__, SSLCertVerificationError)
-                    continue
-            if state and state["is_master"] and not (state["is_sdown"] or state["is_odown"]):
-                host, port = state["ip"], int(state["port"])
-                return replace(self.primary, host=host, port=port, opened=self.opened.add)
-            said.append(f"{_host(url)}: {'it is down' if state else 'never heard of it'}")
-            wrong |= not state
-            down |= bool(state)
-        kind = Denied if wrong and not down else Unavailable
-        raise kind(
-            f"the sentinels tell of no primary of {self.service!r} that is up ({'; '.join(said)}). "
-            "Nothing was sent"
+        register = partial(self._register, monotonic())
+        problems = []
+        misconfigured = down = False
+        for sentinel in dict.fromkeys((self._preferred, *self.watchers)):
+            try:
+                state = self._query(sentinel, min(timeout, _TIMEOUT) / len(self.watchers))
+            except FencepostError as error:
+                problems.append(f"{sentinel.host_port}: {error}")
+                misconfigured |= isinstance(error, Denied)
+                continue
+            flags = set(state["flags"].split(","))
+            if "master" in flags and not flags & {"s_down", "o_down"}:
+                self._preferred = sentinel
+                return replace(
+                    self.primary, host=state["ip"], port=int(state["port"]), opened=register
+                )
+            problems.append(f"{sentinel.host_port}: the primary is down")
+            down = True
+        error_type = Denied if misconfigured and not down else Unavailable
+        raise error_type(
+            f"the sentinels report no primary of {self.service!r} ({'; '.join(problems)})"
         )
 
+    def _query(self, sentinel: Address, timeout: float) -> dict[str, str]:
+        """Return one sentinel's record of the service."""
+        connection = open_connection(sentinel, timeout, timeout)
+        try:
+            reply = connection.request(pack(("SENTINEL", "MASTERS")), monotonic() + timeout)
+        finally:
+            connection.close("the query finished")
+        if not isinstance(reply, list):
+            busy = "max number of clients" in str(reply)
+            code = reply.code if isinstance(reply, ServerError) else "an unexpected reply"
+            raise (Unavailable if busy else Denied)(f"SENTINEL MASTERS failed with {code}")
+        for state in map(as_dict, reply):
+            if state.get("name") == self.service:
+                return state
+        raise Denied("it does not monitor this service")
+
+    def _register(self, discovered_at: float, connection: _PrimaryConnection) -> None:
+        """Track a new connection, so that a failover can interrupt it."""
+        # Add it first: a concurrent announcement either finds it or is seen by the check below.
+        self._connections.add(ref(connection, self._connections.discard))
+        replaced, announced_at = self._last_switch
+        if announced_at > discovered_at and connection.server == replaced:
+            connection.interrupt(REPLACED)
+        with contextlib.suppress(RuntimeError):  # No thread can start. The next connection retries.
+            for subscriber in self._subscribers:
+                subscriber.start()
+
+    def _open_connections(self) -> list[_PrimaryConnection]:
+        connections = (reference() for reference in self._connections.copy())
+        return [connection for connection in connections if connection and not connection.lost]
+
+    def _in_use(self) -> bool:
+        return bool(self._open_connections())
+
+    def _on_switch(self, sentinel: Address, message: str) -> None:
+        """Handle the announcement ``service old-host old-port new-host new-port``."""
+        service, host, port, *_ = message.split(" ")
+        if service != self.service:
+            return
+        replaced = str(replace(self.primary, host=host, port=int(port)))
+        self._preferred = sentinel  # The others may still report the old primary.
+        self._last_switch = replaced, monotonic()
+        for connection in self._open_connections():
+            if connection.server == replaced:
+                connection.interrupt(REPLACED)
+
+    def _forget(self) -> None:
+        self._connections.clear()  # Interrupting them in a child would disconnect the parent.
+
     def __str__(self) -> str:
-        """Without passwords."""
-        hosts = ",".join(map(_host, self.watchers))
+        """Return the URL without credentials."""
+        hosts = ",".join(address.host_port for address in self.watchers)
         scheme = "rediss" if self.primary.tls else "redis"
         return f"{scheme}+sentinel://{hosts}/{self.service}/{self.primary.db}"
 
 
-def _host(url: str) -> str:
-    return urlsplit(url).netloc.rpartition("@")[2]
+class _SwitchSubscriber(PushConnection):
+    """Receives one sentinel's failover announcements for as long as ``in_use()`` is true."""
 
+    def __init__(
+        self, sentinel: Address, in_use: Callable[[], bool], on_switch: Callable[[str], None]
+    ) -> None:
+        self._in_use = in_use
+        self._on_switch = on_switch
+        activity = f"the subscription to sentinel {sentinel.host_port}"
+        super().__init__("fencepost-sentinels", activity, sentinel, WireOptions(), _HEARTBEAT)
 
-def parse_sentinel_url(scheme: str, rest: str) -> Sentinels:
-    """Read what stands behind ``redis+sentinel://`` or ``rediss+sentinel://``.
+    def _needed(self) -> bool:
+        return self._in_use()
 
-    Args:
-        scheme: ``redis`` or ``rediss``: how sentinels and servers are spoken to.
-        rest: ``[user[:password]@]host[:port][,host[:port]…]/service[/db][?…]``. The credentials are the
-            servers'; what sentinels want is ``sentinel_username`` and ``sentinel_password``.
+    def _on_connect(self, connection: Connection) -> None:
+        connection.send(pack(("SUBSCRIBE", "+switch-master")))
 
-    Raises:
-        Refused: A part is not understood; the message names it.
-    """
-    where, _, query = rest.partition("?")
-    where, _, path = where.partition("/")
-    service, _, db = path.partition("/")
-    if not service:
-        raise Refused("a sentinel URL names a service: redis+sentinel://host,host/service")
-    login, hosts = hosts_of(where, _PORT)
-    options = dict(parse_qsl(query))
-    user, password = (quote(options.pop(name, ""), safe="") for name in _CREDENTIALS)
-    more = f"?{urlencode(options)}" if options else ""
-    primary = parse_url(f"{scheme}://{login}{hosts[0]}/{db}{more}")
-    options.pop("db", None)
-    more = f"?{urlencode(options)}" if options else ""
-    theirs = f"{user}:{password}@" if user or password else ""
-    watchers = tuple(f"{scheme}://{theirs}{host}{more}" for host in hosts)
-    for url in watchers:
-        parse_url(url)
-    return Sentinels(unquote(service), watchers, primary)
+    def _on_message(self, connection: Connection, message: Any) -> None:
+        if message_kind(message) == b"message":
+            self._on_switch(message[2].decode())
+        elif isinstance(message, ServerError):
+            warn_once(
+                f"sentinel {connection.server} answered {message.code} to the subscription; allow "
+                "PING and SUBSCRIBE +switch-master, or failovers will be detected late"
+            )

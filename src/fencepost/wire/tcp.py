@@ -1,8 +1,13 @@
-"""A host may have several addresses, of which some are silent: each has its part of the time."""
+"""Socket helpers.
+
+A host name can resolve to several addresses, some of which never answer, so each address gets a
+share of the timeout. asyncio's ``happy_eyeballs_delay`` is not an option because uvloop lacks it.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import select
 import socket
 from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -13,47 +18,67 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def reach(host: str, port: int, within: float) -> socket.socket:
-    """Connect to the first address of a host that takes a connection.
-
-    Raises:
-        OSError: None did within so many seconds.
-    """
-    until = monotonic() + within
-    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    for (*kind, _, where), seconds, last in _parts(found, until):
+def connect(host: str, port: int, timeout: float) -> socket.socket:
+    """Connect to the first address of ``host`` that accepts, or raise ``OSError``."""
+    deadline = monotonic() + timeout
+    addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    for (*kind, _, address), seconds, is_last in _share_timeout(addresses, deadline):
         sock = None
         try:
             sock = socket.socket(*kind)
             sock.settimeout(seconds)
-            sock.connect(where)
+            sock.connect(address)
             return sock
         except BaseException as error:
             if sock is not None:
                 sock.close()
-            if last or not isinstance(error, OSError):
+            if is_last or not isinstance(error, OSError):
                 raise
     raise OSError(f"{host} has no address")
 
 
-async def reach_async(
-    connect: Callable[[str, int], Awaitable[T]], host: str, port: int, within: float
+async def connect_async(
+    create: Callable[[str, int], Awaitable[T]],
+    host: str,
+    port: int,
+    timeout: float,
 ) -> T:
-    """``reach`` for an event loop, which makes its sockets itself."""
-    until = monotonic() + within
-    found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    for (*_, (name, number, *scope)), seconds, last in _parts(found, until):
-        one = f"{name}%{scope[1]}" if any(scope[1:]) else name
+    """Call ``create`` for each address of ``host`` until it succeeds, or raise ``OSError``."""
+    deadline = monotonic() + timeout
+    addresses = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    for (*_, (ip, _port, *ipv6)), seconds, is_last in _share_timeout(addresses, deadline):
+        scope_id = ipv6[1] if ipv6 else 0
         try:
             async with asyncio.timeout(seconds):
-                return await connect(one, number)
+                return await create(f"{ip}%{scope_id}" if scope_id else ip, port)
         except OSError:
-            if last:
+            if is_last:
                 raise
     raise OSError(f"{host} has no address")
 
 
-def _parts(found: Sequence[Any], until: float) -> Iterator[tuple[Any, float, bool]]:
-    """Each address, the seconds that it has, and whether it is the last one."""
-    for left, one in zip(range(len(found), 0, -1), found, strict=True):
-        yield one, max(until - monotonic(), 0.001) / left, left == 1
+def _share_timeout(addresses: Sequence[Any], deadline: float) -> Iterator[tuple[Any, float, bool]]:
+    """Yield each address, its timeout, and whether it is the last."""
+    for remaining, address in zip(range(len(addresses), 0, -1), addresses, strict=True):
+        yield address, max(deadline - monotonic(), 0.001) / remaining, remaining == 1
+
+
+def tune(sock: socket.socket) -> None:
+    """Disable Nagle's algorithm and enable keepalive on a TCP socket."""
+    if sock.family == socket.AF_UNIX:
+        return
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in (("TCP_KEEPIDLE", 30), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3)):
+        if hasattr(socket, name):
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def readable(descriptors: Sequence[int], timeout: float = 0.0) -> list[int]:
+    """Wait up to ``timeout`` seconds and return the descriptors that have data or were closed."""
+    if not hasattr(select, "poll"):  # eventlet removes it.
+        return select.select(descriptors, (), (), max(timeout, 0))[0]
+    poll = select.poll()  # select() cannot handle descriptors above 1023.
+    for descriptor in descriptors:
+        poll.register(descriptor, select.POLLIN)
+    return [descriptor for descriptor, _ in poll.poll(max(timeout, 0) * 1000)]

@@ -1,8 +1,4 @@
-"""What callers see of the servers behind a place, whatever the topology: one call, or several.
-
-``AsyncTransport`` is for an event loop, ``Transport`` for threads. A single server sends what it is given; a cluster
-sends each call to the node that has its keys.
-"""
+"""The interfaces through which calls reach a single server or a cluster."""
 
 from __future__ import annotations
 
@@ -22,126 +18,119 @@ T = TypeVar("T")
 
 
 class AsyncTransport(ABC):
-    """The way to the servers, for one event loop."""
+    """Sends the calls of one event loop."""
 
     @abstractmethod
     def run(self, call: Call[T]) -> Coroutine[Any, Any, T]:
-        """Send one call and read its reply. See ``Port.run`` for the errors."""
+        """Send one call and return its parsed reply. ``Port.run`` lists the errors."""
 
     async def run_shared(self, call: Call[T]) -> T:
-        """Like ``run``, for a small read: who asks the same in one tick shares its reply."""
+        """Run a small read. Identical reads in one event-loop iteration share a request."""
         start = monotonic()
-        sent = self.begin(call, shared=True)
-        if sent is None:
-            return await self.run(call)
+        future = self.try_send(call, True)
+        if future is None:
+            return await self.retry(call, None, start)
         try:
-            reply = await sent
+            reply = await future
         except FencepostError as error:
-            return await self.carry_on(call, error, start)
+            return await self.retry(call, error, start)
         return call.parse(reply)
 
     @abstractmethod
-    def begin(self, call: Call[T], shared: bool = False) -> asyncio.Future[Any] | None:
-        """Send one call and return at once; for who asks several servers.
+    def try_send(self, call: Call[T], shared: bool = False) -> asyncio.Future[Any] | None:
+        """Send a call if that is possible without waiting.
 
         Args:
-            call: Which.
-            shared: It is a small read that is awaited at once; who asks the same in one tick shares its reply.
+            call: The call to send.
+            shared: Whether it is a read that may join an identical, unwritten request.
 
         Returns:
-            The future of its raw reply or error, of which ``carry_on`` makes the best; None where
-            nothing could be sent at once.
+            A future of the raw reply, or None if nothing was sent. Continue with ``retry()``
+            after None or a failure.
         """
 
     @abstractmethod
-    async def carry_on(
+    async def retry(
         self, call: Call[T], error: FencepostError | None, start: float | None = None
     ) -> T:
-        """Run a call that could not be sent at once, or failed so.
+        """Finish a call on the slow path, if the retry policy allows another attempt.
 
         Args:
-            call: Which.
-            error: How it failed.
-            start: When it began, by ``monotonic``; None is now.
+            call: The call to finish.
+            error: Its failure, or None if it has not been sent.
+            start: The ``monotonic()`` time from which its timeout counts. The default is now.
         """
 
     @abstractmethod
-    def _issue(self, calls: Sequence[Call[Any]]) -> Sequence[asyncio.Future[Any] | None] | None:
-        """Send several calls, in one write a server; None if each must go its own way."""
+    def _try_send_all(self, calls: Sequence[Call[Any]]) -> Sequence[asyncio.Future[Any] | None]:
+        """Send what can be sent without waiting, and return a future or None for each call."""
 
     async def all(self, calls: Sequence[Call[T]], return_exceptions: bool = False) -> list[T]:
-        """Send several calls, in one write a server, and read their replies.
+        """Pipeline several calls and return their parsed replies in order.
 
-        Every reply is awaited before the first error is raised; only what failed is tried again.
-        See ``Port.all``.
+        Only failed calls are retried. All calls finish before the first error is raised.
         """
         start = monotonic()
-        futures = self._issue(calls)
-        if futures is None:
-            return await self._each(calls, return_exceptions)
-        outcomes: list[Any] = [None] * len(calls)
+        futures = self._try_send_all(calls)
+        replies: list[Any] = [None] * len(calls)
         failed: list[int] = []
         try:
-            for number, future in enumerate(futures):
+            for index, future in enumerate(futures):
                 if future is None:
-                    failed.append(number)
+                    failed.append(index)
                     continue
                 try:
-                    outcomes[number] = await future
+                    replies[index] = await future
                 except FencepostError as error:
-                    outcomes[number] = error
-                    failed.append(number)
+                    replies[index] = error
+                    failed.append(index)
         except BaseException:
-            for future in futures:  # their replies, or their errors, are nobody's any more
+            for future in futures:  # Otherwise asyncio logs their errors as never retrieved.
                 if future is not None:
                     future.cancel()
             raise
         if not failed:
-            return [call.parse(one) for call, one in zip(calls, outcomes, strict=True)]
-        again = (self.carry_on(calls[n], outcomes[n], start) for n in failed)
-        more = await asyncio.gather(*again, return_exceptions=True)
-        done = dict(zip(failed, more, strict=True))
+            return [call.parse(reply) for call, reply in zip(calls, replies, strict=True)]
+        retries = (self.retry(calls[index], replies[index], start) for index in failed)
+        outcomes = await asyncio.gather(*retries, return_exceptions=True)
+        retried = dict(zip(failed, outcomes, strict=True))
         results: list[Any] = [
-            done[number] if number in done else call.parse(one)
-            for number, (call, one) in enumerate(zip(calls, outcomes, strict=True))
+            retried[index] if index in retried else call.parse(replies[index])
+            for index, call in enumerate(calls)
         ]
-        return results if return_exceptions else _or_raise(results)
-
-    async def _each(self, calls: Sequence[Call[T]], return_exceptions: bool) -> list[T]:
-        results: list[Any] = await asyncio.gather(*map(self.run, calls), return_exceptions=True)
-        return results if return_exceptions else _or_raise(results)
+        return results if return_exceptions else _raise_first_error(results)
 
     @abstractmethod
     def server_ms(self) -> float:
-        """The server's clock by our estimate, in milliseconds; this machine's before there is one."""
+        """Estimate the server's clock in milliseconds. Before connecting, use the local clock."""
 
     @abstractmethod
     async def aclose(self) -> None:
-        """Close the connections; what is unanswered becomes ``OutcomeUnknown``."""
+        """Close all connections. Unanswered calls raise ``OutcomeUnknown``."""
 
     @abstractmethod
-    def shut(self) -> None:
-        """Begin to close, from a callback of the loop."""
+    def close_nowait(self) -> None:
+        """Start closing all connections, from a callback of the event loop."""
 
     @abstractmethod
     def forget(self) -> None:
-        """Drop the links of a loop that is closed, or that belongs to the parent of a fork."""
+        """Drop all connections after a fork, or after the event loop has closed."""
 
 
 class Transport(ABC):
-    """The way to the servers, for the threads of one process."""
+    """Sends the calls of all threads of a process."""
 
     @abstractmethod
     def run(self, call: Call[T]) -> T:
-        """Send one call and read its reply. See ``Port.run`` for the errors."""
+        """Send one call and return its parsed reply. ``Port.run`` lists the errors."""
 
     @abstractmethod
     def run_shared(self, call: Call[T]) -> T:
-        """Like ``run``, for a small read: threads that ask at the same time share one exchange."""
+        """Run a small read. Concurrent reads of many threads share a round trip."""
 
     @abstractmethod
     def outcomes(self, calls: Sequence[Call[Any]], within: float | None = None) -> list[Any]:
-        """As ``all``, and the error of each that failed stands in its place."""
+        """Pipeline several calls and return a parsed reply or an exception for each."""
 
     def all(
         self,
@@ -149,30 +138,29 @@ class Transport(ABC):
         return_exceptions: bool = False,
         within: float | None = None,
     ) -> list[T]:
-        """Send several calls, in one write a server, and read their replies.
+        """Pipeline several calls and return their parsed replies in order.
 
-        Every reply is awaited before the first error is raised; only what failed is tried again.
-        ``within`` is the seconds that this may take; None is the budget.
+        Only failed calls are retried. All calls finish before the first error is raised.
+        ``within`` overrides the call timeout, in seconds.
         """
         results = self.outcomes(calls, within)
-        return results if return_exceptions else _or_raise(results)
+        return results if return_exceptions else _raise_first_error(results)
 
     @abstractmethod
     def server_ms(self) -> float:
-        """The server's clock by our estimate, in milliseconds; this machine's before there is one."""
+        """Estimate the server's clock in milliseconds. Before connecting, use the local clock."""
 
     @abstractmethod
     def close(self) -> None:
-        """Close the connections; a thread that waits for a reply gets ``OutcomeUnknown``."""
+        """Close all connections. Unanswered calls raise ``OutcomeUnknown``."""
 
     @abstractmethod
     def forget(self) -> None:
-        """Start anew in a forked child: let the parent's sockets go, and say nothing on them."""
+        """Drop the parent's connections in a forked child, without sending anything on them."""
 
 
-def _or_raise(outcomes: list[T | BaseException]) -> list[T]:
-    """The outcomes, or the first error among them."""
+def _raise_first_error(outcomes: list[Any]) -> list[Any]:
     for outcome in outcomes:
         if isinstance(outcome, BaseException):
             raise outcome
-    return outcomes  # type: ignore[return-value]  # there is no error among them
+    return outcomes

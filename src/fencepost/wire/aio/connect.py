@@ -1,4 +1,4 @@
-"""Open a link: connect, tune the socket, greet the server."""
+"""Open an asyncio connection and run the handshake."""
 
 from __future__ import annotations
 
@@ -8,73 +8,70 @@ import socket
 from typing import TYPE_CHECKING, Any
 
 from fencepost.errors import OutcomeUnknown, Unavailable
-from fencepost.wire.aio.connection import Link, pack
-from fencepost.wire.handshake import ServerInfo, handshake
-from fencepost.wire.retry import unreachable
-from fencepost.wire.tcp import reach_async
+from fencepost.wire import tcp
+from fencepost.wire.aio.connection import AsyncConnection, OnLost
+from fencepost.wire.failures import handshake_failed, unreachable
+from fencepost.wire.handshake import handshake
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-
     from fencepost.wire.address import Address
     from fencepost.wire.options import WireOptions
 
 
-async def connect(
-    address: Address, options: WireOptions, on_lost: Callable[[Link, str, int], None]
-) -> Link:
-    """Open a connection and greet the server; bounded by the caller.
+async def open_connection(
+    address: Address, options: WireOptions, on_lost: OnLost
+) -> AsyncConnection:
+    """Return a connection that is ready for use. The caller must apply a timeout.
 
     Raises:
-        Unavailable: Nobody answers there, or the server refused us.
+        Unavailable: The server is unreachable, or the handshake failed.
     """
-    loop = asyncio.get_running_loop()
-
-    def make() -> Link:
-        return Link(loop, str(address), options, on_lost)
-
-    def begin(host: str, port: int) -> Coroutine[Any, Any, tuple[asyncio.Transport, Link]]:
-        name = address.host if address.tls else None
-        return loop.create_connection(make, host, port, ssl=address.tls, server_hostname=name)
-
     try:
-        if address.path:
-            transport, link = await loop.create_unix_connection(make, address.path)
-        else:
-            transport, link = await reach_async(begin, address.host, address.port, options.budget)
+        transport, connection = await _open_socket(address, options, on_lost)
     except (OSError, UnicodeError) as error:
         raise unreachable(str(address), error) from error
+
+    async def send(commands: list[bytes]) -> list[Any]:
+        if not connection.lost:
+            replies = await asyncio.gather(*map(connection.send, commands), return_exceptions=True)
+            if not any(isinstance(reply, OutcomeUnknown | Unavailable) for reply in replies):
+                return replies
+        raise handshake_failed(str(address), connection.lost or connection.retired)
+
     try:
-        # A twin of the descriptor: uvloop does not let its own be tuned, nor read.
-        number = os.dup(transport.get_extra_info("socket").fileno())
-        link.adopt(socket.socket(fileno=number), plain=address.tls is None)
-        link.info = await _greet(link, address)
+        if not connection.lost:
+            connection.descriptor = transport.get_extra_info("socket").fileno()
+            # uvloop's socket wrapper does not support every option, so tune a duplicate.
+            with socket.socket(fileno=os.dup(connection.descriptor)) as sock:
+                sock.setblocking(False)
+                tcp.tune(sock)
+        connection.info = await handshake(address, send)
     except BaseException as error:
-        link.abort("the handshake failed")
-        await link.wait_closed()
-        if isinstance(error, OSError):  # it was closed again before it could be tuned
+        connection.abort("the handshake failed")
+        await connection.wait_closed()
+        if isinstance(error, OSError):  # The socket closed before it could be tuned.
             raise unreachable(str(address), error) from error
         raise
+    connection.start_health_checks()
     if address.opened is not None:
-        address.opened(link)
-    return link
+        address.opened(connection)
+    return connection
 
 
-async def _greet(link: Link, address: Address) -> ServerInfo:
-    talk = handshake(address)
-    words = next(talk)
-    while True:
-        try:
-            reply: Any = await link.send(pack(words))
-        except (OutcomeUnknown, Unavailable) as error:
-            raise Unavailable(
-                f"{address} ended the connection during the handshake: {link.lost}"
-            ) from error
-        except Exception as error:
-            reply = error
-        try:
-            words = talk.send(reply)
-        except StopIteration as stop:
-            info: ServerInfo = stop.value
-            link.offset_ms = info.offset_ms
-            return info
+async def _open_socket(
+    address: Address, options: WireOptions, on_lost: OnLost
+) -> tuple[asyncio.Transport, AsyncConnection]:
+    loop = asyncio.get_running_loop()
+
+    def factory() -> AsyncConnection:
+        return AsyncConnection(loop, str(address), options, on_lost)
+
+    async def create(ip: str, port: int) -> tuple[asyncio.Transport, AsyncConnection]:
+        name = address.host if address.tls else None
+        return await loop.create_connection(
+            factory, ip, port, ssl=address.tls, server_hostname=name
+        )
+
+    if address.path:
+        return await loop.create_unix_connection(factory, address.path)
+    return await tcp.connect_async(create, address.host, address.port, options.budget)

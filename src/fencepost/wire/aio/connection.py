@@ -1,13 +1,11 @@
-"""One connection of one event loop: what is issued in one tick goes out in one write.
+"""A multiplexed connection that pipelines the requests of one event-loop iteration.
 
-Guarantees: replies answer requests in order; a cancelled caller's reply is read and dropped, the
-others get their own; when the connection ends, every unanswered request becomes ``OutcomeUnknown``
-(or ``Unavailable``, if its bytes were never handed to the transport). It never reconnects: a
-``Lane`` makes a new link.
+Replies resolve a queue of futures in order. A cancelled caller keeps its position, so its reply is
+read and discarded. When the connection ends, written requests fail with ``OutcomeUnknown`` and
+unwritten ones with ``Unavailable``. Reconnecting is the job of ``AsyncPool``.
 
-Speed rests on what is *not* here: no task, no timeout object and no lock a call. A call costs one
-packed command, one plain Future and its share of a write; deadlines stand per write, checked by
-one timer a link. A reply that comes at once takes the ``shortcut``.
+A call costs one future and no task, timer or lock. Deadlines are recorded per write, and a single
+timer checks the oldest.
 """
 
 from __future__ import annotations
@@ -15,89 +13,93 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import socket
 from collections import deque
+from collections.abc import Callable
 from copy import copy
+from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
 from fencepost._core.aio import clock
 from fencepost.wire import resp
-from fencepost.wire.address import tune
-from fencepost.wire.handshake import ServerInfo, read_time
-from fencepost.wire.resp import pack
-from fencepost.wire.retry import lost, unsent
-from fencepost.wire.shortcut import Shortcut, ready_of
+from fencepost.wire.failures import lost, unsent
+from fencepost.wire.handshake import TIME, ServerInfo, read_time, reports_replica
+from fencepost.wire.tcp import readable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from fencepost.wire.options import WireOptions
 
-_EARLY: Final = 64  # requests: a long tick is written in slices, so that the server starts early
+OnLost = Callable[["AsyncConnection", str, int], None]
+"""Receives the connection, the reason it ended, and the number of unanswered requests."""
+
+_MAX_WRITE_REQUESTS: Final = 64  # Longer pipelines are split, so the server can start early.
 _READ_BYTES: Final = 256 * 1024
-_GRACE: Final = 0.05  # seconds: replies may lie unread behind a loop that was held up
-_PING: Final = pack(("PING",))
-_TIME: Final = pack(("TIME",))
-_TIME_EVERY: Final = 120.0  # seconds: how long an estimate of the server's clock is good
+_GRACE: Final = 0.05  # Seconds allowed for reading replies that arrived while the loop was blocked.
+_RECENTLY_USED: Final = 0.005  # Seconds after a reply in which the socket is assumed to be open.
+_MAX_CLOCK_ROUND_TRIP: Final = 0.5  # A slower TIME reply would make the clock estimate worse.
 
-_of_parents: list[asyncio.Transport] = []
-"""Transports of a parent process: never closed here, and never collected, since a loop's epoll
-is shared over a fork and closing them would take the parent's sockets out of it."""
+_inherited_transports: list[asyncio.Transport] = []
+"""Transports of the parent process, kept alive so that they are never closed. A forked child
+shares the parent's epoll instance, so closing them would unregister the parent's sockets."""
 
 
-class Link(asyncio.BufferedProtocol):
-    """A connection; use ``dial.connect`` to get one that is ready.
+class AsyncConnection(asyncio.BufferedProtocol):
+    """A connection on one event loop. Use ``open_connection`` to create one.
 
     Args:
-        loop: The event loop it lives on.
-        server: Its address, for messages.
-        options: Budgets and bounds.
-        on_lost: Called once with the link, the reason and the number of unanswered requests.
+        loop: The event loop.
+        server: The server's URL, for messages.
+        options: Timeouts and limits.
+        on_lost: Called once, when the connection ends or is retired.
+
+    Attributes:
+        waiting: For each unanswered request, in order, the futures that await its reply.
+        pending_bytes: Size of the written requests that are unanswered.
+        open: Whether the connection accepts more requests now.
+        lost: Why the connection ended, or "" while it is open.
+        retired: Why it accepts no more requests although replies are still due, or "".
+        offset_ms: The server's clock minus ``clock()``, in milliseconds.
+        on_capacity: Called when there may be capacity for more requests.
     """
 
     __slots__ = (
         "__weakref__",
         "_answered",
-        "_batches",
         "_buffer",
-        "_doubt",
-        "_gone",
-        "_lone",
+        "_closed",
+        "_deadline_timer",
+        "_flush_scheduled",
+        "_health_requests",
+        "_health_timer",
+        "_in_grace",
+        "_joinable",
+        "_last_read",
         "_loop",
         "_on_lost",
         "_options",
-        "_out",
         "_paused",
         "_pid",
         "_reader",
-        "_reads",
-        "_resting",
-        "_scheduled",
         "_sent",
-        "_timed",
-        "_timer",
+        "_sequential",
         "_transport",
+        "_unwritten",
         "_view",
+        "_writes",
+        "descriptor",
         "info",
         "lost",
         "offset_ms",
-        "on_push",
+        "on_capacity",
         "open",
         "pending_bytes",
         "retired",
-        "room",
         "server",
-        "shortcut",
         "waiting",
     )
 
     def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        server: str,
-        options: WireOptions,
-        on_lost: Callable[[Link, str, int], None],
+        self, loop: asyncio.AbstractEventLoop, server: str, options: WireOptions, on_lost: OnLost
     ) -> None:
         self._loop = loop
         self._options = options
@@ -105,110 +107,95 @@ class Link(asyncio.BufferedProtocol):
         self._pid = os.getpid()
         self._reader = resp.make_reader()
         self._buffer = bytearray(_READ_BYTES)
-        # A view: asyncio's TLS reads into slices of what it is given, and a slice of a bytearray
-        # is a copy. Its bytes would be lost, and zeros read in their place.
+        # asyncio's TLS layer reads into slices of the buffer, and a bytearray slice is a copy.
         self._view = memoryview(self._buffer)
-        self._out: list[bytes] = []  # packed, not yet written
-        # Who awaits its reply: one entry a request, in order, written or not.
-        self.waiting: deque[list[asyncio.Future[Any]]] = deque()
-        self._reads: dict[bytes, list[asyncio.Future[Any]]] = {}  # not written yet: others may join
-        # A write each: the number of its last request, its deadline, its bytes.
-        self._batches: deque[tuple[int, float, int]] = deque()
-        self._sent = 0  # requests written
+        self._unwritten: list[bytes] = []
+        self._joinable: dict[bytes, list[asyncio.Future[Any]]] = {}  # Unwritten shared reads.
+        # For each write: the sequence number of its last request, its deadline and its size.
+        self._writes: deque[tuple[int, float, int]] = deque()
+        self._sent = 0
         self._answered = 0
-        self.pending_bytes = 0  # written and not known to be answered
-        self._scheduled = False
-        self._lone = True  # the last tick had no more than one caller left to write for
+        self._health_requests = 0
+        self._last_read = clock()
+        self._flush_scheduled = False
+        self._sequential = True  # Whether the last scheduled write had a single caller.
         self._paused = False
-        self._resting = True  # nobody watches a deadline: there is no timer, or it only probes
-        self._doubt = False
-        self._timer: asyncio.TimerHandle | None = None
+        self._in_grace = False
+        self._deadline_timer: asyncio.TimerHandle | None = None
+        self._health_timer: asyncio.TimerHandle | None = None
         self._transport: asyncio.Transport | None = None
-        self._gone: asyncio.Future[None] | None = None
+        self._closed: asyncio.Future[None] | None = None
         self.server = server
+        self.descriptor = -1
         self.info = ServerInfo("", (), 3)
-        self.offset_ms = 0.0  # the server's clock, as ``info`` had it or by a later look
-        self._timed = monotonic()
-        self.lost = ""  # why the link ended; empty while it lives
-        self.retired = ""  # why it takes no more requests, though some are unanswered
-        self.open = True  # it lives, and takes more bytes
-        self.on_push: Callable[[list[Any]], None] | None = None
-        self.room: Callable[[], None] | None = None  # set while somebody waits for room
-        self.shortcut: Shortcut | None = None
+        self.waiting: deque[list[asyncio.Future[Any]]] = deque()
+        self.pending_bytes = 0
+        self.open = True
+        self.lost = ""
+        self.retired = ""
+        self.offset_ms = 0.0
+        self.on_capacity: Callable[[], None] | None = None
 
-    # -- requests
+    # Requests
 
     def send(self, packed: bytes) -> asyncio.Future[Any]:
-        """Queue one packed command; its future gets the reply, or an error.
+        """Queue one encoded command and return the future of its reply.
 
         Raises:
-            Unavailable: The link has ended; nothing was sent.
+            Unavailable: The connection has ended. Nothing was sent.
         """
         if self.lost or self.retired:
             raise unsent(self.lost or self.retired)
-        return self.put(packed)
-
-    def put(self, packed: bytes, alone: bool = False) -> asyncio.Future[Any]:
-        """``send`` for who has just seen that the link is ``open``.
-
-        ``alone`` says that the caller awaits this reply before anything else: it may be there already.
-        """
         future: asyncio.Future[Any] = asyncio.Future(loop=self._loop)
         idle = not self.waiting
         self.waiting.append([future])
-        self._out.append(packed)
-        if idle and self._lone:
+        self._unwritten.append(packed)
+        if (idle and self._sequential) or len(self._unwritten) >= _MAX_WRITE_REQUESTS:
             self._flush()
-            if alone and self.shortcut is not None:
-                self.shortcut.take()
-        elif len(self._out) >= _EARLY:
-            self._flush()
-        elif not self._scheduled:
-            self._scheduled = True
-            self._loop.call_soon(self._tick)
+        elif not self._flush_scheduled:
+            self._flush_scheduled = True
+            self._loop.call_soon(self._scheduled_flush)
         return future
 
     def share(self, packed: bytes) -> asyncio.Future[Any]:
-        """``put`` for a read that is awaited at once: who asks the same in one tick shares its reply."""
-        mates = self._reads.get(packed)
-        if mates is not None:
+        """Queue a read, or join an identical one that has not been written yet.
+
+        A written request cannot be joined: its reply may predate a write that the caller has seen.
+        """
+        callers = self._joinable.get(packed)
+        if callers is not None:
             future: asyncio.Future[Any] = asyncio.Future(loop=self._loop)
-            mates.append(future)
+            callers.append(future)
             return future
-        future = self.put(packed, alone=True)
-        if self._out:
-            self._reads[packed] = self.waiting[-1]
+        future = self.send(packed)
+        if self._unwritten:
+            self._joinable[packed] = self.waiting[-1]
         return future
 
-    @property
-    def awaits_one(self) -> bool:
-        """Whether one request was written, and is unanswered."""
-        return len(self.waiting) == 1 and not self._out
-
-    def _tick(self) -> None:
-        self._scheduled = False
-        if self._out:
-            # One at a time goes out at once; in a crowd the first waits for the others of its tick.
-            self._lone = len(self._out) < 2 and len(self.waiting[-1]) < 2
+    def _scheduled_flush(self) -> None:
+        self._flush_scheduled = False
+        if self._unwritten:
+            # A lone caller is written at once. Under concurrency, the first waits for the others.
+            self._sequential = len(self._unwritten) < 2 and len(self.waiting[-1]) < 2
             self._flush()
 
     def _flush(self) -> None:
-        out = self._out
-        if not out or self._paused or self.lost:
+        requests = self._unwritten
+        if not requests or self._paused or self._transport is None:
             return
-        data = out[0] if len(out) == 1 else b"".join(out)
-        self._sent += len(out)
+        data = requests[0] if len(requests) == 1 else b"".join(requests)
+        self._sent += len(requests)
         self.pending_bytes += len(data)
-        self._batches.append((self._sent, monotonic() + self._options.budget, len(data)))
-        out.clear()
-        self._reads.clear()
+        self._writes.append((self._sent, monotonic() + self._options.budget, len(data)))
+        requests.clear()
+        self._joinable.clear()
         if self.pending_bytes >= self._options.max_bytes:
             self.open = False
-        if self._resting:
-            self._watch(self._options.budget)
-        self._transport.write(data)  # type: ignore[union-attr]  # it lives: it is not lost
+        if self._deadline_timer is None:
+            self._deadline_timer = self._loop.call_later(self._options.budget, self._check_deadline)
+        self._transport.write(data)
 
-    # -- replies
+    # Replies
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._view
@@ -216,103 +203,111 @@ class Link(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         if self.lost:
             return
-        reader = self._reader
-        gets, waiting, nothing, push = reader.gets, self.waiting, resp.NOTHING, resp.Push
-        answered = 0
+        self._last_read = clock()
+        next_reply, waiting = self._reader.gets, self.waiting
         try:
-            reader.feed(self._buffer, 0, nbytes)
-            while (reply := gets()) is not nothing:
-                if type(reply) is push:
-                    if self.on_push is not None:
-                        self.on_push(reply)
+            self._reader.feed(self._buffer, 0, nbytes)
+            while (reply := next_reply()) is not resp.NOTHING:
+                if type(reply) is resp.Push:
                     continue
                 callers = waiting.popleft()
-                answered += 1
+                self._answered += 1
                 failed = isinstance(reply, Exception)
                 for future in callers:
-                    if future.done():  # a cancelled caller's reply is read and dropped
+                    if future.done():  # The caller was cancelled.
                         pass
-                    elif failed:  # each gets its own: they add their tracebacks
+                    elif failed:  # Each caller adds a traceback, so each needs its own copy.
                         future.set_exception(reply if future is callers[0] else copy(reply))
-                    elif self.retired:  # answered by a replica: what it says may be old
+                    elif self.retired:  # A replica answered, so the reply may be stale.
                         future.set_exception(lost(self.retired))
                     else:
                         future.set_result(reply)
                 if failed and type(reply) is resp.NotPrimary:
-                    self.retire("the server is not the primary any more")
-        except Exception as error:  # not RESP, or a reply that nobody asked for
+                    self.retire(resp.DEMOTED)
+        except Exception as error:  # Invalid RESP, or a reply without a request.
             self.abort(f"the server broke the protocol: {error!r}")
             return
-        self._answered += answered
-        batches = self._batches
-        while batches and batches[0][0] <= self._answered:
-            self.pending_bytes -= batches.popleft()[2]
-        if not self.open:
-            self._reopen()
-        if self.room is not None:
-            self.room()
+        while self._writes:
+            last_request, _, size = self._writes[0]
+            if last_request > self._answered:
+                break
+            self._writes.popleft()
+            self.pending_bytes -= size
+        if not self.open or self.on_capacity is not None:
+            self._update_capacity()
 
-    def _reopen(self) -> None:
+    def _update_capacity(self) -> None:
         if self.retired:
             if not self.waiting:
                 self.abort(self.retired)
         elif not self._paused and not self.lost:
             self.open = self.pending_bytes < self._options.max_bytes
+        if self.on_capacity is not None:
+            self.on_capacity()
 
-    # -- the one timer
+    # Timeouts and health checks
 
-    def _watch(self, seconds: float) -> None:
-        """Look at the oldest deadline in so many seconds."""
-        if self._timer is not None:
-            self._timer.cancel()
-        self._resting = False
-        self._timer = self._loop.call_later(seconds, self._check)
-
-    def _check(self) -> None:
-        self._timer = None
-        if self.lost:
+    def _check_deadline(self) -> None:
+        self._deadline_timer = None
+        in_grace, self._in_grace = self._in_grace, False
+        if self.lost or not self._writes:
             return
-        options = self._options
-        if monotonic() - self._timed > _TIME_EVERY:
-            self._ask_time()
-        if not self._batches:
-            self._resting = True
-            self._timer = self._loop.call_later(options.health, self._probe)
+        _, deadline, _ = self._writes[0]
+        delay = deadline - monotonic()
+        if delay <= 0:
+            if in_grace:
+                self.abort(f"no answer within {self._options.budget:g} s")
+                return
+            # The loop may have been blocked while the replies arrived. Let it read them first.
+            self._in_grace, delay = True, min(_GRACE, self._options.budget / 2)
+        self._deadline_timer = self._loop.call_later(delay, self._check_deadline)
+
+    def alive(self) -> bool:
+        """Return whether the connection is usable, and abort it if it died while idle.
+
+        A loop that runs only during calls, as in a Celery task or a Lambda handler, has seen
+        neither the server's EOF nor the time for a health check.
+        """
+        if len(self.waiting) > self._health_requests:
+            return True
+        idle = clock() - self._last_read
+        if idle > _RECENTLY_USED and not self.lost:
+            if idle > self._options.health + self._options.budget:
+                self.abort("the event loop was not running to check the connection")
+            elif not self.waiting and readable((self.descriptor,)):
+                self.abort(resp.CLOSED_BY_SERVER)  # No reply is due, so this is EOF or garbage.
+        return not self.lost
+
+    def start_health_checks(self) -> None:
+        """Check the server's role and clock periodically. Call this after the handshake."""
+        self.offset_ms = self.info.offset_ms
+        if not self.lost:
+            self._health_timer = self._loop.call_later(self._options.health, self._check_health)
+
+    def _check_health(self) -> None:
+        # This also runs on a busy connection, because reads alone never reveal a demotion.
+        if self.retired or not self.alive():
             return
-        left = self._batches[0][1] - monotonic()
-        if left > 0:
-            self._doubt = False
-            self._watch(left)
-        elif not self._doubt:
-            # This loop may have been held up, and the replies lie in the socket: read, then judge.
-            self._doubt = True
-            self._watch(min(_GRACE, options.budget / 2))
-        else:
-            self.abort(f"no answer within {options.budget:g} s")
+        self._health_timer = self._loop.call_later(self._options.health, self._check_health)
+        if not self._health_requests:
+            for command in (self.info.health_check, TIME):
+                self._health_requests += 1
+                self.send(command).add_done_callback(partial(self._on_health_reply, clock()))
 
-    def _probe(self) -> None:
-        self._timer = None
-        if not self.lost and not self.retired:
-            # Its deadline is its write's; an idle NAT cut shows here and not at the next caller.
-            self.send(_PING).add_done_callback(_seen)
-            self._ask_time()
-
-    def _ask_time(self) -> None:
-        if self.retired:
+    def _on_health_reply(self, sent: float, future: asyncio.Future[Any]) -> None:
+        self._health_requests -= 1
+        if future.cancelled() or future.exception() is not None:
             return
-        sent, self._timed = clock(), monotonic()
+        reply, now = future.result(), clock()
+        if reports_replica(reply):
+            self.retire(resp.DEMOTED)
+        elif now - sent < _MAX_CLOCK_ROUND_TRIP and (offset := read_time(reply, sent, now)):
+            self.offset_ms = offset
 
-        def tell(future: asyncio.Future[Any]) -> None:
-            if not future.cancelled() and future.exception() is None:
-                offset = read_time(future.result(), sent, clock())
-                self.offset_ms = self.offset_ms if offset is None else offset
-
-        self.send(_TIME).add_done_callback(tell)
-
-    # -- the transport
+    # Lifecycle
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = transport  # type: ignore[assignment]  # uvloop's is no asyncio.Transport
+        self._transport = transport  # type: ignore[assignment]  # uvloop's is not a subclass.
 
     def pause_writing(self) -> None:
         self._paused = True
@@ -321,112 +316,95 @@ class Link(asyncio.BufferedProtocol):
     def resume_writing(self) -> None:
         self._paused = False
         self._flush()
-        self._reopen()
-        if self.room is not None:
-            self.room()
+        self._update_capacity()
 
     def eof_received(self) -> bool:
-        self._end("the server closed the connection")
+        self._end(resp.CLOSED_BY_SERVER)
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._end(str(exc) if exc else "the connection was closed")
+        self._end(str(exc or "") or "the connection was closed")
         self._transport = None
-        if self._gone is not None and not self._gone.done():
-            self._gone.set_result(None)
+        if self._closed is not None and not self._closed.done():
+            self._closed.set_result(None)
 
     def retire(self, reason: str) -> None:
-        """Take no more requests, and end when what was written is answered."""
+        """Accept no more requests, and close once the written ones have been answered."""
         if self.lost or self.retired:
             return
         self.retired = reason
         self.open = False
-        for _ in range(len(self._out)):
-            for future in self.waiting.pop():
-                if not future.done():
-                    future.set_exception(unsent(reason))
-        self._out.clear()
-        self._reads.clear()
+        self._fail_requests(reason, start=len(self.waiting) - len(self._unwritten))
         self._on_lost(self, reason, 0)
+        if not self.waiting:
+            self.abort(reason)
 
     def abort(self, reason: str) -> None:
-        """End the link at once; what is unanswered becomes ``OutcomeUnknown``."""
+        """Close immediately. Unanswered requests fail with ``OutcomeUnknown``."""
         self._end(reason)
         if self._transport is not None:
             self._transport.abort()
 
     def interrupt(self, reason: str) -> None:
-        """``abort``, from another thread."""
-        with contextlib.suppress(RuntimeError):  # its loop is closed
+        """Abort the connection from another thread."""
+        self._last_read = 0.0  # Makes alive() fail, in case a call runs before the callback.
+        with contextlib.suppress(RuntimeError):  # The loop is closed.
             self._loop.call_soon_threadsafe(self.abort, reason)
 
     async def wait_closed(self) -> None:
-        """Return when the socket of a link that ended is closed."""
+        """Wait until the socket of an aborted connection is closed."""
         if self._transport is not None:
-            if self._gone is None:
-                self._gone = self._loop.create_future()
-            await asyncio.shield(self._gone)
+            if self._closed is None:
+                self._closed = self._loop.create_future()
+            await asyncio.shield(self._closed)
 
     def forget(self) -> None:
-        """Drop everything without the event loop, which is closed or another process's."""
+        """Drop the connection without using its loop, which is closed or belongs to a parent."""
         self.lost = self.lost or "its event loop is gone"
         self.open = False
-        self._close_shortcut()
         if self._transport is not None:
             if self._pid == os.getpid():
-                _close_behind(self._transport)
+                _close_without_loop(self._transport)
             else:
-                _of_parents.append(self._transport)
-        self._transport = self._timer = None
+                _inherited_transports.append(self._transport)
+        self._transport = self._deadline_timer = self._health_timer = None
         self.waiting.clear()
-
-    def adopt(self, sock: socket.socket, plain: bool) -> None:
-        """Tune the connection, and read replies past the transport where nothing else is between."""
-        ready = ready_of(self._loop, sock) if plain and not self.lost else None
-        if ready is not None:
-            self.shortcut = Shortcut(ready, sock, self._buffer, self.buffer_updated)
-        try:
-            tune(sock)
-        finally:
-            if ready is None:
-                sock.close()
-
-    def _close_shortcut(self) -> None:
-        if self.shortcut is not None:
-            self.shortcut.sock.close()
-            self.shortcut = None
+        self._unwritten.clear()
 
     def _end(self, reason: str) -> None:
         if self.lost:
             return
         self.lost = reason
         self.open = False
-        self._close_shortcut()
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        waiting = self.waiting
-        unanswered = len(waiting) - len(self._out)
-        self._out.clear()
-        self._reads.clear()
-        self._batches.clear()
+        for timer in (self._deadline_timer, self._health_timer):
+            if timer is not None:
+                timer.cancel()
+        unanswered = len(self.waiting) - len(self._unwritten)
+        self._fail_requests(reason, start=0)
+        self._writes.clear()
         self.pending_bytes = 0
-        for number, callers in enumerate(waiting):
-            for future in callers:
-                if not future.done():
-                    future.set_exception(lost(reason) if number < unanswered else unsent(reason))
-        waiting.clear()
         if not self.retired:
             self._on_lost(self, reason, unanswered)
-        if self.room is not None:
-            self.room()
+        if self.on_capacity is not None:
+            self.on_capacity()
+
+    def _fail_requests(self, reason: str, start: int) -> None:
+        """Fail and remove the requests from position ``start``, including all unwritten ones."""
+        written = len(self.waiting) - len(self._unwritten)
+        requests = [self.waiting.pop() for _ in range(start, len(self.waiting))]
+        self._unwritten.clear()
+        self._joinable.clear()
+        for position, callers in enumerate(reversed(requests), start):
+            for future in callers:
+                if not future.done():
+                    future.set_exception(lost(reason) if position < written else unsent(reason))
 
 
-def _close_behind(transport: Any) -> None:
-    """Close the socket of a transport whose loop is closed, without the warning it would give.
+def _close_without_loop(transport: Any) -> None:
+    """Close the socket of a transport whose loop is closed, without a ResourceWarning.
 
-    asyncio has no public way: its transports close in a callback, and nothing calls it any more.
-    uvloop closes them with the loop.
+    asyncio has no public API for this, because its transports close in a loop callback. uvloop
+    closes its transports together with the loop.
     """
     if hasattr(transport, "_ssl_protocol"):
         transport._closed = True  # noqa: SLF001
@@ -435,9 +413,3 @@ def _close_behind(transport: Any) -> None:
     if sock is not None:
         transport._sock = None  # noqa: SLF001
         sock.close()
-
-
-def _seen(future: asyncio.Future[Any]) -> None:
-    """Take a probe's error, so that it is not reported as never retrieved."""
-    if not future.cancelled():
-        future.exception()

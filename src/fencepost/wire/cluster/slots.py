@@ -1,17 +1,14 @@
-"""Which node of a cluster has which keys: one map for all loops and threads of a client.
+"""The slot map of a cluster, shared by all event loops and threads of a client.
 
-A key's slot is the CRC16 of its hash tag. The map is a guess: a node that is asked for a slot it does not
-have names the one that has it (MOVED) and applies nothing, so a wrong guess costs a round trip and never a
-wrong answer. Whoever is sent on, or finds nobody, has the map read anew in the background.
-
-See the cluster specification: https://valkey.io/topics/cluster-spec/
+The map may be out of date. A node that does not own a slot applies nothing and answers MOVED, so
+a stale map costs a round trip and never causes a wrong result. Any redirect or failure reloads the
+map in the background. See https://valkey.io/topics/cluster-spec/.
 """
 
 from __future__ import annotations
 
 import contextlib
 import random
-import threading
 from binascii import crc_hqx
 from bisect import bisect_right
 from dataclasses import dataclass, replace
@@ -20,27 +17,25 @@ from itertools import count
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
+from fencepost._core.background import BackgroundThread
 from fencepost.errors import Denied, FencepostError, Refused, Unavailable
-from fencepost.wire.address import Address, hosts_of, parse_url
+from fencepost.wire.address import DEFAULT_PORT, Address, pop_database
 from fencepost.wire.resp import Moved, pack
-from fencepost.wire.sync.connection import open_connection
+from fencepost.wire.sync.connect import open_connection
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from fencepost.wire.endpoint import Endpoint
+    from fencepost.wire.url import Url
 
 SLOTS: Final = 16384
-_PORT: Final = 6379
-_PATIENCE: Final = 1.0
-"""Seconds that a node may take to tell the slots, before another one is asked."""
-_EVERY: Final = 0.05
-"""Seconds between two looks, at least."""
-_ASK: Final[bytes] = pack(("CLUSTER", "SLOTS"))  # type: ignore[arg-type]  # its stub says one word
+_NODE_TIMEOUT: Final = 1.0
+_MIN_REFRESH_INTERVAL: Final = 0.05
 
 
 def tag_of(key: str | bytes | float) -> bytes:
-    """What counts of a key: what stands in its first pair of braces, if there is anything; else all."""
+    """Return the part of a key that is hashed: its hash tag, or else the whole key."""
     text = key if isinstance(key, bytes) else str(key).encode()
     start = text.find(b"{")
     if start >= 0:
@@ -51,19 +46,19 @@ def tag_of(key: str | bytes | float) -> bytes:
 
 
 def slot_of(key: str | bytes | float) -> int:
-    """The slot of a key."""
+    """Return the slot of a key."""
     return crc_hqx(tag_of(key), 0) & (SLOTS - 1)
 
 
 @cache
 def tag_within(first: int, last: int) -> str:
-    """A hash tag whose slot is one of these."""
+    """Return a hash tag whose slot is between ``first`` and ``last``, inclusive."""
     return next(tag for tag in map(str, count()) if first <= slot_of(tag) <= last)
 
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """Slots in a row that one primary has."""
+    """Consecutive slots that one primary owns."""
 
     first: int
     last: int
@@ -72,152 +67,135 @@ class Range:
 
 
 class Slots:
-    """The place of a cluster.
+    """The endpoint of a cluster.
 
     Args:
-        seeds: Nodes to ask first; any of them, replicas too. What else their addresses hold
-            (credentials, TLS) counts for all nodes.
+        seeds: Primaries or replicas to load the map from. The credentials and TLS settings of
+            the first apply to all nodes.
+
+    Attributes:
+        ranges: The map, in slot order. It is replaced as a whole, never modified.
     """
 
     def __init__(self, seeds: tuple[Address, ...]) -> None:
         self.seeds = seeds
         self.ranges: tuple[Range, ...] = ()
-        """In the order of the slots; replaced as a whole."""
-        self._looking: threading.Thread | None = None
-        self._looked = 0.0
+        self._refresher = BackgroundThread("fencepost-slots", self.try_refresh)
+        self._refresh_started = 0.0
+
+    @classmethod
+    def from_url(cls, url: Url, settings: Address) -> Slots:
+        """Create the endpoint of ``redis+cluster://[user:password@]host[:port],host[:port]``."""
+        if pop_database(url, url.path):
+            raise Refused("a cluster has only database 0; use namespace= to separate applications")
+        return cls(
+            tuple(
+                replace(settings, host=host or "localhost", port=port or DEFAULT_PORT, node=True)
+                for host, port in url.hosts
+            )
+        )
 
     @property
     def primary(self) -> Address:
-        """What is known of any primary but its host and port: credentials, TLS."""
+        """An address with the credentials and TLS settings of every node."""
         return self.seeds[0]
 
     @property
-    def runs(self) -> bool:
-        """Whether the map is known: the first look is no part of a call's time."""
+    def ready(self) -> bool:
+        """Whether the map has been loaded."""
         return bool(self.ranges)
 
     def __call__(self) -> Address:
-        """Any primary, for who listens: what is published is heard at every node.
-
-        Raises:
-            Refused: What is there is no cluster.
-            Unavailable: No node tells the slots.
-        """
+        """Return a random primary. Any will do for pub/sub, which is broadcast to all nodes."""
         if not self.ranges:
-            self.look()
+            self.refresh()
         return random.choice(self.ranges).primary
 
     def owner(self, key: str) -> Endpoint:
-        """Who has a key; the cluster itself while nobody has looked."""
-        number = bisect_right(self.ranges, slot_of(key), key=lambda one: one.first)
-        return self.ranges[number - 1].primary if number else self
+        """Return the primary that owns ``key``, or this endpoint if the map is not loaded."""
+        ranges = self.ranges
+        index = bisect_right(ranges, slot_of(key), key=lambda span: span.first)
+        return ranges[index - 1].primary if index else self
 
     def primaries(self) -> dict[Address, str]:
-        """Each that has slots, in the order of the first of them, with a hash tag that it has."""
-        firsts: dict[Address, Range] = {}
-        for one in self.ranges:
-            firsts.setdefault(one.primary, one)
-        return {one.primary: tag_within(one.first, one.last) for one in firsts.values()}
+        """Return each primary, in slot order, with a hash tag that it owns."""
+        tags: dict[Address, str] = {}
+        for span in self.ranges:
+            if span.primary not in tags:
+                tags[span.primary] = tag_within(span.first, span.last)
+        return tags
 
-    def at(self, asked: Endpoint, error: Moved) -> Address:
-        """The node that ``asked`` named."""
-        host = asked.host if isinstance(asked, Address) else self.seeds[0].host
-        return replace(self.seeds[0], host=error.host or host, port=error.port)
+    def redirect_target(self, source: Endpoint, redirect: Moved) -> Address:
+        """Return the node that a MOVED or ASK reply from ``source`` points to."""
+        host = source.host if isinstance(source, Address) else self.primary.host
+        return replace(self.primary, host=redirect.host or host, port=redirect.port)
 
-    # -- reading the map
+    def refresh_soon(self) -> None:
+        """Reload the map in a background thread, unless that has just been done."""
+        now = monotonic()
+        if not self._refresher.running and now - self._refresh_started >= _MIN_REFRESH_INTERVAL:
+            self._refresh_started = now
+            with contextlib.suppress(RuntimeError):  # No thread can start. Redirects still work.
+                self._refresher.start()
 
-    def look_soon(self) -> None:
-        """Read the map anew, in a thread; one at a time."""
-        looking = self._looking
-        if looking is not None and looking.is_alive():  # it is not in a forked child
-            return
-        if monotonic() - self._looked < _EVERY:
-            return
-        self._looked = monotonic()
-        self._looking = threading.Thread(
-            target=self._look_quietly, name="fencepost-slots", daemon=True
-        )
-        self._looking.start()
+    def try_refresh(self) -> None:
+        """Reload the map, or keep the old one. Calls report an outage themselves."""
+        with contextlib.suppress(FencepostError):
+            self.refresh()
 
-    def _look_quietly(self) -> None:
-        with contextlib.suppress(FencepostError):  # who needs the map meets what is wrong, too
-            self.look()
-
-    def look(self) -> None:
-        """Ask one node after the other for the slots; blocking.
+    def refresh(self) -> None:
+        """Load the map from the first node that returns it. This blocks.
 
         Raises:
-            Refused: What is there is no cluster.
-            Denied: None tells, and one refuses the credentials.
-            Unavailable: None tells.
+            Refused: The server is not part of a cluster.
+            Denied: No node returned the map, and one rejected the credentials.
+            Unavailable: No node returned the map.
         """
-        known = list({one.primary for one in self.ranges})
-        random.shuffle(known)
-        why: FencepostError | None = None
-        for address in dict.fromkeys((*known, *self.seeds)):
+        primaries = list({span.primary for span in self.ranges})
+        random.shuffle(primaries)
+        failure: FencepostError | None = None
+        for address in dict.fromkeys((*primaries, *self.seeds)):
             try:
-                self.ranges = self._ask(address)
+                self.ranges = self._fetch(address)
             except Unavailable as error:
-                why = error if why is None or isinstance(error, Denied) else why
+                if failure is None or isinstance(error, Denied):
+                    failure = error
             else:
                 return
-        if isinstance(why, Denied):
-            raise why
-        raise Unavailable(f"no node of the cluster tells who has which slots: {why}") from why
+        if isinstance(failure, Denied):
+            raise failure
+        raise Unavailable(f"no cluster node returned the slot map: {failure}") from failure
 
-    def _ask(self, address: Address) -> tuple[Range, ...]:
-        connection = open_connection(replace(address, any_role=True), _PATIENCE, _PATIENCE)
+    def _fetch(self, address: Address) -> tuple[Range, ...]:
+        connection = open_connection(replace(address, any_role=True), _NODE_TIMEOUT, _NODE_TIMEOUT)
         try:
-            reply = connection.ask(_ASK, monotonic() + _PATIENCE)
+            reply = connection.request(pack(("CLUSTER", "SLOTS")), monotonic() + _NODE_TIMEOUT)
         except FencepostError as error:
-            raise Unavailable(f"{address} did not tell its slots: {error}") from error
+            reply = error
         finally:
-            connection.close("it has told the slots")
+            connection.close("the query finished")
         if isinstance(reply, Exception):
             if "cluster support disabled" in str(reply):
-                raise Refused(f"{address} is no node of a cluster; give its URL as redis://…")
-            raise Unavailable(f"{address} did not tell its slots: {reply}") from reply
-        ranges = sorted(self._read(reply, address), key=lambda one: one.first)
-        if not ranges:
-            raise Unavailable(f"{address} knows of no node that has slots")
-        return tuple(ranges)
+                raise Refused(f"{address} is not a cluster node; use a redis:// URL")
+            raise Unavailable(f"CLUSTER SLOTS failed on {address}: {reply}") from reply
+        if not reply:
+            raise Unavailable(f"{address} reports that no slots are assigned")
+        return tuple(sorted(self._parse(reply, address), key=lambda span: span.first))
 
-    def _read(self, reply: Any, asked: Address) -> Iterable[Range]:
+    def _parse(self, reply: Any, source: Address) -> Iterable[Range]:
         for first, last, *nodes in reply:
-            # A node that does not know its own name leaves it out: it is where we found it.
+            # A node that does not know its own host name omits it.
             primary, *replicas = (
-                replace(self.seeds[0], host=_host(node[0]) or asked.host, port=int(node[1]))
-                for node in nodes
+                replace(self.primary, host=_host(host) or source.host, port=int(port))
+                for host, port, *_ in nodes
             )
             yield Range(first, last, primary, tuple(replicas))
 
     def __str__(self) -> str:
-        """Without passwords."""
-        hosts = ",".join(f"{one.host}:{one.port}" for one in self.seeds)
-        return f"{'rediss' if self.seeds[0].tls else 'redis'}+cluster://{hosts}"
+        """Return the URL without credentials."""
+        hosts = ",".join(seed.host_port for seed in self.seeds)
+        return f"{'rediss' if self.primary.tls else 'redis'}+cluster://{hosts}"
 
 
 def _host(name: bytes | None) -> str:
     return "" if name is None or name == b"?" else name.decode()
-
-
-def parse_cluster_url(scheme: str, rest: str) -> Slots:
-    """Read what stands behind ``redis+cluster://`` or ``rediss+cluster://``.
-
-    Args:
-        scheme: ``redis`` or ``rediss``.
-        rest: ``[user[:password]@]host[:port][,host[:port]…][?ssl_…]``: some of the nodes.
-
-    Raises:
-        Refused: A part is not understood; the message names it.
-    """
-    where, question, query = rest.partition("?")
-    where, _, path = where.partition("/")
-    login, hosts = hosts_of(where, _PORT)
-    seeds = tuple(
-        replace(parse_url(f"{scheme}://{login}{host}{question}{query}"), node=True)
-        for host in hosts
-    )
-    if path or seeds[0].db:
-        raise Refused("a cluster has no databases but 0; keep things apart by a namespace")
-    return Slots(seeds)

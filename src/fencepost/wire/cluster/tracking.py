@@ -1,19 +1,18 @@
-"""Hears of changes on all nodes of a cluster: a tracker a primary.
+"""Receive near-cache invalidations from a cluster, with one tracker per primary.
 
-Who holds values by its word is told that it hears only while every primary that the map knows is listened to;
-one that is lost, or one that has just been found, empties what is held. A slot that goes to a node which nobody
-has heard of yet is the gap that is left: it is closed within ``LOOK`` seconds, and what is held ends by itself.
+The listener counts as connected only while every known primary is tracked, so losing or adding one
+clears the near cache. Changes on a primary that is not in the slot map yet are missed until the
+next reload of the map. The near cache's TTL bounds the staleness in that case.
 """
 
 from __future__ import annotations
 
-import contextlib
 import threading
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from fencepost.errors import FencepostError
-from fencepost.wire.push.tracking import BEAT, InvalidationListener, Tracker
+from fencepost._core.background import BackgroundThread
+from fencepost.wire.push.tracking import HEARTBEAT, InvalidationListener, Tracker
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -22,107 +21,98 @@ if TYPE_CHECKING:
     from fencepost.wire.cluster.slots import Slots
     from fencepost.wire.options import WireOptions
 
-LOOK: Final = 5.0
-"""Seconds between two looks at the map, whether or not a call met a slot that had moved."""
-
-
-class _Share:
-    """What the tracker of one primary says, for the whole."""
-
-    def __init__(self, whole: Trackers, address: Address) -> None:
-        self._whole, self._address = whole, address
-
-    def heard(self, names: Iterable[str] | None) -> None:
-        self._whole.held.heard(names)
-
-    def found(self) -> None:
-        self._whole.tell(self._address, listens=True)
-
-    def lost(self) -> None:
-        self._whole.tell(self._address, listens=False)
+_REFRESH_INTERVAL: Final = 5.0
+"""Seconds between reloads of the slot map, even if no call is redirected."""
 
 
 class Trackers:
-    """Tells ``held`` of changes under a prefix, on every node; see ``Tracker``.
+    """Reports changes to the keys under one prefix on all primaries.
 
     Args:
-        place: Which primaries there are.
-        options: Budgets.
-        prefix: What the names begin with.
-        held: Told of changes, in the trackers' threads.
-        beat: Seconds between two questions whether a connection lives, and whether the map is new.
+        slots: The cluster's slot map.
+        options: Timeouts.
+        prefix: The key prefix to track.
+        listener: Receives the changes, in the trackers' threads.
     """
 
     def __init__(
-        self,
-        place: Slots,
-        options: WireOptions,
-        prefix: str,
-        held: InvalidationListener,
-        beat: float = BEAT,
+        self, slots: Slots, options: WireOptions, prefix: str, listener: InvalidationListener
     ) -> None:
-        self.held = held
-        self._place, self._options, self._prefix, self._beat = place, options, prefix, beat
+        self.listener = listener
+        self._slots = slots
+        self._options = options
+        self._prefix = prefix
         self._lock = threading.Lock()
         self._trackers: dict[Address, Tracker] = {}
-        self._listening: set[Address] = set()
-        self._hears = False
-        self._stopped = threading.Event()
-        self._thread: threading.Thread | None = None
+        self._connected: set[Address] = set()
+        self._complete = False
+        self._refreshed_at = monotonic()
+        self._thread = BackgroundThread("fencepost-trackers", self._follow_slot_map)
 
     def start(self) -> None:
-        """Begin, in threads."""
-        self._thread = threading.Thread(target=self._main, name="fencepost-trackers", daemon=True)
+        """Start tracking in the background."""
         self._thread.start()
 
     def close(self) -> None:
-        """End the connections and the threads."""
-        self._stopped.set()
-        if self._thread is not None:
-            self._thread.join(self._options.budget)
-        for tracker in list(self._trackers.values()):
+        """Close all connections and stop all threads."""
+        self._thread.close(self._options.budget)
+        with self._lock:
+            trackers = list(self._trackers.values())
+        for tracker in trackers:
             tracker.close()
 
     def forget(self) -> None:
-        """In a forked child: let go of what is the parent's."""
+        """Drop the parent's sockets in a forked child."""
         for tracker in self._trackers.values():
             tracker.forget()
 
-    def tell(self, address: Address, *, listens: bool) -> None:
-        """Whether changes at a primary are heard of from now on."""
+    def set_connected(self, address: Address, *, connected: bool) -> None:
+        """Record whether the primary at ``address`` is being tracked."""
         with self._lock:
-            (self._listening.add if listens else self._listening.discard)(address)
-            self._judge()
+            (self._connected.add if connected else self._connected.discard)(address)
+            self._notify_listener()
 
-    def _judge(self) -> None:
-        hears = bool(self._trackers) and self._listening >= set(self._trackers)
-        if hears != self._hears:
-            self._hears = hears
-            (self.held.found if hears else self.held.lost)()
+    def _notify_listener(self) -> None:
+        complete = bool(self._trackers) and self._connected >= set(self._trackers)
+        if complete != self._complete:
+            self._complete = complete
+            (self.listener.on_connect if complete else self.listener.on_disconnect)()
 
-    def _main(self) -> None:
-        looked = monotonic()
-        while not self._stopped.is_set():
-            if not self._place.ranges or monotonic() - looked > LOOK:
-                looked = monotonic()
-                with contextlib.suppress(FencepostError):  # the last map counts until there is one
-                    self._place.look()
-            self._follow()
-            self._stopped.wait(self._beat)
-
-    def _follow(self) -> None:
-        """Have a tracker at each primary, and at nobody else."""
-        primaries = set(self._place.primaries())
-        new = []
+    def _follow_slot_map(self) -> float | None:
+        """Start a tracker for each new primary, and close those of former primaries."""
+        if not self._slots.ready or monotonic() - self._refreshed_at > _REFRESH_INTERVAL:
+            self._refreshed_at = monotonic()
+            self._slots.try_refresh()
+        primaries = set(self._slots.primaries())
         with self._lock:
-            gone = [self._trackers.pop(one) for one in set(self._trackers) - primaries]
-            for address in primaries - set(self._trackers):
-                share = _Share(self, address)
-                tracker = Tracker(address, self._options, self._prefix, share, self._beat)
-                self._trackers[address] = tracker
-                new.append(tracker)
-            self._judge()
-        for tracker in new:
+            if self._thread.stopping:
+                return None
+            removed = [self._trackers.pop(address) for address in set(self._trackers) - primaries]
+            added = {
+                address: Tracker(address, self._options, self._prefix, _NodeListener(self, address))
+                for address in primaries - set(self._trackers)
+            }
+            self._trackers |= added
+            self._notify_listener()
+        for tracker in added.values():
             tracker.start()
-        for tracker in gone:
+        for tracker in removed:
             tracker.close()
+        return HEARTBEAT
+
+
+class _NodeListener:
+    """Forwards the events of one primary's tracker."""
+
+    def __init__(self, trackers: Trackers, address: Address) -> None:
+        self._trackers = trackers
+        self._address = address
+
+    def on_invalidate(self, keys: Iterable[str] | None) -> None:
+        self._trackers.listener.on_invalidate(keys)
+
+    def on_connect(self) -> None:
+        self._trackers.set_connected(self._address, connected=True)
+
+    def on_disconnect(self) -> None:
+        self._trackers.set_connected(self._address, connected=False)

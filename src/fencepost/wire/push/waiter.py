@@ -1,4 +1,4 @@
-"""Bells: how a waiter hears that it is called, on a loop and in a thread."""
+"""Wait for a pub/sub message, and fall back to polling while there is no subscription."""
 
 from __future__ import annotations
 
@@ -9,93 +9,106 @@ from typing import Final
 
 from fencepost.wire.push.subscriber import Subscriber
 
-PATIENCE: Final = 0.5
-"""Seconds that a waiter gives the server to confirm that it listens; then it looks more often."""
+SUBSCRIBE_TIMEOUT: Final = 0.5
+"""Seconds to wait for the server to confirm a subscription."""
 POLL: Final = 0.1
-"""Seconds between looks of a waiter that could not listen."""
+"""Seconds between polls of a waiter whose subscription is not confirmed."""
 
 
-class AsyncWaiter:
-    """Of one waiter on a loop.
+class _Waiter:
+    def __init__(self, subscriber: Subscriber, channel: str, message: str, poll: float) -> None:
+        self._subscriber = subscriber
+        self._channel = channel
+        self._message = message
+        self._poll = poll
+
+    def close(self) -> None:
+        """Unsubscribe."""
+        self._subscriber.remove(self._channel, self._message)
+
+
+class AsyncWaiter(_Waiter):
+    """Lets a coroutine wait for one pub/sub message.
 
     Args:
-        listener: Of the process.
-        channel: Where it is called.
-        word: By which; unique among those who listen there.
-        poll: Seconds between looks while it can't listen.
+        subscriber: The client's subscriber.
+        channel: The channel to subscribe to.
+        message: The message to wait for. It must be unique among the channel's waiters.
+        poll: Maximum seconds per wait while the subscription is not confirmed.
     """
 
-    def __init__(self, listener: Subscriber, channel: str, word: str, poll: float = POLL) -> None:
-        self._listener, self._channel, self._word = listener, channel, word
-        self._poll = poll
+    def __init__(
+        self, subscriber: Subscriber, channel: str, message: str, poll: float = POLL
+    ) -> None:
+        super().__init__(subscriber, channel, message, poll)
         self._loop = asyncio.get_running_loop()
-        self._rung = False
+        self._notified = False
         self._ready = False
-        self._waiter: asyncio.Future[None] | None = None
+        self._future: asyncio.Future[None] | None = None
 
     async def listen(self) -> None:
-        self._listener.add(self._channel, self._word, self.notify, self._ready_from_thread)
+        """Subscribe, and wait briefly for the server's confirmation."""
+        self._subscriber.add(self._channel, self._message, self.notify, self._confirm_threadsafe)
         if not self._ready:
-            await self._until(PATIENCE)
+            await self._sleep(SUBSCRIBE_TIMEOUT)
 
     async def wait(self, seconds: float) -> None:
-        if not self._rung:
-            await self._until(seconds if self._ready else min(seconds, self._poll))
-        self._rung = False
+        """Wait up to ``seconds`` for a notification since the previous wait."""
+        if not self._notified:
+            await self._sleep(seconds if self._ready else min(seconds, self._poll))
+        self._notified = False
 
-    async def _until(self, seconds: float) -> None:
-        self._waiter = self._loop.create_future()
+    def notify(self) -> None:
+        """End the current or next wait. Any thread may call this."""
+        with contextlib.suppress(RuntimeError):  # The loop is closed.
+            self._loop.call_soon_threadsafe(self._notify)
+
+    async def _sleep(self, seconds: float) -> None:
+        self._future = self._loop.create_future()
         timer = self._loop.call_later(seconds, self._wake)
         try:
-            await self._waiter
+            await self._future
         finally:
             timer.cancel()
-            self._waiter = None
+            self._future = None
 
     def _wake(self) -> None:
-        if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_result(None)
+        if self._future is not None and not self._future.done():
+            self._future.set_result(None)
 
     def _notify(self) -> None:
-        self._rung = True
+        self._notified = True
         self._wake()
 
     def _confirm(self) -> None:
         self._ready = True
         self._wake()
 
-    def notify(self) -> None:
-        """Wake who hears, from any thread."""
-        with contextlib.suppress(RuntimeError):  # its loop is closed
-            self._loop.call_soon_threadsafe(self._notify)
-
-    def _ready_from_thread(self) -> None:
-        with contextlib.suppress(RuntimeError):
+    def _confirm_threadsafe(self) -> None:
+        with contextlib.suppress(RuntimeError):  # The loop is closed.
             self._loop.call_soon_threadsafe(self._confirm)
 
-    def close(self) -> None:
-        self._listener.remove(self._channel, self._word)
 
+class SyncWaiter(_Waiter):
+    """Lets a thread wait for one pub/sub message. The arguments match ``AsyncWaiter``."""
 
-class SyncWaiter:
-    """Of one waiter in a thread."""
-
-    def __init__(self, listener: Subscriber, channel: str, word: str, poll: float = POLL) -> None:
-        self._listener, self._channel, self._word = listener, channel, word
-        self._poll = poll
-        self._rung = threading.Event()
+    def __init__(
+        self, subscriber: Subscriber, channel: str, message: str, poll: float = POLL
+    ) -> None:
+        super().__init__(subscriber, channel, message, poll)
+        self._notified = threading.Event()
         self._ready = threading.Event()
 
     def listen(self) -> None:
-        self._listener.add(self._channel, self._word, self.notify, self._ready.set)
-        self._ready.wait(PATIENCE)
+        """Subscribe, and wait briefly for the server's confirmation."""
+        self._subscriber.add(self._channel, self._message, self.notify, self._ready.set)
+        self._ready.wait(SUBSCRIBE_TIMEOUT)
 
     def wait(self, seconds: float) -> None:
-        self._rung.wait(seconds if self._ready.is_set() else min(seconds, self._poll))
-        self._rung.clear()
+        """Wait up to ``seconds`` for a notification since the previous wait."""
+        self._notified.wait(seconds if self._ready.is_set() else min(seconds, self._poll))
+        self._notified.clear()
 
     def notify(self) -> None:
-        self._rung.set()
-
-    def close(self) -> None:
-        self._listener.remove(self._channel, self._word)
+        """End the current or next wait. Any thread may call this."""
+        self._notified.set()

@@ -1,17 +1,15 @@
-"""Small reads of many threads on one connection: whoever is done fetches what the others wait for.
+"""Flat combining: many threads share one round trip for their small reads.
 
-A thread that has a socket to itself pays two switches of the interpreter's lock and a turn of the
-server for each read, and with more threads than sockets it queues for one. A few threads are best
-served so. Those who come on top are a batch: whoever ends last of those who ask sends what all of
-them want, in one write, and reads the replies. Who wants the very same has the same reply, which is
-as new as each could have got. (The pattern is known as flat combining; Hendler, Incze, Shavit,
-Tzafrir, SPAA 2010.)
+A few threads are fastest with a connection each. With hundreds, switching between threads costs
+several times more than the reads. Threads beyond ``MAX_DIRECT`` therefore join a batch, and the
+last thread to finish its own read sends the whole batch. Identical reads share one reply, which is
+requested only after all of them have joined.
 
-What costs is not the exchange, it is to wake a thread. So one is awake at a time: each that is let
-through lets the next one through, and the last one fetches the next batch. Were two awake, each
-would wake twice: once to find the interpreter taken by the other, and once more when it is free.
+The threads of a batch wake each other one at a time. If all woke at once, each would wake twice:
+once to find the GIL taken, and again when it is free. A waiting thread has no timer of its own; it
+is bounded by the deadlines of the threads that send.
 
-Only reads that are small by expectation belong here: a large reply would hold up everybody's.
+Only reads that are expected to be small belong here, because a large reply delays the whole batch.
 """
 
 from __future__ import annotations
@@ -26,123 +24,123 @@ from os import close, pipe, read, write
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
-from fencepost.wire.retry import lost
+from fencepost.wire.failures import lost
 
 if TYPE_CHECKING:
     from fencepost._core.script import Call
 
 Exchange = Callable[[Sequence["Call[Any]"], float], list[Any]]
-ALONE: Final = 4  # so many threads ask for themselves
-BATCH: Final = 64
-_PATIENCE: Final = 0.05  # seconds: who waits longer is served before those who came last
-_LATE: Final = 0.004  # seconds: who wakes later waits for a thread that computes (for 5 ms each)
+MAX_DIRECT: Final = 4  # Threads that may read on their own connections at the same time.
+MAX_BATCH: Final = 64
+_MAX_WAIT: Final = 0.05  # Seconds after which the oldest batch goes before the newest.
+_SLOW_WAKEUP: Final = 0.004  # A slower wake-up means that a CPU-bound thread holds the GIL.
 
 
-class _Gate:
-    """Lets a thread through for each byte that is written to its entry.
+class _WakePipe:
+    """Wakes one thread for each byte written.
 
-    A pipe, since who writes to one lets go of the interpreter: who is woken finds it free. A lock
-    wakes a thread that must wait again, for the one that woke it.
+    Unlike releasing a lock, writing to a pipe also releases the GIL for the woken thread.
     """
 
-    __slots__ = ("entry", "exit")
+    __slots__ = ("read_fd", "write_fd")
 
     def __init__(self) -> None:
-        self.exit, self.entry = pipe()
+        self.read_fd, self.write_fd = pipe()
 
     def __del__(self, close: Callable[[int], None] = close) -> None:
-        if hasattr(self, "exit"):
-            close(self.exit)
-            close(self.entry)
+        if hasattr(self, "read_fd"):
+            close(self.read_fd)
+            close(self.write_fd)
 
 
 class Batch:
-    """Threads that are answered together."""
+    """Threads whose reads are sent together."""
 
-    __slots__ = ("calls", "free", "gate", "opened", "outcomes", "since")
+    __slots__ = ("all_woken", "calls", "created_at", "outcomes", "pipe", "woken_at")
 
-    def __init__(self, gate: _Gate) -> None:
-        self.gate = gate
-        # One for each who has not left yet, and none for who will fetch the replies. Who leaves takes
-        # one out, whichever: who gets the first is the last.
+    def __init__(self, pipe: _WakePipe) -> None:
+        self.pipe = pipe
+        # One entry per thread still in the batch, plus None for the sender. A thread that leaves
+        # pops any entry, so the one that pops None is the last.
         self.calls: list[Call[Any] | None] = [None]
         self.outcomes: dict[Call[Any], Any] | None = None
-        self.opened = 0.0  # when somebody was let through
-        self.free = False  # all were
-        self.since = monotonic()  # when its first thread came
+        self.woken_at = 0.0  # When the latest wake-up was sent.
+        self.all_woken = False
+        self.created_at = monotonic()
 
     def wait(self, call: Call[Any]) -> Any:
-        """The outcome of a call of this batch: its reply, or an error that is not raised."""
-        read(self.gate.exit, 1)
-        while self.outcomes is None:  # who left without having waited was let through all the same
-            read(self.gate.exit, 1)
+        """Block until the batch has been sent, and return the reply or error for ``call``."""
+        read(self.pipe.read_fd, 1)
+        # A thread that left an earlier batch can leave a spare wake-up.
+        while self.outcomes is None:
+            read(self.pipe.read_fd, 1)
         outcome = self.outcomes.get(call, self)
         if outcome is self:
             return lost("the exchange was interrupted")
-        # One each: threads raise them.
+        # Each thread raises its own copy.
         return copy(outcome) if isinstance(outcome, Exception) else outcome
 
 
-class Carrier:
-    """Batches the reads of threads.
+class Combiner:
+    """Groups the reads of concurrent threads into batches.
 
     Args:
-        exchange: Sends calls in one write until a deadline, and gives an outcome each: a reply, or
-            the error that says what became of it. It raises only what is meant for its own thread.
+        exchange: Pipelines calls by a deadline and returns a reply or an error for each. It
+            raises only exceptions that are meant for the calling thread.
     """
 
     def __init__(self, exchange: Exchange) -> None:
         self._exchange = exchange
-        # Threads that are none (gevent's) are woken for nothing, and would all stop at a pipe.
-        self._alone = ALONE if socket.socket.__module__ == "socket" else sys.maxsize
-        self._lock = threading.Lock()  # of all that follows, and of the batches
-        self._asking = 0  # threads; a batch counts for as many as may ask for themselves
-        self._waiting: deque[Batch] = deque()  # the last one takes in who comes
-        self._gates: list[_Gate] = []  # free ones
+        # Greenlets switch cheaply, and one that blocked on a pipe would block them all.
+        self._max_direct = MAX_DIRECT if socket.socket.__module__ == "socket" else sys.maxsize
+        self._lock = threading.Lock()  # Guards the fields below and the open batch.
+        self._active = 0  # Direct readers. A batch in progress counts as the maximum.
+        self._waiting: deque[Batch] = deque()  # New reads join the last batch.
+        self._pipes: list[_WakePipe] = []  # Unused pipes.
 
     def begin(self, call: Call[Any]) -> Batch | None:
-        """Join a batch; None where the caller may ask for itself. ``end`` must follow."""
+        """Join a batch, or return None if the caller should read directly. ``end`` must follow."""
         with self._lock:
             waiting = self._waiting
-            if waiting and len(waiting[-1].calls) <= BATCH:
+            if waiting and len(waiting[-1].calls) <= MAX_BATCH:
                 batch = waiting[-1]
-            elif self._asking < self._alone and not waiting:
-                self._asking += 1
+            elif self._active < self._max_direct and not waiting:
+                self._active += 1
                 return None
             else:
                 try:
-                    batch = Batch(self._gates.pop() if self._gates else _Gate())
-                except OSError:  # too many open files
-                    self._asking += 1
+                    batch = Batch(self._pipes.pop() if self._pipes else _WakePipe())
+                except OSError:  # Too many open files.
+                    self._active += 1
                     return None
                 waiting.append(batch)
             batch.calls.append(call)
             return batch
 
     def end(self, batch: Batch | None, deadline: float) -> None:
-        """Let the next one of the batch through; the last one fetches what others wait for.
+        """Wake the next thread of the batch. The last thread to leave sends the next batch.
 
-        All in one function, and whatever happens in an exchange is raised at the end: a thread that
-        is at the end of its stack, and can call no other, must keep nobody waiting.
+        This is one function, and it raises only at its end, so that even a thread at the recursion
+        limit wakes the others.
 
         Args:
-            batch: What ``begin`` gave.
-            deadline: How long that may take, by ``monotonic``.
+            batch: The result of ``begin``.
+            deadline: The ``monotonic()`` time by which sending must finish.
         """
         failure: BaseException | None = None
         while batch is None or batch.calls.pop() is None:
             with self._lock:
                 if batch is None:
-                    self._asking -= 1
+                    self._active -= 1
                 else:
-                    self._asking -= self._alone
-                    self._gates.append(batch.gate)
-                if self._asking or not self._waiting:
+                    self._active -= self._max_direct
+                    self._pipes.append(batch.pipe)
+                if self._active or not self._waiting:
                     break
-                self._asking += self._alone
-                # Who came last was awake last: its stack is still in the processor's cache.
-                late = monotonic() - self._waiting[0].since > _PATIENCE
-                batch = self._waiting.popleft() if late else self._waiting.pop()
+                self._active += self._max_direct
+                # Prefer the newest batch, whose stacks are still in the CPU cache.
+                starving = monotonic() - self._waiting[0].created_at > _MAX_WAIT
+                batch = self._waiting.popleft() if starving else self._waiting.pop()
             outcomes: dict[Call[Any], Any] = {}
             try:
                 if calls := [call for call in dict.fromkeys(batch.calls) if call is not None]:
@@ -150,12 +148,12 @@ class Carrier:
             except BaseException as error:
                 failure = error
             batch.outcomes = outcomes
-            batch.opened = monotonic()
+            batch.woken_at = monotonic()
         else:
-            if batch.outcomes is not None and not batch.free:
+            if batch.outcomes is not None and not batch.all_woken:
                 now = monotonic()
-                batch.free = now - batch.opened > _LATE
-                batch.opened = now
-                write(batch.gate.entry, bytes(len(batch.calls)) if batch.free else b"\0")
+                batch.all_woken = now - batch.woken_at > _SLOW_WAKEUP
+                batch.woken_at = now
+                write(batch.pipe.write_fd, bytes(len(batch.calls)) if batch.all_woken else b"\0")
         if failure is not None:
             raise failure

@@ -1,54 +1,59 @@
-"""One connection that one thread uses at a time.
+"""A blocking connection that one thread uses at a time.
 
-Whatever interrupts an exchange (an error, a deadline, Ctrl-C) ends the connection: a reply that is
-still on its way must never be read by the next caller.
+Anything that interrupts a request, including a timeout or Ctrl-C, closes the connection. Otherwise
+the next caller would read the reply that is still in flight.
+
+Timeouts use poll(), which Python resumes with the remaining time after a signal. SO_RCVTIMEO would
+save a system call, but it restarts after each signal and so never expires under a periodic timer.
 """
 
 from __future__ import annotations
 
 import contextlib
+import select
 import socket
-import struct
-import threading
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
-from fencepost.errors import OutcomeUnknown, Refused, Unavailable
+from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.wire import resp
-from fencepost.wire.address import Address, tune
-from fencepost.wire.handshake import ServerInfo, handshake
-from fencepost.wire.resp import pack
-from fencepost.wire.retry import lost, unreachable, unsent
-from fencepost.wire.tcp import reach
+from fencepost.wire.failures import lost, unsent
+from fencepost.wire.handshake import ServerInfo, reports_replica
+from fencepost.wire.tcp import readable
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-_READ_BYTES: Final = 64 * 1024
-_SEND_BYTES: Final = 64 * 1024
-_FRESH: Final = 0.005  # seconds: a socket that was used just now needs no look at it
-_PLAIN_PROBE: Final = 1.0  # seconds: likewise where a look would cost a round trip
-_LOCAL: Final = threading.local  # gevent puts another one in its place
-_PING: Final = pack(("PING",))
+_CHUNK_BYTES: Final = 64 * 1024
+_RECENTLY_USED: Final = 0.005  # Seconds after a reply in which the socket is assumed to be open.
+_MIN_WAIT: Final = 0.001
+_MAX_WAIT: Final = 86_400.0
 
 
 class Connection:
-    """A connection that greeted its server; see ``open_connection``.
+    """A blocking connection. Use ``open_connection`` to create one.
+
+    All deadlines are ``monotonic()`` times. Error replies are returned, not raised.
 
     Args:
         sock: A connected socket.
-        server: Its address, for messages.
-        budget: Seconds an exchange may take unless it is given less.
+        server: The server's URL, for messages.
+        budget: The call timeout, in seconds.
+
+    Attributes:
+        lost: Why the connection ended, or "" while it is open.
+        used: When the last reply arrived.
+        checked_at: When the server's role was last checked.
     """
 
     __slots__ = (
         "__weakref__",
         "_budget",
         "_buffer",
-        "_kernel",
-        "_limited",
+        "_poll",
         "_reader",
         "_sock",
+        "checked_at",
         "info",
         "lost",
         "server",
@@ -59,285 +64,176 @@ class Connection:
         self._sock = sock
         self._budget = budget
         self._reader = resp.make_reader()
-        self._buffer = bytearray(_READ_BYTES)
-        # The kernel's own time limits save a poll a call; TLS and gevent's sockets have none.
-        self._kernel = type(sock) is socket.socket and type(sock).__module__ == "socket"
-        self._limited = True
-        self._limit(budget)
+        self._buffer = bytearray(_CHUNK_BYTES)
+        # Polling a plain socket directly takes half the system calls of settimeout().
+        # TLS and gevent sockets must do their own waiting.
+        self._poll = None
+        if type(sock).__module__ == "socket" and hasattr(select, "poll"):
+            sock.setblocking(False)
+            self._poll = select.poll()
+            self._poll.register(sock, select.POLLIN)
         self.server = server
         self.info = ServerInfo("", (), 3)
-        self.lost = ""  # why it ended; empty while it lives
-        self.used = monotonic()
+        self.lost = ""
+        self.used = self.checked_at = monotonic()
 
-    def ask(self, packed: bytes, deadline: float) -> Any:
-        """Send one command and read its reply; an error reply is returned, not raised.
+    def request(self, packed: bytes, deadline: float) -> Any:
+        """Send one command and return its reply.
 
         Raises:
-            Unavailable: The server can't have got the whole request.
-            OutcomeUnknown: It was sent, and the reply did not come.
+            Unavailable: The command was not sent completely.
+            OutcomeUnknown: The command was sent, and no reply arrived.
         """
-        sock, buffer, reader, nothing = self._sock, self._buffer, self._reader, resp.NOTHING
+        sent = False
         try:
-            sent = sock.send(packed) if len(packed) <= _SEND_BYTES else 0
-            if sent < len(packed):
-                self._send_rest(packed, sent, deadline)
-        except OSError as error:
-            self.close(_say(error, self._budget))
-            raise unsent(self.lost) from error
-        except BaseException:
-            self.close("the exchange was interrupted")
-            raise
+            self._write(packed, deadline)
+            sent = True
+            replies: list[Any] = []
+            self._read_replies(replies, 1, deadline)
+        except BaseException as error:
+            self._fail(error)
+            raise (lost if sent else unsent)(self.lost) from error
+        return replies[0]
+
+    def request_all(self, packed: Sequence[bytes], deadline: float) -> list[Any]:
+        """Pipeline commands and return their replies, or fewer if the connection ends."""
+        replies: list[Any] = []
         try:
-            while True:
-                got = sock.recv_into(buffer)
-                if not got:
-                    raise ConnectionError("the server closed the connection")
-                reader.feed(buffer, 0, got)
-                reply = reader.gets()
-                while type(reply) is resp.Push:
-                    reply = reader.gets()
-                if reply is not nothing:
-                    break
-                self._shorten(deadline)
-            if reader.has_data():
-                raise ConnectionError("the server sent more than was asked for")
-        except OSError as error:
-            self.close(_say(error, self._budget))
-            raise lost(self.lost) from error
-        except BaseException:
-            self.close("the exchange was interrupted")
-            raise
-        if self._limited:
-            self._limit(self._budget)
-        self.used = monotonic()
-        return reply
-
-    def ask_all(self, packed: Sequence[bytes], deadline: float) -> list[Any]:
-        """Send several commands in one write and read their replies.
-
-        Returns:
-            The replies that came, in order: fewer than were asked for if the connection ended.
-        """
-        self.send_all(packed, deadline)
-        return self.read_all(len(packed), deadline)
+            self._write(b"".join(packed), deadline)
+            self._read_replies(replies, len(packed), deadline)
+        except BaseException as error:
+            self._fail(error)
+        return replies[: len(packed)]
 
     def send_all(self, packed: Sequence[bytes], deadline: float) -> None:
-        """Send several commands in one write; ``read_all`` must follow, and nothing else."""
-        data = b"".join(packed)
+        """Pipeline commands. The next operation must be ``read_all`` or ``close``."""
         try:
-            sent = self._sock.send(data) if len(data) <= _SEND_BYTES else 0
-            if sent < len(data):
-                self._send_rest(data, sent, deadline)
-        except OSError as error:
-            self.close(_say(error, self._budget))
-        except BaseException:
-            self.close("the exchange was interrupted")
-            raise
-
-    def _send_rest(self, data: bytes, sent: int, deadline: float) -> None:
-        """In steps: the kernel's time limit is that of one step, and a slow peer takes many."""
-        rest = memoryview(data)[sent:]
-        while rest:
-            self._shorten(deadline)
-            rest = rest[self._sock.send(rest[:_SEND_BYTES]) :]
+            self._write(b"".join(packed), deadline)
+        except BaseException as error:
+            self._fail(error)
 
     def read_all(self, count: int, deadline: float) -> list[Any]:
-        """The replies to ``send_all``; fewer than ``count`` if the connection ended."""
-        sock, buffer, reader = self._sock, self._buffer, self._reader
+        """Return the replies to ``send_all``, or fewer than ``count`` if the connection ends."""
         replies: list[Any] = []
-        if self.lost:
-            return replies
         try:
-            while True:
-                got = sock.recv_into(buffer)
-                if not got:
-                    raise ConnectionError("the server closed the connection")
-                reader.feed(buffer, 0, got)
-                while (reply := reader.gets()) is not resp.NOTHING:
-                    if type(reply) is not resp.Push:
-                        replies.append(reply)
-                if len(replies) >= count:
-                    break
-                self._shorten(deadline)
-            if len(replies) > count or reader.has_data():
-                raise ConnectionError("the server sent more than was asked for")
-        except OSError as error:
-            self.close(_say(error, self._budget))
-        except BaseException:
-            self.close("the exchange was interrupted")
-            raise
-        if self._limited and not self.lost:
-            self._limit(self._budget)
-        self.used = monotonic()
+            if not self.lost:
+                self._read_replies(replies, count, deadline)
+        except BaseException as error:
+            self._fail(error)
         return replies[:count]
 
-    def tell(self, packed: bytes) -> None:
-        """Send what has no reply of its own (SUBSCRIBE).
+    def send(self, packed: bytes) -> None:
+        """Send a command on a push connection, or raise ``OSError``."""
+        self._write(packed, monotonic() + self._budget)
 
-        Raises:
-            OSError: The connection ended.
-        """
-        self._limit(self._budget)
-        self._sock.sendall(packed)
+    def receive(self) -> list[Any]:
+        """Wait for data and return all complete messages and replies, or raise ``OSError``."""
+        deadline = monotonic() + self._budget
+        self._read(deadline)
+        while getattr(self._sock, "pending", int)():  # poll() cannot see decrypted TLS data.
+            self._read(deadline)
+        return list(iter(self._reader.gets, resp.NOTHING))
+
+    ask, tell, hear = request, send, receive  # Former name.
 
     def fileno(self) -> int:
-        """What to wait for before ``hear``."""
+        """Return the socket's descriptor."""
         return self._sock.fileno()
 
-    def hear(self) -> list[Any]:
-        """What has come unasked, once there is something to read.
-
-        Raises:
-            OSError: The connection ended.
-        """
-        heard: list[Any] = []
-        while True:
-            got = self._sock.recv_into(self._buffer)
-            if not got:
-                raise ConnectionError("the server closed the connection")
-            self._reader.feed(self._buffer, 0, got)
-            while (reply := self._reader.gets()) is not resp.NOTHING:
-                heard.append(reply)
-            # TLS may hold what no look at the socket shows.
-            if not getattr(self._sock, "pending", int)():
-                return heard
-
-    def alive(self, health: float) -> bool:
-        """Whether it can be used: looked at after a pause, probed after a long one."""
+    def alive(self, health_interval: float) -> bool:
+        """Return whether this idle connection is usable, running a health check if one is due."""
         if self.lost:
+            self.close(self.lost)  # It may only have been interrupted.
             return False
-        idle = monotonic() - self.used
-        if idle < _FRESH:
-            return True
-        if self._kernel:
-            try:
-                self._sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
-            except BlockingIOError:
-                pass
-            except OSError as error:
-                self.close(str(error))
-                return False
-            else:  # the end, or a reply that nobody asked for
-                self.close("the server closed the connection")
-                return False
-        if idle < (health if self._kernel else min(health, _PLAIN_PROBE)):
-            return True
-        try:  # what an idle NAT cut looks like from here: nothing at all
-            budget = self._budget / 4
-            self._limit(budget)
-            self._limited = True
-            return self.ask(_PING, monotonic() + budget) is not None
-        except (OutcomeUnknown, Unavailable):
+        now = monotonic()
+        if now - self.used > _RECENTLY_USED and readable((self.fileno(),)):
+            self.close(resp.CLOSED_BY_SERVER)  # No reply is due, so this is EOF or garbage.
             return False
+        return now - self.checked_at < health_interval or self.check_health(self._budget / 4)
 
-    def _shorten(self, deadline: float) -> None:
-        left = deadline - monotonic()
-        if left <= 0:
-            raise TimeoutError
-        self._limit(left)
-        self._limited = True
-
-    def limit(self, seconds: float) -> None:
-        """Let the next exchange take at most so long."""
-        self._limit(seconds)
-        self._limited = True
-
-    def _limit(self, seconds: float) -> None:
-        if self._kernel:
-            value = struct.pack("@ll", int(seconds), max(1, int(seconds % 1 * 1e6)))
-            self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, value)
-            self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, value)
-        else:
-            self._sock.settimeout(seconds)
-        self._limited = False
+    def check_health(self, timeout: float) -> bool:
+        """Return whether the server answers and is still a primary. Otherwise close."""
+        self.checked_at = monotonic()
+        with contextlib.suppress(OutcomeUnknown, Unavailable):
+            if reports_replica(self.request(self.info.health_check, self.checked_at + timeout)):
+                self.close(resp.DEMOTED)
+        return not self.lost
 
     def close(self, reason: str) -> None:
-        """End it. Nothing is said to the server: in a forked child this only drops a descriptor."""
+        """Close the descriptor without sending anything, which is also safe in a forked child."""
         self.lost = self.lost or reason
         self._sock.close()
 
     def interrupt(self, reason: str) -> None:
-        """End it from another thread: the one that waits on it is woken, and closes it."""
+        """End the connection from another thread. The thread that uses it wakes and closes it."""
         self.lost = self.lost or reason
-        with contextlib.suppress(OSError):  # it has ended meanwhile
+        with contextlib.suppress(OSError):  # It is already closed.
             socket.socket.shutdown(self._sock, socket.SHUT_RDWR)
 
+    def _write(self, data: bytes, deadline: float) -> None:
+        sock, sent = self._sock, 0
+        if self._poll is not None:
+            try:
+                sent = sock.send(data)
+            except BlockingIOError:
+                sent = 0
+            if sent == len(data):
+                return
+        rest = memoryview(data)[sent:]
+        while rest:
+            sock.settimeout(_time_left(deadline))
+            rest = rest[sock.send(rest[:_CHUNK_BYTES]) :]
+            if rest and monotonic() >= deadline:
+                raise TimeoutError
+        if self._poll is not None:
+            sock.setblocking(False)
 
-def _say(error: OSError, budget: float) -> str:
-    if isinstance(error, BlockingIOError | TimeoutError):
-        return f"no answer within {budget:g} s"
-    return str(error) or type(error).__name__
+    def _read(self, deadline: float) -> None:
+        """Wait for data and feed it to the parser."""
+        if self._poll is None:
+            self._sock.settimeout(_time_left(deadline))
+        elif not self._poll.poll(_time_left(deadline) * 1000):
+            raise TimeoutError
+        size = self._sock.recv_into(self._buffer)
+        if not size:
+            raise ConnectionError(resp.CLOSED_BY_SERVER)
+        self._reader.feed(self._buffer, 0, size)
 
-
-def open_connection(address: Address, budget: float, within: float) -> Connection:
-    """Connect and greet.
-
-    Args:
-        address: Where.
-        budget: Seconds that its exchanges may take.
-        within: Seconds that this may take.
-
-    Raises:
-        Unavailable: Nobody answers there, or the server refused us.
-        Refused: gevent came too late: its threads would take each other's cancels, and stop at our locks.
-    """
-    if threading.local is not _LOCAL:
-        raise Refused(
-            "the standard library was patched (by gevent or eventlet) after fencepost was imported: patch it "
-            "first; with gunicorn --preload, in its configuration file"
-        )
-    deadline = monotonic() + within
-    try:
-        sock = _connect(address, within)
-    except (OSError, UnicodeError) as error:
-        raise unreachable(str(address), error) from error
-    try:
-        connection = Connection(sock, str(address), budget)
-        talk = handshake(address)
-        words = next(talk)
+    def _read_replies(self, replies: list[Any], count: int, deadline: float) -> None:
+        """Append ``count`` replies to ``replies``, which keeps those read before an error."""
+        reader = self._reader
         while True:
-            left = deadline - monotonic()
-            if left <= 0:
-                raise Unavailable(
-                    f"{address} did not finish its greeting within {within:g} s. Nothing was sent"
-                )
-            connection.limit(left)
-            try:
-                reply = connection.ask(pack(words), deadline)
-            except (OutcomeUnknown, Unavailable) as error:
-                raise Unavailable(
-                    f"{address} ended the connection during the handshake: {connection.lost}"
-                ) from error
-            try:
-                words = talk.send(reply)
-            except StopIteration as stop:
-                connection.info = stop.value
-                if address.opened is not None:
-                    address.opened(connection)
-                return connection
-    except BaseException:
-        sock.close()
-        raise
+            self._read(deadline)
+            while (reply := reader.gets()) is not resp.NOTHING:
+                if type(reply) is not resp.Push:
+                    replies.append(reply)
+                    if len(replies) == count:
+                        if reader.has_data():
+                            raise ConnectionError("the server sent an unexpected reply")
+                        self.used = monotonic()
+                        return
+            if monotonic() >= deadline:
+                raise TimeoutError
+
+    def _fail(self, error: BaseException) -> None:
+        """Close the connection, and re-raise ``error`` unless it is a network error."""
+        if not isinstance(error, OSError):
+            self.close("the request was interrupted")
+            raise error
+        if isinstance(error, TimeoutError):
+            self.close(f"no answer within {self._budget:g} s")
+        else:
+            self.close(str(error) or type(error).__name__)
 
 
-def _connect(address: Address, within: float) -> socket.socket:
-    if address.path:
-        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        try:
-            sock.settimeout(within)
-            sock.connect(address.path)
-            sock.settimeout(None)
-        except BaseException:
-            sock.close()
-            raise
-        return sock
-    sock = reach(address.host, address.port, within)
-    try:
-        tune(sock)
-        if address.tls is not None:
-            return address.tls.wrap_socket(sock, server_hostname=address.host)
-        sock.settimeout(None)
-        return sock
-    except BaseException:
-        sock.close()
-        raise
+def _time_left(deadline: float) -> float:
+    """Return a positive timeout, so that data which has already arrived is still read."""
+    left = deadline - monotonic()
+    return _MIN_WAIT if left < _MIN_WAIT else left if left < _MAX_WAIT else _MAX_WAIT
+
+
+def open_connection(address: Any, budget: float, timeout: float) -> Connection:
+    """Former location of ``fencepost.wire.sync.connect.open_connection``."""
+    from fencepost.wire.sync import connect
+
+    return connect.open_connection(address, budget, timeout)

@@ -1,501 +1,267 @@
-"""One server as threads see it: a pool of sockets, the last one used first.
+"""Sync transport for one server.
 
-The rules and the errors are those of ``single.Server``; what differs is that a thread has a socket
-to itself for one exchange. The hit path is ``run``: take, pack, send, receive, give back, parse.
+The fast path takes an idle connection, sends the call and reads its reply. Everything else goes
+through ``retry``, which ends within the call timeout.
 """
 
 from __future__ import annotations
 
 import contextlib
-import random
 import threading
 import time
-from collections import deque
 from copy import copy
 from threading import get_ident
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from fencepost._core import commands
 from fencepost._core.aio import clock
-from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Unavailable
-from fencepost.observe import Connected, Disconnected, Hook
+from fencepost._core.port import run_sync
+from fencepost.errors import FencepostError, ScriptMissing
 from fencepost.wire import resp
-from fencepost.wire.endpoint import LOOK, elsewhere, find, runs
+from fencepost.wire.base import BaseServer
+from fencepost.wire.endpoint import Endpoint, discovered_primary, is_ready
+from fencepost.wire.failures import lost, no_connection
 from fencepost.wire.handshake import read_time
-from fencepost.wire.resp import pack
-from fencepost.wire.retry import RECONNECT, RetryState, closed, lost, no_connection
-from fencepost.wire.sync.combining import Carrier
-from fencepost.wire.sync.connection import Connection, open_connection
+from fencepost.wire.retry import MIN_ATTEMPT_SECONDS
+from fencepost.wire.sync.combining import Combiner
+from fencepost.wire.sync.pool import Pool
 from fencepost.wire.transport import Transport
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fencepost._core.script import Call
-    from fencepost.wire.endpoint import Endpoint
+    from fencepost.observe import Hook
     from fencepost.wire.options import WireOptions
+    from fencepost.wire.sync.connection import Connection
 
 T = TypeVar("T")
-_TIME_EVERY: Final = 120.0  # seconds: how long an estimate of the server's clock is good
-_LEAST: Final = 0.01  # seconds: no exchange begins with less
-_SLICE_CALLS: Final = 512  # of one batch: what goes out before replies are read is bounded
-_SLICE_BYTES: Final = 1024 * 1024
-Sent = tuple[Connection, int, float]
-"""A slice of a batch that went out: over what, how many calls, and until when they may take."""
+_CLOCK_SYNC_INTERVAL: Final = 120.0
+# A large batch is sent in chunks, which bounds what is written before replies are read.
+_CHUNK_CALLS: Final = 512
+_CHUNK_BYTES: Final = 1024 * 1024
 
 
-class _Turn:
-    """A thread that waits: woken with a connection, or with a place to open one."""
+class Chunk(NamedTuple):
+    """Calls that have been sent and whose replies have not been read."""
 
-    __slots__ = ("connection", "lock", "served")
-
-    def __init__(self) -> None:
-        self.lock = threading.Lock()
-        self.lock.acquire()
-        self.connection: Connection | None = None
-        self.served = False
+    connection: Connection
+    calls: Sequence[Call[Any]]
 
 
-class SyncServer(Transport):
-    """One server for the threads of one process.
+class SyncServer(BaseServer, Transport):
+    """Sends the calls of all threads to one server.
 
     Args:
-        locate: Finds the address; called at each connect, so that a moved server is found again.
-        options: Budgets and bounds.
-        hook: Where events go.
+        endpoint: Resolves the server's address for each new connection.
+        options: Timeouts and limits.
+        hook: Receives connection events.
     """
 
-    _follows = False  # to where a slot has moved
-
-    def __init__(self, locate: Endpoint, options: WireOptions, hook: Hook) -> None:
-        self._locate = locate
-        self._options = options
-        self._budget = options.budget
-        self._hook = hook
-        self._closed = False
-        self._located = False
+    def __init__(self, endpoint: Endpoint, options: WireOptions, hook: Hook) -> None:
+        super().__init__(endpoint, options)
+        self._pool = Pool(endpoint, options, hook)
+        self._started = False
         self.forget()
-
-    def forget(self) -> None:
-        for connection in getattr(self, "_all", ()):
-            connection.close("it belongs to the parent process")
-        self._lock = threading.Lock()
-        self._idle: list[Connection] = []
-        self._queue: deque[_Turn] = deque()  # threads that wait for a socket, in order
-        self._carrier = Carrier(self._carry)
-        self._main = threading.main_thread().ident
-        self._all: set[Connection] = set()  # idle or in use
-        self._places = 0  # taken: connections, and those being opened
-        self._failures = 0
-        self._not_before = 0.0  # no connect before this time
-        self._why = ""  # the last connect failed
-        self._was_lost = False
-        self._looked = -LOOK  # when it was last asked whether there is another primary
-        self._offset_ms = (time.time() - clock()) * 1000
-        self._timed = monotonic()
-
-    # -- the hit path
 
     def run(self, call: Call[T]) -> T:
         start = monotonic()
-        connection = self._at_once()
+        pool = self._pool
+        connection = pool.try_acquire()
         if connection is None:
-            return self._carefully(call, None, start)
+            return self.retry(call, None, start, self._budget)
+        error = None
         try:
-            packed = call.packed
-            if not packed:
-                info = connection.info
-                packed = pack(call.words(info.identity, info.flagged))
-                if call.script is None and not call.only:
-                    call.packed = packed
-            reply = connection.ask(packed, start + self._budget)
+            packed = call.packed or self._encode(call, connection)
+            reply = connection.request(packed, start + self._budget)
             if isinstance(reply, FencepostError):
-                raise reply
-        except FencepostError as error:
-            self._give(connection, error)
-            return self._carefully(call, error, start)
-        except BaseException:
-            self._give(connection, None)
-            raise
-        self._idle.append(connection)
-        if self._queue or self._closed:
-            self._serve()
-        return call.parse(reply)
+                error = reply
+        except FencepostError as caught:
+            error = caught
+        finally:
+            pool.release(connection, error)
+        return call.parse(reply) if error is None else self.retry(call, error, start, self._budget)
 
     def run_shared(self, call: Call[T]) -> T:
-        # A signal that raises in the main thread must not stop those who wait for it.
-        if not self._located or get_ident() == self._main:
+        # Signal handlers raise in the main thread, so other threads must never depend on it.
+        if not self._started or get_ident() == self._main_thread:
             return self.run(call)
         start = monotonic()
-        batch = self._carrier.begin(call)
+        batch = self._combiner.begin(call)
         try:
             if batch is None:
                 return self.run(call)
             outcome = batch.wait(call)
         finally:
-            self._carrier.end(batch, start + self._budget)
+            self._combiner.end(batch, start + self._budget)
         if isinstance(outcome, FencepostError):
-            return self._carefully(call, outcome, start)
+            return self.retry(call, outcome, start, self._budget)
         return call.parse(outcome)
 
-    def _carry(self, calls: Sequence[Call[Any]], deadline: float) -> list[Any]:
-        """One exchange for several threads: an outcome for each."""
-        left = deadline - monotonic()
-        try:
-            if left < _LEAST:  # they may have more time than who asks for them
-                raise no_connection(self._budget, self._why)
-            connection = self._at_once() or self._take(deadline)
-        except FencepostError as error:
-            return [copy(error) for _ in calls]  # one each: threads raise them
-        refused: FencepostError | None = None
-        try:
-            info = connection.info
-            packed = [
-                call.packed or pack(call.words(info.identity, info.flagged)) for call in calls
-            ]
-            if left < self._budget * 0.9:  # who waited long has less than a connection's own limit
-                connection.limit(max(left, 0.001))
-            outcomes = connection.ask_all(packed, deadline)
-            outcomes += [lost(connection.lost) for _ in range(len(packed) - len(outcomes))]
-            refused = next((one for one in outcomes if isinstance(one, resp.NotPrimary)), None)
-        finally:
-            self._give(connection, refused)
-        return outcomes
-
-    def _at_once(self) -> Connection | None:
-        if self._queue or self._closed:
-            return None
-        try:
-            connection = self._idle.pop()
-        except IndexError:
-            return None
-        if connection.alive(self._options.health):
-            return connection
-        self._drop(connection)
-        return None
+    def _run_combined(self, calls: Sequence[Call[Any]], deadline: float) -> list[Any]:
+        """Send the reads of other threads, within the deadline of the current thread."""
+        if deadline - monotonic() < MIN_ATTEMPT_SECONDS:  # They retry within their own deadlines.
+            return [no_connection(self._budget, "") for _ in calls]
+        return self._pipeline(calls, deadline)
 
     def outcomes(self, calls: Sequence[Call[Any]], within: float | None = None) -> list[Any]:
-        start = monotonic()
-        budget = self._budget if within is None else within
-        outcomes: list[Any] = []
-        while len(outcomes) < len(calls):
-            try:
-                outcomes += self.read(self.send(calls, len(outcomes), start + budget))
-            except FencepostError as error:  # no connection: nothing of the rest was sent
-                outcomes += [error] * (len(calls) - len(outcomes))
-        results: list[Any] = []
-        for call, outcome in zip(calls, outcomes, strict=True):
-            try:
-                if isinstance(outcome, FencepostError):
-                    results.append(self._carefully(call, outcome, start, budget))
-                else:
-                    results.append(call.parse(outcome))
-            except FencepostError as error:
-                results.append(error)
-        return results
-
-    def carry_on(
-        self, call: Call[T], error: FencepostError | None, start: float, budget: float
-    ) -> T:
-        """Run a call of a batch that failed so, or was not sent; see ``AsyncWay.carry_on``."""
-        return self._carefully(call, error, start, budget)
-
-    def send(self, calls: Sequence[Call[Any]], begin: int, deadline: float) -> Sent:
-        """Send a slice of a batch in one write; ``read`` must follow."""
-        connection = self._take(deadline)
+        timeout = self._budget if within is None else within
         try:
-            info = connection.info
+            if calls:
+                self._start_endpoint()
+        except FencepostError as error:
+            return [error] * len(calls)
+        start = monotonic()
+        replies = self._pipeline(calls, start + timeout)
+        return [
+            self.finish(call, reply, start, timeout)
+            for call, reply in zip(calls, replies, strict=True)
+        ]
+
+    def finish(self, call: Call[T], reply: Any, start: float, timeout: float) -> T | FencepostError:
+        """Parse the reply to a pipelined call, or retry the call if the reply is an error."""
+        try:
+            if isinstance(reply, FencepostError):
+                return self.retry(call, reply, start, timeout)
+            return call.parse(reply)
+        except FencepostError as error:
+            return error
+
+    def _pipeline(self, calls: Sequence[Call[Any]], deadline: float) -> list[Any]:
+        """Return a raw reply or an error for each call."""
+        replies: list[Any] = []
+        while (done := len(replies)) < len(calls):
+            try:
+                chunk = self.send_chunk(calls[done : done + _CHUNK_CALLS], deadline)
+            except FencepostError as error:  # None of the remaining calls was sent.
+                return replies + [copy(error) for _ in calls[done:]]
+            replies += self.read_chunk(chunk, deadline)
+        return replies
+
+    def send_chunk(self, calls: Sequence[Call[Any]], deadline: float) -> Chunk:
+        """Send the first chunk of ``calls``. Follow with ``read_chunk`` or ``abandon_chunk``."""
+        connection = self._pool.try_acquire() or self._pool.acquire(deadline)
+        try:
             packed: list[bytes] = []
             size = 0
-            for call in calls[begin : begin + _SLICE_CALLS]:
-                packed.append(pack(call.words(info.identity, info.flagged)))
+            for call in calls[:_CHUNK_CALLS]:
+                packed.append(call.packed or self._encode(call, connection))
                 size += len(packed[-1])
-                if size >= _SLICE_BYTES:
+                if size >= _CHUNK_BYTES:
                     break
-            connection.limit(max(deadline - monotonic(), 0.001))
+        except BaseException:
+            self._pool.release(connection)
+            raise
+        chunk = Chunk(connection, calls[: len(packed)])
+        try:
             connection.send_all(packed, deadline)
         except BaseException:
-            self._give(connection, None)
+            self.abandon_chunk(chunk)
             raise
-        return connection, len(packed), deadline
+        return chunk
 
-    def read(self, sent: Sent) -> list[Any]:
-        """The replies to a slice, and an error for each that did not come."""
-        connection, count, deadline = sent
+    def read_chunk(self, chunk: Chunk, deadline: float) -> list[Any]:
+        """Return a raw reply or an error for each call of a chunk, and release its connection."""
+        connection, calls = chunk
         try:
-            if not connection.lost:  # others were waited for since it was sent
-                connection.limit(max(deadline - monotonic(), 0.001))
-            outcomes = connection.read_all(count, deadline)
-        finally:
-            self._give(connection, None)
-        outcomes += [lost(connection.lost) for _ in range(count - len(outcomes))]
-        return outcomes
+            replies = _pad(connection.read_all(len(calls), deadline), len(calls), connection)
+            if ScriptMissing in map(type, replies):
+                self._resend_missing_scripts(chunk, replies, deadline)
+        except BaseException:
+            self.abandon_chunk(chunk)
+            raise
+        demotion = next((reply for reply in replies if type(reply) is resp.NotPrimary), None)
+        self._pool.release(connection, demotion)
+        return replies
 
-    def abandon(self, sent: Sent) -> None:
-        """Read no replies to a slice: its connection is of no use any more."""
-        sent[0].close("the exchange was interrupted")
-        self._give(sent[0], None)
+    def _resend_missing_scripts(self, chunk: Chunk, replies: list[Any], deadline: float) -> None:
+        """Replace NOSCRIPT replies in one more round trip, sending each script's source once."""
+        connection, calls = chunk
+        if connection.lost or deadline - monotonic() < MIN_ATTEMPT_SECONDS:
+            return
+        packed: dict[int, bytes] = {}
+        loaded = set()
+        for index, call in enumerate(calls):
+            if call.script is not None and type(replies[index]) is ScriptMissing:
+                packed[index] = self._encode(call, connection, source=call.script not in loaded)
+                loaded.add(call.script)
+        if packed:
+            resent = connection.request_all(list(packed.values()), deadline)
+            for index, reply in zip(packed, _pad(resent, len(packed), connection), strict=True):
+                replies[index] = reply
 
-    @property
-    def linked(self) -> bool:
-        """Whether there is a connection."""
-        return bool(self._all)
+    def abandon_chunk(self, chunk: Chunk) -> None:
+        """Close the connection of a chunk whose replies will not be read."""
+        chunk.connection.close("the request was interrupted")
+        self._pool.release(chunk.connection)
 
-    def server_ms(self) -> float:
-        if monotonic() - self._timed > _TIME_EVERY:
-            sent, self._timed = clock(), monotonic()
-            with contextlib.suppress(FencepostError):
-                offset = read_time(self.run(commands.read("TIME")), sent, clock())
-                self._offset_ms = self._offset_ms if offset is None else offset
-        return clock() * 1000 + self._offset_ms
+    def retry(self, call: Call[T], error: FencepostError | None, start: float, timeout: float) -> T:
+        """Finish a call that failed with ``error`` or was not sent, by ``start + timeout``."""
+        if self._start_endpoint():
+            start = monotonic()
+        return call.parse(run_sync(self._run_with_retries(call, error, start, timeout)))
 
-    # -- everything else
+    def _start_endpoint(self) -> bool:
+        """Start an embedded server or load a slot map on first use. Return whether it did."""
+        needed = not self._started and not is_ready(self._endpoint)
+        if needed:
+            self._endpoint()
+        self._started = True
+        return needed
 
-    def _carefully(
-        self,
-        call: Call[T],
-        error: FencepostError | None,
-        start: float,
-        budget: float | None = None,
-    ) -> T:
-        """Run a call through trouble, within the budget; ``verdict`` says what is tried again."""
-        if not self._located:
-            if not runs(self._locate):
-                # Before the clock of the call starts: an embedded server may have to load its data.
-                self._locate()
-                start = monotonic()
-            self._located = True
-        deadline = start + (self._budget if budget is None else budget)
-        trouble = RetryState(follows=self._follows)
-        server: SyncServer = self
-        while True:
-            if type(error) is resp.NoWrites and server.left():
-                error = resp.NotPrimary(str(error))
-            if error is not None:
-                trouble.meet(call, error, left=0.0 if self._closed else deadline - monotonic())
-                if trouble.pause:
-                    time.sleep(trouble.pause)
-            server = server.next_for(call, error)
-            try:
-                reply = server.once(call, deadline, trouble.whole, isinstance(error, resp.Asked))
-            except FencepostError as caught:
-                error = caught
-                continue
-            return call.parse(reply)
-
-    def left(self) -> bool:
-        """Whether a server that takes no writes has been replaced; then it is left."""
-        if monotonic() - self._looked < LOOK:
-            return False
-        self._looked = monotonic()
-        there = elsewhere(self._locate, self._budget / 2)
-        with self._lock:
-            old = [one for one in self._all if there and one.server != there]
-        for one in old:  # those in use, too: what they are told may be old
-            one.interrupt("another server is the primary by now")
-        return bool(old)
-
-    def next_for(self, call: Call[Any], error: FencepostError | None) -> SyncServer:
-        """Who is asked next: a node of a cluster knows others."""
-        return self
-
-    def once(self, call: Call[Any], deadline: float, whole: bool, asking: bool) -> Any:
-        """One try; ``asking`` says to a node that it is asked for a slot which is still on its way."""
-        connection = self._take(deadline)
-        error: FencepostError | None = None
+    async def attempt(self, call: Call[Any], deadline: float, source: bool, asking: bool) -> Any:
+        connection = self._pool.acquire(deadline)
+        reply = None
         try:
-            info = connection.info
-            packed = pack(call.words(info.identity, info.flagged, whole))
-            connection.limit(max(deadline - monotonic(), 0.001))
-            if asking:  # it counts for the very next command alone
-                replies = connection.ask_all((resp.ASKING, packed), deadline)
-                reply = replies[1] if len(replies) == 2 else lost(connection.lost)
+            packed = self._encode(call, connection, source)
+            if asking:
+                replies = connection.request_all((resp.ASKING, packed), deadline)
+                _, reply = _pad(replies, 2, connection)
             else:
-                reply = connection.ask(packed, deadline)
-            if isinstance(reply, FencepostError):
-                raise reply
-        except FencepostError as caught:
-            error = caught
-            raise
+                reply = connection.request(packed, deadline)
+        except FencepostError as error:
+            reply = error
         finally:
-            self._give(connection, error)
+            self._pool.release(connection, reply)
+        if isinstance(reply, FencepostError):
+            raise reply
         return reply
 
-    # -- connections
+    async def _disconnect_if_replaced(self) -> bool:
+        primary = discovered_primary(self._endpoint, self._budget / 2)
+        return bool(primary) and self._pool.disconnect_unless(primary)
 
-    def _take(self, deadline: float) -> Connection:
-        """A connection that works: an idle one, a new one, or the next that is given back."""
-        while True:
-            connection = self._claim(deadline)
-            if connection is None:
-                return self._open(deadline)
-            if connection.alive(self._options.health):
-                return connection
-            self._drop(connection)
+    async def _sleep(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251  # run_sync() drives this coroutine.
 
-    def _claim(self, deadline: float) -> Connection | None:
-        """An idle connection, or None with a place to open one."""
-        with self._lock:
-            self._refuse_if_closed()
-            if not self._queue:
-                if self._idle:
-                    return self._idle.pop()
-                if self._places < self._options.max_connections:
-                    self._places += 1
-                    return None
-            turn = _Turn()
-            self._queue.append(turn)
-        self._serve()  # one may have been given back between the look and the queueing
-        try:
-            turn.lock.acquire(timeout=max(deadline - monotonic(), 0))
-        except BaseException:
-            self._leave(turn)
-            raise
-        with self._lock:
-            if not turn.served:
-                self._queue.remove(turn)
-                raise Overloaded(
-                    f"all {self._places} connections were busy for {self._budget:g} s. "
-                    "Nothing was sent; use fewer threads, or raise max_connections",
-                    retry_after=self._budget,
-                )
-        try:
-            self._refuse_if_closed()
-        except BaseException:
-            self._leave(turn)
-            raise
-        return turn.connection
+    @property
+    def connected(self) -> bool:
+        return self._pool.connected
 
-    def _refuse_if_closed(self) -> None:
-        if self._closed:
-            raise closed()
+    def disconnect_if_idle(self) -> bool:
+        return self._pool.disconnect_if_idle()
 
-    def _leave(self, turn: _Turn) -> None:
-        """Stop waiting; what was handed over meanwhile goes to the next."""
-        with self._lock:
-            if not turn.served:
-                self._queue.remove(turn)
-                return
-        if turn.connection is not None:
-            self._give(turn.connection, None)
-        else:
-            self._vacate()
-
-    def _open(self, deadline: float) -> Connection:
-        """Open a connection in a place that is already ours."""
-        try:
-            pause = min(self._not_before, deadline) - monotonic()
-            if pause > 0:
-                time.sleep(pause)
-            began = monotonic()
-            if began >= deadline:
-                raise no_connection(self._budget, self._why)
-            try:
-                address = find(self._locate, (deadline - began) / 2)
-                # What is left now: to find it may have taken time.
-                within = max(deadline - monotonic(), 0.001)
-                connection = open_connection(address, self._budget, within)
-            except Unavailable as error:
-                # A try that ran out of time says less than the one before it, which was answered.
-                late = monotonic() >= deadline and bool(self._why)
-                with self._lock:
-                    self._why = self._why if late else str(error)
-                    if began >= self._not_before:  # threads that fail together fail once
-                        pause = RECONNECT.delay(self._failures, random.random())
-                        self._not_before = monotonic() + min(pause, self._budget / 4)
-                        self._failures += 1
-                if late:
-                    raise no_connection(self._budget, self._why) from error
-                raise
-        except BaseException:
-            self._vacate()
-            raise
-        with self._lock:
-            self._all.add(connection)
-            self._failures, self._not_before, self._why = 0, 0.0, ""
-            self._offset_ms, self._timed = connection.info.offset_ms, monotonic()
-            again, self._was_lost = self._was_lost, False
-        try:
-            self._refuse_if_closed()
-        except BaseException:
-            self._give(connection, None)
-            raise
-        if self._hook.listener is not None:
-            info = connection.info
-            self._hook.listener(Connected(connection.server, info.identity, info.protocol, again))
-        return connection
-
-    def _give(self, connection: Connection, error: FencepostError | None) -> None:
-        """Give a connection back; one that ended, or leads to a replica, makes room instead."""
-        if isinstance(error, resp.NotPrimary):
-            connection.close("the server is not the primary any more")
-        if self._closed:
-            connection.close("the client was closed")
-        if not connection.lost:
-            self._idle.append(connection)
-            if self._queue:
-                self._serve()
-            return
-        with self._lock:
-            known = connection in self._all
-            self._all.discard(connection)
-            self._was_lost = True
-        if known:
-            self._vacate()
-            if self._hook.listener is not None:
-                unanswered = int(isinstance(error, OutcomeUnknown))
-                self._hook.listener(Disconnected(connection.server, connection.lost, unanswered))
-        if isinstance(error, resp.NotPrimary):  # the others lead to the same server
-            self._drop_idle(connection.lost)
-
-    def _vacate(self) -> None:
-        with self._lock:
-            self._places -= 1
-        self._serve()
-
-    def _serve(self) -> None:
-        """Hand idle connections and free places to the threads that wait, in order."""
-        with self._lock:
-            if self._closed:
-                while self._idle:  # others may still be giving theirs back
-                    connection = self._idle.pop()
-                    connection.close("the client was closed")
-                    self._all.discard(connection)
-            while self._queue:
-                if self._idle and not self._closed:
-                    self._queue[0].connection = self._idle.pop()
-                elif self._places < self._options.max_connections or self._closed:
-                    self._places += 1
-                else:
-                    return
-                turn = self._queue.popleft()
-                turn.served = True
-                turn.lock.release()
-
-    def rest(self) -> bool:
-        """See ``nodes.Node``."""
-        self._drop_idle("it is not needed any more")
-        return not self._places
-
-    def _drop(self, connection: Connection) -> None:
-        """Let go of one that ended while it was idle."""
-        connection.close(connection.lost)  # it may have been interrupted only
-        self._give(connection, None)
-        # The others were idle for longer: to ask each of them would take more than a call's time.
-        self._drop_idle(connection.lost)
-
-    def _drop_idle(self, reason: str) -> None:
-        for _ in range(len(self._idle)):
-            with contextlib.suppress(IndexError):  # a thread took it meanwhile
-                connection = self._idle.pop()
-                connection.close(reason)
-                self._give(connection, None)
+    def server_ms(self) -> float:
+        pool = self._pool
+        if monotonic() - pool.clock_synced_at > _CLOCK_SYNC_INTERVAL:
+            sent, pool.clock_synced_at = clock(), monotonic()
+            with contextlib.suppress(FencepostError):
+                offset = read_time(self.run(commands.read("TIME")), sent, clock())
+                if offset is not None:
+                    pool.offset_ms = offset
+        return clock() * 1000 + pool.offset_ms
 
     def close(self) -> None:
-        with self._lock:
-            self._closed = True
-            idle = set(self._idle)
-            for connection in self._all - idle:
-                connection.interrupt("the client was closed")
-        self._serve()
+        self._closed = True
+        self._pool.close()
+
+    def forget(self) -> None:
+        self._pool.forget()
+        self._combiner = Combiner(self._run_combined)
+        self._main_thread = threading.main_thread().ident
+
+
+def _pad(replies: list[Any], count: int, connection: Connection) -> list[Any]:
+    """Add an ``OutcomeUnknown`` for each of ``count`` replies that did not arrive."""
+    return replies + [lost(connection.lost) for _ in range(count - len(replies))]

@@ -13,9 +13,7 @@ from support.parts import Parts
 from support.servers.valkey import ServerProcess
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from support.adapters.likes import Face
+    pass
 
 PAGE = Path(__file__).parents[2] / "docs" / "topologies.md"
 TAKEN = ("CONFIG", "DEBUG", "WAITAOF", "REPLICAOF", "SAVE", "BGSAVE", "MIGRATE", "KEYS", "MONITOR")
@@ -23,16 +21,16 @@ TAKEN = ("CONFIG", "DEBUG", "WAITAOF", "REPLICAOF", "SAVE", "BGSAVE", "MIGRATE",
 
 @pytest.mark.parametrize("kind", ["async"])
 async def test_every_part_works_for_the_user_of_the_docs_on_a_hosted_server(
-    own: ServerProcess, open_face: Callable[..., Face], tmp_path: Path
+    own_server: ServerProcess, connect, tmp_path: Path
 ) -> None:
-    own.stop()
-    own.args = tuple(word for name in TAKEN for word in ("--rename-command", name, ""))
-    own.start()
+    own_server.stop()
+    own_server.args = tuple(word for name in TAKEN for word in ("--rename-command", name, ""))
+    own_server.start()
     found = re.search(r"^    (ACL SETUSER app .*)$", PAGE.read_text(encoding="utf-8"), re.MULTILINE)
     assert found is not None
-    direct = open_face(own.unix_url)
+    direct = connect(own_server.unix_url)
     await direct.command(*found[1].split())
-    parts = Parts(AsyncClient.from_url(f"redis://app:secret@127.0.0.1:{own.port}"), tmp_path)
+    parts = Parts(AsyncClient.from_url(f"redis://app:secret@127.0.0.1:{own_server.port}"), tmp_path)
     try:
         await parts.all()
     finally:

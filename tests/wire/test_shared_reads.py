@@ -1,4 +1,4 @@
-"""Coroutines that ask for the same in one tick of a loop share a request, and are given what each could have got."""
+"""Identical reads in one event-loop iteration share a request."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from fencepost import AsyncClient, Client, ServerError
 from fencepost._core import commands
-from fencepost.wire.aio.connection import Link
+from fencepost.wire.aio.connection import AsyncConnection
 from support.until import PATIENCE
 
 if TYPE_CHECKING:
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
     from fencepost.cache import AsyncCache
     from support.servers.proxy import Proxy
 
-CROWD = 50
+READERS = 50
 
 
 async def nothing() -> None:
-    """What a load would give."""
+    """A loader that returns no value."""
 
 
 @pytest.fixture
@@ -34,41 +34,41 @@ async def cache(proxy: Proxy, namespace: str) -> AsyncIterator[AsyncCache[Any]]:
         yield cache
 
 
-def crowd(cache: AsyncCache[Any], size: int = CROWD) -> list[asyncio.Task[Any]]:
+def start_readers(cache: AsyncCache[Any], size: int = READERS) -> list[asyncio.Task[Any]]:
     return [asyncio.create_task(cache.get("k", nothing)) for _ in range(size)]
 
 
-async def test_a_crowd_needs_two_gets(cache: AsyncCache[Any], proxy: Proxy) -> None:
+async def test_concurrent_readers_share_requests(cache: AsyncCache[Any], proxy: Proxy) -> None:
     before = proxy.count("GET")
-    values = await asyncio.gather(*crowd(cache))
+    values = await asyncio.gather(*start_readers(cache))
     assert proxy.count("GET") - before <= 2  # the first does not wait for the others
     values[0].append(2)  # each has a value of its own
-    assert values[1:] == [[1]] * (CROWD - 1)
+    assert values[1:] == [[1]] * (READERS - 1)
 
 
-async def test_without_it_each_asks_by_itself(
+async def test_readers_send_one_request_each_without_sharing(
     cache: AsyncCache[Any], proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Link, "share", Link.put)
+    monkeypatch.setattr(AsyncConnection, "share", AsyncConnection.send)
     before = proxy.count("GET")
-    await asyncio.gather(*crowd(cache))
-    assert proxy.count("GET") - before == CROWD
+    await asyncio.gather(*start_readers(cache))
+    assert proxy.count("GET") - before == READERS
 
 
-async def asked_after_a_change(
+async def read_after_remote_write(
     cache: AsyncCache[Any], proxy: Proxy, other: Client
 ) -> list[list[int]]:
-    """What a crowd is given that asks after a change elsewhere, while answers from before are on their way."""
+    """Return what readers get after another client's write, while older replies are in flight."""
     answered = proxy.answered("GET")
     proxy.hold("reply", "GET")
     busy = asyncio.create_task(cache._client.command("PING"))  # so the first waits for the others
-    early = crowd(cache)
+    early = start_readers(cache)
     await proxy.seen(lambda: proxy.answered("GET") > answered)
     other.cache("c").set("k", [2])
-    late = crowd(cache)
+    late = start_readers(cache)
     await asyncio.sleep(0)  # they have asked
     proxy.release("reply")
-    assert await asyncio.gather(*early) == [[1]] * CROWD
+    assert await asyncio.gather(*early) == [[1]] * READERS
     await busy
     return await asyncio.gather(*late)
 
@@ -79,10 +79,10 @@ def other(server_url: str, namespace: str) -> Iterator[Client]:
         yield other
 
 
-async def test_who_asks_after_a_change_elsewhere_sees_it(
+async def test_read_after_remote_write_sees_it(
     cache: AsyncCache[Any], proxy: Proxy, other: Client
 ) -> None:
-    assert await asked_after_a_change(cache, proxy, other) == [[2]] * CROWD
+    assert await read_after_remote_write(cache, proxy, other) == [[2]] * READERS
 
 
 class Kept(dict[bytes, Any]):
@@ -92,27 +92,27 @@ class Kept(dict[bytes, Any]):
         pass
 
 
-async def test_who_joined_a_request_that_is_written_would_be_given_what_was_before(
+async def test_joining_a_sent_request_would_return_stale_value(
     cache: AsyncCache[Any], proxy: Proxy, other: Client
 ) -> None:
     server: Any = cache._client.transport()
-    server._main.link._reads = Kept()
-    assert await asked_after_a_change(cache, proxy, other) == [[1]] * CROWD
+    server._pool.connection._joinable = Kept()
+    assert await read_after_remote_write(cache, proxy, other) == [[1]] * READERS
 
 
-async def test_who_is_cancelled_takes_nobody_along(cache: AsyncCache[Any]) -> None:
-    readers = crowd(cache, 5)
+async def test_cancelled_reader_does_not_affect_others(cache: AsyncCache[Any]) -> None:
+    readers = start_readers(cache, 5)
     await asyncio.sleep(0)
     for gone in (readers[0], readers[1], readers[3]):  # the second asked for the others
         gone.cancel()
-    told = await asyncio.gather(*readers, return_exceptions=True)
-    assert [one for one in told if not isinstance(one, BaseException)] == [[1], [1]]
+    results = await asyncio.gather(*readers, return_exceptions=True)
+    assert [item for item in results if not isinstance(item, BaseException)] == [[1], [1]]
 
 
-async def test_an_error_is_each_ones_own(cache: AsyncCache[Any], namespace: str) -> None:
+async def test_each_reader_gets_its_own_exception(cache: AsyncCache[Any], namespace: str) -> None:
     server: Any = cache._client.transport()
     await server.run(commands.raw("RPUSH", namespace, "a list"))
     asked = (server.run_shared(commands.get(namespace)) for _ in range(5))
-    told = await asyncio.gather(*asked, return_exceptions=True)
-    assert {type(one) for one in told} == {ServerError}
-    assert len(set(map(id, told))) == 5
+    results = await asyncio.gather(*asked, return_exceptions=True)
+    assert {type(item) for item in results} == {ServerError}
+    assert len(set(map(id, results))) == 5

@@ -14,8 +14,8 @@ import pytest
 from fencepost import AsyncClient, OutcomeUnknown, Overloaded
 from fencepost._core import commands
 from fencepost.wire.aio import server as single
-from fencepost.wire.aio.connection import _EARLY, Link
-from fencepost.wire.aio.reconnect import Lane
+from fencepost.wire.aio.connection import _MAX_WRITE_REQUESTS, AsyncConnection
+from fencepost.wire.aio.pool import AsyncPool
 from support.loops import on_both_loops
 from support.scripted import ScriptedServer, bulk
 from support.until import until
@@ -60,8 +60,8 @@ async def test_ten_thousand_random_cancels_never_mix_replies(server_url: str) ->
         assert await client.command("CLIENT", "ID") == identity  # the connection lived through it
 
 
-async def test_link_that_forgets_cancelled_callers_mixes_replies(proxy: Proxy) -> None:
-    """The negative control: a cancelled caller must keep its place in the line."""
+async def test_dropping_cancelled_callers_from_queue_mixes_replies(proxy: Proxy) -> None:
+    """Negative control: a cancelled caller must keep its place in the line."""
     async with AsyncClient.from_url(proxy.url) as client:
         await client.command("PING")
         proxy.hold("reply")
@@ -69,9 +69,9 @@ async def test_link_that_forgets_cancelled_callers_mixes_replies(proxy: Proxy) -
         await proxy.seen(lambda: proxy.waiting == 1)
         cancelled.cancel()
         await asyncio.wait([cancelled])
-        link = client.transport()._main.link
-        assert link is not None
-        link.waiting.popleft()
+        connection = client.transport()._pool.connection
+        assert connection is not None
+        connection.waiting.popleft()
         other = asyncio.create_task(client.command("ECHO", 2))
         await proxy.seen(lambda: proxy.count("ECHO") == 2)
         proxy.release("reply")
@@ -123,10 +123,10 @@ async def test_cancelled_batch_leaves_nothing_behind(proxy: Proxy, namespace: st
 async def test_cancelled_batch_that_keeps_its_requests_is_reported(
     proxy: Proxy, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The negative control: their errors are set, and nobody looks at them."""
-    send = Link.send
+    """Negative control: the futures get exceptions that are never retrieved."""
+    send = AsyncConnection.send
 
-    def kept(self: Link, packed: bytes) -> Any:
+    def kept(self: AsyncConnection, packed: bytes) -> Any:
         future = send(self, packed)
         if b"INCR" not in packed:
             return future
@@ -134,8 +134,8 @@ async def test_cancelled_batch_that_keeps_its_requests_is_reported(
         future.add_done_callback(lambda done: mine.done() or mine.set_result(done))
         return mine
 
-    monkeypatch.setattr(Link, "send", kept)
-    assert any("never retrieved" in one for one in await cancel_a_batch(proxy, namespace))
+    monkeypatch.setattr(AsyncConnection, "send", kept)
+    assert any("never retrieved" in item for item in await cancel_a_batch(proxy, namespace))
 
 
 async def test_read_behind_a_refusal_is_not_answered_by_the_replica() -> None:
@@ -157,7 +157,7 @@ async def test_read_behind_a_refusal_is_not_answered_by_the_replica() -> None:
 # -- bounds
 
 
-async def test_callers_over_the_bound_are_let_in_in_order(proxy: Proxy) -> None:
+async def test_queued_callers_are_admitted_in_order(proxy: Proxy) -> None:
     order = await completion_order(proxy)
     assert order == sorted(order)
     assert len(order) == 60
@@ -166,14 +166,14 @@ async def test_callers_over_the_bound_are_let_in_in_order(proxy: Proxy) -> None:
 async def test_newcomers_that_do_not_queue_overtake(
     proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The negative control: a lane that hides its queue from newcomers."""
-    monkeypatch.setattr(Lane, "turns", property(lambda _: 0, lambda *_: None), raising=False)
+    """Negative control: new callers cannot see that others are queued."""
+    monkeypatch.setattr(AsyncPool, "queued", property(lambda _: 0, lambda *_: None), raising=False)
     order = await completion_order(proxy)
     assert order != sorted(order)
 
 
 async def completion_order(proxy: Proxy) -> list[int]:
-    """Calls over a bound of 4, by tickets drawn as they are made; who has a reply calls again."""
+    """Return the order in which 60 numbered calls complete with max_requests=4."""
     order: list[int] = []
     tickets = itertools.count()
     async with AsyncClient.from_url(proxy.url, max_requests=4, budget=20) as client:
@@ -194,63 +194,67 @@ async def completion_order(proxy: Proxy) -> list[int]:
     return order
 
 
-async def test_nothing_moves_so_who_waits_for_room_is_told_to_come_back(proxy: Proxy) -> None:
+async def test_queued_call_raises_overloaded_at_deadline(proxy: Proxy) -> None:
     async with AsyncClient.from_url(proxy.url, max_requests=4) as client:
         await client.command("PING")
         proxy.hold("reply")
         outcomes = await asyncio.gather(
             *(client.command("ECHO", n) for n in range(10)), return_exceptions=True
         )
-        assert [type(one) for one in outcomes] == [OutcomeUnknown] * 4 + [Overloaded] * 6
+        assert [type(item) for item in outcomes] == [OutcomeUnknown] * 4 + [Overloaded] * 6
         assert proxy.count("ECHO") == 4
         proxy.release("reply")
         assert await client.command("ECHO", "again") == b"again"
 
 
-async def test_server_that_stops_under_an_idle_link_is_noticed_within_the_budget(
+async def test_timeout_applies_after_idle_period(
     proxy: Proxy,
 ) -> None:
-    """A link that rests watches no deadline; the first request after that must."""
+    """An idle connection has no deadline timer, so the next request must start one."""
     async with AsyncClient.from_url(proxy.url, health=3600) as client:
         await client.command("PING")
-        link = client.transport()._main.link
-        assert link is not None
-        await until(lambda: link._resting)
+        connection = client.transport()._pool.connection
+        assert connection is not None
+        await until(lambda: connection._deadline_timer is None)
         proxy.hold("reply")
         with pytest.raises(OutcomeUnknown, match=r"2 s"):
             await client.command("ECHO", 1)
         proxy.release("reply")
 
 
-async def test_loop_that_was_held_up_reads_before_it_judges(proxy: Proxy) -> None:
-    """A deadline that is past is looked at twice: the reply may lie in the socket."""
+async def test_blocked_loop_reads_socket_before_timing_out(proxy: Proxy) -> None:
+    """An expired deadline is checked twice, because the reply may already have arrived."""
     async with AsyncClient.from_url(proxy.url, budget=60) as client:
         await client.command("PING")
-        link = client.transport()._main.link
-        assert link is not None
-        for looks in (1, 2):
+        connection = client.transport()._pool.connection
+        assert connection is not None
+        for checks in (1, 2):
             proxy.hold("reply")
             call = asyncio.create_task(client.command("ECHO", "in time"))
             await proxy.seen(lambda: proxy.waiting == 1)
-            number, _, size = link._batches[0]
-            link._batches[0] = (number, monotonic() - 1, size)  # as if this loop had stood still
-            for _ in range(looks):
-                link._check()
+            number, _, size = connection._writes[0]
+            connection._writes[0] = (
+                number,
+                monotonic() - 1,
+                size,
+            )  # as if this loop had stood still
+            for _ in range(checks):
+                connection._check_deadline()
             proxy.release("reply")
-            if looks == 1:
+            if checks == 1:
                 assert await call == b"in time"
             else:
                 with pytest.raises(OutcomeUnknown):
                     await call
 
 
-async def test_waiter_that_is_let_in_and_sends_nothing_gives_its_turn_on(proxy: Proxy) -> None:
+async def test_admitted_caller_that_fails_passes_its_permit_on(proxy: Proxy) -> None:
     async with AsyncClient.from_url(proxy.url, max_requests=1, budget=20) as client:
         await client.command("PING")
         proxy.hold("reply")
-        words: list[Any] = ["first", None, "last"]
-        tasks = [asyncio.create_task(client.command("ECHO", word)) for word in words]
-        await until(lambda: client.transport()._main.turns == 2)
+        args: list[Any] = ["first", None, "last"]
+        tasks = [asyncio.create_task(client.command("ECHO", word)) for word in args]
+        await until(lambda: client.transport()._pool.queued == 2)
         await proxy.seen(lambda: proxy.waiting == 1)
         proxy.release("reply")
         assert await tasks[0] == b"first"
@@ -268,14 +272,14 @@ async def test_bytes_are_bounded_too(proxy: Proxy, namespace: str) -> None:
         await proxy.seen(lambda: proxy.count("SET") >= 3)
         for _ in range(20):
             await asyncio.sleep(0)
-        # The bound is looked at once a write, and a write holds at most so many requests.
-        assert proxy.count("SET") <= 3 + _EARLY
+        # The limit is checked once per write, and a write has a bounded number of requests.
+        assert proxy.count("SET") <= 3 + _MAX_WRITE_REQUESTS
         proxy.release("reply")
         assert await asyncio.gather(*sets) == [b"OK"] * 300
 
 
 @pytest.mark.parametrize("when", ["before", "during"])
-async def test_waiter_cancelled_as_it_is_let_in_gives_its_turn_on(
+async def test_admitted_caller_that_is_cancelled_passes_its_permit_on(
     proxy: Proxy, monkeypatch: pytest.MonkeyPatch, when: str
 ) -> None:
     async with AsyncClient.from_url(proxy.url, max_requests=1, budget=20) as client:
@@ -283,35 +287,33 @@ async def test_waiter_cancelled_as_it_is_let_in_gives_its_turn_on(
         proxy.hold("reply")
         tasks = [asyncio.create_task(client.command("ECHO", n)) for n in range(3)]
         await proxy.seen(lambda: proxy.count("ECHO") == 1)
-        lane = client.transport()._main
-        await until(lambda: lane.turns == 2)
-        let_in = lane._let_in
+        pool = client.transport()._pool
+        await until(lambda: pool.queued == 2)
+        admit = pool._admit
 
-        def let_in_and_cancel() -> None:
+        def admit_and_cancel() -> None:
             if when == "before":
                 tasks[1].cancel()
-            let_in()
+            admit()
             tasks[1].cancel()
 
-        monkeypatch.setattr(lane, "_let_in", let_in_and_cancel)
-        link = lane.link
-        assert link is not None
-        link.room = let_in_and_cancel
+        monkeypatch.setattr(pool, "_admit", admit_and_cancel)
+        connection = pool.connection
+        assert connection is not None
+        connection.on_capacity = admit_and_cancel
         proxy.release("reply")
         assert await tasks[0] == b"0"
         with pytest.raises(asyncio.CancelledError):
             await tasks[1]
         assert await tasks[2] == b"2"
-        assert lane.turns == 0
-        assert lane._let == 0
+        assert pool.queued == 0
+        assert pool._permits == 0
 
 
-# -- big values beside small ones
+# -- large values
 
 
-async def test_small_calls_are_answered_while_a_big_value_is_on_its_way(
-    proxy: Proxy, namespace: str
-) -> None:
+async def test_large_value_does_not_delay_small_calls(proxy: Proxy, namespace: str) -> None:
     big = b"x" * (4 << 20)
     async with AsyncClient.from_url(proxy.url, budget=20) as client:
         await client.command("SET", namespace, big)
@@ -325,16 +327,16 @@ async def test_small_calls_are_answered_while_a_big_value_is_on_its_way(
         proxy.release("reply")
         assert await reading == big
         assert proxy.connections == 2
-        # What became small comes home.
+        # A key whose value has become small returns to the main connection.
         await client.command("SET", namespace, "small")
         assert await client.command("GET", namespace) == b"small"
-        assert not client.transport()._big
+        assert not client.transport()._large_keys
 
 
 async def test_one_connection_for_all_holds_small_calls_up(
     proxy: Proxy, server_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The negative control: without the second connection."""
+    """Negative control: without the second connection."""
     monkeypatch.setattr(single, "BULK_BYTES", 1 << 30)
     async with (
         AsyncClient.from_url(proxy.url, budget=20) as client,
@@ -353,7 +355,7 @@ async def test_one_connection_for_all_holds_small_calls_up(
         assert await small == 1
 
 
-async def test_big_reply_learned_once_goes_the_other_way_next_time(
+async def test_key_with_large_reply_moves_to_bulk_connection(
     server_url: str, namespace: str, proxy: Proxy
 ) -> None:
     async with (

@@ -1,4 +1,4 @@
-"""Clients over their lives: closed, forked, in several loops and threads, with nothing left over."""
+"""Client lifecycle: closing, forks, several event loops and threads."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ from fencepost import AsyncClient, Client, ClientClosed, OutcomeUnknown, Refused
 from fencepost._core import commands
 from fencepost.observe import Connected, Event, Hook
 from fencepost.wire.address import parse_url
-from fencepost.wire.aio.server import Server
+from fencepost.wire.aio.server import AsyncServer
 from fencepost.wire.options import WireOptions
 from fencepost.wire.replication import ReplicationRequirement
-from support.adapters.likes import every_face
 from support.forks import in_child
 from support.loops import has_uvloop, on_both_loops
 from support.require import require
 from support.until import until
 
+from .clients import every_api
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator
     from pathlib import Path
 
-    from support.adapters.likes import Face
     from support.servers.proxy import Proxy
 
 
 @contextlib.contextmanager
-def nothing_left() -> Iterator[None]:
-    """No descriptor more, and no warning of something unclosed."""
+def assert_no_leaks() -> Iterator[None]:
+    """Fail if the block leaks a descriptor or causes a warning."""
     gc.collect()
     process = psutil.Process()
     before = process.num_fds()
@@ -52,46 +52,42 @@ def nothing_left() -> Iterator[None]:
 # -- closed
 
 
-@every_face
+@every_api
 async def test_closed_client_refuses_and_closing_again_is_harmless(
-    open_face: Callable[..., Face], server_url: str
+    connect, server_url: str
 ) -> None:
-    unused, used = open_face(server_url), open_face(server_url)
+    unused, used = connect(server_url), connect(server_url)
     await used.command("PING")
-    for face in (unused, used):
-        await face.close()
-        await face.close()
+    for api in (unused, used):
+        await api.close()
+        await api.close()
         with pytest.raises(ClientClosed):
-            await face.command("PING")
+            await api.command("PING")
         with pytest.raises(ClientClosed):
-            await face.all([commands.get("k")] * 2)
+            await api.all([commands.get("k")] * 2)
 
 
-@every_face
-async def test_close_ends_a_call_that_waits_for_its_reply(
-    open_face: Callable[..., Face], proxy: Proxy
-) -> None:
-    face = open_face(proxy.url, budget=60)
-    await face.command("PING")
+@every_api
+async def test_close_ends_a_call_that_waits_for_its_reply(connect, proxy: Proxy) -> None:
+    api = connect(proxy.url, budget=60)
+    await api.command("PING")
     proxy.hold("reply")
-    call = asyncio.create_task(face.command("INCR", "n"))
+    call = asyncio.create_task(api.command("INCR", "n"))
     await proxy.seen(lambda: proxy.waiting == 1)
-    await face.close()
+    await api.close()
     with pytest.raises(OutcomeUnknown, match="closed"):
         await call
 
 
-@every_face
-async def test_close_while_connecting_is_a_close_and_no_cancel(
-    open_face: Callable[..., Face], proxy: Proxy
-) -> None:
-    face = open_face(proxy.url, budget=60)
+@every_api
+async def test_close_while_connecting_raises_client_closed(connect, proxy: Proxy) -> None:
+    api = connect(proxy.url, budget=60)
     proxy.hold("reply", "HELLO")
-    calls = [asyncio.create_task(face.command("PING")) for _ in range(3)]
+    calls = [asyncio.create_task(api.command("PING")) for _ in range(3)]
     await proxy.seen(lambda: proxy.waiting >= 1)
-    closing = asyncio.create_task(face.close())
-    if face.kind == "threads":  # a thread hears of it when its greeting is answered
-        await until(lambda: face.client._server._closed)
+    closing = asyncio.create_task(api.close())
+    if api.kind == "threads":  # A thread notices the close after its handshake.
+        await until(lambda: api.client._server._closed)
         proxy.release("reply")
     await closing
     for call in calls:
@@ -99,22 +95,17 @@ async def test_close_while_connecting_is_a_close_and_no_cancel(
             await call
 
 
-@every_face
-async def test_close_refuses_who_waits_for_room(
-    open_face: Callable[..., Face], proxy: Proxy
-) -> None:
-    face = open_face(proxy.url, budget=60, max_requests=1, max_connections=1)
-    await face.command("PING")
+@every_api
+async def test_close_fails_queued_calls(connect, proxy: Proxy) -> None:
+    api = connect(proxy.url, budget=60, max_requests=1, max_connections=1)
+    await api.command("PING")
     proxy.hold("reply")
-    first = asyncio.create_task(face.command("INCR", "n"))
+    first = asyncio.create_task(api.command("INCR", "n"))
     await proxy.seen(lambda: proxy.waiting == 1)
-    others = [asyncio.create_task(face.command("PING")) for _ in range(3)]
-    server = face.client._server
-    if face.kind == "async":
-        await until(lambda: server()._main.turns == 3)
-    else:
-        await until(lambda: len(server._queue) == 3)
-    await face.close()
+    others = [asyncio.create_task(api.command("PING")) for _ in range(3)]
+    transport = api.client.transport()
+    await until(lambda: len(transport._pool._waiters) == 3)
+    await api.close()
     with pytest.raises(OutcomeUnknown):
         await first
     for other in others:
@@ -123,22 +114,22 @@ async def test_close_refuses_who_waits_for_room(
 
 
 @on_both_loops
-async def test_connection_that_ends_before_its_callers_have_it_holds_up_nobody(
+async def test_connection_lost_right_after_handshake_is_replaced(
     server_url: str,
 ) -> None:
-    """They found no room on it, and waited for some until their budget ended."""
+    """Callers must not wait for capacity on the dead connection."""
     cuts = [3]
 
     def cut(event: Event) -> None:
         if isinstance(event, Connected) and cuts[0]:
             cuts[0] -= 1
-            way._main.link.abort("cut")  # type: ignore[union-attr]  # it has just connected
+            transport._pool.connection.abort("cut")  # type: ignore[union-attr]  # it has just connected
 
-    way = Server(parse_url(server_url), WireOptions(budget=20), Hook(cut))
-    calls = [way.run(commands.raw("PING")) for _ in range(10)]
+    transport = AsyncServer(parse_url(server_url), WireOptions(budget=20), Hook(cut))
+    calls = [transport.run(commands.raw("PING")) for _ in range(10)]
     assert await asyncio.gather(*calls) == [b"PONG"] * 10
     assert cuts == [0]
-    await way.aclose()
+    await transport.aclose()
 
 
 async def test_async_close_leaves_no_task_and_no_timer(proxy: Proxy) -> None:
@@ -146,7 +137,7 @@ async def test_async_close_leaves_no_task_and_no_timer(proxy: Proxy) -> None:
     tasks = asyncio.all_tasks()
     client = AsyncClient.from_url(proxy.url)
     await client.command("PING")
-    await client.command("SET", "k", b"x" * 200_000)  # the other lane
+    await client.command("SET", "k", b"x" * 200_000)  # Opens the connection for large values.
     proxy.hold("reply")
     call = asyncio.create_task(client.command("PING"))
     await proxy.seen(lambda: proxy.waiting == 1)
@@ -161,13 +152,13 @@ async def test_async_close_leaves_no_task_and_no_timer(proxy: Proxy) -> None:
 
 @on_both_loops
 async def test_async_close_that_is_cancelled_leaves_no_connection(proxy: Proxy) -> None:
-    for turns in range(8):
+    for queued in range(8):
         client = AsyncClient.from_url(proxy.url)
         await client.command("PING")
-        await client.command("SET", "k", b"x" * 200_000)  # the other lane
+        await client.command("SET", "k", b"x" * 200_000)  # Opens the connection for large values.
         await client.barrier(ReplicationRequirement(0, "memory", 1.0), "k").ready("k")
         closing = asyncio.create_task(client.aclose())
-        for _ in range(turns):
+        for _ in range(queued):
             await asyncio.sleep(0)
         closing.cancel()
         await asyncio.wait([closing])
@@ -198,17 +189,17 @@ def test_nothing_is_left_after_close(server_url: str) -> None:
 
     run_on_both(use)
     use_threads()
-    with nothing_left():
+    with assert_no_leaks():
         run_on_both(use)
         use_threads()
 
 
-def test_leftovers_are_seen(server_url: str) -> None:
-    """The negative control: a client that is not closed is seen by the check."""
+def test_leak_check_detects_unclosed_client(server_url: str) -> None:
+    """Negative control for the leak check."""
     client = Client.from_url(server_url)
 
     def leak() -> None:
-        with nothing_left():
+        with assert_no_leaks():
             client.command("PING")
 
     with pytest.raises(AssertionError):
@@ -216,7 +207,7 @@ def test_leftovers_are_seen(server_url: str) -> None:
     client.close()
 
 
-@every_face
+@every_api
 async def test_lifespan_closes_at_the_end(kind: str, server_url: str) -> None:
     if kind == "async":
         client = AsyncClient.from_url(server_url)
@@ -232,7 +223,7 @@ async def test_lifespan_closes_at_the_end(kind: str, server_url: str) -> None:
             sync.command("PING")
 
 
-# -- at the door
+# -- input validation
 
 
 @pytest.mark.parametrize("client", [Client, AsyncClient])
@@ -244,18 +235,18 @@ def test_environment_without_a_url_is_refused(
             monkeypatch.delenv("FENCEPOST_URL", raising=False)
         else:
             monkeypatch.setenv("FENCEPOST_URL", value)
-        with pytest.raises(Refused, match="FENCEPOST_URL is not set"):
+        with pytest.raises(Refused, match="FENCEPOST_URL"):
             client.from_env()
     monkeypatch.setenv("FENCEPOST_URL", "http://h")
-    with pytest.raises(Refused, match="begins with"):
+    with pytest.raises(Refused, match="redis://"):
         client.from_env()
     monkeypatch.setenv("FENCEPOST_URL", server_url)
     assert server_url in repr(client.from_env())
-    with pytest.raises(Refused, match="is text, got None"):  # and no embedded server instead
+    with pytest.raises(Refused):  # It must not fall back to an embedded server.
         client.from_url(os.environ.get("NO_SUCH_VARIABLE"))
 
 
-def test_the_folder_of_an_embedded_server_stays_where_it_was_named(
+def test_embedded_folder_is_unaffected_by_chdir(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "elsewhere").mkdir()
@@ -281,7 +272,7 @@ def test_the_folder_of_an_embedded_server_stays_where_it_was_named(
         {"namespace": ""},
     ],
 )
-def test_option_that_can_not_work_is_refused(options: dict[str, Any]) -> None:
+def test_invalid_option_is_rejected(options: dict[str, Any]) -> None:
     with pytest.raises(Refused):
         Client.from_url("redis://h", **options)
 
@@ -320,77 +311,75 @@ REFUSED = [
 ]
 
 
-@every_face
-@pytest.mark.parametrize("words", REFUSED, ids=lambda words: " ".join(map(str, words)) or "nothing")
+@every_api
+@pytest.mark.parametrize("args", REFUSED, ids=lambda args: " ".join(map(str, args)) or "nothing")
 async def test_command_that_would_change_the_shared_connection_is_refused(
-    open_face: Callable[..., Face], server_url: str, words: tuple[Any, ...]
+    connect, server_url: str, args: tuple[Any, ...]
 ) -> None:
     with pytest.raises(Refused):
-        await open_face(server_url).command(*words)
+        await connect(server_url).command(*args)
 
 
-@every_face
-async def test_argument_that_is_no_word_is_the_callers_error_and_harms_nobody(
-    open_face: Callable[..., Face], server_url: str
-) -> None:
-    face = open_face(server_url)
+@every_api
+async def test_unencodable_argument_leaves_connection_usable(connect, server_url: str) -> None:
+    api = connect(server_url)
     for _ in range(2):
         with pytest.raises(TypeError):
-            await face.command("SET", "k", None)
+            await api.command("SET", "k", None)
         with pytest.raises(TypeError):
-            await face.command("SET", "k", ["a"])
-        assert await face.command("ECHO", "x") == b"x"
+            await api.command("SET", "k", ["a"])
+        assert await api.command("ECHO", "x") == b"x"
 
 
 # -- forks
 
 
-def test_forked_child_gets_its_own_socket_and_the_parents_goes_on(server_url: str) -> None:
+def test_forked_child_opens_its_own_connection(server_url: str) -> None:
     with Client.from_url(server_url) as client:
-        mine = client.command("CLIENT", "ID")
+        own_id = client.command("CLIENT", "ID")
 
         def child() -> bytes:
-            said = b"%d" % client.command("CLIENT", "ID")
+            reply = b"%d" % client.command("CLIENT", "ID")
             client.close()
-            return said
+            return reply
 
-        theirs = int(in_child(child))
-        assert theirs != mine
+        child_id = int(in_child(child))
+        assert child_id != own_id
         assert client.command("ECHO", "still") == b"still"
-        assert client.command("CLIENT", "ID") == mine
+        assert client.command("CLIENT", "ID") == own_id
 
 
 def test_forked_child_that_keeps_the_parents_socket_mixes_replies(
     server_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The negative control: the same connection is used from both processes."""
+    """Negative control: the same connection is used from both processes."""
     with Client.from_url(server_url) as client:
-        mine = client.command("CLIENT", "ID")
-        monkeypatch.setattr(Client, "_forget", lambda _: None)
-        assert int(in_child(lambda: b"%d" % client.command("CLIENT", "ID"))) == mine
+        own_id = client.command("CLIENT", "ID")
+        monkeypatch.setattr(Client, "_forget_transports", lambda _: None)
+        assert int(in_child(lambda: b"%d" % client.command("CLIENT", "ID"))) == own_id
 
 
 @on_both_loops
-async def test_fork_under_a_running_loop_leaves_the_parents_link_alone(server_url: str) -> None:
+async def test_fork_in_running_loop_keeps_parent_connection(server_url: str) -> None:
     async with AsyncClient.from_url(server_url) as client:
-        mine = await client.command("CLIENT", "ID")
+        own_id = await client.command("CLIENT", "ID")
 
         def child() -> bytes:
             async def work() -> bytes:
-                said = b"%d" % await client.command("CLIENT", "ID")
+                reply = b"%d" % await client.command("CLIENT", "ID")
                 await client.aclose()
-                return said
+                return reply
 
-            gc.collect()  # what the parent left must survive being collected here
+            gc.collect()  # Collecting inherited transports must not affect the parent.
             return asyncio.run(work())
 
-        said = in_child(child)
-        assert said.isdigit(), said.decode()
-        assert int(said) != mine
+        reply = in_child(child)
+        assert reply.isdigit(), reply.decode()
+        assert int(reply) != own_id
         assert await asyncio.gather(*(client.command("ECHO", n) for n in range(100))) == [
             b"%d" % n for n in range(100)
         ]
-        assert await client.command("CLIENT", "ID") == mine
+        assert await client.command("CLIENT", "ID") == own_id
 
 
 # -- loops and threads
@@ -411,9 +400,9 @@ def test_one_client_serves_two_loops_one_after_the_other(runner: Any, server_url
 
     client = AsyncClient.from_url(server_url)
     with warnings.catch_warnings():
-        if runner is uvloop.run:  # it warns of what it closes; as an error that would hang it
+        if runner is uvloop.run:  # uvloop hangs if its ResourceWarning becomes an error.
             warnings.simplefilter("ignore", ResourceWarning)
-        first = runner(use(client))  # its loop is closed with the link open
+        first = runner(use(client))  # The loop closes while the connection is open.
         second = runner(use(client))
     third = runner(last(client))
     assert len({first, second, third}) == 3
@@ -422,7 +411,7 @@ def test_one_client_serves_two_loops_one_after_the_other(runner: Any, server_url
 
 
 @on_both_loops
-async def test_loop_in_another_thread_has_its_own_link(server_url: str) -> None:
+async def test_each_loop_has_its_own_connection(server_url: str) -> None:
     client = AsyncClient.from_url(server_url)
 
     async def work() -> set[int]:
@@ -436,7 +425,7 @@ async def test_loop_in_another_thread_has_its_own_link(server_url: str) -> None:
 
 
 @on_both_loops
-async def test_close_reaches_the_link_of_another_loop(proxy: Proxy) -> None:
+async def test_close_reaches_connection_of_another_loop(proxy: Proxy) -> None:
     client = AsyncClient.from_url(proxy.url, budget=60)
     proxy.hold("reply", "ECHO")
 
@@ -458,9 +447,9 @@ def test_many_threads_share_a_bounded_pool_and_never_mix_replies(
     wrong: list[Any] = []
     with Client.from_url(server_url, max_connections=4, budget=60) as client:
 
-        def work(mine: int) -> None:
+        def work(own_id: int) -> None:
             for number in range(100):
-                text = b"%d:%d" % (mine, number)
+                text = b"%d:%d" % (own_id, number)
                 if client.command("ECHO", text) != text:
                     wrong.append(text)
                 client.command("INCR", namespace)
@@ -472,4 +461,4 @@ def test_many_threads_share_a_bounded_pool_and_never_mix_replies(
             thread.join()
         assert wrong == []
         assert client.command("GET", namespace) == b"3200"
-        assert len(client._server._all) <= 4
+        assert len(client._server._pool._all) <= 4

@@ -1,0 +1,253 @@
+"""A pool with a single multiplexed connection, which it replaces when it ends.
+
+The connection carries a bounded number of unanswered requests. Callers beyond that limit wait in
+order of arrival. An admitted caller holds a permit until it has sent its request or given up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+from fencepost._core.aio import new_task
+from fencepost.errors import Overloaded, Unavailable
+from fencepost.observe import Connected, Disconnected, Hook
+from fencepost.wire import resp
+from fencepost.wire.address import Address
+from fencepost.wire.aio.connect import open_connection
+from fencepost.wire.failures import closed, handshake_failed, no_connection
+from fencepost.wire.retry import ConnectBackoff
+
+if TYPE_CHECKING:
+    from fencepost.wire.aio.connection import AsyncConnection
+    from fencepost.wire.endpoint import Endpoint
+    from fencepost.wire.options import WireOptions
+
+
+class AsyncPool:
+    """The connection that the coroutines of one event loop share.
+
+    Args:
+        endpoint: Resolves the server's address for each new connection.
+        options: Timeouts and limits.
+        hook: Receives connection events.
+
+    Attributes:
+        connection: The current connection, if any.
+        queued: Number of callers that are waiting or hold a permit.
+    """
+
+    def __init__(self, endpoint: Endpoint, options: WireOptions, hook: Hook) -> None:
+        self._endpoint = endpoint
+        self._options = options
+        self._hook = hook
+        self.connection: AsyncConnection | None = None
+        self.queued = 0
+        self._permits = 0
+        self._waiters: deque[asyncio.Future[None]] = deque()
+        self._connecting: asyncio.Task[AsyncConnection] | None = None
+        self._retired: set[AsyncConnection] = set()  # These still have unanswered requests.
+        self._backoff = ConnectBackoff(options.budget)
+        self._was_connected = False
+        self._closed = False
+
+    def try_acquire(self, requests: int = 1) -> AsyncConnection | None:
+        """Return the connection if it has capacity for ``requests`` and no caller is queued."""
+        connection = self.connection
+        if (
+            connection is not None
+            and connection.open
+            and not self.queued
+            and len(connection.waiting) + requests <= self._options.max_requests
+            and connection.alive()
+        ):
+            return connection
+        return None
+
+    async def acquire(self, deadline: float) -> AsyncConnection:
+        """Return the connection with capacity for one request. Send it before the next await.
+
+        Raises:
+            Overloaded: There was no capacity until the ``monotonic()`` deadline.
+            Unavailable: There was no connection until the deadline.
+        """
+        if not self.queued:
+            await self._ensure_connected(deadline)
+            if connection := self.try_acquire():
+                return connection
+        await self._wait_for_permit(deadline)
+        try:
+            return await self._ensure_connected(deadline)
+        finally:
+            self._permits -= 1
+            self.queued -= 1
+            if self._waiters:
+                # Deferred, so that the caller's request is counted if it sends one.
+                asyncio.get_running_loop().call_soon(self._admit)
+
+    def disconnect_if_idle(self) -> bool:
+        """Close the connection unless it is in use, and return whether the pool is now empty."""
+        if self.queued or self._connecting or (self.connection and self.connection.waiting):
+            return False
+        if self.connection is not None:
+            self.connection.abort("it is no longer needed")
+        return True
+
+    def disconnect_unless(self, primary: str) -> bool:
+        """Retire a connection to a server other than ``primary``. Return whether there was one."""
+        if self.connection is None or self.connection.server == primary:
+            return False
+        self.connection.retire(resp.REPLACED)
+        return True
+
+    async def aclose(self) -> None:
+        """Close the pool and wait until its sockets are closed."""
+        connecting, connections = self._connecting, self._connections()
+        self.close_nowait()
+        if connecting is not None:
+            await asyncio.wait((connecting,))
+        for connection in connections:
+            await connection.wait_closed()
+
+    def close_nowait(self) -> None:
+        """Fail queued calls with ``ClientClosed`` and unanswered ones with ``OutcomeUnknown``."""
+        self._closed = True
+        if self._connecting is not None:
+            self._connecting.cancel()
+        while self._waiters:
+            if not (waiter := self._waiters.popleft()).done():
+                waiter.set_exception(closed())
+        for connection in self._connections():
+            connection.abort(resp.CLOSED_BY_CLIENT)
+
+    def forget(self) -> None:
+        """Drop all connections after a fork, or after the event loop has closed."""
+        for connection in self._connections():
+            connection.forget()
+        self.connection = self._connecting = None
+        self._retired.clear()
+
+    def _connections(self) -> list[AsyncConnection]:
+        return [*self._retired, *([self.connection] if self.connection else [])]
+
+    async def _wait_for_permit(self, deadline: float) -> None:
+        loop = asyncio.get_running_loop()
+        waiter: asyncio.Future[None] = loop.create_future()
+        self._waiters.append(waiter)
+        self.queued += 1
+        if self.connection is None:
+            self._admit()  # There is no connection that would report capacity.
+        else:
+            self.connection.on_capacity = self._admit
+        timer = loop.call_later(max(deadline - monotonic(), 0), self._expire, waiter)
+        try:
+            await waiter
+        except BaseException:
+            self.queued -= 1
+            if waiter.done() and not waiter.cancelled() and waiter.exception() is None:
+                self._permits -= 1  # Admitted and cancelled at once, so pass the permit on.
+                self._admit()
+            raise
+        finally:
+            timer.cancel()
+
+    def _expire(self, waiter: asyncio.Future[None]) -> None:
+        if not waiter.done():
+            budget = self._options.budget
+            waiter.set_exception(
+                Overloaded(
+                    f"the connection was full of unanswered requests for {budget:g} s. Nothing was "
+                    "sent; reduce concurrency, or raise max_requests and max_bytes",
+                    retry_after=budget,
+                )
+            )
+
+    def _admit(self) -> None:
+        """Grant as many permits as the connection, or a new one, has capacity for."""
+        connection, waiters = self.connection, self._waiters
+        free = self._options.max_requests - self._permits
+        if connection is not None:
+            free = free - len(connection.waiting) if connection.open else 0
+        while waiters and (waiters[0].done() or free > 0):
+            if not (waiter := waiters.popleft()).done():
+                waiter.set_result(None)
+                self._permits += 1
+                free -= 1
+        if connection is not None:
+            connection.on_capacity = self._admit if waiters else None
+
+    async def _ensure_connected(self, deadline: float) -> AsyncConnection:
+        """Return the connection. Concurrent callers share one attempt to open it."""
+        if self._closed:
+            raise closed()
+        if self.connection is not None and self.connection.alive():
+            return self.connection
+        task = self._connecting
+        if task is None:
+            task = self._connecting = new_task(self._connect(), "fencepost-connect")
+            task.add_done_callback(self._on_connect_done)
+        # Not `await task`: the attempt must outlive a cancelled caller, and its cancellation by
+        # close_nowait() must not look like a cancellation of the caller.
+        await asyncio.wait((task,), timeout=max(deadline - monotonic(), 0))
+        if not task.done():
+            raise no_connection(self._options.budget, self._backoff.last_error)
+        if task.cancelled():
+            raise closed()
+        if isinstance(error := task.exception(), Unavailable):
+            raise type(error)(str(error)) from error  # Each caller needs its own traceback.
+        return task.result()
+
+    async def _connect(self) -> AsyncConnection:
+        if (pause := self._backoff.not_before - monotonic()) > 0:
+            await asyncio.sleep(pause)
+        try:
+            connection = self.connection = await self._open()
+        except Unavailable as error:
+            self._backoff.failed()
+            self._backoff.last_error = str(error)
+            raise
+        self._backoff.reset()
+        reconnect, self._was_connected = self._was_connected, True
+        if self._hook.listener is not None:
+            info = connection.info
+            self._hook.listener(
+                Connected(connection.server, info.identity, info.protocol, reconnect)
+            )
+        return connection
+
+    async def _open(self) -> AsyncConnection:
+        endpoint, budget = self._endpoint, self._options.budget
+        address = endpoint if isinstance(endpoint, Address) else await asyncio.to_thread(endpoint)
+        if address.credential_provider is not None:
+            address = await asyncio.to_thread(address.with_current_credentials)
+        try:
+            async with asyncio.timeout(budget):
+                connection = await open_connection(address, self._options, self._on_lost)
+        except TimeoutError:
+            raise handshake_failed(str(address), f"no answer within {budget:g} s") from None
+        if connection.lost:
+            raise handshake_failed(str(address), connection.lost)
+        return connection
+
+    def _on_connect_done(self, task: asyncio.Task[AsyncConnection]) -> None:
+        self._connecting = None
+        ignore_result(task)
+
+    def _on_lost(self, connection: AsyncConnection, reason: str, unanswered: int) -> None:
+        if connection is not self.connection:
+            return  # It ended during its handshake.
+        self.connection = None
+        if connection.retired:
+            self._retired = {connection, *(old for old in self._retired if not old.lost)}
+        if self._hook.listener is not None:
+            self._hook.listener(Disconnected(connection.server, reason, unanswered))
+        if self._waiters:
+            self._admit()
+
+
+def ignore_result(future: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging the exception of a future that may have no awaiter."""
+    if not future.cancelled():
+        future.exception()

@@ -1,0 +1,154 @@
+"""Encoding and the retry loop, shared by ``AsyncServer`` and ``SyncServer``.
+
+The loop is a coroutine. ``SyncServer`` implements its hooks without suspending and drives it with
+``run_sync``.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from fencepost.errors import FencepostError
+from fencepost.wire.eviction import SAFE_POLICY, EvictionGuard
+from fencepost.wire.resp import AskRedirect, NotPrimary, NoWrites, pack
+from fencepost.wire.retry import RetryAction, RetryState
+
+if TYPE_CHECKING:
+    from fencepost._core.script import Call
+    from fencepost.wire.endpoint import Endpoint
+    from fencepost.wire.handshake import ServerInfo
+    from fencepost.wire.options import WireOptions
+
+_DISCOVERY_INTERVAL: Final = 1.0
+"""Minimum seconds between checks whether a primary that rejects writes has been replaced."""
+_MAX_SCRIPT_MISSES: Final = 5
+"""NOSCRIPT replies after which a call stops relying on another call to load its script."""
+
+
+class Router(Protocol):
+    """Chooses the cluster node for each attempt."""
+
+    def next_for(
+        self, call: Call[Any], previous: Endpoint, error: FencepostError | None
+    ) -> BaseServer:
+        """Return the node to try after ``previous`` failed with ``error``."""
+
+    def refresh_soon(self) -> None:
+        """Reload the slot map in the background."""
+
+
+class _Connection(Protocol):
+    server: str
+    info: ServerInfo
+
+
+class BaseServer(ABC):
+    """The parts of a single-server transport that do no I/O themselves."""
+
+    def __init__(self, endpoint: Endpoint, options: WireOptions) -> None:
+        self.router: Router | None = None
+        self._endpoint = endpoint
+        self._budget = options.budget
+        self._closed = False
+        self._eviction = EvictionGuard(options.eviction_check)
+        self._discovered_at = -math.inf
+        self._source_sent_at: dict[str, float] = {}  # By script digest.
+
+    def _encode(self, call: Call[Any], connection: _Connection, source: bool = False) -> bytes:
+        """Encode a call for one connection. ``source`` selects EVAL instead of EVALSHA.
+
+        Raises:
+            OtherServer: The call is restricted to another server.
+            Refused: The strict eviction check rejects the call.
+        """
+        if call.script is None and not call.only:
+            call.packed = pack(call.args)  # The same on every connection, so it is cached.
+            return call.packed
+        info = connection.info
+        if info.eviction_policy != SAFE_POLICY:
+            self._eviction.check(call, connection.server, info.eviction_policy)
+        return pack(call.words(info.identity, info.flagged, source))
+
+    async def _run_with_retries(
+        self, call: Call[Any], error: FencepostError | None, start: float, timeout: float
+    ) -> Any:
+        """Return the raw reply to a call that failed with ``error`` or has not been sent yet."""
+        deadline = start + timeout
+        router = self.router
+        state = RetryState(follows_redirects=router is not None)
+        server: BaseServer = self
+        source = False
+        while True:
+            if type(error) is NoWrites and await server.was_replaced():
+                error = NotPrimary(str(error))
+            if error is not None:
+                left = 0.0 if self._closed else deadline - monotonic()
+                action = state.on_failure(call, error, left=left)
+                # Once set, this stays set: a redirect may lead to another node without the script.
+                if action is RetryAction.LOAD_SCRIPT and not source:
+                    last_resort = state.script_misses >= _MAX_SCRIPT_MISSES
+                    source = last_resort or server.claim_script_load(call, start)
+                if state.pause:
+                    await self._sleep(state.pause)
+            if router is not None:
+                server = router.next_for(call, server.endpoint, error)
+            try:
+                return await server.attempt(call, deadline, source, type(error) is AskRedirect)
+            except FencepostError as caught:
+                error = caught
+                if router is not None:  # The next call needs a current map even if this one ends.
+                    router.refresh_soon()
+
+    def claim_script_load(self, call: Call[Any], start: float) -> bool:
+        """Return whether ``call`` must send its script's source after NOSCRIPT.
+
+        It need not if another call has sent the source since ``start``.
+        """
+        if (
+            call.script is None
+            or self._source_sent_at.get(call.script.plain_sha, -math.inf) >= start
+        ):
+            return False
+        self._source_sent_at[call.script.plain_sha] = monotonic()
+        return True
+
+    async def was_replaced(self) -> bool:
+        """Disconnect, and return True, if the sentinels report another primary.
+
+        A primary that is cut off from its sentinels does not know that it has been replaced.
+        """
+        if monotonic() - self._discovered_at < _DISCOVERY_INTERVAL:
+            return False
+        self._discovered_at = monotonic()
+        return await self._disconnect_if_replaced()
+
+    @property
+    def endpoint(self) -> Endpoint:
+        """The endpoint that new connections resolve."""
+        return self._endpoint
+
+    @property
+    @abstractmethod
+    def connected(self) -> bool:
+        """Whether a connection is open."""
+
+    @abstractmethod
+    async def attempt(self, call: Call[Any], deadline: float, source: bool, asking: bool) -> Any:
+        """Send a call once and return its raw reply. ``asking`` sends ASKING just before it."""
+
+    @abstractmethod
+    def disconnect_if_idle(self) -> bool:
+        """Close idle connections and return whether none is left. A later call reconnects."""
+
+    @abstractmethod
+    def server_ms(self) -> float:
+        """Return an estimate of the server's clock, in milliseconds."""
+
+    @abstractmethod
+    async def _disconnect_if_replaced(self) -> bool: ...
+
+    @abstractmethod
+    async def _sleep(self, seconds: float) -> None: ...

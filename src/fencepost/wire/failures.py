@@ -1,0 +1,47 @@
+"""Errors shared by the sync and async transports. Each states whether the request was applied."""
+
+from __future__ import annotations
+
+import ssl
+
+from fencepost.errors import ClientClosed, Denied, OutcomeUnknown, Unavailable
+
+
+def lost(reason: str) -> OutcomeUnknown:
+    """Return the error for a request that was sent and will get no reply."""
+    return OutcomeUnknown(
+        f"the reply was lost ({reason}): the request was applied once or not at all"
+    )
+
+
+def unsent(reason: str) -> Unavailable:
+    """Return the error for a request whose connection closed before it was sent."""
+    return Unavailable(f"the connection ended before the request was sent: {reason}")
+
+
+def unreachable(address: str, error: Exception) -> Unavailable:
+    """Return the error for a connection that could not be opened."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return Denied(
+            f"the certificate of {address} is not trusted: {error}. Nothing was sent; "
+            "set ssl_ca_certs to its CA and connect with the host name it was issued for"
+        )
+    reason = str(error) or "timed out"  # asyncio's TimeoutError has no message.
+    return Unavailable(f"no server answers at {address}: {reason}. Nothing was sent")
+
+
+def handshake_failed(address: str, reason: str) -> Unavailable:
+    """Return the error for a connection that opened but did not become usable."""
+    return Unavailable(f"the handshake with {address} failed: {reason}. Nothing was sent")
+
+
+def no_connection(timeout: float, last_error: str) -> Unavailable:
+    """Return the error for a call that timed out while waiting for a connection."""
+    if last_error:
+        return Unavailable(f"{last_error} (tried for {timeout:g} s)")
+    return Unavailable(f"no connection to the server within {timeout:g} s. Nothing was sent")
+
+
+def closed() -> ClientClosed:
+    """Return the error for a call on a closed client."""
+    return ClientClosed("the client is closed; nothing was sent")

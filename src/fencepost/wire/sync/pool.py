@@ -1,0 +1,269 @@
+"""A bounded pool of connections to one server.
+
+The most recently used connection is reused first. Threads that find the pool exhausted wait in
+order of arrival. Taking and returning an idle connection needs no lock, because ``list.pop`` and
+``list.append`` are atomic.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from time import monotonic
+from typing import TYPE_CHECKING
+
+from fencepost._core.aio import clock
+from fencepost.errors import OutcomeUnknown, Overloaded, Unavailable
+from fencepost.observe import Connected, Disconnected, Hook
+from fencepost.wire import resp
+from fencepost.wire.endpoint import Endpoint, resolve
+from fencepost.wire.failures import closed, no_connection
+from fencepost.wire.retry import ConnectBackoff
+from fencepost.wire.sync.connect import open_connection
+
+if TYPE_CHECKING:
+    from fencepost.wire.options import WireOptions
+    from fencepost.wire.sync.connection import Connection
+
+
+class _Waiter:
+    """A queued thread. Once served, it has a connection or a free slot to open one in."""
+
+    __slots__ = ("connection", "lock", "served")
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.lock.acquire()
+        self.connection: Connection | None = None
+        self.served = False
+
+
+class Pool:
+    """The connections that the threads of a process share.
+
+    Args:
+        endpoint: Resolves the server's address for each new connection.
+        options: Timeouts and limits.
+        hook: Receives connection events.
+
+    Attributes:
+        offset_ms: The server's clock minus ``clock()``, in milliseconds.
+        clock_synced_at: When ``offset_ms`` was measured.
+    """
+
+    def __init__(self, endpoint: Endpoint, options: WireOptions, hook: Hook) -> None:
+        self._endpoint = endpoint
+        self._options = options
+        self._hook = hook
+        self._closed = False
+        self._all: set[Connection] = set()
+        self.offset_ms = (time.time() - clock()) * 1000
+        self.clock_synced_at = monotonic()
+        self.forget()
+
+    def forget(self) -> None:
+        """Start with no connections. A forked child calls this to drop its parent's."""
+        while self._all:
+            self._all.pop().close("it belongs to the parent process")
+        self._lock = threading.Lock()
+        self._idle: list[Connection] = []
+        self._waiters: deque[_Waiter] = deque()
+        self._size = 0  # Connections that are open or being opened.
+        self._backoff = ConnectBackoff(self._options.budget)
+        self._lost_one = False
+
+    @property
+    def connected(self) -> bool:
+        """Whether any connection is open."""
+        return bool(self._all)
+
+    def try_acquire(self) -> Connection | None:
+        """Return an idle connection, unless there is none or other threads are waiting."""
+        if self._waiters or self._closed or (connection := self._pop_idle()) is None:
+            return None
+        return self._verify(connection)
+
+    def acquire(self, deadline: float) -> Connection:
+        """Return an idle or new connection, or wait for one to be released.
+
+        Raises:
+            Overloaded: All connections stayed busy until the deadline.
+            Unavailable: No connection could be opened.
+        """
+        while (connection := self._claim(deadline)) is not None:
+            if self._verify(connection):
+                return connection
+        return self._open(deadline)
+
+    def release(self, connection: Connection, error: object = None) -> None:
+        """Return a connection. It is discarded if it ended or ``error`` shows a demotion."""
+        demoted = error is not None and isinstance(error, resp.NotPrimary)
+        if not (connection.lost or demoted or self._closed):
+            self._idle.append(connection)
+            if self._waiters or self._closed:
+                self._serve_waiters()
+            return
+        connection.close(resp.DEMOTED if demoted else resp.CLOSED_BY_CLIENT)
+        with self._lock:
+            was_open = connection in self._all
+            self._all.discard(connection)
+            self._lost_one = True
+        if was_open:
+            self._free_slot()
+            if self._hook.listener is not None:
+                unanswered = int(isinstance(error, OutcomeUnknown))
+                self._hook.listener(Disconnected(connection.server, connection.lost, unanswered))
+        if demoted:  # The idle connections lead to the same server.
+            self._discard_idle(connection.lost)
+
+    def disconnect_if_idle(self) -> bool:
+        """Close the idle connections and return whether the pool is now empty."""
+        self._discard_idle("it is no longer needed")
+        return not self._size
+
+    def disconnect_unless(self, primary: str) -> bool:
+        """End all connections to servers other than ``primary``. Return whether there were any."""
+        with self._lock:
+            stale = [connection for connection in self._all if connection.server != primary]
+        for connection in stale:  # Busy ones too, because their replies may be out of date.
+            connection.interrupt(resp.REPLACED)
+        return bool(stale)
+
+    def close(self) -> None:
+        """Close all connections and wake all waiting threads."""
+        with self._lock:
+            self._closed = True
+            for connection in self._all - set(self._idle):
+                connection.interrupt(resp.CLOSED_BY_CLIENT)
+        self._serve_waiters()
+
+    def _pop_idle(self) -> Connection | None:
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return None
+
+    def _verify(self, connection: Connection) -> Connection | None:
+        """Return the connection if it is usable, and otherwise discard it."""
+        try:
+            if connection.alive(self._options.health):
+                return connection
+        except BaseException:
+            self.release(connection)
+            raise
+        self.release(connection)
+        # The others have been idle for longer, and probing each would exceed the call timeout.
+        self._discard_idle(connection.lost)
+        return None
+
+    def _discard_idle(self, reason: str) -> None:
+        for _ in range(len(self._idle)):
+            if connection := self._pop_idle():
+                connection.close(reason)
+                self.release(connection)
+
+    def _claim(self, deadline: float) -> Connection | None:
+        """Return an idle connection, or None after reserving a slot for a new one."""
+        with self._lock:
+            self._check_open()
+            if not self._waiters:
+                if connection := self._pop_idle():
+                    return connection
+                if self._size < self._options.max_connections:
+                    self._size += 1
+                    return None
+            waiter = _Waiter()
+            self._waiters.append(waiter)
+        try:
+            self._serve_waiters()  # A connection may have been released since the check above.
+            waiter.lock.acquire(timeout=max(deadline - monotonic(), 0))
+            self._check_open()
+            if not waiter.served:
+                raise Overloaded(
+                    f"all {self._size} connections were busy for {self._options.budget:g} s. "
+                    "Nothing was sent; use fewer threads, or raise max_connections",
+                    retry_after=self._options.budget,
+                )
+        except BaseException:
+            self._cancel(waiter)
+            raise
+        return waiter.connection
+
+    def _cancel(self, waiter: _Waiter) -> None:
+        """Leave the queue, and pass on anything that the waiter has been given."""
+        with self._lock:
+            if not waiter.served:
+                self._waiters.remove(waiter)
+                return
+        if waiter.connection is not None:
+            self.release(waiter.connection)
+        else:
+            self._free_slot()
+
+    def _open(self, deadline: float) -> Connection:
+        """Open a connection in a slot that the caller has reserved."""
+        try:
+            connection = self._connect(deadline)
+        except BaseException:
+            self._free_slot()
+            raise
+        info = connection.info
+        with self._lock:
+            self._all.add(connection)
+            self._backoff.reset()
+            self.offset_ms, self.clock_synced_at = info.offset_ms, monotonic()
+            reconnect, self._lost_one = self._lost_one, False
+        if self._closed:
+            self.release(connection)
+            raise closed()
+        if self._hook.listener is not None:
+            self._hook.listener(
+                Connected(connection.server, info.identity, info.protocol, reconnect)
+            )
+        return connection
+
+    def _connect(self, deadline: float) -> Connection:
+        backoff, budget = self._backoff, self._options.budget
+        if (pause := min(backoff.not_before, deadline) - monotonic()) > 0:
+            time.sleep(pause)
+        start = monotonic()
+        if start >= deadline:
+            raise no_connection(budget, backoff.last_error)
+        try:
+            address = resolve(self._endpoint, (deadline - start) / 2)
+            return open_connection(address, budget, max(deadline - monotonic(), 0.001))
+        except Unavailable as error:
+            with self._lock:
+                if start >= backoff.not_before:  # Concurrent failures count once.
+                    backoff.failed()
+            if monotonic() >= deadline and backoff.last_error:
+                # The previous error explains more than an attempt that was cut short.
+                raise no_connection(budget, backoff.last_error) from error
+            backoff.last_error = str(error)
+            raise
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise closed()
+
+    def _free_slot(self) -> None:
+        with self._lock:
+            self._size -= 1
+        self._serve_waiters()
+
+    def _serve_waiters(self) -> None:
+        """Hand idle connections and free slots to waiting threads, in order."""
+        with self._lock:
+            while self._closed and (connection := self._pop_idle()):
+                connection.close(resp.CLOSED_BY_CLIENT)
+                self._all.discard(connection)
+            while self._waiters:
+                connection = self._pop_idle()
+                if connection is None:
+                    if self._size >= self._options.max_connections and not self._closed:
+                        return
+                    self._size += 1
+                waiter = self._waiters.popleft()
+                waiter.connection, waiter.served = connection, True
+                waiter.lock.release()
