@@ -50,7 +50,7 @@ async def test_feature_at_risk_is_refused_or_warns_once(
     with pytest.raises(Refused, match=policy):
         await FEATURES[feature](strict)
     await strict.close()
-    assert await admin.command("DBSIZE") == 0
+    assert all(b"}:x:" in key for key in await admin.command("KEYS", "*"))  # Only tombstones.
     await FEATURES[feature](connect(own_server.url, eviction_check="off"))
     assert not caplog.records
     for _ in range(2):

@@ -204,6 +204,8 @@ class _SwitchSubscriber(PushConnection):
 
     def _on_connect(self, connection: Connection) -> None:
         connection.send(pack(("SUBSCRIBE", "+switch-master")))
+        for message in connection.receive():  # Only a reply shows that the sentinel is up.
+            self._on_message(connection, message)
 
     def _on_message(self, connection: Connection, message: Any) -> None:
         if message_kind(message) == b"message":
