@@ -124,15 +124,15 @@ HARMLESS = Call("get", ("GET", "k"), bytes, resend=True)
 def judge(call: Call[object], *met: FencepostError, left: float = 60.0) -> RetryAction:
     trouble = RetryState()
     for error in met[:-1]:
-        trouble.meet(call, error, left=60.0)
-    return trouble.meet(call, met[-1], left=left)
+        trouble.on_failure(call, error, left=60.0)
+    return trouble.on_failure(call, met[-1], left=left)
 
 
 def test_unapplied_call_is_retried() -> None:
     for error in (Unavailable("x"), NotReady("LOADING x")):
-        assert judge(PLAIN, error) is RetryAction.AGAIN
-    assert judge(PLAIN, NotPrimary("READONLY x")) is RetryAction.ELSEWHERE
-    assert judge(HARMLESS, OutcomeUnknown("x")) is RetryAction.AGAIN
+        assert judge(PLAIN, error) is RetryAction.RESEND
+    assert judge(PLAIN, NotPrimary("READONLY x")) is RetryAction.RECONNECT
+    assert judge(HARMLESS, OutcomeUnknown("x")) is RetryAction.RESEND
 
 
 @pytest.mark.parametrize(
