@@ -1,4 +1,4 @@
-"""A data directory a test, in which nothing may run afterwards."""
+"""Fixtures for tests of the embedded server."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def data(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Where an embedded server may live; short enough for its socket, and not there yet."""
+    """A path for a new data directory, short enough for a socket. No process may outlive the test."""
     require("valkey", find_binary("valkey") is not None)
     monkeypatch.delenv("FENCEPOST_SERVER", raising=False)
     with tempfile.TemporaryDirectory(prefix="fp-", dir="/tmp") as home:
         data = Path(home).resolve() / "data"
         yield data
-        alone(data)
+        assert_stopped(data)
 
 
-def alone(data: Path) -> None:
-    """Wait until nothing runs in ``data``; what does not end is killed, and is a failure."""
+def assert_stopped(data: Path) -> None:
+    """Wait until nothing runs in ``data``. Kill any process that remains and fail the test."""
     try:
         eventually(lambda: not processes_in(data), f"no process in {data}")
     finally:

@@ -1,4 +1,4 @@
-"""Watching real processes: who runs in a data directory, and starters that can be killed."""
+"""Find the processes in a data directory, and launch users of the server that tests can kill."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ import fencepost.server
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-PATIENCE = 30.0
+TIMEOUT = 30.0
 PACKAGE = str(Path(fencepost.server.__file__).parents[1])
 
-# A package without its __init__: these processes are many, and the client is half their start.
+# Skip the package's __init__, because importing the client would double each start-up.
 STARTER = """
 import sys, types
 from pathlib import Path
@@ -38,12 +38,12 @@ sys.stdin.read()
 
 
 def eventually(condition: Callable[[], bool], what: str) -> None:
-    """Wait until a condition holds; fails after ``PATIENCE`` seconds."""
-    deadline = time.monotonic() + PATIENCE
+    """Wait for a condition, and fail with the description ``what`` on timeout."""
+    deadline = time.monotonic() + TIMEOUT
     while not condition():
         if time.monotonic() > deadline:
-            pytest.fail(f"still not so after {PATIENCE:.0f} s: {what}")
-        time.sleep(0.005)  # time itself: how often a condition of other processes is looked at
+            pytest.fail(f"timed out waiting until {what}")
+        time.sleep(0.005)
 
 
 def processes_in(data: Path) -> list[psutil.Process]:
@@ -53,7 +53,7 @@ def processes_in(data: Path) -> list[psutil.Process]:
         try:
             if process.cwd() == str(data):
                 found.append(process)
-        except psutil.Error:  # ended, a zombie, or not ours
+        except psutil.Error:  # The process has exited or belongs to another user.
             continue
     return found
 
@@ -68,7 +68,7 @@ def supervisors_in(data: Path) -> list[int]:
 
 def is_supervisor(process: psutil.Process) -> bool:
     try:
-        return any(word.endswith("supervisor.py") for word in process.cmdline())
+        return any(arg.endswith("supervisor.py") for arg in process.cmdline())
     except psutil.Error:
         return False
 
@@ -79,14 +79,14 @@ def empty(data: Path) -> None:
 
 
 class Starter:
-    """A process of its own that starts or joins the server and then holds it.
+    """A child process that starts or joins the server and keeps it running.
 
     Args:
         data: The data directory.
-        before: Code that it runs first.
-        after: Code that it runs when it has the server, as ``server``.
-        env: Its environment.
-        group: Make it the leader of a process group, as a shell does.
+        before: Code to run before ``start``.
+        after: Code to run after ``start``, with the handle in ``server``.
+        env: The child's environment.
+        group: Whether to give the child its own process group, as a shell does.
     """
 
     def __init__(
@@ -119,7 +119,7 @@ class Starter:
         assert self._begun
 
     def ready(self) -> tuple[int, str]:
-        """Wait until it has the server: its pid and its socket."""
+        """Wait until ``start`` has returned, and return the server's pid and socket path."""
         self.begun()
         pid, _, path = self.line().partition(" ")
         return int(pid), path
@@ -135,14 +135,14 @@ class Starter:
         self._end()
 
     def leave(self) -> None:
-        """Let it end by itself."""
+        """Let the child exit normally."""
         assert self._process.stdin is not None
         self._process.stdin.close()
-        assert self._process.wait(PATIENCE) == 0
+        assert self._process.wait(TIMEOUT) == 0
         self._end()
 
     def _end(self) -> None:
-        self._process.wait(PATIENCE)
+        self._process.wait(TIMEOUT)
         for pipe in (self._process.stdin, self._process.stdout):
             assert pipe is not None
             pipe.close()

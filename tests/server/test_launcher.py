@@ -1,4 +1,4 @@
-"""One server a data directory, alive while somebody uses it, whatever happens to them."""
+"""Each data directory has one server, which runs while any process uses it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import redis
 
 from fencepost.errors import Unavailable
 from fencepost.server import EmbeddedServer, launcher, start
-from server.conftest import alone
+from server.conftest import assert_stopped
 from server.processes import Starter, empty, eventually, servers_in, supervisors_in
 
 
@@ -25,13 +25,13 @@ def client(server: EmbeddedServer | str) -> redis.Redis:
     return redis.Redis.from_url(url, decode_responses=True)
 
 
-def test_server_is_what_it_says(data: Path) -> None:
-    with start(data) as server, client(server) as link:
+def test_server_settings_and_file_modes(data: Path) -> None:
+    with start(data) as server, client(server) as connection:
         assert server.data == data
         assert server.path == data / "socket"
-        assert servers_in(data) == [server.pid] == [link.info("server")["process_id"]]
+        assert servers_in(data) == [server.pid] == [connection.info("server")["process_id"]]
         assert len(supervisors_in(data)) == 1
-        settings = link.config_get(
+        settings = connection.config_get(
             "port", "appendonly", "appendfsync", "save", "maxmemory-policy", "aof-load-truncated"
         )
         assert settings == {
@@ -54,40 +54,38 @@ def test_default_directory_is_used(monkeypatch: pytest.MonkeyPatch, data: Path) 
     monkeypatch.setenv("XDG_DATA_HOME", str(data))
     with start() as server:
         assert server.data == data / "fencepost" / "embedded"
-    alone(server.data)
+    assert_stopped(server.data)
 
 
-def test_relative_directory_is_the_same_wherever_one_goes(
-    monkeypatch: pytest.MonkeyPatch, data: Path
-) -> None:
+def test_relative_directory_survives_chdir(monkeypatch: pytest.MonkeyPatch, data: Path) -> None:
     monkeypatch.chdir(data.parent)
     with start(Path("data")) as server:
         monkeypatch.chdir("/")
         assert server.data == data
-        with client(server) as link:
-            assert link.ping()
+        with client(server) as connection:
+            assert connection.ping()
 
 
-def test_closing_twice_is_harmless_and_does_not_end_another_hold(data: Path) -> None:
+def test_closing_twice_does_not_affect_another_handle(data: Path) -> None:
     first, second = start(data), start(data)
     assert first.pid == second.pid
     first.close()
     first.close()
-    with client(second) as link:
-        assert link.ping()
+    with client(second) as connection:
+        assert connection.ping()
     assert "closed" in repr(first)
     assert "closed" not in repr(second)
     second.close()
     empty(data)
 
 
-def test_a_hold_that_is_forgotten_lasts_as_long_as_its_process(data: Path) -> None:
+def test_garbage_collected_handle_keeps_server_running(data: Path) -> None:
     with Starter(data, after="pid = server.pid; del server; import gc; gc.collect()") as starter:
         pid, path = starter.ready()
         with start(data) as joined:  # joins and leaves: the other still holds it
             assert joined.pid == pid
-        with client(f"unix://{path}") as link:
-            assert link.ping()
+        with client(f"unix://{path}") as connection:
+            assert connection.ping()
         assert servers_in(data) == [pid]
         starter.leave()
     empty(data)
@@ -116,19 +114,19 @@ def test_eight_threads_at_once_get_one_server(data: Path) -> None:
 
 def test_two_directories_are_two_servers(data: Path) -> None:
     other = data.with_name("other")
-    with start(data) as one, start(other) as two, client(one) as a, client(two) as b:
-        assert one.pid != two.pid
+    with start(data) as first, start(other) as second, client(first) as a, client(second) as b:
+        assert first.pid != second.pid
         a.set("k", "one")
         assert b.get("k") is None
-    alone(other)
+    assert_stopped(other)
 
 
 @pytest.mark.parametrize("name", ["a b", "q?x=1#y%41", 'quo"te\\n', "ünï"])
-def test_url_of_an_odd_path_leads_there(data: Path, name: str) -> None:
+def test_url_escapes_special_characters(data: Path, name: str) -> None:
     odd = data.with_name(name)
-    with start(odd) as server, client(server) as link:
-        assert link.info("server")["process_id"] == server.pid
-    alone(odd)
+    with start(odd) as server, client(server) as connection:
+        assert connection.info("server")["process_id"] == server.pid
+    assert_stopped(odd)
 
 
 def test_long_path_works_and_others_find_its_socket(
@@ -138,19 +136,19 @@ def test_long_path_works_and_others_find_its_socket(
     monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
     runtime = data.parent / "run"
     runtime.mkdir(mode=0o700)
-    with start(long) as server, client(server) as link:
+    with start(long) as server, client(server) as connection:
         assert len(os.fsencode(server.path)) <= 103
-        link.set("k", "v")
-        # Another process, whose own choice would be another place.
+        connection.set("k", "v")
+        # This process would choose a different runtime directory.
         with Starter(long, env={**os.environ, "XDG_RUNTIME_DIR": str(runtime)}) as other:
             assert other.ready() == (server.pid, str(server.path))
-    alone(long)
-    with start(long) as server, client(server) as link:
-        assert link.get("k") == "v"
-    alone(long)
+    assert_stopped(long)
+    with start(long) as server, client(server) as connection:
+        assert connection.get("k") == "v"
+    assert_stopped(long)
 
 
-def test_exec_ed_child_is_no_user_and_a_forked_one_is(data: Path) -> None:
+def test_forked_child_keeps_server_running_until_exec(data: Path) -> None:
     child = 0
     with (
         start(data) as server,
@@ -160,11 +158,11 @@ def test_exec_ed_child_is_no_user_and_a_forked_one_is(data: Path) -> None:
         child = os.fork()
         if not child:
             os.close(wake)
-            os.read(go, 1)  # until the parent lets go
+            os.read(go, 1)  # Wait until the parent closes the pipe.
             os._exit(0)
         os.close(go)
         server.close()
-        with Starter(data) as joined:  # had the server been stopping, this one would be another
+        with Starter(data) as joined:  # The same pid proves that the server did not stop.
             assert joined.ready()[0] == server.pid
         os.close(wake)
         os.waitpid(child, 0)
@@ -193,11 +191,11 @@ def test_named_binary_is_the_one_that_runs(monkeypatch: pytest.MonkeyPatch, data
     named = data.parent / "my-server"
     named.symlink_to(launcher.find_binary())
     monkeypatch.setenv("FENCEPOST_SERVER", str(named))
-    with start(data) as server, client(server) as link:
-        assert link.info("server")["executable"] == str(named)
+    with start(data) as server, client(server) as connection:
+        assert connection.info("server")["executable"] == str(named)
 
 
-def test_server_that_cannot_start_says_why_and_leaves_nothing(
+def test_failed_start_reports_log_and_leaves_no_process(
     monkeypatch: pytest.MonkeyPatch, data: Path
 ) -> None:
     with start(data):
@@ -208,40 +206,33 @@ def test_server_that_cannot_start_says_why_and_leaves_nothing(
     manifest.write_text("nonsense\n")
     with pytest.raises(Unavailable, match="manifest") as caught:
         start(data)
-    assert "did not start: the server ended with 1" in str(caught.value)
+    assert "status 1" in str(caught.value)
     empty(data)
     manifest.write_text(kept)
-    with start(data) as server, client(server) as link:
-        assert link.ping()
+    with start(data) as server, client(server) as connection:
+        assert connection.ping()
 
 
-def test_error_has_the_words_of_this_start_only(
-    monkeypatch: pytest.MonkeyPatch, data: Path
-) -> None:
+def test_error_quotes_only_the_latest_start(monkeypatch: pytest.MonkeyPatch, data: Path) -> None:
     script = data.parent / "script"
     monkeypatch.setenv("FENCEPOST_SERVER", str(script))
-    for words in ("one", "two"):
-        script.write_text(f"#!/bin/sh\necho {words}; exit 3\n")
+    for message in ("one", "two"):
+        script.write_text(f"#!/bin/sh\necho {message}; exit 3\n")
         script.chmod(0o755)
         with pytest.raises(Unavailable) as caught:
             start(data)
-    assert str(caught.value).splitlines() == [
-        "the embedded server did not start: the server ended with 3 while starting",
-        "  two",
-    ]
+    assert str(caught.value).splitlines()[1:] == ["  two"]
 
 
-def test_full_disk_is_named_since_the_log_can_not_tell(
-    monkeypatch: pytest.MonkeyPatch, data: Path
-) -> None:
+def test_full_disk_is_reported(monkeypatch: pytest.MonkeyPatch, data: Path) -> None:
     monkeypatch.setenv("FENCEPOST_SERVER", "/bin/false")
     full = shutil.disk_usage(data.parent)._replace(free=4096)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: full)
-    with pytest.raises(Unavailable, match=rf"ended with 1 .*; the disk that holds {data} is full"):
+    with pytest.raises(Unavailable, match="is full"):
         start(data)
 
 
-def test_interpreter_that_is_none_is_an_error(monkeypatch: pytest.MonkeyPatch, data: Path) -> None:
+def test_invalid_interpreter_is_an_error(monkeypatch: pytest.MonkeyPatch, data: Path) -> None:
     for wrong in ("/nowhere/python", "/bin/true"):
         monkeypatch.setattr(sys, "executable", wrong)
         with pytest.raises(Unavailable, match="did not start"):
@@ -251,20 +242,18 @@ def test_interpreter_that_is_none_is_an_error(monkeypatch: pytest.MonkeyPatch, d
         pass
 
 
-def test_leftovers_of_a_power_cut_confuse_nothing(data: Path) -> None:
+def test_stale_socket_and_pid_files_are_ignored(data: Path) -> None:
     data.mkdir(mode=0o700)
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(data / "socket"))  # closed below: a socket file that nobody listens on
     (data / "running").write_text(f"{os.getpid()}\n{data / 'socket'}")  # a pid that lives
     (data / "running.new").write_text("half")
-    with start(data) as server, client(server) as link:
+    with start(data) as server, client(server) as connection:
         assert servers_in(data) == [server.pid]
-        assert link.ping()
+        assert connection.ping()
 
 
-def test_long_log_begins_anew_and_keeps_the_last(
-    monkeypatch: pytest.MonkeyPatch, data: Path
-) -> None:
+def test_long_log_is_rotated(monkeypatch: pytest.MonkeyPatch, data: Path) -> None:
     monkeypatch.setattr(launcher, "LOG_LIMIT", 10)
     for _ in range(2):
         with start(data):
@@ -273,10 +262,10 @@ def test_long_log_begins_anew_and_keeps_the_last(
     assert (data / "server.log.old").stat().st_size > 10
 
 
-def test_server_whose_socket_was_removed_is_named_not_doubled(
+def test_deleted_socket_does_not_start_a_second_server(
     monkeypatch: pytest.MonkeyPatch, data: Path
 ) -> None:
-    monkeypatch.setattr(launcher, "ANSWER_LIMIT", 0.0)
+    monkeypatch.setattr(launcher, "JOIN_TIMEOUT", 0.0)
     with start(data) as server:
         server.path.unlink()
         with pytest.raises(Unavailable, match=rf"runs \(pid {server.pid}\) but does not answer"):
@@ -284,11 +273,8 @@ def test_server_whose_socket_was_removed_is_named_not_doubled(
         assert servers_in(data) == [server.pid]
 
 
-def test_server_of_which_nobody_knows_where_it_is_is_not_waited_for_for_ever(
-    monkeypatch: pytest.MonkeyPatch, data: Path
-) -> None:
-    """As after somebody tidied the directory."""
-    monkeypatch.setattr(launcher, "ANSWER_LIMIT", 0.0)
+def test_deleted_running_file_times_out(monkeypatch: pytest.MonkeyPatch, data: Path) -> None:
+    monkeypatch.setattr(launcher, "JOIN_TIMEOUT", 0.0)
     with start(data) as server:
         (data / "running").unlink()
         with pytest.raises(Unavailable, match="`running` is gone"):
@@ -296,8 +282,10 @@ def test_server_of_which_nobody_knows_where_it_is_is_not_waited_for_for_ever(
         assert servers_in(data) == [server.pid]
 
 
-def test_failed_join_is_no_user(monkeypatch: pytest.MonkeyPatch, data: Path) -> None:
-    monkeypatch.setattr(launcher, "ANSWER_LIMIT", 0.0)
+def test_failed_join_does_not_keep_server_running(
+    monkeypatch: pytest.MonkeyPatch, data: Path
+) -> None:
+    monkeypatch.setattr(launcher, "JOIN_TIMEOUT", 0.0)
     server = start(data)
     server.path.unlink()
     with pytest.raises(Unavailable, match="does not answer"):

@@ -1,4 +1,4 @@
-"""Every way to die, of users, supervisors and servers: no orphan, no loss, no second server."""
+"""Killing users, supervisors or servers leaves no orphan, loses no data and starts no duplicate."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ def client(path: Path | str) -> redis.Redis:
     )
 
 
-def durable(link: redis.Redis) -> None:
-    """Return when the append-only file holds all that was acknowledged: within a second or two."""
-    assert link.execute_command("WAITAOF", 1, 0, 0)[0] == 1
+def durable(connection: redis.Redis) -> None:
+    """Wait until every acknowledged write is in the append-only file."""
+    assert connection.execute_command("WAITAOF", 1, 0, 0)[0] == 1
 
 
 def test_sigkill_of_the_starter_leaves_the_server_to_the_others(data: Path) -> None:
@@ -40,45 +40,46 @@ def test_sigkill_of_the_starter_leaves_the_server_to_the_others(data: Path) -> N
         pid, path = first.ready()
         assert second.ready()[0] == pid
         first.kill()
-        # Twice around: a supervisor that wrongly stopped would have done so by the second join.
+        # A supervisor that wrongly stopped the server would have done so by the second join.
         for _ in range(2):
             with Starter(data) as third:
                 assert third.ready()[0] == pid
-        with client(path) as link:
-            assert link.ping()
+        with client(path) as connection:
+            assert connection.ping()
 
 
 def test_sigkill_of_all_ends_the_server_and_keeps_what_was_written(data: Path) -> None:
-    with Starter(data) as one, Starter(data) as two:
-        pid, path = one.ready()
-        two.ready()
-        with client(path) as link:
+    with Starter(data) as first, Starter(data) as second:
+        pid, path = first.ready()
+        second.ready()
+        with client(path) as connection:
             for i in range(100):
-                link.set(f"k{i}", i)
-            durable(link)
-            link.set("last", "acknowledged only")
-        one.kill()
-        two.kill()
+                connection.set(f"k{i}", i)
+            durable(connection)
+            connection.set("last", "acknowledged only")
+        first.kill()
+        second.kill()
         empty(data)
-    with start(data) as server, client(server.path) as link:
+    with start(data) as server, client(server.path) as connection:
         assert server.pid != pid
-        assert link.mget([f"k{i}" for i in range(100)]) == [str(i) for i in range(100)]
-        # More than is promised: the server is stopped, not killed, so it writes its file out.
-        assert link.get("last") == "acknowledged only"
+        assert connection.mget([f"k{i}" for i in range(100)]) == [str(i) for i in range(100)]
+        # The supervisor stops the server gracefully, so even the unsynced write survives.
+        assert connection.get("last") == "acknowledged only"
 
 
+@pytest.mark.extended
 def test_hundred_sigkilled_starters_leave_no_orphan(data: Path) -> None:
-    dice = random.Random(1)
+    rng = random.Random(1)
     for _ in range(10):
         starters = [Starter(data) for _ in range(10)]
-        dice.shuffle(starters)
+        rng.shuffle(starters)
         for number, starter in enumerate(starters):
-            # Some before they have it, wherever that finds them; some when they have it.
+            # Kill half of them during start() and half after it.
             starter.begun() if number % 2 else starter.ready()
             starter.kill()
     empty(data)
-    with start(data) as server, client(server.path) as link:
-        assert link.ping()
+    with start(data) as server, client(server.path) as connection:
+        assert connection.ping()
 
 
 def test_sigkill_of_the_starter_while_it_starts_brings_no_second_server(data: Path) -> None:
@@ -89,15 +90,15 @@ def test_sigkill_of_the_starter_while_it_starts_brings_no_second_server(data: Pa
             first.kill()
             pid, path = second.ready()
             assert servers_in(data) == [pid]
-            with client(path) as link:
-                assert link.ping()
+            with client(path) as connection:
+                assert connection.ping()
         empty(data)
 
 
 def test_starter_without_standard_streams_hands_its_lock_over(
     monkeypatch: pytest.MonkeyPatch, data: Path
 ) -> None:
-    """As a daemon is: killed half-way, it must leave no half-started server to a second supervisor."""
+    """The supervisor must inherit start.lock even if the lock's descriptor is 0, 1 or 2."""
     script, found = data.parent / "server", data.parent / "found"
     script.write_text(f"""#!{sys.executable}
 import fcntl, os, signal
@@ -105,11 +106,11 @@ os.kill(int(os.environ["STARTER"]), signal.SIGKILL)
 fcntl.flock(os.open("users.lock", os.O_RDWR), fcntl.LOCK_EX)  # the starter has ended
 try:
     fcntl.flock(os.open("start.lock", os.O_RDWR), fcntl.LOCK_EX | fcntl.LOCK_NB)
-    said = "free"
+    state = "free"
 except BlockingIOError:
-    said = "held"
+    state = "held"
 with open({str(found)!r}, "w") as file:
-    file.write(said)
+    file.write(state)
 """)
     script.chmod(0o755)
     monkeypatch.setenv("FENCEPOST_SERVER", str(script))
@@ -125,13 +126,13 @@ with open({str(found)!r}, "w") as file:
 
 
 def test_sigkill_of_the_supervisor_leaves_no_orphan_and_loses_nothing(data: Path) -> None:
-    with start(data) as server, client(server.path) as link:
-        link.set("k", "v")
-        (boss,) = supervisors_in(data)
-        os.kill(boss, signal.SIGKILL)
-        # Its threads end one by one, the last lets go of the lock.
-        eventually(lambda: not launcher._supervised(data), "the supervisor has ended")
-        # The old server may still answer, but it is ending, or nobody would ever stop it.
+    with start(data) as server, client(server.path) as connection:
+        connection.set("k", "v")
+        (supervisor_pid,) = supervisors_in(data)
+        os.kill(supervisor_pid, signal.SIGKILL)
+        # The lock is released only when the supervisor's last thread has exited.
+        eventually(lambda: not launcher._has_supervisor(data), "the supervisor has ended")
+        # The old server may still respond, but it has no supervisor and must not be joined.
         with start(data) as again, client(again.path) as second:
             assert again.pid != server.pid
             assert second.get("k") == "v"
@@ -143,27 +144,27 @@ def test_sigkill_of_the_supervisor_alone_ends_the_server(data: Path) -> None:
     if not os.path.exists("/proc/self"):
         pytest.skip("PR_SET_PDEATHSIG is Linux: elsewhere the next start ends the orphan")
     with start(data):
-        (boss,) = supervisors_in(data)
-        os.kill(boss, signal.SIGKILL)
+        (supervisor_pid,) = supervisors_in(data)
+        os.kill(supervisor_pid, signal.SIGKILL)
         empty(data)
 
 
 def test_orphan_without_the_kernels_help_is_ended_by_the_next_start(
     data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As on macOS: the server outlives its supervisor until somebody starts again."""
+    """On macOS, the server outlives its supervisor until the next start."""
     wrapper = data.parent / "wrapper"
     binary = find_binary("valkey")
-    # prctl does not outlive this shell's own fork; the lock's descriptor does.
+    # The shell's fork clears PR_SET_PDEATHSIG but keeps the lock's descriptor.
     wrapper.write_text(f'#!/bin/sh\n"{binary}" "$@" &\nwait\n')
     wrapper.chmod(0o755)
     monkeypatch.setenv("FENCEPOST_SERVER", str(wrapper))
-    with start(data) as server, client(server.path) as link:
-        link.set("k", "v")
-        orphan = link.info("server")["process_id"]
-        (boss,) = supervisors_in(data)
-        os.kill(boss, signal.SIGKILL)
-        eventually(lambda: not launcher._supervised(data), "the supervisor has ended")
+    with start(data) as server, client(server.path) as connection:
+        connection.set("k", "v")
+        orphan = connection.info("server")["process_id"]
+        (supervisor_pid,) = supervisors_in(data)
+        os.kill(supervisor_pid, signal.SIGKILL)
+        eventually(lambda: not launcher._has_supervisor(data), "the supervisor has ended")
         eventually(lambda: servers_in(data) == [orphan], "only the orphan runs")
         monkeypatch.delenv("FENCEPOST_SERVER")
         with start(data) as again, client(again.path) as second:
@@ -173,11 +174,11 @@ def test_orphan_without_the_kernels_help_is_ended_by_the_next_start(
 
 
 def test_sigkill_of_the_server_and_the_next_start_has_the_data(data: Path) -> None:
-    with start(data) as server, client(server.path) as link:
-        link.set("k", "v")
-        durable(link)
+    with start(data) as server, client(server.path) as connection:
+        connection.set("k", "v")
+        durable(connection)
         os.kill(server.pid, signal.SIGKILL)
-        # At once: the supervisor may not have noticed yet.
+        # Start immediately, before the supervisor may have noticed.
         with start(data) as again, client(again.path) as second:
             assert again.pid != server.pid
             assert second.get("k") == "v"
@@ -193,7 +194,7 @@ def test_supervisor_ends_with_its_server(data: Path) -> None:
 
 
 def test_last_user_leaves_while_a_new_one_arrives(data: Path) -> None:
-    """Whoever has started has a server: the one that runs, or the next."""
+    """A new user gets either the running server or its successor."""
     held = start(data)
     for number in range(30):
         if number % 3:
@@ -207,25 +208,25 @@ def test_last_user_leaves_while_a_new_one_arrives(data: Path) -> None:
             held = start(data)
             assert held.pid == pid
             starter.kill()
-        with client(held.path) as link:
-            assert link.incr("n") == number + 1
+        with client(held.path) as connection:
+            assert connection.incr("n") == number + 1
         assert servers_in(data) == [held.pid]
     held.close()
 
 
-def test_torn_tail_of_the_file_costs_the_torn_command_only(data: Path) -> None:
-    with start(data) as server, client(server.path) as link:
-        link.set("k", "v")
-        link.set("torn", "x" * 100)
+def test_truncated_aof_loses_only_the_last_command(data: Path) -> None:
+    with start(data) as server, client(server.path) as connection:
+        connection.set("k", "v")
+        connection.set("torn", "x" * 100)
     empty(data)
     (tail,) = (data / "appendonlydir").glob("*.incr.aof")
     os.truncate(tail, tail.stat().st_size - 50)
-    with start(data) as server, client(server.path) as link:
-        assert link.get("k") == "v"
-        assert link.get("torn") is None
+    with start(data) as server, client(server.path) as connection:
+        assert connection.get("k") == "v"
+        assert connection.get("torn") is None
 
 
-def test_what_a_starter_blocks_or_ignores_does_not_reach_the_server(data: Path) -> None:
+def test_server_does_not_inherit_signal_settings_or_umask(data: Path) -> None:
     before = (
         "import os, signal\n"
         "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])\n"
@@ -237,19 +238,19 @@ def test_what_a_starter_blocks_or_ignores_does_not_reach_the_server(data: Path) 
         assert (data / "appendonlydir").stat().st_mode & 0o077 == 0
         starter.kill()
         empty(data)
-    assert f"{pid}:signal-handler" in (data / "server.log").read_text()  # it was stopped, in order
+    assert f"{pid}:signal-handler" in (data / "server.log").read_text()  # graceful stop
 
 
 def test_ctrl_c_in_the_starters_terminal_reaches_neither_supervisor_nor_server(data: Path) -> None:
     default = "import signal; signal.signal(signal.SIGINT, signal.SIG_DFL)"
     with Starter(data, group=True, before=default) as starter:
         pid, path = starter.ready()
-        held = start(data)  # the second: the supervisor is the first one's
-        bosses = supervisors_in(data)
+        held = start(data)  # The other process launched the supervisor.
+        supervisor_pids = supervisors_in(data)
         starter.interrupt()
-        with client(path) as link:
-            assert link.ping()
-        assert supervisors_in(data) == bosses
+        with client(path) as connection:
+            assert connection.ping()
+        assert supervisors_in(data) == supervisor_pids
         assert start_and_leave(data) == pid
         held.close()
 
@@ -259,18 +260,16 @@ def start_and_leave(data: Path) -> int:
         return server.pid
 
 
-def test_locale_that_this_machine_lacks_is_no_hindrance(
-    data: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_server_starts_with_missing_locale(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LC_ALL", "xx_XX.nonsense")
     assert start_and_leave(data)
 
 
-@pytest.mark.parametrize("moment", ["socket_for", "_answers"])
-def test_fork_in_the_middle_of_a_start_blocks_nobody(
+@pytest.mark.parametrize("moment", ["socket_for", "_join"])
+def test_fork_during_start_does_not_keep_the_start_lock(
     data: Path, monkeypatch: pytest.MonkeyPatch, moment: str
 ) -> None:
-    """As another thread may: the child has a copy of start.lock and does not know it."""
+    """Another thread may fork while this one holds start.lock."""
     go, wake = os.pipe()
     children = []
     original = getattr(launcher, moment)
@@ -279,12 +278,12 @@ def test_fork_in_the_middle_of_a_start_blocks_nobody(
         child = os.fork()
         if not child:
             os.close(wake)
-            os.read(go, 1)  # until the parent lets go
+            os.read(go, 1)  # Wait until the parent closes the pipe.
             os._exit(0)
         children.append(child)
         return original(data)
 
-    held = start(data) if moment == "_answers" else None  # else this start is the first
+    held = start(data) if moment == "_join" else None
     monkeypatch.setattr(launcher, moment, forking)
     with start(data) as server, Starter(data) as other:
         assert other.ready()[0] == server.pid
@@ -296,8 +295,8 @@ def test_fork_in_the_middle_of_a_start_blocks_nobody(
         os.waitpid(child, 0)
 
 
-def test_fork_of_a_starter_that_is_killed_blocks_nobody(data: Path) -> None:
-    """Nobody but the supervisor is left to unlock what the child has a copy of."""
+def test_fork_of_killed_launcher_does_not_keep_the_start_lock(data: Path) -> None:
+    """Only the supervisor is left to unlock the descriptor that the child inherited."""
     before = """
 import os, signal
 from fencepost.server import launcher
@@ -320,16 +319,16 @@ launcher.subprocess.run = forks_and_dies
 
 def test_server_that_still_loads_is_not_ready(data: Path) -> None:
     require("valkey", find_binary("valkey") is not None)
-    with start(data) as server, client(server.path) as link:
+    with start(data) as server, client(server.path) as connection:
         for i in range(6):
-            batch = link.pipeline(transaction=False)
+            batch = connection.pipeline(transaction=False)
             for j in range(1000):
                 batch.set(f"k{i}{j:03}", "v")
             batch.execute()
     empty(data)
     seen: set[str] = set()
     wrapper = data.parent / "slow"
-    # A key takes 200 µs to load, and the server says LOADING every 1024 keys.
+    # Each key takes 200 µs to load, and the server replies LOADING every 1024 keys.
     slow = "--key-load-delay 200"
     wrapper.write_text(f'#!/bin/sh\nexec "{find_binary("valkey")}" "$@" {slow}\n')
     wrapper.chmod(0o755)
@@ -342,22 +341,22 @@ def test_server_that_still_loads_is_not_ready(data: Path) -> None:
 
         eventually(loading, "a server that loads was seen")
         starter.line()
-        with client(data / "socket") as link:  # a client that would not wait
-            assert link.get("k5999") == "v"
+        with client(data / "socket") as connection:  # a client that would not wait
+            assert connection.get("k5999") == "v"
 
 
-def test_probe_tells_the_four_states(tmp_path: Path) -> None:
+def test_probe_reports_absent_ready_and_unresponsive(tmp_path: Path) -> None:
     require("valkey", find_binary("valkey") is not None)
     assert supervisor.probe(str(tmp_path / "none")) == "absent"
     with ServerProcess("valkey", "--requirepass", "secret") as server:
         assert supervisor.probe(str(server.socket)) == "ready"
         server.pause()
-        assert supervisor.probe(str(server.socket)) == "silent"
+        assert supervisor.probe(str(server.socket)) == "unresponsive"
         server.resume()
 
 
 class Locks:
-    """Stands for ``fcntl`` in the supervisor and notes what it asks for, and what it got."""
+    """A replacement for ``fcntl`` that records the locks requested and obtained."""
 
     def __init__(self) -> None:
         self.seen: list[tuple[str, int, int]] = []
@@ -372,7 +371,7 @@ class Locks:
         self.seen.append(("has", fd, how))
 
 
-def test_user_who_joins_while_the_supervisor_decides_keeps_the_server(
+def test_user_joining_during_shutdown_decision_keeps_the_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     locks = Locks()
@@ -385,21 +384,21 @@ def test_user_who_joins_while_the_supervisor_decides_keeps_the_server(
         supervisor._until_unused(users_lock, start_lock)
         decided.set()
 
-    fcntl.flock(ours_start, fcntl.LOCK_EX)  # a starter at work; nobody uses the server yet
+    fcntl.flock(ours_start, fcntl.LOCK_EX)  # A launcher is running but is not yet a user.
     thread = threading.Thread(target=decide, daemon=True)
     thread.start()
     asks = ("asks", start_lock, fcntl.LOCK_EX)
     eventually(lambda: asks in locks.seen, "the supervisor wants to stop the server")
-    # The starter counts itself as a user: not kept waiting, which would be a deadlock …
+    # The launcher must get users.lock without waiting, or the two would deadlock.
     fcntl.flock(ours_users, fcntl.LOCK_SH | fcntl.LOCK_NB)
     fcntl.flock(ours_start, fcntl.LOCK_UN)
-    # … and seen at the second look.
+    # The supervisor's second check must notice the new user.
     backs_off = ("has", start_lock, fcntl.LOCK_UN)
     eventually(lambda: backs_off in locks.seen or decided.is_set(), "the supervisor looks again")
     assert not decided.is_set()
     os.close(ours_users)
     thread.join()
-    # Until the server has ended, nobody may start another or join it.
+    # No process may start or join a server until the old one has exited.
     with pytest.raises(BlockingIOError):
         fcntl.flock(ours_start, fcntl.LOCK_SH | fcntl.LOCK_NB)
     for fd in (ours_start, start_lock, users_lock):

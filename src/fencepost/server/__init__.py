@@ -1,10 +1,12 @@
-"""The embedded server: a Valkey that lives as long as somebody uses it.
+"""An embedded Valkey or Redis server that runs for as long as any process uses it.
+
+::
 
     with start() as server:
-        client = Client(server.url)
+        client = Client.from_url(server.url)
 
-The first process that calls ``start`` brings the server up, later ones join it, and it stops when
-the last of them is gone, however that one ended. Data outlives it.
+The first process that calls ``start`` launches the server, and later ones join it. The server stops
+when the last of them exits, even by SIGKILL. Its data stays on disk.
 """
 
 from __future__ import annotations

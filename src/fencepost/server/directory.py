@@ -1,8 +1,12 @@
-"""The data directory, where its socket goes, and who may be trusted with either.
+"""The embedded server's data directory and socket path, and their permission checks.
 
-What lies in it: ``start.lock users.lock supervisor.lock server.lock`` (never deleted: a lock is
-its inode), ``running`` (pid and socket of the server, for those who join), ``server.log``, the
-socket unless its path is too long, and the server's own ``appendonlydir``.
+The directory contains:
+
+- Lock files. They are never deleted, because ``flock`` locks an inode and not a name.
+- ``format``, the version of the directory's layout.
+- ``running``, the server's pid and socket path, for processes that join it.
+- ``socket``, unless that path would be too long.
+- ``server.log`` and the server's ``appendonlydir``.
 """
 
 from __future__ import annotations
@@ -20,10 +24,10 @@ MAX_SOCKET_BYTES: Final = 103
 
 
 def default_data() -> Path:
-    """The user's own data directory: ``fencepost/embedded`` under ``XDG_DATA_HOME``.
+    """Return the default data directory, ``fencepost/embedded`` under ``XDG_DATA_HOME``.
 
     Raises:
-        Refused: The user has no home, as in some containers.
+        Refused: The user has no home directory, as in some containers.
     """
     home = os.environ.get("XDG_DATA_HOME", "")
     try:
@@ -33,18 +37,18 @@ def default_data() -> Path:
     return base / "fencepost" / "embedded"
 
 
-def claim(path: Path, *, closed_to: int = 0o022) -> None:
-    """Create a directory for us alone, or check that an existing one can be trusted.
+def ensure_private(path: Path, *, forbidden_mode: int = 0o022) -> None:
+    """Create a private directory, or check that an existing one is private.
 
-    Checking before use is enough: once the entry is known to be a directory of ours, only
-    somebody who may write to its parent could replace it.
+    One check is enough. Afterwards, only a user who can write to the parent could replace it.
 
     Args:
-        path: The directory; created with mode 0700, its parents with the usual mode.
-        closed_to: The permission bits that others must not have.
+        path: The directory. It is created with mode 0700, and its parents with the default mode.
+        forbidden_mode: Permission bits that must not be set.
 
     Raises:
-        Refused: It is a symlink, no directory, another user's, open to others, or cannot be made.
+        Refused: The path is a symlink or a file, belongs to another user, is accessible to other
+            users, or cannot be created.
     """
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -52,30 +56,26 @@ def claim(path: Path, *, closed_to: int = 0o022) -> None:
     except FileExistsError:
         info = path.lstat()
     except OSError as error:
-        raise Refused(f"cannot make the directory {path}: {error.strerror}") from error
+        raise Refused(f"cannot create the directory {path}: {error.strerror}") from error
     if stat.S_ISLNK(info.st_mode):
-        raise Refused(f"{path} is a symlink, and where it leads could change: name its target")
+        raise Refused(f"{path} is a symlink, which could be redirected; pass its target instead")
     if not stat.S_ISDIR(info.st_mode):
         raise Refused(f"{path} is not a directory")
     if info.st_uid != os.geteuid():
-        raise Refused(f"{path} belongs to uid {info.st_uid}, and we are uid {os.geteuid()}")
-    if info.st_mode & closed_to:
+        raise Refused(f"{path} belongs to uid {info.st_uid}, but this is uid {os.geteuid()}")
+    if info.st_mode & forbidden_mode:
         mode = stat.S_IMODE(info.st_mode)
-        raise Refused(f"{path} has mode {mode:04o}, others can get at it: chmod 700 it")
+        raise Refused(f"{path} is accessible to other users (mode {mode:04o}); run chmod 700 on it")
 
 
 def socket_for(data: Path) -> Path:
-    """Where the server of a data directory listens.
+    """Return the socket path for an absolute data directory.
 
-    Args:
-        data: The data directory, absolute.
-
-    Returns:
-        ``data/socket``, or a short path in a runtime directory of ours where that is over 103
-        bytes. The name comes from the directory's path, so a restart listens at the same place.
+    This is ``data/socket`` if it fits in a socket address. Otherwise it is a name in a private
+    runtime directory, derived from ``data`` so that it stays the same across restarts.
 
     Raises:
-        Refused: The runtime directory cannot be trusted.
+        Refused: The runtime directory is not private.
     """
     if _fits(data / "socket"):
         return data / "socket"
@@ -84,10 +84,10 @@ def socket_for(data: Path) -> Path:
     if os.path.isabs(runtime) and os.path.isdir(runtime):
         home = Path(runtime, "fencepost")
         if _fits(home / digest):
-            claim(home, closed_to=0o077)
+            ensure_private(home, forbidden_mode=0o077)
             return home / digest
-    home = Path(f"/tmp/fencepost-{os.geteuid()}")  # noqa: S108 - checked by `claim`
-    claim(home, closed_to=0o077)
+    home = Path(f"/tmp/fencepost-{os.geteuid()}")  # noqa: S108 - checked on the next line
+    ensure_private(home, forbidden_mode=0o077)
     return home / digest
 
 
@@ -96,14 +96,10 @@ def _fits(path: Path) -> bool:
 
 
 def open_private(path: Path, *, append: bool = False) -> int:
-    """Open or create a file of ours, mode 0600, closed on exec.
-
-    Args:
-        path: The file; a symlink is not followed.
-        append: Write at its end, as logs do.
+    """Open or create a file with mode 0600, without following symlinks, and return its descriptor.
 
     Raises:
-        Refused: It cannot be opened.
+        Refused: The file cannot be opened.
     """
     flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
     try:

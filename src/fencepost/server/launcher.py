@@ -1,4 +1,4 @@
-"""Starting and joining the embedded server; ``supervisor.py`` has the argument and the locks."""
+"""Start or join the embedded server. ``supervisor.py`` describes the locking protocol."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from urllib.parse import quote
 
 from fencepost.errors import Unavailable
 from fencepost.server.binary import find_binary
-from fencepost.server.directory import claim, default_data, open_private, socket_for
+from fencepost.server.directory import default_data, ensure_private, open_private, socket_for
 
-if sys.platform != "win32":  # there `find_binary` says that there is no embedded server
+if sys.platform != "win32":  # On Windows, `start` raises before it needs these modules.
     import fcntl
 
     from fencepost.server import supervisor
@@ -25,44 +25,44 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from types import TracebackType
 
-ANSWER_LIMIT: Final = 60.0
-"""Seconds that a server which runs may take to answer somebody who joins."""
+JOIN_TIMEOUT: Final = 60.0
+"""Seconds that a joining process waits for a running server to respond."""
 
 LOG_LIMIT: Final = 4 << 20
-"""Bytes after which the log becomes ``server.log.old`` at the next start."""
+"""A log larger than this many bytes is renamed to ``server.log.old`` at the next launch."""
 
-_FULL: Final = 1 << 20  # bytes that are free
+_MIN_FREE_BYTES: Final = 1 << 20
+_LOG_TAIL_BYTES: Final = 1 << 16
 
 
 class EmbeddedServer:
-    """One user's hold on the embedded server of a data directory.
+    """A handle that keeps the embedded server of a data directory running.
 
-    The server lives while anybody holds it. A hold ends with ``close`` or with the process,
-    whatever ends that; an object that is merely forgotten keeps its hold. A forked child shares
-    the hold of its parent and counts as a user until it closes its copy or ends; a child that is
-    exec'ed does not.
+    The handle stays open until ``close`` is called or the process exits. Garbage collection does
+    not
+    close it. A forked child inherits an open handle, which ``exec`` closes.
     """
 
-    def __init__(self, data: Path, path: Path, pid: int, hold: int) -> None:
+    def __init__(self, data: Path, path: Path, pid: int, users_lock: int) -> None:
         self.data = data
         """The data directory."""
         self.path = path
         """The socket the server listens on."""
         self.pid = pid
         """The server's process id."""
-        self._hold: int | None = hold
+        self._users_lock: int | None = users_lock
 
     @property
     def url(self) -> str:
-        """``unix:///…``, for any client."""
+        """The server's ``unix://`` URL, which any Redis client accepts."""
         return "unix://" + quote(os.fsencode(self.path))
 
     def close(self) -> None:
-        """End this hold; the server stops if it was the last. Closing twice is harmless."""
-        hold, self._hold = self._hold, None
-        if hold is not None:
-            # Close, not LOCK_UN: that would take the hold from forked children as well.
-            os.close(hold)
+        """Close the handle. The server stops if it was the last one. Repeated calls do nothing."""
+        users_lock, self._users_lock = self._users_lock, None
+        if users_lock is not None:
+            # LOCK_UN would also release the lock for forked children.
+            os.close(users_lock)
 
     def __enter__(self) -> EmbeddedServer:
         return self
@@ -76,49 +76,51 @@ class EmbeddedServer:
         self.close()
 
     def __repr__(self) -> str:
-        return f"<EmbeddedServer {self.url} pid={self.pid}{' closed' * (self._hold is None)}>"
+        return f"<EmbeddedServer {self.url} pid={self.pid}{' closed' * (self._users_lock is None)}>"
 
 
 def start(data: Path | None = None) -> EmbeddedServer:
-    """Start the server of a data directory, or join the one that runs; returns when it is ready.
+    """Start the server of a data directory, or join the running one, and wait until it is ready.
 
-    Blocks while the data loads, and while another process starts or stops this server.
+    The call blocks while data loads and while another process starts or stops the same server.
 
     Args:
-        data: The data directory, made if need be; None is ``fencepost/embedded`` under
-            ``XDG_DATA_HOME``.
+        data: The data directory, which is created if necessary. The default is
+            ``fencepost/embedded`` under ``XDG_DATA_HOME``.
 
     Returns:
-        A hold on the server; close it, or let the process end.
+        A handle that keeps the server running until it is closed or the process exits.
 
     Raises:
-        Refused: The directory is not ours alone: a symlink, another user's, writable by others.
-        Unavailable: There is no server binary, or the server did not start (with its last words).
+        Refused: The directory is a symlink, belongs to another user or is writable by others.
+        ConfigMismatch: A newer version of fencepost wrote the directory.
+        Unavailable: No server binary can read the data, or the server failed to start. The message
+            includes the end of its log.
     """
     binary = find_binary()
     data = (data or default_data()).absolute()
-    claim(data)
-    with _starting(data) as start_lock:
-        hold = open_private(data / "users.lock")
+    ensure_private(data)
+    with _start_lock(data) as start_lock:
+        users_lock = open_private(data / "users.lock")
         try:
-            fcntl.flock(hold, fcntl.LOCK_SH)
-            if not _answers(data):
+            fcntl.flock(users_lock, fcntl.LOCK_SH)
+            if not _join(data):
                 _launch(binary, data, start_lock)
-            pid, path = _running(data)
-            return EmbeddedServer(data, path, pid, hold)
+            pid, path = _read_running(data)
+            return EmbeddedServer(data, path, pid, users_lock)
         except BaseException:
-            os.close(hold)
+            os.close(users_lock)
             raise
 
 
 @contextmanager
-def _starting(data: Path) -> Iterator[int]:
+def _start_lock(data: Path) -> Iterator[int]:
     lock = open_private(data / "start.lock")
     try:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield lock
-        # Unlocked, not only closed: a fork of this process, from another thread and at this very
-        # moment, has a copy. Not when interrupted: a supervisor may be starting under it.
+        # Unlock explicitly, because another thread may have forked a child that shares the
+        # descriptor. Do not unlock on KeyboardInterrupt: the supervisor may still need the lock.
         fcntl.flock(lock, fcntl.LOCK_UN)
     except Exception:
         fcntl.flock(lock, fcntl.LOCK_UN)
@@ -127,7 +129,7 @@ def _starting(data: Path) -> Iterator[int]:
         os.close(lock)
 
 
-def _supervised(data: Path) -> bool:
+def _has_supervisor(data: Path) -> bool:
     lock = open_private(data / "supervisor.lock")
     try:
         fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -140,69 +142,69 @@ def _supervised(data: Path) -> bool:
         os.close(lock)
 
 
-def _running(data: Path) -> tuple[int, Path]:
+def _read_running(data: Path) -> tuple[int, Path]:
     pid, _, path = (data / "running").read_bytes().partition(b"\n")
     return int(pid), Path(os.fsdecode(path))
 
 
-def _answers(data: Path) -> bool:
-    """Wait until the supervised server answers; False if there is no supervisor (any more)."""
-    deadline = time.monotonic() + ANSWER_LIMIT
-    while _supervised(data):
+def _join(data: Path) -> bool:
+    """Wait until the server responds. Return False if no supervisor is running."""
+    deadline = time.monotonic() + JOIN_TIMEOUT
+    while _has_supervisor(data):
         try:
-            pid, path = _running(data)
-        except FileNotFoundError:  # a first start has just failed, or somebody removed it
-            why = "but its file `running` is gone: end the programs that use it, then start again"
+            pid, path = _read_running(data)
+        except FileNotFoundError:  # The first launch has just failed, or the file was deleted.
+            why = "but its file `running` is gone; stop the programs that use it and start again"
         else:
             if supervisor.probe(os.fspath(path)) == "ready":
                 return True
-            why = f"(pid {pid}) but does not answer at {path}"
+            problem = f"(pid {pid}) but does not answer at {path}"
         if time.monotonic() > deadline:
-            raise Unavailable(f"the server in {data} runs {why}")
-        time.sleep(supervisor.STEP)  # it has died, and its supervisor is about to end
+            raise Unavailable(f"the server in {data} runs {problem}")
+        # If the server has died, its supervisor exits shortly.
+        time.sleep(supervisor.POLL_INTERVAL)
     return False
 
 
 def _launch(binary: Path, data: Path, start_lock: int) -> None:
     path = socket_for(data)
     log = _open_log(data)
-    said_before = os.fstat(log).st_size
-    report, tell = os.pipe()
-    # Above the standard streams, which are the supervisor's own: where ours are closed, files of ours
-    # have their numbers.
-    passed = [fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 3) for fd in (start_lock, tell)]
-    os.close(tell)
+    log_start = os.fstat(log).st_size
+    status_reader, status_writer = os.pipe()
+    # If this process has closed its standard streams, these descriptors may be 0 to 2, which the
+    # child's streams would overwrite. Move them higher.
+    inherited = [fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 3) for fd in (start_lock, status_writer)]
+    os.close(status_writer)
     try:
         try:
             command = [sys.executable, "-I", "-S", supervisor.__file__, str(binary), str(path)]
-            # Ends at once: the supervisor forks itself off.
+            # This returns immediately, because the supervisor forks into the background.
             subprocess.run(  # noqa: S603 - our interpreter, our file
-                [*command, *map(str, passed)],
+                [*command, *map(str, inherited)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 cwd=data,
-                pass_fds=passed,
+                pass_fds=inherited,
                 start_new_session=True,
                 check=False,
             )
         finally:
-            for fd in passed:
+            for fd in inherited:
                 os.close(fd)
-        with open(report, "rb", closefd=False) as pipe:
-            verdict = pipe.read().decode() or "its supervisor ended without a word"
-        if verdict != "ready":
-            if shutil.disk_usage(data).free < _FULL:  # then the log has no words of it
-                verdict += f"; the disk that holds {data} is full"
-            said = os.pread(log, 1 << 16, max(said_before, os.fstat(log).st_size - (1 << 16)))
-            lines = said.decode(errors="replace").strip().splitlines()[-10:]
-            raise Unavailable(
-                "\n  ".join([f"the embedded server did not start: {verdict}", *lines])
-            )
+        with open(status_reader, "rb", closefd=False) as pipe:
+            status = pipe.read().decode() or "its supervisor exited without reporting a reason"
+        if status != "ready":
+            if shutil.disk_usage(data).free < _MIN_FREE_BYTES:  # The server could not log this.
+                status += f"; the disk that holds {data} is full"
+            offset = max(log_start, os.fstat(log).st_size - _LOG_TAIL_BYTES)
+            tail = os.pread(log, _LOG_TAIL_BYTES, offset)
+            lines = tail.decode(errors="replace").strip().splitlines()[-10:]
+            raise Unavailable("\n  ".join([f"the embedded server did not start: {status}", *lines]))
     except OSError as error:
         raise Unavailable(f"the embedded server did not start: {error}") from error
     finally:
-        os.close(report)
+        os.close(status_reader)
         os.close(log)
 
 

@@ -1,24 +1,27 @@
-"""The supervisor: parent of one server, and the one who stops it when nobody uses it any more.
+"""The parent process of an embedded server, which stops the server once it has no users.
 
-It runs as a plain file (``python -I -S supervisor.py``), so that it needs neither the package nor
-its dependencies: 30 ms to start, 10 MB. Four locks (flock: the kernel drops them with their last
-holder, SIGKILL included) say all that must be known; no pid or socket file is ever trusted:
+The server cannot be a child of its first user, because other users may outlive that one. An
+``atexit`` hook would miss SIGKILL. This file runs as a script (``python -I -S supervisor.py``) and
+imports only the standard library, so that it starts quickly and stays small.
 
-    start.lock       exclusive: whoever starts, joins or stops a server. A starter hands its own to
-                     its supervisor, which lets go when the server is ready, so a starter that is
-                     killed half-way leaves no half-started server to a second supervisor.
-    users.lock       shared, one a user. Nobody holds it: nobody uses the server.
-    supervisor.lock  exclusive, the supervisor alone: free means that nobody would stop the server.
-    server.lock      exclusive, inherited by the server: free means that nobody writes the data.
+All coordination uses ``flock``, which the kernel releases however a process exits. Pid files and
+socket files are never taken as proof that a process is running.
 
-Stopping: wait until users.lock is free, *let go of it*, take start.lock, look again. Whoever starts
-takes start.lock before users.lock, so keeping users.lock while waiting would be a deadlock, and
-deciding without start.lock would stop the server under a user who has just joined.
+    start.lock       Exclusive. Held while a process starts, joins or stops the server. The launcher
+                     passes it to the supervisor, which releases it when the server is ready. A
+                     killed launcher therefore cannot let a second supervisor in during start-up.
+    users.lock       Shared. Held by every user. If it is free, the server is unused.
+    supervisor.lock  Exclusive. Held by the supervisor.
+    server.lock      Exclusive. Inherited by the server. If it is free, nothing writes the data.
 
-A supervisor that is killed takes its server along (PR_SET_PDEATHSIG, Linux): with SIGTERM, so that
-the append-only file is flushed. Elsewhere the server stays until the next supervisor, which finds
-server.lock taken, asks it to shut down. Either way the next server waits for server.lock: two
-never write to one append-only file.
+To stop the server, the supervisor waits for users.lock, releases it, takes start.lock and checks
+users.lock again. Launchers take start.lock before users.lock, so keeping users.lock would deadlock.
+Deciding without start.lock could stop the server just after a new user has joined.
+
+If the supervisor is killed on Linux, the kernel sends the server SIGTERM (PR_SET_PDEATHSIG), which
+flushes its append-only file. On other systems, the next supervisor finds server.lock held and asks
+the orphan to shut down. A new server always waits for server.lock, so two never write the same
+file.
 """
 
 from __future__ import annotations
@@ -33,34 +36,31 @@ import socket
 import sys
 import time
 
-SILENCE_LIMIT = 60.0  # seconds a starting server may give no answer at all; LOADING is an answer
-STOP_LIMIT = 60.0  # seconds from SIGTERM to SIGKILL
-STEP = 0.01  # seconds between two looks at a server that starts
+START_TIMEOUT = 60.0  # seconds without any reply during start-up; LOADING counts as a reply
+STOP_TIMEOUT = 60.0  # seconds from SIGTERM to SIGKILL
+POLL_INTERVAL = 0.01  # seconds
 
 
 def probe(path: str) -> str:
-    """Ask a server whether it is ready.
-
-    Args:
-        path: Its socket.
+    """Send PING to the Unix socket at ``path`` and return the server's state.
 
     Returns:
-        ``ready``: it answers and its data is loaded; ``loading``; ``absent``: nobody listens;
-        ``silent``: somebody listens and does not answer within a second.
+        ``ready``, ``loading``, ``absent`` if nothing listens, or ``unresponsive`` if there is no
+        reply within a second.
     """
-    with socket.socket(socket.AF_UNIX) as link:
-        link.settimeout(1.0)
+    with socket.socket(socket.AF_UNIX) as sock:
+        sock.settimeout(1.0)
         try:
-            link.connect(path)
-            link.sendall(b"PING\r\n")
-            reply = link.recv(64)
+            sock.connect(path)
+            sock.sendall(b"PING\r\n")
+            reply = sock.recv(64)
         except (FileNotFoundError, ConnectionRefusedError):
             return "absent"
         except OSError:
-            return "silent"
+            return "unresponsive"
     if not reply:
-        return "silent"
-    # Any other error (NOAUTH, BUSY, too many clients) comes from a server that has its data.
+        return "unresponsive"
+    # Any other error (NOAUTH, BUSY, too many clients) means that the data is loaded.
     return "loading" if reply.startswith(b"-LOADING") else "ready"
 
 
@@ -68,7 +68,7 @@ def _lock_file(name: str) -> int:
     return os.open(name, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
 
 
-def _take(fd: int) -> bool:
+def try_lock(fd: int) -> bool:
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -76,34 +76,34 @@ def _take(fd: int) -> bool:
     return True
 
 
-def _claim_data() -> int:
-    """Take server.lock; a server that was orphaned is asked to end, and waited for."""
+def _lock_data() -> int:
+    """Take server.lock, after shutting down an orphaned server that still holds it."""
     server = _lock_file("server.lock")
-    deadline = time.monotonic() + STOP_LIMIT
-    asked = False
-    while not _take(server):
-        if not asked:
-            asked = True
-            with contextlib.suppress(OSError):  # it is ending already
-                _ask_to_end()
+    deadline = time.monotonic() + STOP_TIMEOUT
+    requested = False
+    while not try_lock(server):
+        if not requested:
+            requested = True
+            with contextlib.suppress(OSError):  # It may already be exiting.
+                _request_shutdown()
         if time.monotonic() > deadline:
-            raise TimeoutError("a server without a supervisor uses this data and does not end")
-        time.sleep(STEP)
+            raise TimeoutError("an orphaned server is using this data and did not shut down")
+        time.sleep(POLL_INTERVAL)
     return server
 
 
-def _ask_to_end() -> None:
+def _request_shutdown() -> None:
     with open("running", "rb") as file:
         path = os.fsdecode(file.read().partition(b"\n")[2])
-    with socket.socket(socket.AF_UNIX) as link:
-        link.settimeout(1.0)
-        link.connect(path)
-        link.sendall(b"SHUTDOWN\r\n")
-        link.recv(64)
+    with socket.socket(socket.AF_UNIX) as sock:
+        sock.settimeout(1.0)
+        sock.connect(path)
+        sock.sendall(b"SHUTDOWN\r\n")
+        sock.recv(64)
 
 
 def _die_with_parent(parent: int) -> None:
-    """Runs in the child between fork and exec; survives the exec."""
+    """Request SIGTERM when the parent dies. The setting survives ``exec``."""
     if sys.platform != "linux":
         return
     import ctypes
@@ -111,12 +111,12 @@ def _die_with_parent(parent: int) -> None:
     pr_set_pdeathsig = 1
     if ctypes.CDLL(None, use_errno=True).prctl(pr_set_pdeathsig, signal.SIGTERM, 0, 0, 0):
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
-    if os.getppid() != parent:  # it died before the line above
+    if os.getppid() != parent:  # The parent died before the request took effect.
         os._exit(1)
 
 
 def _spawn(binary: str, path: str, lock: int) -> int:
-    """Start the server as a child of the calling thread, whose end would end the server too."""
+    """Start the server. Call this on the main thread: PR_SET_PDEATHSIG follows the parent thread."""
     settings = {
         "port": "0",
         "unixsocket": path,
@@ -129,16 +129,16 @@ def _spawn(binary: str, path: str, lock: int) -> int:
         "daemonize": "no",
         "logfile": "",
     }
-    words = [binary, *(word for key, value in settings.items() for word in (f"--{key}", value))]
-    me = os.getpid()
+    argv = [binary, *(arg for key, value in settings.items() for arg in (f"--{key}", value))]
+    parent = os.getpid()
     child = os.fork()
     if child:
         return child
     try:
-        _die_with_parent(me)
+        _die_with_parent(parent)
         os.set_inheritable(lock, True)
-        # A locale that this machine lacks keeps Redis 7 from starting.
-        os.execve(binary, words, {**os.environ, "LC_ALL": "C"})  # noqa: S606
+        # Redis 7 does not start if the configured locale is not installed.
+        os.execve(binary, argv, {**os.environ, "LC_ALL": "C"})  # noqa: S606
     except BaseException as error:
         os.write(2, f"cannot run {binary}: {error}\n".encode())
     finally:
@@ -146,107 +146,109 @@ def _spawn(binary: str, path: str, lock: int) -> int:
 
 
 def _await_ready(child: int, path: str) -> None:
-    heard = time.monotonic()
+    last_reply = time.monotonic()
     while True:
         ended, status = os.waitpid(child, os.WNOHANG)
         if ended:
             code = os.waitstatus_to_exitcode(status)
-            raise ChildProcessError(f"the server ended with {code} while starting")
+            raise ChildProcessError(f"the server exited with status {code}")
         state = probe(path)
         if state == "ready":
             return
         if state == "loading":
-            heard = time.monotonic()
-        elif time.monotonic() > heard + SILENCE_LIMIT:
-            raise TimeoutError(f"the server gave no answer for {SILENCE_LIMIT:.0f} s")
-        time.sleep(STEP)
+            last_reply = time.monotonic()
+        elif time.monotonic() > last_reply + START_TIMEOUT:
+            raise TimeoutError(f"the server did not respond for {START_TIMEOUT:.0f} s")
+        time.sleep(POLL_INTERVAL)
 
 
-def _record(child: int, path: str) -> None:
+def _write_running(child: int, path: str) -> None:
     with open("running.new", "wb") as file:
         file.write(b"%d\n%s" % (child, os.fsencode(path)))
     os.replace("running.new", "running")
 
 
 def _until_unused(users: int, start: int) -> None:
-    """Block until nobody uses the server, and return with nobody able to join or start one."""
+    """Block until the server has no users. Return holding start.lock, so that none can join."""
     while True:
         fcntl.flock(users, fcntl.LOCK_EX)
-        fcntl.flock(users, fcntl.LOCK_UN)  # before start.lock: see the top
+        # Release it before taking start.lock, to avoid a deadlock.
+        fcntl.flock(users, fcntl.LOCK_UN)
         fcntl.flock(start, fcntl.LOCK_EX)
-        if _take(users):
+        if try_lock(users):
             return
         fcntl.flock(start, fcntl.LOCK_UN)
 
 
 def _watch(child: int) -> None:
-    """Return when the server has ended: by itself, or because nobody uses it any more."""
+    """Wait until the server exits, and stop it if it becomes unused first."""
     users, start = _lock_file("users.lock"), _lock_file("start.lock")
-    news, tell = os.pipe()
+    event_reader, event_writer = os.pipe()
 
     def unused() -> None:
         _until_unused(users, start)
-        os.write(tell, b"unused")
+        os.write(event_writer, b"unused")
 
     def ended() -> None:
         os.waitpid(child, 0)
-        os.write(tell, b"ended")
+        os.write(event_writer, b"ended")
 
     _thread.start_new_thread(unused, ())
     _thread.start_new_thread(ended, ())
-    if os.read(news, 6) != b"unused":
+    if os.read(event_reader, 6) != b"unused":
         return
     with contextlib.suppress(ProcessLookupError):
         os.kill(child, signal.SIGTERM)
-    if not select.select([news], [], [], STOP_LIMIT)[0]:
+    if not select.select([event_reader], [], [], STOP_TIMEOUT)[0]:
         os.kill(child, signal.SIGKILL)
-    os.read(news, 6)
+    os.read(event_reader, 6)
 
 
-def _shed_inheritance(*ours: int) -> None:
-    """Let go of what a starter may have set: what we inherit, the server would too."""
-    for fd in ours:
+def _reset_inherited_state(*private_fds: int) -> None:
+    """Reset process state inherited from the launcher, so that the server does not inherit it."""
+    for fd in private_fds:
         os.set_inheritable(fd, False)
     os.umask(0o077)
-    # Ignored SIGCHLD loses the server's exit status; blocked SIGTERM would never reach the server.
+    # Ignoring SIGCHLD would lose the server's exit status. Blocking SIGTERM would prevent
+    # shutdown.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
 
 def main(binary: str, path: str, start: int, report: int) -> None:
-    """Supervise one server from its start to its end; the working directory is its data.
+    """Run one server until it exits. The working directory must be its data directory.
 
     Args:
-        binary: The server's binary.
-        path: The socket it shall listen on.
-        start: The starter's own start.lock, held.
-        report: A pipe: ``ready``, or why not.
+        binary: The server's executable.
+        path: The Unix socket to listen on.
+        start: The launcher's locked descriptor of start.lock.
+        report: A pipe that receives ``ready`` or the reason for the failure.
     """
-    _shed_inheritance(start, report)
+    _reset_inherited_state(start, report)
     if os.fork():
-        os._exit(0)  # the starter must not have to reap us
+        os._exit(0)  # Detach, so that the launcher does not have to reap the supervisor.
     supervisor = _lock_file("supervisor.lock")
     child = 0
     try:
-        if not _take(supervisor):
-            raise BlockingIOError("another supervisor runs here")
-        lock = _claim_data()
+        if not try_lock(supervisor):
+            raise BlockingIOError("another supervisor is running in this directory")
+        lock = _lock_data()
         child = _spawn(binary, path, lock)
         _await_ready(child, path)
-        _record(child, path)
+        _write_running(child, path)
     except OSError as error:
         if child:
-            with contextlib.suppress(OSError):  # it has ended already
+            with contextlib.suppress(OSError):  # It may already have exited.
                 os.kill(child, signal.SIGKILL)
                 os.waitpid(child, 0)
         with contextlib.suppress(BrokenPipeError):
             os.write(report, str(error).encode())
         os._exit(1)
     with contextlib.suppress(BrokenPipeError):
-        # A starter that was killed reads nothing; if nobody else comes, the server stops again.
+        # The launcher may have been killed. The server then stops unless another process joins.
         os.write(report, b"ready")
     os.close(report)
-    fcntl.flock(start, fcntl.LOCK_UN)  # not only close: a fork of the starter may hold a copy
+    fcntl.flock(start, fcntl.LOCK_UN)  # Closing is not enough if the launcher has forked.
     os.close(start)
     _watch(child)
     os._exit(0)
