@@ -14,19 +14,15 @@ from dataclasses import replace
 from typing import Any, Final
 
 from sqlalchemy import (
-    BigInteger,
-    Boolean,
-    Column,
     Connection,
     Select,
-    String,
-    Table,
     delete,
     func,
     select,
 )
 from sqlalchemy.exc import DBAPIError
 
+from fencepost.likes.sql.schema import poisoned as poisoned
 from fencepost.likes.store import MAX_DEAD_LETTERS, Change, Id, Ids, ItemBatch, Poisoned
 from fencepost.sql import dialects
 from fencepost.sql import fence as fencing
@@ -34,18 +30,6 @@ from fencepost.sql import fence as fencing
 KEPT_MAX: Final = MAX_DEAD_LETTERS
 """Rows a like cache; above it a refused change stays in the journal."""
 
-poisoned = Table(
-    "fencepost_like_poison",
-    fencing.metadata,
-    Column("scope", String(255), primary_key=True),
-    Column("item", String(255), primary_key=True),
-    Column("member", String(255), primary_key=True),
-    Column("liked", Boolean, nullable=False),
-    Column("epoch", BigInteger, nullable=False),
-    Column("seq", BigInteger, nullable=False),
-    Column("reason", String(300), nullable=False),
-    Column("at_us", BigInteger, nullable=False),
-)
 _KEYS: Final = ["scope", "item", "member"]
 _VALUES: Final = ["liked", "epoch", "seq", "reason", "at_us"]
 

@@ -16,7 +16,6 @@ from sqlalchemy import (
     Boolean,
     Column,
     Connection,
-    String,
     Table,
     Text,
     and_,
@@ -34,17 +33,8 @@ from sqlalchemy.dialects.postgresql import ARRAY, insert
 from sqlalchemy.types import TypeEngine
 
 from fencepost.likes.sql.ids import wide
+from fencepost.likes.sql.schema import versions as versions
 from fencepost.likes.store import Change, Id
-from fencepost.sql.fence import metadata
-
-versions = Table(
-    "fencepost_like_version",
-    metadata,
-    Column("scope", String(255), primary_key=True),
-    Column("item", String(255), primary_key=True),
-    Column("epoch", BigInteger, nullable=False),
-    Column("seq", BigInteger, nullable=False),
-)
 
 
 class Unnested:

@@ -21,6 +21,7 @@ from sqlalchemy.exc import DBAPIError
 from fencepost.errors import Refused
 from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql import poison as sql_poison
+from fencepost.likes.sql import schema
 from fencepost.likes.sql.statements import Statements
 from fencepost.likes.store import (
     Committed,
@@ -33,13 +34,11 @@ from fencepost.likes.store import (
     Snapshot,
     SnapshotRequest,
 )
-from fencepost.sql import dialects
+from fencepost.sql import dialects, migrations
 from fencepost.sql import fence as fencing
 from fencepost.sql.transactions import (
     autocommit,
     autocommit_async,
-    create_tables,
-    create_tables_async,
     transact,
     transact_async,
 )
@@ -79,7 +78,7 @@ class SqlLikes(Statements):
 
     def create_tables(self) -> None:
         """Create fencepost's own tables where they are missing; the application's stay as they are."""
-        create_tables(self.engine, fencing.metadata)
+        migrations.upgrade(self.engine, fencing.SCHEMA, schema.SCHEMA)
 
     def epoch(self, place: ShardId) -> int:
         known = transact(self.engine, lambda c: self._known_epoch(c, place), write=False)
@@ -203,7 +202,7 @@ class AsyncSqlLikes(Statements):
 
     async def create_tables(self) -> None:
         """Create fencepost's own tables where they are missing; the application's stay as they are."""
-        await create_tables_async(self.engine, fencing.metadata)
+        await migrations.upgrade_async(self.engine, fencing.SCHEMA, schema.SCHEMA)
 
     async def epoch(self, place: ShardId) -> int:
         known = await transact_async(

@@ -1,0 +1,36 @@
+"""The tables that a like store adds to the application's database."""
+
+from pathlib import Path
+from typing import Final
+
+from sqlalchemy import BigInteger, Boolean, Column, String, Table
+
+from fencepost.sql.fence import metadata
+from fencepost.sql.migrations import Schema
+from fencepost.sql.types import exact_string
+
+# The newest change of each item up to which its whole journal has been applied.
+versions = Table(
+    "fencepost_like_version",
+    metadata,
+    Column("scope", exact_string(255), primary_key=True),
+    Column("item", exact_string(255), primary_key=True),
+    Column("epoch", BigInteger, nullable=False),
+    Column("seq", BigInteger, nullable=False),
+)
+
+# Changes that the database rejected, such as the like of a deleted user.
+poisoned = Table(
+    "fencepost_like_poison",
+    metadata,
+    Column("scope", exact_string(255), primary_key=True),
+    Column("item", exact_string(255), primary_key=True),
+    Column("member", exact_string(255), primary_key=True),
+    Column("liked", Boolean, nullable=False),
+    Column("epoch", BigInteger, nullable=False),
+    Column("seq", BigInteger, nullable=False),
+    Column("reason", String(300), nullable=False),
+    Column("at_us", BigInteger, nullable=False),
+)
+
+SCHEMA: Final = Schema("likes", [versions, poisoned], Path(__file__).parent / "revisions")
