@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.errors import Refused
+from fencepost.errors import ConfigMismatch, Refused
 from fencepost.server import start
 from fencepost.server.directory import MAX_SOCKET_BYTES, default_data, ensure_private, socket_for
 
@@ -122,3 +122,17 @@ def test_runtime_directory_that_others_can_read_is_refused(
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(runtime))
     with pytest.raises(Refused, match="chmod 700"):
         socket_for(path_of(200))
+
+
+def test_format_is_recorded(data):
+    start(data).close()
+    assert (data / "format").read_text() == "1\n"
+
+
+@pytest.mark.parametrize("version", [b"2\n", b"\xff\x00"])
+def test_unknown_format_is_rejected_and_left_untouched(data, version):
+    ensure_private(data)
+    (data / "format").write_bytes(version)
+    with pytest.raises(ConfigMismatch):
+        start(data)
+    assert {path.name: path.read_bytes() for path in data.iterdir()} == {"format": version}

@@ -302,6 +302,8 @@ import os, signal
 from fencepost.server import launcher
 run = launcher.subprocess.run
 def forks_and_dies(*args, **options):
+    if "--version" in args[0]:
+        return run(*args, **options)
     if os.fork() == 0:
         sys.stdin.read()
         os._exit(0)

@@ -37,6 +37,14 @@ def default_data() -> Path:
     return base / "fencepost" / "embedded"
 
 
+def server_folder(data: Path) -> Path | None:
+    """Return the server's folder within a folder of ``fencepost serve`` or ``Client.embedded``."""
+    for folder in (data / "server", data):
+        if (folder / "appendonlydir").is_dir() or (folder / "appendonly.aof").is_file():
+            return folder
+    return None
+
+
 def ensure_private(path: Path, *, forbidden_mode: int = 0o022) -> None:
     """Create a private directory, or check that an existing one is private.
 

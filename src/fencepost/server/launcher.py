@@ -12,9 +12,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
-from fencepost.errors import Unavailable
-from fencepost.server.binary import find_binary
+from fencepost.errors import Refused, Unavailable
+from fencepost.server.binary import find_binary, require_supported_platform
 from fencepost.server.directory import default_data, ensure_private, open_private, socket_for
+from fencepost.server.format import check_format, ensure_format
 
 if sys.platform != "win32":  # On Windows, `start` raises before it needs these modules.
     import fcntl
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
 
 JOIN_TIMEOUT: Final = 60.0
 """Seconds that a joining process waits for a running server to respond."""
+
+STOP_GRACE: Final = 3.0
+"""Seconds that ``keep_stopped`` gives the supervisor to notice that the last user has left."""
 
 LOG_LIMIT: Final = 4 << 20
 """A log larger than this many bytes is renamed to ``server.log.old`` at the next launch."""
@@ -79,7 +83,7 @@ class EmbeddedServer:
         return f"<EmbeddedServer {self.url} pid={self.pid}{' closed' * (self._users_lock is None)}>"
 
 
-def start(data: Path | None = None) -> EmbeddedServer:
+def start(data: str | os.PathLike[str] | None = None) -> EmbeddedServer:
     """Start the server of a data directory, or join the running one, and wait until it is ready.
 
     The call blocks while data loads and while another process starts or stops the same server.
@@ -97,20 +101,40 @@ def start(data: Path | None = None) -> EmbeddedServer:
         Unavailable: No server binary can read the data, or the server failed to start. The message
             includes the end of its log.
     """
-    binary = find_binary()
-    data = (data or default_data()).absolute()
+    require_supported_platform()
+    data = Path(data or default_data()).absolute()
     ensure_private(data)
+    check_format(data)  # Do not even create lock files in a folder of a newer format.
     with _start_lock(data) as start_lock:
+        ensure_format(data)
         users_lock = open_private(data / "users.lock")
         try:
             fcntl.flock(users_lock, fcntl.LOCK_SH)
             if not _join(data):
-                _launch(binary, data, start_lock)
+                _launch(find_binary(data), data, start_lock)
             pid, path = _read_running(data)
             return EmbeddedServer(data, path, pid, users_lock)
         except BaseException:
             os.close(users_lock)
             raise
+
+
+@contextmanager
+def keep_stopped(data: Path) -> Iterator[None]:
+    """Wait for an unused server to exit, and keep it from starting during the block.
+
+    Raises:
+        Refused: A process is using the server.
+    """
+    deadline = time.monotonic() + STOP_GRACE
+    while True:
+        with _start_lock(data):  # This blocks for as long as the supervisor is stopping the server.
+            if _is_free(data / "users.lock") and _is_free(data / "server.lock"):
+                yield
+                return
+        if time.monotonic() > deadline:
+            raise Refused(f"the server in {data} is in use; stop the programs that use it")
+        time.sleep(supervisor.POLL_INTERVAL)  # The supervisor needs start.lock to stop the server.
 
 
 @contextmanager
@@ -130,14 +154,18 @@ def _start_lock(data: Path) -> Iterator[int]:
 
 
 def _has_supervisor(data: Path) -> bool:
-    lock = open_private(data / "supervisor.lock")
+    return not _is_free(data / "supervisor.lock", shared=True)
+
+
+def _is_free(path: Path, *, shared: bool = False) -> bool:
+    lock = open_private(path)
     try:
-        fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        fcntl.flock(lock, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
     except BlockingIOError:
-        return True
+        return False
     else:
         fcntl.flock(lock, fcntl.LOCK_UN)
-        return False
+        return True
     finally:
         os.close(lock)
 
@@ -154,7 +182,9 @@ def _join(data: Path) -> bool:
         try:
             pid, path = _read_running(data)
         except FileNotFoundError:  # The first launch has just failed, or the file was deleted.
-            why = "but its file `running` is gone; stop the programs that use it and start again"
+            problem = (
+                "but its file `running` is gone; stop the programs that use it and start again"
+            )
         else:
             if supervisor.probe(os.fspath(path)) == "ready":
                 return True

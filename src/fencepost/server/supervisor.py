@@ -68,7 +68,7 @@ def _lock_file(name: str) -> int:
     return os.open(name, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
 
 
-def try_lock(fd: int) -> bool:
+def _try_lock(fd: int) -> bool:
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -81,7 +81,7 @@ def _lock_data() -> int:
     server = _lock_file("server.lock")
     deadline = time.monotonic() + STOP_TIMEOUT
     requested = False
-    while not try_lock(server):
+    while not _try_lock(server):
         if not requested:
             requested = True
             with contextlib.suppress(OSError):  # It may already be exiting.
@@ -175,7 +175,7 @@ def _until_unused(users: int, start: int) -> None:
         # Release it before taking start.lock, to avoid a deadlock.
         fcntl.flock(users, fcntl.LOCK_UN)
         fcntl.flock(start, fcntl.LOCK_EX)
-        if try_lock(users):
+        if _try_lock(users):
             return
         fcntl.flock(start, fcntl.LOCK_UN)
 
@@ -230,7 +230,7 @@ def main(binary: str, path: str, start: int, report: int) -> None:
     supervisor = _lock_file("supervisor.lock")
     child = 0
     try:
-        if not try_lock(supervisor):
+        if not _try_lock(supervisor):
             raise BlockingIOError("another supervisor is running in this directory")
         lock = _lock_data()
         child = _spawn(binary, path, lock)
