@@ -1,4 +1,4 @@
-"""The store that explorations use does what the real one does: the same calls, side by side."""
+"""The explorer's in-memory store returns the same results as ``SqlLikes``."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ likes_table = Table(
     Column("thing", Integer, primary_key=True),
     Column("person", Integer, primary_key=True),
 )
-PLACES = [ShardId("likes:l", number, 2) for number in (0, 1)]
+SHARDS = [ShardId("likes:l", number, 2) for number in (0, 1)]
 FIRST = {1: (1, 2), 2: ()}
 NOBODY_IS_3 = """CREATE TRIGGER IF NOT EXISTS nobody_is_3 BEFORE INSERT ON things_likes WHEN NEW.person = 3
 BEGIN SELECT RAISE(ABORT, 'no such user'); END"""
@@ -58,8 +58,8 @@ def sql_store(engine: Engine) -> SqlLikes:
     return store
 
 
-def begin_again(engine: Engine, store: SqlLikes) -> None:
-    """Both tables of the application as they are at first; fencepost's are empty."""
+def reset(engine: Engine, store: SqlLikes) -> None:
+    """Reset the application's tables to their initial rows, and empty fencepost's tables."""
     store.create_tables()
     with engine.begin() as connection:
         for table in (*metadata.sorted_tables, *_own_tables()):
@@ -71,7 +71,7 @@ def begin_again(engine: Engine, store: SqlLikes) -> None:
 
 
 def miscount(engine: Engine, model: ModelLikes, item: int, count: int) -> None:
-    """Somebody writes another count, past everything."""
+    """Overwrite an item's count in both stores."""
     with engine.begin() as connection:
         connection.execute(items_table.update().where(items_table.c.id == item).values(n=count))
     row = model.state.item(item)
@@ -86,7 +86,7 @@ def _own_tables() -> list[Table]:
 
 
 VERSIONS = st.tuples(st.integers(1, 2), st.integers(1, 4))
-# A version is given once, so what it says of a like is always the same.
+# Versions are unique in practice, so the same version always has the same state.
 CHANGES = st.builds(
     lambda user, version: Change(user, sum(version) % 2 == 1, version), st.integers(1, 3), VERSIONS
 )
@@ -128,55 +128,59 @@ CALLS = st.one_of(
     deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
-@given(calls=st.lists(st.tuples(st.sampled_from(PLACES), CALLS), max_size=12))
+@given(calls=st.lists(st.tuples(st.sampled_from(SHARDS), CALLS), max_size=12))
 @pytest.mark.parametrize("store", [ModelLikes, Objecting])
-def test_the_model_store_is_the_real_one(
+def test_model_store_matches_sql_store(
     store: type[ModelLikes], calls: list[tuple[ShardId, Any]], engine: Engine
 ) -> None:
     real, model = sql_store(engine), store(FIRST)
-    begin_again(engine, real)
+    reset(engine, real)
     if store is Objecting:
         with engine.begin() as connection:
             connection.exec_driver_sql(NOBODY_IS_3)
-    for place, (name, *arguments) in calls:
+    for shard, (name, *arguments) in calls:
         if name == "outside":
             miscount(engine, model, *arguments)
             continue
         if name == "commit":
-            arguments[2] = [batch for batch in arguments[2] if _at_home(place, batch.item)]
+            arguments[2] = [batch for batch in arguments[2] if _in_shard(shard, batch.item)]
             if not arguments[2]:
                 continue
-        asked = {"snapshot": 0, "inspect": 2}.get(name)
-        if asked is not None and not _at_home(place, arguments[asked]):
+        item_index = {"snapshot": 0, "inspect": 2}.get(name)
+        if item_index is not None and not _in_shard(shard, arguments[item_index]):
             continue
         if name == "snapshot":
             # A shard's row exists from its first use; both sides say epoch 0 before that.
-            assert real.epoch(place) == model.epoch(place)
-        mine = getattr(model, name)(place, *arguments)
-        theirs = getattr(real, name)(place, *arguments)
-        assert _plain(mine) == _plain(theirs), (name, arguments)
+            assert real.epoch(shard) == model.epoch(shard)
+        expected = getattr(model, name)(shard, *arguments)
+        actual = getattr(real, name)(shard, *arguments)
+        assert _normalize(expected) == _normalize(actual), (name, arguments)
     with engine.connect() as connection:
         rows = {tuple(row) for row in connection.execute(select(likes_table))}
         counts = dict(map(tuple, connection.execute(select(items_table))))
     assert rows == {(item, user) for item, row in model.state.items for user in row.likers}
     assert counts == {item: row.count for item, row in model.state.items}
-    set_aside = {(one.item, one.user): _plain(one) for one in real.poison(PLACES[0], 100)}
-    assert set_aside == dict(model.state.aside)
+    dead_letters = {
+        (letter.item, letter.user): _normalize(letter) for letter in real.poison(SHARDS[0], 100)
+    }
+    assert dead_letters == dict(model.state.aside)
 
 
-def _at_home(place: ShardId, item: int) -> bool:
-    """An item is always of the same shard, which keeps its version."""
-    return item % place.shards == place.shard
+def _in_shard(shard: ShardId, item: int) -> bool:
+    """Return whether the item belongs to the shard."""
+    return item % shard.shards == shard.shard
 
 
-def _plain(answer: Any) -> Any:
-    """Without what no contract orders."""
-    if isinstance(answer, Poisoned):
-        return replace(answer, at=0.0)
-    if isinstance(answer, Committed):
-        poison = sorted(map(_plain, answer.poison), key=lambda one: (one.item, one.user))
-        return replace(answer, poison=tuple(poison))
-    if isinstance(answer, Inspected):
-        return replace(answer, liked=tuple(sorted(answer.liked)))
-    likers = getattr(answer, "likers", None)
-    return replace(answer, likers=tuple(sorted(likers))) if likers is not None else answer
+def _normalize(result: Any) -> Any:
+    """Remove timestamps and ordering, which the store interface does not specify."""
+    if isinstance(result, Poisoned):
+        return replace(result, at=0.0)
+    if isinstance(result, Committed):
+        poison = sorted(
+            map(_normalize, result.poison), key=lambda letter: (letter.item, letter.user)
+        )
+        return replace(result, poison=tuple(poison))
+    if isinstance(result, Inspected):
+        return replace(result, liked=tuple(sorted(result.liked)))
+    likers = getattr(result, "likers", None)
+    return replace(result, likers=tuple(sorted(likers))) if likers is not None else result

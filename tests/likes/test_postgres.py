@@ -1,7 +1,4 @@
-"""The like cache on a real PostgreSQL, fsync on: exact deltas, and every way to be interrupted.
-
-What must hold at the end of each: rows, counters and the cache say the same, whatever happened.
-"""
+"""Likes on a real PostgreSQL under concurrency and failures. Rows, counts and cache must agree."""
 
 from __future__ import annotations
 
@@ -66,7 +63,7 @@ from support.worlds.likes import (
 if TYPE_CHECKING:
     from fencepost.likes import Likes
 
-PLACE = ShardId("likes:x", 0, 1)
+SHARD = ShardId("likes:x", 0, 1)
 
 
 @pytest.fixture
@@ -97,15 +94,15 @@ def batch(item: int, *changes: tuple[str, bool, int], whole: bool = True) -> Ite
 
 
 def opened(engine: Engine) -> SqlLikes:
-    """A store whose only shard stands at epoch 1."""
+    """Return a store whose only shard is at epoch 1."""
     store = SqlLikes(engine, **TABLES)
-    store.epoch(PLACE)
-    assert store.raise_epoch(PLACE, 0, 1)
+    store.epoch(SHARD)
+    assert store.raise_epoch(SHARD, 0, 1)
     return store
 
 
 def wait_for_lock(engine: Engine, running: Future[Any]) -> None:
-    """Until a transaction of this database waits for somebody's lock, and ``running`` still runs."""
+    """Wait until a transaction in this database is blocked on a lock."""
     waiting = text(
         "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() "
         "AND wait_event_type = 'Lock'"
@@ -121,7 +118,7 @@ def wait_for_lock(engine: Engine, running: Future[Any]) -> None:
 # -- the statements
 
 
-def test_likes_come_into_the_rows_and_the_counter(lab: Lab) -> None:
+def test_flush_writes_rows_and_count(lab: Lab) -> None:
     item = lab.item("u1", "u2")
     lab.like(item, "u3")
     lab.unlike(item, "u1")
@@ -146,9 +143,7 @@ def test_many_items_go_in_one_transaction_each_with_its_own_delta(lab: Lab) -> N
         lab.holds(item, likers)
 
 
-def test_a_transaction_holds_so_many_changes_and_no_more(
-    make_lab: LabMaker, engine: Engine
-) -> None:
+def test_batch_changes_limits_a_transaction(make_lab: LabMaker, engine: Engine) -> None:
     lab = make_lab(engine=engine, batch_changes=4)
     items = [lab.item(), lab.item(), lab.item()]
     for item in items:
@@ -163,26 +158,26 @@ def test_a_transaction_holds_so_many_changes_and_no_more(
 def test_a_committed_batch_that_comes_again_changes_nothing(engine: Engine) -> None:
     store = opened(engine)
     add_item(engine, 1, "old")
-    one = [batch(1, ("new", True, 5), ("old", False, 6))]
-    assert store.commit(PLACE, 1, 10, one) == Committed("", 2)
-    assert store.commit(PLACE, 1, 10, one) == Committed("", 0, 2)  # the reply had been lost
-    assert store.commit(PLACE, 1, 9, one).refused == "fence"
-    assert store.commit(PLACE, 2, 11, one).refused == "epoch"
+    batches = [batch(1, ("new", True, 5), ("old", False, 6))]
+    assert store.commit(SHARD, 1, 10, batches) == Committed("", 2)
+    assert store.commit(SHARD, 1, 10, batches) == Committed("", 0, 2)  # the reply had been lost
+    assert store.commit(SHARD, 1, 9, batches).refused == "fence"
+    assert store.commit(SHARD, 2, 11, batches).refused == "epoch"
     assert (rows_of(engine, 1), count_of(engine, 1)) == ({"new"}, 1)
 
 
-def test_an_orphan_is_told_and_stops_nobody(engine: Engine) -> None:
+def test_missing_item_is_reported_and_the_rest_is_committed(engine: Engine) -> None:
     store = opened(engine)
     add_item(engine, 1)
-    done = store.commit(PLACE, 1, 1, [batch(99, ("u", True, 1)), batch(1, ("u", True, 2))])
+    done = store.commit(SHARD, 1, 1, [batch(99, ("u", True, 1)), batch(1, ("u", True, 2))])
     assert (done.orphans, done.changed) == ((99,), 1)
 
 
-# -- somebody writes past us
+# -- writers outside fencepost
 
 
 def outside(engine: Engine, item: int, user: str, during: Callable[[], Any]) -> Any:
-    """While ``during`` runs, a like of an item is written by somebody else, and committed last."""
+    """Run ``during`` while another transaction inserts a like, which commits once ``during`` waits."""
     with ThreadPoolExecutor(1) as pool:
         with engine.begin() as connection:
             connection.execute(insert(likes_table).values(activity_id=item, user_id=user))
@@ -195,28 +190,23 @@ def test_a_row_that_somebody_else_inserts_meanwhile_moves_no_count(engine: Engin
     store = opened(engine)
     add_item(engine, 1)
     changes = [batch(1, ("both", True, 1), ("ours", True, 2))]
-    done = outside(engine, 1, "both", lambda: store.commit(PLACE, 1, 1, changes))
+    done = outside(engine, 1, "both", lambda: store.commit(SHARD, 1, 1, changes))
     assert done.changed == 1
     assert rows_of(engine, 1) == {"both", "ours"}
-    assert count_of(engine, 1) == 1, "one row is ours: the other writer keeps count of its own"
+    assert count_of(engine, 1) == 1, "the other writer must count its own row"
 
 
-def test_a_look_before_the_insert_would_break_on_it(
+def test_control_read_then_write_hits_a_duplicate_key(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The control: the statements that SQLite gets, whose write lock lets nobody between."""
     store = opened(engine)
     add_item(engine, 1)
-    monkeypatch.setattr(store, "_at_once", None)
-    monkeypatch.setattr(
-        store,
-        "_apply",
-        lambda connection, fresh, newest=(): store._apply_by_looking(connection, fresh),
-    )
+    monkeypatch.setattr(store._flush, "single_statement", None)
+    monkeypatch.setattr(store._flush, "_set_based", False)
     changes = [batch(1, ("both", True, 1), ("ours", True, 2))]
     seen: list[BaseException] = []
     event.listen(engine, "handle_error", lambda context: seen.append(context.sqlalchemy_exception))
-    outside(engine, 1, "both", lambda: store.commit(PLACE, 1, 1, changes))
+    outside(engine, 1, "both", lambda: store.commit(SHARD, 1, 1, changes))
     assert any(isinstance(error, IntegrityError) for error in seen)
 
 
@@ -242,23 +232,23 @@ own_likes = Table(
 
 @pytest.fixture
 def own_store(postgres_url: str) -> Iterator[SqlLikes]:
-    """On tables for which SQLAlchemy makes values in Python, with one item; its shard stands at epoch 1."""
+    """A store at epoch 1 on tables with Python-side defaults and one item."""
     engine = create_engine(postgres_url, connect_args={"options": "-c timezone=Asia/Tokyo"})
     own.create_all(engine)
     store = SqlLikes(engine, item=own_items.c.id, count=own_items.c.like_count, likes=own_likes)
     store.create_tables()
-    store.epoch(PLACE)
-    store.raise_epoch(PLACE, 0, 1)
+    store.epoch(SHARD)
+    store.raise_epoch(SHARD, 0, 1)
     with engine.begin() as connection:
         connection.execute(insert(own_items).values(id=1))
     yield store
     engine.dispose()
 
 
-def test_columns_whose_values_python_makes_get_them(own_store: SqlLikes) -> None:
-    done = own_store.commit(PLACE, 1, 1, [batch(1, ("a", True, 1), ("b", True, 2))])
+def test_python_side_defaults_are_applied(own_store: SqlLikes) -> None:
+    done = own_store.commit(SHARD, 1, 1, [batch(1, ("a", True, 1), ("b", True, 2))])
     assert (done.changed, done.poison) == (2, ())
-    assert own_store.commit(PLACE, 1, 2, [batch(1, ("a", False, 3))]).changed == 1
+    assert own_store.commit(SHARD, 1, 2, [batch(1, ("a", False, 3))]).changed == 1
     with own_store.engine.connect() as connection:
         assert connection.execute(select(own_items)).all() == [(1, 1, "just now")]
         ((_, _, user, at, source),) = connection.execute(select(own_likes)).all()
@@ -267,11 +257,11 @@ def test_columns_whose_values_python_makes_get_them(own_store: SqlLikes) -> None
 
 
 @pytest.mark.parametrize("liked", [True, False])
-def test_a_writer_beside_rows_that_python_makes_moves_no_count(
+def test_concurrent_writer_is_not_counted_twice_with_python_side_defaults(
     own_store: SqlLikes, liked: bool
 ) -> None:
-    """Somebody likes, or unlikes, what a flush is about to."""
-    before = own_store.commit(PLACE, 1, 1, [batch(1, ("both", not liked, 1))]).changed
+    """Another transaction makes the same change as the flush."""
+    before = own_store.commit(SHARD, 1, 1, [batch(1, ("both", not liked, 1))]).changed
     changes = [batch(1, ("both", liked, 2), ("ours", True, 3))]
     with ThreadPoolExecutor(1) as pool:
         with own_store.engine.begin() as other:
@@ -279,7 +269,7 @@ def test_a_writer_beside_rows_that_python_makes_moves_no_count(
                 other.execute(insert(own_likes).values(activity_id=1, user_id="both"))
             else:
                 other.execute(delete(own_likes))
-            running = pool.submit(own_store.commit, PLACE, 1, 2, changes)
+            running = pool.submit(own_store.commit, SHARD, 1, 2, changes)
             wait_for_lock(own_store.engine, running)
         assert running.result().changed == 1
     with own_store.engine.connect() as connection:
@@ -299,7 +289,7 @@ class Song(Base):
     hearts: Mapped[int] = mapped_column("like_count", default=0)
 
 
-class Heart(Base):
+class SongLike(Base):
     __tablename__ = "song_likes"
     song: Mapped[int] = mapped_column("activity_id", primary_key=True)
     user: Mapped[str] = mapped_column("user_id", primary_key=True)
@@ -309,34 +299,34 @@ class Heart(Base):
 def test_classes_are_tables(postgres_url: str) -> None:
     engine = create_engine(postgres_url)
     Base.metadata.create_all(engine)
-    store = SqlLikes(engine, item=Song.number, count=Song.hearts, likes=Heart, liked_at=None)
+    store = SqlLikes(engine, item=Song.number, count=Song.hearts, likes=SongLike, liked_at=None)
     store.create_tables()
-    store.epoch(PLACE)
-    store.raise_epoch(PLACE, 0, 1)
+    store.epoch(SHARD)
+    store.raise_epoch(SHARD, 0, 1)
     with engine.begin() as connection:
         connection.execute(insert(Song).values(number=1))
-    assert store.commit(PLACE, 1, 1, [batch(1, ("a", True, 1))]).changed == 1
-    assert store.snapshot(PLACE, 1, "a", 10) == Snapshot(1, 1, ("a",), True)
+    assert store.commit(SHARD, 1, 1, [batch(1, ("a", True, 1))]).changed == 1
+    assert store.snapshot(SHARD, 1, "a", 10) == Snapshot(1, 1, ("a",), True)
     engine.dispose()
 
 
-def test_a_flush_goes_to_the_schema_that_the_engine_says(postgres_url: str, engine: Engine) -> None:
+def test_flush_follows_schema_translate_map(postgres_url: str, engine: Engine) -> None:
     with engine.begin() as connection:
         connection.execute(text("CREATE SCHEMA tenant"))
     tenant = prepared(postgres_url, execution_options={"schema_translate_map": {None: "tenant"}})
-    for one in (engine, tenant):
-        add_item(one, 1)
-    stores = [opened(one) for one in (engine, tenant)]
-    assert stores[1].commit(PLACE, 1, 1, [batch(1, ("u", True, 1))]).changed == 1
+    for database in (engine, tenant):
+        add_item(database, 1)
+    stores = [opened(database) for database in (engine, tenant)]
+    assert stores[1].commit(SHARD, 1, 1, [batch(1, ("u", True, 1))]).changed == 1
     assert (rows_of(tenant, 1), rows_of(engine, 1)) == ({"u"}, set())
     tenant.dispose()
 
 
-# -- a flush that is one statement, and what it must not overlook
+# -- stale snapshots in the single-statement flush
 
 
-def blind(engine: Engine, guard: str) -> None:
-    """Take a guard out of the one statement."""
+def remove_guard(engine: Engine, guard: str) -> None:
+    """Replace a condition of the single-statement flush with TRUE."""
     found: list[str] = []
 
     def alter(*seen: Any) -> tuple[str, Any]:
@@ -351,50 +341,51 @@ def blind(engine: Engine, guard: str) -> None:
 
 
 def behind_another_flush(engine: Engine, store: SqlLikes) -> Committed:
-    """A flush waits for another one, which writes a like that it is to take back (and takes one
-    away, so that the count, and with it the item's row, stays as it is)."""
+    """Flush an unlike while the like is still uncommitted.
+
+    The first flush also removes a like, so the count and the item's row stay unchanged.
+    """
     add_item(engine, 1, "a", "z")
     with ThreadPoolExecutor(1) as pool:
         with engine.begin() as first:
             changes = [batch(1, ("u", True, 1), ("z", False, 2))]
-            assert store._commit(first, PLACE, 1, 1, changes).changed == 2
+            assert store._flush.commit(first, SHARD, 1, 1, changes).changed == 2
             second = [batch(1, ("u", False, 3), ("a", True, 4))]
-            running = pool.submit(store.commit, PLACE, 1, 2, second)
+            running = pool.submit(store.commit, SHARD, 1, 2, second)
             wait_for_lock(engine, running)
         return running.result()
 
 
-SAW = (
+FENCE_UNCHANGED = (
     "fencepost_fence.fence = (SELECT before.fence \nFROM fencepost_fence AS before "
     "\nWHERE before.scope = %(of_scope)s::VARCHAR)"
 )
 
 
 def test_a_flush_that_waited_for_another_one_sees_what_that_wrote(engine: Engine) -> None:
-    """It saw the moment before it waited, so it applies nothing of that and reads anew."""
+    """Its snapshot predates the wait, so it must fall back and read again."""
     done = behind_another_flush(engine, opened(engine))
     assert (done.changed, done.skipped) == (1, 0)
     assert rows_of(engine, 1) == {"a"}
     assert not drifted(engine)
 
 
-def test_a_flush_that_overlooks_that_it_waited_leaves_a_like(engine: Engine) -> None:
-    """The control."""
+def test_control_without_the_fence_check_an_unlike_is_lost(engine: Engine) -> None:
     store = opened(engine)
-    blind(engine, SAW)
+    remove_guard(engine, FENCE_UNCHANGED)
     behind_another_flush(engine, store)
     assert rows_of(engine, 1) == {"a", "u"}
 
 
 def behind_a_writer(engine: Engine, store: SqlLikes) -> Committed:
-    """A flush waits for somebody who writes a like past fencepost, with its count, and commits."""
+    """Flush while an outside writer has an uncommitted like and count update."""
     add_item(engine, 1)
     with ThreadPoolExecutor(1) as pool:
         with engine.begin() as other:
             other.execute(update(activities).values(like_count=1))
             other.execute(insert(likes_table).values(activity_id=1, user_id="x"))
             running = pool.submit(
-                store.commit, PLACE, 1, 1, [batch(1, ("x", False, 1), ("u", True, 2))]
+                store.commit, SHARD, 1, 1, [batch(1, ("x", False, 1), ("u", True, 2))]
             )
             wait_for_lock(engine, running)
         return running.result()
@@ -406,10 +397,9 @@ def test_a_flush_that_waited_for_a_writer_sees_what_that_wrote(engine: Engine) -
     assert not drifted(engine)
 
 
-def test_a_flush_that_overlooks_that_a_row_changed_leaves_a_like(engine: Engine) -> None:
-    """The control."""
+def test_control_without_the_row_version_check_an_unlike_is_lost(engine: Engine) -> None:
     store = opened(engine)
-    blind(engine, "activities.xmin = seen.xmin")
+    remove_guard(engine, "activities.xmin = seen.xmin")
     behind_a_writer(engine, store)
     assert rows_of(engine, 1) == {"u", "x"}
 
@@ -420,9 +410,9 @@ def test_a_flush_that_waited_for_a_deletion_writes_nothing(engine: Engine) -> No
     add_item(engine, 2)
     with ThreadPoolExecutor(1) as pool:
         with engine.begin() as other:
-            assert store._remove_item(other, PLACE, 1) == 1
+            assert store._maintenance.remove_item(other, 1) == 1
             changes = [batch(1, ("u", True, 1)), batch(2, ("u", True, 2))]
-            running = pool.submit(store.commit, PLACE, 1, 1, changes)
+            running = pool.submit(store.commit, SHARD, 1, 1, changes)
             wait_for_lock(engine, running)
         done = running.result()
     assert (done.orphans, done.changed) == ((1,), 1)
@@ -431,7 +421,7 @@ def test_a_flush_that_waited_for_a_deletion_writes_nothing(engine: Engine) -> No
 
 
 def during_the_snapshot(engine: Engine, store: SqlLikes) -> tuple[int, int]:
-    """Count and rows of a snapshot, where somebody likes and commits between the two statements."""
+    """Return a snapshot's count and number of likers when a like commits between its queries."""
 
     def between(*seen: Any) -> None:
         if "like_count" in seen[2] and not done:
@@ -447,7 +437,7 @@ def during_the_snapshot(engine: Engine, store: SqlLikes) -> tuple[int, int]:
     done: list[bool] = []
     event.listen(engine, "before_cursor_execute", between)
     event.listen(engine, "after_cursor_execute", after)
-    snapshot = store.snapshot(PLACE, 1, "u", 10)
+    snapshot = store.snapshot(SHARD, 1, "u", 10)
     assert snapshot.count is not None
     assert snapshot.likers is not None
     return snapshot.count, len(snapshot.likers)
@@ -468,14 +458,14 @@ def test_r13_control_two_moments_would_not_agree(
     assert during_the_snapshot(engine, store) == (1, 2)
 
 
-# -- interrupted, by the database
+# -- database errors
 
 
 @pytest.fixture
 def impatient(postgres_url: str, engine: Engine) -> Iterator[Engine]:
-    """Sessions that look for a deadlock before the others do, so that they are its victims.
+    """An engine whose sessions check for deadlocks first and so become the victims.
 
-    They look once a wait: by then the other one must wait, too, on a slow machine as well.
+    PostgreSQL checks once per wait, so the delay must let the other session block first.
     """
     impatient = create_engine(postgres_url, connect_args={"options": "-c deadlock_timeout=2s"})
     yield impatient
@@ -483,13 +473,13 @@ def impatient(postgres_url: str, engine: Engine) -> Iterator[Engine]:
 
 
 def provoke_a_deadlock(engine: Engine, victim: SqlLikes) -> Committed:
-    """Somebody locks item 2 and wants item 1, which the flush has locked and which wants item 2."""
+    """Lock items 2 and 1 while a flush locks them in the opposite order."""
     with ThreadPoolExecutor(1) as pool, engine.connect() as other:
         other.execute(text("SET deadlock_timeout = '60s'"))
         lock = select(activities.c.id).with_for_update()
         other.execute(lock.where(activities.c.id == 2))
         flush = pool.submit(
-            victim.commit, PLACE, 1, 1, [batch(2, ("u", True, 1)), batch(1, ("u", True, 2))]
+            victim.commit, SHARD, 1, 1, [batch(2, ("u", True, 1)), batch(1, ("u", True, 2))]
         )
         wait_for_lock(engine, flush)
         other.execute(lock.where(activities.c.id == 1))
@@ -505,7 +495,7 @@ def test_the_victim_of_a_deadlock_tries_again(engine: Engine, impatient: Engine)
     assert not drifted(engine)
 
 
-def test_without_another_try_it_is_told_that_nothing_was_applied(
+def test_control_without_retries_a_deadlock_is_unavailable(
     engine: Engine, impatient: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transactions, "_TRIES", 1)
@@ -529,7 +519,7 @@ def test_what_could_not_be_serialized_is_tried_again(engine: Engine) -> None:
         tries.append(count)
         connection.execute(update(activities).values(like_count=count + 1))
 
-    transact(engine, work, write=False)  # one snapshot, which a writer can't keep to
+    transact(engine, work, write=False)  # Use REPEATABLE READ to provoke the failure.
     assert tries == [0, 10]
     assert count_of(engine, 1) == 11
 
@@ -554,7 +544,7 @@ def test_a_statement_that_runs_out_of_time_applied_nothing(
     ("options", "why"),
     [("-c default_transaction_read_only=on", "read-only"), ("-c role=pg_monitor", "permission")],
 )
-def test_a_database_that_lets_us_write_nothing_says_so(
+def test_read_only_database_is_unavailable(
     postgres_url: str, engine: Engine, options: str, why: str
 ) -> None:
     """A replica's URL, or a user without rights."""
@@ -562,10 +552,10 @@ def test_a_database_that_lets_us_write_nothing_says_so(
     add_item(engine, 1)
     reader = create_engine(postgres_url, connect_args={"options": options})
     store = SqlLikes(reader, **TABLES)
-    with pytest.raises(Unavailable, match=f"nothing was applied there: .*{why}"):
-        store.commit(PLACE, 1, 1, [batch(1, ("u", True, 1))])
     with pytest.raises(Unavailable, match=why):
-        store.raise_epoch(PLACE, 1, 2)
+        store.commit(SHARD, 1, 1, [batch(1, ("u", True, 1))])
+    with pytest.raises(Unavailable, match=why):
+        store.raise_epoch(SHARD, 1, 2)
     reader.dispose()
 
 
@@ -574,7 +564,7 @@ def test_a_connection_that_died_idle_is_replaced(engine: Engine, postgres: Postg
     add_item(engine, 1)
     killed = kill_sessions(postgres, engine)
     assert killed > 0
-    assert store.commit(PLACE, 1, 1, [batch(1, ("u", True, 1))]).changed == 1
+    assert store.commit(SHARD, 1, 1, [batch(1, ("u", True, 1))]).changed == 1
 
 
 def kill_sessions(postgres: PostgresProcess, engine: Engine) -> int:
@@ -637,7 +627,7 @@ def test_a_flush_whose_connection_breaks_is_sent_again_and_not_doubled(
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_a_flush_that_never_hears_back_is_unknown_and_not_doubled(
+def test_flush_without_any_reply_is_unknown_and_applied_once(
     when: Any, postgres: PostgresProcess, postgres_url: str, engine: Engine, make_lab: LabMaker
 ) -> None:
     with CommitCutter(postgres) as cutter:
@@ -648,15 +638,15 @@ def test_a_flush_that_never_hears_back_is_unknown_and_not_doubled(
         lab.unlike(item, "a")
         for _ in range(transactions._TRIES):
             cutter.cut(when)
-        with pytest.raises(OutcomeUnknown) as told:
+        with pytest.raises(OutcomeUnknown) as raised:
             lab.flushed(item)
-        assert "nothing was applied" not in str(told.value)
+        assert "nothing was applied" not in str(raised.value)
         assert set(lab.journal(item)) == {"uu", "ua"}, "nothing left the journal"
         lab.holds(item, {"u"}, {"a"})
         cut_off.dispose()
 
 
-def test_a_deferred_constraint_that_objects_at_commit_undid_all(engine: Engine) -> None:
+def test_deferred_constraint_failure_is_not_an_unknown_outcome(engine: Engine) -> None:
     with engine.begin() as connection:
         connection.execute(
             text("CREATE TABLE strict (id int REFERENCES activities DEFERRABLE INITIALLY DEFERRED)")
@@ -672,32 +662,32 @@ def test_a_deferred_constraint_that_objects_at_commit_undid_all(engine: Engine) 
 # -- many processes
 
 
-class Crowd:
-    """Threads that like and unlike at random through one face, and what they were told last."""
+class Traffic:
+    """Threads that like and unlike at random, and the last acknowledged state of each pair."""
 
     def __init__(self, likes: Likes, items: int, users: int, seed: int) -> None:
         self.likes = likes
         self.items = range(1, items + 1)
         self.users = [f"u{number}" for number in range(users)]
-        self.told: dict[tuple[int, str], bool] = {}
+        self.acknowledged: dict[tuple[int, str], bool] = {}
         self._seed = seed
 
     def run(self, changes: int, threads: int = 4) -> None:
-        """Each thread has users of its own, so that the last word on each pair is known."""
+        """Give each thread its own users, so that the final state of each pair is known."""
         with ThreadPoolExecutor(threads) as pool:
             for done in [pool.submit(self._work, n, threads, changes) for n in range(threads)]:
                 done.result()
 
     def _work(self, number: int, threads: int, changes: int) -> None:
-        dice = random.Random(f"{self._seed} {number}")
+        rng = random.Random(f"{self._seed} {number}")
         mine = self.users[number::threads]
         for _ in range(changes // threads):
-            item, user, liked = dice.choice(self.items), dice.choice(mine), dice.random() < 0.6
+            item, user, liked = rng.choice(self.items), rng.choice(mine), rng.random() < 0.6
             self.likes.set(item, user, liked=liked)
-            self.told[item, user] = liked
+            self.acknowledged[item, user] = liked
 
     def holds(self, engine: Engine) -> None:
-        """All is in SQL: rows, counters and the cache say what was told last."""
+        """Drain the journal and check rows, counts and cache against the acknowledged states."""
         for _ in range(5):
             with contextlib.suppress(Unavailable, OutcomeUnknown):
                 if self.likes.drain(30.0) == 0:
@@ -705,7 +695,11 @@ class Crowd:
         assert self.likes.backlog().items == 0
         assert not drifted(engine)
         for item in self.items:
-            likers = {user for (one, user), liked in self.told.items() if one == item and liked}
+            likers = {
+                user
+                for (liked_item, user), liked in self.acknowledged.items()
+                if liked_item == item and liked
+            }
             assert rows_of(engine, item) == likers
             assert self.likes.status(item).count == len(likers)
             for user in likers:
@@ -713,24 +707,24 @@ class Crowd:
 
 
 @pytest.fixture
-def crowd(server_url: str, namespace: str, engine: Engine) -> Iterator[Crowd]:
+def traffic(server_url: str, namespace: str, engine: Engine) -> Iterator[Traffic]:
     with Client.from_url(server_url, namespace=namespace) as client:
         likes = client.likes(NAME, store=SqlLikes(engine, **TABLES), options=OPTIONS)
         for item in range(1, 9):
             add_item(engine, item)
-        yield Crowd(likes, 8, 24, seed=1)
+        yield Traffic(likes, 8, 24, seed=1)
 
 
 def test_flushers_in_several_processes_count_right(
-    crowd: Crowd, server_url: str, namespace: str, postgres_url: str, engine: Engine
+    traffic: Traffic, server_url: str, namespace: str, postgres_url: str, engine: Engine
 ) -> None:
     with flushing(server_url, namespace, postgres_url, processes=2):
-        crowd.run(800)
-    crowd.holds(engine)
+        traffic.run(800)
+    traffic.holds(engine)
 
 
 def test_sessions_killed_at_random_lose_and_double_nothing(
-    crowd: Crowd,
+    traffic: Traffic,
     server_url: str,
     namespace: str,
     postgres: PostgresProcess,
@@ -741,37 +735,37 @@ def test_sessions_killed_at_random_lose_and_double_nothing(
     killed: list[Any] = []
 
     def kill() -> None:
-        dice = random.Random(2)
+        rng = random.Random(2)
         while not over.is_set():
             sessions = postgres.execute(
                 f"SELECT pid FROM pg_stat_activity WHERE datname = '{engine.url.database}' "
                 "AND xact_start IS NOT NULL"  # in the middle of a transaction
             )
             if sessions:
-                (victim,) = dice.choice(sessions)
+                (victim,) = rng.choice(sessions)
                 killed.extend(postgres.execute(f"SELECT pg_terminate_backend({victim})"))
 
     with flushing(server_url, namespace, postgres_url, processes=2):
-        # Opened while nobody kills: what is asked here is what happens to flushes.
-        for item in crowd.items:
-            crowd.likes.status(item, "u0")
+        # Load the items first, so that only flushes are interrupted.
+        for item in traffic.items:
+            traffic.likes.status(item, "u0")
         with ThreadPoolExecutor(1) as pool:
             killing = pool.submit(kill)
             while len(killed) < 10:
-                crowd.run(200)
+                traffic.run(200)
             over.set()
             killing.result()
-    crowd.holds(engine)
+    traffic.holds(engine)
 
 
-def test_who_was_told_committed_is_in_sql_whatever_was_killed(
+def test_committed_likes_survive_killed_sessions(
     server_url: str, namespace: str, postgres: PostgresProcess, engine: Engine
 ) -> None:
     over = threading.Event()
     killed: list[Any] = []
 
     def kill() -> None:
-        while not over.is_set() and len(killed) < 6:  # else none may ever get through
+        while not over.is_set() and len(killed) < 6:  # Stop eventually, so that some succeed.
             killed.extend(
                 postgres.execute(
                     "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
@@ -785,18 +779,18 @@ def test_who_was_told_committed_is_in_sql_whatever_was_killed(
         options = LikeOptions(shards=1, flush_delay=3600)
         likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=options)
         likes.status(1)
-        told: list[str] = []
+        acknowledged: list[str] = []
         unknown: list[str] = []
 
         def caller(number: int) -> None:
-            for turn in range(12):
-                user = f"u{number}-{turn}"
+            for index in range(12):
+                user = f"u{number}-{index}"
                 try:
                     likes.like(1, user, durability="committed")
                 except OutcomeUnknown:
                     unknown.append(user)
                 else:
-                    told.append(user)
+                    acknowledged.append(user)
 
         with ThreadPoolExecutor(9) as pool:
             killing = pool.submit(kill)
@@ -805,19 +799,19 @@ def test_who_was_told_committed_is_in_sql_whatever_was_killed(
             over.set()
             killing.result()
         assert killed
-        assert told
-        assert set(told) <= rows_of(engine, 1), "nothing was flushed but for those who waited"
+        assert acknowledged
+        assert set(acknowledged) <= rows_of(engine, 1), (
+            "nothing was flushed but for those who waited"
+        )
         for _ in range(5):
             with contextlib.suppress(Unavailable, OutcomeUnknown):
                 if likes.drain(30.0) == 0:
                     break
-        assert rows_of(engine, 1) == {*told, *unknown}
+        assert rows_of(engine, 1) == {*acknowledged, *unknown}
         assert not drifted(engine)
 
 
-def test_a_database_killed_in_the_middle_of_flushes_goes_on_where_it_was(
-    server_url: str, namespace: str
-) -> None:
+def test_flushing_resumes_after_a_database_crash(server_url: str, namespace: str) -> None:
     require("postgres", has_postgres())
     with PostgresProcess() as own, Client.from_url(server_url, namespace=namespace) as client:
         url = own.create_database()
@@ -825,16 +819,16 @@ def test_a_database_killed_in_the_middle_of_flushes_goes_on_where_it_was(
         likes = client.likes(NAME, store=SqlLikes(engine, **TABLES), options=OPTIONS)
         for item in range(1, 9):
             add_item(engine, item)
-        crowd = Crowd(likes, 8, 24, seed=3)
-        for item in crowd.items:
+        traffic = Traffic(likes, 8, 24, seed=3)
+        for item in traffic.items:
             likes.status(item)
         with flushing(server_url, namespace, url, processes=2):
             for _ in range(2):
-                crowd.run(200)
+                traffic.run(200)
                 own.kill()
-                crowd.run(200)  # the likes go on
+                traffic.run(200)  # the likes go on
                 own.start()
-            crowd.holds(engine)
+            traffic.holds(engine)
         engine.dispose()
 
 
@@ -857,7 +851,7 @@ strict_likes = Table(
 )
 
 
-def test_ids_that_a_column_cannot_hold_are_refused_at_the_door(postgres_url: str) -> None:
+def test_ids_that_do_not_fit_the_column_are_rejected(postgres_url: str) -> None:
     engine = create_engine(postgres_url)
     store = SqlLikes(
         engine, item=strict_items.c.id, count=strict_items.c.like_count, likes=strict_likes
@@ -873,18 +867,18 @@ def test_ids_that_a_column_cannot_hold_are_refused_at_the_door(postgres_url: str
     engine.dispose()
 
 
-def test_a_time_without_a_zone_is_utc_whatever_the_session_thinks(postgres_url: str) -> None:
+def test_naive_timestamps_are_utc_in_any_session_zone(postgres_url: str) -> None:
     engine = create_engine(postgres_url, connect_args={"options": "-c timezone=Asia/Tokyo"})
     strict.create_all(engine)
     store = SqlLikes(
         engine, item=strict_items.c.id, count=strict_items.c.like_count, likes=strict_likes
     )
     store.create_tables()
-    store.epoch(PLACE)
-    store.raise_epoch(PLACE, 0, 1)
+    store.epoch(SHARD)
+    store.raise_epoch(SHARD, 0, 1)
     with engine.begin() as connection:
         connection.execute(insert(strict_items).values(id=1))
-    store.commit(PLACE, 1, 1, [batch(1, ("u", True, 1))])
+    store.commit(SHARD, 1, 1, [batch(1, ("u", True, 1))])
     age = func.timezone("UTC", func.now()) - strict_likes.c.liked_at
     with engine.connect() as connection:
         seconds = connection.execute(select(func.extract("epoch", age))).scalar_one()
@@ -892,11 +886,11 @@ def test_a_time_without_a_zone_is_utc_whatever_the_session_thinks(postgres_url: 
     engine.dispose()
 
 
-# -- the async face
+# -- async
 
 
 @pytest.mark.anyio
-async def test_the_async_face_and_engine(
+async def test_async_client_and_engine(
     server_url: str, namespace: str, postgres_url: str, engine: Engine
 ) -> None:
     asynchronous = create_async_engine(postgres_url)

@@ -29,7 +29,7 @@ def store(request, tmp_path):
     metadata.create_all(engine)
     store = SqlLikes(engine, **TABLES)
     if request.param == "sqlite without JSON":
-        store._sqlite = None
+        store._reads.sqlite = None
     store.create_tables()
     assert store.raise_epoch(SHARD, store.epoch(SHARD), 1)
     yield store
@@ -73,7 +73,9 @@ def test_every_statement_uses_an_index(store):
         changes = (Change(f"new{fence}", True, (1, fence)), Change(f"u{fence}", False, (1, fence)))
         batches = [ItemBatch(item, True, changes) for item in (1, small)]
         assert store.commit(SHARD, 1, fence, batches).changed == 3
-        store._at_once = None  # The second commit uses PostgreSQL's multi-statement path.
+        store._flush.single_statement = (
+            None  # The second commit uses PostgreSQL's multi-statement path.
+        )
     for item in (1, small):
         store.snapshot(SHARD, item, "u5", 100)
     store.snapshot_many([SnapshotRequest(SHARD, item, "u5", 100) for item in (1, small, small + 1)])

@@ -1,4 +1,4 @@
-"""Likes on the tables that applications have: their ids, their other columns, and what can't work."""
+"""Like stores on the kinds of table that applications have, and the tables that are rejected."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from sqlalchemy import (
     text,
     update,
 )
-from sqlalchemy.dialects import mysql, postgresql
+from sqlalchemy.dialects import mssql, postgresql
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from sqlalchemy.pool import StaticPool
@@ -45,7 +45,7 @@ from fencepost import AsyncClient, Client
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.likes import AsyncSqlLikes, LikeOptions, LikeStatus, SqlLikes
 from fencepost.likes.sql.ids import IdColumn
-from fencepost.likes.sql.statements import Statements
+from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import Like, ShardId
 from fencepost.sql import dialects
 from fencepost.sql.transactions import autocommit_async
@@ -76,7 +76,7 @@ class Application:
             Column("id", item, primary_key=True),
             Column("like_count", Integer, nullable=False, server_default="0"),
         )
-        self.hearts = Table(
+        self.like_rows = Table(
             "hearts",
             tables,
             Column("post_id", ForeignKey(self.posts.c.id), primary_key=True),
@@ -88,7 +88,12 @@ class Application:
 
     def tables(self) -> dict[str, Any]:
         c = self.posts.c
-        return {"item": c.id, "count": c.like_count, "likes": self.hearts, "like_item": "post_id"}
+        return {
+            "item": c.id,
+            "count": c.like_count,
+            "likes": self.like_rows,
+            "like_item": "post_id",
+        }
 
     def store(self) -> SqlLikes:
         store = SqlLikes(self.engine, **self.tables())
@@ -97,11 +102,11 @@ class Application:
 
     def write(self, *posts: Any) -> None:
         with self.engine.begin() as connection:
-            connection.execute(insert(self.posts), [{"id": one} for one in posts])
+            connection.execute(insert(self.posts), [{"id": value} for value in posts])
 
     def rows(self) -> int:
         with self.engine.connect() as connection:
-            return connection.execute(select(func.count()).select_from(self.hearts)).scalar_one()
+            return connection.execute(select(func.count()).select_from(self.like_rows)).scalar_one()
 
 
 @pytest.fixture(params=["sqlite", "postgres"])
@@ -120,16 +125,16 @@ def likes_of(client: Client, store: SqlLikes) -> Likes:
 def read_all(page: Callable[[str | None], Page[Any]]) -> set[Any]:
     found, after = [], None
     while True:
-        some = page(after)
-        found += some.items
-        if some.after is None:
+        result = page(after)
+        found += result.items
+        if result.after is None:
             assert len(found) == len(set(found)), "each once"
             return set(found)
-        after = some.after
+        after = result.after
 
 
-def all_goes_well(likes: Likes, items: Sequence[Any], users: Sequence[Any]) -> None:
-    """What an application does with likes comes out right, in the cache and in SQL."""
+def check_all_operations(likes: Likes, items: Sequence[Any], users: Sequence[Any]) -> None:
+    """Run every like operation and check the results in the cache and in SQL."""
     for item in items:
         for user in users:
             likes.like(item, user)
@@ -153,7 +158,7 @@ def all_goes_well(likes: Likes, items: Sequence[Any], users: Sequence[Any]) -> N
 
 
 class Guid(TypeDecorator[uuid.UUID]):
-    """As applications had it before SQLAlchemy had one: PostgreSQL's own type, else 32 characters."""
+    """A portable UUID type from before SQLAlchemy 2: native on PostgreSQL, otherwise CHAR(32)."""
 
     impl = CHAR
     cache_ok = True
@@ -174,11 +179,11 @@ class Guid(TypeDecorator[uuid.UUID]):
     [(Uuid(), uuid.UUID), (Uuid(as_uuid=False), str), (Guid(), uuid.UUID)],
     ids=["objects", "text", "a type of one's own"],
 )
-def test_ids_may_be_uuids(client: Client, engine: Engine, kind: Any, made: Any) -> None:
+def test_ids_may_be_uuids(client: Client, engine: Engine, kind: Any, id_type: Any) -> None:
     app = Application(engine, kind, kind)
-    items, users = ([made(str(uuid.uuid4())) for _ in range(number)] for number in (2, 3))
+    items, users = ([id_type(str(uuid.uuid4())) for _ in range(number)] for number in (2, 3))
     app.write(*items)
-    all_goes_well(likes_of(client, app.store()), items, users)
+    check_all_operations(likes_of(client, app.store()), items, users)
     assert app.rows() == 1
 
 
@@ -189,12 +194,12 @@ def test_a_uuid_is_one_user_however_it_is_written(client: Client, engine: Engine
     user = uuid.uuid4()
     for written in (str(user), str(user).upper(), user.hex, user):
         assert likes.like(1, written).count == 1
-    with pytest.raises(Refused, match="is a UUID, got 'ann'"):
+    with pytest.raises(Refused, match="UUID"):
         likes.like(1, "ann")
 
 
 def test_text_that_a_column_would_lengthen_is_refused(postgres_url: str) -> None:
-    """CHAR gives back 'ann     ', who would be somebody else."""
+    """CHAR pads 'ann' with spaces, which would be a different user."""
     engine = create_engine(postgres_url)
     store = Application(engine, Integer, CHAR(8)).store()
     assert store.user_id(store.user_key("annabell")) == "annabell"
@@ -206,8 +211,8 @@ def test_text_that_a_column_would_lengthen_is_refused(postgres_url: str) -> None
 # -- drivers
 
 
-def test_psycopg2_tells_why_as_well(client: Client, postgres_url: str) -> None:
-    """It has another name for the code of an error; without it a row that a trigger refuses stops all."""
+def test_psycopg2_row_errors_are_dead_lettered(client: Client, postgres_url: str) -> None:
+    """psycopg2 exposes the SQLSTATE under a different attribute than psycopg."""
     engine = create_engine(make_url(postgres_url).set(drivername="postgresql+psycopg2"))
     app = Application(engine)
     app.write(1, 2)
@@ -226,24 +231,24 @@ def test_psycopg2_tells_why_as_well(client: Client, postgres_url: str) -> None:
     likes.like(1, "banned")
     likes.like(1, "ann")
     assert likes.drain() == 0
-    assert [one.user for one in likes.poison()] == ["banned"]
+    assert [value.user for value in likes.poison()] == ["banned"]
     likes.forget_user("banned")
-    all_goes_well(likes, [1, 2], ["ann", "bob", "cyd"])
+    check_all_operations(likes, [1, 2], ["ann", "bob", "cyd"])
     engine.dispose()
 
 
-# -- how it begins
+# -- construction
 
 
 def test_processes_that_start_together_all_find_their_tables(engine: Engine) -> None:
     app = Application(engine)
-    at_once = threading.Barrier(8)
+    barrier = threading.Barrier(8)
 
     def start(_: int) -> None:
         own = create_engine(engine.url)
         try:
             own.connect().close()
-            at_once.wait()
+            barrier.wait()
             SqlLikes(own, **app.tables()).create_tables()
         finally:
             own.dispose()
@@ -254,30 +259,30 @@ def test_processes_that_start_together_all_find_their_tables(engine: Engine) -> 
 
 def test_a_database_that_is_not_known_is_refused_when_the_store_is_made() -> None:
     tables = Application(create_engine("sqlite://")).tables()
-    with pytest.raises(Refused, match="databases known are SQLite and PostgreSQL, got mysql"):
-        Statements(mysql.dialect(), **tables)
+    with pytest.raises(Refused, match="mssql"):
+        LikeTables(mssql.dialect(), **tables)
 
 
 async def test_an_engine_of_the_other_kind_is_refused(tmp_path: Path) -> None:
     tables = Application(create_engine(f"sqlite:///{tmp_path}/app.db")).tables()
     asynchronous = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/app.db")
     wrong: Any = asynchronous
-    for one in (wrong, create_engine(asynchronous.url)):
-        with pytest.raises(Refused, match="take AsyncSqlLikes"):
-            SqlLikes(one, **tables)
+    for value in (wrong, create_engine(asynchronous.url)):
+        with pytest.raises(Refused, match="use AsyncSqlLikes"):
+            SqlLikes(value, **tables)
     wrong = create_engine(f"sqlite:///{tmp_path}/app.db")
-    with pytest.raises(Refused, match="take SqlLikes"):
+    with pytest.raises(Refused, match="use SqlLikes"):
         AsyncSqlLikes(wrong, **tables)
     await asynchronous.dispose()
 
 
-def test_what_likes_have_no_value_for_is_refused_when_the_store_is_made(engine: Engine) -> None:
+def test_required_column_without_default_is_rejected(engine: Engine) -> None:
     tenant = Column("tenant", Integer, nullable=False)
-    with pytest.raises(Refused, match=r"nothing fills the column hearts\.tenant"):
+    with pytest.raises(Refused, match=r"hearts\.tenant"):
         Application(engine, Integer, String, tenant).store()
 
 
-def test_other_columns_are_filled_as_the_application_says(client: Client, engine: Engine) -> None:
+def test_other_columns_get_their_defaults(client: Client, engine: Engine) -> None:
     def both(context: Any) -> str:
         row = context.get_current_parameters()
         return f"{row['post_id']} {row['user_id']}"
@@ -293,9 +298,9 @@ def test_other_columns_are_filled_as_the_application_says(client: Client, engine
     )
     app.write(1, 2)
     likes = likes_of(client, app.store())
-    all_goes_well(likes, [1, 2], ["ann", "bob", "cyd"])
+    check_all_operations(likes, [1, 2], ["ann", "bob", "cyd"])
     with engine.connect() as connection:
-        rows = connection.execute(select(app.hearts.c["both", "state", "twice"])).all()
+        rows = connection.execute(select(app.like_rows.c["both", "state", "twice"])).all()
     assert rows == [("1 cyd", "new", "cydcyd")]
 
 
@@ -313,8 +318,8 @@ class Film(Content):
     id: Mapped[int] = mapped_column(ForeignKey("content.id"), primary_key=True)
 
 
-class Heart(Base):
-    """With an id of its own, and attributes that are not called as their columns."""
+class LikeRow(Base):
+    """Has a surrogate key, and attributes whose names differ from their columns."""
 
     __tablename__ = "hearts"
     id: Mapped[int] = mapped_column(primary_key=True)
@@ -325,19 +330,27 @@ class Heart(Base):
     __table_args__ = (UniqueConstraint("content_id", "who"),)
 
 
-def test_a_class_of_the_orm_gives_its_attributes(client: Client, engine: Engine) -> None:
+def test_orm_attributes_are_accepted_as_columns(client: Client, engine: Engine) -> None:
     Base.metadata.create_all(engine)
     with Session(engine) as session:
         session.add_all([Film(id=1), Film(id=2)])
         session.commit()
-    tables = {"likes": Heart, "like_item": Heart.on, "like_user": Heart.by, "liked_at": Heart.at}
+    tables = {
+        "likes": LikeRow,
+        "like_item": LikeRow.on,
+        "like_user": LikeRow.by,
+        "liked_at": LikeRow.at,
+    }
     with pytest.raises(
         Refused, match=r"columns of one table, got films\.id and content\.like_count"
     ):
         SqlLikes(engine, item=Film.id, count=Film.like_count, **tables)
-    with pytest.raises(Refused, match="liked_at is a DateTime"):
+    with pytest.raises(Refused, match="liked_at"):
         SqlLikes(
-            engine, item=Content.id, count=Content.like_count, **{**tables, "liked_at": Heart.seen}
+            engine,
+            item=Content.id,
+            count=Content.like_count,
+            **{**tables, "liked_at": LikeRow.seen},
         )
     store = SqlLikes(engine, item=Content.id, count=Content.like_count, **tables)
     store.create_tables()
@@ -371,14 +384,14 @@ def test_tables_that_take_no_likes_are_refused_before_the_first_like(
         connection.execute(text(change))
     likes = likes_of(client, store)
     for call in (likes.check, lambda: likes.like(1, "ann")):
-        with pytest.raises(Refused, match=f"can't be brought into these tables.*{why}"):
+        with pytest.raises(Refused, match=why):
             call()
     assert likes.backlog().items == 0
     engine.dispose()
 
 
 class Moment(TypeDecorator[datetime]):
-    """SQLAlchemy's own recipe for times in UTC, which takes none without a zone."""
+    """A UTC timestamp type that rejects naive datetimes."""
 
     impl = DateTime
     cache_ok = True
@@ -394,21 +407,21 @@ class Moment(TypeDecorator[datetime]):
         return value if value is None else value.replace(tzinfo=UTC)
 
 
-def test_times_may_be_of_a_type_of_ones_own(client: Client, engine: Engine) -> None:
+def test_timestamp_may_be_a_type_decorator(client: Client, engine: Engine) -> None:
     app = Application(engine, Integer, String, Column("since", Moment, nullable=False))
     app.write(1, 2)
     store = SqlLikes(engine, **{**app.tables(), "liked_at": "since"})
     store.create_tables()
-    all_goes_well(likes_of(client, store), [1, 2], ["ann", "bob", "cyd"])
+    check_all_operations(likes_of(client, store), [1, 2], ["ann", "bob", "cyd"])
 
 
 @pytest.mark.parametrize("kind", [postgresql.CITEXT(), String(collation="NOCASE")], ids=repr)
-def test_ids_of_which_two_are_one_in_the_database_are_refused(kind: Any) -> None:
-    with pytest.raises(Refused, match="takes 'Ann' and 'ann' for one"):
+def test_case_insensitive_id_types_are_rejected(kind: Any) -> None:
+    with pytest.raises(Refused, match="case-insensitive"):
         IdColumn(Column("name", kind), create_engine("sqlite://").dialect, "a user")
 
 
-def test_a_policy_that_refuses_a_like_stops_nobody_elses(client: Client, postgres_url: str) -> None:
+def test_row_level_security_rejects_only_one_like(client: Client, postgres_url: str) -> None:
     engine = create_engine(postgres_url)
     app = Application(engine)
     app.write(1)
@@ -425,7 +438,7 @@ def test_a_policy_that_refuses_a_like_stops_nobody_elses(client: Client, postgre
     likes.like(1, "banned")
     likes.like(1, "ann")
     assert likes.drain() == 0
-    assert [one.user for one in likes.poison()] == ["banned"]
+    assert [value.user for value in likes.poison()] == ["banned"]
     assert likes.status(1, "ann") == LikeStatus(True, 1)
     bound.dispose()
     engine.dispose()
@@ -434,14 +447,12 @@ def test_a_policy_that_refuses_a_like_stops_nobody_elses(client: Client, postgre
 def test_a_like_in_the_middle_of_the_applications_own_transaction(
     client: Client, tmp_path: Path
 ) -> None:
-    """SQLite lets one write: were the like to write there too, the two would wait for each other."""
+    """A like must not need SQLite's write lock, because the application may be holding it."""
     engine = create_engine(f"sqlite:///{tmp_path}/app.db", connect_args={"timeout": 0})
     app = Application(engine)
     app.write(1)
     likes_of(client, app.store()).status(1)
-    likes = likes_of(
-        client, app.store()
-    )  # as another process, which has yet to find the shard open
+    likes = likes_of(client, app.store())  # Like a new process, it has not read the epoch yet.
     with engine.begin() as connection:
         connection.execute(insert(app.posts).values(id=2))
         assert likes.like(1, "ann").count == 1
@@ -451,7 +462,7 @@ def test_a_like_in_the_middle_of_the_applications_own_transaction(
 
 
 @pytest.mark.parametrize("other", [None, Column("made", Uuid, default=uuid.uuid4)])
-def test_who_waits_for_himself_is_told(
+def test_waiting_for_the_callers_own_row_lock_times_out(
     client: Client, postgres_url: str, monkeypatch: pytest.MonkeyPatch, other: Any
 ) -> None:
     """The application has changed the item's row and not committed, and waits for a like to be in SQL."""
@@ -468,12 +479,11 @@ def test_who_waits_for_himself_is_told(
     assert likes.drain() == 0
     assert app.rows() == 1
     with engine.connect() as connection:
-        assert connection.execute(text("SHOW lock_timeout")).scalar() == "0", "for us alone"
+        assert connection.execute(text("SHOW lock_timeout")).scalar() == "0"
     engine.dispose()
 
 
-def test_a_later_page_is_found_where_it_begins(postgres_url: str) -> None:
-    """An index serves it from the cursor on; the rows above are not read again."""
+def test_later_page_seeks_to_its_cursor(postgres_url: str) -> None:
     engine = create_engine(postgres_url, connect_args={"options": "-c enable_seqscan=off"})
     since = Column("since", DateTime(timezone=True), nullable=False)
     index = Index("lists", "post_id", "since", "user_id")
@@ -491,7 +501,7 @@ def test_a_later_page_is_found_where_it_begins(postgres_url: str) -> None:
 
 
 async def test_a_connection_that_all_tasks_share_is_refused() -> None:
-    """Else what the application has just written would be rolled back, or half of it committed."""
+    """Sharing it would roll back or partly commit the application's own transaction."""
     engine = create_async_engine("sqlite+aiosqlite://")
     app = Application(create_engine("sqlite://"))
     store = AsyncSqlLikes(engine, **app.tables())
@@ -499,7 +509,7 @@ async def test_a_connection_that_all_tasks_share_is_refused() -> None:
         await connection.run_sync(app.posts.metadata.create_all)
         await connection.execute(insert(app.posts).values(id=1))
         for call in (store.create_tables(), store.epoch(ShardId("likes:x", 0, 1))):
-            with pytest.raises(Refused, match="take a file"):
+            with pytest.raises(Refused, match="StaticPool"):
                 await call
     async with engine.connect() as connection:
         assert (await connection.execute(select(app.posts.c.id))).scalars().all() == [1]
@@ -513,7 +523,7 @@ def test_a_transaction_on_the_only_connection_is_left_alone(client: Client) -> N
     likes = likes_of(client, app.store())
     connection = engine.connect()
     connection.execute(insert(app.posts).values(id=2))
-    with pytest.raises(Unavailable, match="Commit first"):
+    with pytest.raises(Unavailable, match="StaticPool"):
         likes.like(1, "ann")
     connection.commit()
     connection.close()
@@ -527,7 +537,7 @@ def test_a_transaction_on_the_only_connection_is_left_alone(client: Client) -> N
 async def test_asyncpg_sends_a_flush_in_a_transaction(
     server_url: str, namespace: str, postgres_url: str
 ) -> None:
-    """Its statement and its values go apart: PgBouncer keeps only a transaction on one server."""
+    """asyncpg sends a statement and its values separately, which PgBouncer could split up."""
     plain = create_engine(postgres_url)
     app = Application(plain, Uuid, Uuid)
     item, user = uuid.uuid4(), uuid.uuid4()

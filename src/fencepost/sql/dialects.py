@@ -174,8 +174,3 @@ def check_deferred_constraints(connection: Connection) -> None:
     """Check the transaction's deferred constraints now instead of at COMMIT."""
     if connection.dialect.name == "postgresql":
         connection.exec_driver_sql("SET CONSTRAINTS ALL IMMEDIATE")
-
-
-known = require_supported
-check_at_once = check_deferred_constraints
-of_the_row = failures.is_row_error

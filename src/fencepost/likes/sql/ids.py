@@ -1,4 +1,4 @@
-"""Ids as a column can hold them: what it can't is refused at the door, before anything is written."""
+"""Convert ids to Redis key parts, and reject ids that their SQL column cannot store."""
 
 from __future__ import annotations
 
@@ -15,103 +15,99 @@ from fencepost.likes.store import Id
 
 
 class IdColumn:
-    """A column of ids: whole numbers, text or UUIDs.
+    """A column of integer, string or UUID ids.
 
     Args:
         column: The column.
-        dialect: The database's: SQLite holds any 64 bits and any text in every column.
-        what: For messages, ``an item``.
+        dialect: The database's dialect. SQLite stores any 64-bit integer or string in any column.
+        label: The id's name in error messages.
 
     Raises:
-        Refused: It holds something else.
+        Refused: The column has another type.
     """
 
-    def __init__(self, column: Column[Any], dialect: Dialect, what: str) -> None:
+    def __init__(self, column: Column[Any], dialect: Dialect, label: str) -> None:
         self._uuid = holds_uuids(column)
         try:
             kind = column.type.python_type
         except NotImplementedError:
             kind = object
-        if self._uuid and kind is not str:  # a type of one's own does not say what it gives
+        if self._uuid and kind is not str:  # A TypeDecorator may not declare its Python type.
             kind = UUID
         if kind not in (int, str, UUID):
             raise Refused(
-                f"ids are whole numbers, text or UUIDs; the column {column} holds {kind.__name__}"
+                f"ids must be integers, strings or UUIDs, but the column {column} holds {kind.__name__}"
             )
         collation = getattr(column.type, "collation", None) or ""
         if isinstance(on_postgresql(column), postgresql.CITEXT) or collation.upper() == "NOCASE":
             raise Refused(
-                f"the column {column} takes 'Ann' and 'ann' for one, whose likes would be counted twice here; "
-                "give one that tells them apart, and ids in one spelling"
+                f"the column {column} is case-insensitive, so 'Ann' and 'ann' would share a row but "
+                "be counted twice; use a case-sensitive column and normalize ids"
             )
         self.kind: type[int] | type[str] | type[UUID] = kind
-        self._what = what
+        self._label = label
         self._strict = dialect.name == "postgresql"
         self._bits, self._length, self._padded = 64, 0, False
         if self._strict:
-            held = column.type.dialect_impl(dialect)
-            if isinstance(held, SmallInteger):
+            stored = column.type.dialect_impl(dialect)
+            if isinstance(stored, SmallInteger):
                 self._bits = 16
-            elif isinstance(held, Integer) and not isinstance(held, BigInteger):
+            elif isinstance(stored, Integer) and not isinstance(stored, BigInteger):
                 self._bits = 32
-            elif isinstance(held, String):
+            elif isinstance(stored, String):
                 self._padded = isinstance(column.type, CHAR)
-                self._length = held.length or int(self._padded)
+                self._length = stored.length or int(self._padded)
         self._above = 2 ** (self._bits - 1)
 
     def key(self, value: Any) -> str:
-        """An id as it stands in keys.
-
-        Raises:
-            Refused: The column can't hold it.
-        """
+        """Return the id as an escaped string, or raise ``Refused`` if the column cannot store it."""
         if self._uuid:
             return self._uuid_key(value)
         if type(value) is not self.kind:
             raise Refused(
-                f"{self._what} of this store is {self.kind.__name__}, got {type(value).__name__} {value!r}"
+                f"{self._label} must be {self.kind.__name__}, got {type(value).__name__} {value!r}"
             )
         if not isinstance(value, str):
             if not -self._above <= value < self._above:
-                raise Refused(f"{self._what} is a {self._bits}-bit number, got {value!r}")
+                raise Refused(f"{self._label} must be a {self._bits}-bit integer, got {value!r}")
             return str(value)
         if self._strict and "\0" in value:
-            raise Refused(f"{self._what} can't hold a NUL in PostgreSQL, got {value!r}")
+            raise Refused(f"{self._label} cannot contain NUL on PostgreSQL, got {value!r}")
         if self._length and len(value) > self._length:
             raise Refused(
-                f"{self._what} has at most {self._length} characters, got {len(value)}: {value[:40]!r}…"
+                f"{self._label} must have at most {self._length} characters, got {len(value)}: {value[:40]!r}"
             )
         if self._padded and len(value) < self._length:
             raise Refused(
-                f"{self._what} has {self._length} characters, CHAR adds blanks to {value!r}; make it VARCHAR"
+                f"a CHAR column would change the trailing spaces of the {self._label} {value!r}; make it VARCHAR"
             )
         return bounded(value)
 
     def _uuid_key(self, value: Any) -> str:
-        """Of all ways to write a UUID the one that PostgreSQL has, or one user would be two."""
+        """Return the canonical spelling, so that one UUID cannot count as two users."""
         try:
             return str(value if isinstance(value, UUID) else UUID(value))
         except (ValueError, AttributeError, TypeError):
-            raise Refused(f"{self._what} of this store is a UUID, got {value!r}") from None
+            raise Refused(f"{self._label} must be a UUID, got {value!r}") from None
 
     def id(self, key: str) -> Id:
-        """The inverse of ``key``."""
+        """Return the id that ``key`` converted to this string."""
         return self.kind(unescape(key))
 
 
 def holds_uuids(column: Column[Any]) -> bool:
-    """Whether its values are UUIDs, whatever its type is called: on PostgreSQL they have one of their own."""
+    """Return whether the column holds UUIDs. Portable UUID types all map to PostgreSQL's own."""
     return isinstance(on_postgresql(column), Uuid)
 
 
 def on_postgresql(column: Column[Any]) -> TypeEngine[Any]:
-    """The type that PostgreSQL has for a column, under whatever an application wrapped around it."""
-    held = column.type.dialect_impl(postgresql.dialect())  # type: ignore[no-untyped-call]
-    return held.impl_instance if isinstance(held, TypeDecorator) else held
+    """Return the column's type on PostgreSQL, without any TypeDecorator around it."""
+    stored = column.type.dialect_impl(postgresql.dialect())  # type: ignore[no-untyped-call]
+    return stored.impl_instance if isinstance(stored, TypeDecorator) else stored
 
 
-def wide(of: Column[Any]) -> TypeEngine[Any]:
-    """The type of an id in an array: as wide as any, so that only the column itself can refuse it."""
-    if holds_uuids(of):
+def array_element_type(column: Column[Any]) -> TypeEngine[Any]:
+    """Return the widest type for an array of ids, so that the cast cannot truncate or reject one."""
+    if holds_uuids(column):
         return Uuid()
-    return BigInteger() if of.type.python_type is int else Text()
+    return BigInteger() if column.type.python_type is int else Text()

@@ -1,4 +1,4 @@
-"""Pages of likes, the newest first: each begins below the last row of the one before."""
+"""Keyset pagination of likes, newest first."""
 
 from __future__ import annotations
 
@@ -10,70 +10,76 @@ from sqlalchemy.types import TypeDecorator
 
 from fencepost.likes.store import NO_TIME, Cursor, Like
 
-_DAWN: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+_UNIX_EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _MICROSECOND: Final = datetime.timedelta(microseconds=1)
 
 
 def page(
     connection: Connection,
-    what: Column[Any],
+    id_column: Column[Any],
     at: Column[Any] | None,
     where: ColumnElement[bool],
     limit: int,
     after: Cursor | None,
 ) -> list[Like]:
-    """Some rows of a list, below a cursor; those without a time come last.
+    """Return one page of a list. Rows without a timestamp come last.
 
     Args:
-        connection: Where to ask.
-        what: The column that is listed.
-        at: The column of the time; None if there is none.
-        where: Whose list it is.
-        limit: Rows at most.
-        after: The last row of the page before.
+        connection: The connection to query.
+        id_column: The column whose values are listed.
+        at: The timestamp column, or None if the table has none.
+        where: Selects the item or user whose list this is.
+        limit: The maximum number of rows.
+        after: The last row of the previous page.
     """
     rows: list[Like] = []
     if at is not None and not (at.nullable and after is not None and after.at_us == NO_TIME):
         # Rows without a time are read separately: an ordinary index cannot serve NULLS LAST.
-        timed = select(what, at).where(where, at.is_not(None)).order_by(at.desc(), what.desc())
+        timed = (
+            select(id_column, at)
+            .where(where, at.is_not(None))
+            .order_by(at.desc(), id_column.desc())
+        )
         if after is not None:
-            timed = timed.where(_below(what, at, after, texts=connection.dialect.name == "sqlite"))
+            timed = timed.where(
+                _after_cursor(id_column, at, after, texts=connection.dialect.name == "sqlite")
+            )
         rows = [Like(id_, _micros(time)) for id_, time in connection.execute(timed.limit(limit))]
         if len(rows) == limit or not at.nullable:
             return rows
         after = None
-    untimed = select(what).where(where).order_by(what.desc()).limit(limit - len(rows))
+    untimed = select(id_column).where(where).order_by(id_column.desc()).limit(limit - len(rows))
     if at is not None:
         untimed = untimed.where(at.is_(None))
     if after is not None:
-        untimed = untimed.where(what < after.id)
+        untimed = untimed.where(id_column < after.id)
     return rows + [Like(id_, NO_TIME) for id_ in connection.scalars(untimed)]
 
 
-def _below(
-    what: Column[Any], at: Column[Any], cursor: Cursor, *, texts: bool
+def _after_cursor(
+    id_column: Column[Any], at: Column[Any], cursor: Cursor, *, texts: bool
 ) -> ColumnElement[bool]:
     """Select the rows after a cursor. ``texts`` is True if times are stored as strings."""
-    lower = what < cursor.id
+    lower = id_column < cursor.id
     moment = _time(cursor.at_us, at)
     earlier, same = at < moment, at == moment
     if texts and not moment.microsecond:
-        # CURRENT_TIMESTAMP writes no fraction: another text of the same moment, and a smaller one.
+        # CURRENT_TIMESTAMP omits the fraction, so the same instant can be a smaller string.
         short = literal(moment.replace(tzinfo=None).isoformat(" "), String())
         earlier, same = at < short, or_(at == short, same)
     below = or_(earlier, and_(same, lower))
-    return and_(at <= moment, below)  # says nothing new, but tells an index where to begin
+    return and_(at <= moment, below)  # The redundant bound lets an index seek to the cursor.
 
 
 def _micros(moment: datetime.datetime) -> int:
-    """A time as whole microseconds; what a database gives without a zone is UTC."""
+    """Return a time as Unix microseconds. A naive time is taken as UTC."""
     return (
-        (moment if moment.tzinfo else moment.replace(tzinfo=datetime.UTC)) - _DAWN
+        (moment if moment.tzinfo else moment.replace(tzinfo=datetime.UTC)) - _UNIX_EPOCH
     ) // _MICROSECOND
 
 
 def _time(micros: int, column: Column[Any]) -> datetime.datetime:
-    """The inverse, as the column takes it; a type of the application's own is told the zone."""
-    moment = _DAWN + datetime.timedelta(microseconds=micros)
+    """Convert Unix microseconds to the column's kind of datetime. TypeDecorators get an aware one."""
+    moment = _UNIX_EPOCH + datetime.timedelta(microseconds=micros)
     aware = isinstance(column.type, TypeDecorator) or getattr(column.type, "timezone", False)
     return moment if aware else moment.replace(tzinfo=None)

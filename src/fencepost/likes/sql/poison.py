@@ -1,9 +1,8 @@
-"""Changes that the database refuses by themselves: found, and set aside in a table of their own.
+"""Find the changes that the database rejects, and move them to a dead-letter table.
 
-A user that does not exist, a name that is too long, a trigger that objects: such a row must not stop
-the batch it is in, and it must not be lost either. It leaves the journal in the transaction that
-keeps it here. The table is bounded, so that a mistake that touches every row (a column that nobody
-fills) ends as a journal that grows, and is seen, and not as a table that swallows all likes.
+A like by a deleted user, or one that a trigger rejects, must neither block its batch nor vanish. It
+is recorded in the transaction that flushes the rest. The table is bounded, so that a mistake which
+affects every row shows up as a growing backlog instead of silently diverting all likes.
 """
 
 from __future__ import annotations
@@ -22,128 +21,131 @@ from sqlalchemy import (
 )
 from sqlalchemy.exc import DBAPIError
 
-from fencepost.likes.sql.schema import poisoned as poisoned
+from fencepost.likes.sql.schema import poisoned
 from fencepost.likes.store import MAX_DEAD_LETTERS, Change, Id, Ids, ItemBatch, Poisoned
-from fencepost.sql import dialects
-from fencepost.sql import fence as fencing
+from fencepost.sql import dialects, failures
 
 KEPT_MAX: Final = MAX_DEAD_LETTERS
-"""Rows a like cache; above it a refused change stays in the journal."""
+"""The maximum number of dead letters per like cache. Further rejected changes stay in the journal."""
 
 _KEYS: Final = ["scope", "item", "member"]
 _VALUES: Final = ["liked", "epoch", "seq", "reason", "at_us"]
 
-Fresh = dict[Id, list[Change]]
-Apply = Callable[[Connection, Fresh], int]
+Changes = dict[Id, list[Change]]
+Apply = Callable[[Connection, Changes], int]
 
 
-def apply_apart(
-    connection: Connection, apply: Apply, fresh: Fresh
+def apply_bisecting(
+    connection: Connection, apply: Apply, by_item: Changes
 ) -> tuple[int, tuple[Poisoned, ...]]:
-    """Apply a batch in which the database refuses some row: in halves, until those stand alone.
+    """Apply a batch under savepoints, halving it until each rejected change is isolated.
 
     Returns:
-        Rows that changed, and what was refused.
+        The number of rows changed, and the rejected changes.
     """
-    fresh = {item: changes for item, changes in fresh.items() if changes}
-    if not fresh:
+    by_item = {item: changes for item, changes in by_item.items() if changes}
+    if not by_item:
         return 0, ()
     try:
         with connection.begin_nested():
-            dialects.check_at_once(connection)
-            return apply(connection, fresh), ()
+            dialects.check_deferred_constraints(connection)
+            return apply(connection, by_item), ()
     except DBAPIError as error:
-        if not dialects.of_the_row(error):
+        if not failures.is_row_error(error):
             raise
-        halves = _halves(fresh)
+        halves = _halves(by_item)
         if not halves:
-            ((item, (one,)),) = fresh.items()
+            ((item, (change,)),) = by_item.items()
             reason = " ".join(str(error.orig).replace("\0", "").split())[:300]
-            return 0, (Poisoned(item, one.user, one.liked, one.version, reason),)
+            return 0, (Poisoned(item, change.user, change.liked, change.version, reason),)
     changed = 0
     poison: tuple[Poisoned, ...] = ()
     for half in halves:
-        more, refused = apply_apart(connection, apply, half)
-        changed, poison = changed + more, poison + refused
+        changed_in_half, rejected = apply_bisecting(connection, apply, half)
+        changed, poison = changed + changed_in_half, poison + rejected
     return changed, poison
 
 
-def _halves(fresh: Fresh) -> list[Fresh]:
-    """A batch in two: by items, or the changes of its one item; nothing of a single change."""
-    if len(fresh) > 1:
-        items = list(fresh)
+def _halves(by_item: Changes) -> list[Changes]:
+    """Split a batch by items, or by changes if it has one item. A single change gives no halves."""
+    if len(by_item) > 1:
+        items = list(by_item)
         middle = len(items) // 2
-        return [{item: fresh[item] for item in half} for half in (items[:middle], items[middle:])]
-    ((item, changes),) = fresh.items()
+        return [{item: by_item[item] for item in half} for half in (items[:middle], items[middle:])]
+    ((item, changes),) = by_item.items()
     middle = len(changes) // 2
     return [{item: changes[:middle]}, {item: changes[middle:]}] if middle else []
 
 
-def set_aside(
+def record(
     connection: Connection, ids: Ids, scope: str, poison: Sequence[Poisoned]
 ) -> tuple[Poisoned, ...]:
-    """Keep what was refused, as far as there is room: the newest of each user and item."""
+    """Store as many dead letters as fit, one per item and user. Return all with ``kept`` set."""
     if not poison:
         return ()
-    of_cache = select(func.count()).where(poisoned.c.scope == scope)
-    room = max(KEPT_MAX - connection.execute(of_cache).scalar_one(), 0)
+    count_query = select(func.count()).where(poisoned.c.scope == scope)
+    room = max(KEPT_MAX - connection.execute(count_query).scalar_one(), 0)
     at = time.time()
     rows = [
         {
             "scope": scope,
-            "item": ids.item_key(one.item),
-            "member": ids.user_key(one.user),
-            "liked": one.liked,
-            "epoch": one.version[0],
-            "seq": one.version[1],
-            "reason": one.reason,
+            "item": ids.item_key(change.item),
+            "member": ids.user_key(change.user),
+            "liked": change.liked,
+            "epoch": change.version[0],
+            "seq": change.version[1],
+            "reason": change.reason,
             "at_us": int(at * 1e6),
         }
-        for one in poison[:room]
+        for change in poison[:room]
     ]
     if rows:
-        connection.execute(fencing.upsert(connection, poisoned, _KEYS, _VALUES), rows)
-    return tuple(replace(one, kept=place < room, at=at) for place, one in enumerate(poison))
+        connection.execute(dialects.upsert(connection, poisoned, _KEYS, _VALUES), rows)
+    return tuple(replace(change, kept=index < room, at=at) for index, change in enumerate(poison))
 
 
 def read(
     connection: Connection, ids: Ids, scope: str, limit: int, pair: tuple[Id, Id] | None
 ) -> list[Poisoned]:
-    """What was set aside, the newest first; of one item and user, if asked."""
+    """Return dead letters, newest first, optionally only that of one (item, user) pair."""
     c = poisoned.c
     newest = c.at_us.desc(), c.item, c.member
-    query = _of_cache(scope).order_by(*newest).limit(limit)
+    query = _select_all(scope).order_by(*newest).limit(limit)
     if pair is not None:
         query = query.where(c.item == ids.item_key(pair[0]), c.member == ids.user_key(pair[1]))
     return _read(connection, ids, query)
 
 
 def forget(connection: Connection, ids: Ids, scope: str, item: Id | None, user: Id | None) -> None:
-    """Delete what was set aside of an item, or of a user."""
+    """Delete the dead letters of an item, or of a user if ``item`` is None."""
     c = poisoned.c
-    whose = c.member == ids.user_key(user) if item is None else c.item == ids.item_key(item)
-    connection.execute(delete(poisoned).where(c.scope == scope, whose))
+    condition = c.member == ids.user_key(user) if item is None else c.item == ids.item_key(item)
+    connection.execute(delete(poisoned).where(c.scope == scope, condition))
 
 
-def met_before(
+def recorded_earlier(
     connection: Connection,
     ids: Ids,
     scope: str,
     batches: Sequence[ItemBatch],
-    now: Sequence[Poisoned] = (),
+    current: Sequence[Poisoned] = (),
 ) -> tuple[Poisoned, ...]:
-    """Changes of a batch that were set aside earlier: who did it died before the cache could forget them.
+    """Return the batch's changes that an earlier commit dead-lettered, except those in ``current``.
 
-    ``now`` is what this commit has set aside.
+    They are still in the journal if that flusher died before acknowledging its commit.
     """
     items = [ids.item_key(batch.item) for batch in batches]
-    aside = _read(connection, ids, _of_cache(scope).where(poisoned.c.item.in_(items)))
-    given = {(batch.item, one.user, one.version) for batch in batches for one in batch.changes}
-    given -= {(one.item, one.user, one.version) for one in now}
-    return tuple(one for one in aside if (one.item, one.user, one.version) in given)
+    recorded = _read(connection, ids, _select_all(scope).where(poisoned.c.item.in_(items)))
+    claimed = {
+        (batch.item, change.user, change.version) for batch in batches for change in batch.changes
+    }
+    claimed -= {(change.item, change.user, change.version) for change in current}
+    return tuple(
+        change for change in recorded if (change.item, change.user, change.version) in claimed
+    )
 
 
-def _of_cache(scope: str) -> Select[Any]:
+def _select_all(scope: str) -> Select[Any]:
     c = poisoned.c
     columns = (c.item, c.member, c.liked, c.epoch, c.seq, c.reason, c.at_us)
     return select(*columns).where(c.scope == scope)

@@ -1,7 +1,7 @@
-"""The flush of a like cache on PostgreSQL: one statement for all rows of a batch.
+"""Set-based statements for PostgreSQL, which take all rows of a batch as array parameters.
 
-The rows that the statement itself inserted and deleted (RETURNING) move the counts, not a look taken
-before it: somebody who writes past fencepost at the same moment can't make a delta wrong.
+Counts change by the rows that the statement itself inserted and deleted (RETURNING). A concurrent
+writer outside fencepost therefore cannot make a delta wrong.
 """
 
 from __future__ import annotations
@@ -32,21 +32,13 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import ARRAY, insert
 from sqlalchemy.types import TypeEngine
 
-from fencepost.likes.sql.ids import wide
-from fencepost.likes.sql.schema import versions as versions
+from fencepost.likes.sql.ids import array_element_type
+from fencepost.likes.sql.schema import versions
 from fencepost.likes.store import Change, Id
 
 
-class Unnested:
-    """The statements, made once a store.
-
-    Args:
-        item: The item's id column.
-        count: Its count.
-        like_item: The item's column in the table of likes.
-        like_user: The user's there.
-        liked_at: The time's there, if it has one.
-    """
+class PostgresBatches:
+    """The statements of one store. The arguments are the columns that ``SqlLikes`` takes."""
 
     def __init__(
         self,
@@ -56,37 +48,40 @@ class Unnested:
         like_user: Column[Any],
         liked_at: Column[Any] | None,
     ) -> None:
-        self._timed = liked_at is not None
+        self._has_timestamp = liked_at is not None
         columns: dict[str, TypeEngine[Any]] = {
-            "item": wide(item),
-            "member": wide(like_user),
+            "item": array_element_type(item),
+            "member": array_element_type(like_user),
             "liked": Boolean(),
         }
         if liked_at is not None:
             columns["at"] = liked_at.type
-        want = (
+        changes = (
             select(
-                func.unnest(*(array(f"{name}s", kind) for name, kind in columns.items()))
-                .table_valued(*(column(name, kind) for name, kind in columns.items()))
+                func.unnest(*(array(f"{name}s", type_) for name, type_ in columns.items()))
+                .table_valued(*(column(name, type_) for name, type_ in columns.items()))
                 .render_derived(name="given")
             )
         ).cte("want")
-        each, moved = written(want, item, count, like_item, like_user, liked_at)
-        counted = select(func.count()).select_from(each).scalar_subquery()
-        self._statement = select(counted).add_cte(moved)
-        self._with_versions = self._statement.add_cte(_remembered())
-        self._locking = _locking(item)
+        changed_rows, update_counts = write_ctes(
+            changes, item, count, like_item, like_user, liked_at
+        )
+        counted = select(func.count()).select_from(changed_rows).scalar_subquery()
+        self._statement = select(counted).add_cte(update_counts)
+        self._with_versions = self._statement.add_cte(_upsert_versions())
+        self._lock_query = _lock_query(item)
 
     def lock(
         self, connection: Connection, scope: str, items: Sequence[Id], keys: Sequence[str]
     ) -> dict[Id, tuple[int, int]]:
-        """Lock the rows of items, in order; the last whole commit of each that exists.
+        """Lock the items' rows in id order, and return the committed version of each that exists.
 
-        To be called under the fence: only who holds it writes versions, so they can't change while
-        this statement waits for a row.
+        The caller must hold the fence row. Only its holder writes versions, so they cannot change
+        while this statement waits for an item.
         """
         rows = connection.execute(
-            self._locking, {"of_scope": scope, "ids": as_text(items), "keys": as_text(keys)}
+            self._lock_query,
+            {"of_scope": scope, "ids": array_literal(items), "keys": array_literal(keys)},
         )
         return {item: (epoch or 0, seq or 0) for item, epoch, seq in rows}
 
@@ -95,65 +90,60 @@ class Unnested:
         connection: Connection,
         fresh: Mapping[Id, Sequence[Change]],
         times: Mapping[tuple[int, int], datetime.datetime],
-        newest: Sequence[Mapping[str, Any]] = (),
+        new_versions: Sequence[Mapping[str, Any]] = (),
     ) -> int:
-        """Insert and delete rows, move each count by the rows really changed, and note what is new.
+        """Write likes, counts and versions. Return the number of like rows changed.
 
         Args:
-            connection: In a transaction that locked the items.
-            fresh: Changes by item.
-            times: When each was made.
-            newest: Rows for the table of versions.
-
-        Returns:
-            How many rows changed.
+            connection: A connection whose transaction has locked the items.
+            fresh: The changes of each item.
+            times: The timestamp of each change, by version.
+            new_versions: Rows for the version table.
         """
-        rows = [(item, one) for item, changes in fresh.items() for one in changes]
-        given = {
-            "items": as_text([item for item, _ in rows]),
-            "members": as_text([one.user for _, one in rows]),
-            "likeds": as_text([int(one.liked) for _, one in rows]),
+        rows = [(item, change) for item, changes in fresh.items() for change in changes]
+        parameters = {
+            "items": array_literal([item for item, _ in rows]),
+            "members": array_literal([change.user for _, change in rows]),
+            "likeds": array_literal([int(change.liked) for _, change in rows]),
         }
-        if self._timed:
-            moments = (times[one.version] for _, one in rows)
-            given["ats"] = as_text([*map(str, moments)])
+        if self._has_timestamp:
+            moments = (times[change.version] for _, change in rows)
+            parameters["ats"] = array_literal([*map(str, moments)])
         statement = self._statement
-        if newest:
+        if new_versions:
             statement = self._with_versions
-            given |= {f"v_{name}s": as_text([row[name] for row in newest]) for name in newest[0]}
-        changed: int = connection.execute(statement, given).scalar_one()
+            parameters |= {
+                f"v_{name}s": array_literal([row[name] for row in new_versions])
+                for name in new_versions[0]
+            }
+        changed: int = connection.execute(statement, parameters).scalar_one()
         return changed
 
 
-def written(
-    want: CTE,
+def write_ctes(
+    changes: CTE,
     item: Column[Any],
     count: Column[Any],
     like_item: Column[Any],
     like_user: Column[Any],
     liked_at: Column[Any] | None,
 ) -> tuple[Any, CTE]:
-    """The writes of a batch, as parts of a statement.
+    """Build the common table expressions that write a batch.
 
-    Args:
-        want: Rows of ``item, member, liked`` and, where likes have a time, ``at``.
-        item: The columns, as those of ``Unnested``.
-        count: Likewise.
-        like_item: Likewise.
-        like_user: Likewise.
-        liked_at: Likewise.
+    ``changes`` has the columns ``item``, ``member``, ``liked`` and, with ``liked_at``, ``at``.
 
     Returns:
-        A row for each row of likes that was really changed, and the part that moves the counts.
+        A subquery with one row per like inserted or deleted, and the CTE that updates the counts.
     """
     likes: Table = like_item.table
-    named, values = [like_item, like_user], [want.c.item, want.c.member]
+    targets, values = [like_item, like_user], [changes.c.item, changes.c.member]
     if liked_at is not None:
-        named, values = [*named, liked_at], [*values, want.c.at]
+        targets, values = [*targets, liked_at], [*values, changes.c.at]
     added = (
         insert(likes)
         .from_select(
-            named, select(*values).where(want.c.liked).order_by(want.c.item, want.c.member)
+            targets,
+            select(*values).where(changes.c.liked).order_by(changes.c.item, changes.c.member),
         )
         .on_conflict_do_nothing(index_elements=[like_item, like_user])
         .returning(like_item.label("item"))
@@ -161,31 +151,33 @@ def written(
     )
     removed = (
         delete(likes)
-        .where(like_item == want.c.item, like_user == want.c.member, ~want.c.liked)
+        .where(like_item == changes.c.item, like_user == changes.c.member, ~changes.c.liked)
         .returning(like_item.label("item"))
         .cte("removed")
     )
-    each = union_all(
+    changed_rows = union_all(
         select(added.c.item, literal(1).label("by")),
         select(removed.c.item, literal(-1).label("by")),
     ).subquery()
-    delta = select(each.c.item, func.sum(each.c.by).label("by")).group_by(each.c.item)
-    moved_by = delta.cte("delta")
-    moved = (
+    delta = select(changed_rows.c.item, func.sum(changed_rows.c.by).label("by")).group_by(
+        changed_rows.c.item
+    )
+    deltas = delta.cte("delta")
+    update_counts = (
         update(item.table)
-        .where(item == moved_by.c.item, moved_by.c.by != 0)
-        .values({count: func.coalesce(count, 0) + moved_by.c.by})
+        .where(item == deltas.c.item, deltas.c.by != 0)
+        .values({count: func.coalesce(count, 0) + deltas.c.by})
         .returning(item)
         .cte("moved")
     )
-    return each, moved
+    return changed_rows, update_counts
 
 
-def _locking(item: Column[Any]) -> Any:
-    """Which of some items there are, their rows locked, and their versions."""
+def _lock_query(item: Column[Any]) -> Any:
+    """Build the query that locks the given items and reads their versions."""
     given = (
-        func.unnest(array("ids", wide(item)), array("keys", Text()))
-        .table_valued(column("id", wide(item)), column("key", Text()))
+        func.unnest(array("ids", array_element_type(item)), array("keys", Text()))
+        .table_valued(column("id", array_element_type(item)), column("key", Text()))
         .render_derived(name="given")
     )
     version = and_(versions.c.scope == bindparam("of_scope"), versions.c.item == given.c.key)
@@ -193,25 +185,25 @@ def _locking(item: Column[Any]) -> Any:
         select(item, versions.c.epoch, versions.c.seq)
         .select_from(given.join(item.table, item == given.c.id).outerjoin(versions, version))
         .order_by(item)
-        # Not FOR UPDATE: rows of others that refer to the item may come and go.
+        # FOR NO KEY UPDATE lets other transactions insert rows that reference the item.
         .with_for_update(of=item.table, key_share=True)
     )
 
 
-def _remembered() -> Any:
-    """The upsert of versions, as a part of a greater statement."""
-    kinds: dict[str, TypeEngine[Any]] = {
+def _upsert_versions() -> Any:
+    """Build the CTE that upserts item versions."""
+    types: dict[str, TypeEngine[Any]] = {
         "scope": Text(),
         "item": Text(),
         "epoch": BigInteger(),
         "seq": BigInteger(),
     }
     rows = (
-        func.unnest(*(array(f"v_{name}s", kind) for name, kind in kinds.items()))
-        .table_valued(*(column(name, kind) for name, kind in kinds.items()))
+        func.unnest(*(array(f"v_{name}s", type_) for name, type_ in types.items()))
+        .table_valued(*(column(name, type_) for name, type_ in types.items()))
         .render_derived(name="newer")
     )
-    new = insert(versions).from_select(list(kinds), select(*(rows.c[name] for name in kinds)))
+    new = insert(versions).from_select(list(types), select(*(rows.c[name] for name in types)))
     return (
         new.on_conflict_do_update(
             index_elements=["scope", "item"],
@@ -222,16 +214,20 @@ def _remembered() -> Any:
     )
 
 
-def array(name: str, kind: TypeEngine[Any]) -> Any:
-    """A parameter that is an array, given as ``as_text``: drivers take five times as long over a list."""
-    return cast(bindparam(name, type_=Text()), ARRAY(kind))
+def array(name: str, type_: TypeEngine[Any]) -> Any:
+    """Return an array parameter that takes an ``array_literal``, which drivers send faster than a
+    list.
+    """
+    return cast(bindparam(name, type_=Text()), ARRAY(type_))
 
 
-def as_text(values: Sequence[Id]) -> str:
-    """An array as PostgreSQL reads it; all of one kind."""
+def array_literal(values: Sequence[Id]) -> str:
+    """Format values of one type as a PostgreSQL array literal."""
     if not values or not isinstance(values[0], str):
         return "{" + ",".join(map(str, values)) + "}"
-    text = '","'.join(values)  # type: ignore[arg-type]  # all of one kind
-    if "\\" in text or text.count('"') != 2 * (len(values) - 1):  # seldom
-        text = '","'.join([str(one).replace("\\", "\\\\").replace('"', '\\"') for one in values])
+    text = '","'.join(values)  # type: ignore[arg-type]  # all values are strings
+    if "\\" in text or text.count('"') != 2 * (len(values) - 1):  # Some value needs escaping.
+        text = '","'.join(
+            [str(value).replace("\\", "\\\\").replace('"', '\\"') for value in values]
+        )
     return f'{{"{text}"}}'

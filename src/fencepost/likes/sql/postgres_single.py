@@ -1,14 +1,15 @@
-"""A whole flush in one statement of PostgreSQL: one round trip, COMMIT included.
+"""Flush a batch to PostgreSQL in one statement and one round trip, including the commit.
 
-What makes several statements safe is that each sees what was committed before it, so the rows are
-read after the fence and the items were locked. One statement sees one moment, that of its beginning;
-where it had to wait for a lock, others have committed since, and it must not go on with what it saw.
-So it looks whether it waited: the fence that it raises must be the one it saw, and each item's row
-that it locks must be the version that it saw. Where not, it applies nothing (a raised fence aside,
-which is harmless), says so, and the caller takes the several statements instead.
+The multi-statement flush is safe because it reads like rows after locking the fence and the items.
+A
+single statement reads one snapshot, taken when it starts. If it had to wait for a lock, that
+snapshot
+is stale. The statement detects this: the fence that it updates and each item row that it locks must
+be the version in its snapshot. Otherwise it changes nothing except possibly the fence, which is
+harmless, and the caller falls back to the multi-statement flush.
 
-It is sent again where its connection breaks: what it says is absolute, and its fence and the items'
-versions make a second time a no-op.
+The statement is resent if its connection breaks. That is safe because it sets absolute states, and
+the fence and item versions turn a repeat into a no-op.
 """
 
 from __future__ import annotations
@@ -39,8 +40,9 @@ from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.expression import ColumnClause
 from sqlalchemy.types import TypeEngine
 
-from fencepost.likes.sql.ids import wide
-from fencepost.likes.sql.postgres import array, as_text, versions, written
+from fencepost.likes.sql.ids import array_element_type
+from fencepost.likes.sql.postgres import array, array_literal, write_ctes
+from fencepost.likes.sql.schema import versions
 from fencepost.likes.store import Committed, ItemBatch
 from fencepost.sql.dialects import wait_timeout
 from fencepost.sql.fence import fences
@@ -48,15 +50,15 @@ from fencepost.sql.fence import fences
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """What may be written, and under which fence."""
+    """The shard scope, epoch and fencing token under which a batch was claimed."""
 
     scope: str
     epoch: int
     fence: int
 
 
-class AtOnce:
-    """The statement, made once a store; the columns are those of ``Unnested``."""
+class SingleStatementFlush:
+    """The flush statement of one store. The arguments are the columns that ``SqlLikes`` takes."""
 
     def __init__(
         self,
@@ -66,76 +68,85 @@ class AtOnce:
         like_user: Column[Any],
         liked_at: Column[Any] | None,
     ) -> None:
-        self._timed = liked_at is not None
+        self._has_timestamp = liked_at is not None
         items = item.table
         before, seen = fences.alias("before"), items.alias("seen")
 
-        saw = select(before.c.fence).where(before.c.scope == bindparam("of_scope"))
+        snapshot_fence = select(before.c.fence).where(before.c.scope == bindparam("of_scope"))
         held = (
             update(fences)
             .where(
                 fences.c.scope == bindparam("of_scope"),
                 fences.c.epoch == bindparam("of_epoch"),
                 fences.c.fence <= bindparam("of_fence"),
-                fences.c.fence == saw.scalar_subquery(),  # nobody came between
+                fences.c.fence == snapshot_fence.scalar_subquery(),  # unchanged since the snapshot
                 wait_timeout().is_not(None),  # set before the first row is locked
             )
             .values(fence=bindparam("of_fence"))
             .returning(fences.c.scope)
             .cte("held")
         )
-        asked = _unnested(
-            "asked",
-            {"id": wide(item), "key": Text(), "epoch": BigInteger(), "seq": BigInteger()},
+        requested = _unnested(
+            "requested",
+            {
+                "id": array_element_type(item),
+                "key": Text(),
+                "epoch": BigInteger(),
+                "seq": BigInteger(),
+            },
         )
-        version = and_(versions.c.scope == bindparam("of_scope"), versions.c.item == asked.c.key)
-        # Joined with the fence, so that the fence is taken first, as every flush does.
-        there = (
-            held.join(asked, true())
-            .join(items, item == asked.c.id)
-            .join(seen, seen.c[item.key] == asked.c.id)
+        version = and_(
+            versions.c.scope == bindparam("of_scope"), versions.c.item == requested.c.key
+        )
+        # The join makes the statement lock the fence before the items, like every other flush.
+        joined = (
+            held.join(requested, true())
+            .join(items, item == requested.c.id)
+            .join(seen, seen.c[item.key] == requested.c.id)
             .outerjoin(versions, version)
         )
         locked = (
             select(
                 item.label("id"),
-                asked.c.key,
-                asked.c.epoch,
-                asked.c.seq,
+                requested.c.key,
+                requested.c.epoch,
+                requested.c.seq,
                 func.coalesce(versions.c.epoch, 0).label("past_epoch"),
                 func.coalesce(versions.c.seq, 0).label("past_seq"),
                 (_written_by(items) == _written_by(seen)).label("same"),
             )
-            .select_from(there)
+            .select_from(joined)
             .order_by(item)
             .with_for_update(of=items, key_share=True)
             .cte("locked")
         )
-        calm = ~exists(select(locked.c.id).where(~locked.c.same))
+        snapshot_is_current = ~exists(select(locked.c.id).where(~locked.c.same))
 
-        kinds: dict[str, TypeEngine[Any]] = {
-            "item": wide(item),
-            "member": wide(like_user),
+        types: dict[str, TypeEngine[Any]] = {
+            "item": array_element_type(item),
+            "member": array_element_type(like_user),
             "liked": Boolean(),
             "epoch": BigInteger(),
             "seq": BigInteger(),
         }
         if liked_at is not None:
-            kinds["at"] = liked_at.type
-        given = _unnested("given", kinds)
-        want = (
+            types["at"] = liked_at.type
+        given = _unnested("given", types)
+        changes = (
             select(*given.c)
             .select_from(given.join(locked, locked.c.id == given.c.item))
-            .where(calm, _newer(given.c, locked.c))
+            .where(snapshot_is_current, _newer(given.c, locked.c))
             .cte("want")
         )
-        each, moved = written(want, item, count, like_item, like_user, liked_at)
+        changed_rows, update_counts = write_ctes(
+            changes, item, count, like_item, like_user, liked_at
+        )
         newest = select(bindparam("of_scope", type_=Text()), *(locked.c[n] for n in _VERSION))
         new = insert(versions).from_select(
             ["scope", "item", "epoch", "seq"],
-            newest.where(calm, locked.c.epoch > 0, _newer(locked.c, locked.c)),
+            newest.where(snapshot_is_current, locked.c.epoch > 0, _newer(locked.c, locked.c)),
         )
-        remembered = (
+        upsert_versions = (
             new.on_conflict_do_update(
                 index_elements=["scope", "item"],
                 set_={"epoch": new.excluded.epoch, "seq": new.excluded.seq},
@@ -145,12 +156,12 @@ class AtOnce:
         )
         self._statement = select(
             select(func.count()).select_from(held).scalar_subquery(),
-            select(calm).scalar_subquery(),
+            select(snapshot_is_current).scalar_subquery(),
             select(func.array_agg(locked.c.key)).scalar_subquery(),
-            select(func.count()).select_from(each).scalar_subquery(),
-            select(func.count()).select_from(want).scalar_subquery(),
-        ).add_cte(moved, remembered)
-        self._compiled: SQLCompiler | None = None  # for the dialect as it is once connected
+            select(func.count()).select_from(changed_rows).scalar_subquery(),
+            select(func.count()).select_from(changes).scalar_subquery(),
+        ).add_cte(update_counts, upsert_versions)
+        self._compiled: SQLCompiler | None = None  # Compiled once the server's version is known.
         self._constants: Mapping[str, Any] = {}
 
     def commit(
@@ -161,49 +172,51 @@ class AtOnce:
         keys: Sequence[str],
         times: Mapping[tuple[int, int], datetime.datetime],
     ) -> Committed | None:
-        """Commit a batch, items in their order; None where that is for the several statements.
+        """Commit a batch, or return None if the caller must use the multi-statement flush.
 
         Args:
-            connection: One that commits by itself.
-            claim: Under which fence.
-            batches: An item each.
-            keys: The items' keys.
-            times: When each change was made.
+            connection: A connection in autocommit mode.
+            claim: The batch's epoch and fencing token.
+            batches: One batch per item, sorted by item.
+            keys: The key of each item.
+            times: The timestamp of each change, by version.
         """
         newest = [
-            max((one.version for one in batch.changes), default=(0, 0)) if batch.whole else (0, 0)
+            max((change.version for change in batch.changes), default=(0, 0))
+            if batch.whole
+            else (0, 0)
             for batch in batches
         ]
-        rows = [one for batch in batches for one in batch.changes]
+        rows = [change for batch in batches for change in batch.changes]
         members, liked, given_versions = zip(*rows, strict=True) if rows else ((), (), ())
-        given: dict[str, Any] = {
+        parameters: dict[str, Any] = {
             "of_scope": claim.scope,
             "of_epoch": claim.epoch,
             "of_fence": claim.fence,
-            "asked_id": as_text([batch.item for batch in batches]),
-            "asked_key": as_text(keys),
-            "asked_epoch": as_text([epoch for epoch, _ in newest]),
-            "asked_seq": as_text([seq for _, seq in newest]),
-            "given_item": as_text([batch.item for batch in batches for _ in batch.changes]),
-            "given_member": as_text(members),
-            "given_liked": as_text([*map(int, liked)]),
-            "given_epoch": as_text([epoch for epoch, _ in given_versions]),
-            "given_seq": as_text([seq for _, seq in given_versions]),
+            "requested_id": array_literal([batch.item for batch in batches]),
+            "requested_key": array_literal(keys),
+            "requested_epoch": array_literal([epoch for epoch, _ in newest]),
+            "requested_seq": array_literal([seq for _, seq in newest]),
+            "given_item": array_literal([batch.item for batch in batches for _ in batch.changes]),
+            "given_member": array_literal(members),
+            "given_liked": array_literal([*map(int, liked)]),
+            "given_epoch": array_literal([epoch for epoch, _ in given_versions]),
+            "given_seq": array_literal([seq for _, seq in given_versions]),
         }
-        if self._timed:
+        if self._has_timestamp:
             moments = map(times.__getitem__, given_versions)
-            given["given_at"] = as_text([*map(str, moments)])
-        held, calm, found, changed, wanted = self._execute(connection, given)
-        if not held or not calm:
+            parameters["given_at"] = array_literal([*map(str, moments)])
+        held, snapshot_is_current, found, changed, applied = self._execute(connection, parameters)
+        if not held or not snapshot_is_current:
             return None
-        there: set[str] = set(found or ())  # by their keys: each driver has a UUID its own way
+        existing: set[str] = set(found or ())  # Compare keys: drivers differ in their UUID types.
         items = list(zip(keys, batches, strict=True))
-        orphans = tuple(batch.item for key, batch in items if key not in there)
-        asked = sum(len(batch.changes) for key, batch in items if key in there)
-        return Committed("", changed, asked - wanted, orphans)
+        orphans = tuple(batch.item for key, batch in items if key not in existing)
+        submitted = sum(len(batch.changes) for key, batch in items if key in existing)
+        return Committed("", changed, submitted - applied, orphans)
 
-    def _execute(self, connection: Connection, given: Mapping[str, Any]) -> Any:
-        """Its row. It goes as text: to find it in SQLAlchemy's cache takes as long as to send it."""
+    def _execute(self, connection: Connection, parameters: Mapping[str, Any]) -> Any:
+        """Run the precompiled SQL. A lookup in SQLAlchemy's cache would cost as much as the query."""
         if self._compiled is None:
             schemas = connection.get_execution_options().get("schema_translate_map")
             self._compiled = self._statement.compile(
@@ -212,8 +225,9 @@ class AtOnce:
                 render_schema_translate=schemas is not None,
             )
             self._constants = self._compiled.params
-        values: Any = {**self._constants, **given}
-        if (names := self._compiled.positiontup) is not None:  # not psycopg's way
+        values: Any = {**self._constants, **parameters}
+        # The driver takes positional parameters.
+        if (names := self._compiled.positiontup) is not None:
             values = tuple([values[name] for name in names])
         return connection.exec_driver_sql(self._compiled.string, values).one()
 
@@ -221,23 +235,23 @@ class AtOnce:
 _VERSION = ("key", "epoch", "seq")
 
 
-def _unnested(name: str, kinds: Mapping[str, TypeEngine[Any]]) -> Any:
-    """Parameters that are arrays, as a table."""
+def _unnested(name: str, types: Mapping[str, TypeEngine[Any]]) -> Any:
+    """Return a table whose columns are the array parameters ``<name>_<column>``."""
     return (
-        func.unnest(*(array(f"{name}_{part}", kind) for part, kind in kinds.items()))
-        .table_valued(*(column(part, kind) for part, kind in kinds.items()))
+        func.unnest(*(array(f"{name}_{part}", type_) for part, type_ in types.items()))
+        .table_valued(*(column(part, type_) for part, type_ in types.items()))
         .render_derived(name=name)
     )
 
 
 def _written_by(table: Any) -> ColumnClause[Any]:
-    """Which transaction wrote a row's version: what every row has."""
+    """Return the system column that identifies the transaction which wrote a row version."""
     return ColumnClause("xmin", _selectable=table)
 
 
-def _newer(one: Any, past: Any) -> Any:
-    """Whether a version is newer than what SQL has gone past."""
+def _newer(change: Any, past: Any) -> Any:
+    """Return the condition that a change is newer than the item's committed version."""
     return or_(
-        one.epoch > past.past_epoch,
-        and_(one.epoch == past.past_epoch, one.seq > past.past_seq),
+        change.epoch > past.past_epoch,
+        and_(change.epoch == past.past_epoch, change.seq > past.past_seq),
     )

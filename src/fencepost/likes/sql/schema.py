@@ -9,7 +9,9 @@ from fencepost.sql.fence import metadata
 from fencepost.sql.migrations import Schema
 from fencepost.sql.types import exact_string
 
-# The newest change of each item up to which its whole journal has been applied.
+# The newest change of each item up to which its whole journal has been applied. It stops a
+# journal that a failover brings back from undoing newer changes. Rows outlive deleted items, whose
+# ids may be reused, and contain no user ids.
 versions = Table(
     "fencepost_like_version",
     metadata,

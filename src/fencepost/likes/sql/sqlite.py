@@ -27,7 +27,7 @@ from sqlalchemy import (
     update,
 )
 
-from fencepost.likes.sql.postgres import versions
+from fencepost.likes.sql.schema import versions
 from fencepost.likes.store import Change, Id
 
 MIN_VERSION: Final = (3, 38)

@@ -1,28 +1,21 @@
-"""The database side of a like cache, on tables that the application owns.
-
-Beside them stand three tables of fencepost's: ``fencepost_fence``, ``fencepost_like_version`` (the
-last whole commit of each item, so that an old journal that comes back never undoes it; it keeps the
-ids of deleted items, which may be given anew, and names no user) and
-``fencepost_like_poison`` (changes that the database refused: a user that does not exist, a name that
-is too long). Its rows are for people: mend the cause, read them, delete them.
-"""
+"""Like stores on the application's own item and like tables. Each method is one transaction."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, Unpack
 
-from sqlalchemy import (
-    Connection,
-    Engine,
-)
+from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
 from fencepost.errors import Refused
 from fencepost.journal.protocol import ShardId
-from fencepost.likes.sql import poison as sql_poison
-from fencepost.likes.sql import schema
-from fencepost.likes.sql.statements import Statements
+from fencepost.likes.sql import epochs, poison, schema
+from fencepost.likes.sql.flush import Flush
+from fencepost.likes.sql.maintenance import Maintenance
+from fencepost.likes.sql.reads import Reads
+from fencepost.likes.sql.tables import LikeTables, TableOptions
 from fencepost.likes.store import (
     Committed,
     Cursor,
@@ -34,106 +27,130 @@ from fencepost.likes.store import (
     Snapshot,
     SnapshotRequest,
 )
-from fencepost.sql import dialects, migrations
+from fencepost.sql import failures, migrations
 from fencepost.sql import fence as fencing
-from fencepost.sql.transactions import (
-    autocommit,
-    autocommit_async,
-    transact,
-    transact_async,
-)
+from fencepost.sql.transactions import autocommit, autocommit_async, transact, transact_async
 
 if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncEngine  # not at run time: it brings the ORM
+    from sqlalchemy.ext.asyncio import AsyncEngine  # Importing it would load the whole ORM.
+
+T = TypeVar("T")
+Args = TypeVarTuple("Args")
 
 
-class SqlLikes(Statements):
-    """A like store on a SQLAlchemy ``Engine``; for both faces (the async one runs it in threads).
+class _StoreBase:
+    """The id conversions and statements that the sync and async stores share."""
 
-    Other columns get what SQLAlchemy makes for them. What it makes in Python (``default=uuid4``, an ``onupdate``
-    of the items) goes row by row: on PostgreSQL a flush then takes about five times as long as with defaults of
-    the server. Triggers run as for any row; one that keeps the count would count everything twice: drop it.
+    def __init__(self, tables: LikeTables) -> None:
+        self._tables = tables
+        self._reads = Reads(tables, self)
+        self._flush = Flush(tables, self._reads, self)
+        self._maintenance = Maintenance(tables, self._reads)
+
+    def item_key(self, item: Any) -> str:
+        """Return an item id as it appears in Redis keys, or raise ``Refused`` if it is invalid."""
+        return self._tables.item_ids.key(item)
+
+    def user_key(self, user: Any) -> str:
+        """Return a user id as it appears in Redis keys, or raise ``Refused`` if it is invalid."""
+        return self._tables.user_ids.key(user)
+
+    def item_id(self, key: str) -> Id:
+        """Return the item id that ``item_key`` converted to ``key``."""
+        return self._tables.item_ids.id(key)
+
+    def user_id(self, key: str) -> Id:
+        """Return the user id that ``user_key`` converted to ``key``."""
+        return self._tables.user_ids.id(key)
+
+
+class SqlLikes(_StoreBase):
+    """A like store on a sync SQLAlchemy engine. ``AsyncClient`` can use it too, through threads.
+
+    Other columns of the like table get their defaults. Defaults that SQLAlchemy computes in Python,
+    such as ``default=uuid4``, make flushes slower than server defaults do. Triggers run as usual.
+    Remove any trigger that maintains the count, or every like is counted twice.
 
     Args:
-        engine: SQLite or PostgreSQL.
-        item: The item's id column, ``activities.c.id`` or ``Activity.id``: whole numbers, text or UUIDs.
-        count: The column that holds how many like it, ``activities.c.like_count``.
-        likes: The table with a row a like, or its class; (item, user) is its primary key, or unique.
-        like_item: Its column of the item.
-        like_user: Its column of the user, likewise.
-        liked_at: Its column of the time, set when the row is flushed; None if it has none. Then lists
-            go by id, and a like that led the first page before its flush may stand on a later one again.
+        engine: An engine for SQLite, PostgreSQL, MySQL or MariaDB.
+
+    Keyword Args:
+        item (Column): The item table's id column, such as ``Post.id``. Ids are integers, strings or UUIDs.
+        count (Column): The like count column of the same table.
+        likes (Table): The table or mapped class with one row per like, unique on (item, user).
+        like_item (str | Column): Its item column. The default is ``"activity_id"``.
+        like_user (str | Column): Its user column. The default is ``"user_id"``.
+        liked_at (str | Column | None): Its timestamp column, which is set at the flush. The default is
+            ``"liked_at"``. With None, lists are ordered by id, and a like that was on the first page
+            before its flush can appear again on a later page.
 
     Raises:
-        Refused: A column does not exist, or can't hold what it shall.
+        Refused: A column is missing or has an unsupported type.
     """
 
-    def __init__(self, engine: Engine, **tables: Any) -> None:
+    def __init__(self, engine: Engine, **tables: Unpack[TableOptions]) -> None:
         if not isinstance(engine, Engine) or engine.dialect.is_async:
             raise Refused(
-                f"SqlLikes takes an Engine with a sync driver, got {engine!r}; for an AsyncEngine take AsyncSqlLikes"
+                f"engine must be an Engine with a sync driver, got {type(engine).__name__}; "
+                "use AsyncSqlLikes for an async driver"
             )
-        super().__init__(engine.dialect, **tables)
+        super().__init__(LikeTables(engine.dialect, **tables))
         self.engine = engine
 
     def create_tables(self) -> None:
-        """Create fencepost's own tables where they are missing; the application's stay as they are."""
+        """Create or upgrade fencepost's own tables. The application's tables are not touched.
+
+        Every process may call this at start-up.
+
+        Raises:
+            ConfigMismatch: A newer version of fencepost has upgraded the tables.
+        """
         migrations.upgrade(self.engine, fencing.SCHEMA, schema.SCHEMA)
 
     def epoch(self, place: ShardId) -> int:
-        known = transact(self.engine, lambda c: self._known_epoch(c, place), write=False)
-        if known is not None:
-            return known
-        return transact(self.engine, lambda c: self._epoch(c, place), write=True)
+        """Return the shard's epoch, or 0 if it has never been opened."""
+        epoch = self._read(epochs.read, place)
+        return self._write(epochs.register, place) if epoch is None else epoch
 
     def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
-        return transact(self.engine, lambda c: self._raise_epoch(c, place, seen, epoch), write=True)
-
-    def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
-        return transact(
-            self.engine, lambda c: self._snapshot(c, place, item, user, full_max), write=False
-        )
-
-    def snapshot_many(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
-        """Read several items in one snapshot. Return a result per request, in order."""
-        return transact(self.engine, lambda c: self._snapshot_many(c, requests), write=False)
-
-    def inspect_many(
-        self, place: ShardId, epoch: int, fence: int, users: Mapping[Id, Sequence[Id]], repair: bool
-    ) -> list[Inspected]:
-        """Audit the items in ``users`` under one fencing token, and optionally repair counts."""
-        return transact(
-            self.engine,
-            lambda c: self._inspect_many(c, place, epoch, fence, users, repair),
-            write=True,
-        )
+        """If the shard's epoch is still ``seen``, set it, reset its fencing token and return True."""
+        return self._write(self._flush.raise_epoch, place, seen, epoch)
 
     def committed_fence(self, place: ShardId) -> int:
         """Return the fencing token that the shard last committed."""
-        return transact(self.engine, lambda c: self._committed_fence(c, place), write=False)
+        return self._read(epochs.committed_fence, place)
+
+    def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
+        """Read the epoch, an item's count, a user's like and up to ``full_max`` likers consistently."""
+        return self._read(self._reads.snapshot, place, item, user, full_max)
+
+    def snapshot_many(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
+        """Read several items in one snapshot. Return a result per request, in order."""
+        return self._read(self._reads.snapshot_many, requests)
 
     def likers(
         self, item: Id, limit: int, after: Cursor | None, among: Sequence[Id] = ()
     ) -> Listed:
-        return transact(
-            self.engine, lambda c: self._likers(c, item, limit, after, among), write=False
-        )
+        """List an item's likers, newest first, and look up the users in ``among``."""
+        return self._read(self._reads.likers, item, limit, after, among)
 
     def liked_by(
         self, user: Id, limit: int, after: Cursor | None, among: Sequence[Id] = ()
     ) -> Listed:
-        return transact(
-            self.engine, lambda c: self._liked_by(c, user, limit, after, among), write=False
-        )
+        """List a user's liked items, newest first, and look up the items in ``among``."""
+        return self._read(self._reads.liked_by, user, limit, after, among)
 
     def existing(self, items: Sequence[Id]) -> list[Id]:
-        return transact(self.engine, lambda c: self._existing(c, items), write=False)
+        """Return the given items that exist."""
+        return self._read(self._reads.existing, items)
 
     def items(self, limit: int, after: Id | None) -> list[Id]:
-        return transact(self.engine, lambda c: self._page_of_items(c, limit, after), write=False)
+        """Return up to ``limit`` item ids greater than ``after``, in ascending order."""
+        return self._read(self._reads.page_of_items, limit, after)
 
     def sample(self, count: int) -> list[Id]:
-        return transact(self.engine, lambda c: self._sample(c, count), write=False)
+        """Return up to ``count`` random item ids."""
+        return self._read(self._reads.sample, count)
 
     def inspect(
         self,
@@ -144,130 +161,141 @@ class SqlLikes(Statements):
         users: Sequence[Id],
         repair: bool,
     ) -> Inspected:
-        return transact(
-            self.engine,
-            lambda c: self._inspect(c, place, epoch, fence, item, users, repair),
-            write=True,
-        )
+        """Audit one item under a fencing token. With ``repair``, set its count to its rows."""
+        inspect = self._maintenance.inspect_many
+        results = self._write(inspect, place, epoch, fence, {item: users}, repair)
+        return results[0]
+
+    def inspect_many(
+        self, place: ShardId, epoch: int, fence: int, users: Mapping[Id, Sequence[Id]], repair: bool
+    ) -> list[Inspected]:
+        """Audit the items in ``users`` under one fencing token, and optionally repair counts."""
+        return self._write(self._maintenance.inspect_many, place, epoch, fence, users, repair)
 
     def remove_item(self, place: ShardId, item: Id) -> int:
-        return transact(self.engine, lambda c: self._remove_item(c, place, item), write=True)
+        """Delete an item and its likes. Return the number of likes deleted."""
+        return self._write(self._maintenance.remove_item, item)
 
     def commit(
         self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
-        def work(connection: Connection, apart: bool = False) -> Committed:
-            return self._commit(connection, place, epoch, fence, batches, apart)
-
+        """Apply claimed changes in one transaction, and dead-letter those that SQL rejects."""
+        flush, claim = self._flush, (place, epoch, fence, batches)
         try:
-            if statement := self._at_once:
-                done = autocommit(
-                    self.engine,
-                    lambda c: self._commit_at_once(c, statement, place, epoch, fence, batches),
+            if flush.single_statement is not None:
+                result = autocommit(
+                    self.engine, lambda connection: flush.try_single_statement(connection, *claim)
                 )
-                if done is not None:
-                    return done
-            return transact(self.engine, work, write=True)
+                if result is not None:
+                    return result
+            return self._write(flush.commit, *claim)
         except DBAPIError as error:
-            if not dialects.of_the_row(error):
+            if not failures.is_row_error(error):
                 raise
-            return transact(self.engine, lambda c: work(c, apart=True), write=True)
+            return self._write(partial(flush.commit, bisect=True), *claim)
 
     def poison(
         self, place: ShardId, limit: int, pair: tuple[Id, Id] | None = None
     ) -> list[Poisoned]:
-        return transact(
-            self.engine, lambda c: sql_poison.read(c, self, place.scope, limit, pair), write=False
-        )
+        """Return the dead letters of all shards, newest first, or those of one (item, user)."""
+        return self._read(poison.read, self, place.scope, limit, pair)
 
     def forget_poison(self, place: ShardId, item: Id | None, user: Id | None) -> None:
-        transact(
-            self.engine,
-            lambda c: sql_poison.forget(c, self, place.scope, item, user),
-            write=True,
-        )
+        """Delete the dead letters of an item or of a user. The other argument is None."""
+        self._write(poison.forget, self, place.scope, item, user)
+
+    def _read(self, work: Callable[[Connection, *Args], T], *args: *Args) -> T:
+        return transact(self.engine, lambda connection: work(connection, *args), write=False)
+
+    def _write(self, work: Callable[[Connection, *Args], T], *args: *Args) -> T:
+        return transact(self.engine, lambda connection: work(connection, *args), write=True)
 
 
-class AsyncSqlLikes(Statements):
-    """The same on an ``AsyncEngine``, for the async face. See ``SqlLikes``."""
+class AsyncSqlLikes(_StoreBase):
+    """A like store on an async SQLAlchemy engine, for ``AsyncClient``.
 
-    def __init__(self, engine: AsyncEngine, **tables: Any) -> None:
-        given: object = engine
-        if isinstance(given, Engine):
-            raise Refused(
-                "AsyncSqlLikes takes an AsyncEngine, got an Engine; for that take SqlLikes"
-            )
-        super().__init__(engine.dialect, **tables)
+    Other columns of the like table get their defaults. Defaults that SQLAlchemy computes in Python,
+    such as ``default=uuid4``, make flushes slower than server defaults do. Triggers run as usual.
+    Remove any trigger that maintains the count, or every like is counted twice.
+
+    Args:
+        engine: An engine for SQLite, PostgreSQL, MySQL or MariaDB.
+
+    Keyword Args:
+        item (Column): The item table's id column, such as ``Post.id``. Ids are integers, strings or UUIDs.
+        count (Column): The like count column of the same table.
+        likes (Table): The table or mapped class with one row per like, unique on (item, user).
+        like_item (str | Column): Its item column. The default is ``"activity_id"``.
+        like_user (str | Column): Its user column. The default is ``"user_id"``.
+        liked_at (str | Column | None): Its timestamp column, which is set at the flush. The default is
+            ``"liked_at"``. With None, lists are ordered by id, and a like that was on the first page
+            before its flush can appear again on a later page.
+
+    Raises:
+        Refused: A column is missing or has an unsupported type.
+    """
+
+    def __init__(self, engine: AsyncEngine, **tables: Unpack[TableOptions]) -> None:
+        unchecked: object = engine
+        if isinstance(unchecked, Engine):
+            raise Refused("engine must be an AsyncEngine; use SqlLikes for a sync Engine")
+        super().__init__(LikeTables(engine.dialect, **tables))
         self.engine = engine
 
     async def create_tables(self) -> None:
-        """Create fencepost's own tables where they are missing; the application's stay as they are."""
+        """Create or upgrade fencepost's own tables. The application's tables are not touched.
+
+        Every process may call this at start-up.
+
+        Raises:
+            ConfigMismatch: A newer version of fencepost has upgraded the tables.
+        """
         await migrations.upgrade_async(self.engine, fencing.SCHEMA, schema.SCHEMA)
 
     async def epoch(self, place: ShardId) -> int:
-        known = await transact_async(
-            self.engine, lambda c: self._known_epoch(c, place), write=False
-        )
-        if known is not None:
-            return known
-        return await transact_async(self.engine, lambda c: self._epoch(c, place), write=True)
+        """Return the shard's epoch, or 0 if it has never been opened."""
+        epoch = await self._read(epochs.read, place)
+        return await self._write(epochs.register, place) if epoch is None else epoch
 
     async def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
-        return await transact_async(
-            self.engine, lambda c: self._raise_epoch(c, place, seen, epoch), write=True
-        )
-
-    async def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
-        return await transact_async(
-            self.engine, lambda c: self._snapshot(c, place, item, user, full_max), write=False
-        )
-
-    async def snapshot_many(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
-        """Read several items in one snapshot. Return a result per request, in order."""
-        return await transact_async(
-            self.engine, lambda c: self._snapshot_many(c, requests), write=False
-        )
-
-    async def inspect_many(
-        self, place: ShardId, epoch: int, fence: int, users: Mapping[Id, Sequence[Id]], repair: bool
-    ) -> list[Inspected]:
-        """Audit the items in ``users`` under one fencing token, and optionally repair counts."""
-        return await transact_async(
-            self.engine,
-            lambda c: self._inspect_many(c, place, epoch, fence, users, repair),
-            write=True,
-        )
+        """If the shard's epoch is still ``seen``, set it, reset its fencing token and return True."""
+        return await self._write(self._flush.raise_epoch, place, seen, epoch)
 
     async def committed_fence(self, place: ShardId) -> int:
         """Return the fencing token that the shard last committed."""
-        return await transact_async(
-            self.engine, lambda c: self._committed_fence(c, place), write=False
-        )
+        return await self._read(epochs.committed_fence, place)
+
+    async def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
+        """Read the epoch, an item's count, a user's like and up to ``full_max`` likers consistently."""
+        return await self._read(self._reads.snapshot, place, item, user, full_max)
+
+    async def snapshot_many(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
+        """Read several items in one snapshot. Return a result per request, in order."""
+        return await self._read(self._reads.snapshot_many, requests)
 
     async def likers(
         self, item: Id, limit: int, after: Cursor | None, among: Sequence[Id] = ()
     ) -> Listed:
-        return await transact_async(
-            self.engine, lambda c: self._likers(c, item, limit, after, among), write=False
-        )
+        """List an item's likers, newest first, and look up the users in ``among``."""
+        return await self._read(self._reads.likers, item, limit, after, among)
 
     async def liked_by(
         self, user: Id, limit: int, after: Cursor | None, among: Sequence[Id] = ()
     ) -> Listed:
-        return await transact_async(
-            self.engine, lambda c: self._liked_by(c, user, limit, after, among), write=False
-        )
+        """List a user's liked items, newest first, and look up the items in ``among``."""
+        return await self._read(self._reads.liked_by, user, limit, after, among)
 
     async def existing(self, items: Sequence[Id]) -> list[Id]:
-        return await transact_async(self.engine, lambda c: self._existing(c, items), write=False)
+        """Return the given items that exist."""
+        return await self._read(self._reads.existing, items)
 
     async def items(self, limit: int, after: Id | None) -> list[Id]:
-        return await transact_async(
-            self.engine, lambda c: self._page_of_items(c, limit, after), write=False
-        )
+        """Return up to ``limit`` item ids greater than ``after``, in ascending order."""
+        return await self._read(self._reads.page_of_items, limit, after)
 
     async def sample(self, count: int) -> list[Id]:
-        return await transact_async(self.engine, lambda c: self._sample(c, count), write=False)
+        """Return up to ``count`` random item ids."""
+        return await self._read(self._reads.sample, count)
 
     async def inspect(
         self,
@@ -278,47 +306,55 @@ class AsyncSqlLikes(Statements):
         users: Sequence[Id],
         repair: bool,
     ) -> Inspected:
-        return await transact_async(
-            self.engine,
-            lambda c: self._inspect(c, place, epoch, fence, item, users, repair),
-            write=True,
-        )
+        """Audit one item under a fencing token. With ``repair``, set its count to its rows."""
+        inspect = self._maintenance.inspect_many
+        results = await self._write(inspect, place, epoch, fence, {item: users}, repair)
+        return results[0]
+
+    async def inspect_many(
+        self, place: ShardId, epoch: int, fence: int, users: Mapping[Id, Sequence[Id]], repair: bool
+    ) -> list[Inspected]:
+        """Audit the items in ``users`` under one fencing token, and optionally repair counts."""
+        return await self._write(self._maintenance.inspect_many, place, epoch, fence, users, repair)
 
     async def remove_item(self, place: ShardId, item: Id) -> int:
-        return await transact_async(
-            self.engine, lambda c: self._remove_item(c, place, item), write=True
-        )
+        """Delete an item and its likes. Return the number of likes deleted."""
+        return await self._write(self._maintenance.remove_item, item)
 
     async def commit(
         self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
-        def work(connection: Connection, apart: bool = False) -> Committed:
-            return self._commit(connection, place, epoch, fence, batches, apart)
-
+        """Apply claimed changes in one transaction, and dead-letter those that SQL rejects."""
+        flush, claim = self._flush, (place, epoch, fence, batches)
         try:
-            if statement := self._at_once:
-                done = await autocommit_async(
-                    self.engine,
-                    lambda c: self._commit_at_once(c, statement, place, epoch, fence, batches),
+            if flush.single_statement is not None:
+                result = await autocommit_async(
+                    self.engine, lambda connection: flush.try_single_statement(connection, *claim)
                 )
-                if done is not None:
-                    return done
-            return await transact_async(self.engine, work, write=True)
+                if result is not None:
+                    return result
+            return await self._write(flush.commit, *claim)
         except DBAPIError as error:
-            if not dialects.of_the_row(error):
+            if not failures.is_row_error(error):
                 raise
-            return await transact_async(self.engine, lambda c: work(c, apart=True), write=True)
+            return await self._write(partial(flush.commit, bisect=True), *claim)
 
     async def poison(
         self, place: ShardId, limit: int, pair: tuple[Id, Id] | None = None
     ) -> list[Poisoned]:
-        return await transact_async(
-            self.engine, lambda c: sql_poison.read(c, self, place.scope, limit, pair), write=False
-        )
+        """Return the dead letters of all shards, newest first, or those of one (item, user)."""
+        return await self._read(poison.read, self, place.scope, limit, pair)
 
     async def forget_poison(self, place: ShardId, item: Id | None, user: Id | None) -> None:
-        await transact_async(
-            self.engine,
-            lambda c: sql_poison.forget(c, self, place.scope, item, user),
-            write=True,
+        """Delete the dead letters of an item or of a user. The other argument is None."""
+        await self._write(poison.forget, self, place.scope, item, user)
+
+    async def _read(self, work: Callable[[Connection, *Args], T], *args: *Args) -> T:
+        return await transact_async(
+            self.engine, lambda connection: work(connection, *args), write=False
+        )
+
+    async def _write(self, work: Callable[[Connection, *Args], T], *args: *Args) -> T:
+        return await transact_async(
+            self.engine, lambda connection: work(connection, *args), write=True
         )

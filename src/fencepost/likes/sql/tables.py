@@ -1,57 +1,98 @@
-"""The application's tables, as a like cache needs them: what can't work is refused when a store is made."""
+"""Resolve and validate the application's item and like columns."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any, NotRequired, TypeAlias, TypedDict
 
-from sqlalchemy import Column, DateTime, Table
+from sqlalchemy import Column, ColumnElement, DateTime, Dialect, FromClause, Table, func
 
 from fencepost.errors import Refused
-from fencepost.likes.sql.ids import on_postgresql
+from fencepost.likes.sql.ids import IdColumn, on_postgresql
+from fencepost.sql import dialects
 
-Columns = tuple[Column[Any], Column[Any], Column[Any], Column[Any], Column[Any] | None]
-"""Item and count; of a like its item, user and time. The others are the application's."""
+if TYPE_CHECKING:
+    from sqlalchemy.orm import QueryableAttribute
+
+ColumnRef: TypeAlias = "ColumnElement[Any] | QueryableAttribute[Any]"
 
 
-def columns_of(item: Any, count: Any, likes: Any, **named: Any) -> Columns:
-    """Find them: columns or attributes of a class; ``like_item``, ``like_user``, ``liked_at`` also by name.
+class TableOptions(TypedDict):
+    """The keyword arguments of ``SqlLikes`` and ``AsyncSqlLikes``."""
+
+    item: ColumnRef
+    count: ColumnRef
+    likes: FromClause | type[Any]
+    like_item: NotRequired[str | ColumnRef]
+    like_user: NotRequired[str | ColumnRef]
+    liked_at: NotRequired[str | ColumnRef | None]
+
+
+class LikeTables:
+    """The columns that a store uses. ``SqlLikes`` documents the arguments.
 
     Raises:
-        Refused: One does not exist or can't hold what it shall, or nothing fills another one.
+        Refused: A column is missing or has the wrong type, or a required column has no default.
     """
-    item, count = (getattr(one, "expression", one) for one in (item, count))
-    items, same = (getattr(one, "table", None) for one in (item, count))
-    if same is not items or not isinstance(items, Table):
-        raise Refused(f"item and count are columns of one table, got {item} and {count}")
-    likes = likes.__table__ if hasattr(likes, "__table__") else likes
-    found = {option: _column(likes, option, one) for option, one in named.items()}
-    at = found["liked_at"]
-    if at is not None and not isinstance(on_postgresql(at), DateTime):
-        raise Refused(f"liked_at is a DateTime, or None; the column {at} is {at.type!r}")
-    for one in likes.c:
-        if not (
-            one.nullable
-            or one.default is not None
-            or one.server_default is not None
-            or one is likes.autoincrement_column
-            or one in set(found.values())
-        ):
+
+    def __init__(
+        self,
+        dialect: Dialect,
+        *,
+        item: Any,
+        count: Any,
+        likes: Any,
+        like_item: Any = "activity_id",
+        like_user: Any = "user_id",
+        liked_at: Any = "liked_at",
+    ) -> None:
+        dialects.require_supported(dialect)
+        item, count = (getattr(column, "expression", column) for column in (item, count))
+        items = getattr(item, "table", None)
+        if not isinstance(items, Table) or getattr(count, "table", None) is not items:
+            raise Refused(f"item and count must be columns of one table, got {item} and {count}")
+        self.dialect = dialect
+        self.items = items
+        self.item: Column[Any] = items.c[item.key]
+        self.count: Column[Any] = items.c[count.key]
+        self.count_or_zero = func.coalesce(self.count, 0)
+        self.likes: Table = getattr(likes, "__table__", likes)
+        self.like_item = self._like_column("like_item", like_item)
+        self.like_user = self._like_column("like_user", like_user)
+        self.liked_at = None if liked_at is None else self._like_column("liked_at", liked_at)
+        if self.liked_at is not None and not isinstance(on_postgresql(self.liked_at), DateTime):
             raise Refused(
-                f"nothing fills the column {one}, which may not be NULL: give it a default, or "
-                "server_default=FetchedValue() if the database does"
+                f"liked_at must be a DateTime column or None, but {self.liked_at} is {self.liked_at.type!r}"
             )
-    liked = found["like_item"], found["like_user"], at
-    return items.c[item.key], items.c[count.key], *liked
+        self.columns = (self.item, self.count, self.like_item, self.like_user, self.liked_at)
+        others = [column for column in self.likes.c if column not in set(self.columns)]
+        for column in others:
+            self._require_default(column)
+        defaults = [column.default for column in others]
+        defaults += [column.onupdate for column in items.c if column is not self.count]
+        self.has_python_defaults = any(map(_is_python_default, defaults))
+        self.item_ids = IdColumn(self.item, dialect, "item id")
+        self.user_ids = IdColumn(self.like_user, dialect, "user id")
+
+    def _like_column(self, option: str, reference: Any) -> Column[Any]:
+        name = getattr(getattr(reference, "expression", reference), "key", reference)
+        names = self.likes.c.keys()
+        if name not in names:
+            hint = ", or to None if likes have no timestamp" if option == "liked_at" else ""
+            raise Refused(
+                f"the table {self.likes.name!r} has no column {name!r}; set {option}= to one of "
+                f"{', '.join(names)}{hint}"
+            )
+        return self.likes.c[str(name)]
+
+    def _require_default(self, column: Column[Any]) -> None:
+        has_default = column.default is not None or column.server_default is not None
+        if not (has_default or column.nullable or column is self.likes.autoincrement_column):
+            raise Refused(
+                f"the column {column} is NOT NULL and has no default; add one, or set "
+                "server_default=FetchedValue() if the database fills it"
+            )
 
 
-def _column(likes: Any, option: str, one: Any) -> Any:
-    if one is None and option == "liked_at":
-        return None
-    name = one if isinstance(one, str) else getattr(getattr(one, "expression", one), "key", one)
-    if name not in likes.c.keys():  # noqa: SIM118  # a collection of columns, no dict
-        none = ", or None where no time is kept" if option == "liked_at" else ""
-        raise Refused(
-            f"the table {likes.name!r} has no column {name!r}; give {option}= one of "
-            f"{', '.join(likes.c.keys())}{none}"
-        )
-    return likes.c[name]
+def _is_python_default(default: Any) -> bool:
+    """Return whether SQLAlchemy computes this default in Python for each row."""
+    return default is not None and not (default.is_clause_element or default.is_sequence)

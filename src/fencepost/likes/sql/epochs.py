@@ -1,0 +1,35 @@
+"""Read a like shard's row in the fence table."""
+
+from __future__ import annotations
+
+from sqlalchemy import Connection, select
+
+from fencepost.journal.protocol import ShardId
+from fencepost.sql import fence
+
+
+def scope_of(shard: ShardId) -> str:
+    """Return the shard's key in the fence and version tables."""
+    return f"{shard.scope}:{shard.shard:03d}"
+
+
+def read(connection: Connection, shard: ShardId) -> int | None:
+    """Return the shard's epoch without writing, or None if ``register`` is needed.
+
+    SQLite has a single write lock, which the calling application may be holding.
+    """
+    if fence.shards_of(connection, shard.scope) != shard.shards:
+        return None
+    return fence.epoch_of(connection, scope_of(shard))
+
+
+def register(connection: Connection, shard: ShardId) -> int:
+    """Record or verify the number of shards, and return the shard's epoch or 0."""
+    fence.agree_on_shards(connection, shard.scope, shard.shards)
+    return fence.epoch_of(connection, scope_of(shard)) or 0
+
+
+def committed_fence(connection: Connection, shard: ShardId) -> int:
+    """Return the fencing token that the shard last committed, or 0."""
+    columns = fence.fences.c
+    return connection.scalar(select(columns.fence).where(columns.scope == scope_of(shard))) or 0

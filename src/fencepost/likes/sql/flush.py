@@ -1,0 +1,259 @@
+"""The transaction that applies a claimed batch of changes to the application's tables.
+
+It locks the shard's fence row, then the items in id order, and only then reads like rows. The fence
+rejects outdated flushers and serializes the others. The fixed order prevents deadlocks between
+flushers. Reading last makes each count change by exactly the rows inserted and deleted.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from sqlalchemy import (
+    Connection,
+    DateTime,
+    and_,
+    bindparam,
+    delete,
+    insert,
+    select,
+    update,
+)
+from sqlalchemy.exc import ProgrammingError
+
+from fencepost.errors import Refused
+from fencepost.journal.protocol import ShardId
+from fencepost.likes.sql import poison
+from fencepost.likes.sql.epochs import scope_of
+from fencepost.likes.sql.lookup import ids_in
+from fencepost.likes.sql.postgres import PostgresBatches
+from fencepost.likes.sql.postgres_single import Claim, SingleStatementFlush
+from fencepost.likes.sql.reads import Reads
+from fencepost.likes.sql.schema import versions
+from fencepost.likes.sql.sqlite import NotEncodable
+from fencepost.likes.sql.tables import LikeTables
+from fencepost.likes.store import (
+    Change,
+    Committed,
+    Id,
+    Ids,
+    ItemBatch,
+    Poisoned,
+)
+from fencepost.sql import dialects
+from fencepost.sql import fence as fencing
+
+Version = tuple[int, int]
+_MICROSECOND: Final = datetime.timedelta(microseconds=1)
+
+
+class Flush:
+    """Writes batches on a plain connection, with the fastest method that the tables allow."""
+
+    def __init__(self, tables: LikeTables, reads: Reads, ids: Ids) -> None:
+        self._tables = tables
+        self._reads = reads
+        self._ids = ids
+        postgres = tables.dialect.name == "postgresql"
+        self._postgres = PostgresBatches(*tables.columns) if postgres else None
+        # A set-based statement cannot include values that SQLAlchemy computes for each row.
+        self._set_based = not tables.has_python_defaults
+        self.single_statement = (
+            SingleStatementFlush(*tables.columns) if postgres and self._set_based else None
+        )
+
+    def raise_epoch(self, connection: Connection, shard: ShardId, seen: int, epoch: int) -> bool:
+        """Open a new epoch, but only if the tables can take the likes that it will accept."""
+        if not fencing.raise_epoch(connection, scope_of(shard), seen, epoch):
+            return False
+        try:  # An empty flush makes PostgreSQL check the statement against the real tables.
+            if self.single_statement is not None:
+                self.single_statement.commit(connection, Claim("", 0, 0), [], [], {})
+            elif self._postgres is not None:
+                self._postgres.apply(connection, {}, {})
+        except ProgrammingError as error:
+            raise Refused(
+                f"likes cannot be written to these tables, and nothing was changed: {error.orig}"
+            ) from error
+        return True
+
+    def commit(
+        self,
+        connection: Connection,
+        shard: ShardId,
+        epoch: int,
+        fence: int,
+        batches: Sequence[ItemBatch],
+        bisect: bool = False,
+    ) -> Committed:
+        """Apply a batch. With ``bisect``, isolate and dead-letter the rows that are rejected."""
+        scope = scope_of(shard)
+        if outdated := fencing.advance(connection, scope, epoch, fence):
+            return Committed(refused=outdated)
+        batches = sorted(batches, key=lambda batch: batch.item)
+        committed = self._lock_items(connection, scope, [batch.item for batch in batches])
+        orphans = tuple(batch.item for batch in batches if batch.item not in committed)
+        batches = [batch for batch in batches if batch.item in committed]
+        fresh = {
+            batch.item: [
+                change for change in batch.changes if change.version > committed[batch.item]
+            ]
+            for batch in batches
+        }
+        skipped = sum(len(batch.changes) - len(fresh[batch.item]) for batch in batches)
+        rejected: tuple[Poisoned, ...] = ()
+        if bisect:
+            changed, rejected = poison.apply_bisecting(connection, self._apply, fresh)
+            rejected = poison.record(connection, self._ids, shard.scope, rejected)
+            # A change that stays in the journal will be retried, so its item's version must not move.
+            unfinished = {change.item for change in rejected if not change.kept}
+            batches = [batch for batch in batches if batch.item not in unfinished]
+            _write_versions(connection, self._new_versions(scope, batches, committed))
+        else:
+            changed = self._apply(connection, fresh, self._new_versions(scope, batches, committed))
+        if skipped:
+            rejected += poison.recorded_earlier(
+                connection, self._ids, shard.scope, batches, rejected
+            )
+        return Committed("", changed, skipped, orphans, rejected)
+
+    def try_single_statement(
+        self,
+        connection: Connection,
+        shard: ShardId,
+        epoch: int,
+        fence: int,
+        batches: Sequence[ItemBatch],
+    ) -> Committed | None:
+        """Apply a batch in one statement, or return None if the caller must use ``commit``."""
+        if self.single_statement is None:
+            return None
+        batches = sorted(batches, key=lambda batch: batch.item)
+        result = self.single_statement.commit(
+            connection,
+            Claim(scope_of(shard), epoch, fence),
+            batches,
+            [self._ids.item_key(batch.item) for batch in batches],
+            self._timestamps(connection, (batch.changes for batch in batches)),
+        )
+        if result is None or not result.skipped:
+            return result
+        return replace(
+            result, poison=poison.recorded_earlier(connection, self._ids, shard.scope, batches)
+        )
+
+    def _lock_items(
+        self, connection: Connection, scope: str, items: Sequence[Id]
+    ) -> dict[Id, Version]:
+        """Lock the items' rows in order, and return the committed version of each that exists."""
+        keys = [self._ids.item_key(item) for item in items]
+        if self._postgres is not None:
+            return self._postgres.lock(connection, scope, items, keys)
+        if self._reads.sqlite is not None:
+            with contextlib.suppress(NotEncodable):
+                return self._reads.sqlite.read_versions(connection, scope, items, keys)
+        column = self._tables.item
+        existing = ids_in(
+            connection, select(column).order_by(column).with_for_update(), column, items
+        )
+        committed = self._reads.committed_versions(connection, scope, existing)
+        return {item: committed.get(item, (0, 0)) for item in existing}
+
+    def _apply(
+        self,
+        connection: Connection,
+        fresh: dict[Id, list[Change]],
+        new_versions: Sequence[Mapping[str, Any]] = (),
+    ) -> int:
+        """Write likes, counts and versions. Return the number of like rows changed."""
+        if not any(fresh.values()):
+            return 0
+        times = self._timestamps(connection, fresh.values())
+        if self._set_based and (statements := self._postgres or self._reads.sqlite):
+            with contextlib.suppress(NotEncodable):
+                return statements.apply(connection, fresh, times, new_versions)
+        changed = self._read_then_write(connection, fresh, times)
+        _write_versions(connection, new_versions)
+        return changed
+
+    def _read_then_write(
+        self,
+        connection: Connection,
+        fresh: dict[Id, list[Change]],
+        times: Mapping[Version, datetime.datetime],
+    ) -> int:
+        """Apply changes with portable SQL, without relying on affected-row counts.
+
+        Existing rows are locked. If another writer inserts a missing row first, the insert here
+        fails and the caller repeats the batch, which reads again.
+        """
+        tables = self._tables
+        pairs = [(item, change.user) for item, changes in fresh.items() for change in changes]
+        existing = self._reads.find_likes(connection, pairs, lock=True)
+        added, removed, deltas = [], [], []
+        for item, changes in fresh.items():
+            delta = 0
+            for user, liked, version in changes:
+                if liked == ((item, user) in existing):
+                    continue
+                delta += 1 if liked else -1
+                if liked:
+                    row: dict[str, Any] = {tables.like_item.key: item, tables.like_user.key: user}
+                    if tables.liked_at is not None:
+                        row[tables.liked_at.key] = times[version]
+                    added.append(row)
+                else:
+                    removed.append({"p_item": item, "p_user": user})
+            if delta:
+                deltas.append({"p_item": item, "p_delta": delta})
+        if removed:
+            pair = and_(
+                tables.like_item == bindparam("p_item"), tables.like_user == bindparam("p_user")
+            )
+            connection.execute(delete(tables.likes).where(pair), removed)
+        if added:
+            connection.execute(insert(tables.likes), added)
+        if deltas:
+            count = {tables.count: tables.count_or_zero + bindparam("p_delta")}
+            statement = update(tables.items).where(tables.item == bindparam("p_item"))
+            connection.execute(statement.values(count), deltas)
+        return len(added) + len(removed)
+
+    def _timestamps(
+        self, connection: Connection, batches: Iterable[Sequence[Change]]
+    ) -> dict[Version, datetime.datetime]:
+        """Give each change the current time, one microsecond apart so that their order is kept."""
+        column = self._tables.liked_at
+        if column is None:
+            return {}
+        now = datetime.datetime.now(datetime.UTC)
+        if isinstance(column.type, DateTime) and not column.type.timezone:
+            now = now.replace(tzinfo=None)  # PostgreSQL would convert it to the session's zone.
+        ordered = sorted(change.version for changes in batches for change in changes)
+        return {version: now + index * _MICROSECOND for index, version in enumerate(ordered)}
+
+    def _new_versions(
+        self, scope: str, batches: Sequence[ItemBatch], committed: Mapping[Id, Version]
+    ) -> list[dict[str, Any]]:
+        """Return version rows for the items whose entire journal is in this batch.
+
+        A partial batch moves no version, because older changes of the item may still follow.
+        """
+        rows = []
+        for batch in batches:
+            epoch, seq = max((change.version for change in batch.changes), default=(0, 0))
+            if batch.whole and (epoch, seq) > committed[batch.item]:
+                key = self._ids.item_key(batch.item)
+                rows.append({"scope": scope, "item": key, "epoch": epoch, "seq": seq})
+        return rows
+
+
+def _write_versions(connection: Connection, rows: Sequence[Mapping[str, Any]]) -> None:
+    if rows:
+        connection.execute(
+            dialects.upsert(connection, versions, ["scope", "item"], ["epoch", "seq"]), rows
+        )

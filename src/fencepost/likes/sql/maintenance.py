@@ -1,0 +1,83 @@
+"""The transactions that audit, repair and delete items."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from sqlalchemy import (
+    Connection,
+    bindparam,
+    delete,
+    func,
+    select,
+    update,
+)
+
+from fencepost.journal.protocol import ShardId
+from fencepost.likes.sql.epochs import scope_of
+from fencepost.likes.sql.lookup import rows_in
+from fencepost.likes.sql.reads import Reads
+from fencepost.likes.sql.tables import LikeTables
+from fencepost.likes.store import (
+    Id,
+    Inspected,
+)
+from fencepost.sql import fence as fencing
+
+
+class Maintenance:
+    """Implements ``inspect_many`` and ``remove_item`` of a like store on a plain connection."""
+
+    def __init__(self, tables: LikeTables, reads: Reads) -> None:
+        self._tables = tables
+        self._reads = reads
+
+    def inspect_many(
+        self,
+        connection: Connection,
+        shard: ShardId,
+        epoch: int,
+        fence: int | None,
+        users: Mapping[Id, Sequence[Id]],
+        repair: bool,
+    ) -> list[Inspected]:
+        tables = self._tables
+        scope = scope_of(shard)
+        if fence is not None and (refused := fencing.advance(connection, scope, epoch, fence)):
+            return [Inspected(refused)] * len(users)
+        locked = select(tables.item, tables.count_or_zero).order_by(tables.item).with_for_update()
+        counts = dict(rows_in(connection, locked, tables.item, sorted(users)))
+        grouped = select(tables.like_item, func.count()).group_by(tables.like_item)
+        totals = rows_in(connection, grouped, tables.like_item, list(counts))
+        row_counts = {str(item): total for item, total in totals}
+        liked = self._reads.find_likes(
+            connection, [(item, user) for item in counts for user in users[item]]
+        )
+        committed = self._reads.committed_versions(connection, scope, counts)
+        results = {
+            item: Inspected(
+                count=count,
+                rows=row_counts.get(str(item), 0),
+                liked=tuple(user for user in users[item] if (item, user) in liked),
+                version=committed.get(item, (0, 0)),
+            )
+            for item, count in counts.items()
+        }
+        wrong = [
+            {"p_item": item, "p_count": result.rows}
+            for item, result in results.items()
+            if result.rows != result.count
+        ]
+        if repair and wrong:
+            of_item = update(tables.items).where(tables.item == bindparam("p_item"))
+            connection.execute(of_item.values({tables.count: bindparam("p_count")}), wrong)
+        return [results.get(item, Inspected()) for item in users]
+
+    def remove_item(self, connection: Connection, item: Id) -> int:
+        tables = self._tables
+        this_item = tables.item == item
+        # Lock the item before its likes, as a flush does, so that the two cannot deadlock.
+        connection.execute(select(tables.item).where(this_item).with_for_update())
+        deleted = connection.execute(delete(tables.likes).where(tables.like_item == item)).rowcount
+        connection.execute(delete(tables.items).where(this_item))
+        return deleted

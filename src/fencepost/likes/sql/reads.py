@@ -1,0 +1,214 @@
+"""The read-only transactions of a like store."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from sqlalchemy import (
+    Connection,
+    func,
+    select,
+    tuple_,
+)
+
+from fencepost.journal.protocol import ShardId
+from fencepost.likes.sql.epochs import scope_of
+from fencepost.likes.sql.lists import page
+from fencepost.likes.sql.lookup import ids_in, rows_in
+from fencepost.likes.sql.schema import versions
+from fencepost.likes.sql.sqlite import MIN_VERSION, NotEncodable, SqliteBatches
+from fencepost.likes.sql.tables import LikeTables
+from fencepost.likes.store import (
+    Cursor,
+    Id,
+    Ids,
+    Listed,
+    Snapshot,
+    SnapshotRequest,
+)
+from fencepost.sql import fence as fencing
+
+_FEW_USERS: Final = 20
+
+
+class Reads:
+    """Queries on a plain connection, shared by the sync and async stores.
+
+    Most methods implement the ``LikeStore`` method of the same name.
+    """
+
+    def __init__(self, tables: LikeTables, ids: Ids) -> None:
+        self._ids = ids
+        self._tables = tables
+        has_json = getattr(tables.dialect.dbapi, "sqlite_version_info", ()) >= MIN_VERSION
+        self.sqlite = SqliteBatches(*tables.columns) if has_json else None
+
+    def snapshot(
+        self, connection: Connection, shard: ShardId, item: Id, user: Id | None, full_max: int
+    ) -> Snapshot:
+        tables = self._tables
+        epoch = fencing.epoch_of(connection, scope_of(shard)) or 0
+        count = connection.execute(select(tables.count_or_zero).where(tables.item == item)).scalar()
+        if count is None:
+            return Snapshot(epoch, None, None, False)
+        of_item = tables.like_item == item
+        if count <= full_max:
+            rows = (
+                connection.execute(select(tables.like_user).where(of_item).limit(full_max + 1))
+                .scalars()
+                .all()
+            )
+            if len(rows) <= full_max:
+                return Snapshot(epoch, count, tuple(rows), user in rows)
+        liked = user is not None and (
+            connection.execute(
+                select(tables.like_user).where(of_item, tables.like_user == user)
+            ).first()
+            is not None
+        )
+        return Snapshot(epoch, count, None, liked)
+
+    def snapshot_many(
+        self, connection: Connection, requests: Sequence[SnapshotRequest]
+    ) -> list[Snapshot]:
+        """Read epochs, counts, likers and single rows for all requests, one statement for each."""
+        tables = self._tables
+        fences = fencing.fences.c
+        scopes = list({scope_of(request.place) for request in requests})
+        epochs = dict(rows_in(connection, select(fences.scope, fences.epoch), fences.scope, scopes))
+        items = list({request.item for request in requests})
+        counts = dict(
+            rows_in(connection, select(tables.item, tables.count_or_zero), tables.item, items)
+        )
+        limits = {
+            item: full_max
+            for _, item, _, full_max in sorted(requests, key=lambda request: request.full_max)
+            if item in counts and counts[item] <= full_max
+        }
+        likers = self._all_likers(connection, limits)
+        pairs = {(item, user) for _, item, user, _ in requests if user is not None}
+        liked = self.find_likes(connection, list(pairs))
+        snapshots = []
+        for shard, item, user, full_max in requests:
+            complete = item in likers and max(counts[item], len(likers[item])) <= full_max
+            snapshots.append(
+                Snapshot(
+                    epochs.get(scope_of(shard), 0),
+                    counts.get(item),
+                    likers[item] if complete else None,
+                    item in counts and (item, user) in liked,
+                )
+            )
+        return snapshots
+
+    def _all_likers(
+        self, connection: Connection, limits: Mapping[Id, int]
+    ) -> dict[Id, tuple[Id, ...]]:
+        """Return complete lists of likers. An item with more rows than its limit may be omitted."""
+        tables = self._tables
+        if not limits:
+            return {}
+        total = sum(limits.values())
+        query = select(tables.like_item, tables.like_user).limit(total + 1)
+        rows = rows_in(connection, query, tables.like_item, list(limits))
+        if len(rows) <= total:
+            likers: dict[Id, list[Id]] = {item: [] for item in limits}
+            # The foreign key column may return another Python type than the id column.
+            by_text = {str(item): users for item, users in likers.items()}
+            for item, user in rows:
+                by_text[str(item)].append(user)
+            return {item: tuple(users) for item, users in likers.items()}
+        # A count column is far too low, and the result is truncated. Read each item separately.
+        complete: dict[Id, tuple[Id, ...]] = {}
+        if len(limits) > 1:
+            for item, limit in limits.items():
+                complete |= self._all_likers(connection, {item: limit})
+        return complete
+
+    def find_likes(
+        self, connection: Connection, pairs: Sequence[tuple[Id, Id]], *, lock: bool = False
+    ) -> set[tuple[Id, Id]]:
+        """Return the (item, user) pairs that have a row, with an index lookup for each."""
+        tables = self._tables
+        if pairs and self.sqlite is not None:
+            with contextlib.suppress(NotEncodable):
+                return self.sqlite.find(connection, pairs)
+        users_of: dict[Id, list[Id]] = {}
+        for item, user in pairs:
+            users_of.setdefault(item, []).append(user)
+        query = select(tables.like_item, tables.like_user)
+        if lock:
+            query = query.with_for_update()
+        rows, scattered = [], []
+        for item, users in users_of.items():
+            # For `(item, user) IN (...)`, SQLite scans the table and PostgreSQL plans each pair.
+            if connection.dialect.name == "sqlite" or len(users) > _FEW_USERS:
+                rows += rows_in(
+                    connection, query.where(tables.like_item == item), tables.like_user, users
+                )
+            else:
+                scattered += [(item, user) for user in users]
+        rows += rows_in(connection, query, tuple_(tables.like_item, tables.like_user), scattered)
+        found = {(str(item), user) for item, user in rows}
+        return {(item, user) for item, user in pairs if (str(item), user) in found}
+
+    def likers(
+        self,
+        connection: Connection,
+        item: Id,
+        limit: int,
+        after: Cursor | None,
+        among: Sequence[Id],
+    ) -> Listed:
+        tables = self._tables
+        if after is not None:  # The cursor is caller input, so validate and convert its id.
+            after = Cursor(self._ids.user_id(self._ids.user_key(after.id)), after.at_us)
+        column, of_item = tables.like_user, tables.like_item == item
+        rows = page(connection, column, tables.liked_at, of_item, limit, after)
+        return Listed(rows, ids_in(connection, select(column).where(of_item), column, among))
+
+    def liked_by(
+        self,
+        connection: Connection,
+        user: Id,
+        limit: int,
+        after: Cursor | None,
+        among: Sequence[Id],
+    ) -> Listed:
+        tables = self._tables
+        if after is not None:
+            after = Cursor(self._ids.item_id(self._ids.item_key(after.id)), after.at_us)
+        column, of_user = tables.like_item, tables.like_user == user
+        rows = page(connection, column, tables.liked_at, of_user, limit, after)
+        return Listed(rows, ids_in(connection, select(column).where(of_user), column, among))
+
+    def existing(self, connection: Connection, items: Sequence[Id]) -> list[Id]:
+        tables = self._tables
+        return ids_in(connection, select(tables.item), tables.item, items)
+
+    def page_of_items(self, connection: Connection, limit: int, after: Id | None) -> list[Id]:
+        tables = self._tables
+        query = select(tables.item).order_by(tables.item).limit(limit)
+        if after is not None:
+            query = query.where(tables.item > after)
+        return list(connection.execute(query).scalars())
+
+    def sample(self, connection: Connection, count: int) -> list[Id]:
+        tables = self._tables
+        return list(
+            connection.execute(select(tables.item).order_by(func.random()).limit(count)).scalars()
+        )
+
+    def committed_versions(
+        self, connection: Connection, scope: str, items: Iterable[Id]
+    ) -> dict[Id, tuple[int, int]]:
+        """Return the committed version of each item that has one."""
+        keys = [self._ids.item_key(item) for item in items]
+        rows = connection.execute(
+            select(versions.c.item, versions.c.epoch, versions.c.seq).where(
+                versions.c.scope == scope, versions.c.item.in_(keys)
+            )
+        )
+        return {self._ids.item_id(item): (epoch, seq) for item, epoch, seq in rows}
