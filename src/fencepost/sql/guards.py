@@ -47,7 +47,7 @@ from sqlalchemy.exc import DBAPIError
 
 from fencepost._core.fenced import Fenced, refusal
 from fencepost.errors import Refused
-from fencepost.sql import dialects, failures, migrations
+from fencepost.sql import dialects, failures, fence_columns, migrations
 from fencepost.sql.types import LONG_TEXT, exact_string
 
 if TYPE_CHECKING:
@@ -105,11 +105,15 @@ def fence_guard(
         token: An optional column with the last writer's lease token. Without it, equal fencing
             tokens pass. Two holders get equal fencing tokens only if Redis loses its data while
             its clock is behind.
+
+    Raises:
+        Refused: When the statement runs, if ``column`` is declared narrower than BIGINT.
     """
+    unset = fence_columns.checked(column, lease.fence).is_(None)
     if token is None:
-        return or_(column.is_(None), column <= lease.fence)
+        return or_(unset, column <= lease.fence)
     same_holder = and_(column == lease.fence, token == lease.token)
-    return or_(column.is_(None), column < lease.fence, same_holder)
+    return or_(unset, column < lease.fence, same_holder)
 
 
 def fence_values(column: ColumnOf, lease: Fenced, token: ColumnOf | None = None) -> dict[Any, Any]:

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from sqlalchemy import DateTime, LargeBinary, String, Text
+from sqlalchemy import BigInteger, DateTime, Integer, LargeBinary, SmallInteger, String, Text
 from sqlalchemy.dialects import mysql
 from sqlalchemy.ext.compiler import compiles
+from sqlalchemy.types import TypeEngine
 
 MYSQL: Final = ("mysql", "mariadb")
 
@@ -18,6 +19,22 @@ LONG_TEXT: Final = Text().with_variant(mysql.LONGTEXT(charset="utf8mb4"), *MYSQL
 LONG_BINARY: Final = LargeBinary().with_variant(mysql.LONGBLOB(), *MYSQL)
 #: MySQL's DATETIME drops microseconds by default. It has no time zone either, so store UTC.
 TIMESTAMP: Final = DateTime(timezone=True).with_variant(mysql.DATETIME(fsp=6), *MYSQL)
+
+# Subclasses come before Integer.
+_INTEGER_BITS: Final = {
+    BigInteger: 64,
+    mysql.MEDIUMINT: 24,
+    SmallInteger: 16,
+    mysql.TINYINT: 8,
+    Integer: 32,
+}
+
+
+def integer_range(type_: TypeEngine[Any]) -> range:
+    """Return the values that an integer type holds on PostgreSQL or MySQL, or BIGINT's if unknown."""
+    bits = next((bits for cls, bits in _INTEGER_BITS.items() if isinstance(type_, cls)), 64)
+    start = 0 if getattr(type_, "unsigned", False) else -(1 << (bits - 1))
+    return range(start, start + (1 << bits))
 
 
 class _BinaryVarchar(String):
