@@ -32,13 +32,18 @@ likes_table = Table(
 )
 SHARDS = [ShardId("likes:l", number, 2) for number in (0, 1)]
 FIRST = {1: (1, 2), 2: ()}
-NOBODY_IS_3 = """CREATE TRIGGER IF NOT EXISTS nobody_is_3 BEFORE INSERT ON things_likes WHEN NEW.person = 3
-BEGIN SELECT RAISE(ABORT, 'no such user'); END"""
+REJECT_USER_3 = {
+    "sqlite": "WHEN NEW.person = 3 BEGIN SELECT RAISE(ABORT, 'no such user'); END",
+    "mysql": "IF NEW.person = 3 THEN SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'no such user'; END IF",
+}
 
 
-@pytest.fixture
-def engine() -> Iterator[Engine]:
-    engine = create_engine("sqlite://", poolclass=StaticPool)
+@pytest.fixture(params=["sqlite", pytest.param("mariadb", marks=pytest.mark.extended)])
+def engine(request) -> Iterator[Engine]:
+    if request.param == "mariadb":
+        engine = create_engine(request.getfixturevalue("mariadb_url"))
+    else:
+        engine = create_engine("sqlite://", poolclass=StaticPool)
     metadata.create_all(engine)
     yield engine
     engine.dispose()
@@ -137,7 +142,10 @@ def test_model_store_matches_sql_store(
     reset(engine, real)
     if store is Objecting:
         with engine.begin() as connection:
-            connection.exec_driver_sql(NOBODY_IS_3)
+            connection.exec_driver_sql(
+                "CREATE TRIGGER IF NOT EXISTS reject BEFORE INSERT ON things_likes FOR EACH ROW "
+                + REJECT_USER_3[engine.name]
+            )
     for shard, (name, *arguments) in calls:
         if name == "outside":
             miscount(engine, model, *arguments)
@@ -174,7 +182,8 @@ def _in_shard(shard: ShardId, item: int) -> bool:
 def _normalize(result: Any) -> Any:
     """Remove timestamps and ordering, which the store interface does not specify."""
     if isinstance(result, Poisoned):
-        return replace(result, at=0.0)
+        assert "no such user" in result.reason
+        return replace(result, at=0.0, reason="no such user")
     if isinstance(result, Committed):
         poison = sorted(
             map(_normalize, result.poison), key=lambda letter: (letter.item, letter.user)

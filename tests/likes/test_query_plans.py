@@ -17,13 +17,16 @@ from support.worlds.likes import TABLES, activities, add_item, likes_table, meta
 
 LIKES = int(os.environ.get("PLAN_LIKES", "60000"))
 SHARD = ShardId("likes:plans", 0, 1)
-SCAN = re.compile(r"(SCAN|Seq Scan on) activities|SCAN fencepost|AUTOMATIC|B-TREE FOR ORDER BY")
+SCAN = re.compile(
+    r"(SCAN|Seq Scan on) activities|SCAN fencepost|AUTOMATIC|B-TREE FOR ORDER BY"
+    r"|SIMPLE activities\w* (ALL|index) |filesort"
+)
 
 
-@pytest.fixture(params=["sqlite", "sqlite without JSON", "postgres"])
+@pytest.fixture(params=["sqlite", "sqlite without JSON", "postgres", "mariadb"])
 def store(request, tmp_path):
-    if request.param == "postgres":
-        engine = create_engine(request.getfixturevalue("postgres_url"))
+    if request.param in ("postgres", "mariadb"):
+        engine = create_engine(request.getfixturevalue(f"{request.param}_url"))
     else:
         engine = create_engine(f"sqlite:///{tmp_path / 'plans.db'}")
     metadata.create_all(engine)
@@ -41,6 +44,8 @@ def populate(engine):
     numbers = f"WITH RECURSIVE s(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s WHERE n < {LIKES})"
     with engine.begin() as connection:
         run = connection.exec_driver_sql
+        if engine.name == "mysql":
+            run(f"SET max_recursive_iterations = {LIKES}, sql_mode = 'PIPES_AS_CONCAT'")
         run(
             f"INSERT INTO activities_likes {numbers} SELECT "
             f"CASE WHEN n < {LIKES // 10} THEN 1 ELSE n / 2 END, 'u' || n, CURRENT_TIMESTAMP FROM s"
@@ -50,6 +55,8 @@ def populate(engine):
         run("CREATE INDEX by_user ON activities_likes (user_id, liked_at, activity_id)")
         if engine.name == "postgresql":
             run("ANALYZE")
+        elif engine.name == "mysql":
+            run("ANALYZE TABLE activities, activities_likes")
 
 
 def record_plans(engine):
@@ -60,7 +67,9 @@ def record_plans(engine):
     def explain(connection, cursor, statement, parameters, context, many):
         if statement.startswith(("SELECT", "INSERT", "UPDATE", "DELETE", "WITH")):
             cursor.execute(prefix + statement, parameters[0] if many else parameters)
-            plans.append((statement, "\n".join(row[-1] for row in cursor.fetchall())))
+            plans.append(
+                (statement, "\n".join(" ".join(map(str, row)) for row in cursor.fetchall()))
+            )
 
     return plans
 

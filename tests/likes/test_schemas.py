@@ -56,6 +56,8 @@ if TYPE_CHECKING:
 
     from fencepost.likes import Likes, Page
 
+VARCHAR = String(64)
+
 
 class Application:
     """Posts and who likes them, in a database of its own.
@@ -67,7 +69,9 @@ class Application:
         *more: Other parts of the table of likes.
     """
 
-    def __init__(self, engine: Engine, item: Any = Integer, user: Any = String, *more: Any) -> None:
+    def __init__(
+        self, engine: Engine, item: Any = Integer, user: Any = VARCHAR, *more: Any
+    ) -> None:
         self.engine = engine
         tables = MetaData()
         self.posts = Table(
@@ -109,11 +113,9 @@ class Application:
             return connection.execute(select(func.count()).select_from(self.like_rows)).scalar_one()
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
-def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
-    postgres = request.param == "postgres"
-    url = request.getfixturevalue("postgres_url") if postgres else f"sqlite:///{tmp_path}/app.db"
-    engine = create_engine(url)
+@pytest.fixture
+def engine(database_url: str) -> Iterator[Engine]:
+    engine = create_engine(database_url)
     yield engine
     engine.dispose()
 
@@ -175,7 +177,7 @@ class Guid(TypeDecorator[uuid.UUID]):
 
 
 @pytest.mark.parametrize(
-    ("kind", "made"),
+    ("kind", "id_type"),
     [(Uuid(), uuid.UUID), (Uuid(as_uuid=False), str), (Guid(), uuid.UUID)],
     ids=["objects", "text", "a type of one's own"],
 )
@@ -279,7 +281,7 @@ async def test_an_engine_of_the_other_kind_is_refused(tmp_path: Path) -> None:
 def test_required_column_without_default_is_rejected(engine: Engine) -> None:
     tenant = Column("tenant", Integer, nullable=False)
     with pytest.raises(Refused, match=r"hearts\.tenant"):
-        Application(engine, Integer, String, tenant).store()
+        Application(engine, Integer, VARCHAR, tenant).store()
 
 
 def test_other_columns_get_their_defaults(client: Client, engine: Engine) -> None:
@@ -290,18 +292,18 @@ def test_other_columns_get_their_defaults(client: Client, engine: Engine) -> Non
     app = Application(
         engine,
         Integer,
-        String,
-        Column("both", String, nullable=False, default=both),
+        VARCHAR,
+        Column("both", VARCHAR, nullable=False, default=both),
         Column("state", Enum("new", "seen", name="state"), nullable=False, server_default="new"),
-        Column("twice", String, Computed("user_id || user_id")),
+        Column("shouted", VARCHAR, Computed("upper(user_id)", persisted=True)),
         Column("tenant", Integer, FetchedValue(), nullable=True),
     )
     app.write(1, 2)
     likes = likes_of(client, app.store())
     check_all_operations(likes, [1, 2], ["ann", "bob", "cyd"])
     with engine.connect() as connection:
-        rows = connection.execute(select(app.like_rows.c["both", "state", "twice"])).all()
-    assert rows == [("1 cyd", "new", "cydcyd")]
+        rows = connection.execute(select(app.like_rows.c["both", "state", "shouted"])).all()
+    assert rows == [("1 cyd", "new", "CYD")]
 
 
 class Base(DeclarativeBase): ...
@@ -324,7 +326,7 @@ class LikeRow(Base):
     __tablename__ = "hearts"
     id: Mapped[int] = mapped_column(primary_key=True)
     on: Mapped[int] = mapped_column("content_id", ForeignKey("content.id"))
-    by: Mapped[str] = mapped_column("who")
+    by: Mapped[str] = mapped_column("who", VARCHAR)
     at: Mapped[datetime] = mapped_column("since", DateTime(timezone=True))
     seen: Mapped[date | None]
     __table_args__ = (UniqueConstraint("content_id", "who"),)
@@ -408,7 +410,7 @@ class Moment(TypeDecorator[datetime]):
 
 
 def test_timestamp_may_be_a_type_decorator(client: Client, engine: Engine) -> None:
-    app = Application(engine, Integer, String, Column("since", Moment, nullable=False))
+    app = Application(engine, Integer, VARCHAR, Column("since", Moment, nullable=False))
     app.write(1, 2)
     store = SqlLikes(engine, **{**app.tables(), "liked_at": "since"})
     store.create_tables()
@@ -468,7 +470,7 @@ def test_waiting_for_the_callers_own_row_lock_times_out(
     """The application has changed the item's row and not committed, and waits for a like to be in SQL."""
     monkeypatch.setattr(dialects, "LOCK_WAIT", "100ms")
     engine = create_engine(postgres_url)
-    app = Application(engine, Integer, String, *([] if other is None else [other]))
+    app = Application(engine, Integer, VARCHAR, *([] if other is None else [other]))
     app.write(1)
     likes = likes_of(client, app.store())
     likes.status(1)
@@ -487,7 +489,7 @@ def test_later_page_seeks_to_its_cursor(postgres_url: str) -> None:
     engine = create_engine(postgres_url, connect_args={"options": "-c enable_seqscan=off"})
     since = Column("since", DateTime(timezone=True), nullable=False)
     index = Index("lists", "post_id", "since", "user_id")
-    app = Application(engine, Integer, String, since, index)
+    app = Application(engine, Integer, VARCHAR, since, index)
     store = SqlLikes(engine, **{**app.tables(), "liked_at": "since"})
     sent: list[Any] = []
     event.listen(engine, "before_cursor_execute", lambda *seen: sent.append(seen[2:4]))

@@ -48,7 +48,14 @@ from support.worlds.likes import (
 
 SHARD = ShardId("likes:test", 3, 8)
 LIKE, UNLIKE = True, False
-KINDS = ["sqlite", "sqlite-async", "postgres", "postgres-multi_statement"]
+KINDS = [
+    "sqlite",
+    "sqlite-async",
+    "postgres",
+    "postgres-multi_statement",
+    "mariadb",
+    "mariadb-async",
+]
 
 
 class Store:

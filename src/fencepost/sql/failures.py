@@ -26,12 +26,24 @@ _LOCK_NOT_AVAILABLE: Final = "55P03"
 # Error numbers of MySQL and MariaDB.
 MYSQL_DUPLICATE_KEY: Final = 1062
 _MYSQL_NO_SUCH_TABLE: Final = 1146
-_MYSQL_CONFLICTS: Final = (1020, 1213, 3101)  # row changed, deadlock, group replication conflict
+_MYSQL_CONFLICTS: Final = (
+    1020,  # row changed since the snapshot
+    1213,  # deadlock
+    1305,  # missing savepoint, which is how a deadlock surfaces inside a nested transaction
+    3101,  # group replication conflict
+)
 _MYSQL_LOCK_TIMEOUT: Final = 1205
 _MYSQL_TABLE_CHANGED: Final = 1412
 _MYSQL_DENIED: Final = (1044, 1142, 1290)  # on the database, on a table, read-only server
-# Wrong value, CHECK OPTION of a view, SIGNAL in a trigger, CHECK in MySQL, CHECK in MariaDB.
-_MYSQL_ROW_ERRORS: Final = (1292, 1369, 1644, 3819, 4025)
+_MYSQL_CHARSET_MISMATCHES: Final = (1267, 1270, 1271, 3988)
+_MYSQL_ROW_ERRORS: Final = (
+    1292,  # incorrect value
+    1369,  # CHECK OPTION of a view
+    1644,  # SIGNAL in a trigger
+    1690,  # result out of range
+    3819,  # CHECK constraint on MySQL
+    4025,  # CHECK constraint on MariaDB
+)
 
 
 def sqlstate(error: DBAPIError) -> str:
@@ -94,6 +106,11 @@ def is_row_error(error: DBAPIError) -> bool:
         return True
     # A row-level security policy reports the same SQLSTATE as a missing table privilege.
     return sqlstate(error) == _INSUFFICIENT_PRIVILEGE and "row-level security" in str(error.orig)
+
+
+def is_charset_mismatch(error: DBAPIError) -> bool:
+    """Return whether MySQL could not compare a value because the column cannot represent it."""
+    return mysql_code(error) in _MYSQL_CHARSET_MISMATCHES
 
 
 def is_denied(error: DBAPIError) -> bool:

@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from sqlalchemy import (
+    TIMESTAMP,
     Connection,
     DateTime,
     and_,
@@ -27,7 +28,7 @@ from sqlalchemy.exc import ProgrammingError
 
 from fencepost.errors import Refused
 from fencepost.journal.protocol import ShardId
-from fencepost.likes.sql import poison
+from fencepost.likes.sql import mysql, poison
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.lookup import ids_in
 from fencepost.likes.sql.postgres import PostgresBatches
@@ -58,6 +59,7 @@ class Flush:
         self._tables = tables
         self._reads = reads
         self._ids = ids
+        self._needs_mysql_check = dialects.is_mysql(tables.dialect)
         postgres = tables.dialect.name == "postgresql"
         self._postgres = PostgresBatches(*tables.columns) if postgres else None
         # A set-based statement cannot include values that SQLAlchemy computes for each row.
@@ -70,6 +72,9 @@ class Flush:
         """Open a new epoch, but only if the tables can take the likes that it will accept."""
         if not fencing.raise_epoch(connection, scope_of(shard), seen, epoch):
             return False
+        if self._needs_mysql_check:
+            mysql.check_tables(connection, self._tables)
+            self._needs_mysql_check = False
         try:  # An empty flush makes PostgreSQL check the statement against the real tables.
             if self.single_statement is not None:
                 self.single_statement.commit(connection, Claim("", 0, 0), [], [], {})
@@ -210,7 +215,7 @@ class Flush:
                     removed.append({"p_item": item, "p_user": user})
             if delta:
                 deltas.append({"p_item": item, "p_delta": delta})
-        if removed:
+        if removed:  # Delete first, in case the collation treats an added id as equal.
             pair = and_(
                 tables.like_item == bindparam("p_item"), tables.like_user == bindparam("p_user")
             )
@@ -231,7 +236,10 @@ class Flush:
         if column is None:
             return {}
         now = datetime.datetime.now(datetime.UTC)
-        if isinstance(column.type, DateTime) and not column.type.timezone:
+        if dialects.is_mysql(connection.dialect) and isinstance(column.type, TIMESTAMP):
+            # Unlike DATETIME, this type interprets values in the session's time zone.
+            now = connection.exec_driver_sql("SELECT NOW(6)").scalar_one()
+        elif isinstance(column.type, DateTime) and not column.type.timezone:
             now = now.replace(tzinfo=None)  # PostgreSQL would convert it to the session's zone.
         ordered = sorted(change.version for changes in batches for change in changes)
         return {version: now + index * _MICROSECOND for index, version in enumerate(ordered)}

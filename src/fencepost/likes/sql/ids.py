@@ -5,13 +5,14 @@ from __future__ import annotations
 from typing import Any
 from uuid import UUID
 
-from sqlalchemy import CHAR, BigInteger, Column, Dialect, Integer, SmallInteger, String, Text, Uuid
+from sqlalchemy import CHAR, BigInteger, Column, Dialect, String, Text, Uuid
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
 from fencepost._core.keys import bounded, unescape
 from fencepost.errors import Refused
 from fencepost.likes.store import Id
+from fencepost.sql.types import integer_range
 
 
 class IdColumn:
@@ -46,18 +47,13 @@ class IdColumn:
             )
         self.kind: type[int] | type[str] | type[UUID] = kind
         self._label = label
-        self._strict = dialect.name == "postgresql"
-        self._bits, self._length, self._padded = 64, 0, False
-        if self._strict:
-            stored = column.type.dialect_impl(dialect)
-            if isinstance(stored, SmallInteger):
-                self._bits = 16
-            elif isinstance(stored, Integer) and not isinstance(stored, BigInteger):
-                self._bits = 32
-            elif isinstance(stored, String):
-                self._padded = isinstance(column.type, CHAR)
-                self._length = stored.length or int(self._padded)
-        self._above = 2 ** (self._bits - 1)
+        self._postgres = dialect.name == "postgresql"
+        stored = BigInteger() if dialect.name == "sqlite" else column.type.dialect_impl(dialect)
+        self._range = integer_range(stored)
+        self._fixed_width = isinstance(stored, String) and isinstance(column.type, CHAR)
+        self._length = (
+            (stored.length or int(self._fixed_width)) if isinstance(stored, String) else 0
+        )
 
     def key(self, value: Any) -> str:
         """Return the id as an escaped string, or raise ``Refused`` if the column cannot store it."""
@@ -68,16 +64,20 @@ class IdColumn:
                 f"{self._label} must be {self.kind.__name__}, got {type(value).__name__} {value!r}"
             )
         if not isinstance(value, str):
-            if not -self._above <= value < self._above:
-                raise Refused(f"{self._label} must be a {self._bits}-bit integer, got {value!r}")
+            if value not in self._range:
+                low, high = self._range[0], self._range[-1]
+                raise Refused(f"{self._label} must be between {low} and {high}, got {value!r}")
             return str(value)
-        if self._strict and "\0" in value:
+        if self._postgres and "\0" in value:
             raise Refused(f"{self._label} cannot contain NUL on PostgreSQL, got {value!r}")
         if self._length and len(value) > self._length:
             raise Refused(
                 f"{self._label} must have at most {self._length} characters, got {len(value)}: {value[:40]!r}"
             )
-        if self._padded and len(value) < self._length:
+        # PostgreSQL pads CHAR values with spaces, and MySQL strips trailing spaces from them.
+        if self._fixed_width and (
+            len(value) < self._length if self._postgres else value.endswith(" ")
+        ):
             raise Refused(
                 f"a CHAR column would change the trailing spaces of the {self._label} {value!r}; make it VARCHAR"
             )

@@ -1,26 +1,74 @@
-"""Look up rows by id."""
+"""Look up rows by exact id.
+
+Redis compares ids byte by byte, so SQL must do the same or the two would disagree. MySQL's default
+collations ignore case, accents and trailing spaces. On MySQL, these helpers use the collation's index
+to find candidates and then keep only the exact matches.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any, Final
 
-from sqlalchemy import Column, Connection
+from sqlalchemy import BINARY, Column, ColumnElement, Connection, and_, cast, literal
+from sqlalchemy.dialects import mysql
+from sqlalchemy.exc import DBAPIError
 
+from fencepost.likes.sql.ids import holds_uuids
 from fencepost.likes.store import Id
+from fencepost.sql import dialects, failures
 
 _VALUES_PER_QUERY: Final = 400  # A pair takes two parameters, and older SQLite allows 999.
 
 
-def rows_in(connection: Connection, query: Any, column: Any, values: Sequence[Any]) -> list[Any]:
-    """Return the rows of ``query`` whose ``column`` is in ``values``, with bounded IN lists."""
+def equals(connection: Connection, column: Column[Any], value: Id) -> ColumnElement[bool]:
+    """Return the condition that ``column`` holds exactly ``value``."""
+    if not _is_collated(connection, column, value):
+        return column == value
+    return and_(column == value, _utf8_bytes(column) == _utf8_bytes(literal(value, column.type)))
+
+
+def rows_in(
+    connection: Connection, query: Any, column: Any, values: Sequence[Any], *, exact: bool = True
+) -> list[Any]:
+    """Return the rows of ``query`` whose ``column`` is in ``values``, with bounded IN lists.
+
+    ``column`` must be the query's first column. If it is a tuple of columns or ``exact`` is false, the
+    caller must compare the returned ids itself.
+    """
     rows: list[Any] = []
     for start in range(0, len(values), _VALUES_PER_QUERY):
         chunk = values[start : start + _VALUES_PER_QUERY]
-        rows += connection.execute(query.where(column.in_(chunk))).all()
+        found = _select_in(connection, query, column, chunk)
+        if exact and _is_collated(connection, column, chunk[0]):
+            wanted = set(chunk)
+            found = [row for row in found if row[0] in wanted]
+        rows += found
     return rows
 
 
 def ids_in(connection: Connection, query: Any, column: Column[Any], ids: Sequence[Id]) -> list[Id]:
     """Return the ids that a one-column query finds among ``ids``."""
     return [row[0] for row in rows_in(connection, query, column, ids)]
+
+
+def _select_in(connection: Connection, query: Any, column: Any, values: Sequence[Any]) -> list[Any]:
+    try:
+        return list(connection.execute(query.where(column.in_(values))).all())
+    except DBAPIError as error:
+        if not failures.is_charset_mismatch(error):
+            raise
+    # An id that the column's character set cannot store has no row. It must not fail the others.
+    middle = len(values) // 2
+    halves = (values[:middle], values[middle:]) if middle else ()
+    return [row for half in halves for row in _select_in(connection, query, column, half)]
+
+
+def _is_collated(connection: Connection, column: Column[Any], value: object) -> bool:
+    return (
+        isinstance(value, str) and dialects.is_mysql(connection.dialect) and not holds_uuids(column)
+    )
+
+
+def _utf8_bytes(text: ColumnElement[Any]) -> ColumnElement[bytes]:
+    return cast(cast(text, mysql.CHAR(charset="utf8mb4")), BINARY)

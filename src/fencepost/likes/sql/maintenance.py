@@ -15,7 +15,7 @@ from sqlalchemy import (
 
 from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql.epochs import scope_of
-from fencepost.likes.sql.lookup import rows_in
+from fencepost.likes.sql.lookup import equals, rows_in
 from fencepost.likes.sql.reads import Reads
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import (
@@ -75,9 +75,11 @@ class Maintenance:
 
     def remove_item(self, connection: Connection, item: Id) -> int:
         tables = self._tables
-        this_item = tables.item == item
+        this_item = equals(connection, tables.item, item)
         # Lock the item before its likes, as a flush does, so that the two cannot deadlock.
         connection.execute(select(tables.item).where(this_item).with_for_update())
-        deleted = connection.execute(delete(tables.likes).where(tables.like_item == item)).rowcount
+        deleted = connection.execute(
+            delete(tables.likes).where(equals(connection, tables.like_item, item))
+        ).rowcount
         connection.execute(delete(tables.items).where(this_item))
         return deleted

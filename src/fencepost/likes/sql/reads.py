@@ -16,7 +16,7 @@ from sqlalchemy import (
 from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.lists import page
-from fencepost.likes.sql.lookup import ids_in, rows_in
+from fencepost.likes.sql.lookup import equals, ids_in, rows_in
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.sqlite import MIN_VERSION, NotEncodable, SqliteBatches
 from fencepost.likes.sql.tables import LikeTables
@@ -50,10 +50,11 @@ class Reads:
     ) -> Snapshot:
         tables = self._tables
         epoch = fencing.epoch_of(connection, scope_of(shard)) or 0
-        count = connection.execute(select(tables.count_or_zero).where(tables.item == item)).scalar()
-        if count is None:
+        found = rows_in(connection, select(tables.item, tables.count_or_zero), tables.item, [item])
+        if not found:
             return Snapshot(epoch, None, None, False)
-        of_item = tables.like_item == item
+        count = found[0][1]
+        of_item = equals(connection, tables.like_item, item)
         if count <= full_max:
             rows = (
                 connection.execute(select(tables.like_user).where(of_item).limit(full_max + 1))
@@ -62,12 +63,8 @@ class Reads:
             )
             if len(rows) <= full_max:
                 return Snapshot(epoch, count, tuple(rows), user in rows)
-        liked = user is not None and (
-            connection.execute(
-                select(tables.like_user).where(of_item, tables.like_user == user)
-            ).first()
-            is not None
-        )
+        likers = select(tables.like_user).where(of_item)
+        liked = user is not None and bool(ids_in(connection, likers, tables.like_user, [user]))
         return Snapshot(epoch, count, None, liked)
 
     def snapshot_many(
@@ -112,13 +109,14 @@ class Reads:
             return {}
         total = sum(limits.values())
         query = select(tables.like_item, tables.like_user).limit(total + 1)
-        rows = rows_in(connection, query, tables.like_item, list(limits))
+        # Inexact matches count towards the LIMIT, so they are dropped only after that check.
+        rows = rows_in(connection, query, tables.like_item, list(limits), exact=False)
         if len(rows) <= total:
             likers: dict[Id, list[Id]] = {item: [] for item in limits}
             # The foreign key column may return another Python type than the id column.
             by_text = {str(item): users for item, users in likers.items()}
             for item, user in rows:
-                by_text[str(item)].append(user)
+                by_text.get(str(item), []).append(user)
             return {item: tuple(users) for item, users in likers.items()}
         # A count column is far too low, and the result is truncated. Read each item separately.
         complete: dict[Id, tuple[Id, ...]] = {}
@@ -138,7 +136,7 @@ class Reads:
         users_of: dict[Id, list[Id]] = {}
         for item, user in pairs:
             users_of.setdefault(item, []).append(user)
-        query = select(tables.like_item, tables.like_user)
+        query = select(tables.like_user, tables.like_item)
         if lock:
             query = query.with_for_update()
         rows, scattered = [], []
@@ -146,12 +144,15 @@ class Reads:
             # For `(item, user) IN (...)`, SQLite scans the table and PostgreSQL plans each pair.
             if connection.dialect.name == "sqlite" or len(users) > _FEW_USERS:
                 rows += rows_in(
-                    connection, query.where(tables.like_item == item), tables.like_user, users
+                    connection,
+                    query.where(equals(connection, tables.like_item, item)),
+                    tables.like_user,
+                    users,
                 )
             else:
                 scattered += [(item, user) for user in users]
         rows += rows_in(connection, query, tuple_(tables.like_item, tables.like_user), scattered)
-        found = {(str(item), user) for item, user in rows}
+        found = {(str(item), user) for user, item in rows}
         return {(item, user) for item, user in pairs if (str(item), user) in found}
 
     def likers(
@@ -165,7 +166,7 @@ class Reads:
         tables = self._tables
         if after is not None:  # The cursor is caller input, so validate and convert its id.
             after = Cursor(self._ids.user_id(self._ids.user_key(after.id)), after.at_us)
-        column, of_item = tables.like_user, tables.like_item == item
+        column, of_item = tables.like_user, equals(connection, tables.like_item, item)
         rows = page(connection, column, tables.liked_at, of_item, limit, after)
         return Listed(rows, ids_in(connection, select(column).where(of_item), column, among))
 
@@ -180,7 +181,7 @@ class Reads:
         tables = self._tables
         if after is not None:
             after = Cursor(self._ids.item_id(self._ids.item_key(after.id)), after.at_us)
-        column, of_user = tables.like_item, tables.like_user == user
+        column, of_user = tables.like_item, equals(connection, tables.like_user, user)
         rows = page(connection, column, tables.liked_at, of_user, limit, after)
         return Listed(rows, ids_in(connection, select(column).where(of_user), column, among))
 

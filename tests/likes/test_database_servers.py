@@ -1,4 +1,4 @@
-"""Likes on a real PostgreSQL under concurrency and failures. Rows, counts and cache must agree."""
+"""Likes on PostgreSQL and MariaDB under concurrency and failures."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import random
 import secrets
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -46,6 +46,8 @@ from fencepost.sql.transactions import transact
 from support.forks import in_child
 from support.programs.likes_worker import NAME, OPTIONS, flushing
 from support.require import require
+from support.servers.databases import async_url, wait_for_lock
+from support.servers.mariadb import MariaDbProcess, has_mariadb
 from support.servers.postgres import CommitCutter, PostgresProcess, has_postgres
 from support.worlds.likes import (
     TABLES,
@@ -64,12 +66,19 @@ if TYPE_CHECKING:
     from fencepost.likes import Likes
 
 SHARD = ShardId("likes:x", 0, 1)
+on_both = pytest.mark.parametrize("database_url", ["postgres", "mariadb"], indirect=True)
 
 
 @pytest.fixture
-def engine(postgres_url: str) -> Iterator[Engine]:
+def database_url(request):
+    """PostgreSQL, unless the test is marked ``on_both``."""
+    return request.getfixturevalue(f"{getattr(request, 'param', 'postgres')}_url")
+
+
+@pytest.fixture
+def engine(database_url: str) -> Iterator[Engine]:
     """The application's tables and fencepost's, in a database of this test."""
-    engine = prepared(postgres_url)
+    engine = prepared(database_url)
     yield engine
     engine.dispose()
 
@@ -83,7 +92,7 @@ def prepared(url: str, **options: Any) -> Engine:
 
 @pytest.fixture
 def lab(make_lab: LabMaker, engine: Engine) -> Lab:
-    """One shard, opened, on PostgreSQL."""
+    """One open shard on the database."""
     return make_lab(engine=engine)
 
 
@@ -101,23 +110,10 @@ def opened(engine: Engine) -> SqlLikes:
     return store
 
 
-def wait_for_lock(engine: Engine, running: Future[Any]) -> None:
-    """Wait until a transaction in this database is blocked on a lock."""
-    waiting = text(
-        "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() "
-        "AND wait_event_type = 'Lock'"
-    )
-    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-        while not connection.execute(waiting).scalar_one():
-            if running.done():
-                running.result()
-                raise AssertionError("it came through without waiting")
-            connection.execute(text("SELECT pg_sleep(0.01)"))
-
-
 # -- the statements
 
 
+@on_both
 def test_flush_writes_rows_and_count(lab: Lab) -> None:
     item = lab.item("u1", "u2")
     lab.like(item, "u3")
@@ -143,6 +139,7 @@ def test_many_items_go_in_one_transaction_each_with_its_own_delta(lab: Lab) -> N
         lab.holds(item, likers)
 
 
+@on_both
 def test_batch_changes_limits_a_transaction(make_lab: LabMaker, engine: Engine) -> None:
     lab = make_lab(engine=engine, batch_changes=4)
     items = [lab.item(), lab.item(), lab.item()]
@@ -186,6 +183,7 @@ def outside(engine: Engine, item: int, user: str, during: Callable[[], Any]) -> 
         return running.result()
 
 
+@on_both
 def test_a_row_that_somebody_else_inserts_meanwhile_moves_no_count(engine: Engine) -> None:
     store = opened(engine)
     add_item(engine, 1)
@@ -362,6 +360,7 @@ FENCE_UNCHANGED = (
 )
 
 
+@on_both
 def test_a_flush_that_waited_for_another_one_sees_what_that_wrote(engine: Engine) -> None:
     """Its snapshot predates the wait, so it must fall back and read again."""
     done = behind_another_flush(engine, opened(engine))
@@ -391,6 +390,7 @@ def behind_a_writer(engine: Engine, store: SqlLikes) -> Committed:
         return running.result()
 
 
+@on_both
 def test_a_flush_that_waited_for_a_writer_sees_what_that_wrote(engine: Engine) -> None:
     assert behind_a_writer(engine, opened(engine)).changed == 2
     assert rows_of(engine, 1) == {"u"}
@@ -404,6 +404,7 @@ def test_control_without_the_row_version_check_an_unlike_is_lost(engine: Engine)
     assert rows_of(engine, 1) == {"u", "x"}
 
 
+@on_both
 def test_a_flush_that_waited_for_a_deletion_writes_nothing(engine: Engine) -> None:
     store = opened(engine)
     add_item(engine, 1, "a")
@@ -443,11 +444,13 @@ def during_the_snapshot(engine: Engine, store: SqlLikes) -> tuple[int, int]:
     return snapshot.count, len(snapshot.likers)
 
 
+@on_both
 def test_r13_a_snapshot_is_one_moment(engine: Engine) -> None:
     add_item(engine, 1, "u")
     assert during_the_snapshot(engine, opened(engine)) == (1, 1)
 
 
+@on_both
 def test_r13_control_two_moments_would_not_agree(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -495,6 +498,7 @@ def test_the_victim_of_a_deadlock_tries_again(engine: Engine, impatient: Engine)
     assert not drifted(engine)
 
 
+@pytest.mark.extended
 def test_control_without_retries_a_deadlock_is_unavailable(
     engine: Engine, impatient: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -715,14 +719,16 @@ def traffic(server_url: str, namespace: str, engine: Engine) -> Iterator[Traffic
         yield Traffic(likes, 8, 24, seed=1)
 
 
+@on_both
 def test_flushers_in_several_processes_count_right(
-    traffic: Traffic, server_url: str, namespace: str, postgres_url: str, engine: Engine
+    traffic: Traffic, server_url: str, namespace: str, database_url: str, engine: Engine
 ) -> None:
-    with flushing(server_url, namespace, postgres_url, processes=2):
+    with flushing(server_url, namespace, database_url, processes=2):
         traffic.run(800)
     traffic.holds(engine)
 
 
+@pytest.mark.extended
 def test_sessions_killed_at_random_lose_and_double_nothing(
     traffic: Traffic,
     server_url: str,
@@ -811,9 +817,14 @@ def test_committed_likes_survive_killed_sessions(
         assert not drifted(engine)
 
 
-def test_flushing_resumes_after_a_database_crash(server_url: str, namespace: str) -> None:
-    require("postgres", has_postgres())
-    with PostgresProcess() as own, Client.from_url(server_url, namespace=namespace) as client:
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("name", "installed", "process"),
+    [("postgres", has_postgres, PostgresProcess), ("mariadb", has_mariadb, MariaDbProcess)],
+)
+def test_flushing_resumes_after_a_database_crash(server_url, namespace, name, installed, process):
+    require(name, installed())
+    with process() as own, Client.from_url(server_url, namespace=namespace) as client:
         url = own.create_database()
         engine = prepared(url)
         likes = client.likes(NAME, store=SqlLikes(engine, **TABLES), options=OPTIONS)
@@ -890,10 +901,11 @@ def test_naive_timestamps_are_utc_in_any_session_zone(postgres_url: str) -> None
 
 
 @pytest.mark.anyio
+@on_both
 async def test_async_client_and_engine(
-    server_url: str, namespace: str, postgres_url: str, engine: Engine
+    server_url: str, namespace: str, database_url: str, engine: Engine
 ) -> None:
-    asynchronous = create_async_engine(postgres_url)
+    asynchronous = create_async_engine(async_url(database_url))
     add_item(engine, 1, "a")
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         store = AsyncSqlLikes(asynchronous, **TABLES)
