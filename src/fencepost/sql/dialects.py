@@ -106,9 +106,9 @@ def begin(connection: Connection, *, write: bool) -> Transaction:
         return _begin_sqlite(connection, write)
     # A writer waits for its fence row and must then see what the previous writers committed.
     level = "READ COMMITTED" if write else "REPEATABLE READ"
+    if is_mysql(connection.dialect):
+        return _begin_mysql(connection, level, write)
     connection = connection.execution_options(isolation_level=level)
-    if write and is_mysql(connection.dialect):
-        return _begin_mysql_write(connection)
     if write:
         connection.execute(select(wait_timeout()))
     return Transaction(connection, connection.commit, connection.rollback)
@@ -134,7 +134,16 @@ def _begin_sqlite(connection: Connection, write: bool) -> Transaction:
     return Transaction(connection, partial(end, "COMMIT"), partial(end, "ROLLBACK"))
 
 
-def _begin_mysql_write(connection: Connection) -> Transaction:
+def _begin_mysql(connection: Connection, level: str, write: bool) -> Transaction:
+    # SQLAlchemy's isolation_level option would take twice the round trips here, and it does not
+    # translate the driver's error if the connection was closed while idle.
+    connection.exec_driver_sql(f"SET TRANSACTION ISOLATION LEVEL {level}")
+    connection.exec_driver_sql("START TRANSACTION")
+    rollback = partial(
+        connection.exec_driver_sql, "ROLLBACK"
+    )  # An autocommit engine may skip its own.
+    if not write:
+        return Transaction(connection, connection.commit, rollback)
     # MySQL has no per-transaction lock timeout, so set the session's and restore it afterwards.
     # A timeout that the application chose is kept.
     setting = "@@session.innodb_lock_wait_timeout"
@@ -143,15 +152,13 @@ def _begin_mysql_write(connection: Connection) -> Transaction:
         f"IF({setting} = {_MYSQL_DEFAULT_LOCK_WAIT}, {MYSQL_LOCK_WAIT_SECONDS}, {setting})"
     )
 
-    def end(finish: Callable[[], None]) -> None:
+    def end(finish: Callable[[], object]) -> None:
         finish()
         if not connection.invalidated:
             with contextlib.suppress(DBAPIError):  # The transaction's outcome is already known.
                 connection.exec_driver_sql(f"SET {setting} = @fencepost_lock_wait")
 
-    return Transaction(
-        connection, partial(end, connection.commit), partial(end, connection.rollback)
-    )
+    return Transaction(connection, partial(end, connection.commit), partial(end, rollback))
 
 
 def is_autocommit(connection: Connection) -> bool:

@@ -33,7 +33,7 @@ _MYSQL_CONFLICTS: Final = (
     3101,  # group replication conflict
 )
 _MYSQL_LOCK_TIMEOUT: Final = 1205
-_MYSQL_TABLE_CHANGED: Final = 1412
+_MYSQL_CONCURRENT_DDL: Final = (1412, 1684)
 _MYSQL_DENIED: Final = (1044, 1142, 1290)  # on the database, on a table, read-only server
 _MYSQL_CHARSET_MISMATCHES: Final = (1267, 1270, 1271, 3988)
 _MYSQL_ROW_ERRORS: Final = (
@@ -143,5 +143,5 @@ def is_locked(error: DBAPIError) -> bool:
     return (
         sqlite_code(error) == sqlite3.SQLITE_BUSY
         or sqlstate(error) == _LOCK_NOT_AVAILABLE
-        or mysql_code(error) in (_MYSQL_LOCK_TIMEOUT, _MYSQL_TABLE_CHANGED)
+        or mysql_code(error) in (_MYSQL_LOCK_TIMEOUT, *_MYSQL_CONCURRENT_DDL)
     )
