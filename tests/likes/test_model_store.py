@@ -45,12 +45,13 @@ def engine(request) -> Iterator[Engine]:
     else:
         engine = create_engine("sqlite://", poolclass=StaticPool)
     metadata.create_all(engine)
+    sql_store(engine).create_tables()
     yield engine
     engine.dispose()
 
 
 def sql_store(engine: Engine) -> SqlLikes:
-    store = SqlLikes(
+    return SqlLikes(
         engine,
         item=items_table.c.id,
         count=items_table.c.n,
@@ -59,13 +60,10 @@ def sql_store(engine: Engine) -> SqlLikes:
         like_user="person",
         liked_at=None,
     )
-    store.create_tables()
-    return store
 
 
-def reset(engine: Engine, store: SqlLikes) -> None:
+def reset(engine: Engine) -> None:
     """Reset the application's tables to their initial rows, and empty fencepost's tables."""
-    store.create_tables()
     with engine.begin() as connection:
         for table in (*metadata.sorted_tables, *_own_tables()):
             connection.execute(table.delete())
@@ -139,7 +137,7 @@ def test_model_store_matches_sql_store(
     store: type[ModelLikes], calls: list[tuple[ShardId, Any]], engine: Engine
 ) -> None:
     real, model = sql_store(engine), store(FIRST)
-    reset(engine, real)
+    reset(engine)
     if store is Objecting:
         with engine.begin() as connection:
             connection.exec_driver_sql(

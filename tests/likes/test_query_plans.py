@@ -110,14 +110,14 @@ def test_control_an_unindexed_query_is_reported_as_a_scan(store):
 
 @pytest.mark.parametrize("count_is_wrong", [False, True])
 def test_batched_snapshots_equal_single_snapshots(store, count_is_wrong):
-    for item, likers in enumerate((0, 1, 3, 50)):
+    for item, likers in enumerate((0, 1, 3, 50), 1):
         add_item(store.engine, item, *(f"u{n}" for n in range(likers)))
     if count_is_wrong:
         with store.engine.begin() as connection:
             connection.execute(activities.update().values(like_count=0))
     requests = [
         SnapshotRequest(SHARD, item, user, full_max)
-        for item in range(5)
+        for item in range(1, 6)
         for user in (None, "u0", "other")
         for full_max in (3, 0)
     ]

@@ -31,6 +31,10 @@ fences = Table(
 
 SCHEMA: Final = Schema("fence", [fences], Path(__file__).parent / "revisions" / "fence")
 
+#: The schemas of all tables on ``metadata``. Like stores and write-behind gates add theirs on import,
+#: so an application that uses both needs only one call of ``create_tables``.
+journal_schemas: Final = [SCHEMA]
+
 
 def epoch_of(connection: Connection, scope: str) -> int | None:
     """Return the scope's epoch, or None if the scope has no row."""

@@ -47,6 +47,7 @@ saved = Table(
 )
 
 SCHEMA: Final = migrations.Schema("gate", [saved], Path(__file__).parent / "revisions" / "gate")
+fence.journal_schemas.append(SCHEMA)
 
 
 def admit(connection: Connection, batch: Any) -> list[Any]:
@@ -114,7 +115,7 @@ class SqlGate:
 
     def create_tables(self) -> None:
         """Create or upgrade the gate's tables. Every process may call this at start-up."""
-        migrations.upgrade(self.engine, fence.SCHEMA, SCHEMA)
+        migrations.upgrade(self.engine, *fence.journal_schemas)
 
     def epoch(self, place: ShardId) -> int:
         """Return the shard's epoch, or 0 for a new shard. The journal calls this."""
@@ -141,7 +142,7 @@ class AsyncSqlGate:
 
     async def create_tables(self) -> None:
         """Create or upgrade the gate's tables. Every process may call this at start-up."""
-        await migrations.upgrade_async(self.engine, fence.SCHEMA, SCHEMA)
+        await migrations.upgrade_async(self.engine, *fence.journal_schemas)
 
     async def epoch(self, place: ShardId) -> int:
         """Return the shard's epoch, or 0 for a new shard. The journal calls this."""

@@ -5,7 +5,7 @@ from typing import Final
 
 from sqlalchemy import BigInteger, Boolean, Column, String, Table
 
-from fencepost.sql.fence import metadata
+from fencepost.sql.fence import journal_schemas, metadata
 from fencepost.sql.migrations import Schema
 from fencepost.sql.types import exact_string
 
@@ -36,3 +36,4 @@ poisoned = Table(
 )
 
 SCHEMA: Final = Schema("likes", [versions, poisoned], Path(__file__).parent / "revisions")
+journal_schemas.append(SCHEMA)

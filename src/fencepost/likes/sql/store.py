@@ -11,7 +11,7 @@ from sqlalchemy.exc import DBAPIError
 
 from fencepost.errors import Refused
 from fencepost.journal.protocol import ShardId
-from fencepost.likes.sql import epochs, poison, schema
+from fencepost.likes.sql import epochs, poison
 from fencepost.likes.sql.flush import Flush
 from fencepost.likes.sql.maintenance import Maintenance
 from fencepost.likes.sql.reads import Reads
@@ -105,7 +105,7 @@ class SqlLikes(_StoreBase):
         Raises:
             ConfigMismatch: A newer version of fencepost has upgraded the tables.
         """
-        migrations.upgrade(self.engine, fencing.SCHEMA, schema.SCHEMA)
+        migrations.upgrade(self.engine, *fencing.journal_schemas)
 
     def epoch(self, place: ShardId) -> int:
         """Return the shard's epoch, or 0 if it has never been opened."""
@@ -250,7 +250,7 @@ class AsyncSqlLikes(_StoreBase):
         Raises:
             ConfigMismatch: A newer version of fencepost has upgraded the tables.
         """
-        await migrations.upgrade_async(self.engine, fencing.SCHEMA, schema.SCHEMA)
+        await migrations.upgrade_async(self.engine, *fencing.journal_schemas)
 
     async def epoch(self, place: ShardId) -> int:
         """Return the shard's epoch, or 0 if it has never been opened."""
