@@ -1,10 +1,12 @@
-"""The group of commands."""
+"""The ``fencepost`` command and its subcommands."""
 
 from __future__ import annotations
 
 import click
 
 from fencepost import __version__
+from fencepost.cli.backup import backup, restore
+from fencepost.cli.db import db
 from fencepost.cli.doctor import doctor
 from fencepost.cli.explore import explore
 from fencepost.cli.jobs import jobs
@@ -37,3 +39,6 @@ main.add_command(simulate)
 main.add_command(record)
 main.add_command(doctor)
 main.add_command(top)
+main.add_command(backup)
+main.add_command(restore)
+main.add_command(db)

@@ -40,11 +40,11 @@ class _Busy(Exception):
     """Another connection holds the upgrade lock."""
 
 
-def upgrade(engine: Engine, *schemas: Schema) -> None:
+def upgrade(engine: Engine, *schemas: Schema, strict: bool = False) -> None:
     """Create the schemas' tables or upgrade them in place. Any number of processes may call this.
 
     A database that is up to date is only read. If the user may not run DDL but every table and
-    column exists, a warning is logged and the database stays as it is.
+    column exists, a warning is logged and the database stays as it is, unless ``strict`` is true.
 
     Raises:
         ConfigMismatch: A newer version of fencepost has upgraded the database. Nothing was changed.
@@ -55,7 +55,7 @@ def upgrade(engine: Engine, *schemas: Schema) -> None:
     for delay in _retry_delays():
         engines.prepare(engine)
         with engine.connect() as connection:
-            if _try_upgrade(connection, schemas):
+            if _try_upgrade(connection, schemas, strict):
                 return
         time.sleep(delay)
 
@@ -104,7 +104,7 @@ def _pending(
     return [(schema, status) for schema, status in statuses if not status.current]
 
 
-def _try_upgrade(connection: Connection, schemas: Sequence[Schema]) -> bool:
+def _try_upgrade(connection: Connection, schemas: Sequence[Schema], strict: bool = False) -> bool:
     """Upgrade the schemas, or return False if another connection holds the lock."""
     try:
         if _pending(connection, schemas):
@@ -117,7 +117,7 @@ def _try_upgrade(connection: Connection, schemas: Sequence[Schema]) -> bool:
     except DBAPIError as error:
         if failures.is_locked(error):
             return False
-        if not failures.is_denied(error):
+        if strict or not failures.is_denied(error):
             raise
         connection.rollback()
         if any(schema.missing(connection) for schema in schemas):

@@ -1,0 +1,98 @@
+"""``fencepost db``: manage fencepost's SQL tables."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+
+from fencepost.cli.output import echo, printable
+from fencepost.doctor.schemas import SCHEMA_MODULES, installed_schemas, load_schema
+from fencepost.errors import FencepostError
+from fencepost.server.format import check_format
+
+data_option = click.option(
+    "--data",
+    type=click.Path(file_okay=False, path_type=Path),
+    default=Path(".data"),
+    show_default=True,
+    envvar="FENCEPOST_DATA",
+    show_envvar=True,
+    help="The data folder of `fencepost serve` or Client.embedded().",
+)
+database_option = click.option(
+    "--database",
+    metavar="URL",
+    envvar="FENCEPOST_DATABASE",
+    show_envvar=True,
+    help="A SQLAlchemy URL. The default is the SQLite file in the data folder.",
+)
+
+
+@click.group()
+def db() -> None:
+    """Manage fencepost's SQL tables."""
+
+
+@db.command()
+@database_option
+@data_option
+@click.option(
+    "--schema",
+    "names",
+    type=click.Choice(list(SCHEMA_MODULES)),
+    multiple=True,
+    help="Upgrade only this group of tables. May be repeated.",
+)
+@click.option("--campus", is_flag=True, help="Also create the tables of `fencepost serve`.")
+@click.option("--sql", is_flag=True, help="Print the pending statements instead of running them.")
+def upgrade(
+    database: str | None, data: Path, names: tuple[str, ...], campus: bool, sql: bool
+) -> None:
+    """Create or upgrade the fencepost_* tables, and those of campus if the database has them.
+
+    It is safe to run this repeatedly or concurrently. With --sql the database is only read.
+    """
+    with reported_errors():
+        from fencepost.sql import engines, migrations
+
+        url = database or default_database(data)
+        if url is None:
+            raise click.UsageError(f"{data} contains no database; pass --database or --data")
+        with engines.temporary(url, read_only=sql) as engine:
+            with engine.connect() as connection:
+                campus = campus or (not names and "campus" in installed_schemas(connection))
+                selected = set(names or SCHEMA_MODULES.keys() - {"campus"})
+                if campus:
+                    selected.add("campus")
+                schemas = [load_schema(name) for name in SCHEMA_MODULES if name in selected]
+                statuses = [schema.status(connection) for schema in schemas]
+            if sql:
+                click.echo(migrations.upgrade_sql(engine, *schemas) or "-- Nothing to upgrade.")
+                return
+            migrations.upgrade(engine, *schemas, strict=True)
+    for status in statuses:
+        action = "up to date" if status.current else "upgraded" if status.installed else "created"
+        echo(f"{status.name}: {action} (revision {status.head})")
+
+
+def default_database(data: Path) -> str | None:
+    """Return the URL of the SQLite file that ``fencepost serve`` keeps in ``data``, if it exists."""
+    check_format(data)
+    path = data / "campus.sqlite3"
+    return f"sqlite:///{path.absolute()}" if path.exists() else None
+
+
+@contextlib.contextmanager
+def reported_errors() -> Iterator[None]:
+    """Turn expected errors into a one-line message and exit status 1."""
+    try:
+        yield
+    except FencepostError as error:
+        raise click.ClickException(printable(" ".join(str(error).split()))) from error
+    except ModuleNotFoundError as error:
+        raise click.ClickException(
+            f"{error}; install the `sql` extra, or `serve` for campus"
+        ) from error

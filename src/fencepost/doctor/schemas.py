@@ -1,0 +1,44 @@
+"""The registry of all SQL schemas. Each one is imported on demand, because SQL is optional."""
+
+from __future__ import annotations
+
+import importlib
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection
+
+    from fencepost.sql.migrations import Schema
+
+SCHEMA_MODULES: Final = {
+    "fence": "fencepost.sql.fence",
+    "gate": "fencepost.sql.gate",
+    "guards": "fencepost.sql.guards",
+    "likes": "fencepost.likes.sql.schema",
+    "outbox": "fencepost.jobs.outbox",
+    "campus": "fencepost.campus.domain.tables",
+}
+
+
+def load_schema(name: str) -> Schema:
+    """Import and return the schema with the given name."""
+    schema: Schema = importlib.import_module(SCHEMA_MODULES[name]).SCHEMA
+    return schema
+
+
+def installed_schemas(connection: Connection) -> list[str]:
+    """Return the names of the schemas that have a table or a version table in the database."""
+    from sqlalchemy import inspect
+
+    existing = set(inspect(connection).get_table_names())
+    installed = []
+    for name in SCHEMA_MODULES:
+        # An application may have its own `activities` table, so that one does not identify campus.
+        tables = (
+            ["campus_once"]
+            if name == "campus"
+            else [table.name for table in load_schema(name).tables]
+        )
+        if existing & {f"fencepost_version_{name}", *tables}:
+            installed.append(name)
+    return installed
