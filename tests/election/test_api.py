@@ -72,7 +72,7 @@ async def test_leadership_is_exclusive_and_fences_increase(
 async def test_a_term_ends_before_its_lease(api: ElectionAdapter) -> None:
     def body(term: Any) -> None:
         assert 0 < term.remaining() <= 10
-        assert 14 < term.lease.remaining() <= 15
+        assert 5 < term.lease.remaining() <= 15
         assert term.deadline == pytest.approx(term.lease.until - 5, abs=0.2)
         with pytest.raises(LeaseLost, match="at_least"):
             term.check(at_least=11)

@@ -239,6 +239,7 @@ async def test_invalid_key_is_not_counted(client: AsyncClient) -> None:
     assert counted(client.hotkeys) == {}
 
 
+@pytest.mark.extended
 async def test_merging_resumes_after_an_outage() -> None:
     with ServerProcess("valkey") as server:
         async with AsyncClient.from_url(server.url) as client:

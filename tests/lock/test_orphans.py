@@ -26,7 +26,8 @@ LOCKS = {
     "read": lambda client, name: client.rwlock(name, ttl=600).read(),
     "write": lambda client, name: client.rwlock(name, ttl=600).write(),
 }
-MANAGERS = {**LOCKS, "lead": lambda client, name: client.election(name, ttl=600).lead()}
+LONG_TERM = {"ttl": 600, "renew_deadline": 400, "retry": 100}
+MANAGERS = {**LOCKS, "lead": lambda client, name: client.election(name, **LONG_TERM).lead()}
 
 
 class TimeLimit(Exception):
@@ -116,7 +117,7 @@ def test_interrupted_quorum_block_is_not_renewed(server_url, namespace):
 
 def test_interrupted_campaign_is_not_renewed(client):
     def run(name):
-        election = client.election(name, ttl=600)
+        election = client.election(name, **LONG_TERM)
         election.run(lambda term: setattr(election, "stopping", True))
 
     errors = interrupt_everywhere(run)

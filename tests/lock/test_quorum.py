@@ -318,9 +318,8 @@ async def test_renewal_after_release_does_not_recreate_the_lock(
 
 async def test_force_release_ends_the_lease(three: list[ServerProcess], open_quorum: Open) -> None:
     api, operator = open_quorum(three), open_quorum(three)
-    await api.init()
-    lease = await api.lock(owner="me").acquire()
-    assert (await operator.lock().force_release()).owner == "me"
+    lease = await acquire_everywhere(api, three)
+    assert (await operator.lock().force_release()).fence == lease.fence
     assert await operator.lock().force_release() is None
     renew_now(lease)
     assert await lease.wait_lost(30)
@@ -391,6 +390,7 @@ async def test_closed_quorum_raises_client_closed(
 
 
 @each_api
+@pytest.mark.extended
 async def test_one_dead_server_is_tolerated_and_logged(
     disposable: list[ServerProcess], open_quorum: Open, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -406,6 +406,7 @@ async def test_one_dead_server_is_tolerated_and_logged(
 
 
 @each_api
+@pytest.mark.extended
 async def test_one_frozen_server_is_tolerated(
     disposable: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
@@ -425,6 +426,7 @@ async def test_one_frozen_server_is_tolerated(
     await until_nothing_is_left(api)
 
 
+@pytest.mark.extended
 async def test_losing_the_majority_cancels_the_holder(
     disposable: list[ServerProcess], open_quorum: Open
 ) -> None:
@@ -524,6 +526,7 @@ async def test_missing_incarnation_record_starts_quarantine(
         await api.lock().acquire(wait=0)
 
 
+@pytest.mark.extended
 async def test_quarantine_works_on_redis(open_quorum: Open, namespace: str) -> None:
     with some_servers(3, "redis") as servers:
         api, rival = open_quorum(servers), open_quorum(servers)

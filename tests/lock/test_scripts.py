@@ -155,8 +155,8 @@ def test_undone_attempt_cannot_acquire(runner: ScriptRunner) -> None:
     runner.acquire("a")
     assert runner.undo("a") == Undone()
     assert runner.acquire("a") == Ended()
-    assert runner.undo("never heard of") == Undone()
-    assert runner.acquire("never heard of") == Ended()
+    assert runner.undo("unknown") == Undone()
+    assert runner.acquire("unknown") == Ended()
     runner.acquire("b")
     assert runner.undo("a") == Undone()
     assert runner.renew("b") == Renewed()  # Undoing a did not affect b.
@@ -338,7 +338,7 @@ BY_THE_CLOCK = mutate(
 )
 
 
-@pytest.mark.parametrize("guarded", [True, False], ids=["behind the last one", "by the clock"])
+@pytest.mark.parametrize("guarded", [True, False], ids=["real", "control"])
 def test_backward_clock_step_keeps_queue_order(guarded: bool) -> None:
     require("valkey", find_binary("valkey") is not None)
     target = make_target(scripts=SCRIPTS if guarded else BY_THE_CLOCK)

@@ -75,7 +75,7 @@ RENEWS_EXPIRED = mutate(
 )
 
 
-@pytest.mark.parametrize("scripts", [SHARED_SCRIPTS, RENEWS_EXPIRED], ids=["asks", "does not ask"])
+@pytest.mark.parametrize("scripts", [SHARED_SCRIPTS, RENEWS_EXPIRED], ids=["real", "control"])
 def test_renewal_does_not_recreate_a_lost_permit(scratch: ScratchServer, scripts: Scripts) -> None:
     clock = Clock(scratch, scripts)
     target = clock.world.target
@@ -101,7 +101,7 @@ def test_releasing_an_expired_permit_reports_loss(scratch: ScratchServer) -> Non
 ANY_READER = mutate(SHARED_SCRIPTS, "acquire", "  if head_rank < rank then return math.huge end\n")
 
 
-@pytest.mark.parametrize("scripts", [SHARED_SCRIPTS, ANY_READER], ids=["asks", "does not ask"])
+@pytest.mark.parametrize("scripts", [SHARED_SCRIPTS, ANY_READER], ids=["real", "control"])
 def test_waiting_writer_blocks_readers_until_its_entry_expires(
     scratch: ScratchServer, scripts: Scripts
 ) -> None:

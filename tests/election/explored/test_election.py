@@ -202,8 +202,8 @@ class NoCleanup(SimCandidate):
     [
         pytest.param(ResignsEarly, {}, Faults(times=0), ("does not hold", "overlaps"), id="stop, then resign"),
         pytest.param(UnpairedStop, {}, Faults(times=0), ("not paired",), id="stopped only if started"),
-        pytest.param(NoReleaseOnError, {"fails": "work"}, Faults(times=0), ("held by nobody",), id="resign always"),
-        pytest.param(NoCleanup, {}, LOST, ("held by nobody",), id="undo what was given up"),
+        pytest.param(NoReleaseOnError, {"fails": "work"}, Faults(times=0), ("orphaned holder",), id="resign always"),
+        pytest.param(NoCleanup, {}, LOST, ("orphaned holder",), id="no cleanup"),
     ],
 )  # fmt: skip
 def test_control_faulty_candidate(
@@ -229,8 +229,8 @@ NO_FLOOR = mutate(SCRIPTS, "acquire", "now_ms * 1000, tonumber(floor))", "now_ms
 @pytest.mark.parametrize(
     ("scripts", "phrases"),
     [
-        pytest.param(NO_HOLDER_CHECK, ("overlaps", "does not hold"), id="the look at who leads"),
-        pytest.param(NO_COUNTER, ("got fence",), id="the counter of fences"),
+        pytest.param(NO_HOLDER_CHECK, ("overlaps", "does not hold"), id="no holder check"),
+        pytest.param(NO_COUNTER, ("got fence",), id="no counter"),
     ],
 )
 def test_control_mutated_script(run: Run, scripts: Scripts, phrases: tuple[str, ...]) -> None:

@@ -98,6 +98,7 @@ def test_killed_leader_is_replaced_after_ttl(client: Client, start: Start) -> No
 
 
 @pytest.mark.parametrize("kind", ["async", "threads"])
+@pytest.mark.extended
 def test_paused_leader_stops_working_and_campaigns_again(
     client: Client, start: Start, kind: str
 ) -> None:
@@ -120,10 +121,11 @@ def test_paused_leader_stops_working_and_campaigns_again(
 @pytest.mark.parametrize(
     "gate",
     [
-        pytest.param(True, id="with its gate"),
-        pytest.param(False, id="without", marks=pytest.mark.slow),
+        pytest.param(True, id="fenced"),
+        pytest.param(False, id="unfenced", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.extended
 def test_nightly_batch_example(server_url: str, gate: bool) -> None:
     """The paused leader is rejected. Without fencing, it pays a second time."""
     result = subprocess.run(

@@ -48,6 +48,7 @@ async def proxied(
 
 
 @each_api
+@pytest.mark.extended
 async def test_partitioned_leader_steps_down_before_its_lease_expires(
     proxied: ElectionAdapter, rival: ElectionAdapter, proxy: Proxy
 ) -> None:
@@ -102,6 +103,7 @@ async def test_lost_term_keeps_its_lease_without_renewal_while_work_stops(
 
 
 @each_api
+@pytest.mark.extended
 async def test_hung_work_loses_its_lease_after_drain_plus_ttl(
     api: ElectionAdapter, rival: ElectionAdapter
 ) -> None:
@@ -129,6 +131,7 @@ async def dead_leader(api: ElectionAdapter, **options: Any) -> Any:
 
 
 @each_api
+@pytest.mark.extended
 async def test_after_a_crash_another_leads_when_the_lease_has_ended(
     api: ElectionAdapter, rival: ElectionAdapter
 ) -> None:
@@ -227,6 +230,7 @@ async def test_term_that_expires_during_new_leader_callback_runs_no_work(
     assert [term.fence for term in recorder.terms] == known[1:]
 
 
+@pytest.mark.extended
 async def test_random_cancels_leave_no_leader(rival: ElectionAdapter) -> None:
     rng = random.Random(7)
     events: list[str] = []
@@ -428,7 +432,7 @@ async def test_fence_refusal_ends_the_term_but_not_the_campaign(
     def work(term: Any) -> None:
         fences.append(term.fence)
         if len(fences) == 1:
-            raise FenceRefused("a newer one has been here", fence=term.fence + 10**9)
+            raise FenceRefused("stale token", fence=term.fence + 10**9)
         election.stop()
 
     await api.call(election.run, work)
@@ -472,7 +476,7 @@ def test_campaign_retries_transient_errors() -> None:
     assert steps == ["listen", "wait", "wait", "wait"]  # It retries right after subscribing.
 
 
-@pytest.mark.parametrize("error", [ClientClosed("closed"), ValueError("no answer of ours")])
+@pytest.mark.parametrize("error", [ClientClosed("closed"), ValueError("unexpected reply")])
 def test_campaign_raises_permanent_errors(error: Exception) -> None:
     with pytest.raises(type(error)):
         drive(campaign(SimPort(), ScriptedCandidate(error), NullWaiter(), 2.0))  # type: ignore[arg-type]

@@ -142,8 +142,8 @@ NO_CLOCK = mutate(
 @pytest.mark.parametrize(
     ("scripts", "environment"),
     [
-        pytest.param(NO_COUNTER, {}, id="the counter, where the clock stands still"),
-        pytest.param(NO_CLOCK, {"x": empty_restart_a_moment_later()}, id="the clock"),
+        pytest.param(NO_COUNTER, {}, id="no counter"),
+        pytest.param(NO_CLOCK, {"x": empty_restart_a_moment_later()}, id="no clock"),
     ],
 )
 def test_control_fence_without_counter_or_clock(
@@ -196,7 +196,7 @@ def test_lost_messages_leave_no_keys(run: Run, waits: bool) -> None:
 def test_control_abandoned_attempt_without_cleanup(run: Run) -> None:
     world = LockWorld()
     faults = Faults(times=2, on=frozenset({"acquire"}), kinds=("lost", "dropped"))
-    found(run(world, {"a": world.holds(undoes=False)}, faults=faults), "held by nobody")
+    found(run(world, {"a": world.holds(undoes=False)}, faults=faults), "orphaned holder")
 
 
 @pytest.mark.parametrize("applied", [True, False], ids=["applied", "not applied"])
@@ -279,20 +279,20 @@ WRITES_NO_TOMBSTONE = mutate(
 @pytest.mark.parametrize(
     "scripts",
     [
-        pytest.param(IGNORES_TOMBSTONE, id="acquire looks for the mark"),
-        pytest.param(WRITES_NO_TOMBSTONE, id="undo leaves it"),
+        pytest.param(IGNORES_TOMBSTONE, id="tombstone ignored"),
+        pytest.param(WRITES_NO_TOMBSTONE, id="tombstone not written"),
     ],
 )
 def test_control_delayed_duplicate_without_tombstone(run: Run, scripts: Scripts) -> None:
     world = LockWorld(scripts)
     actors = {"a": world.holds(in_doubt=True), "s": world.delayed_request("a.1")}
-    found(run(world, actors), "held by nobody")
+    found(run(world, actors), "orphaned holder")
 
 
 def test_control_delayed_duplicate_without_cleanup_after_release(run: Run) -> None:
     world = LockWorld()
     actors = {"a": world.holds(in_doubt=True, undoes=False), "s": world.delayed_request("a.1")}
-    found(run(world, actors), "held by nobody")
+    found(run(world, actors), "orphaned holder")
 
 
 # Renewal
@@ -316,7 +316,7 @@ RECREATES = mutate(
 def test_control_renewal_that_recreates_the_lock(run: Run) -> None:
     world = LockWorld(RECREATES, alone=False)
     actors = {"a": world.holds(), "k": world.renews("a.1")}
-    found(run(world, actors, {"x": expiry(1, is_lease_key)}), "held by nobody")
+    found(run(world, actors, {"x": expiry(1, is_lease_key)}), "orphaned holder")
 
 
 # The queue
@@ -346,7 +346,7 @@ def overtaken(world: LockWorld) -> Callable[[Any], str | None]:
         holder = view.value(world.keys.lock)
         if not holder or not queue:
             return None
-        return "a newcomer was quicker" if " " in view.value(world.keys.fences) else None
+        return "a waiter was overtaken" if " " in view.value(world.keys.fences) else None
 
     return check_state
 
@@ -357,4 +357,4 @@ def test_only_a_fair_lock_prevents_overtaking(run: Run) -> None:
     clean(run(fair, actors, invariant=overtaken(fair)))
     barging = LockWorld()
     actors = {name: barging.holds(wait=5.0) for name in ("a", "b", "c")}
-    found(run(barging, actors, invariant=overtaken(barging)), "a newcomer was quicker")
+    found(run(barging, actors, invariant=overtaken(barging)), "a waiter was overtaken")

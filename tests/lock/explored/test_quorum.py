@@ -92,7 +92,7 @@ def test_control_abandoned_attempt_without_cleanup(run: Run) -> None:
     world = QuorumWorld()
     faults = Faults(times=1, kinds=("dropped",), on=frozenset({"release"}))
     actors = {"a": world.holds(undoes=False), "b": world.holds((2, 1, 0), undoes=False)}
-    found(run(world, actors, faults=faults), "for nobody")
+    found(run(world, actors, faults=faults), "orphaned vote")
 
 
 # Fencing tokens
@@ -175,8 +175,8 @@ JOINS_ALWAYS = mutate(VOTE_SCRIPTS, "renew_vote", " or redis.call('EXISTS', ende
 @pytest.mark.parametrize(
     ("scripts", "what"),
     [
-        pytest.param(IGNORES_TOMBSTONE, "vote", id="a vote"),
-        pytest.param(JOINS_ALWAYS, "renew_vote", id="a vote that is asked for anew"),
+        pytest.param(IGNORES_TOMBSTONE, "vote", id="vote"),
+        pytest.param(JOINS_ALWAYS, "renew_vote", id="rejoin"),
     ],
 )
 def test_control_delayed_request_without_tombstone(
@@ -184,7 +184,7 @@ def test_control_delayed_request_without_tombstone(
 ) -> None:
     world = QuorumWorld(scripts)
     actors = {"a": world.holds(in_doubt=True), "s": world.delayed_request("a.1", 0, what)}
-    found(run(world, actors), "for nobody")
+    found(run(world, actors), "orphaned vote")
 
 
 COMES_LATE = """
@@ -194,7 +194,7 @@ b.leave b.release b.release b.release a.vote a.vote a.vote!cut
 """A round of actor a fails, and its release request to server 0 is delayed."""
 
 
-@pytest.mark.parametrize("named", [True, False], ids=["a name a round", "one name for all"])
+@pytest.mark.parametrize("named", [True, False], ids=["new id per round", "control"])
 def test_delayed_release_does_not_remove_a_later_vote(
     scratch: ScratchServer, monkeypatch: pytest.MonkeyPatch, named: bool
 ) -> None:
@@ -257,7 +257,7 @@ TRUSTS_EMPTY = mutate(
     ("scripts", "move"),
     [
         pytest.param(TRUSTS_EMPTY, "restarts_empty", id="empty"),
-        pytest.param(ONLY_EMPTY, "loses_its_tail", id="its tail lost"),
+        pytest.param(ONLY_EMPTY, "loses_its_tail", id="lost AOF tail"),
     ],
 )
 def test_control_restart_without_quarantine(run: Run, scripts: VoteScripts, move: str) -> None:
@@ -311,7 +311,7 @@ def test_new_quorum_votes_only_after_max_ttl(run: Run) -> None:
 
     def too_early(view: Any) -> str | None:
         early = view.server.clock_ms < 1_000_000 + 30_000
-        return "somebody got in" if world.seen.state.taken and early else None
+        return "an actor acquired the lock" if world.seen.state.taken and early else None
 
     world = QuorumWorld(highs=(None, None, None), alone=False)
     actors = {"a": world.holds(), "b": world.holds()}
@@ -319,18 +319,20 @@ def test_new_quorum_votes_only_after_max_ttl(run: Run) -> None:
     clean(run(world, actors, moves, invariant=too_early, final=None))
 
     def nobody(view: Any) -> str | None:
-        return "somebody got in" if world.seen.state.taken else None
+        return "an actor acquired the lock" if world.seen.state.taken else None
 
-    found(run(world, actors, moves, invariant=nobody, final=None), "somebody got in")
+    found(run(world, actors, moves, invariant=nobody, final=None), "an actor acquired the lock")
 
 
 def test_control_new_quorum_without_quarantine(run: Run) -> None:
     world = QuorumWorld(TRUSTS_EMPTY, highs=(None, None, None))
 
     def nobody(view: Any) -> str | None:
-        return "somebody got in" if world.seen.state.taken else None
+        return "an actor acquired the lock" if world.seen.state.taken else None
 
-    found(run(world, {"a": world.holds()}, invariant=nobody, final=None), "somebody got in")
+    found(
+        run(world, {"a": world.holds()}, invariant=nobody, final=None), "an actor acquired the lock"
+    )
 
 
 # A restarted server has lost its highest token

@@ -99,9 +99,9 @@ TWICE = mutate(SHARED_SCRIPTS, "acquire", "if held[1] then", "if false then")
 @pytest.mark.parametrize(
     ("scripts", "asked"),
     [
-        pytest.param(NO_ROOM, {"a": 2, "b": 2}, id="the look at the room"),
-        pytest.param(NO_ROOM, {"a": "read", "b": "write"}, id="the look of a writer"),
-        pytest.param(ONLY_MINE, {"a": (1, 1), "b": (1, 3)}, id="the least of those who are in"),
+        pytest.param(NO_ROOM, {"a": 2, "b": 2}, id="semaphore"),
+        pytest.param(NO_ROOM, {"a": "read", "b": "write"}, id="rwlock"),
+        pytest.param(ONLY_MINE, {"a": (1, 1), "b": (1, 3)}, id="other limits ignored"),
     ],
 )
 def test_control_acquire_without_limit_check(
@@ -139,8 +139,8 @@ NO_CLOCK = mutate(SHARED_SCRIPTS, "acquire", "now_ms * 1000, tonumber(floor))", 
 @pytest.mark.parametrize(
     ("scripts", "environment"),
     [
-        pytest.param(NO_COUNTER, {}, id="the counter, where the clock stands still"),
-        pytest.param(NO_CLOCK, {"x": empty_restart_a_moment_later()}, id="the clock"),
+        pytest.param(NO_COUNTER, {}, id="no counter"),
+        pytest.param(NO_CLOCK, {"x": empty_restart_a_moment_later()}, id="no clock"),
     ],
 )
 def test_control_fence_without_counter_or_clock(
@@ -241,8 +241,8 @@ LEAVES_THE_QUEUE = mutate(
 @pytest.mark.parametrize(
     ("scripts", "key"),
     [
-        pytest.param(UNDOES_NO_SHARE, "l", id="that it is taken out"),
-        pytest.param(LEAVES_THE_QUEUE, "q", id="that it waits no more"),
+        pytest.param(UNDOES_NO_SHARE, "l", id="holder not removed"),
+        pytest.param(LEAVES_THE_QUEUE, "q", id="waiter not removed"),
     ],
 )
 def test_control_cancel_with_incomplete_cleanup(
@@ -296,7 +296,7 @@ def test_control_abandoned_attempt_without_cleanup(run: Run) -> None:
     world = ShareWorld(permits=2)
     faults = Faults(times=2, on=frozenset({"acquire_share"}), kinds=("lost", "dropped"))
     actors = {"a": world.taking("a", 1, undoes=False)}
-    found(run(world, actors, faults=faults), "held by nobody")
+    found(run(world, actors, faults=faults), "orphaned holder")
 
 
 def test_acquire_is_idempotent_per_attempt(run: Run) -> None:
@@ -327,7 +327,7 @@ def test_delayed_duplicate_does_not_acquire(run: Run) -> None:
         if scripts is SHARED_SCRIPTS:
             clean(report)
         else:
-            found(report, "held by nobody")
+            found(report, "orphaned holder")
 
 
 LEAVES_THE_BOUND = mutate(
@@ -345,9 +345,9 @@ WAITS_ON = mutate(
 @pytest.mark.parametrize(
     ("scripts", "words"),
     [
-        pytest.param(LEAVES_THE_BOUND, "bounds are", id="a bound is taken out with its holder"),
-        pytest.param(LEAVES_THE_WEIGHT, "are counted", id="a weight likewise"),
-        pytest.param(WAITS_ON, "waited for by nobody", id="who is in waits no more"),
+        pytest.param(LEAVES_THE_BOUND, "bounds are", id="limit not removed"),
+        pytest.param(LEAVES_THE_WEIGHT, "are counted", id="weight not removed"),
+        pytest.param(WAITS_ON, "orphaned waiter", id="holder stays queued"),
     ],
 )
 def test_control_incomplete_bookkeeping(run: Run, scripts: Scripts, words: str) -> None:

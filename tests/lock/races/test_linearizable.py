@@ -116,8 +116,8 @@ CONSTANT_FENCE = mutate(
 @pytest.mark.parametrize(
     "scripts",
     [
-        pytest.param(NO_HOLDER_CHECK, id="that takes what is held"),
-        pytest.param(CONSTANT_FENCE, id="whose fences do not increase"),
+        pytest.param(NO_HOLDER_CHECK, id="no holder check"),
+        pytest.param(CONSTANT_FENCE, id="constant fence"),
     ],
 )
 async def test_control_mutant_history_is_not_linearizable(

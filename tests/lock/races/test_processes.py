@@ -144,6 +144,7 @@ def test_pending_cleanups_run_at_exit(client: Client, server_url: str) -> None:
 
 
 @pytest.mark.parametrize("embedded", [False, True])
+@pytest.mark.extended
 def test_paused_holder_example(
     server_url: str, embedded: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

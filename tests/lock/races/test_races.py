@@ -157,6 +157,7 @@ async def test_renewal_continues_after_connection_errors(
 
 
 @each_api
+@pytest.mark.extended
 async def test_frozen_connection_expires_the_lease_locally_first(
     proxied: LockAdapter, rival: LockAdapter, proxy: Proxy, kind: str
 ) -> None:
@@ -714,7 +715,7 @@ async def test_interrupted_release_stops_renewal(
 
 async def test_documented_acl_is_sufficient(open_adapter: OpenAdapter) -> None:
     require("valkey", find_binary("valkey") is not None)
-    docs = (Path(__file__).parents[3] / "docs" / "topologies.md").read_text()
+    docs = "\n".join(page.read_text() for page in Path(__file__).parents[3].glob("docs/*.md"))
     words = next(line.split() for line in docs.splitlines() if "ACL SETUSER app" in line)
     with ServerProcess("valkey") as server:
         admin = open_adapter("async", server.url)

@@ -151,7 +151,7 @@ CONSTANT_FENCE = mutate(SHARED_SCRIPTS, "acquire", "tonumber(last) + 1, now_ms *
 
 @KINDS
 @pytest.mark.parametrize(
-    "scripts", [NO_ROOM, CONSTANT_FENCE], ids=["without a look at the room", "falling"]
+    "scripts", [NO_ROOM, CONSTANT_FENCE], ids=["no limit check", "constant fence"]
 )
 async def test_control_mutant_history_is_not_linearizable(
     open_adapter: OpenAdapter, kind: Any, scripts: Scripts

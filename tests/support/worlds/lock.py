@@ -214,9 +214,9 @@ class LockWorld:
     def nothing_left(self, view: View) -> str | None:
         """Check that no holder or waiter remains after all actors have finished."""
         for key, what in (
-            (self.keys.lock, "is held by nobody"),
-            (self.keys.queue, "is waited for by nobody"),
-            (self.keys.alive, "is waited for by nobody"),
+            (self.keys.lock, "has an orphaned holder"),
+            (self.keys.queue, "has an orphaned waiter"),
+            (self.keys.alive, "has an orphaned waiter"),
         ):
             if key in view.keys:
                 return f"the lock {what}: {view.value(key)}"

@@ -276,7 +276,7 @@ class QuorumWorld:
         for number, keys in enumerate(self.locks):
             for key in (keys.lock, keys.queue, keys.alive):
                 if key in view.keys:
-                    return f"server {number} keeps its vote for nobody: {view.value(key)}"
+                    return f"server {number} has an orphaned vote: {view.value(key)}"
         return None
 
 
