@@ -13,7 +13,7 @@ from fencepost._core.forks import after_fork
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration, Key
 from fencepost.client import AsyncClient, Client
-from fencepost.client.base import BaseClient, WireKwargs
+from fencepost.client.base import BaseClient
 from fencepost.client.locks import ElectionT, LocksT, LockT, MutexMethods
 from fencepost.election import AsyncElection, Election
 from fencepost.errors import ClientClosed, Refused
@@ -28,6 +28,7 @@ from fencepost.lock.services import Services
 from fencepost.observe import Event, Hook
 from fencepost.wire.address import Address
 from fencepost.wire.cluster.slots import Slots
+from fencepost.wire.config import ConnectionKwargs, ServerUrl
 from fencepost.wire.fanout import AsyncFanout, SyncFanout
 
 __all__ = ["AsyncQuorum", "Quorum", "ServerStatus"]
@@ -45,25 +46,25 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
 
     def __init__(
         self,
-        urls: Iterable[str],
+        urls: Iterable[ServerUrl],
         *,
         namespace: str = "fp",
         max_ttl: Duration = MAX_TTL,
         patience: Duration = 0.5,
         observe: Callable[[Event], None] | None = None,
         least: int = 1,
-        **options: Unpack[WireKwargs],
+        **options: Unpack[ConnectionKwargs],
     ) -> None:
         if isinstance(urls, str):
             raise Refused("urls must be a list of server URLs, got one string")
-        if "budget" in options:
-            raise TypeError("a quorum has no budget option; use patience")
         self.namespace = namespace
         self.max_ttl = validate.seconds("max_ttl", max_ttl, limits.MIN_TTL, limits.MAX_TTL)
         self.hook = Hook(observe)
-        options["budget"] = validate.seconds("patience", patience)
+        timeout = validate.seconds("patience", patience)
         self._clients = [
-            self._client_class.from_url(url, namespace=namespace, observe=observe, **options)
+            self._client_class.from_url(
+                url, namespace=namespace, observe=observe, budget=timeout, **options
+            )
             for url in urls
         ]
         if len(self._clients) < least:
@@ -81,13 +82,13 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
     @classmethod
     def from_urls(
         cls,
-        urls: Iterable[str],
+        urls: Iterable[ServerUrl],
         *,
         namespace: str = "fp",
         max_ttl: Duration = MAX_TTL,
         patience: Duration = 0.5,
         observe: Callable[[Event], None] | None = None,
-        **options: Unpack[WireKwargs],
+        **options: Unpack[ConnectionKwargs],
     ) -> Self:
         """Create a quorum of the servers at ``urls``. It connects on first use.
 
