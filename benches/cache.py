@@ -240,7 +240,7 @@ async def _our_race(op: str) -> str:
             reading = asyncio.ensure_future(old.get("r", slow))
             await began.wait()
             if op == "paused":
-                await two.command("DEL", current._region.keys("r").lease)  # it has run out
+                await two.command("DEL", current._context.keys("r").lease)  # it has run out
                 await current.get("r", quick)
             else:
                 await current.invalidate("r")

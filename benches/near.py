@@ -118,14 +118,14 @@ def _heard(scale: Scale) -> list[Row]:
     ):
         near = NearOptions(ttl=3600.0, values="shared")
         cache, writer = mine.cache("products", near=near), other.cache("products")
-        held: Any = cache._near
+        held: Any = cache._local.near
         writes = WRITES if scale.name != "quick" else 100
         while len(seen) < writes:
-            while "k" not in held.held:
+            while "k" not in held.entries:
                 cache.get("k", lambda: 0)
             began = time.perf_counter()
             writer.set("k", len(seen))
-            while "k" in held.held:
+            while "k" in held.entries:
                 time.sleep(0)
             seen.append((time.perf_counter() - began) * 1e3)
     cuts = statistics.quantiles(seen, n=100)

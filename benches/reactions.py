@@ -65,9 +65,9 @@ class _Side:
         if self._hot is None:
             return True
         if self._hot.near is not None:
-            return "hot" in cache._near.held
-        known = cache._known.get("hot")
-        return known is not None and not known.plain and getattr(known, "there", True)
+            return "hot" in cache._local.near.entries
+        known = cache._local.headers.get("hot")
+        return known is not None and not known.direct and getattr(known, "addresses", True)
 
     async def react(self) -> None:
         """While the other side had its turn the key has cooled."""

@@ -1,7 +1,7 @@
-"""A small shop on Starlette: products from SQL through the cache. ``uvicorn examples.shop:app`` serves it.
+"""A Starlette shop that caches products from SQLite. Run it with ``uvicorn examples.shop:app``.
 
-Reads go through the cache, a price is written through it, a new name around it, and a sale forgets all
-prices by their tag. With FastAPI the same functions are dependencies or path functions as they are.
+It shows read-through, write-through for a price, write-around for a name, and tag invalidation for
+a sale. The cache calls are the same in FastAPI.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Product:
     shelf: str
 
 
-# -- the source: plain SQL; functions that block run in threads of their own accord
+# The data source. The async cache runs these blocking functions in threads.
 
 
 def _connect() -> sqlite3.Connection:
@@ -52,11 +52,11 @@ def prepare() -> None:
         )
 
 
-def read(number: int) -> Product | None:
-    """None is a value as well: "there is none" is remembered, for a shorter time."""
+def read(product_id: int) -> Product | None:
+    """Return a product or None. The cache remembers None for ``negative_ttl``."""
     with closing(_connect()) as sql:
         row = sql.execute(
-            "SELECT id, name, price, shelf FROM products WHERE id = ?", (number,)
+            "SELECT id, name, price, shelf FROM products WHERE id = ?", (product_id,)
         ).fetchone()
     return Product(*row) if row else None
 
@@ -75,24 +75,24 @@ def write(statement: str, *values: object) -> None:
         sql.execute(statement, values)
 
 
-# -- the cache: lazy, so it may stand at module level
+# The client connects on first use, so it can be created at import time.
 
 client = AsyncClient.embedded(HOME / "server")  # or .from_url("redis://…"), or .from_env()
 products = client.cache(
     "products",
     type=Product,
     ttl=60,
-    stale=300,  # a product may be shown for five minutes more while it is refreshed, or while SQL is away
+    stale=300,  # Serve an expired product while it is refreshed or the database is down.
     negative_ttl=5,
-    max_loads=8,  # so many SELECTs at once, however many ask
+    max_loads=8,  # The maximum number of concurrent queries.
 )
-# What all entries depend on; a read compares the tag's stamp, in the same write.
+# Every entry has this tag, so that a sale can invalidate them all.
 PRICES = ("prices",)
 
 
-async def product(number: int) -> Product | None:
-    """From the cache, or loaded once for everybody who asks at the same time, in every process."""
-    return await products.get(str(number), lambda: read(number), tags=PRICES)
+async def product(product_id: int) -> Product | None:
+    """Return a product. Concurrent misses in all processes share one query."""
+    return await products.get(product_id, lambda: read(product_id), tags=PRICES)
 
 
 async def show(request: Request) -> Response:
@@ -101,14 +101,14 @@ async def show(request: Request) -> Response:
 
 
 async def show_many(request: Request) -> Response:
-    """One round trip for all that are known, one SELECT for all that are not."""
+    """Read cached products in one pipeline, and load the others with one query."""
     keys = request.query_params.getlist("id")
     found = await products.get_many(keys, read_many, tags=PRICES)
-    return JSONResponse([asdict(one) for one in found.values()])
+    return JSONResponse([asdict(item) for item in found.values()])
 
 
 async def reprice(request: Request) -> Response:
-    """The writer knows the whole value, and it is read soon: through."""
+    """Use write-through, because the whole new value is known."""
     found = await product(request.path_params["id"])
     if found is None:
         return Response(status_code=404)
@@ -117,23 +117,23 @@ async def reprice(request: Request) -> Response:
     def save(value: Product) -> None:
         write("UPDATE products SET price = ? WHERE id = ?", value.price, value.id)
 
-    written = await products.write_through(str(new.id), new, save, tags=PRICES)
+    written = await products.write_through(new.id, new, save, tags=PRICES)
     return JSONResponse(asdict(new) | {"cached": written.published})
 
 
 async def rename(request: Request) -> Response:
-    """The writer knows a part of it: around. Whoever reads next loads it."""
-    number, name = request.path_params["id"], request.query_params["name"]
+    """Use write-around, because only one field is known. The next read loads the product."""
+    product_id, name = request.path_params["id"], request.query_params["name"]
 
     def save() -> None:
-        write("UPDATE products SET name = ? WHERE id = ?", name, number)
+        write("UPDATE products SET name = ? WHERE id = ?", name, product_id)
 
-    await products.write_around(str(number), save)
+    await products.write_around(product_id, save)
     return Response(status_code=204)
 
 
 async def sale(request: Request) -> Response:
-    """A change to many: their tag. Loads that are under way carry the tag's old stamp, and miss."""
+    """Invalidate all products by tag, including those that are being loaded."""
     percent = int(request.query_params["percent"])
     await run_in_threadpool(write, "UPDATE products SET price = price * (100 - ?) / 100", percent)
     await products.invalidate_tags(*PRICES)
@@ -141,8 +141,8 @@ async def sale(request: Request) -> Response:
 
 
 async def why(request: Request) -> Response:
-    """What the cache holds of a product, and how its last refreshes ended."""
-    return Response(str(await products.explain(str(request.path_params["id"]))))
+    """Show a product's cache entry and its recent refreshes."""
+    return Response(str(await products.explain(request.path_params["id"])))
 
 
 @asynccontextmanager

@@ -1,12 +1,12 @@
--- defer: count a value that could not be saved by itself; it is tried again later.
+-- defer: count a failed save of one value and schedule its retry.
 -- KEYS   opening {shard}:E, journal {shard}:key:j, due {shard}:Q
 -- ARGV   epoch, key, version, wait_ms
 -- needs: opened, now
 -- flags: allow-oom
--- resend: harmless, it is given up one try sooner
+-- resend: harmless, the value is dead-lettered one attempt earlier
 -- ->     CLOSED epoch
 -- ->     DEFERRED tries
--- ->     CHANGED           a newer value came meanwhile, or it was saved
+-- ->     CHANGED           the value was replaced or saved
 local opening, journal, due = KEYS[1], KEYS[2], KEYS[3]
 local epoch, key, version, wait_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 

@@ -1,8 +1,8 @@
--- release: give a lease back without publishing, so that the next one need not wait for its end.
+-- release: release a lease without publishing, so that waiters need not wait for its expiry.
 -- KEYS   lease {ns:cache:name:key}:l
 -- ARGV   token
--- needs: wake
--- resend: harmless, it is not ours any more
+-- needs: notify
+-- resend: harmless, the token no longer owns the lease
 -- ->     RELEASED
 -- ->     LOST
 local lease = KEYS[1]
@@ -10,5 +10,5 @@ local token = ARGV[1]
 
 if redis.call('GETRANGE', lease, 0, #token - 1) ~= token then return {'LOST'} end
 redis.call('DEL', lease)
-wake(lease)
+notify(lease)
 return {'RELEASED'}
