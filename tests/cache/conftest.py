@@ -1,4 +1,4 @@
-"""Caches on the shared server, in a namespace of their own."""
+"""Cache fixtures. Each test has its own namespace on the shared server."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from fencepost import Client
-from support.adapters.cache import CacheFace
+from support.adapters.cache import CacheAdapter
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
@@ -17,22 +17,22 @@ if TYPE_CHECKING:
 @pytest.fixture
 async def make(
     kind: str, server_url: str, namespace: str
-) -> AsyncIterator[Callable[..., CacheFace]]:
-    """Makes caches of either face; each of its own client, all on the same keys."""
-    made: list[CacheFace] = []
+) -> AsyncIterator[Callable[..., CacheAdapter]]:
+    """Return a factory for caches that have separate clients and share their keys."""
+    made: list[CacheAdapter] = []
 
-    def one(name: str = "products", **options: Any) -> CacheFace:
-        made.append(CacheFace(kind, server_url, namespace, name, **options))
+    def create(name: str = "products", **options: Any) -> CacheAdapter:
+        made.append(CacheAdapter(kind, server_url, namespace, name, **options))
         return made[-1]
 
-    yield one
-    for face in made:
-        await face.close()
+    yield create
+    for api in made:
+        await api.close()
 
 
 @pytest.fixture
 def open_client(namespace: str, server_url: str) -> Iterator[Callable[..., Client]]:
-    """Opens clients of threads, all on the same keys; on the shared server unless they are given another."""
+    """Return a factory for sync clients in the test's namespace."""
     with ExitStack() as stack:
         yield lambda url=server_url, **more: stack.enter_context(
             Client.from_url(url, namespace=namespace, **more)

@@ -1,10 +1,10 @@
-"""Copies of a hot entry over several slots: read by chance, never older than they may be, gone when it cools."""
+"""Copies of a hot entry: distribution over slots, and bounded staleness."""
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -18,9 +18,7 @@ from fencepost.cache.hot.copies import write_copies
 from fencepost.errors import Refused
 from fencepost.observe import HotRead
 from fencepost.testing import Cell, Scenario, ScratchServer, explore
-from support.require import require
 from support.servers.cluster import ClusterProcess
-from support.servers.valkey import find_binary
 from support.until import until_sync
 from support.worlds.hot import COUNT, merge
 
@@ -28,39 +26,39 @@ COPIES = 4
 LONG = HotOptions(near=None, copies=COPIES, copies_ttl=3600.0)
 
 
-def later(cache: Any, seconds: float) -> None:
-    """From now on its clock is ahead: what has to wait has waited."""
+def advance(cache: Any, seconds: float) -> None:
+    """Advance the router's clock."""
     now = cache._local.router._now
     cache._local.router._now = lambda: now() + seconds
 
 
-def there(client: Client, names: tuple[str, ...]) -> int:
-    """How many of these keys there are; on a cluster each has a node of its own."""
+def count_existing(client: Client, names: tuple[str, ...]) -> int:
+    """Count existing keys one at a time, since they have different slots."""
     return sum(client.command("EXISTS", name) for name in names)
 
 
 async def nothing(io: Port, key: str) -> None:
-    """Lays no copies."""
+    """Replace ``write_copies`` with a no-op."""
 
 
 def hot(client: Client, cache: Any, *, waited: bool = True) -> Any:
-    """A key is hot here, and its copies are laid and may be read."""
+    """Make a key hot and write its copies."""
     for _ in range(100):
         cache.get("hot", lambda: 1)
     merge(client)
     names: tuple[str, ...] = cache._local.router.copy_keys("hot")
-    until_sync(lambda: there(client, names) == len(names))
+    until_sync(lambda: count_existing(client, names) == len(names))
     if waited:
-        cache._local.router.write_copies = nothing  # these stay as they are
-        later(cache, 3601)
+        cache._local.router.write_copies = nothing  # Freezes the copies.
+        advance(cache, 3601)
         for _ in range(100):
             cache.get("hot", lambda: 1)
         merge(client)
     return names
 
 
-def asked(client: Client) -> Counter[str]:
-    """From now on: how often each key is read."""
+def count_reads(client: Client) -> Counter[str]:
+    """Start counting the reads of each Redis key."""
     counts: Counter[str] = Counter()
     server: Any = client._server
     run = server.run_shared
@@ -73,7 +71,7 @@ def asked(client: Client) -> Counter[str]:
     return counts
 
 
-def test_a_hot_key_is_read_from_all_copies_until_it_cools(
+def test_hot_key_is_read_from_all_copies_until_it_cools(
     open_client: Callable[..., Client],
 ) -> None:
     events: list[Any] = []
@@ -83,7 +81,7 @@ def test_a_hot_key_is_read_from_all_copies_until_it_cools(
     names = hot(client, cache)
     assert client.hotkeys.reactions() == {"cache:p:hot": "copied"}
     cache.get("cold", lambda: 1)
-    counts = asked(client)
+    counts = count_reads(client)
     for _ in range(200):
         assert cache.get("hot", lambda: 2) == 1
         assert cache.get("cold", lambda: 2) == 1
@@ -97,7 +95,7 @@ def test_a_hot_key_is_read_from_all_copies_until_it_cools(
     assert told == [HotRead("p", "hot", "copied"), HotRead("p", "hot", "")]
 
 
-def test_copies_lie_in_slots_of_their_own(open_client: Callable[..., Client]) -> None:
+def test_copies_have_different_slots(open_client: Callable[..., Client]) -> None:
     client = open_client()
     cache: Any = client.cache("p", hot=LONG)
     names = (*cache._local.router.copy_keys("k"), cache._context.entry("k"))
@@ -108,7 +106,7 @@ def test_on_a_cluster_a_hot_key_is_read_from_several_nodes(
     cluster: ClusterProcess, namespace: str
 ) -> None:
     def gets() -> list[int]:
-        """Of each node."""
+        """Return the number of GET commands on each node."""
         told = [cluster.raw(node, "INFO", "commandstats") for node in range(cluster.size)]
         found = [re.search(rb"cmdstat_get:calls=(\d+)", text) for text in told]
         return [int(one[1]) if one else 0 for one in found]
@@ -120,11 +118,11 @@ def test_on_a_cluster_a_hot_key_is_read_from_several_nodes(
         before = gets()
         for _ in range(300):
             assert cache.get("hot", lambda: 2) == 1
-        asked = [now - then for now, then in zip(gets(), before, strict=True)]
-        assert sum(n > 0 for n in asked) > 1, (
-            asked
-        )  # 16 slots on one of three nodes: 1 in 14 million
-        # The control: what is not hot is asked of one.
+        count_reads = [now - then for now, then in zip(gets(), before, strict=True)]
+        assert sum(n > 0 for n in count_reads) > 1, (
+            count_reads
+        )  # The chance that all 16 slots are on one node is 1 in 14 million.
+        # Control: a cold key is read from one node.
         cache.get("cold", lambda: 1)
         before = gets()
         for _ in range(50):
@@ -132,7 +130,7 @@ def test_on_a_cluster_a_hot_key_is_read_from_several_nodes(
         assert sum(now > then for now, then in zip(gets(), before, strict=True)) == 1
 
 
-def test_where_there_is_no_copy_the_entry_is_read(open_client: Callable[..., Client]) -> None:
+def test_missing_copy_falls_back_to_the_entry(open_client: Callable[..., Client]) -> None:
     client = open_client()
     cache = client.cache("p", hot=LONG)
     client.hotkeys.start(COUNT)
@@ -143,7 +141,7 @@ def test_where_there_is_no_copy_the_entry_is_read(open_client: Callable[..., Cli
     assert not loads
 
 
-def test_who_changes_a_key_reads_no_copy_from_before(open_client: Callable[..., Client]) -> None:
+def test_writer_does_not_read_older_copies(open_client: Callable[..., Client]) -> None:
     client = open_client()
     cache = client.cache("p", hot=LONG)
     client.hotkeys.start(COUNT)
@@ -154,7 +152,7 @@ def test_who_changes_a_key_reads_no_copy_from_before(open_client: Callable[..., 
     assert cache.get("hot", lambda: 3) == 2
 
 
-def test_without_that_it_would_read_what_it_has_just_replaced(
+def test_control_writer_without_the_suspension_reads_an_older_copy(
     open_client: Callable[..., Client], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = open_client()
@@ -166,10 +164,10 @@ def test_without_that_it_would_read_what_it_has_just_replaced(
     assert cache.get("hot", lambda: 3) == 1
 
 
-def test_a_key_that_has_just_become_hot_may_have_been_changed_here(
+def test_newly_hot_key_does_not_read_older_copies(
     open_client: Callable[..., Client],
 ) -> None:
-    """Others have laid copies long ago; this process changes the key, and then asks for it often."""
+    """This process changes the key just before it becomes hot, while other processes' copies exist."""
     other, mine = open_client(), open_client()
     theirs, cache = other.cache("p", hot=LONG), mine.cache("p", hot=LONG)
     other.hotkeys.start(COUNT)
@@ -182,7 +180,7 @@ def test_a_key_that_has_just_become_hot_may_have_been_changed_here(
     assert cache.get("hot", lambda: 3) == 2
 
 
-def test_a_change_elsewhere_is_seen_when_the_copies_have_ended(
+def test_remote_change_is_visible_after_the_copies_expire(
     open_client: Callable[..., Client],
 ) -> None:
     client = open_client()
@@ -193,25 +191,25 @@ def test_a_change_elsewhere_is_seen_when_the_copies_have_ended(
     until_sync(lambda: cache.get("hot", lambda: 3) == 2)
 
 
-def test_a_copy_of_an_entry_that_has_ended_is_not_taken(
+def test_copy_of_an_expired_entry_is_not_used(
     open_client: Callable[..., Client],
 ) -> None:
-    """Somebody may have loaded what came after it; to judge the copy would cost a script a read."""
+    """The entry may have been reloaded. Trusting the copy would cost a claim on each read."""
     client = open_client()
     cache: Any = client.cache("p", ttl=60.0, stale=60.0, hot=LONG)
     client.hotkeys.start(COUNT)
     hot(client, cache)
     assert cache.get("hot", lambda: 3) == 1
     client.cache("p").set("hot", 2)
-    assert cache.get("hot", lambda: 3) == 1  # a copy
+    assert cache.get("hot", lambda: 3) == 1
     now = client._server.server_ms
     client._server.server_ms = lambda: now() + 61_000.0  # type: ignore[method-assign]
-    entry, counts = cache._context.entry("hot"), asked(client)
+    entry, counts = cache._context.entry("hot"), count_reads(client)
     cache.get("hot", lambda: 3)
     assert counts[entry] == 1
 
 
-def test_who_asks_the_server_is_given_no_copy(open_client: Callable[..., Client]) -> None:
+def test_server_consistency_bypasses_copies(open_client: Callable[..., Client]) -> None:
     client = open_client()
     cache = client.cache("p", hot=LONG)
     client.hotkeys.start(COUNT)
@@ -222,17 +220,17 @@ def test_who_asks_the_server_is_given_no_copy(open_client: Callable[..., Client]
     assert cache.get_many(["hot"], lambda keys: {}) == {"hot": 2}
 
 
-def test_a_copy_that_is_written_late_is_over(open_client: Callable[..., Client]) -> None:
-    """Its writer was paused between the look at the clock and the write."""
+def test_delayed_copy_is_already_expired(open_client: Callable[..., Client]) -> None:
+    """The writer paused between reading the clock and writing."""
     client = open_client()
     cache: Any = client.cache("p", hot=LONG)
     cache.set("k", 1)
     names, entry = cache._local.router.copy_keys("k"), cache._context.entry("k")
     paused_ms = int(client.port.server_ms()) - 10_000
     assert run_sync(write_copies(client.port, entry, names, paused_ms, 9_000))
-    assert there(client, names) == 0
+    assert count_existing(client, names) == 0
     assert run_sync(write_copies(client.port, entry, names, paused_ms, 3_600_000))
-    assert there(client, names) == COPIES
+    assert count_existing(client, names) == COPIES
 
 
 @pytest.mark.parametrize(
@@ -240,30 +238,23 @@ def test_a_copy_that_is_written_late_is_over(open_client: Callable[..., Client])
     [{"copies": 4}, {"near": None, "copies": 65}, {"near": None, "copies": True},
      {"near": None, "copies": 2, "copies_ttl": 0}],
 )  # fmt: skip
-def test_options_that_cannot_work_are_refused(options: dict[str, Any]) -> None:
+def test_invalid_copy_options_are_rejected(options: dict[str, Any]) -> None:
     with pytest.raises(Refused):
         HotOptions(**options)
 
 
-# -- every order of who lays copies, who changes the entry, and who reads
+# -- every interleaving of a copier, a writer and a reader
 
 ENTRY, NAMES, TTL = "{k}:v", ("{k#0}:v", "{k#1}:v"), 10
 
 
-@pytest.fixture(scope="module")
-def scratch() -> Iterator[ScratchServer]:
-    require("valkey", find_binary("valkey") is not None)
-    with ScratchServer(None) as server:
-        yield server
-
-
 def write(copy: str, raw: bytes, end_ms: int) -> Call[Any]:
-    """The explorer's server has no ends: a copy carries its own."""
+    """Store the expiry inside the copy, since the explorer's server has no clock."""
     return commands.raw("SET", copy, f"{raw.decode()}@{end_ms}")
 
 
 async def late(io: Port, clock: Cell[int]) -> None:
-    """The naive way: a copy lives so long from when it is written."""
+    """Write copies whose TTL starts at the write. This is the negative control."""
     raw = await io.run(commands.get(ENTRY))
     now = await io.call(clock.get)
     await io.all([write(copy, raw or b"", now + TTL) for copy in NAMES])
@@ -293,7 +284,7 @@ def scenario(*, naive: bool = False) -> Scenario:
             replaced.state = clock.state
 
     async def reads(io: Port) -> str | None:
-        """What is wrong with what it was given."""
+        """Read a copy and describe any violation."""
         began = await io.call(clock.get)
         raw = await io.run(commands.get_text(NAMES[0]))
         value, _, end = (raw or "").partition("@")
@@ -311,13 +302,13 @@ def scenario(*, naive: bool = False) -> Scenario:
     )
 
 
-def test_no_copy_is_given_after_its_time_in_any_order(scratch: ScratchServer) -> None:
+def test_no_interleaving_serves_an_expired_copy(scratch: ScratchServer) -> None:
     report = explore(scenario(), server=scratch)
     report.check()
     assert not report.bounded_by, report
 
 
-def test_copies_that_live_from_when_they_are_written_are_given_too_late(
+def test_control_relative_ttl_serves_an_expired_copy(
     scratch: ScratchServer,
 ) -> None:
     assert explore(scenario(naive=True), server=scratch).finding is not None

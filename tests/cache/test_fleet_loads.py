@@ -17,50 +17,48 @@ import pytest
 from fencepost import Client
 from fencepost.errors import Overloaded, Refused, Unavailable, WaitTimeout
 from fencepost.lock import Lease
-from support.adapters.cache import CacheFace, Loader
-from support.adapters.likes import every_face
+from support.adapters.cache import CacheAdapter, Loader, Make, both_apis
 from support.servers.proxy import Proxy
 from support.servers.valkey import ServerProcess
 from support.until import until
 
-Make = Callable[..., CacheFace]
 TESTS = Path(__file__).parent.parent
 
 
-async def out(face: CacheFace) -> int:
-    """Permits that are out."""
-    semaphore = face.client.semaphore("cache:products", permits=1)
+async def permits_in_use(api: CacheAdapter) -> int:
+    """Return the number of acquired permits."""
+    semaphore = api.client.semaphore("cache:products", permits=1)
     found = semaphore.holders()
-    return len(await found if face.kind == "async" else found)
+    return len(await found if api.kind == "async" else found)
 
 
-@every_face
+@both_apis
 @pytest.mark.parametrize("total", [2, None], ids=["two in all", "control"])
-async def test_loads_of_a_fleet_are_admitted_a_few_at_a_time(
+async def test_max_loads_total_applies_across_clients(
     make: Make, kind: str, total: int | None
 ) -> None:
-    """Two clients, as two processes have them; without a bound for all, more than two run."""
-    faces = [make(max_loads_total=total) for _ in range(2)]
+    """The control without the option runs more than two loads at once."""
+    apis = [make(max_loads_total=total) for _ in range(2)]
     loader = Loader(kind, held=True)
     callers = [
-        asyncio.ensure_future(face.get(f"k{n}{m}", loader.load))
-        for m, face in enumerate(faces)
+        asyncio.ensure_future(api.get(f"k{n}{m}", loader.load))
+        for m, api in enumerate(apis)
         for n in range(6)
     ]
     await until(lambda: loader.running == (total or 12))
     if total:
-        assert await out(faces[0]) == 2
+        assert await permits_in_use(apis[0]) == 2
     loader.go.set()
     assert await asyncio.gather(*callers) == ["v"] * 12
     assert loader.calls == 12
     assert loader.peak == (total or 12)
-    while await out(faces[0]):
+    while await permits_in_use(apis[0]):
         pass
 
 
-@every_face
-async def test_a_load_of_many_is_one_load(make: Make, kind: str) -> None:
-    face = make(max_loads_total=1)
+@both_apis
+async def test_bulk_load_uses_one_permit(make: Make, kind: str) -> None:
+    api = make(max_loads_total=1)
     seen: list[int] = []
 
     def load_many(keys: list[str]) -> dict[str, str]:
@@ -68,14 +66,14 @@ async def test_a_load_of_many_is_one_load(make: Make, kind: str) -> None:
         return dict.fromkeys(keys, "v")
 
     keys = [f"k{n}" for n in range(5)]
-    assert await face.get_many(keys, load_many) == dict.fromkeys(keys, "v")
+    assert await api.get_many(keys, load_many) == dict.fromkeys(keys, "v")
     assert seen == [5]
-    while await out(face):
+    while await permits_in_use(api):
         pass
 
 
-@every_face
-async def test_who_waits_for_a_permit_for_too_long_is_told(make: Make, kind: str) -> None:
+@both_apis
+async def test_waiting_too_long_for_a_permit_raises_overloaded(make: Make, kind: str) -> None:
     first, second = make(max_loads_total=1), make(max_loads_total=1)
     loader = Loader(kind, held=True)
     running = asyncio.ensure_future(first.get("a", loader.load))
@@ -83,22 +81,22 @@ async def test_who_waits_for_a_permit_for_too_long_is_told(make: Make, kind: str
     second.cache._context.limiter._timeout = 0.01
     with pytest.raises(Overloaded, match="max_loads_total"):
         await second.get("b", loader.load)
-    assert await second.command("EXISTS", second.key("b").lease) == 0  # nobody waits for it
+    assert await second.command("EXISTS", second.key("b").lease) == 0
     loader.go.set()
     assert await running == "v"
     second.cache._context.limiter._timeout = 60
     assert await second.get("b", loader.load) == "v"
 
 
-@every_face
-async def test_a_load_that_fails_gives_its_permit_back(make: Make, kind: str) -> None:
-    face = make(max_loads_total=1)
+@both_apis
+async def test_failed_load_releases_its_permit(make: Make, kind: str) -> None:
+    api = make(max_loads_total=1)
     with pytest.raises(KeyError):
-        await face.get("a", Loader(kind, KeyError("a")).load)
-    assert await face.get("b", Loader(kind).load) == "v"
+        await api.get("a", Loader(kind, KeyError("a")).load)
+    assert await api.get("b", Loader(kind).load) == "v"
 
 
-def test_a_process_without_a_thread_left_gives_its_permits_back(
+def test_permit_is_released_when_no_thread_can_start(
     server_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Client.from_url(server_url, namespace=namespace) as client:
@@ -116,7 +114,7 @@ def test_a_process_without_a_thread_left_gives_its_permits_back(
         assert cache.get("b", lambda: "w") == "w"
 
 
-def test_who_can_not_ask_for_a_permit_keeps_no_lease(
+def test_failure_to_request_a_permit_releases_the_lease(
     server_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def none_left(thread: threading.Thread) -> None:
@@ -133,81 +131,79 @@ def test_who_can_not_ask_for_a_permit_keeps_no_lease(
         assert client.command("EXISTS", cache._context.keys("a").lease) == 0
 
 
-async def test_a_load_that_is_cancelled_gives_its_permit_back(
-    server_url: str, namespace: str
-) -> None:
-    face = CacheFace("async", server_url, namespace, max_loads_total=1)
+async def test_cancelled_load_releases_its_permit(server_url: str, namespace: str) -> None:
+    api = CacheAdapter("async", server_url, namespace, max_loads_total=1)
     loader = Loader("async", held=True)
-    running = asyncio.create_task(face.get("a", loader.load))
+    running = asyncio.create_task(api.get("a", loader.load))
     await loader.wait_began()
-    waiting = asyncio.create_task(face.get("b", loader.load))
-    while await face.command("ZCARD", "{" + namespace + ":semaphore:cache%3Aproducts}:q") != 1:  # noqa: ASYNC110
+    waiting = asyncio.create_task(api.get("b", loader.load))
+    while await api.command("ZCARD", "{" + namespace + ":semaphore:cache%3Aproducts}:q") != 1:  # noqa: ASYNC110
         await asyncio.sleep(0)
     for task in (waiting, running):
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
     loader.go.set()
-    assert await face.get("c", loader.load) == "v"
-    await face.close()
+    assert await api.get("c", loader.load) == "v"
+    await api.close()
 
 
-async def test_a_thread_that_takes_too_long_keeps_its_permit(
+async def test_thread_that_takes_too_long_keeps_its_permit(
     server_url: str, namespace: str, make_async: Make
 ) -> None:
-    """It can't be stopped, and the source is at work for it."""
-    face = make_async(max_loads_total=1, lease=0.2, load_limit=0.2)
-    semaphore = face.cache._context.limiter._semaphore
-    semaphore.options = replace(semaphore.options, ttl=60, max_hold=3600)  # none is lost by chance
+    """The thread cannot be stopped and is still using the source."""
+    api = make_async(max_loads_total=1, lease=0.2, load_limit=0.2)
+    semaphore = api.cache._context.limiter._semaphore
+    semaphore.options = replace(semaphore.options, ttl=60, max_hold=3600)  # Prevents expiry.
     stuck = Loader("threads", "late", held=True)
     with pytest.raises(WaitTimeout, match="took longer"):
-        await face.get("a", stuck.load)
-    assert await out(face) == 1
+        await api.get("a", stuck.load)
+    assert await permits_in_use(api) == 1
     with pytest.raises(Overloaded, match="max_loads_total"):
-        await face.get("b", lambda: "no room")
+        await api.get("b", lambda: "no room")
     stuck.go.set()
-    while await out(face):
+    while await permits_in_use(api):
         pass
-    face.cache._context.limiter._timeout = 60
-    assert await face.get("b", lambda: "room") == "room"
+    api.cache._context.limiter._timeout = 60
+    assert await api.get("b", lambda: "room") == "room"
 
 
 @pytest.fixture
 async def make_async(server_url: str, namespace: str) -> Any:
-    made: list[CacheFace] = []
+    made: list[CacheAdapter] = []
 
-    def one(**options: Any) -> CacheFace:
-        made.append(CacheFace("async", server_url, namespace, **options))
+    def one(**options: Any) -> CacheAdapter:
+        made.append(CacheAdapter("async", server_url, namespace, **options))
         return made[-1]
 
     yield one
-    for face in made:
-        await face.close()
+    for api in made:
+        await api.close()
 
 
-# -- the server is away
+# -- server failures
 
 
-@every_face
+@both_apis
 async def test_without_the_server_a_process_bounds_its_own_loads(
     server: ServerProcess, namespace: str, kind: str
 ) -> None:
-    """``on_down="load"``: under ``max_loads``, and no load waits for a permit that can't be had."""
+    """Loads do not wait for a permit, but ``max_loads`` still applies."""
     loader = Loader(kind, held=True)
     with Proxy(server) as proxy:
-        face = CacheFace(kind, proxy.url, namespace, max_loads=3, max_loads_total=1)
-        await face.command("PING")
+        api = CacheAdapter(kind, proxy.url, namespace, max_loads=3, max_loads_total=1)
+        await api.command("PING")
         proxy.hold("request")
-        callers = [asyncio.ensure_future(face.get(f"k{n}", loader.load)) for n in range(6)]
+        callers = [asyncio.ensure_future(api.get(f"k{n}", loader.load)) for n in range(6)]
         await until(lambda: loader.running == 3)
         loader.go.set()
         assert await asyncio.gather(*callers) == ["v"] * 6
         assert loader.peak == 3
         proxy.release("request")
-        await face.close()
+        await api.close()
 
 
-def test_who_gives_a_permit_back_does_not_wait_for_a_silent_server(
+def test_permit_release_does_not_wait_for_an_unresponsive_server(
     open_client: Callable[..., Client], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answered, in_time, release = threading.Event(), [], Lease.release
@@ -224,28 +220,28 @@ def test_who_gives_a_permit_back_does_not_wait_for_a_silent_server(
     assert in_time == [True]
 
 
-@every_face
-async def test_or_raises_by_policy_before_it_loads(
+@both_apis
+async def test_on_down_raise_applies_to_the_permit(
     server: ServerProcess, namespace: str, kind: str
 ) -> None:
-    """The server goes away between the look and the permit."""
+    """The server fails between the lookup and the permit request."""
     loader = Loader(kind)
     with Proxy(server) as proxy:
-        face = CacheFace(kind, proxy.url, namespace, max_loads_total=1, on_down="raise")
-        await face.command("PING")
+        api = CacheAdapter(kind, proxy.url, namespace, max_loads_total=1, on_down="raise")
+        await api.command("PING")
 
         def gone(*_: Any, **__: Any) -> Any:
             raise Unavailable("a test says so")
 
-        face.cache._context.limiter._semaphore._take = gone
+        api.cache._context.limiter._semaphore._take = gone
         with pytest.raises(Unavailable):
-            await face.get("k", loader.load)
+            await api.get("k", loader.load)
         assert loader.calls == 0
-        await face.close()
+        await api.close()
 
 
 @pytest.mark.parametrize("bad", [0, -1, 1.5, True, "3", 10**9, float("nan")])
-def test_a_total_that_can_not_work_is_refused_at_the_door(bad: Any) -> None:
+def test_invalid_max_loads_total_is_rejected(bad: Any) -> None:
     with pytest.raises(Refused, match="max_loads_total"):
         Client.from_url("redis://localhost").cache("x", max_loads_total=bad)
 
@@ -301,14 +297,14 @@ def spawn(server_url: str, namespace: str) -> Iterator[Callable[..., subprocess.
         process.communicate()
 
 
-def told(process: subprocess.Popen[str]) -> str:
+def read_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     line = process.stdout.readline()
     assert line, "the process ended"
     return line.strip()
 
 
-def say_go(process: subprocess.Popen[str]) -> None:
+def resume(process: subprocess.Popen[str]) -> None:
     assert process.stdin is not None
     process.stdin.write("go\n")
     process.stdin.flush()
@@ -316,25 +312,23 @@ def say_go(process: subprocess.Popen[str]) -> None:
 
 @pytest.mark.parametrize("total", [1, 0], ids=["one in all", "control"])
 def test_processes_never_load_more_at_once_than_their_total(spawn: Any, total: int) -> None:
-    """Each counts the loads that run while it loads. Without a bound for all, more than one do."""
+    """Each loader counts concurrent loads. The control without a limit sees more than one."""
     most: list[int] = []
     while not most or (not total and max(most) < 2):
         processes = [spawn(total, len(most) + n) for n in range(2)]
         for process in processes:
-            assert told(process) == "ready"
+            assert read_line(process) == "ready"
         for process in processes:
-            say_go(process)
-        most += [int(told(process)) for process in processes]
+            resume(process)
+        most += [int(read_line(process)) for process in processes]
     assert max(most) == 1 if total else max(most) >= 2
 
 
-def test_a_process_that_is_killed_while_it_loads_gives_its_permit_back(
-    spawn: Any, server_url: str, namespace: str
-) -> None:
+def test_permit_of_a_killed_process_expires(spawn: Any, server_url: str, namespace: str) -> None:
     dead = spawn(1, 0, "hangs")
-    assert told(dead) == "ready"
-    say_go(dead)
-    assert told(dead) == "loading"
+    assert read_line(dead) == "ready"
+    resume(dead)
+    assert read_line(dead) == "loading"
     with Client.from_url(server_url, namespace=namespace) as client:
         semaphore = client.semaphore("cache:products", permits=1)
         assert semaphore.try_acquire() is None

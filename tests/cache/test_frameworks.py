@@ -1,4 +1,4 @@
-"""Caches under the frameworks that people use them with."""
+"""The cache under Django and gevent."""
 
 from __future__ import annotations
 
@@ -17,11 +17,10 @@ from support.process import Told
 from support.until import until_sync
 
 
-def test_threads_of_ours_keep_no_connection_of_django(
+def test_background_threads_close_their_django_connections(
     server_url: str, namespace: str, tmp_path: Path
 ) -> None:
-    """Django closes them as a request ends. Those of refreshes in the background were left to the garbage
-    collector, and broken ones of a flusher were used for ever."""
+    """Django closes connections after each request, but refresh and flusher threads serve none."""
     made: list[Any] = []
 
     def load(*_: object) -> int:
@@ -32,7 +31,7 @@ def test_threads_of_ours_keep_no_connection_of_django(
 
     def in_background(client: Client) -> None:
         cache = client.cache("c", stale=600)
-        assert cache.get("k", load, ttl=0.001) == 42  # our own thread's
+        assert cache.get("k", load, ttl=0.001) == 42  # Loads in the caller's thread.
         until_sync(lambda: cache.get("k", load) == 42 and len(made) == 2)
 
     def in_flusher(client: Client) -> None:
@@ -41,7 +40,7 @@ def test_threads_of_ours_keep_no_connection_of_django(
             writes.set("k", 42)
             until_sync(
                 lambda: not writes.waiting().values
-            )  # or it is saved by this thread, at the end
+            )  # Otherwise the final drain would save it in this thread.
 
     async def on_loop() -> None:
         async with AsyncClient.from_url(server_url, namespace=namespace) as client:
@@ -71,8 +70,8 @@ def test_greenlets_share_a_load(server_url: str, namespace: str) -> None:
     worker.close()
 
 
-def test_gevent_that_comes_too_late_is_refused(server_url: str, namespace: str) -> None:
-    """One greenlet in six was given another's ``Cancelled``."""
+def test_late_gevent_patching_is_rejected(server_url: str, namespace: str) -> None:
+    """Greenlets would share thread-local state and receive each other's cancellation."""
     worker = Told("green_worker", server_url, namespace, "late")
     assert "patch it first" in worker.says()
     worker.close()

@@ -1,4 +1,4 @@
-"""``hot=``: what the fleet asks for most is held in the process while it does, and kept right."""
+"""The near cache for hot keys."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ def held(cache: Any) -> set[str]:
     return {key for key in ("hot", "cold") if key in cache._local.near.entries}
 
 
-def test_a_key_is_held_while_it_is_hot_and_that_is_told(open_client: Callable[..., Client]) -> None:
+def test_key_enters_and_leaves_the_near_cache_with_events(
+    open_client: Callable[..., Client],
+) -> None:
     events: list[Any] = []
     client = open_client(observe=events.append)
     cache = client.cache("p", hot=LONG)
@@ -48,7 +50,7 @@ def test_a_key_is_held_while_it_is_hot_and_that_is_told(open_client: Callable[..
     assert held(cache) == set()
 
 
-def test_a_change_elsewhere_of_a_held_hot_key_is_heard_of(
+def test_remote_change_invalidates_a_hot_key(
     open_client: Callable[..., Client],
 ) -> None:
     mine = open_client()
@@ -67,7 +69,7 @@ def test_a_change_elsewhere_of_a_held_hot_key_is_heard_of(
     until_sync(lambda: cache.get("hot", lambda: 1) == 2)
 
 
-def test_what_is_written_all_the_time_is_not_held(open_client: Callable[..., Client]) -> None:
+def test_frequently_written_key_is_not_stored(open_client: Callable[..., Client]) -> None:
     client = open_client()
     cache = client.cache("p", hot=LONG)
     client.hotkeys.start(COUNT)
@@ -80,21 +82,21 @@ def test_what_is_written_all_the_time_is_not_held(open_client: Callable[..., Cli
     assert cache._local.near.reserve("hot") is None
 
 
-def test_an_answer_that_was_under_way_when_its_key_cooled_is_not_held() -> None:
+def test_reply_after_the_key_cooled_is_not_stored() -> None:
     near = HotNearCache(LONG, lambda key: key)
     near.on_connect()
     near.set_hot({"k": (9, 0)})
     near.reserve("k")
     near.on_connect()
-    mark = near.reserve("k")
-    assert mark is not None
+    reservation = near.reserve("k")
+    assert reservation is not None
     assert near.set_hot({}) == (set(), {"k"})
-    assert not near.store("k", mark, 1, near._now(), 10.0)
-    # The control: hot still, it is held.
+    assert not near.store("k", reservation, 1, near._now(), 10.0)
+    # Control: the reply is stored while the key is hot.
     near.set_hot({"k": (9, 0)})
-    mark = near.reserve("k")
-    assert mark is not None
-    assert near.store("k", mark, 1, near._now(), 10.0)
+    reservation = near.reserve("k")
+    assert reservation is not None
+    assert near.store("k", reservation, 1, near._now(), 10.0)
     near._init_process_state()
     assert near.reserve("k") is None
 
@@ -109,7 +111,7 @@ def test_an_answer_that_was_under_way_when_its_key_cooled_is_not_held() -> None:
         {"read_share": float("nan")},
     ],
 )
-def test_options_that_cannot_work_are_refused(options: dict[str, Any]) -> None:
+def test_invalid_hot_options_are_rejected(options: dict[str, Any]) -> None:
     with pytest.raises(Refused):
         HotOptions(**options)
 

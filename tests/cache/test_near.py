@@ -1,4 +1,4 @@
-"""A near cache on a real server: what is heard, what is not, and what happens when nothing is."""
+"""The near cache on a real server: invalidation, lost connections and bounded staleness."""
 
 from __future__ import annotations
 
@@ -62,8 +62,8 @@ def track_through(client, url):
     client.track = track
 
 
-def hold(cache: Cache[Any], key: str) -> Any:
-    """Read until it is held."""
+def warm(cache: Cache[Any], key: str) -> Any:
+    """Read a key until it is in the near cache."""
     found = None
 
     def held() -> bool:
@@ -75,49 +75,49 @@ def hold(cache: Cache[Any], key: str) -> Any:
     return found
 
 
-def test_what_is_held_needs_no_server_and_a_change_elsewhere_is_heard_of(
+def test_near_hit_skips_the_server_and_sees_remote_changes(
     server_url: str, open_client: Callable[..., Client]
 ) -> None:
     mine = open_client(server_url).cache("products", near=LONG)
     other = open_client(server_url).cache("products")
-    assert hold(mine, "k") == 1
+    assert warm(mine, "k") == 1
     before = mine.stats()["hits"]
     for _ in range(10):
         assert mine.get("k", lambda: 2) == 1
-    assert mine.stats()["hits"] == before  # the server was not asked
+    assert mine.stats()["hits"] == before
     for value in (5, 6, 7):
         other.set("k", value)
         until_sync(lambda value=value: mine.get("k", lambda: 0) == value)
-        hold(mine, "k")
+        warm(mine, "k")
     other.invalidate("k")
     until_sync(lambda: mine.get("k", lambda: 8) == 8)
     assert mine.stats()["near"]["drops"] >= 4
 
 
-@pytest.mark.parametrize("usual", [False, True], ids=["ours", "usual"])
-def test_changes_are_heard_of_on_every_node_of_a_cluster(
-    cluster: ClusterProcess, open_client: Callable[..., Client], usual: bool
+@pytest.mark.parametrize("control", [False, True], ids=["real", "control"])
+def test_invalidations_arrive_from_every_cluster_node(
+    cluster: ClusterProcess, open_client: Callable[..., Client], control: bool
 ) -> None:
-    """Who listens at one node hears of a third, and holds the rest for good."""
+    """The control tracks only one node and keeps the other nodes' outdated values."""
     client = open_client(cluster.url)
-    if usual:
+    if control:
         track_through(client, cluster.nodes[0].url)
     mine, other = client.cache("products", near=LONG), open_client(cluster.url).cache("products")
     keys = [f"k{number}" for number in range(30)]
     for key in keys:
-        hold(mine, key)
+        warm(mine, key)
     for key in keys:
         other.set(key, 2)
     owners = {key: cluster.owner(slot_of(mine._context.entry(key))) for key in keys}
-    heard = [key for key in keys if not usual or owners[key] == 0]
-    until_sync(lambda: all(mine.get(key, lambda: 0) == 2 for key in heard))
+    invalidated = [key for key in keys if not control or owners[key] == 0]
+    until_sync(lambda: all(mine.get(key, lambda: 0) == 2 for key in invalidated))
     assert [key for key in keys if mine.get(key, lambda: 0) == 1] == [
-        key for key in keys if key not in heard
+        key for key in keys if key not in invalidated
     ]
     assert set(owners.values()) == {0, 1, 2}
 
 
-async def test_the_async_face_holds_and_hears_too(
+async def test_async_near_cache_stores_and_invalidates(
     server_url: str, namespace: str, open_client: Callable[..., Client]
 ) -> None:
     other = open_client(server_url).cache("products")
@@ -134,8 +134,8 @@ async def test_the_async_face_holds_and_hears_too(
         await mine.set("k", 3)
         assert await mine.get("k", lambda: 1) == 3
         plant(mine, "k", "wrong")
-        assert await mine.get("k", lambda: 1) == "wrong"  # it is asked first …
-        assert await mine.get("k", lambda: 1, consistency="server") == 3  # … unless it may not be
+        assert await mine.get("k", lambda: 1) == "wrong"
+        assert await mine.get("k", lambda: 1, consistency="server") == 3
     assert not near.listening
     assert len(near.entries) == 0
 
@@ -143,7 +143,7 @@ async def test_the_async_face_holds_and_hears_too(
 def test_own_changes_are_seen_at_once(server_url: str, open_client: Callable[..., Client]) -> None:
     cache = open_client(server_url).cache("products", near=LONG)
     source = {"k": 0}
-    hold(cache, "k")
+    warm(cache, "k")
     for number in range(1, 60):
         source["k"] = number
         match number % 5:
@@ -161,44 +161,44 @@ def test_own_changes_are_seen_at_once(server_url: str, open_client: Callable[...
         cache.get("k", lambda: source["k"])
 
 
-def test_redisson_6065_a_read_may_be_forced(
+def test_server_consistency_bypasses_the_near_cache(
     server_url: str, open_client: Callable[..., Client]
 ) -> None:
-    """redisson#6065: "some invalidations are missed, how do I force a read?"."""
+    """Requested in redisson#6065."""
     cache = open_client(server_url).cache("products", near=LONG)
-    hold(cache, "k")
+    warm(cache, "k")
     plant(cache, "k", "missed")
     assert cache.get("k", lambda: 0) == "missed"
     assert cache.get("k", lambda: 0, consistency="server") == 1
 
 
-def test_redisson_4653_a_lost_link_empties_it_and_it_hears_again(
+def test_disconnect_empties_the_cache_and_tracking_resumes(
     server: ServerProcess, open_client: Callable[..., Client]
 ) -> None:
-    """redisson#4653, #5208: what was subscribed was lost with the connection, and what was held stayed."""
+    """In redisson#4653 and #5208, entries outlived the subscription."""
     with Proxy(server) as proxy:
         mine = open_client(proxy.url).cache("products", near=LONG)
         other = open_client(server.url).cache("products")
         near = near_of(mine)
         for round_ in range(1, 4):
             for number in range(20):
-                hold(mine, str(number))
+                warm(mine, str(number))
             proxy.cut()
             until_sync(lambda round_=round_: near.losses == round_)
             until_sync(lambda: near.listening)
             assert len(near.entries) == 0
             other.set("3", round_ * 100)
-            hold(mine, "3")
+            warm(mine, "3")
             until_sync(lambda round_=round_: mine.get("3", lambda: 0) == round_ * 100)
 
 
-def test_redis_py_3600_an_invalidation_on_another_connection_holds_nobody_up(
+def test_concurrent_invalidations_do_not_block_reads(
     server_url: str, open_client: Callable[..., Client]
 ) -> None:
-    """redis-py#3600: a read hung when its invalidation came on another connection. Ours always does."""
+    """In redis-py#3600, a read hung when its invalidation arrived on another connection."""
     mine = open_client(server_url).cache("products", near=LONG)
     other = open_client(server_url).cache("products")
-    hold(mine, "0")
+    warm(mine, "0")
     stop = threading.Event()
 
     def write() -> None:
@@ -208,8 +208,8 @@ def test_redis_py_3600_an_invalidation_on_another_connection_holds_nobody_up(
             other.set(str(number % 5), number)
 
     def read(seed: int) -> int:
-        dice = random.Random(seed)
-        return sum(mine.get(str(dice.randrange(5)), lambda: 0) is not None for _ in range(400))
+        rng = random.Random(seed)
+        return sum(mine.get(str(rng.randrange(5)), lambda: 0) is not None for _ in range(400))
 
     writer = threading.Thread(target=write)
     writer.start()
@@ -221,13 +221,13 @@ def test_redis_py_3600_an_invalidation_on_another_connection_holds_nobody_up(
         writer.join()
 
 
-class Usual:
-    """The usual client: what was read is held."""
+class Unreserved:
+    """A negative control that stores replies without checking their reservation."""
 
     def __init__(self, near: NearCache) -> None:
         self._near = near
 
-    def store(self, key: str, mark: object, value: Any, asked: float, fresh: float) -> bool:
+    def store(self, key: str, reservation: object, value: Any, asked: float, fresh: float) -> bool:
         self._near.entries.set(key, value)
         return True
 
@@ -235,20 +235,20 @@ class Usual:
         return getattr(self._near, name)
 
 
-@pytest.mark.parametrize("usual", [False, True], ids=["ours", "usual"])
-def test_an_answer_that_was_overtaken_on_its_way(
-    server: ServerProcess, open_client: Callable[..., Client], usual: bool
+@pytest.mark.parametrize("control", [False, True], ids=["real", "control"])
+def test_reply_that_arrives_after_its_invalidation_is_not_stored(
+    server: ServerProcess, open_client: Callable[..., Client], control: bool
 ) -> None:
-    """The answer is kept back until its invalidation was heard; the usual client then holds it for good."""
+    """The proxy delays the reply. The control then keeps the outdated value."""
     with Proxy(server) as proxy:
         client = open_client(proxy.url)
         track_through(client, server.url)
         mine = client.cache("products", near=LONG)
         other = open_client(server.url).cache("products")
         near = near_of(mine)
-        hold(mine, "k")
-        if usual:
-            mine._local.near = Usual(near)  # type: ignore[assignment]
+        warm(mine, "k")
+        if control:
+            mine._local.near = Unreserved(near)  # type: ignore[assignment]
         near.entries.delete("k")
         drops = near.drops
         proxy.hold("reply", "GET")
@@ -258,14 +258,13 @@ def test_an_answer_that_was_overtaken_on_its_way(
             other.set("k", 2)
             until_sync(lambda: near.drops > drops)
             proxy.release("reply")
-            assert reading.result() == 1  # it began before
+            assert reading.result() == 1  # The read began before the write.
         held = near.get("k")
-        assert (held.result.value if held else None) == (1 if usual else None)
+        assert (held.result.value if held else None) == (1 if control else None)
         assert mine.get("k", lambda: 0, consistency="server") == 2
 
 
-def test_a_silent_connection_is_given_up(server: ServerProcess) -> None:
-    """Nothing ends it, and nothing comes: it is asked, and does not answer."""
+def test_unresponsive_tracking_connection_is_replaced(server: ServerProcess) -> None:
     near = NearCache(LONG, lambda key: key)
     with Proxy(server) as proxy:
         tracker = Tracker(lambda: parse_url(proxy.url), WireOptions(), "p:", near, beat=0.2)
@@ -281,17 +280,17 @@ def test_a_silent_connection_is_given_up(server: ServerProcess) -> None:
     assert not near.listening
 
 
-# -- servers that know RESP2 only --------------------------------------------------------------------
+# -- restricted servers
 
 
 @pytest.fixture(scope="module")
-def own() -> Iterator[ServerProcess]:
+def restricted() -> Iterator[ServerProcess]:
     """A server whose users may be changed, and whose data may be dropped."""
     with ServerProcess() as server:
         with Client.from_url(server.url) as client:
             client.command("ACL", "SETUSER", "old", "on", ">pw", "~*", "&*", "+@all", "-hello")
-            words = ("on", ">pw", "~*", "&*", "+@all", "-client|tracking")
-            client.command("ACL", "SETUSER", "deaf", *words)
+            rules = ("on", ">pw", "~*", "&*", "+@all", "-client|tracking")
+            client.command("ACL", "SETUSER", "untracked", *rules)
         yield server
 
 
@@ -300,24 +299,24 @@ def as_user(server: ServerProcess, user: str) -> str:
 
 
 def trackers(client: Client) -> list[str]:
-    """The ids of connections that track, or are told in their name."""
+    """Return the ids of the connections that have tracking enabled."""
     lines = client.command("CLIENT", "LIST").decode().splitlines()
-    rows = [dict(one.partition("=")[::2] for one in line.split()) for line in lines]
+    rows = [dict(item.partition("=")[::2] for item in line.split()) for line in lines]
     return [row["id"] for row in rows if "t" in row["flags"]]
 
 
 def test_without_resp3_changes_come_as_messages(
-    own: ServerProcess, open_client: Callable[..., Client]
+    restricted: ServerProcess, open_client: Callable[..., Client]
 ) -> None:
-    mine = open_client(as_user(own, "old")).cache("products", near=LONG)
-    other_client = open_client(own.url)
+    mine = open_client(as_user(restricted, "old")).cache("products", near=LONG)
+    other_client = open_client(restricted.url)
     other = other_client.cache("products")
     near = near_of(mine)
-    assert hold(mine, "k") == 1
+    assert warm(mine, "k") == 1
     other.set("k", 2)
     until_sync(lambda: mine.get("k", lambda: 0) == 2)
-    hold(mine, "k")
-    # The second connection, in whose name they are told, ends: nobody says so on the first.
+    warm(mine, "k")
+    # Kill the redirecting connection. The subscribed connection is not notified.
     (tracking,) = trackers(other_client)
     other_client.command("CLIENT", "KILL", "ID", tracking)
     until_sync(lambda: near.losses == 1)
@@ -326,10 +325,10 @@ def test_without_resp3_changes_come_as_messages(
     until_sync(lambda: mine.get("k", lambda: 0) == 3)
 
 
-def test_a_server_that_will_not_track_is_told_once_and_asked_each_time(
-    own: ServerProcess, open_client: Callable[..., Client], caplog: pytest.LogCaptureFixture
+def test_near_cache_degrades_without_tracking(
+    restricted: ServerProcess, open_client: Callable[..., Client], caplog: pytest.LogCaptureFixture
 ) -> None:
-    mine = open_client(as_user(own, "deaf")).cache("products", near=LONG)
+    mine = open_client(as_user(restricted, "untracked")).cache("products", near=LONG)
     near = near_of(mine)
     mine.get("k", lambda: 1)
     until_sync(lambda: "can't tell of changes" in caplog.text)
@@ -339,29 +338,31 @@ def test_a_server_that_will_not_track_is_told_once_and_asked_each_time(
     assert len(near.entries) == 0
 
 
-def test_flushed_data_is_heard_of(own: ServerProcess, open_client: Callable[..., Client]) -> None:
-    client = open_client(own.url)
+def test_flushall_empties_the_near_cache(
+    restricted: ServerProcess, open_client: Callable[..., Client]
+) -> None:
+    client = open_client(restricted.url)
     mine = client.cache("products", near=LONG)
-    hold(mine, "k")
+    warm(mine, "k")
     client.command("FLUSHALL")
     until_sync(lambda: len(near_of(mine).entries) == 0)
     assert mine.get("k", lambda: 9) == 9
 
 
-# -- what is held, and how ---------------------------------------------------------------------------
+# -- entries and values
 
 
-def test_only_what_needs_no_judging_is_held(
+def test_negative_and_tagged_entries_are_not_stored(
     server_url: str, open_client: Callable[..., Client]
 ) -> None:
     cache = open_client(server_url).cache("products", near=LONG)
-    hold(cache, "plain")
+    warm(cache, "plain")
     for _ in range(3):
         cache.get("none", lambda: None)
         cache.get("tagged", lambda: 1, tags=["t"])
         cache.get("tagged by its loader", lambda: Loaded(1, tags=("t",)))
-    # Word of its own publication may come late, and drop it once more.
-    until_sync(lambda: (hold(cache, "plain"), set(near_of(cache).entries._table) == {"plain"})[1])
+    # The invalidation for this client's own publication may arrive late.
+    until_sync(lambda: (warm(cache, "plain"), set(near_of(cache).entries._table) == {"plain"})[1])
     with pytest.raises(Refused):
         cache.get("", lambda: 1)
 
@@ -381,16 +382,15 @@ def test_values_are_copied_unless_they_may_be_shared(
         assert (first is second) == (values == "shared")
 
 
-def test_nothing_is_given_that_was_not_current_within_its_ttl() -> None:
-    """Counted from before the server was asked, whatever is heard."""
+def test_ttl_counts_from_the_request() -> None:
     now = 100.0
     near = NearCache(NearOptions(ttl=5.0), lambda key: key, now=lambda: now)
     near.on_connect()
-    mark = near.reserve("k")
+    reservation = near.reserve("k")
     asked = now
-    now += 3  # a slow answer
-    assert mark is not None
-    assert near.store("k", mark, "v", asked, ttl=60.0)
+    now += 3
+    assert reservation is not None
+    assert near.store("k", reservation, "v", asked, ttl=60.0)
     now += 1.9
     assert near.get("k") == "v"
     now += 0.2
@@ -401,12 +401,12 @@ def test_nothing_is_given_that_was_not_current_within_its_ttl() -> None:
     assert not near.store("k", late, "v", now - 6, ttl=60.0)
     ended = near.reserve("k")
     assert ended is not None
-    assert near.store("k", ended, "v", now, ttl=1.0)  # the entry's own end comes first
+    assert near.store("k", ended, "v", now, ttl=1.0)  # The entry expires first.
     now += 1.1
     assert near.get("k") is None
 
 
-def test_many_who_ask_first_begin_one_tracker() -> None:
+def test_concurrent_first_reads_start_one_tracker() -> None:
     for _ in range(50):
         started: list[int] = []
         near = NearCache(LONG, lambda key: key, lambda started=started: started.append(1))
@@ -417,17 +417,17 @@ def test_many_who_ask_first_begin_one_tracker() -> None:
             near.reserve("k")
 
         with ThreadPoolExecutor(4) as pool:
-            for one in [pool.submit(ask) for _ in range(4)]:
-                one.result()
+            for item in [pool.submit(ask) for _ in range(4)]:
+                item.result()
         assert started == [1]
 
 
-def test_a_forked_child_holds_nothing_until_it_listens_itself() -> None:
+def test_forked_child_stores_nothing_until_it_tracks() -> None:
     started: list[int] = []
     near = NearCache(LONG, lambda key: key, lambda: started.append(1))
     near.reserve("k")
     near.on_connect()
-    near._init_process_state()  # what a fork does
+    near._init_process_state()  # Simulates a fork.
     assert not near.listening
     assert near.reserve("k") is None
     assert len(started) == 2
@@ -438,20 +438,23 @@ def test_a_forked_child_holds_nothing_until_it_listens_itself() -> None:
     [{"maxsize": 0}, {"maxsize": 1.5}, {"ttl": 0}, {"ttl": True}, {"ttl": 1e9}, {"policy": "arc"},
      {"values": "mine"}],
 )  # fmt: skip
-def test_what_cannot_work_is_refused(options: Any, open_client: Callable[..., Client]) -> None:
+def test_invalid_near_options_are_rejected(
+    options: Any, open_client: Callable[..., Client]
+) -> None:
     with pytest.raises(Refused, match=next(iter(options))):
         NearOptions(**options)
     with pytest.raises(Refused, match="NearOptions"):
         open_client("redis://127.0.0.1:1").cache("products", near={"ttl": 5})
 
 
-def test_every_read_finds_what_is_held(server_url: str, open_client: Callable[..., Client]) -> None:
-    """A value that the server does not have tells where an answer came from."""
+def test_every_kind_of_read_uses_the_near_cache(
+    server_url: str, open_client: Callable[..., Client]
+) -> None:
     for values in ("shared", "copied"):
         near = NearOptions(ttl=3600.0, values=values)  # type: ignore[arg-type]
         cache: Any = open_client(server_url).cache(values, near=near)
         other = open_client(server_url).cache(values)
-        hold(cache, "k")
+        warm(cache, "k")
         entry = cache.entry("k", lambda: 0)
         assert cache.peek("k", consistency="server") == entry
         original = Result.from_stored(
@@ -484,18 +487,18 @@ def test_every_read_finds_what_is_held(server_url: str, open_client: Callable[..
         until_sync(lambda cache=cache: cache.peek("k").value == 3)
 
 
-def test_a_read_whose_options_are_misspelled_is_refused(
+def test_read_whose_options_are_misspelled_is_refused(
     server_url: str, open_client: Callable[..., Client]
 ) -> None:
-    """Also where what is held would have answered; a reader is refused when it is made."""
+    """This also applies to near hits. ``reader()`` validates when it is created."""
     cache: Any = open_client(server_url).cache("products", near=LONG)
-    hold(cache, "k")
+    warm(cache, "k")
     for read in (
-        lambda **how: cache.get("k", lambda: 0, **how),
-        lambda **how: cache.entry("k", lambda: 0, **how),
-        lambda **how: cache.peek("k", **how),
-        lambda **how: cache.get_many(["k"], dict, **how),
-        lambda **how: cache.reader(lambda key: 0, **how),
+        lambda **options: cache.get("k", lambda: 0, **options),
+        lambda **options: cache.entry("k", lambda: 0, **options),
+        lambda **options: cache.peek("k", **options),
+        lambda **options: cache.get_many(["k"], dict, **options),
+        lambda **options: cache.reader(lambda key: 0, **options),
     ):
         with pytest.raises(TypeError, match="tgas"):
             read(tgas=["t"])
@@ -505,17 +508,17 @@ def test_a_read_whose_options_are_misspelled_is_refused(
             read(tags="shop")
 
 
-def test_what_is_loaded_without_the_server_stands_in_order_too(
+def test_get_many_keeps_key_order_when_the_server_fails(
     server_url: str, open_client: Callable[..., Client]
 ) -> None:
     cache: Any = open_client(server_url).cache("products")
     for _ in range(2):
         cache.get("b", lambda: 1)
 
-    async def away() -> None:
+    async def fail() -> None:
         raise Unavailable("the server died in the middle")
 
-    cache._check_shards = away
+    cache._check_shards = fail
     found = cache.get_many(["a", "b", "c"], lambda keys: dict.fromkeys(keys, 2))
     assert list(found.items()) == [("a", 2), ("b", 1), ("c", 2)]
 
@@ -533,10 +536,10 @@ def test_all_reads_of_a_reader_have_its_tags(
 
 
 @pytest.mark.parametrize("way", ["get", "entry", "peek", "get_many", "reader"])
-def test_every_read_leaves_a_mark_and_holds_what_the_server_said(
+def test_every_kind_of_read_reserves_before_it_stores(
     server: ServerProcess, open_client: Callable[..., Client], way: str
 ) -> None:
-    """The answer is kept back until its invalidation was heard: then it is not held, else it is."""
+    """A reply that is delayed past its invalidation is not stored. The next reply is."""
     with Proxy(server) as proxy:
         client = open_client(proxy.url)
         track_through(client, server.url)
@@ -547,8 +550,8 @@ def test_every_read_leaves_a_mark_and_holds_what_the_server_said(
         reader = mine.reader(lambda key: 0)
 
         def settle() -> None:
-            """What was changed before is heard of: words come in order."""
-            hold(mine, "other")
+            """Wait for all earlier invalidations, which arrive in order."""
+            warm(mine, "other")
             other.set("other", 1)
             until_sync(lambda: "other" not in near.entries)
 
@@ -578,12 +581,12 @@ def test_every_read_leaves_a_mark_and_holds_what_the_server_said(
         assert "k" not in near.entries
         settle()
         assert read() == 2
-        assert "k" in near.entries  # at its first read
+        assert "k" in near.entries
         other.set("k", 3)
         until_sync(lambda: read() == 3)
 
 
-async def test_a_reader_reads_as_get_does(
+async def test_reader_reads_as_get_does(
     server_url: str, namespace: str, open_client: Callable[..., Client]
 ) -> None:
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
@@ -614,7 +617,7 @@ def test_reader_never_returns_an_expired_near_entry(open_client):
     near._now = lambda: now[0]
     near._init_process_state()
     read = cache.reader(lambda key: 0)
-    hold(cache, "k")
+    warm(cache, "k")
     plant(cache, "k", "near")
     assert [read("k") for _ in range(10)] == ["near"] * 10
     now[0] += LONG.ttl + 1
@@ -642,26 +645,26 @@ def test_each_kind_of_change_removes_the_near_entry(change):
     assert near.get("k") != "old"
 
 
-def test_readers_who_never_come_back_leave_few_marks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_abandoned_reservations_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fencepost.cache.near._MAX_RESERVATIONS", 4)
     near = NearCache(replace(LONG, maxsize=4), lambda key: f"entry:{key}")
     near.on_connect()
     for number in range(100):
-        mark = near.reserve(f"k{number}")
+        reservation = near.reserve(f"k{number}")
         assert len(near._reservations) <= 4
         assert len(near._cache_keys) <= 2 * (4 + 4)
-    assert near.store("k99", mark, "x", clock(), 100)
+    assert near.store("k99", reservation, "x", clock(), 100)
 
 
-# -- staleness under writes and cuts -----------------------------------------------------------------
+# -- staleness under writes and disconnects
 
 
 def stale_reads(
     server: ServerProcess, open_client: Callable[..., Client], writes: int, ttl: float
 ) -> tuple[int, int, dict[str, Any]]:
-    """Writes, reads and cuts at random; gives reads, those staler than ``ttl``, and the near cache's counts.
+    """Write, read and disconnect at random. Return total reads, outdated reads and statistics.
 
-    A read that begins at t must not give what a write replaced that had ended before t - ttl.
+    A read at time t is outdated if its value was overwritten before t - ttl.
     """
     keys = [f"k{number}" for number in range(20)]
     source = dict.fromkeys(keys, 0)
@@ -679,22 +682,22 @@ def stale_reads(
             return mine.get(key, lambda: source[key])
 
         def write() -> None:
-            dice = random.Random(1)
+            rng = random.Random(1)
             for number in range(1, writes + 1):
-                key = dice.choice(keys)
+                key = rng.choice(keys)
                 source[key] = number
                 other.set(key, number)
                 done[key].append((clock(), number))
-                if dice.random() < 20 / writes:
+                if rng.random() < 20 / writes:
                     proxy.cut()
             stop.set()
 
         def read(seed: int) -> tuple[int, int]:
-            dice, seen, stale = random.Random(seed), 0, 0
+            rng, seen, stale = random.Random(seed), 0, 0
             while not stop.is_set():
-                key = dice.choice(keys)
+                key = rng.choice(keys)
                 began = clock()
-                value: Any = ask(key) if dice.random() < 0.5 else reader(key)
+                value: Any = ask(key) if rng.random() < 0.5 else reader(key)
                 seen += 1
                 for ended, number in reversed(done[key]):
                     if ended < began - ttl:
@@ -704,7 +707,7 @@ def stale_reads(
 
         with ThreadPoolExecutor(3) as pool:
             writing = pool.submit(write)
-            for seen, stale in [one.result() for one in [pool.submit(read, n) for n in (1, 2)]]:
+            for seen, stale in [item.result() for item in [pool.submit(read, n) for n in (1, 2)]]:
                 reads += seen
                 wrong += stale
             writing.result()

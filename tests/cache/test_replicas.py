@@ -1,4 +1,4 @@
-"""Hot entries read from replicas: never further behind than they may be, and from the primary where none follows."""
+"""Reads of hot entries from replicas: bounded lag, and fallback to the primary."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fencepost._core.port import run_sync
 from fencepost.cache import HotOptions
 from fencepost.errors import Refused
 from fencepost.observe import HotRead
-from support.adapters.cache import CacheFace
+from support.adapters.cache import CacheAdapter, both_apis
 from support.require import require
 from support.servers.cluster import ClusterProcess
 from support.servers.replicas import Pair
@@ -25,7 +25,7 @@ from support.worlds.hot import COUNT
 LONG = 3600.0
 
 
-every_face = pytest.mark.parametrize("kind", ["async", "threads"])
+both_apis = pytest.mark.parametrize("kind", ["async", "threads"])
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +37,7 @@ def shared() -> Iterator[Pair]:
 
 @pytest.fixture
 def pair(shared: Pair) -> Iterator[Pair]:
-    """Whatever happens to its replica is mended for the next test."""
+    """Yield a primary and its replica, and restore the replica afterwards."""
     yield shared
     if not shared.replica.running:
         shared.replica.start()
@@ -45,8 +45,8 @@ def pair(shared: Pair) -> Iterator[Pair]:
     shared.follow_again()
 
 
-class Reader(CacheFace):
-    """A cache that reads its hot keys from replicas, and finds them when the test says so."""
+class Reader(CacheAdapter):
+    """A cache that reads hot keys from replicas and checks replicas only when the test requests it."""
 
     def __init__(self, kind: str, url: str, namespace: str, lag: float = LONG, **more: Any) -> None:
         hot = HotOptions(near=None, replica_lag=lag)
@@ -58,23 +58,23 @@ class Reader(CacheFace):
         await (work if self.kind == "async" else asyncio.to_thread(run_sync, work))
 
     async def read(self, key: str = "hot") -> Any:
-        """What the cache has; a load would be another value."""
+        """Read the cached value. A load would return a different value."""
         return await self.get(key, loaded if self.kind == "async" else lambda: -1)
 
     async def merge(self) -> None:
-        """What is hot is told, and replicas are looked for."""
+        """Update the hot keys and check the replicas."""
         for _ in range(100):
             await self.read()
         await self._drive(self.client.hotkeys._tick())
         await self._drive(self._follow(self.client.port))
 
     @property
-    def answers(self) -> int:
-        """Reads that replicas answered."""
+    def replica_reads(self) -> int:
+        """The number of reads that replicas served."""
         return int(self.cache.stats()["replica_reads"])
 
     async def heat(self) -> None:
-        """The key is hot, and read from a replica."""
+        """Make the key hot, so that it is read from a replica."""
         if self.kind == "async":
             await self.client.hotkeys.start(COUNT)
         else:
@@ -83,16 +83,16 @@ class Reader(CacheFace):
         await self.settle()
 
     async def settle(self) -> None:
-        """It knows the entry, and so does the replica."""
-        before = self.answers
-        while self.answers == before:
+        """Wait until this process and the replica both have the current entry."""
+        before = self.replica_reads
+        while self.replica_reads == before:
             await self.merge()
-            await self.read()  # learns the entry
+            await self.read()
             await self.read()
 
 
 async def nothing(io: Any) -> None:
-    """Looks for no replica."""
+    """Replace ``check_replicas`` with a no-op."""
 
 
 async def loaded() -> int:
@@ -104,81 +104,79 @@ Open = Callable[..., Reader]
 
 @pytest.fixture
 async def opened(kind: str, namespace: str) -> AsyncIterator[Open]:
-    faces: list[Reader] = []
+    apis: list[Reader] = []
 
     def one(url: str, **more: Any) -> Reader:
-        faces.append(Reader(kind, url, namespace, **more))
-        return faces[-1]
+        apis.append(Reader(kind, url, namespace, **more))
+        return apis[-1]
 
     yield one
-    for face in faces:
-        await face.close()
+    for api in apis:
+        await api.close()
 
 
-@every_face
-async def test_a_hot_key_is_read_from_a_replica_until_it_cools(pair: Pair, opened: Open) -> None:
+@both_apis
+async def test_hot_key_is_read_from_a_replica_until_it_cools(pair: Pair, opened: Open) -> None:
     events: list[Any] = []
-    face = opened(pair.url, observe=events.append)
-    await face.heat()
-    assert face.client.hotkeys.reactions() == {"cache:products:hot": "replica"}
-    before = face.answers
+    api = opened(pair.url, observe=events.append)
+    await api.heat()
+    assert api.client.hotkeys.reactions() == {"cache:products:hot": "replica"}
+    before = api.replica_reads
     for _ in range(50):
-        assert await face.read() == 1
-    assert face.answers == before + 50
-    stopped = face.client.hotkeys.stop
-    await (stopped() if face.kind == "async" else asyncio.to_thread(stopped))
-    assert await face.read() == 1
-    assert face.answers == before + 50
-    assert face.client.hotkeys.reactions() == {}
+        assert await api.read() == 1
+    assert api.replica_reads == before + 50
+    stopped = api.client.hotkeys.stop
+    await (stopped() if api.kind == "async" else asyncio.to_thread(stopped))
+    assert await api.read() == 1
+    assert api.replica_reads == before + 50
+    assert api.client.hotkeys.reactions() == {}
     told = [event.how for event in events if isinstance(event, HotRead)]
     assert told == ["replica", ""]
 
 
 @pytest.mark.parametrize("kind", ["async"])
-async def test_who_reads_in_the_same_tick_shares_what_a_replica_answers(
-    pair: Pair, opened: Open
-) -> None:
-    face = opened(pair.url)
-    await face.heat()
+async def test_concurrent_reads_share_a_replica_reply(pair: Pair, opened: Open) -> None:
+    api = opened(pair.url)
+    await api.heat()
 
-    def asked() -> int:
+    def requests() -> int:
         return int(pair.ask_replica("INFO", "commandstats")["cmdstat_mget"]["calls"])
 
-    before = asked()
-    assert await asyncio.gather(*(face.read() for _ in range(50))) == [1] * 50
-    assert 1 <= asked() - before <= 2  # the first does not wait for the others
+    before = requests()
+    assert await asyncio.gather(*(api.read() for _ in range(50))) == [1] * 50
+    assert 1 <= requests() - before <= 2  # The first read is sent immediately.
 
 
-@every_face
-async def test_a_replica_that_is_cut_off_gives_nothing_older_than_the_bound(
+@both_apis
+async def test_disconnected_replica_is_not_used_beyond_the_lag_limit(
     pair: Pair, opened: Open
 ) -> None:
-    face, other = opened(pair.url, lag=0.5), opened(pair.url)
-    await face.heat()
+    api, other = opened(pair.url, lag=0.5), opened(pair.url)
+    await api.heat()
     pair.fall_behind()
     await other.set("hot", 2)
     changed = clock()
     while True:
         began = clock()
-        if await face.read() == 2:
+        if await api.read() == 2:
             break
         assert began <= changed + 0.5
 
 
-@every_face
-async def test_without_the_beat_it_would_give_what_it_has(pair: Pair, opened: Open) -> None:
-    """The same on a clock that is set: two bounds, one of them looked at."""
-    face, careless, other = (opened(pair.url) for _ in range(3))
-    for one in (face, careless):
+@both_apis
+async def test_control_without_the_lag_check_returns_an_old_value(pair: Pair, opened: Open) -> None:
+    """Both readers have an advanced clock, and only one checks the heartbeat."""
+    api, careless, other = (opened(pair.url) for _ in range(3))
+    for one in (api, careless):
         await one.heat()
-    await face.settle()
+    await api.settle()
     pair.fall_behind()
     await other.set("hot", 2)
-    for one in (face, careless):
+    for one in (api, careless):
         assert await one.read() == 1  # within the bound
         one.cache._local.router._replicas.now = lambda: clock() + LONG + 1
     careless.cache._local.router._replicas.lag = math.inf
-    assert await face.read() == 2
+    assert await api.read() == 2
     assert await careless.read() == 1
 
 
@@ -191,96 +189,96 @@ def end(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("trouble", [stop, end])
-@every_face
-async def test_the_primary_answers_for_a_replica_that_does_not(
+@both_apis
+async def test_primary_serves_reads_when_the_replica_fails(
     pair: Pair, opened: Open, trouble: Callable[[Pair], None]
 ) -> None:
-    face = opened(pair.url)
-    await face.heat()
+    api = opened(pair.url)
+    await api.heat()
     trouble(pair)
-    before = face.answers
-    assert await face.read() == 1
-    await face.merge()
-    assert face.cache._local.headers["hot"].addresses == ()  # nobody waits for it again
-    assert await face.read() == 1
-    assert face.answers == before
+    before = api.replica_reads
+    assert await api.read() == 1
+    await api.merge()
+    assert api.cache._local.headers["hot"].addresses == ()
+    assert await api.read() == 1
+    assert api.replica_reads == before
 
 
-@every_face
-async def test_who_changes_a_key_sees_that_at_once(pair: Pair, opened: Open) -> None:
-    face = opened(pair.url)
-    await face.heat()
+@both_apis
+async def test_writer_sees_its_own_change_immediately(pair: Pair, opened: Open) -> None:
+    api = opened(pair.url)
+    await api.heat()
     pair.fall_behind()
-    await face.set("hot", 2)
-    assert await face.read() == 2
-    await face.merge()
-    assert await face.read() == 2
+    await api.set("hot", 2)
+    assert await api.read() == 2
+    await api.merge()
+    assert await api.read() == 2
 
 
-@every_face
-async def test_without_that_it_would_read_what_it_has_just_replaced(
+@both_apis
+async def test_control_writer_without_the_suspension_reads_an_old_value(
     pair: Pair, opened: Open
 ) -> None:
-    face = opened(pair.url)
-    await face.heat()
+    api = opened(pair.url)
+    await api.heat()
     pair.fall_behind()
-    face.cache._local.router.changed = lambda key: None
-    await face.set("hot", 2)
-    assert await face.read() == 1
+    api.cache._local.router.changed = lambda key: None
+    await api.set("hot", 2)
+    assert await api.read() == 1
 
 
-@every_face
-async def test_a_read_that_was_under_way_during_a_change_brings_nothing_back(
+@both_apis
+async def test_read_in_flight_during_a_write_does_not_restore_the_old_value(
     pair: Pair, opened: Open
 ) -> None:
-    """It remembers the entry from before, after the change; then a merge finds the key hot."""
-    face = opened(pair.url)
-    await face.heat()
-    known = face.cache._local.headers["hot"]
+    """The read caches the old header after the write, and the key is then routed again."""
+    api = opened(pair.url)
+    await api.heat()
+    known = api.cache._local.headers["hot"]
     before, there = known.snapshot, known.addresses
     pair.fall_behind()
-    await face.set("hot", 2)
-    await face.merge()
-    known = face.cache._local.headers["hot"]
+    await api.set("hot", 2)
+    await api.merge()
+    known = api.cache._local.headers["hot"]
     known.snapshot, known.addresses = before, there
-    assert await face.read() == 2
-    # The control: a beat from before the change is as good as any.
+    assert await api.read() == 2
+    # Control: accept a heartbeat from before the write.
     known.snapshot, known.addresses, known.first_heartbeat = before, there, 0.0
-    assert await face.read() == 1
+    assert await api.read() == 1
 
 
-@every_face
-async def test_who_asks_the_server_is_given_the_primarys_word(pair: Pair, opened: Open) -> None:
-    face, other = opened(pair.url), opened(pair.url)
-    await face.heat()
+@both_apis
+async def test_server_consistency_reads_the_primary(pair: Pair, opened: Open) -> None:
+    api, other = opened(pair.url), opened(pair.url)
+    await api.heat()
     pair.fall_behind()
     await other.set("hot", 2)
-    assert await face.read() == 1
-    assert await face.get("hot", loaded, consistency="server") == 2
+    assert await api.read() == 1
+    assert await api.get("hot", loaded, consistency="server") == 2
 
 
-@every_face
-async def test_a_server_without_replicas_is_read_itself(server_url: str, opened: Open) -> None:
-    face = opened(server_url)
-    start: Callable[..., Awaitable[None] | None] = face.client.hotkeys.start
+@both_apis
+async def test_primary_without_replicas_serves_reads(server_url: str, opened: Open) -> None:
+    api = opened(server_url)
+    start: Callable[..., Awaitable[None] | None] = api.client.hotkeys.start
     if (starting := start(COUNT)) is not None:
         await starting
-    await face.set("hot", 1)
+    await api.set("hot", 1)
     for _ in range(100):
-        await face.read()
-    await face.merge()
-    assert await face.read() == 1
-    assert face.answers == 0
+        await api.read()
+    await api.merge()
+    assert await api.read() == 1
+    assert api.replica_reads == 0
 
 
-@every_face
-async def test_the_replicas_of_the_keys_own_node_are_found(several: str, opened: Open) -> None:
-    face = opened(several)
-    await face.heat()
-    before = face.answers
+@both_apis
+async def test_replicas_of_the_keys_own_node_are_found(several: str, opened: Open) -> None:
+    api = opened(several)
+    await api.heat()
+    before = api.replica_reads
     for _ in range(50):
-        assert await face.read() == 1
-    assert face.answers == before + 50
+        assert await api.read() == 1
+    assert api.replica_reads == before + 50
 
 
 @pytest.fixture(scope="module", params=["cluster", "sentinel"])
@@ -296,6 +294,6 @@ def several(request: pytest.FixtureRequest) -> Iterator[str]:
     [{"replica_lag": 3}, {"near": None, "copies": 2, "replica_lag": 3},
      {"near": None, "replica_lag": 0}, {"near": None, "replica_lag": True}],
 )  # fmt: skip
-def test_options_that_cannot_work_are_refused(options: dict[str, Any]) -> None:
+def test_invalid_replica_options_are_rejected(options: dict[str, Any]) -> None:
     with pytest.raises(Refused):
         HotOptions(**options)

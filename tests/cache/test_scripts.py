@@ -1,8 +1,4 @@
-"""Each script of the cache by itself, on the real server: reply, stored value, life, and the lease left.
-
-The first half is the five checks of a fenced refresh, with the design that writes unconditionally
-beside the ones that it gets wrong.
-"""
+"""Each cache script on a real server: its reply, and the entry, TTL and lease that it leaves."""
 
 from __future__ import annotations
 
@@ -34,7 +30,7 @@ def rev(number: int) -> str:
 
 
 class Key:
-    """One key of one cache, and its scripts, called one at a time."""
+    """Calls the scripts for one cache key."""
 
     def __init__(self, client: Client, ctx: CacheContext) -> None:
         self.client = client
@@ -90,7 +86,7 @@ class Key:
         keys = (self.keys.entry, self.keys.intents)
         return self.run(self.scripts.touch(keys, (seen, "1234567890123", ttl_ms)))
 
-    # -- what is there
+    # -- stored state
 
     def command(self, *words: Any) -> Any:
         return self.client.command(*words)
@@ -101,7 +97,7 @@ class Key:
         return None if stored is None else stored.value
 
     @property
-    def life(self) -> int:
+    def ttl_left(self) -> int:
         return int(self.command("PTTL", self.keys.entry))
 
     @property
@@ -123,7 +119,7 @@ class Key:
 
 @pytest.fixture(scope="module", params=["valkey", "redis"])
 def client(request: pytest.FixtureRequest, server_url: str) -> Iterator[Client]:
-    """Both servers: their Lua is not the same."""
+    """Yield a client for Redis and for Valkey, whose Lua engines differ."""
     if request.param == "valkey":
         with Client.from_url(server_url) as client:
             yield client
@@ -142,7 +138,7 @@ def with_scripts(client: Client, namespace: str, scripts: Scripts) -> Key:
     return Key(client, make_context(namespace, scripts=scripts))
 
 
-# -- 1: normal publication
+# -- publication
 
 
 def test_owner_publishes(key: Key) -> None:
@@ -150,23 +146,23 @@ def test_owner_publishes(key: Key) -> None:
     assert key.lease == CURRENT
     assert key.publish(CURRENT, "new", 60_000) == s.Published()
     assert key.value == "new"
-    assert 50_000 < key.life <= 60_000
-    assert key.lease is None  # the next one need not wait for its end
+    assert 50_000 < key.ttl_left <= 60_000
+    assert key.lease is None
 
 
-def test_a_repeated_publication_is_one(key: Key) -> None:
+def test_resent_publication_is_idempotent(key: Key) -> None:
     key.claim(CURRENT)
     key.publish(CURRENT, "new", 60_000)
     assert key.publish(CURRENT, "new", 60_000) == s.Published()
     assert key.claim(OTHER, seen=CURRENT) == s.Won()
     assert key.publish(CURRENT, "new") == s.Published()
-    assert key.lease == OTHER  # somebody else's is left alone
+    assert key.lease == OTHER
 
 
-# -- 2: expired, and nobody came after
+# -- expired lease without a successor
 
 
-def test_expired_alone_is_refused(key: Key) -> None:
+def test_expired_owner_is_rejected_without_a_successor(key: Key) -> None:
     key.claim(OLD)
     key.expire_lease()
     assert key.publish(OLD, "old") == s.Rejected("expired")
@@ -174,16 +170,16 @@ def test_expired_alone_is_refused(key: Key) -> None:
     assert key.lease is None
 
 
-def test_expired_alone_leaves_what_was_there(key: Key) -> None:
+def test_rejected_publication_keeps_the_entry_and_its_ttl(key: Key) -> None:
     key.set("before", ttl_ms=90_000)
     key.claim(OLD, seen=OTHER)
     key.expire_lease()
     assert key.publish(OLD, "old", 1_000, seen=OTHER) == s.Rejected("expired")
     assert key.value == "before"
-    assert key.life > 60_000  # no failed refresh moves a deadline
+    assert key.ttl_left > 60_000
 
 
-# -- 3: the wrong token under a live lease
+# -- wrong token
 
 
 def test_wrong_token_under_a_live_lease(key: Key) -> None:
@@ -191,27 +187,27 @@ def test_wrong_token_under_a_live_lease(key: Key) -> None:
     key.claim(CURRENT, seen=OTHER)
     assert key.publish(OLD, "old", 1_000, seen=OTHER) == s.Rejected("successor")
     assert key.value == "before"
-    assert key.life > 60_000
+    assert key.ttl_left > 60_000
     assert key.lease == CURRENT
     assert key.publish(CURRENT, "new", 60_000) == s.Published()
     assert key.value == "new"
-    assert key.life <= 60_000
+    assert key.ttl_left <= 60_000
 
 
-def test_a_token_that_begins_like_the_owners_is_another(key: Key) -> None:
+def test_token_prefix_does_not_match_the_owner(key: Key) -> None:
     key.claim(CURRENT)
     for stranger in (CURRENT[:-1] + "x", CURRENT[:21]):
         assert key.renew(stranger if len(stranger) == 22 else stranger + "y") == s.Lost("successor")
     assert key.lease == CURRENT
 
 
-# -- 4: OLD is paused, CURRENT takes over
+# -- paused owner
 
 UNCONDITIONAL = mutate(SCRIPTS, "publish", "writing or older or owner ~= token", "false")
 
 
 def paused(key: Key) -> tuple[Any, Any]:
-    """OLD claims and loads, pauses; its lease ends; CURRENT claims, loads and publishes; OLD resumes."""
+    """Let OLD lose its lease, let CURRENT publish, and then let OLD resume."""
     key.claim(OLD)
     key.expire_lease()
     assert key.claim(CURRENT) == s.Won()
@@ -222,7 +218,7 @@ def test_old_resumes_after_current_has_published(key: Key) -> None:
     assert paused(key) == (s.Published(), s.Rejected("successor"))
     assert key.renew(OLD) == s.Lost("successor")
     assert key.value == "new"
-    assert key.life > 50_000
+    assert key.ttl_left > 50_000
     assert key.lease is None
 
 
@@ -237,21 +233,21 @@ def test_old_resumes_while_current_loads(key: Key) -> None:
     assert key.value == "new"
 
 
-def test_an_unconditional_write_brings_the_old_value_back(client: Client, namespace: str) -> None:
-    """The control: what libraries do that lock a refresh and then SET."""
+def test_unconditional_write_brings_the_old_value_back(client: Client, namespace: str) -> None:
+    """This negative control behaves like a cache that locks the refresh and then runs SET."""
     key = with_scripts(client, namespace, UNCONDITIONAL)
     assert paused(key) == (s.Published(), s.Published())
     assert key.value == "old"
 
 
-# -- 5: a TTL that is none, before any change
+# -- invalid TTL
 
 BAD_TTLS = [0, -1, "1.5", "nan", "inf", "", "x", 2**63, "1e3", "01", " 1", "+1", 10**15]
 
 
 @pytest.mark.parametrize("ttl_ms", BAD_TTLS)
 @pytest.mark.parametrize("verb", ["publish", "set", "end", "claim", "renew", "begin", "touch"])
-def test_an_invalid_ttl_changes_nothing(key: Key, verb: str, ttl_ms: Any) -> None:
+def test_invalid_ttl_changes_nothing(key: Key, verb: str, ttl_ms: Any) -> None:
     key.set("before")
     key.claim(CURRENT, seen=OTHER)
     before = key.everything()
@@ -268,14 +264,14 @@ def test_an_invalid_ttl_changes_nothing(key: Key, verb: str, ttl_ms: Any) -> Non
         calls[verb]()
     assert key.everything() == before
     assert key.value == "before"
-    assert key.life > 50_000
+    assert key.ttl_left > 50_000
     assert key.lease == CURRENT
 
 
 # -- claim
 
 
-def test_claim_shows_what_was_published_meanwhile(key: Key) -> None:
+def test_claim_returns_a_newly_published_entry(key: Key) -> None:
     key.set("new")
     answer = key.claim(CURRENT, seen="")
     assert isinstance(answer, s.Value)
@@ -292,12 +288,12 @@ def test_claim_waits_for_the_owner(key: Key) -> None:
     assert key.lease == OLD
 
 
-def test_a_repeated_claim_is_won(key: Key) -> None:
+def test_repeated_claim_is_won(key: Key) -> None:
     assert key.claim(CURRENT) == s.Won()
     assert key.claim(CURRENT) == s.Won()
 
 
-def test_a_claim_beside_a_writer_never_publishes(key: Key) -> None:
+def test_lease_claimed_during_a_write_never_publishes(key: Key) -> None:
     key.begin(OTHER)
     assert key.claim(CURRENT) == s.Won()
     assert key.renew(CURRENT) == s.Renewed()
@@ -309,7 +305,7 @@ def test_a_claim_beside_a_writer_never_publishes(key: Key) -> None:
 # -- renew and release
 
 
-def test_renew_never_makes_a_lease_anew(key: Key) -> None:
+def test_renew_never_recreates_a_lease(key: Key) -> None:
     assert key.renew(CURRENT) == s.Lost("expired")
     assert key.lease is None
     key.claim(CURRENT, lease_ms=1_000)
@@ -320,7 +316,7 @@ def test_renew_never_makes_a_lease_anew(key: Key) -> None:
     assert key.renew(CURRENT) == s.Lost("invalidated")
 
 
-def test_release_gives_back_only_its_own(key: Key) -> None:
+def test_release_requires_the_owners_token(key: Key) -> None:
     key.claim(CURRENT)
     assert key.release(OTHER) == s.Lost()
     assert key.lease == CURRENT
@@ -333,7 +329,7 @@ def test_release_gives_back_only_its_own(key: Key) -> None:
 
 
 @pytest.mark.parametrize("soft", [False, True])
-def test_invalidate_stops_the_load_that_is_under_way(key: Key, soft: bool) -> None:
+def test_invalidate_revokes_the_lease(key: Key, soft: bool) -> None:
     key.set("before")
     key.claim(OLD, seen=OTHER)
     assert key.invalidate(soft=soft) == s.Invalidated()
@@ -342,14 +338,14 @@ def test_invalidate_stops_the_load_that_is_under_way(key: Key, soft: bool) -> No
     assert key.value == ("before" if soft else None)
 
 
-def test_set_stops_the_load_that_is_under_way(key: Key) -> None:
+def test_set_revokes_the_lease(key: Key) -> None:
     key.claim(OLD)
     assert key.set("new") == s.Published()
     assert key.publish(OLD, "old") == s.Rejected("invalidated")
     assert key.value == "new"
 
 
-def test_each_of_several_stopped_loads_learns_why(key: Key) -> None:
+def test_each_revoked_load_gets_the_reason_invalidated(key: Key) -> None:
     tokens = [f"load{n}".ljust(22, "_") for n in range(4)]
     for token in tokens:
         assert key.claim(token) == s.Won()
@@ -357,25 +353,25 @@ def test_each_of_several_stopped_loads_learns_why(key: Key) -> None:
     assert [key.publish(token) for token in tokens] == [s.Rejected("invalidated")] * 4
 
 
-def test_a_soft_invalidation_keeps_an_entry_that_is_not_fresh(key: Key) -> None:
+def test_soft_invalidation_keeps_an_entry_that_is_not_fresh(key: Key) -> None:
     key.set("before")
     key.invalidate(soft=True)
     stored = unpacked(key.command("GET", key.keys.entry), "k")
     assert stored is not None
     assert (stored.value, stored.fresh_until) == ("before", 0)
-    assert key.life > 50_000  # its end stays
+    assert key.ttl_left > 50_000
 
 
-def test_a_soft_invalidation_gives_an_entry_another_name(key: Key) -> None:
-    """Who saw it before would make it fresh again."""
+def test_soft_invalidation_changes_the_token(key: Key) -> None:
+    """Otherwise a concurrent ``touch`` could make the entry fresh again."""
     key.claim(CURRENT)
     key.publish(CURRENT, "before")
     key.invalidate(soft=True)
     assert key.touch(CURRENT) == s.Changed()
 
 
-def test_a_soft_invalidation_of_what_is_no_entry_leaves_nothing(key: Key) -> None:
-    """Its name and time, written over nothing, would be a value without an end."""
+def test_soft_invalidation_without_an_entry_creates_no_key(key: Key) -> None:
+    """SETRANGE on a missing key would create a string without a TTL."""
     key.invalidate(soft=True)
     assert key.everything()[0] is None
     key.command(
@@ -388,7 +384,7 @@ def test_a_soft_invalidation_of_what_is_no_entry_leaves_nothing(key: Key) -> Non
 # -- revisions
 
 
-def test_an_older_revision_never_replaces_a_newer(key: Key) -> None:
+def test_older_revision_never_replaces_a_newer(key: Key) -> None:
     key.set("new", revision=7)
     key.claim(CURRENT, seen=OTHER)
     assert key.publish(CURRENT, "old", revision=6) == s.Older(rev(7))
@@ -399,7 +395,7 @@ def test_an_older_revision_never_replaces_a_newer(key: Key) -> None:
     assert key.publish(CURRENT, "same", revision=7) == s.Published()
 
 
-def test_a_revision_is_compared_whoever_owns_the_lease(key: Key) -> None:
+def test_revision_is_compared_whoever_owns_the_lease(key: Key) -> None:
     key.set("new", revision=7)
     assert key.publish(OLD, "old", revision=6) == s.Older(rev(7))
 
@@ -407,8 +403,7 @@ def test_a_revision_is_compared_whoever_owns_the_lease(key: Key) -> None:
 @pytest.mark.parametrize(
     "how", ["invalidate", "around", "died writing", "set", "negative", "short"]
 )
-def test_a_revision_is_remembered_beyond_its_entry(key: Key, how: str) -> None:
-    """Each of these once forgot it, and a replica that lags brought an older value back."""
+def test_revision_is_remembered_beyond_its_entry(key: Key, how: str) -> None:
     key.set("new", revision=7)
     older = 6
     match how:
@@ -419,7 +414,7 @@ def test_a_revision_is_remembered_beyond_its_entry(key: Key, how: str) -> None:
             key.end(OLD, None, ttl_ms=1)
         case "died writing":
             key.begin(OLD)
-            key.command("DEL", key.keys.entry, key.keys.intents)  # both ran out
+            key.command("DEL", key.keys.entry, key.keys.intents)  # Simulates expiry.
         case "set":
             assert key.set("plain") == s.Published()
             key.command("DEL", key.keys.entry)
@@ -431,27 +426,27 @@ def test_a_revision_is_remembered_beyond_its_entry(key: Key, how: str) -> None:
             key.claim(OLD, seen=OTHER)
             key.publish(OLD, "newer", 1_000, revision=8)
             key.command("DEL", key.keys.entry)
-            older = 7  # which the mark from before would let in
+            older = 7  # The earlier floor would accept this.
     key.claim(CURRENT)
     assert isinstance(key.publish(CURRENT, "old", revision=older), s.Older)
     assert key.command("PTTL", key.keys.marks) > 50_000
 
 
-def test_what_a_first_publication_remembers_has_an_end(key: Key) -> None:
+def test_revision_floor_has_a_ttl(key: Key) -> None:
     key.claim(CURRENT)
     key.publish(CURRENT, "new", 1_000, revision=8)
     assert 50_000 < key.command("PTTL", key.keys.marks) <= REMEMBER
 
 
 @pytest.mark.parametrize("foreign", [b"z" * 200, b"F1", b"9" * 100])
-def test_foreign_bytes_are_no_revision(key: Key, foreign: bytes) -> None:
+def test_foreign_bytes_are_not_read_as_a_revision(key: Key, foreign: bytes) -> None:
     key.command("SET", key.keys.entry, foreign, "PX", 60_000)
     key.invalidate()
     key.claim(CURRENT)
     assert key.publish(CURRENT, "v", revision=1) == s.Published()
 
 
-def test_another_type_is_no_entry(key: Key) -> None:
+def test_wrong_redis_type_is_not_an_entry(key: Key) -> None:
     key.command("RPUSH", key.keys.entry, "x")
     assert key.invalidate() == s.Invalidated()
     assert key.command("EXISTS", key.keys.entry) == 0
@@ -462,7 +457,7 @@ def test_another_type_is_no_entry(key: Key) -> None:
 # -- discard, touch, stamp
 
 
-def test_discard_drops_only_what_was_found(key: Key) -> None:
+def test_discard_deletes_only_the_string_that_was_read(key: Key) -> None:
     def discard(head: bytes, size: int) -> Any:
         return key.run(SCRIPTS.discard((key.keys.entry,), (head, size)))
 
@@ -477,17 +472,17 @@ def test_discard_drops_only_what_was_found(key: Key) -> None:
     assert discard(b"", -1) == s.Discarded()
 
 
-def test_touch_compares_what_was_seen(key: Key) -> None:
+def test_touch_requires_the_token_that_was_read(key: Key) -> None:
     assert key.touch(OTHER) == s.Changed()
     key.set("v")
     assert key.touch(OLD) == s.Changed()
-    assert key.life <= 60_000
+    assert key.ttl_left <= 60_000
     assert key.touch(OTHER) == s.Touched()
-    assert key.life > 60_000
+    assert key.ttl_left > 60_000
     assert unpacked(key.command("GET", key.keys.entry), "k").fresh_until == 1234567890123  # type: ignore[union-attr]
 
 
-def test_a_stamp_is_made_once(key: Key) -> None:
+def test_tag_version_is_created_once(key: Key) -> None:
     name = key.keys.entry + "stamp"
 
     def stamp(fresh: str, ttl_ms: int) -> str:
@@ -503,17 +498,17 @@ def test_a_stamp_is_made_once(key: Key) -> None:
 # -- write intents
 
 
-def test_a_writer_alone_publishes(key: Key) -> None:
+def test_single_writer_publishes(key: Key) -> None:
     assert key.begin(OLD) == s.Begun("alone")
     assert key.begin(OLD) == s.Begun("alone")  # a repeated request
     assert key.end(OLD, "saved") == s.Published()
     assert key.value == "saved"
-    assert key.life > 50_000
+    assert key.ttl_left > 50_000
     assert key.end(OLD, "saved") == s.Published()
     assert key.command("EXISTS", key.keys.intents) == 0
 
 
-def test_writers_that_overlap_forget(key: Key) -> None:
+def test_overlapping_writers_remove_the_entry(key: Key) -> None:
     key.set("before")
     assert key.begin(OLD) == s.Begun("alone")
     assert key.begin(CURRENT) == s.Begun("shared")
@@ -523,43 +518,43 @@ def test_writers_that_overlap_forget(key: Key) -> None:
     assert key.value is None
 
 
-def test_an_announcement_shortens_the_life_of_what_it_makes_stale(key: Key) -> None:
+def test_write_intent_shortens_the_ttl_of_the_entry(key: Key) -> None:
     key.set("before", ttl_ms=600_000)
     key.begin(OLD, 5_000)
-    assert key.life <= 5_000
-    assert 0 < key.command("PTTL", key.keys.intents) <= 5_000  # its writer may die
+    assert key.ttl_left <= 5_000
+    assert 0 < key.command("PTTL", key.keys.intents) <= 5_000
     key.set("short", ttl_ms=100)
     key.begin(CURRENT, 5_000)
-    assert key.life <= 100  # never prolonged
+    assert key.ttl_left <= 100  # The TTL is never extended.
 
 
-def test_nothing_lives_longer_beside_an_announced_writer_than_it(key: Key) -> None:
-    """It may save after that, and die."""
+def test_entry_cannot_outlive_a_write_intent(key: Key) -> None:
+    """The writer may still save and then crash."""
     key.set("before", ttl_ms=600_000)
     key.begin(OLD, 5_000)
     assert key.touch(OTHER) == s.Changed()
-    assert key.life <= 5_000
+    assert key.ttl_left <= 5_000
     assert key.set("meanwhile", ttl_ms=600_000) == s.Published()
-    assert (key.value, key.life <= 5_000) == ("meanwhile", True)
+    assert (key.value, key.ttl_left <= 5_000) == ("meanwhile", True)
     key.set("short", ttl_ms=100)
-    assert key.life <= 100
+    assert key.ttl_left <= 100
 
 
-def test_a_write_whose_revision_is_older_than_was_seen_forgets(key: Key) -> None:
+def test_write_with_an_outdated_revision_removes_the_entry(key: Key) -> None:
     key.set("new", revision=7)
     key.begin(OLD)
     assert key.end(OLD, "old", revision=6) == s.Forgotten()
     assert key.value is None
 
 
-def test_an_invalidation_makes_a_writer_forget(key: Key) -> None:
+def test_invalidation_prevents_a_writer_from_publishing(key: Key) -> None:
     key.begin(OLD)
     key.invalidate()
     assert key.end(OLD, "old") == s.Forgotten()
     assert key.value is None
 
 
-def test_every_script_is_here() -> None:
+def test_every_script_is_covered() -> None:
     assert {one.name for one in dataclasses.fields(SCRIPTS)} == {
         *("claim", "renew", "release", "publish", "invalidate", "set"),
         *("touch", "discard", "stamp", "write_begin", "write_end"),

@@ -1,28 +1,35 @@
-"""Both faces of a cache under one async face, and loaders that count and wait to be told."""
+"""One async interface to the sync and async caches, and a controllable loader."""
 
 from __future__ import annotations
 
 import asyncio
 import functools
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import pytest
+
 from fencepost import AsyncClient, Client
+from support.loops import ASYNCIO, UVLOOP
 from support.until import until
 from support.worlds.cache import packed
 
+_ASYNC = pytest.param(ASYNCIO, "async", id="asyncio")
+_THREADS = pytest.param(ASYNCIO, "threads", id="threads")
+_UVLOOP = pytest.param(UVLOOP, "async", id="uvloop", marks=pytest.mark.extended)
+both_apis = pytest.mark.parametrize(("anyio_backend", "kind"), [_ASYNC, _UVLOOP, _THREADS])
+only_async = pytest.mark.parametrize(("anyio_backend", "kind"), [_ASYNC])
+only_threads = pytest.mark.parametrize(("anyio_backend", "kind"), [_THREADS])
+Make = Callable[..., "CacheAdapter"]
 
-class CacheFace:
-    """A cache with a client of its own; the sync one runs in threads.
 
-    Args:
-        kind: ``async`` or ``threads``.
-        url: Of the server.
-        namespace: Of its keys.
-        name: Of the cache.
-        wire: Options of the client.
-        **options: Of the cache.
+class CacheAdapter:
+    """A cache with its own client. Calls to a sync cache run in threads.
+
+    ``kind`` is ``async`` or ``threads``. ``wire`` contains client options, and the remaining
+    keyword arguments are cache options.
     """
 
     def __init__(
@@ -37,14 +44,14 @@ class CacheFace:
         **options: Any,
     ) -> None:
         self.kind = kind
-        self._threads = ThreadPoolExecutor(64)  # a call may wait for another
+        self._threads = ThreadPoolExecutor(64)  # Calls may wait for each other.
         maker = AsyncClient if kind == "async" else Client
         self.client: Any = maker.from_url(url, namespace=namespace, observe=observe, **(wire or {}))
         self.cache: Any = self.client.cache(name, **options)
 
-    def __getattr__(self, verb: str) -> Any:
-        method = getattr(self.cache, verb)
-        if self.kind == "async" or verb in ("stats", "cached", "options", "_context"):
+    def __getattr__(self, name: str) -> Any:
+        method = getattr(self.cache, name)
+        if self.kind == "async" or name in ("stats", "cached", "options", "_context"):
             return method
 
         async def call(*args: Any, **kwargs: Any) -> Any:
@@ -53,18 +60,18 @@ class CacheFace:
 
         return call
 
-    async def command(self, *words: Any) -> Any:
+    async def command(self, *arguments: Any) -> Any:
         if self.kind == "async":
-            return await self.client.command(*words)
-        return await asyncio.to_thread(self.client.command, *words)
+            return await self.client.command(*arguments)
+        return await asyncio.to_thread(self.client.command, *arguments)
 
     def key(self, key: str) -> Any:
-        """The server's keys of an entry."""
+        """Return the Redis keys of a cache key."""
         return self.cache._context.keys(key)
 
     @property
     def count(self) -> Any:
-        """Counters of this process."""
+        """The cache's statistics."""
         return self.cache.stats()
 
     async def close(self) -> None:
@@ -76,12 +83,9 @@ class CacheFace:
 
 
 class Loader:
-    """Reads a source that is one value; counts, and waits to be told if it is held.
+    """A loader that counts its calls and, if ``held``, blocks until ``go`` is set.
 
-    Args:
-        kind: Of the face that calls it.
-        value: What it returns; an exception is raised, a function is called.
-        held: It waits for ``go``.
+    ``value`` is its result. An exception is raised instead, and a function is called.
     """
 
     def __init__(self, kind: str, value: Any = "v", *, held: bool = False) -> None:
@@ -99,28 +103,29 @@ class Loader:
     async def _async(self, *args: Any) -> Any:
         self.calls += 1
         self.arguments.append(args)
-        answer = self._read()
+        value = self._read()
         self._enter()
         try:
-            while not self.go.is_set():  # noqa: ASYNC110  # threads tell it, too
-                await asyncio.sleep(0)
+            # It is a threading.Event.
+            while not self.go.is_set():  # noqa: ASYNC110
+                await asyncio.sleep(0.001)
         except asyncio.CancelledError:
             self.cancelled += 1
             raise
         finally:
             self._leave()
-        return self._say(answer)
+        return self._return_or_raise(value)
 
     def _sync(self, *args: Any) -> Any:
         self.calls += 1
         self.arguments.append(args)
-        answer = self._read()
+        value = self._read()
         self._enter()
         try:
-            assert self.go.wait(30), "nobody told the loader to go on"
+            assert self.go.wait(30), "the test never released the loader"
         finally:
             self._leave()
-        return self._say(answer)
+        return self._return_or_raise(value)
 
     def _enter(self) -> None:
         with self._lock:
@@ -133,28 +138,31 @@ class Loader:
             self.running -= 1
 
     def _read(self) -> Any:
-        """The source as it is when the load begins."""
+        """Read the source at the start of the load."""
         return self.value() if callable(self.value) else self.value
 
-    def _say(self, value: Any) -> Any:
+    def _return_or_raise(self, value: Any) -> Any:
         if isinstance(value, BaseException):
             raise value
         return value
 
     async def wait_began(self) -> None:
-        """Return when a load is under way."""
+        """Wait until a load has started."""
         await until(self.began.is_set)
 
 
-async def joined(face: CacheFace, key: Any, others: int) -> None:
+async def joined(api: CacheAdapter, key: Any, others: int) -> None:
     """Wait until ``others`` callers have joined the flight of ``key``."""
-    flights, callers = face.cache._flights, others + (face.kind == "async")
+    flights, callers = api.cache._flights, others + (api.kind == "async")
     await until(lambda: (flight := flights.find(key)) is not None and flight.callers >= callers)
 
 
-async def put(face: CacheFace, key: str, value: Any, age: float = 0.0, **more: Any) -> None:
-    """Store an entry that stopped being fresh so many seconds ago (or will, if below 0)."""
-    now = int((await face.command("TIME"))[0]) * 1000
+async def put(api: CacheAdapter, key: str, value: Any, age: float = 0.0, **more: Any) -> None:
+    """Store an entry that became stale ``age`` seconds ago. A negative age makes it fresh."""
+    now = int((await api.command("TIME"))[0]) * 1000
     options = {"stale_ms": 600_000, **more}
     raw = packed(value, key=key, fresh_until=int(now - age * 1000), **options)
-    await face.command("SET", face.key(key).entry, raw, "PX", 600_000)
+    await api.command("SET", api.key(key).entry, raw, "PX", 600_000)
+
+
+CacheFace = CacheAdapter  # old name

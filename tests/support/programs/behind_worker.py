@@ -1,6 +1,6 @@
-"""A flusher in a process of its own: says ``saving`` before each transaction, and waits for a line.
+"""A flusher process. Arguments: URL NAMESPACE DATABASE.
 
-python behind_worker.py URL NAMESPACE DATABASE
+Before each transaction it prints ``saving`` and waits for a line of input.
 """
 
 from __future__ import annotations

@@ -1,6 +1,4 @@
-"""A cache that is written behind, under the hand: one key, its source with a gate, actors for plays
-and for the explorer.
-"""
+"""The write-behind protocols without a client, as actors on one key and a model source."""
 
 from __future__ import annotations
 
@@ -20,11 +18,11 @@ from fencepost.testing import Cell, SimPort, View
 from support.worlds.cache import KEY, make_context, read_through, unpacked
 
 Actor = Callable[[SimPort], Coroutine[Any, Any, Any]]
-IDENTITY = "a0:b0"  # of the server that an exploration begins with
+IDENTITY = "a0:b0"  # The server's identity at the start of an exploration.
 
 
 class Db(NamedTuple):
-    """What the source holds: one row, the newest fence, and which version was saved last."""
+    """The source's row, its version, and the gate's epoch and fencing token."""
 
     value: int = 1
     epoch: int = 1
@@ -33,22 +31,18 @@ class Db(NamedTuple):
     undone: str = ""
 
 
-class Truth(NamedTuple):
-    """Which version each value was written as, and which were answered to their writers."""
+class Observed(NamedTuple):
+    """The version of each written value, and the newest acknowledged version."""
 
     versions: tuple[tuple[int, int], ...] = ((1, 0),)
     floor: int = 0
 
 
 class Source:
-    """The source, with the gate that it keeps beside the row.
+    """A model source with a fencing gate.
 
-    Args:
-        db: Its state.
-        fenced: It compares fences.
-        epochs: It compares epochs.
-        versioned: It compares the version of the row.
-        poison: Values that it refuses.
+    ``fenced``, ``epochs`` and ``versioned`` enable the gate's three checks. The source rejects the
+    values in ``poison``.
     """
 
     def __init__(
@@ -78,26 +72,22 @@ class Source:
             raise Superseded("another epoch", by="epoch")
         if self.fenced and batch.fence < db.fence:
             raise Superseded("a newer fence", by="fence")
-        for one in batch:
-            if one.value in self.poison:
+        for entry in batch:
+            if entry.value in self.poison:
                 raise Unsaveable("no such value")
-            if self.versioned and one.version <= db.version:
+            if self.versioned and entry.version <= db.version:
                 continue
-            if one.version < db.version:
-                db = db._replace(undone=f"version {one.version} came after {db.version}")
-            db = db._replace(value=one.value, version=one.version)
+            if entry.version < db.version:
+                db = db._replace(undone=f"version {entry.version} came after {db.version}")
+            db = db._replace(value=entry.value, version=entry.version)
         self.db.state = db._replace(fence=batch.fence)
 
 
 class BehindWorld:
-    """One key of a cache that is written behind, and actors on it.
+    """One write-behind key and its actors.
 
-    Args:
-        scripts: The scripts of the cache, one of them changed perhaps.
-        behind_scripts: Those of the journal likewise.
-        opened: Whether the shard is open at first.
-        source: Options of the source.
-        **options: Of the cache.
+    The scripts may be mutants. ``opened`` starts with an open shard, ``source`` contains arguments
+    for ``Source``, and the remaining keyword arguments are cache options.
     """
 
     def __init__(
@@ -119,10 +109,10 @@ class BehindWorld:
         )
         self.keys = self.ctx.keys(KEY)
         self.shard_keys = cache_shard(self.ctx.prefix, 0)
-        self.db, self.truth = Cell(Db()), Cell(Truth())
+        self.db, self.truth = Cell(Db()), Cell(Observed())
         self.source = Source(self.db, **(source or {}))
         settings = BehindOptions()
-        # Fewer than one would run with: a call that gives up is right too, and each round is a space.
+        # Use fewer rounds than the options allow, because each round multiplies the states.
         object.__setattr__(settings, "rounds", rounds)
         self.shard = JournalShard(
             self.ctx,
@@ -148,7 +138,7 @@ class BehindWorld:
     # -- actors
 
     def writes(self, *values: int) -> Actor:
-        """Writes values, and remembers what was answered."""
+        """Write values and record each acknowledgement."""
 
         async def work(io: SimPort) -> tuple[int, ...]:
             known, versions = self.known, []
@@ -168,18 +158,18 @@ class BehindWorld:
 
         return answered
 
-    def written(self, actor: str, call: Any, answer: Any) -> None:
-        """Remember which version a value was written as, whoever heard of it."""
-        if isinstance(answer, Put):
+    def written(self, actor: str, call: Any, reply: Any) -> None:
+        """Record a value's version, even if the reply is lost."""
+        if isinstance(reply, Put):
             stored = unpacked(call.args[2])
             assert stored is not None
             assert stored.value is not None
-            version = behind.parse_version(answer.version)
+            version = behind.parse_version(reply.version)
             pairs = dict(self.truth.state.versions) | {stored.value: version}
             self.truth.state = self.truth.state._replace(versions=tuple(sorted(pairs.items())))
 
     def reads(self, times: int = 1) -> Actor:
-        """Reads, and objects to anything older than what was answered when it began."""
+        """Read, and assert that the value is no older than was acknowledged before the read."""
         truth, db = self.truth, self.db
 
         def begin() -> int:
@@ -204,7 +194,7 @@ class BehindWorld:
         return work
 
     def flushes(self, times: int = 1, tries: int = 1) -> Actor:
-        """Flushes the key."""
+        """Flush the key."""
 
         async def work(io: SimPort) -> int:
             known, saved = self.known, 0

@@ -1,4 +1,4 @@
-"""Rows that are written behind, in a database with a gate."""
+"""A table and a ``save_many`` function for write-behind tests."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ rows = Table(
 
 
 def save_rows(engine: Engine, gate: SqlGate, batch: Any) -> None:
-    """What an application would write."""
+    """Save a batch as an application would."""
     with engine.begin() as connection:
         save_in(connection, gate.admit(connection, batch))
 
 
 def save_in(connection: Any, entries: list[Any]) -> None:
-    for one in entries:
-        if one.value is None:
-            connection.execute(delete(rows).where(rows.c.id == one.key))
+    for entry in entries:
+        if entry.value is None:
+            connection.execute(delete(rows).where(rows.c.id == entry.key))
         else:
             statement = upsert(connection, rows, ["id"], ["value"])
-            connection.execute(statement, {"id": one.key, "value": one.value})
+            connection.execute(statement, {"id": entry.key, "value": entry.value})
 
 
 def rows_of(engine: Engine) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""A cache under the hand: its ctx without a client, actors for plays and for the explorer, altered scripts."""
+"""The cache protocols without a client, as actors for scripted and explored interleavings."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ FAR_MS = 9_999_999_999_999
 def make_context(
     namespace: str = "t", name: str = "c", *, scripts: Scripts = SCRIPTS, **options: Any
 ) -> CacheContext:
-    """A cache without a client: no renewal, no gate, early refresh only where it is asked for."""
+    """Return a context without renewal, a load limit or, by default, early refresh."""
     settings = CacheOptions(**{"beta": 0.0, **options})
     prefix = cache_prefix(namespace, name)
     return CacheContext(name, prefix, settings, Codec(), scripts=scripts)
@@ -47,14 +47,14 @@ def packed(
     stale_ms: int = 0,
     stamps: dict[str, str] | None = None,
 ) -> bytes:
-    """An entry as it is stored."""
+    """Encode an entry."""
     letter, payload = Codec[Any]().encode(value)
     header = Header(key, 0, cost_ms, stale_ms, value is None, letter, stamps or {})
     return encode(token.ljust(22, "_"), revision_text(revision), fresh_until, header, payload)
 
 
 def unpacked(raw: bytes | str | None, key: str = KEY) -> StoredEntry[Any] | None:
-    """A stored entry, read."""
+    """Decode an entry."""
     if isinstance(raw, str):
         raw = raw.encode(errors="surrogateescape")
     return None if raw is None else decode(raw, key, Codec())
@@ -64,56 +64,52 @@ async def read_through(
     io: Port,
     ctx: CacheContext,
     load: Callable[..., Any],
-    ask: ReadOptions = DEFAULT_READ,
+    read: ReadOptions = DEFAULT_READ,
     key: str = KEY,
 ) -> Result:
-    """What a face does, without flights: look, then refresh."""
-    found = await lookup(io, ctx, key, ask)
+    """Read like the public API, but without single-flight."""
+    found = await lookup(io, ctx, key, read)
     if found.stored is not None and found.state not in (GONE, STALE):
         return found.result()
-    entry = await refresh.refresh(io, ctx, key, load, ask, found)
+    entry = await refresh.refresh(io, ctx, key, load, read, found)
     assert entry is not None
     return entry
 
 
 @dataclasses.dataclass
-class Patience:
-    """A clock that stands still for so many looks, and then it is late."""
+class JumpingClock:
+    """A clock that stands still for a number of readings and then jumps past every deadline."""
 
-    looks: int
+    readings: int
 
     def __call__(self) -> float:
-        self.looks = max(self.looks - 1, 0)
-        return 0.0 if self.looks else 1e6
+        self.readings = max(self.readings - 1, 0)
+        return 0.0 if self.readings else 1e6
 
 
-class Truth(NamedTuple):
-    """What every read that begins now must at least see, and how often the source was asked."""
+class Observed(NamedTuple):
+    """The oldest value that a new read may return, and the number of loads."""
 
     floor: int = 1
     loads: int = 0
-    short: bool = False  # a writer announced itself since the entry was written
+    short: bool = False  # A write intent has shortened the entry's TTL.
 
 
 class Source(NamedTuple):
-    """The source: its value, and what a lagging replica of it shows."""
+    """The value in the source and in its lagging replica."""
 
     value: int = 1
     lagging: int = 1
 
 
 class CacheWorld:
-    """One key, its source, and actors on it for the explorer.
-
-    Args:
-        ctx: The cache.
-    """
+    """One cache key, its source, and the actors that use them."""
 
     def __init__(self, ctx: CacheContext | None = None, **options: Any) -> None:
         self.ctx = ctx or make_context(**options)
         self.keys: CacheKeys = self.ctx.keys(KEY)
         self.source = Cell(Source())
-        self.truth = Cell(Truth())
+        self.truth = Cell(Observed())
 
     @property
     def cells(self) -> tuple[Any, ...]:
@@ -125,12 +121,12 @@ class CacheWorld:
         self,
         times: int = 1,
         *,
-        ask: ReadOptions = DEFAULT_READ,
+        read: ReadOptions = DEFAULT_READ,
         lagging: bool = False,
         revisions: bool = False,
-        patience: int = 0,
+        clock_readings: int = 0,
     ) -> Actor:
-        """Reads, and objects to anything older than what was known to be there when it began."""
+        """Read, and assert that the value is no older than was acknowledged before the read."""
         source, truth = self.source, self.truth
 
         def begin() -> int:
@@ -142,19 +138,19 @@ class CacheWorld:
             return _loaded(value, revisions)
 
         async def work(io: SimPort) -> tuple[Any, ...]:
-            if patience:
-                io.clock = Patience(patience)
+            if clock_readings:
+                io.clock = JumpingClock(clock_readings)
             seen = []
             for _ in range(times):
                 floor = await io.call(begin)
-                entry = await read_through(io, self.ctx, load, ask)
+                entry = await read_through(io, self.ctx, load, read)
                 assert entry.value >= floor, f"read {entry.value}, {floor} was known before"
                 seen.append((entry.value, entry.status, entry.published))
             return tuple(seen)
 
         return work
 
-    def refreshes(self, seen: bytes, *, ask: ReadOptions = DEFAULT_READ) -> Actor:
+    def refreshes(self, seen: bytes, *, read: ReadOptions = DEFAULT_READ) -> Actor:
         """A background refresh of an entry that was found early or stale."""
         source, truth = self.source, self.truth
 
@@ -162,17 +158,17 @@ class CacheWorld:
             truth.state = truth.state._replace(loads=truth.state.loads + 1)
             return source.state.value
 
-        quiet = ask._replace(optional=True, background=True)
+        background = read._replace(optional=True, background=True)
 
         async def work(io: SimPort) -> Any:
             old = Lookup("early", unpacked(seen))
-            entry = await refresh.refresh(io, self.ctx, KEY, load, quiet, old)
+            entry = await refresh.refresh(io, self.ctx, KEY, load, background, old)
             return None if entry is None else (entry.value, entry.published)
 
         return work
 
     def changes(self, value: int = 2, *, revision: bool = False, replicated: bool = False) -> Actor:
-        """Saves a value, then invalidates; from then on nothing older may be read."""
+        """Save a value and then invalidate the key."""
         source = self.source
 
         def save() -> None:
@@ -188,21 +184,21 @@ class CacheWorld:
         return work
 
     def renews(self, token: str, times: int = 1) -> Actor:
-        """Renews the lease of an actor (whose first token is ``a.1``, say), which may be lost by then."""
+        """Renew a lease that may be lost. The first token of actor ``a`` is ``a.1``."""
 
         async def work(io: SimPort) -> tuple[Any, ...]:
-            keys, said = self.keys, []
+            keys, replies = self.keys, []
             for _ in range(times):
                 call = self.ctx.scripts.renew(
                     (keys.entry, keys.lease, keys.marks), (token.ljust(22, "_"), 5_000, "")
                 )
-                said.append(type(await io.run(call)).__name__)
-            return tuple(said)
+                replies.append(type(await io.run(call)).__name__)
+            return tuple(replies)
 
         return work
 
     def sets(self, value: int = 2) -> Actor:
-        """Saves a value, then sets it."""
+        """Save a value and then store it with ``set``."""
         source = self.source
 
         def save() -> None:
@@ -216,7 +212,7 @@ class CacheWorld:
         return work
 
     def known(self, value: int) -> Callable[[], None]:
-        """A step that makes a value known."""
+        """Return a step that records a value as acknowledged."""
         truth = self.truth
 
         def known() -> None:
@@ -225,7 +221,7 @@ class CacheWorld:
         return known
 
     def writes_through(self) -> Actor:
-        """Counts the source up, in a write that announces itself."""
+        """Increment the source with write-through."""
         source = self.source
 
         def save(value: Any) -> Any:
@@ -240,7 +236,7 @@ class CacheWorld:
         return work
 
     def writes_around(self) -> Actor:
-        """Counts the source up, and forgets the entry."""
+        """Increment the source with write-around."""
         source = self.source
 
         def save() -> None:
@@ -252,7 +248,7 @@ class CacheWorld:
         return work
 
     def dies_after_save(self) -> Actor:
-        """Announces a write, saves, and never comes back; then its announcement runs out."""
+        """Register a write intent, save and crash. The intent then expires."""
         source = self.source
 
         def save() -> None:
@@ -266,27 +262,26 @@ class CacheWorld:
 
     # -- checks
 
-    def shortened(self, actor: str, call: Any, answer: Any) -> None:
-        """An entry that is there now ends with the announcement."""
+    def shortened(self, actor: str, call: Any, reply: Any) -> None:
+        """Record that the current entry expires with a write intent."""
         self.truth.state = self.truth.state._replace(short=True)
 
-    def lengthened(self, actor: str, call: Any, answer: Any) -> None:
-        """An entry was written, for its whole life."""
-        if isinstance(answer, Published):
+    def lengthened(self, actor: str, call: Any, reply: Any) -> None:
+        """Record that an entry was stored with its full TTL."""
+        if isinstance(reply, Published):
             self.truth.state = self.truth.state._replace(short=False)
 
     def stored(self, view: View) -> StoredEntry[Any] | None:
-        """The entry there."""
+        """Return the stored entry."""
         return unpacked(view.value(self.keys.entry))
 
     def not_stale(self, view: View) -> str | None:
-        """Once all have ended, the cache holds what the source has, or nothing that lasts: an entry
-        beside an announced write ends with it."""
+        """Check that the final entry matches the source, unless it expires with a write intent."""
         stored = self.stored(view)
         if stored is None or self.truth.state.short:
             return None
-        carried = stored.header.tag_versions
-        if any(view.value(self.ctx.tag_key(tag)) != stamp for tag, stamp in carried.items()):
+        versions = stored.header.tag_versions
+        if any(view.value(self.ctx.tag_key(tag)) != version for tag, version in versions.items()):
             return None  # a miss for every reader
         if stored.value != self.source.state.value:
             return f"the cache holds {stored.value}, the source {self.source.state.value}"

@@ -1,4 +1,4 @@
-"""Write-behind through both faces: who reads what, what is saved when, and what the source refuses."""
+"""Write-behind through both APIs: reads, flushes, dead letters and backpressure."""
 
 from __future__ import annotations
 
@@ -27,24 +27,22 @@ from fencepost.errors import (
 )
 from fencepost.journal.background import in_a_task
 from fencepost.testing import Play
-from support.adapters.cache import CacheFace, Loader
-from support.adapters.likes import every_face
+from support.adapters.cache import CacheAdapter, Loader, Make, both_apis
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
 from support.worlds.behind import BehindWorld
 from support.worlds.cache import KEY, make_context
 
-Make = Callable[..., CacheFace]
 LATER = {"flush_delay": 3600.0}
 
 
 class DataError(Exception):
-    """Named as drivers name what is about a value."""
+    """Has the PEP 249 name for an error that a value causes."""
 
 
 class Source:
-    """Rows by key, and what was asked of it."""
+    """An in-memory data source that records its calls."""
 
     def __init__(self, kind: str, **rows: Any) -> None:
         self.kind, self.rows = kind, rows
@@ -69,7 +67,8 @@ class Source:
     def save(self) -> Callable[[Batch[Any]], Any]:
         async def save(batch: Batch[Any]) -> None:
             self.entered.set()
-            while not self.held.is_set():  # noqa: ASYNC110  # threads tell it, too
+            # It is a threading.Event.
+            while not self.held.is_set():  # noqa: ASYNC110
                 await asyncio.sleep(0)
             self._save(batch)
 
@@ -88,26 +87,26 @@ class Source:
 
 
 class Writer:
-    """What writes behind, both faces under one."""
+    """An async interface to a sync or async write-behind writer."""
 
-    def __init__(self, face: CacheFace, source: Source, **options: Any) -> None:
-        self.face, self.source = face, source
-        self.writes = face.cache.behind(source.save, **options)
+    def __init__(self, api: CacheAdapter, source: Source, **options: Any) -> None:
+        self.api, self.source = api, source
+        self.writes = api.cache.behind(source.save, **options)
 
     def __getattr__(self, verb: str) -> Any:
         method = getattr(self.writes, verb)
-        if self.face.kind == "async" or verb == "stats":
+        if self.api.kind == "async" or verb == "stats":
             return method
 
         async def call(*args: Any, **kwargs: Any) -> Any:
             loop = asyncio.get_running_loop()
-            return await loop.run_in_executor(self.face._threads, lambda: method(*args, **kwargs))
+            return await loop.run_in_executor(self.api._threads, lambda: method(*args, **kwargs))
 
         return call
 
     @contextlib.asynccontextmanager
     async def flushing(self, **options: Any) -> AsyncIterator[Any]:
-        if self.face.kind == "async":
+        if self.api.kind == "async":
             async with self.writes.flusher(**options) as stats:
                 yield stats
             return
@@ -116,17 +115,17 @@ class Writer:
         await asyncio.to_thread(scope.__exit__, None, None, None)
 
     async def read(self, key: str = "k") -> Any:
-        return await self.face.get(key, self.source.load(key))
+        return await self.api.get(key, self.source.load(key))
 
 
 @pytest.fixture
 def writer(make: Make, kind: str) -> Callable[..., Writer]:
-    """Makes caches that are written behind, each of a client of its own, on one source."""
+    """Return a factory for writers that have separate clients and share one source."""
     source = Source(kind, k="old")
 
     def one(cache: dict[str, Any] | None = None, **options: Any) -> Writer:
-        face = make(**{"shards": 2, "on_down": "raise", **(cache or {})})
-        return Writer(face, source, **{"flush_delay": 0.01, **options})
+        api = make(**{"shards": 2, "on_down": "raise", **(cache or {})})
+        return Writer(api, source, **{"flush_delay": 0.01, **options})
 
     return one
 
@@ -134,72 +133,70 @@ def writer(make: Make, kind: str) -> Callable[..., Writer]:
 MakeWriter = Callable[..., Writer]
 
 
-# -- who reads what
+# -- reads
 
 
-@every_face
-async def test_a_write_is_read_before_it_is_saved(writer: MakeWriter, kind: str) -> None:
+@both_apis
+async def test_write_is_read_before_it_is_saved(writer: MakeWriter, kind: str) -> None:
     here, there = writer(**LATER), writer(**LATER)
     assert await here.read() == "old"
     first = await here.set("k", "new")
     for one in (here, there):
         assert await one.read() == "new"
-        assert (await one.face.peek("k")).value == "new"
-        assert await one.face.get_many(["k"], Loader(kind).load) == {"k": "new"}
+        assert (await one.api.peek("k")).value == "new"
+        assert await one.api.get_many(["k"], Loader(kind).load) == {"k": "new"}
     assert here.source.rows == {"k": "old"}
     assert await here.set("k", "newer") > first
     assert await there.read() == "newer"
-    explained = await there.face.explain("k")
+    explained = await there.api.explain("k")
     assert (explained.state, explained.ends_in) == ("fresh", None)
     assert explained.unsaved > first
     assert (await here.waiting()).values == 1
     assert await here.drain() == 0
     assert here.source.rows == {"k": "newer"}
-    assert (await here.face.explain("k")).unsaved is None
+    assert (await here.api.explain("k")).unsaved is None
     assert [(one.key, one.value) for one in here.source.batches[0]] == [("k", "newer")]
 
 
-@every_face
+@both_apis
 async def test_nothing_makes_an_unsaved_value_a_miss(writer: MakeWriter, kind: str) -> None:
     one = writer(cache={"ttl": 0.001, "beta": 1.0}, **LATER)
     await one.set("k", "new", tags=["g"])
-    key = one.face.key("k")
-    assert await one.face.command("PTTL", key.entry) == -1  # it has no end
-    await one.face.invalidate("k")
-    await one.face.invalidate("k", hard=False)
-    await one.face.invalidate_tags("g")
-    assert await one.face.touch("k", ttl=0.001)
+    key = one.api.key("k")
+    assert await one.api.command("PTTL", key.entry) == -1  # No TTL.
+    await one.api.invalidate("k")
+    await one.api.invalidate("k", hard=False)
+    await one.api.invalidate_tags("g")
+    assert await one.api.touch("k", ttl=0.001)
     assert await one.read() == "new"
-    assert await one.face.get("k", one.source.load("k"), tags=["other"], stale=0) == "new"
-    assert (await one.face.refresh("k", one.source.load("k"))).value == "new"
-    await one.face.command("DEL", key.entry)
+    assert await one.api.get("k", one.source.load("k"), tags=["other"], stale=0) == "new"
+    assert (await one.api.refresh("k", one.source.load("k"))).value == "new"
+    await one.api.command("DEL", key.entry)
     assert await one.read() == "new"
-    await one.face.command("SET", key.entry, b"rubbish")
+    await one.api.command("SET", key.entry, b"rubbish")
     assert await one.read() == "new"
 
 
-@every_face
-async def test_a_saved_value_ends_like_any_entry(writer: MakeWriter, kind: str) -> None:
+@both_apis
+async def test_saved_value_expires_normally(writer: MakeWriter, kind: str) -> None:
     one = writer(cache={"ttl": 60, "stale": 40}, **LATER)
     await one.set("k", "new", tags=["g"])
     await one.drain()
-    entry = one.face.key("k").entry
-    left = await one.face.command("PTTL", entry)
+    entry = one.api.key("k").entry
+    left = await one.api.command("PTTL", entry)
     assert 90_000 < left <= 100_000
-    read = await one.face.entry("k", one.source.load("k"), tags=["g"])
+    read = await one.api.entry("k", one.source.load("k"), tags=["g"])
     assert (read.value, read.status) == ("new", "hit")
-    await one.face.invalidate_tags("g")
+    await one.api.invalidate_tags("g")
     one.source.rows["k"] = "by somebody else"
-    assert await one.face.get("k", one.source.load("k"), tags=["g"]) == "by somebody else"
+    assert await one.api.get("k", one.source.load("k"), tags=["g"]) == "by somebody else"
 
 
-@every_face
-async def test_a_load_from_before_is_not_published_after_the_save(
-    writer: MakeWriter, kind: str
-) -> None:
+@both_apis
+async def test_earlier_load_is_not_published_after_the_save(writer: MakeWriter, kind: str) -> None:
     one, other = writer(**LATER), writer(**LATER)
     load = Loader(kind, "old", held=True)
-    reading = asyncio.ensure_future(other.face.entry("k", load.load))
+    reading = asyncio.ensure_future(other.api.entry("k", load.load))
     await load.wait_began()
     await one.set("k", "new")
     await one.drain()
@@ -208,21 +205,21 @@ async def test_a_load_from_before_is_not_published_after_the_save(
     assert await other.read() == "new"
 
 
-@every_face
+@both_apis
 async def test_none_deletes(writer: MakeWriter, kind: str) -> None:
     one = writer(**LATER)
     await one.set("k", None)
-    entry = await one.face.peek("k")
+    entry = await one.api.peek("k")
     assert (entry.value, entry.status) == (None, "negative")
     assert await one.read() is None
     await one.drain()
     assert one.source.rows == {"k": None}
 
 
-# -- what is saved when
+# -- flushes
 
 
-@every_face
+@both_apis
 async def test_writes_between_two_flushes_are_one_save(writer: MakeWriter, kind: str) -> None:
     one = writer(**LATER)
     for value in range(20):
@@ -234,10 +231,8 @@ async def test_writes_between_two_flushes_are_one_save(writer: MakeWriter, kind:
     assert one.stats()["saved"] == 4
 
 
-@every_face
-async def test_a_flusher_saves_what_is_due_and_drains_at_its_end(
-    writer: MakeWriter, kind: str
-) -> None:
+@both_apis
+async def test_flusher_saves_due_values_and_drains_on_exit(writer: MakeWriter, kind: str) -> None:
     one = writer()
     async with one.flushing() as stats:
         await one.set("k", "new")
@@ -250,8 +245,8 @@ async def test_a_flusher_saves_what_is_due_and_drains_at_its_end(
     assert late.source.rows == {"k": "at the end"}
 
 
-@every_face
-async def test_what_comes_while_a_save_runs_is_for_the_next(writer: MakeWriter, kind: str) -> None:
+@both_apis
+async def test_write_during_a_save_waits_for_the_next_flush(writer: MakeWriter, kind: str) -> None:
     one = writer(**LATER)
     await one.set("k", "first")
     one.source.held.clear()
@@ -265,8 +260,8 @@ async def test_what_comes_while_a_save_runs_is_for_the_next(writer: MakeWriter, 
     assert await one.read() == "second"
 
 
-@every_face
-async def test_a_drain_that_has_no_time_leaves_what_is_safe(
+@both_apis
+async def test_drain_timeout_leaves_values_in_the_journal(
     writer: MakeWriter, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     one = writer(**LATER)
@@ -274,11 +269,11 @@ async def test_a_drain_that_has_no_time_leaves_what_is_safe(
         await one.set("k", "new")
     assert "1 items are still in the journal" in caplog.text
     assert await one.read() == "new"
-    assert await writer().drain() == 0  # the next flusher takes it
+    assert await writer().drain() == 0
     assert one.source.rows == {"k": "new"}
 
 
-@every_face
+@both_apis
 async def test_batches_carry_scope_epoch_fence_and_versions(writer: MakeWriter, kind: str) -> None:
     one = writer(cache={"shards": 1}, **LATER)
     version = await one.set("k", 1)
@@ -286,7 +281,7 @@ async def test_batches_carry_scope_epoch_fence_and_versions(writer: MakeWriter, 
     await one.set("k", 2)
     await one.drain()
     first, second = one.source.batches
-    assert first.scope == second.scope == f"{one.face.client.namespace}:cache:products/0"
+    assert first.scope == second.scope == f"{one.api.client.namespace}:cache:products/0"
     assert first.order < second.order
     assert first.entries[0].version >> 32 == first.epoch
     assert second.order < 2**63  # a BIGINT
@@ -295,11 +290,11 @@ async def test_batches_carry_scope_epoch_fence_and_versions(writer: MakeWriter, 
     assert len(first) == 1
 
 
-# -- trouble
+# -- failures
 
 
-@every_face
-async def test_a_source_that_is_down_loses_nothing(writer: MakeWriter, kind: str) -> None:
+@both_apis
+async def test_source_that_is_down_loses_nothing(writer: MakeWriter, kind: str) -> None:
     one = writer()
     one.source.down = ConnectionRefusedError("down")
     async with one.flushing(drain=0) as stats:
@@ -314,8 +309,10 @@ async def test_a_source_that_is_down_loses_nothing(writer: MakeWriter, kind: str
     assert one.source.rows == {"k": "new"}
 
 
-@every_face
-async def test_a_value_that_the_source_refuses_stops_nobody(writer: MakeWriter, kind: str) -> None:
+@both_apis
+async def test_rejected_value_is_dead_lettered_without_blocking_others(
+    writer: MakeWriter, kind: str
+) -> None:
     one = writer(cache={"shards": 1}, **LATER)
     one.source.refuses = {"poison": Unsaveable("too bad")}
     for number in range(9):
@@ -324,7 +321,7 @@ async def test_a_value_that_the_source_refuses_stops_nobody(writer: MakeWriter, 
     assert one.source.rows == {"k": "old"} | {f"k{n}": n for n in range(9) if n != 4}
     (aside,) = await one.aside()
     assert (aside.key, aside.value, aside.reason) == ("k4", "poison", "Unsaveable: too bad")
-    assert await one.read("k4") is None  # readers see what the source has
+    assert await one.read("k4") is None
     one.source.refuses = {}
     assert await one.retry("k4", "k5") == 1
     assert await one.aside() == []
@@ -332,8 +329,8 @@ async def test_a_value_that_the_source_refuses_stops_nobody(writer: MakeWriter, 
     assert one.source.rows["k4"] == "poison"
 
 
-@every_face
-async def test_a_newer_write_replaces_what_was_set_aside(writer: MakeWriter, kind: str) -> None:
+@both_apis
+async def test_newer_write_replaces_a_dead_letter(writer: MakeWriter, kind: str) -> None:
     one = writer(**LATER)
     one.source.refuses = {"poison": Unsaveable("too bad")}
     await one.set("k", "poison")
@@ -344,8 +341,8 @@ async def test_a_newer_write_replaces_what_was_set_aside(writer: MakeWriter, kin
     assert one.source.rows == {"k": "better"}
 
 
-@every_face
-async def test_a_retry_does_not_undo_what_was_written_while_it_ran(
+@both_apis
+async def test_retry_does_not_overwrite_a_concurrent_write(
     writer: MakeWriter,
     kind: str,
     open_client: Callable[..., Client],
@@ -367,8 +364,8 @@ async def test_a_retry_does_not_undo_what_was_written_while_it_ran(
     assert await one.read() == "better"
 
 
-@every_face
-async def test_a_value_that_fails_alone_is_tried_so_often(writer: MakeWriter, kind: str) -> None:
+@both_apis
+async def test_failing_value_is_retried_up_to_tries(writer: MakeWriter, kind: str) -> None:
     one = writer(cache={"shards": 1}, tries=3, **LATER)
     one.source.refuses = {"poison": DataError("out of range")}
     await one.set("k", "poison")
@@ -379,10 +376,8 @@ async def test_a_value_that_fails_alone_is_tried_so_often(writer: MakeWriter, ki
     assert aside.reason == "DataError: out of range"
 
 
-@every_face
-async def test_an_error_that_may_be_of_the_source_sets_nothing_aside(
-    writer: MakeWriter, kind: str
-) -> None:
+@both_apis
+async def test_unclassified_error_dead_letters_nothing(writer: MakeWriter, kind: str) -> None:
     """A ``save_many`` with a mistake in it must not empty the journal."""
     one = writer(cache={"shards": 1}, tries=1, **LATER)
     one.source.down = KeyError("a mistake")
@@ -398,10 +393,8 @@ async def test_an_error_that_may_be_of_the_source_sets_nothing_aside(
     assert (report.saved, report.aside) == (3, 1)
 
 
-@every_face
-async def test_a_source_that_fails_is_not_asked_for_each_value(
-    writer: MakeWriter, kind: str
-) -> None:
+@both_apis
+async def test_failing_source_is_not_called_for_every_value(writer: MakeWriter, kind: str) -> None:
     one = writer(cache={"shards": 1}, **LATER)
     one.source.down = KeyError("a mistake")
     for number in range(64):
@@ -416,20 +409,20 @@ async def test_a_source_that_fails_is_not_asked_for_each_value(
     assert len(one.source.batches) == 1
 
 
-@every_face
-async def test_there_is_room_for_so_many_set_aside(writer: MakeWriter, kind: str) -> None:
+@both_apis
+async def test_max_aside_limits_dead_letters(writer: MakeWriter, kind: str) -> None:
     one = writer(cache={"shards": 1}, max_aside=1, **LATER)
     one.source.refuses = {"poison": Unsaveable("too bad")}
     await one.set("a", "poison")
     await one.set("b", "poison")
     report = await flush(one, "a", "b")
     assert report.aside == 1
-    assert (await one.waiting()).values == 1  # safe in the journal, and read
+    assert (await one.waiting()).values == 1
     assert {await one.read("a"), await one.read("b")} == {None, "poison"}
 
 
-@every_face
-async def test_a_value_of_another_type_is_set_aside(writer: MakeWriter, kind: str) -> None:
+@both_apis
+async def test_value_of_another_type_is_dead_lettered(writer: MakeWriter, kind: str) -> None:
     first = writer(cache={"shards": 1}, **LATER)
     await first.set("k", "a text")
     typed = writer(cache={"shards": 1, "type": int}, **LATER)
@@ -441,11 +434,9 @@ async def test_a_value_of_another_type_is_set_aside(writer: MakeWriter, kind: st
         await typed.set("k", "another")
 
 
-@every_face
-async def test_who_can_not_read_what_was_set_aside_does_not_write_it_again(
-    writer: MakeWriter, kind: str
-) -> None:
-    """It would be written as None: deleted at the source, and here."""
+@both_apis
+async def test_undecodable_dead_letter_is_not_retried(writer: MakeWriter, kind: str) -> None:
+    """It would be written as None, which deletes the row."""
     first = writer(cache={"shards": 1}, **LATER)
     await first.set("k", "a text")
     typed = writer(cache={"shards": 1, "type": int}, **LATER)
@@ -458,21 +449,21 @@ async def test_who_can_not_read_what_was_set_aside_does_not_write_it_again(
     assert first.source.rows == {"k": "a text"}
 
 
-@every_face
-async def test_who_can_not_read_what_is_unsaved_is_told_so(writer: MakeWriter, kind: str) -> None:
+@both_apis
+async def test_reading_an_undecodable_unsaved_value_raises(writer: MakeWriter, kind: str) -> None:
     first = writer(cache={"shards": 1}, **LATER)
     await first.set("k", "a text")
     typed = writer(cache={"shards": 1, "type": int}, **LATER)
     with pytest.raises(Refused, match="another type"):
         await typed.read()
     with pytest.raises(Refused, match="another type"):
-        await typed.face.get_many(["k", "other"], Loader(kind).load)
-    assert (await typed.face.explain("other")).lease == ""
-    assert typed.face.cache.stats()["discarded"] < 5
+        await typed.api.get_many(["k", "other"], Loader(kind).load)
+    assert (await typed.api.explain("other")).lease == ""
+    assert typed.api.cache.stats()["discarded"] < 5
     assert await first.read() == "a text"
 
 
-@every_face
+@both_apis
 async def test_writers_are_slowed_and_then_refused(writer: MakeWriter, kind: str) -> None:
     one = writer(cache={"shards": 1}, max_dirty=8, **LATER)
     one.source.down = ConnectionRefusedError("down")
@@ -491,80 +482,79 @@ async def test_writers_are_slowed_and_then_refused(writer: MakeWriter, kind: str
     one.source.down = None
     await one.drain()
     await one.set("k", "again")
-    # From three quarters on, a writer saves its own value before it returns.
+    # At 75% of the limit, a writer waits for its own flush.
     for number in range(20):
         one.writes._backpressure.next_look = one.writes._backpressure.no_join_before = 0.0
         await one.set(f"k{number}", number)
     assert (await one.waiting()).values <= 6
 
 
-@every_face
-async def test_a_server_without_memory_refuses_a_write_whole_and_can_be_drained(
+@both_apis
+async def test_full_server_rejects_writes_atomically_and_can_be_drained(
     kind: str, namespace: str
 ) -> None:
     with ServerProcess("valkey") as server:
-        face = CacheFace(kind, server.url, namespace, shards=1, on_down="raise")
-        one = Writer(face, Source(kind, k="old"), **LATER)
+        api = CacheAdapter(kind, server.url, namespace, shards=1, on_down="raise")
+        one = Writer(api, Source(kind, k="old"), **LATER)
         await one.set("k", "new")
-        await face.command("CONFIG", "SET", "maxmemory", "1")
+        await api.command("CONFIG", "SET", "maxmemory", "1")
         with pytest.raises(Overloaded):
             await one.set("k", "newer")
         with pytest.raises(Overloaded):
             await one.set("other", "newer")
         assert await one.read() == "new"
-        assert await face.command("EXISTS", face.key("other").entry, face.key("other").journal) == 0
+        assert await api.command("EXISTS", api.key("other").entry, api.key("other").journal) == 0
         assert await one.drain() == 0
         assert one.source.rows == {"k": "new"}
-        assert await face.command("EXISTS", face.key("k").journal) == 0
-        await face.close()
+        assert await api.command("EXISTS", api.key("k").journal) == 0
+        await api.close()
 
 
-@every_face
-async def test_another_number_of_shards_is_refused_whatever_is_asked(
+@both_apis
+async def test_every_operation_detects_a_different_shard_count(
     kind: str, make: Make, writer: MakeWriter
 ) -> None:
-    """Two numbers would be two truths. No gate is needed: the server remembers the first."""
     one = writer(**LATER)
-    shards = one.face.options.shards
+    shards = one.api.options.shards
     names = (f"k{number}" for number in itertools.count())
     key = next(k for k in names if shard_number(k, shards) != shard_number(k, shards + 1))
     await one.set(key, "new")
     for other in (0, shards + 1):
         options: dict[str, Any] = {"on_down": "raise"} if other else {}
-        face, loader = make(shards=other, **options), Loader(kind, "old")
+        api, loader = make(shards=other, **options), Loader(kind, "old")
         calls = [
-            lambda face=face, loader=loader: face.get(key, loader.load),
-            lambda face=face, loader=loader: face.entry(key, loader.load),
-            lambda face=face: face.get_many([key], dict),
-            lambda face=face: face.peek(key),
-            lambda face=face: face.touch(key),
-            lambda face=face: face.invalidate(key),
+            lambda api=api, loader=loader: api.get(key, loader.load),
+            lambda api=api, loader=loader: api.entry(key, loader.load),
+            lambda api=api: api.get_many([key], dict),
+            lambda api=api: api.peek(key),
+            lambda api=api: api.touch(key),
+            lambda api=api: api.invalidate(key),
         ]
         if other:
-            written = Writer(face, Source(kind), **LATER)
+            written = Writer(api, Source(kind), **LATER)
             calls.append(lambda written=written: written.set(key, "newer"))
         else:
-            calls.append(lambda face=face: face.set(key, "newer"))
-            calls.append(lambda face=face: face.write_around(key, str))
+            calls.append(lambda api=api: api.set(key, "newer"))
+            calls.append(lambda api=api: api.write_around(key, str))
         for call in calls:
             with pytest.raises(ConfigMismatch, match=f"pass shards={shards}"):
                 await call()
         assert loader.calls == 0
-    assert (await one.face.peek(key)).value == "new"
-    # A server that lost everything has forgotten that, too: whoever writes on tells it anew.
-    prefix = one.face._context.prefix
-    await one.face.command("DEL", *await one.face.command("KEYS", f"{prefix}*"))
+    assert (await one.api.peek(key)).value == "new"
+    # After data loss, the next writer stores the shard count again.
+    prefix = one.api._context.prefix
+    await one.api.command("DEL", *await one.api.command("KEYS", f"{prefix}*"))
     for number in range(2):
         await one.set(key, number)
     with pytest.raises(ConfigMismatch):
         await make(shards=shards + 1, on_down="raise").peek(key)
 
 
-@every_face
-async def test_who_runs_on_hears_of_another_number_of_shards(
+@both_apis
+async def test_running_process_detects_a_changed_shard_count(
     kind: str, make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A server that lost everything is told a number by whoever comes first."""
+    """After data loss, the first process to connect sets the count."""
     monkeypatch.setattr(base, "SHARD_CHECK_INTERVAL", 0.0)
     for runs_on in (0, 2):
         options: dict[str, Any] = {"on_down": "raise"} if runs_on else {}
@@ -582,15 +572,17 @@ async def test_who_runs_on_hears_of_another_number_of_shards(
         await old.command("DEL", *await old.command("KEYS", f"{old._context.prefix}*"))
 
 
-@every_face
-async def test_two_ways_of_writing_are_refused(writer: MakeWriter, make: Make, kind: str) -> None:
+@both_apis
+async def test_direct_writes_are_rejected_on_a_write_behind_cache(
+    writer: MakeWriter, make: Make, kind: str
+) -> None:
     one = writer(**LATER)
     with pytest.raises(Refused, match="write-behind"):
-        await one.face.set("k", 1)
+        await one.api.set("k", 1)
     with pytest.raises(Refused, match="write-behind"):
-        await one.face.write_through("k", 1, Loader(kind).load)
+        await one.api.write_through("k", 1, Loader(kind).load)
     with pytest.raises(Refused, match="write-behind"):
-        await one.face.write_around("k", Loader(kind).load)
+        await one.api.write_around("k", Loader(kind).load)
     with pytest.raises(Refused, match="shards=16"):
         make().cache.behind(one.source.save)
     with pytest.raises(Refused, match="on_down='raise'"):
@@ -600,13 +592,13 @@ async def test_two_ways_of_writing_are_refused(writer: MakeWriter, make: Make, k
     with pytest.raises(Refused):
         await one.set("k", object())
     with pytest.raises(Refused, match="batch_items"):
-        one.face.cache.behind(one.source.save, batch_items=0)
+        one.api.cache.behind(one.source.save, batch_items=0)
     assert one.source.batches == []
 
 
 async def flush(one: Writer, *names: str) -> SaveReport:
     """Flush some keys of the only shard, due or not."""
-    if one.face.kind == "async":
+    if one.api.kind == "async":
         report: SaveReport = await one.writes._flush(0, names)
         return report
     from fencepost._core.port import run_sync
@@ -614,8 +606,8 @@ async def flush(one: Writer, *names: str) -> SaveReport:
     return await asyncio.to_thread(lambda: run_sync(one.writes._flush(0, names)))
 
 
-async def test_who_is_cancelled_while_a_flusher_ends_is_cancelled() -> None:
-    """A saver that puts things in order when it is cancelled takes its time."""
+async def test_cancellation_during_flusher_shutdown_propagates() -> None:
+    """The saver takes time to clean up after its own cancellation."""
     ending = asyncio.Event()
 
     async def work(stopped: Callable[[], bool]) -> None:
@@ -623,7 +615,8 @@ async def test_who_is_cancelled_while_a_flusher_ends_is_cancelled() -> None:
             await asyncio.Event().wait()
         finally:
             ending.set()
-            while not task.cancelling():  # noqa: ASYNC110  # nothing tells of it
+            # There is no event for this.
+            while not task.cancelling():  # noqa: ASYNC110
                 await asyncio.sleep(0)
 
     async def block() -> None:
@@ -637,7 +630,7 @@ async def test_who_is_cancelled_while_a_flusher_ends_is_cancelled() -> None:
         await task
 
 
-# -- plays: each race by its schedule
+# -- scripted interleavings
 
 
 @pytest.fixture
@@ -649,21 +642,21 @@ def world(server_url: str, namespace: str) -> Iterator[tuple[BehindWorld, Any]]:
 OPEN = "{0}.epoch {0}.look {0}.raise_epoch {0}.open"
 
 
-def test_a_paused_flusher_is_refused(world: tuple[BehindWorld, Any]) -> None:
+def test_paused_flusher_is_refused(world: tuple[BehindWorld, Any]) -> None:
     behind, client = world
     play = Play(client.port, w=behind.writes(2), f=behind.flushes())
     play.run(OPEN.format("w") + " w.put w.answered f.epoch f.look f.claim")
     play.add(v=behind.writes(3), g=behind.flushes())
     play.run("v.epoch v.look v.put v.answered g.epoch g.look g.claim g.save g.ack")
     assert behind.db.state.value == 3
-    play.run("f.save")  # refused by the fence: it claims again, and there is nothing
+    play.run("f.save")  # The gate rejects it, and its next claim is empty.
     assert behind.db.state.value == 3
     play.run("f.claim f.ack")
     assert play.result("f") == 0
     assert behind.db.state.undone == ""
 
 
-def test_a_paused_flusher_without_a_fence_writes_the_older_value(
+def test_paused_flusher_without_a_fence_writes_the_older_value(
     world: tuple[BehindWorld, Any],
 ) -> None:
     behind, client = world
@@ -672,14 +665,13 @@ def test_a_paused_flusher_without_a_fence_writes_the_older_value(
     play.run(OPEN.format("w") + " w.put w.answered f.epoch f.look f.claim")
     play.add(v=behind.writes(3), g=behind.flushes())
     play.run("v.epoch v.look v.put v.answered g.epoch g.look g.claim g.save g.ack f.save")
-    assert behind.db.state.value == 2  # wrong
+    assert behind.db.state.value == 2
 
 
 @pytest.mark.parametrize("fault", ["lost", "dropped", "cut"])
-def test_a_write_whose_reply_is_lost_is_not_repeated(
+def test_write_whose_reply_is_lost_is_not_repeated(
     world: tuple[BehindWorld, Any], fault: str
 ) -> None:
-    """Repeated it could undo a newer one; its caller is told that nobody knows."""
     behind, client = world
     play = Play(client.port, w=behind.writes(2))
     play.run(OPEN.format("w") + f" w.put!{fault}")
@@ -692,7 +684,7 @@ def test_a_write_whose_reply_is_lost_is_not_repeated(
     assert play.result("r") == ((2,) if fault == "lost" else (1,))
 
 
-def test_a_server_that_may_evict_the_journal_is_refused(
+def test_server_that_may_evict_the_journal_is_refused(
     world: tuple[BehindWorld, Any], namespace: str
 ) -> None:
     require("valkey", find_binary("valkey") is not None)
@@ -704,7 +696,7 @@ def test_a_server_that_may_evict_the_journal_is_refused(
             writes.set("k", 1)
 
 
-def test_a_refusal_can_be_told_by_any_source() -> None:
+def test_any_source_can_raise_superseded() -> None:
     error = Superseded("412 Precondition Failed", by="fence")
     assert (error.by, isinstance(error, FenceRefused)) == ("fence", True)
     assert make_context(shards=3, on_down="raise").keys(KEY).entry.endswith("}:k:v")

@@ -1,4 +1,4 @@
-"""Stored entries: damaged ones are ``Unreadable`` at the door, and nothing fails behind it."""
+"""The stored format and the header fast path."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ def test_entry_is_read_back() -> None:
         decode(RAW, "another key", CODEC)
 
 
-def test_token_that_is_no_text_is_corrupt() -> None:
+def test_non_ascii_token_is_corrupt() -> None:
     with pytest.raises(Unreadable, match="corrupt"):
         decode(RAW[:2] + b"\xff" * 22 + RAW[24:], "k", CODEC)
 
 
-def test_damaged_entry_is_unreadable_or_whole() -> None:
-    dice = random.Random(1)
+def test_damaged_entry_is_unreadable_or_fully_usable() -> None:
+    rng = random.Random(1)
     for _ in range(20_000):
         damaged = bytearray(RAW)
-        for _ in range(dice.randint(1, 3)):
-            where = dice.randrange(len(damaged))
-            damaged[where : where + dice.randint(0, 2)] = dice.randbytes(dice.randint(0, 2))
+        for _ in range(rng.randint(1, 3)):
+            where = rng.randrange(len(damaged))
+            damaged[where : where + rng.randint(0, 2)] = rng.randbytes(rng.randint(0, 2))
         with contextlib.suppress(Unreadable):
             stored = decode(bytes(damaged), "k", CODEC)
             assert Result.from_stored(stored, "hit", 0.0).to_entry("k").published

@@ -1,4 +1,4 @@
-"""Write-behind into SQLite and PostgreSQL: the gate, and flushers that are killed and paused for real."""
+"""Write-behind into real databases: the fencing gate, and killed or paused flusher processes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def engine(database: str) -> Iterator[Engine]:
 
 
 def batch(fence: int, *entries: tuple[str, str, int], epoch: int = 1) -> Batch[str]:
-    return Batch("c/0", epoch, fence, tuple(Unsaved(*one) for one in entries))
+    return Batch("c/0", epoch, fence, tuple(Unsaved(*entry) for entry in entries))
 
 
 def opened(engine: Engine) -> SqlGate:
@@ -50,7 +50,7 @@ def opened(engine: Engine) -> SqlGate:
     return gate
 
 
-def test_an_older_batch_is_refused_whole(engine: Engine) -> None:
+def test_superseded_batch_is_rejected_entirely(engine: Engine) -> None:
     gate = opened(engine)
     save_rows(engine, gate, batch(7, ("a", "new", 2)))
     with pytest.raises(Superseded) as refused:
@@ -71,14 +71,14 @@ def test_another_epoch_is_refused(engine: Engine) -> None:
     save_rows(engine, gate, batch(1, ("a", "new", 1), epoch=2))
 
 
-def test_a_journal_that_comes_back_is_not_saved_again(engine: Engine) -> None:
+def test_restored_journal_is_not_saved_again(engine: Engine) -> None:
     gate = opened(engine)
     save_rows(engine, gate, batch(1, ("a", "new", 5), ("b", "b", 6)))
     save_rows(engine, gate, batch(2, ("a", "old", 4), ("b", "b", 6), ("c", "c", 4)))
     assert rows_of(engine) == {"a": "new", "b": "b", "c": "c"}
 
 
-def test_a_batch_that_is_undone_leaves_the_gate_as_it_was(engine: Engine) -> None:
+def test_rollback_leaves_the_gate_unchanged(engine: Engine) -> None:
     gate = opened(engine)
 
     def broken() -> None:
@@ -92,13 +92,13 @@ def test_a_batch_that_is_undone_leaves_the_gate_as_it_was(engine: Engine) -> Non
     assert rows_of(engine) == {"a": "first"}
 
 
-def test_shards_are_agreed_on(engine: Engine) -> None:
+def test_gate_rejects_a_different_shard_count(engine: Engine) -> None:
     gate = opened(engine)
     with pytest.raises(ConfigMismatch):
         gate.epoch(ShardId("c", 0, 2))
 
 
-def test_values_come_into_rows(engine: Engine, client: Client) -> None:
+def test_flusher_saves_and_deletes_rows(engine: Engine, client: Client) -> None:
     gate = SqlGate(engine)
     products = client.cache("rows", **OPTIONS)
     writes = products.behind(lambda batch: save_rows(engine, gate, batch), gate=gate)
@@ -110,7 +110,7 @@ def test_values_come_into_rows(engine: Engine, client: Client) -> None:
     assert rows_of(engine) == {f"k{number}": f"v{20 + number}" for number in range(1, 10)}
 
 
-def test_a_gate_may_come_later(engine: Engine, client: Client) -> None:
+def test_gate_can_be_added_later(engine: Engine, client: Client) -> None:
     products, gate = client.cache("rows", **OPTIONS), SqlGate(engine)
     writes = products.behind(lambda batch: None)
     writes.set("k", "saved without")
@@ -121,7 +121,7 @@ def test_a_gate_may_come_later(engine: Engine, client: Client) -> None:
     assert rows_of(engine) == {"k": "new"}
 
 
-def test_a_gate_that_behind_is_not_given_is_asked_for(
+def test_missing_gate_argument_is_reported(
     engine: Engine, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     gate = SqlGate(engine)
@@ -131,7 +131,7 @@ def test_a_gate_that_behind_is_not_given_is_asked_for(
     assert "gate=" in caplog.text
 
 
-async def test_the_gate_of_an_async_engine(tmp_path: Path, server_url: str, namespace: str) -> None:
+async def test_gate_of_an_async_engine(tmp_path: Path, server_url: str, namespace: str) -> None:
     path = tmp_path / "rows.db"
     engine = create_async_engine(f"sqlite+aiosqlite:///{path}")
     gate = AsyncSqlGate(engine)
@@ -154,16 +154,16 @@ async def test_the_gate_of_an_async_engine(tmp_path: Path, server_url: str, name
     seen.dispose()
 
 
-async def test_the_first_writers_open_a_shard_together(
+async def test_first_writers_open_a_shard_together(
     tmp_path: Path, server_url: str, namespace: str
 ) -> None:
-    """One by one they would wait for the lock of SQLite, until it gives up."""
+    """Separate attempts would queue for SQLite's write lock and time out."""
 
     class Counted(AsyncSqlGate):
-        asked = 0
+        calls = 0
 
         async def epoch(self, place: ShardId) -> int:
-            self.asked += 1
+            self.calls += 1
             return await super().epoch(place)
 
     engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path / 'rows.db'}")
@@ -177,13 +177,13 @@ async def test_the_first_writers_open_a_shard_together(
         writes = client.cache("rows", **OPTIONS).behind(save, gate=gate)
         await asyncio.gather(*[writes.set(f"k{number}", "new") for number in range(100)])
     await engine.dispose()
-    assert gate.asked < 10
+    assert gate.calls < 10
 
 
-def test_a_server_that_loses_everything_is_gone_on_with(
+def test_writes_continue_after_the_server_loses_its_data(
     engine: Engine, client: Client, namespace: str
 ) -> None:
-    """Its counters begin anew; the epoch in SQL is higher by then, and so nothing is refused for ever."""
+    """The server's counters restart, but the new epoch keeps versions increasing."""
     gate = SqlGate(engine)
     products = client.cache("rows", **OPTIONS)
     writes = products.behind(lambda batch: save_rows(engine, gate, batch), gate=gate)
@@ -199,8 +199,8 @@ def test_a_server_that_loses_everything_is_gone_on_with(
     assert rows_of(engine) == {"k": "after"}
 
 
-def test_a_lost_reply_of_commit_is_saved_once(engine: Engine, client: Client) -> None:
-    """The flusher can't know that it was applied: it saves again, and the gate knows the version."""
+def test_lost_reply_of_commit_is_saved_once(engine: Engine, client: Client) -> None:
+    """The flusher retries, and the gate skips the version that it has already saved."""
     gate, losses, executed = SqlGate(engine), [1], []
 
     def save(batch: Batch[str]) -> None:
@@ -212,9 +212,9 @@ def test_a_lost_reply_of_commit_is_saved_once(engine: Engine, client: Client) ->
     writes.set("k", "new")
 
     @event.listens_for(engine, "before_cursor_execute")
-    def note(*words: Any) -> None:
-        if "INTO rows" in words[2]:
-            executed.append(words[2])
+    def note(*arguments: Any) -> None:
+        if "INTO rows" in arguments[2]:
+            executed.append(arguments[2])
 
     assert writes.drain() == 0
     assert writes.stats()["failures"] == 1
@@ -232,14 +232,14 @@ def flusher(
     with ExitStack() as stack:
 
         def make() -> Told:
-            one = Told("behind_worker", server_url, namespace, database)
-            stack.callback(one.close)
-            return one
+            worker = Told("behind_worker", server_url, namespace, database)
+            stack.callback(worker.close)
+            return worker
 
         yield make
 
 
-def test_a_flusher_that_is_killed_loses_nothing(
+def test_flusher_that_is_killed_loses_nothing(
     flusher: Callable[[], Told], engine: Engine, client: Client
 ) -> None:
     gate = SqlGate(engine)
@@ -247,30 +247,30 @@ def test_a_flusher_that_is_killed_loses_nothing(
         lambda batch: save_rows(engine, gate, batch), gate=gate
     )
     writes.set("k", "new")
-    one = flusher()
-    assert one.says() == "saving"
-    one.process.send_signal(signal.SIGKILL)
-    one.process.wait()
+    worker = flusher()
+    assert worker.says() == "saving"
+    worker.process.send_signal(signal.SIGKILL)
+    worker.process.wait()
     assert writes.waiting().values == 1
     assert writes.drain() == 0
     assert rows_of(engine) == {"k": "new"}
 
 
-def test_a_flusher_that_was_stopped_is_refused_when_it_comes_back(
+def test_paused_flusher_is_rejected_when_it_resumes(
     flusher: Callable[[], Told], engine: Engine, client: Client
 ) -> None:
     gate = SqlGate(engine)
     products = client.cache("rows", **OPTIONS)
     writes = products.behind(lambda batch: save_rows(engine, gate, batch), gate=gate)
     writes.set("k", "old")
-    one = flusher()
-    assert one.says() == "saving"
-    pause(one.process.pid)
+    worker = flusher()
+    assert worker.says() == "saving"
+    pause(worker.process.pid)
     writes.set("k", "new")
     assert writes.drain() == 0
     assert rows_of(engine) == {"k": "new"}
-    one.process.send_signal(signal.SIGCONT)
-    one.go()
-    assert [one.says(), one.says()] == ["refused", "done"]
+    worker.process.send_signal(signal.SIGCONT)
+    worker.go()
+    assert [worker.says(), worker.says()] == ["refused", "done"]
     assert rows_of(engine) == {"k": "new"}
     assert products.peek("k").value == "new"

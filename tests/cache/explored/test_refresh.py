@@ -1,7 +1,8 @@
-"""The cache's protocols and scripts in every order: readers, writers, expiry, crashes, lost replies.
+"""Every interleaving of readers, writers, expiry, crashes and lost replies.
 
-What must hold: a read never gives less than what was known when it began, and when all is quiet the
-cache holds what the source has, or nothing. Each guard is taken out once, and must be missed.
+A read must never return a value older than one that was acknowledged before the read began. At the
+end, the cache must be empty or match the source. Each negative control removes one check and
+expects the explorer to find a violation.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ from support.worlds.cache import KEY, CacheWorld, make_context, packed
 TAGGED = ReadOptions(tags=("g",))
 
 
-class Explored:
-    """Explores on one server."""
+class Explorer:
+    """Explores scenarios on one server."""
 
     def __init__(self, server: ScratchServer) -> None:
         self.server = server
@@ -55,22 +56,22 @@ class Explored:
 
 
 @pytest.fixture
-def run(scratch: ScratchServer) -> Explored:
-    return Explored(scratch)
+def run(scratch: ScratchServer) -> Explorer:
+    return Explorer(scratch)
 
 
-def own(*letters: str) -> Any:
-    """Which keys may expire."""
+def suffixes(*letters: str) -> Any:
+    """Select the Redis keys that may expire, by suffix."""
     return lambda key: key.rpartition(":")[2] in letters
 
 
 # -- readers, a writer, expiry
 
 
-def test_two_readers_a_writer_and_expiry(run: Explored) -> None:
+def test_two_readers_a_writer_and_expiry(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"a": world.reads(), "b": world.reads(), "w": world.changes()}
-    report = clean(run(world, actors, {"x": expiry(2, own("v", "l", "m"))}))
+    report = clean(run(world, actors, {"x": expiry(2, suffixes("v", "l", "m"))}))
     assert report.states > 1_000
 
 
@@ -82,24 +83,24 @@ KEEPS_LEASE = mutate(SCRIPTS, "invalidate", "  redis.call('DEL', lease)\n", "")
     "scripts",
     [
         pytest.param(NO_TOKEN, id="publish compares the token"),
-        pytest.param(KEEPS_LEASE, id="invalidate takes the lease"),
+        pytest.param(KEEPS_LEASE, id="invalidate revokes the lease"),
     ],
 )
-def test_two_readers_a_writer_and_expiry_need(run: Explored, scripts: Scripts) -> None:
+def test_control_without_token_check_or_lease_revocation(run: Explorer, scripts: Scripts) -> None:
     world = CacheWorld(make_context(scripts=scripts, rounds=2, wait=0))
     actors = {"a": world.reads(), "b": world.reads(), "w": world.changes()}
-    found(run(world, actors, {"x": expiry(1, own("v", "l", "m"))}), "holds 1", "read 1")
+    found(run(world, actors, {"x": expiry(1, suffixes("v", "l", "m"))}), "holds 1", "read 1")
 
 
-def test_replies_of_claim_publish_and_release_are_lost(run: Explored) -> None:
+def test_replies_of_claim_publish_and_release_are_lost(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"a": world.reads(), "b": world.reads(), "w": world.changes()}
     labels = frozenset({"claim", "publish", "release"})
     clean(run(world, actors, faults=Faults(times=2, on=labels)))
 
 
-def test_a_repeated_claim_is_one_claim(run: Explored) -> None:
-    """Without that, the request whose reply was lost locks its own sender out."""
+def test_repeated_claim_is_one_claim(run: Explorer) -> None:
+    """Without the token check, a resent claim would wait for its own lease."""
     scripts = mutate(
         SCRIPTS, "claim", "if owner and owner:sub(1, #token) == token then return {'WON'} end\n", ""
     )
@@ -107,7 +108,7 @@ def test_a_repeated_claim_is_one_claim(run: Explored) -> None:
         world = CacheWorld(make_context(scripts=SCRIPTS if guarded else scripts, wait=0))
 
         def final(view: Any) -> str | None:
-            late = [one for one in view.results.values() if isinstance(one, Exception)]
+            late = [result for result in view.results.values() if isinstance(result, Exception)]
             return f"locked out: {late[0]}" if late else None
 
         report = run(
@@ -122,17 +123,25 @@ def test_a_repeated_claim_is_one_claim(run: Explored) -> None:
             found(report, "locked out")
 
 
-def test_a_loader_that_dies_leaves_nothing_behind(run: Explored) -> None:
+def test_loader_that_dies_leaves_nothing_behind(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"a": world.reads(), "b": world.reads(), "w": world.changes()}
-    clean(run(world, actors, {"x": expiry(1, own("l"))}, crashes=frozenset({"a", "w"}), final=None))
+    clean(
+        run(
+            world,
+            actors,
+            {"x": expiry(1, suffixes("l"))},
+            crashes=frozenset({"a", "w"}),
+            final=None,
+        )
+    )
     world = CacheWorld(rounds=2, wait=0)
     actors = {"a": world.reads(), "b": world.reads(2)}
-    clean(run(world, actors, {"x": expiry(1, own("l"))}, crashes=frozenset({"a"})))
+    clean(run(world, actors, {"x": expiry(1, suffixes("l"))}, crashes=frozenset({"a"})))
 
 
-def test_renewals_are_lost_and_come_late(run: Explored) -> None:
-    """A renewal whose reply or request is lost, or that comes when the lease has gone to another."""
+def test_renewals_are_lost_and_come_late(run: Explorer) -> None:
+    """A renewal may be lost, or may arrive after a successor has the lease."""
     world = CacheWorld(rounds=2, wait=0)
     actors = {
         "a": world.reads(),
@@ -141,14 +150,14 @@ def test_renewals_are_lost_and_come_late(run: Explored) -> None:
         "n": world.renews("a.1", times=2),
     }
     faults = Faults(times=1, on=frozenset({"renew"}))
-    clean(run(world, actors, {"x": expiry(1, own("l"))}, faults=faults))
+    clean(run(world, actors, {"x": expiry(1, suffixes("l"))}, faults=faults))
 
 
-def test_a_renewal_that_makes_a_lease_anew_brings_the_old_load_back(run: Explored) -> None:
+def test_control_renewal_that_recreates_the_lease(run: Explorer) -> None:
     renewing = mutate(
         SCRIPTS,
         "renew",
-        "  return {'LOST', why_lost(token, redis.call('EXISTS', lease) == 1, entry, seen, marks)}",
+        "  return {'LOST', loss_reason(token, redis.call('EXISTS', lease) == 1, entry, seen, meta)}",
         "  redis.call('SET', lease, token, 'PX', lease_ms)",
     )
     world = CacheWorld(make_context(scripts=renewing, rounds=2, wait=0))
@@ -156,51 +165,55 @@ def test_a_renewal_that_makes_a_lease_anew_brings_the_old_load_back(run: Explore
     found(run(world, actors), "holds 1", "read 1")
 
 
-def test_a_set_stops_the_loads_from_before(run: Explored) -> None:
+def test_set_revokes_earlier_loads(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"a": world.reads(), "b": world.reads(), "s": world.sets()}
-    clean(run(world, actors, {"x": expiry(1, own("v", "l"))}))
+    clean(run(world, actors, {"x": expiry(1, suffixes("v", "l"))}))
     keeps = mutate(SCRIPTS, "set", "  redis.call('DEL', lease)\n", "")
     world = CacheWorld(make_context(scripts=keeps, rounds=2, wait=0))
     actors = {"a": world.reads(), "s": world.sets()}
     found(run(world, actors), "holds 1", "read 1")
 
 
-def test_a_server_that_comes_back_empty(run: Explored) -> None:
+def test_server_that_comes_back_empty(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"a": world.reads(), "b": world.reads(), "w": world.changes()}
     clean(run(world, actors, {"x": restart_empty()}))
 
 
-def test_a_waiter_gets_what_was_loaded_meanwhile(run: Explored) -> None:
+def test_waiter_receives_the_value_of_another_load(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=4)
-    actors = {"a": world.reads(patience=5), "b": world.reads(patience=5), "w": world.changes()}
+    actors = {
+        "a": world.reads(clock_readings=5),
+        "b": world.reads(clock_readings=5),
+        "w": world.changes(),
+    }
     clean(run(world, actors))
 
 
 # -- the double check after the claim
 
 
-def test_loads_rise_without_the_second_look_and_values_stay_right(run: Explored) -> None:
+def test_claim_rechecks_the_entry_only_to_avoid_extra_loads(run: Explorer) -> None:
     def final(world: CacheWorld) -> Any:
         return lambda view: (
             f"loads {world.truth.state.loads}" if world.truth.state.loads > 1 else None
         )
 
     guarded = CacheWorld(wait=4)
-    actors = {"a": guarded.reads(patience=5), "b": guarded.reads(patience=5)}
+    actors = {"a": guarded.reads(clock_readings=5), "b": guarded.reads(clock_readings=5)}
     clean(run(guarded, actors, final=final(guarded)))
-    blind = mutate(SCRIPTS, "claim", "  if there then return {'VALUE', there} end\n", "")
+    blind = mutate(SCRIPTS, "claim", "  if current then return {'VALUE', current} end\n", "")
     world = CacheWorld(make_context(scripts=blind, wait=4))
-    actors = {"a": world.reads(patience=5), "b": world.reads(patience=5)}
+    actors = {"a": world.reads(clock_readings=5), "b": world.reads(clock_readings=5)}
     found(run(world, actors, final=final(world)), "loads 2")
     world = CacheWorld(make_context(scripts=blind, wait=0))
     actors = {"a": world.reads(), "b": world.reads(), "w": world.changes()}
     clean(run(world, actors))
 
 
-def test_loads_rise_where_a_claim_does_not_wait_and_values_stay_right(run: Explored) -> None:
-    """Admission is the claim's: whose lease is overwritten publishes nothing, so only loads rise."""
+def test_claim_waits_for_the_owner_only_to_avoid_extra_loads(run: Explorer) -> None:
+    """An overwritten lease cannot publish, so values stay correct."""
     greedy = mutate(
         SCRIPTS,
         "claim",
@@ -213,7 +226,7 @@ def test_loads_rise_where_a_claim_does_not_wait_and_values_stay_right(run: Explo
         loads = world.truth.state.loads
         return f"loads {loads}" if loads > 1 else None
 
-    actors = {"a": world.reads(patience=5), "b": world.reads(patience=5)}
+    actors = {"a": world.reads(clock_readings=5), "b": world.reads(clock_readings=5)}
     found(run(world, actors, final=final), "loads 2")
     world = CacheWorld(make_context(scripts=greedy, rounds=2, wait=0))
     actors = {"a": world.reads(), "b": world.reads(), "w": world.changes()}
@@ -227,14 +240,14 @@ def seeded(raw: bytes, ctx: Any, *more: tuple[Any, ...]) -> list[tuple[Any, ...]
     return [("SET", ctx.keys(KEY).entry, raw, "PX", 60_000), *more]
 
 
-def test_early_refresh_and_invalidate(run: Explored) -> None:
+def test_early_refresh_and_invalidate(run: Explorer) -> None:
     old = packed(1, fresh_until=1_000_001, cost_ms=1_000)
     world = CacheWorld(rounds=2, wait=0)
     actors = {"e": world.refreshes(old), "w": world.changes(), "a": world.reads()}
-    clean(run(world, actors, {"x": expiry(1, own("v", "l"))}, setup=seeded(old, world.ctx)))
+    clean(run(world, actors, {"x": expiry(1, suffixes("v", "l"))}, setup=seeded(old, world.ctx)))
 
 
-def test_early_refresh_happens_once_a_fleet(run: Explored) -> None:
+def test_only_one_process_refreshes_early(run: Explorer) -> None:
     old = packed(1, fresh_until=1_000_001, cost_ms=1_000)
     world = CacheWorld()
 
@@ -246,7 +259,7 @@ def test_early_refresh_happens_once_a_fleet(run: Explored) -> None:
     clean(run(world, actors, setup=seeded(old, world.ctx), final=final))
 
 
-def test_early_refresh_needs_the_lease_taken_by_invalidate(run: Explored) -> None:
+def test_control_early_refresh_without_lease_revocation(run: Explorer) -> None:
     old = packed(1, fresh_until=1_000_001, cost_ms=1_000)
     world = CacheWorld(make_context(scripts=KEEPS_LEASE, rounds=2, wait=0))
     actors = {"e": world.refreshes(old), "w": world.changes()}
@@ -270,48 +283,52 @@ def tag_writer(world: CacheWorld, ctx: Any = None) -> Any:
     return work
 
 
-def test_tag_invalidate_and_readers(run: Explored) -> None:
+def test_tag_invalidate_and_readers(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
-    actors = {"a": world.reads(ask=TAGGED), "b": world.reads(ask=TAGGED), "w": tag_writer(world)}
+    actors = {"a": world.reads(read=TAGGED), "b": world.reads(read=TAGGED), "w": tag_writer(world)}
     clean(run(world, actors, {"x": expiry(1, lambda key: True)}))
 
 
-def test_tag_invalidate_and_background_refresh(run: Explored) -> None:
+def test_tag_invalidate_and_background_refresh(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     old = packed(1, fresh_until=1_000_001, cost_ms=1_000, stamps={"g": "first"})
     stamp = ("SET", world.ctx.tag_key("g"), "first", "PX", 60_000)
     actors = {
-        "e": world.refreshes(old, ask=TAGGED),
+        "e": world.refreshes(old, read=TAGGED),
         "w": tag_writer(world),
-        "a": world.reads(ask=TAGGED),
+        "a": world.reads(read=TAGGED),
     }
     setup = seeded(old, world.ctx, stamp)
     clean(run(world, actors, {"x": expiry(1, lambda key: True)}, setup=setup))
 
 
-def test_tags_are_compared_by_every_read(run: Explored, monkeypatch: pytest.MonkeyPatch) -> None:
-    def blind(io, stored, ask, versions, beta) -> str:
-        return classify_age(stored, io.server_ms(), ask.stale)
+def test_control_reads_that_ignore_tag_versions(
+    run: Explorer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def blind(io, stored, read, versions, beta) -> str:
+        return classify_age(stored, io.server_ms(), read.stale)
 
     monkeypatch.setattr("fencepost.cache.protocol.lookup.classify", blind)
     world = CacheWorld(rounds=2, wait=0)
-    actors = {"a": world.reads(ask=TAGGED), "b": world.reads(ask=TAGGED), "w": tag_writer(world)}
+    actors = {"a": world.reads(read=TAGGED), "b": world.reads(read=TAGGED), "w": tag_writer(world)}
     found(run(world, actors), "read 1")
 
 
-def test_stamps_are_read_before_the_load(run: Explored, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_control_tag_versions_read_after_the_load(
+    run: Explorer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def read_after_load(io, ctx, tags, versions):
         versions.update(await publish.tag_versions(io, ctx, tags))
         return True
 
     monkeypatch.setattr(publish, "add_loader_tags", read_after_load)
     world = CacheWorld(rounds=2, wait=0)
-    actors = {"a": world.reads(ask=TAGGED), "b": world.reads(ask=TAGGED), "w": tag_writer(world)}
+    actors = {"a": world.reads(read=TAGGED), "b": world.reads(read=TAGGED), "w": tag_writer(world)}
     found(run(world, actors), "read 1", "holds 1")
 
 
-def test_tags_named_by_the_load(run: Explored) -> None:
-    """Tags that only the loader knows: the epoch tells whether their stamps can be trusted."""
+def test_tags_returned_by_the_loader(run: Explorer) -> None:
+    """The tag epoch shows whether versions that are read after the load can be trusted."""
     ctx = make_context(rounds=2, wait=0)
     ctx.implicit_tags.add(TAG_EPOCH)
     world = CacheWorld(ctx)
@@ -319,8 +336,8 @@ def test_tags_named_by_the_load(run: Explored) -> None:
     clean(run(world, actors))
 
 
-def test_tags_named_by_the_load_need_the_epoch(
-    run: Explored, monkeypatch: pytest.MonkeyPatch
+def test_control_loader_tags_without_the_epoch(
+    run: Explorer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = write.invalidate_tags
 
@@ -362,14 +379,14 @@ def _loader_tags(world: CacheWorld) -> Any:
 # -- revisions
 
 
-def test_a_lagging_replica_does_not_bring_an_older_revision_back(run: Explored) -> None:
+def test_lagging_replica_does_not_bring_an_older_revision_back(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {
         "a": world.reads(lagging=True, revisions=True),
         "b": world.reads(revisions=True),
         "w": world.changes(revision=True),
     }
-    clean(run(world, actors, {"x": expiry(1, own("v", "l"))}))
+    clean(run(world, actors, {"x": expiry(1, suffixes("v", "l"))}))
 
 
 @pytest.mark.parametrize(
@@ -379,19 +396,19 @@ def test_a_lagging_replica_does_not_bring_an_older_revision_back(run: Explored) 
             mutate(
                 SCRIPTS,
                 "publish",
-                "local floor = redis.call('HGET', marks, 'revision')",
+                "local floor = redis.call('HGET', meta, 'revision')",
                 "local floor = nil",
             ),
-            id="publish asks the marks",
+            id="publish reads the floor",
         ),
         pytest.param(
             mutate(
                 SCRIPTS,
                 "invalidate",
-                "  if revision:match('^%d') then redis.call('HSET', marks, 'revision', revision) end\n",
+                "  if revision:match('^%d') then redis.call('HSET', meta, 'revision', revision) end\n",
                 "",
             ),
-            id="invalidate leaves the mark",
+            id="invalidate stores the floor",
         ),
         pytest.param(
             mutate(SCRIPTS, "publish", "if writing or older or owner", "if writing or owner"),
@@ -399,14 +416,14 @@ def test_a_lagging_replica_does_not_bring_an_older_revision_back(run: Explored) 
         ),
     ],
 )
-def test_a_lagging_replica_needs(run: Explored, scripts: Scripts) -> None:
+def test_control_lagging_replica_without_revision_checks(run: Explorer, scripts: Scripts) -> None:
     world = CacheWorld(make_context(scripts=scripts, rounds=2, wait=0))
     actors = {"a": world.reads(lagging=True, revisions=True), "w": world.changes(revision=True)}
     found(run(world, actors), "read 1", "holds 1")
 
 
-def test_without_revisions_an_owner_may_publish_what_a_lagging_replica_said(run: Explored) -> None:
-    """The limit: ownership is not freshness."""
+def test_lagging_replica_can_be_cached_without_revisions(run: Explorer) -> None:
+    """This is a documented limit."""
     world = CacheWorld(rounds=2, wait=0)
     actors = {"a": world.reads(lagging=True), "w": world.changes()}
     found(run(world, actors), "read 1", "holds 1")
@@ -415,41 +432,40 @@ def test_without_revisions_an_owner_may_publish_what_a_lagging_replica_said(run:
 # -- writes
 
 
-def test_two_writers_through_and_a_reader(run: Explored) -> None:
+def test_two_write_throughs_and_a_reader(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"p": world.writes_through(), "q": world.writes_through(), "a": world.reads()}
-    clean(run(world, actors, {"x": expiry(1, own("v", "l"))}))
+    clean(run(world, actors, {"x": expiry(1, suffixes("v", "l"))}))
 
 
-def test_writers_whose_announcement_runs_out(run: Explored) -> None:
+def test_writers_whose_intent_expires(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"p": world.writes_through(), "q": world.writes_through(), "a": world.reads()}
-    clean(run(world, actors, {"x": expiry(1, own("w"))}))
+    clean(run(world, actors, {"x": expiry(1, suffixes("w"))}))
 
 
-def test_writers_and_lost_replies(run: Explored) -> None:
+def test_writers_and_lost_replies(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"p": world.writes_through(), "q": world.writes_through()}
     labels = frozenset({"write_begin", "write_end"})
     faults = Faults(times=2, on=labels, kinds=("resent",))
-    clean(run(world, actors, {"x": expiry(1, own("v", "l"))}, faults=faults))
+    clean(run(world, actors, {"x": expiry(1, suffixes("v", "l"))}, faults=faults))
 
 
-def test_a_write_around_among_writes_through(run: Explored) -> None:
+def test_write_around_among_writes_through(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"p": world.writes_through(), "q": world.writes_around(), "a": world.reads()}
-    clean(run(world, actors, {"x": expiry(1, own("v", "l", "w"))}))
+    clean(run(world, actors, {"x": expiry(1, suffixes("v", "l", "w"))}))
 
 
-def test_an_invalidate_among_writes_through(run: Explored) -> None:
+def test_invalidate_among_writes_through(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"p": world.writes_through(), "w": world.changes(9)}
-    clean(run(world, actors, {"x": expiry(1, own("v", "l"))}))
+    clean(run(world, actors, {"x": expiry(1, suffixes("v", "l"))}))
 
 
-def with_deaths(world: CacheWorld) -> dict[str, Any]:
-    """One writer may die at any step. What it made stale must end with its announcement: an entry
-    whose life that shortened does, one that was written since lasts."""
+def with_crashes(world: CacheWorld) -> dict[str, Any]:
+    """Let one writer crash at any step. Only an entry that expires with its intent may be outdated."""
     return {
         "crashes": frozenset({"p"}),
         "observe": {
@@ -460,34 +476,36 @@ def with_deaths(world: CacheWorld) -> dict[str, Any]:
     }
 
 
-def test_a_writer_that_dies_between_save_and_end(run: Explored) -> None:
+def test_writer_that_dies_between_save_and_end(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"p": world.writes_through(), "q": world.writes_through(), "a": world.reads()}
-    clean(run(world, actors, **with_deaths(world)))
+    clean(run(world, actors, **with_crashes(world)))
 
 
-def test_an_announcement_runs_out_after_its_writer_died(run: Explored) -> None:
+def test_intent_expires_after_its_writer_crashed(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"p": world.dies_after_save(), "a": world.reads(), "b": world.reads()}
-    clean(run(world, actors, **with_deaths(world)))
+    clean(run(world, actors, **with_crashes(world)))
 
 
-def test_a_load_that_began_beside_a_writer_who_died_is_not_published(run: Explored) -> None:
-    """It may have read before the save, and the announcement has run out when it comes: its lease
-    says that it was taken while somebody wrote."""
+def test_control_lease_not_marked_during_a_write(run: Explorer) -> None:
+    """The load reads before the save, and publishes after the crashed writer's intent has expired."""
     scripts = mutate(
         SCRIPTS, "claim", "redis.call('EXISTS', intents) == 1 and token .. '!' or token", "token"
     )
     world = CacheWorld(make_context(scripts=scripts, rounds=2, wait=0))
     actors = {"p": world.dies_after_save(), "a": world.reads()}
-    found(run(world, actors, **with_deaths(world)), "the cache holds 1")
+    found(run(world, actors, **with_crashes(world)), "the cache holds 1")
 
 
-def test_a_writer_that_outlives_its_announcement_and_dies(run: Explored) -> None:
-    """The limit: both together leave the older value until the entry's own end."""
+def test_writer_that_outlives_its_intent_and_crashes_leaves_an_old_value(run: Explorer) -> None:
+    """This is a documented limit."""
     world = CacheWorld(rounds=2, wait=0)
     actors = {"p": world.writes_through(), "q": world.writes_through(), "a": world.reads()}
-    found(run(world, actors, {"x": expiry(1, own("w"))}, **with_deaths(world)), "the cache holds")
+    found(
+        run(world, actors, {"x": expiry(1, suffixes("w"))}, **with_crashes(world)),
+        "the cache holds",
+    )
 
 
 @pytest.mark.parametrize(
@@ -523,20 +541,20 @@ def test_a_writer_that_outlives_its_announcement_and_dies(run: Explored) -> None
         ),
     ],
 )
-def test_writers_need(run: Explored, scripts: Scripts) -> None:
+def test_control_writers_that_do_not_detect_overlap(run: Explorer, scripts: Scripts) -> None:
     world = CacheWorld(make_context(scripts=scripts, rounds=2, wait=0))
     actors = {"p": world.writes_through(), "q": world.writes_through(), "a": world.reads()}
-    found(run(world, actors, **with_deaths(world)), "the cache holds")
+    found(run(world, actors, **with_crashes(world)), "the cache holds")
 
 
-def test_a_begin_takes_the_lease_of_loads_from_before(run: Explored) -> None:
+def test_control_write_begin_that_keeps_the_lease(run: Explorer) -> None:
     scripts = mutate(SCRIPTS, "write_begin", "  redis.call('DEL', lease)\n", "")
     world = CacheWorld(make_context(scripts=scripts, rounds=2, wait=0))
     actors = {"p": world.writes_through(), "a": world.reads()}
-    found(run(world, actors, **with_deaths(world)), "the cache holds")
+    found(run(world, actors, **with_crashes(world)), "the cache holds")
 
 
-def test_an_end_that_outlived_its_intent_marks_the_others(run: Explored) -> None:
+def test_control_late_write_end_that_does_not_mark_other_writers(run: Explorer) -> None:
     scripts = mutate(
         SCRIPTS,
         "write_end",
@@ -546,10 +564,10 @@ def test_an_end_that_outlived_its_intent_marks_the_others(run: Explored) -> None
     )
     world = CacheWorld(make_context(scripts=scripts, rounds=2, wait=0))
     actors = {"p": world.writes_through(), "q": world.writes_through()}
-    found(run(world, actors, {"x": expiry(1, own("w"))}), "the cache holds")
+    found(run(world, actors, {"x": expiry(1, suffixes("w"))}), "the cache holds")
 
 
-def test_an_invalidate_marks_the_writers(run: Explored) -> None:
+def test_control_invalidation_that_does_not_mark_writers(run: Explorer) -> None:
     scripts = mutate(
         SCRIPTS,
         "invalidate",

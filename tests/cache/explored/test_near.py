@@ -1,8 +1,8 @@
-"""A fetch against an invalidation, and against a lost link: every order of their steps, with the real ``NearCache``.
+"""Every order of near-cache reads, invalidations and disconnects.
 
-A network of three parts that each keep their own order: the reader's connection, the tracker's, the writer's.
-What is held when all is quiet must be what the server has. The server is a model of one key, for many orders,
-or a real one that tracks: then its own words are delivered, one by one, when the order says so.
+The connections of the reader, the tracker and the writer each keep their own order. At the end, the
+near cache must be empty or match the server. The server is either a model or a real server whose
+invalidations the test delivers one at a time.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ OPTIONS = NearOptions(ttl=3600.0)
 
 
 class Model:
-    """A server with one key, and its words of changes on their way."""
+    """A model server with one key and a queue of undelivered invalidations."""
 
     def __init__(self) -> None:
         self.value = 1
@@ -38,26 +38,26 @@ class Model:
 
     def cut(self) -> None:
         self.tracked = False
-        self.pushes.clear()  # what was on its way is lost
+        self.pushes.clear()
 
     def track(self) -> None:
         self.tracked = True
 
 
 class Real:
-    """The same of a real server: what it says is read at once, and delivered later."""
+    """A real server whose invalidations are queued for later delivery."""
 
     def __init__(self, url: str, namespace: str, client: Client) -> None:
         self._url, self._key, self._client = url, f"{namespace}:k", client
         self.pushes: deque[str] = deque()
-        self._told: Connection | None = None
+        self._tracking: Connection | None = None
 
     def begin(self) -> Real:
-        """As it was at first."""
-        if self._told is None:
+        """Reset to the initial state."""
+        if self._tracking is None:
             self.track()
         self._client.command("SET", self._key, 1)
-        self._hear()
+        self._receive()
         self.pushes.clear()
         return self
 
@@ -67,33 +67,33 @@ class Real:
 
     def write(self) -> None:
         self._client.command("INCR", self._key)
-        self._hear()
+        self._receive()
 
-    def _hear(self) -> None:
-        if self._told is None:
+    def _receive(self) -> None:
+        if self._tracking is None:
             return
-        self._told.tell(pack_command(("PING",)))
-        answered = False  # after all that it had to tell
+        self._tracking.tell(pack_command(("PING",)))
+        answered = False  # The reply to PING follows all pending invalidations.
         while not answered:
-            for reply in self._told.hear():
+            for reply in self._tracking.hear():
                 answered = not isinstance(reply, list)
                 if not answered:
                     self.pushes.extend("k" for name in reply[1] if name.decode() == self._key)
 
     def cut(self) -> None:
-        assert self._told is not None
-        self._told.close("cut")
-        self._told = None
+        assert self._tracking is not None
+        self._tracking.close("cut")
+        self._tracking = None
         self.pushes.clear()
 
     def track(self) -> None:
-        self._told = open_connection(parse_url(self._url), 30.0, 30.0)
-        words = ("CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", self._key)
-        assert self._told.ask(pack_command(words), math.inf) == b"OK"
+        self._tracking = open_connection(parse_url(self._url), 30.0, 30.0)
+        arguments = ("CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", self._key)
+        assert self._tracking.ask(pack_command(arguments), math.inf) == b"OK"
 
 
 class World:
-    """A server, who is told of its changes, and the steps of everybody."""
+    """A server, a near cache and the steps of each actor."""
 
     def __init__(self, make: Callable[[], NearCache], server: Model | Real) -> None:
         self.server = server
@@ -102,12 +102,12 @@ class World:
 
     def reader(self) -> Iterator[None]:
         if self.near.get("k") is None:
-            mark = self.near.reserve("k")
+            reservation = self.near.reserve("k")
             yield
-            answer = self.server.value
+            reply = self.server.value
             yield
-            if mark is not None:
-                self.near.store("k", mark, answer, 0.0, math.inf)
+            if reservation is not None:
+                self.near.store("k", reservation, reply, 0.0, math.inf)
         yield
 
     def writer(self) -> Iterator[None]:
@@ -115,7 +115,7 @@ class World:
         yield
 
     def own_writer(self) -> Iterator[None]:
-        """In this process: it drops before and after."""
+        """Write from the near cache's own process."""
         self.near.drop("k")
         yield
         self.server.write()
@@ -143,25 +143,25 @@ def play(
     choices: list[int],
     serve: Callable[[], Model | Real],
 ) -> tuple[Any, int]:
-    """One order: at each step the choice says who goes on. Gives what is held wrong, and the fan-out.
+    """Run the order that ``choices`` selects, and advance ``choices`` to the next order.
 
-    ``choices`` is grown to its end; the next order is that of ``following``.
+    Returns the outdated value, if any, and a number that is 0 after the last order.
     """
     world = World(make, serve())
-    going = [getattr(world, name)() for name in actors]
+    running = [getattr(world, name)() for name in actors]
     widths: list[int] = []
     at = 0
-    while going or world.server.pushes:
-        width = len(going) + bool(world.server.pushes)
+    while running or world.server.pushes:
+        width = len(running) + bool(world.server.pushes)
         if at == len(choices):
             choices.append(0)
         widths.append(width)
         chosen = choices[at]
         at += 1
-        if chosen == len(going):
+        if chosen == len(running):
             world.deliver()
-        elif next(going[chosen], StopIteration) is StopIteration:
-            del going[chosen]
+        elif next(running[chosen], StopIteration) is StopIteration:
+            del running[chosen]
     held = world.near.get("k")
     while choices and choices[-1] + 1 >= widths[len(choices) - 1]:
         choices.pop()
@@ -173,37 +173,37 @@ def play(
 def explore(
     make: Callable[[], NearCache],
     actors: tuple[str, ...],
-    most: int,
+    limit: int,
     *,
     first: bool = False,
     serve: Callable[[], Model | Real] = Model,
 ) -> tuple[int, int]:
-    """All orders, up to a bound: how many, and how many end with something old (``first``: until one does)."""
+    """Count all orders and those that leave an outdated value. ``first`` stops at the first one."""
     choices: list[int] = []
     orders = wrong = 0
-    while orders < most:
+    while orders < limit:
         stale, more = play(make, actors, choices, serve)
         orders += 1
         wrong += stale is not None
         if not more or (first and wrong):
             return orders, wrong
-    raise AssertionError(f"more than {most:,} orders")
+    raise AssertionError(f"more than {limit:,} orders")
 
 
-def ours() -> NearCache:
+def make_near() -> NearCache:
     return NearCache(OPTIONS, lambda key: key, now=lambda: 0.0)
 
 
-class Unmarked(NearCache):
-    """The usual client: what was read is held."""
+class IgnoresReservations(NearCache):
+    """A control that ignores reservations."""
 
-    def store(self, key: str, mark: object, value: Any, asked: float, fresh: float) -> bool:
+    def store(self, key: str, reservation: object, value: Any, asked: float, fresh: float) -> bool:
         self.entries.set(key, value)
         return True
 
 
-class OldMarks(NearCache):
-    """A loss empties what is held, and forgets that reads are under way."""
+class KeepsReservations(NearCache):
+    """A control that keeps reservations across a disconnect."""
 
     def on_disconnect(self) -> None:
         self.listening = False
@@ -213,8 +213,8 @@ class OldMarks(NearCache):
         self.listening = True
 
 
-class Unemptied(NearCache):
-    """A loss is not noticed."""
+class IgnoresDisconnects(NearCache):
+    """A control that ignores disconnects."""
 
     def on_disconnect(self) -> None: ...
 
@@ -222,13 +222,13 @@ class Unemptied(NearCache):
         self.listening = True
 
 
-class OnlyBefore(NearCache):
-    """Own changes are not dropped, since the server will tell of them."""
+class IgnoresOwnWrites(NearCache):
+    """A control that waits for the server to report its own writes."""
 
     def drop(self, key: str) -> None: ...
 
 
-def made(kind: type[NearCache]) -> Callable[[], NearCache]:
+def factory(kind: type[NearCache]) -> Callable[[], NearCache]:
     return lambda: kind(OPTIONS, lambda key: key, now=lambda: 0.0)
 
 
@@ -243,7 +243,7 @@ SCENARIOS = (
 
 @pytest.mark.parametrize("actors", SCENARIOS, ids="-".join)
 def test_fetch_against_invalidate_in_every_order(actors: tuple[str, ...]) -> None:
-    orders, wrong = explore(ours, actors, 60_000)
+    orders, wrong = explore(make_near, actors, 60_000)
     assert orders > 10
     assert wrong == 0
 
@@ -255,7 +255,7 @@ def test_fetch_against_invalidate_in_every_order(actors: tuple[str, ...]) -> Non
     ids="-".join,
 )
 def test_fetch_against_invalidate_in_every_order_deep(actors: tuple[str, ...]) -> None:
-    orders, wrong = explore(ours, actors, 3_000_000)
+    orders, wrong = explore(make_near, actors, 3_000_000)
     assert orders > 10_000
     assert wrong == 0
 
@@ -263,17 +263,16 @@ def test_fetch_against_invalidate_in_every_order_deep(actors: tuple[str, ...]) -
 @pytest.mark.parametrize(
     ("kind", "actors"),
     [
-        (Unmarked, ("reader", "writer")),
-        (OldMarks, ("reader", "writer", "cutter")),
-        (Unemptied, ("reader", "writer", "cutter")),
+        (IgnoresReservations, ("reader", "writer")),
+        (KeepsReservations, ("reader", "writer", "cutter")),
+        (IgnoresDisconnects, ("reader", "writer", "cutter")),
     ],
-    ids=lambda one: one.__name__ if isinstance(one, type) else "-".join(one),
+    ids=lambda value: value.__name__ if isinstance(value, type) else "-".join(value),
 )
-def test_without_a_guard_some_order_leaves_something_old(
+def test_each_control_leaves_an_outdated_value(
     kind: type[NearCache], actors: tuple[str, ...]
 ) -> None:
-    """The controls: the usual client among them."""
-    orders, wrong = explore(made(kind), actors, 60_000, first=True)
+    orders, wrong = explore(factory(kind), actors, 60_000, first=True)
     assert (wrong, orders > 0) == (1, True)
 
 
@@ -295,27 +294,29 @@ def serve(server_url: str, namespace: str) -> Iterator[Callable[[], Real]]:
     ],
     ids="-".join,
 )
-def test_a_real_server_tells_of_it_in_every_order(
-    actors: tuple[str, ...], serve: Callable[[], Real]
-) -> None:
-    orders, wrong = explore(ours, actors, 60_000, serve=serve)
+def test_every_order_on_a_real_server(actors: tuple[str, ...], serve: Callable[[], Real]) -> None:
+    orders, wrong = explore(make_near, actors, 60_000, serve=serve)
     assert orders > 10
     assert wrong == 0
 
 
-def test_a_real_server_leaves_something_old_with_the_usual_client(
+def test_controls_leave_an_outdated_value_on_a_real_server(
     serve: Callable[[], Real],
 ) -> None:
-    assert explore(made(Unmarked), ("reader", "writer"), 5_000, first=True, serve=serve)[1] == 1
+    assert (
+        explore(factory(IgnoresReservations), ("reader", "writer"), 5_000, first=True, serve=serve)[
+            1
+        ]
+        == 1
+    )
     actors = ("reader", "writer", "cutter")
-    assert explore(made(Unemptied), actors, 5_000, first=True, serve=serve)[1] == 1
+    assert explore(factory(IgnoresDisconnects), actors, 5_000, first=True, serve=serve)[1] == 1
 
 
-def test_who_writes_reads_it_next_whatever_is_heard() -> None:
-    """Nothing is delivered: what this process changed is gone from it all the same."""
+def test_own_write_is_visible_before_its_invalidation_arrives() -> None:
 
     def after(kind: type[NearCache]) -> Any:
-        world = World(made(kind), Model())
+        world = World(factory(kind), Model())
         for _ in world.reader():
             pass
         for _ in world.own_writer():
@@ -323,26 +324,26 @@ def test_who_writes_reads_it_next_whatever_is_heard() -> None:
         return world.near.get("k")
 
     assert after(NearCache) is None
-    assert after(OnlyBefore) == 1  # the control
+    assert after(IgnoresOwnWrites) == 1
 
 
-def test_lettuce_3481_an_invalidation_between_the_get_and_the_local_put() -> None:
-    """lettuce#3481, cashews: the put is refused, since its mark is gone."""
-    world = World(ours, Model())
+def test_invalidation_between_reply_and_store_prevents_storing() -> None:
+    """Reported in lettuce#3481."""
+    world = World(make_near, Model())
     reader = world.reader()
-    next(reader)  # asked
-    next(reader)  # answered: the old value
+    next(reader)
+    next(reader)  # The reply has the old value.
     next(world.writer())
     world.deliver()
-    next(reader)  # the put
+    next(reader)
     assert world.near.get("k") is None
     for _ in world.reader():
         pass
     assert world.near.get("k") == world.server.value
 
 
-def test_a_bound_on_marks_only_keeps_answers_out() -> None:
-    near = ours()
+def test_reservation_limit_only_prevents_storing() -> None:
+    near = make_near()
     near.on_connect()
     first = near.reserve("first")
     for number in range(70_000):

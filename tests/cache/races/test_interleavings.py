@@ -1,8 +1,4 @@
-"""Races of caches that were reported in public, each as a play on the real scripts, by name.
-
-Where a wrong variant is easy to build, it runs beside and must be seen to fail. What has no
-interleaving in it (keys, codecs, breakers) stands in the other files of this folder.
-"""
+"""Scripted interleavings of known cache races, run on the real scripts. See README.md."""
 
 from __future__ import annotations
 
@@ -28,7 +24,7 @@ LOAD = "{0}.get {0}.claim {0}.load {0}.publish"
 
 
 class Stage:
-    """One key of one ctx, a source, and plays on them."""
+    """One cache key, its source, and the actors that use them."""
 
     def __init__(self, client: Client, ctx: CacheContext) -> None:
         self.client, self.ctx = client, ctx
@@ -36,23 +32,23 @@ class Stage:
         self.value: Any = "old"
         self.loads = 0
 
-    def reads(self, ask: ReadOptions = DEFAULT_READ) -> Actor:
+    def reads(self, read: ReadOptions = DEFAULT_READ) -> Actor:
         def load() -> Any:
             self.loads += 1
             return self.value
 
-        return lambda io: read_through(io, self.ctx, load, ask)
+        return lambda io: read_through(io, self.ctx, load, read)
 
-    def refreshes(self, ask: ReadOptions = DEFAULT_READ) -> Actor:
-        """A background refresh of what is stored now."""
+    def refreshes(self, read: ReadOptions = DEFAULT_READ) -> Actor:
+        """Return an actor that refreshes the current entry in the background."""
 
         def load() -> Any:
             self.loads += 1
             return self.value
 
         seen = Lookup("early", self.stored)
-        quiet = ReadOptions(ask.tags, optional=True, background=True)
-        return lambda io: refresh.refresh(io, self.ctx, KEY, load, quiet, seen)
+        background = ReadOptions(read.tags, optional=True, background=True)
+        return lambda io: refresh.refresh(io, self.ctx, KEY, load, background, seen)
 
     def invalidates(self, hard: bool = True, revision: int | None = None) -> Actor:
         return lambda io: write.invalidate(io, self.ctx, (KEY,), hard=hard, revision=revision)
@@ -73,7 +69,7 @@ class Stage:
         return unpacked(self.client.command("GET", self.keys.entry))
 
     @property
-    def held(self) -> Any:
+    def cached(self) -> Any:
         return None if self.stored is None else self.stored.value
 
 
@@ -93,7 +89,7 @@ UNCONDITIONAL = mutate(SCRIPTS, "publish", "writing or older or owner ~= token",
 
 
 def other(stage: Stage, **changes: Any) -> Stage:
-    """The same without a guard, under another name."""
+    """Return a second stage with its own keys, for a negative control."""
     ctx = make_context(stage.ctx.prefix[1:9], "other", wait=0, **changes)
     return Stage(stage.client, ctx)
 
@@ -101,8 +97,8 @@ def other(stage: Stage, **changes: Any) -> Stage:
 # -- a paused owner
 
 
-def test_a_paused_owner_resumes_after_its_successor_published(stage: Stage) -> None:
-    """All libraries that lock a refresh and then SET bring the old value back."""
+def test_paused_owner_resumes_after_its_successor_published(stage: Stage) -> None:
+    """A cache that locks the refresh and then runs SET would restore the old value."""
 
     def run(on: Stage) -> Any:
         play = on.play("a.get a.claim a.load", a=on.reads())
@@ -110,20 +106,20 @@ def test_a_paused_owner_resumes_after_its_successor_published(stage: Stage) -> N
         on.value = "new"
         play.add(b=on.reads())
         play.run(LOAD.format("b") + " a.publish")
-        return play, on.held
+        return play, on.cached
 
-    play, held = run(stage)
-    assert held == "new"
-    play.run("a.claim")  # refused, it looks again
+    play, cached = run(stage)
+    assert cached == "new"
+    play.run("a.claim")  # The rejected loader reads again.
     assert (play.result("a").value, play.result("a").status) == ("new", "reread")
-    _, held = run(other(stage, scripts=UNCONDITIONAL))
-    assert held == "old"  # wrong
+    _, cached = run(other(stage, scripts=UNCONDITIONAL))
+    assert cached == "old"  # The control fails.
 
 
 # -- FusionCache#625, open-metadata#28902, caffeine#193: an invalidate while a load runs
 
 
-def test_remove_while_a_factory_runs(stage: Stage) -> None:
+def test_invalidation_during_a_load(stage: Stage) -> None:
     def run(on: Stage) -> Play:
         play = on.play("a.get a.claim a.load", a=on.reads(), w=on.invalidates())
         on.value = "new"
@@ -133,20 +129,20 @@ def test_remove_while_a_factory_runs(stage: Stage) -> None:
         return play
 
     play = run(stage)
-    assert stage.held is None  # nothing is cached from the old load
+    assert stage.cached is None
     play.run("b.load b.publish")
-    assert play.result("b").value == "new"  # and who came after did not join it
+    assert play.result("b").value == "new"
     play.run("a.claim")
     assert play.result("a").value == "new"
     wrong = other(stage, scripts=KEEPS_LEASE)
     run(wrong)
-    assert wrong.held == "old"  # wrong
+    assert wrong.cached == "old"  # The control fails.
 
 
-# -- FusionCache#535 and #628: a tag that is dropped while a load runs, in front and behind
+# -- FusionCache#535 and #628: tag invalidation during a load
 
 
-def test_a_tag_is_dropped_while_a_load_runs(stage: Stage) -> None:
+def test_tag_invalidation_during_a_load(stage: Stage) -> None:
     play = stage.play(
         "a.get a.claim a.stamp a.load w.delete w.delete a.publish",
         a=stage.reads(TAGGED),
@@ -155,11 +151,11 @@ def test_a_tag_is_dropped_while_a_load_runs(stage: Stage) -> None:
     assert play.result("a").published
     stage.value = "new"
     play.add(b=stage.reads(TAGGED))
-    play.run("b.get b.claim b.stamp b.load b.publish")  # a miss at once
+    play.run("b.get b.claim b.stamp b.load b.publish")
     assert play.result("b").value == "new"
 
 
-def test_a_tag_is_dropped_while_a_background_refresh_runs(stage: Stage) -> None:
+def test_tag_invalidation_during_a_background_refresh(stage: Stage) -> None:
     stage.play("a.*", a=stage.reads(TAGGED))
     stage.value = "between"
     stage.play(
@@ -172,37 +168,34 @@ def test_a_tag_is_dropped_while_a_background_refresh_runs(stage: Stage) -> None:
     assert play.result("b").value == "new"
 
 
-def test_a_tag_is_dropped_while_its_stamp_is_made(stage: Stage) -> None:
-    """The stamp before the load, or after it: after it, the late entry looks valid."""
+def test_tag_invalidation_before_the_load_leaves_a_valid_entry(stage: Stage) -> None:
     play = stage.play("a.get a.claim", a=stage.reads(TAGGED), w=stage.drops_tag())
     play.run("w.delete w.delete a.stamp a.load a.publish")
     assert play.result("a").value == "old"
-    assert (
-        stage.play("b.*", b=stage.reads(TAGGED)).result("b").status == "hit"
-    )  # read after the drop
+    assert stage.play("b.*", b=stage.reads(TAGGED)).result("b").status == "hit"
 
 
-# -- FusionCache#648, rockscache#12: gone means gone
+# -- FusionCache#648, rockscache#12: invalidated values
 
 
-def test_a_hard_invalidation_beats_what_may_be_served_stale(stage: Stage) -> None:
+def test_hard_invalidation_removes_a_stale_value(stage: Stage) -> None:
     stage.put("old", fresh_until=1, stale_ms=10**12)
     stage.value = "new"
     play = stage.play("w.invalidate a.*", w=stage.invalidates(), a=stage.reads())
     assert play.result("a").value == "new"
 
 
-def test_a_soft_invalidation_is_never_a_hit(stage: Stage) -> None:
+def test_soft_invalidation_is_never_a_hit(stage: Stage) -> None:
     stage.put("old", stale_ms=600_000)
     stage.value = "new"
     play = stage.play("w.invalidate a.*", w=stage.invalidates(hard=False), a=stage.reads())
     assert (play.result("a").value, play.result("a").status) == ("new", "loaded")
 
 
-# -- caffeine#1478, #373: a refresh that was dropped, and one that is stuck
+# -- caffeine#1478, #373: discarded and stuck refreshes
 
 
-def test_a_refresh_that_was_dropped_does_not_block_the_next(stage: Stage) -> None:
+def test_refresh_that_was_dropped_does_not_block_the_next(stage: Stage) -> None:
     stage.put("old")
     play = stage.play(
         "e.claim e.load w.invalidate e.publish", e=stage.refreshes(), w=stage.invalidates()
@@ -210,21 +203,21 @@ def test_a_refresh_that_was_dropped_does_not_block_the_next(stage: Stage) -> Non
     stage.value = "new"
     play.add(b=stage.reads())
     play.run("b.*")
-    assert stage.held == "new"
+    assert stage.cached == "new"
 
 
-def test_a_refresh_that_is_stuck_does_not_hold_up_the_end(stage: Stage) -> None:
+def test_stuck_refresh_does_not_delay_expiry(stage: Stage) -> None:
     stage.put("old")
     play = stage.play("e.claim", e=stage.refreshes())
-    stage.client.command("DEL", stage.keys.entry)  # its hard end
+    stage.client.command("DEL", stage.keys.entry)  # Simulates expiry.
     assert play.waits_at("e") == "load"
-    assert stage.held is None
+    assert stage.cached is None
 
 
-# -- rockscache#4, FusionCache#644, #646: every exit gives the lease back
+# -- rockscache#4, FusionCache#644, #646: releasing the lease on errors
 
 
-def test_a_loader_that_fails_gives_its_lease_back(stage: Stage) -> None:
+def test_failed_loader_releases_its_lease(stage: Stage) -> None:
     def fails() -> Any:
         raise KeyError(KEY)
 
@@ -241,7 +234,7 @@ def test_a_loader_that_fails_gives_its_lease_back(stage: Stage) -> None:
     assert stage.client.command("EXISTS", stage.keys.lease) == 0
 
 
-def test_a_value_that_can_not_be_stored_gives_its_lease_back(stage: Stage) -> None:
+def test_unstorable_value_releases_its_lease(stage: Stage) -> None:
     stage.value = Loaded("v", revision=-1)
     play = stage.play("a.get a.claim a.load a.release", a=stage.reads())
     with pytest.raises(ValueError, match="revision"):
@@ -252,22 +245,21 @@ def test_a_value_that_can_not_be_stored_gives_its_lease_back(stage: Stage) -> No
 # -- django-redis-cache#128, dogpile's default: the crash of a holder
 
 
-def test_a_holder_that_dies_blocks_nobody_for_longer_than_its_lease(stage: Stage) -> None:
+def test_crashed_loader_blocks_its_key_only_until_the_lease_expires(stage: Stage) -> None:
     play = stage.play("a.get a.claim a.crash", a=stage.reads())
     left = stage.client.command("PTTL", stage.keys.lease)
-    assert 0 < left <= 5_000  # no lease is without an end
+    assert 0 < left <= 5_000
     stage.client.command("DEL", stage.keys.lease)
     play.add(b=stage.reads())
     play.run(LOAD.format("b"))
-    assert stage.held == "old"
+    assert stage.cached == "old"
 
 
 # -- lost replies
 
 
-def test_a_lease_that_is_heard_of_too_late_is_claimed_anew(stage: Stage) -> None:
-    """Ten thousand callers on one loop: by the time it had read that the lease is its own, that had run out. What
-    it loaded was refused, and it loaded again."""
+def test_lease_is_claimed_again_after_a_slow_reply(stage: Stage) -> None:
+    """On an overloaded event loop, the lease could otherwise expire before its first renewal."""
     taken = stage.ctx.options.lease
 
     async def late(io: SimPort) -> Any:
@@ -280,57 +272,56 @@ def test_a_lease_that_is_heard_of_too_late_is_claimed_anew(stage: Stage) -> None
 
 
 @pytest.mark.parametrize("fault", ["lost", "cut"])
-def test_a_claim_whose_reply_is_lost_for_good(stage: Stage, fault: str) -> None:
-    """Beyond what the link repeats: the caller is told, and the key is free after a lease."""
+def test_claim_without_a_reply_raises(stage: Stage, fault: str) -> None:
     play = stage.play(f"a.get a.claim!{fault}", a=stage.reads())
     with pytest.raises((OutcomeUnknown, Unavailable)):
         play.result("a")
 
 
-def test_a_publication_whose_reply_is_lost_for_good(stage: Stage) -> None:
+def test_publication_without_a_reply_is_confirmed_by_reading(stage: Stage) -> None:
     play = stage.play("a.get a.claim a.load a.publish!lost a.*", a=stage.reads())
     entry = play.result("a")
     assert (entry.value, entry.status, stage.loads) == ("old", "reread", 1)
-    assert stage.held == "old"
+    assert stage.cached == "old"
 
 
-# -- revisions, PROTOCOL C3
+# -- revisions
 
 
-def test_a_lagging_replica_after_an_invalidation(stage: Stage) -> None:
+def test_lagging_replica_after_an_invalidation(stage: Stage) -> None:
     stage.value = Loaded("older", revision=1)
     play = stage.play(
         "w.invalidate a.get a.claim a.load a.publish",
         w=stage.invalidates(revision=2),
         a=stage.reads(),
     )
-    assert stage.held is None
+    assert stage.cached is None
     stage.value = Loaded("new", revision=2)
-    play.run("a.claim a.load a.publish")  # read again, from one that has caught up
+    play.run("a.claim a.load a.publish")  # The replica has caught up.
     assert play.result("a").value == "new"
 
 
-# -- limits, shown
+# -- documented limits
 
 
-def test_an_owner_that_reads_a_lagging_copy_is_accepted(stage: Stage) -> None:
-    """Ownership is not freshness: without revisions nobody can tell."""
+def test_owner_that_reads_a_lagging_copy_is_accepted(stage: Stage) -> None:
+    """Without revisions, the cache cannot detect that the source lags."""
     stage.play("w.invalidate", w=stage.invalidates())
     stage.value = "lagging"
     play = stage.play("a.*", a=stage.reads())
     assert play.result("a").published
-    assert stage.held == "lagging"
+    assert stage.cached == "lagging"
 
 
-def test_a_failover_gives_two_owners(stage: Stage) -> None:
-    """The new primary never heard of the lease: both may publish, one after the other."""
+def test_failover_gives_two_owners(stage: Stage) -> None:
+    """The new primary does not have the lease, so two owners publish in turn."""
     play = stage.play("a.get a.claim a.load", a=stage.reads())
     dump = stage.client.command("GET", stage.keys.lease)
-    stage.client.command("DEL", stage.keys.lease)  # what the replica had not got
+    stage.client.command("DEL", stage.keys.lease)  # Simulates the failover.
     stage.value = "new"
     play.add(b=stage.reads())
     play.run(LOAD.format("b"))
-    assert stage.held == "new"
-    stage.client.command("SET", stage.keys.lease, dump, "PX", 5_000)  # and failed back
+    assert stage.cached == "new"
+    stage.client.command("SET", stage.keys.lease, dump, "PX", 5_000)  # Fails back.
     play.run("a.publish")
-    assert stage.held == "old"
+    assert stage.cached == "old"

@@ -1,14 +1,12 @@
-"""Write-behind in every order: writers, readers, flushers, expiry, crashes, lost replies, lost data.
+"""Every interleaving of write-behind with expiry, crashes, lost replies and lost data.
 
-What must hold: a read never gives less than what was answered when it began; the source never goes
-back to an older version; and from every state, with everybody dead, one flush brings the newest value
-to the source and leaves the cache with it or with nothing. Each guard is taken out once.
+A read must never return less than was acknowledged before it began. The source must never return to
+an older version. From every state, one flush must bring the newest value to the source.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -26,21 +24,12 @@ from fencepost.testing import (
     failover,
     flush_all,
 )
-from support.explore import mutate
-from support.require import require
-from support.servers.valkey import find_binary
+from support.explore import clean, found, mutate
 from support.worlds.behind import BehindWorld
 
 
-@pytest.fixture(scope="module")
-def scratch() -> Iterator[ScratchServer]:
-    require("valkey", find_binary("valkey") is not None)
-    with ScratchServer(None) as server:
-        yield server
-
-
-class Explored:
-    """Explores on one server."""
+class Explorer:
+    """Explores scenarios on one server."""
 
     def __init__(self, server: ScratchServer) -> None:
         self.server = server
@@ -68,38 +57,20 @@ class Explored:
 
 
 @pytest.fixture
-def run(scratch: ScratchServer) -> Explored:
-    return Explored(scratch)
-
-
-def clean(report: Report) -> None:
-    report.check()
-    assert not report.bounded_by, report
-
-
-def found(report: Report, *words: str) -> None:
-    assert report.finding is not None, "the guard is not missed"
-    assert any(word in report.finding.message for word in words), report.finding.message
-
-
-def changed(verb: str, old: str, new: str) -> BehindScripts:
-    """The journal's scripts with one line of one of them changed."""
-    script = getattr(BEHIND, verb)
-    assert script.plain.count(old) == 1, f"{verb}.lua has {script.plain.count(old)} × {old!r}"
-    change = {verb: script.with_text(script.plain.replace(old, new))}
-    return dataclasses.replace(BEHIND, **change)
+def run(scratch: ScratchServer) -> Explorer:
+    return Explorer(scratch)
 
 
 # -- readers, writers, a flusher
 
 
-def test_who_reads_after_a_write_is_given_it_or_a_newer_one(run: Explored) -> None:
+def test_read_after_a_write_returns_it_or_a_newer_value(run: Explorer) -> None:
     world = BehindWorld()
     actors = {"w": world.writes(2), "r": world.reads(2), "f": world.flushes()}
     clean(run(world, actors, {"x": expiry(2)}))
 
 
-def test_two_writers_a_reader_and_a_flusher(run: Explored) -> None:
+def test_two_writers_a_reader_and_a_flusher(run: Explorer) -> None:
     world = BehindWorld()
     actors = {
         "w": world.writes(2),
@@ -110,7 +81,7 @@ def test_two_writers_a_reader_and_a_flusher(run: Explored) -> None:
     clean(run(world, actors))
 
 
-def test_an_invalidation_does_not_bring_back_what_the_source_has(run: Explored) -> None:
+def test_invalidation_does_not_expose_the_old_value_of_the_source(run: Explorer) -> None:
     world = BehindWorld()
     actors = {
         "w": world.writes(2),
@@ -125,28 +96,28 @@ def lost_entry(world: BehindWorld) -> Move:
     return delete(world.keys.entry)
 
 
-def test_an_entry_that_is_lost_alone_is_read_from_the_journal(run: Explored) -> None:
+def test_entry_that_is_lost_alone_is_read_from_the_journal(run: Explorer) -> None:
     world = BehindWorld()
     actors = {"w": world.writes(2), "r": world.reads(2), "f": world.flushes()}
     clean(run(world, actors, {"x": lost_entry(world)}))
 
 
-# -- flushers that are doubled, paused, killed, or hear nothing
+# -- duplicated, paused and killed flushers
 
 
-def test_two_flushers_and_a_change_of_mind(run: Explored) -> None:
+def test_two_flushers_and_two_writes(run: Explorer) -> None:
     world = BehindWorld()
     actors = {"w": world.writes(2, 3), "f": world.flushes(), "g": world.flushes()}
     clean(run(world, actors))
 
 
-def test_a_flusher_killed_at_any_point_costs_nothing(run: Explored) -> None:
+def test_flusher_killed_at_any_point_costs_nothing(run: Explorer) -> None:
     world = BehindWorld()
     actors = {"w": world.writes(2, 3), "f": world.flushes(), "g": world.flushes()}
     clean(run(world, actors, crashes=frozenset({"f", "w"})))
 
 
-def test_replies_are_lost_at_any_point(run: Explored) -> None:
+def test_replies_are_lost_at_any_point(run: Explorer) -> None:
     world = BehindWorld()
     actors = {"w": world.writes(2), "v": world.writes(3), "f": world.flushes(tries=3)}
     labels = frozenset({"put", "claim", "ack", "save"})
@@ -156,28 +127,29 @@ def test_replies_are_lost_at_any_point(run: Explored) -> None:
 # -- the server loses its data
 
 
-def test_everything_is_lost_and_an_old_flusher_comes_back(run: Explored) -> None:
-    """What was not saved is gone, as it may be; but nothing older is saved over what came after."""
+def test_everything_is_lost_and_an_old_flusher_comes_back(run: Explorer) -> None:
+    """Unsaved values may be lost, but an older value must not overwrite a newer one."""
     world = BehindWorld()
     actors = {"w": world.writes(2), "v": world.writes(3), "f": world.flushes()}
     clean(run(world, actors, {"x": flush_all()}, heal=False))
 
 
-def test_a_failover_to_a_replica_that_has_less(run: Explored) -> None:
-    """A journal that comes back holds what was saved long ago: its version is compared."""
+def test_failover_to_a_lagging_replica(run: Explorer) -> None:
+    """The restored journal contains old values, which the version check skips."""
     world = BehindWorld()
     actors = {"w": world.writes(2, 3), "f": world.flushes(2)}
     clean(run(world, actors, {"x": failover()}, heal=False))
 
 
-# -- each guard is missed
+# -- negative controls
 
 
 @pytest.mark.parametrize(
     ("scripts", "words"),
     [
         pytest.param(
-            changed(
+            mutate(
+                BEHIND,
                 "put",
                 "redis.call('SET', entry, value)",
                 "redis.call('SET', entry, value, 'PX', ttl_ms)",
@@ -186,18 +158,20 @@ def test_a_failover_to_a_replica_that_has_less(run: Explored) -> None:
             id="an unsaved entry may end since the journal answers",
         ),
         pytest.param(
-            changed("put", "stop(lease, marks, intents, known, remember_ms)\n", ""),
+            mutate(BEHIND, "put", "revoke(lease, meta, intents, highest, remember_ms)\n", ""),
             ("was answered before", "the cache holds"),
-            id="put takes the lease",
+            id="put revokes the lease",
         ),
         pytest.param(
-            changed("ack", "if kept[1] and kept[1] ~= version then", "if false then"),
+            mutate(BEHIND, "ack", "if record[1] and record[1] ~= version then", "if false then"),
             ("the source holds",),
             id="ack compares the version",
         ),
     ],
 )
-def test_the_journal_needs(run: Explored, scripts: BehindScripts, words: tuple[str, ...]) -> None:
+def test_control_journal_script_mutants(
+    run: Explorer, scripts: BehindScripts, words: tuple[str, ...]
+) -> None:
     world = BehindWorld(behind_scripts=scripts)
     actors = {"w": world.writes(2, 3), "r": world.reads(), "f": world.flushes()}
     report = run(world, actors, {"x": expiry(2)})
@@ -216,14 +190,14 @@ FORGETS = mutate(
 )
 
 
-def test_a_load_needs_to_be_refused_beside_a_journal(run: Explored) -> None:
+def test_control_lease_granted_despite_an_unsaved_value(run: Explorer) -> None:
     world = BehindWorld(scripts=NO_JOURNAL)
     actors = {"w": world.writes(2), "r": world.reads(2)}
     found(run(world, actors, {"x": lost_entry(world)}), "was answered before")
 
 
-def test_an_invalidation_may_forget_the_entry_since_the_journal_answers(run: Explored) -> None:
-    """Keeping it is for ``peek`` and for speed: what counts is that no load is granted."""
+def test_journal_serves_reads_even_if_invalidation_deletes_the_entry(run: Explorer) -> None:
+    """The entry is kept only for ``peek`` and for speed."""
     world = BehindWorld(scripts=FORGETS)
     actors = {"w": world.writes(2), "i": world.invalidates(), "r": world.reads(2)}
     clean(run(world, actors))
@@ -234,27 +208,27 @@ def test_an_invalidation_may_forget_the_entry_since_the_journal_answers(run: Exp
 
 
 @pytest.mark.parametrize("compares", ["fence", "version"])
-def test_one_of_fence_and_version_is_enough_for_whole_batches(run: Explored, compares: str) -> None:
+def test_one_of_fence_and_version_is_enough_for_whole_batches(run: Explorer, compares: str) -> None:
     kept = {"fenced": compares == "fence", "versioned": compares == "version"}
     world = BehindWorld(source=kept)
     actors = {"w": world.writes(2, 3), "f": world.flushes(), "g": world.flushes()}
     clean(run(world, actors))
 
 
-def test_without_either_a_paused_flusher_writes_the_older_value(run: Explored) -> None:
+def test_control_paused_flusher_without_fence_or_version_check(run: Explorer) -> None:
     world = BehindWorld(source={"fenced": False, "versioned": False})
     actors = {"w": world.writes(2, 3), "f": world.flushes(), "g": world.flushes()}
     found(run(world, actors), "came after")
 
 
-def test_a_journal_that_comes_back_needs_the_versions(run: Explored) -> None:
+def test_control_restored_journal_without_version_check(run: Explorer) -> None:
     world = BehindWorld(source={"versioned": False})
     actors = {"w": world.writes(2, 3), "f": world.flushes(2)}
     found(run(world, actors, {"x": failover()}, heal=False), "came after")
 
 
-def test_lost_data_needs_the_epoch(run: Explored) -> None:
-    """Fences begin anew then: a flusher of the time before has one that is not too small."""
+def test_control_data_loss_without_epoch_check(run: Explorer) -> None:
+    """Fencing tokens restart after data loss, so an old flusher's token can be high enough."""
     world = BehindWorld(source={"epochs": False, "versioned": False})
     actors = {
         "w": world.writes(2),
@@ -265,10 +239,11 @@ def test_lost_data_needs_the_epoch(run: Explored) -> None:
     found(run(world, actors, {"x": flush_all()}, heal=False), "came after")
 
 
-def test_an_entry_that_is_lost_is_not_made_of_nothing(run: Explored) -> None:
-    blind = changed(
+def test_acknowledgement_does_not_recreate_a_lost_entry(run: Explorer) -> None:
+    blind = mutate(
+        BEHIND,
         "ack",
-        "redis.pcall('GETRANGE', entry, 2, 23) == kept[2]:sub(3, 24) and left_ms > 0",
+        "redis.pcall('GETRANGE', entry, 2, 23) == record[2]:sub(3, 24) and left_ms > 0",
         "left_ms > 0",
     )
     world = BehindWorld(behind_scripts=blind)

@@ -1,8 +1,7 @@
-"""Callers of one key in a process of its own. It says each step, and is told when to go on.
+"""Runs many concurrent readers of one key. Arguments: URL NAMESPACE COALESCE CALLERS.
 
-    python -m support.programs.cache_crowd URL NAMESPACE COALESCE CALLERS
-
-``ready``, go, ``joined`` (all callers share one flight), go, then a line of JSON.
+It prints ``ready``, then ``joined`` once all callers share a flight, and waits for a line of input
+after each. Finally it prints a JSON report.
 """
 
 from __future__ import annotations
@@ -25,31 +24,29 @@ async def main(url: str, namespace: str, coalesce: Any, callers: int) -> None:
         await go.wait()
         return "v"
 
-    def told() -> Any:
+    def next_line() -> Any:
         return loop.run_in_executor(None, sys.stdin.readline)
 
     patient = {"lease": 60, "load_limit": 60, "wait": 60}  # the machine may be busy
     async with AsyncClient.from_url(url, namespace=namespace, budget=60.0) as client:
         products = client.cache("products", coalesce=coalesce, **patient)
-        await products.peek(
-            "nothing"
-        )  # connected, and agreed on what all processes must have alike
+        await products.peek("nothing")  # Connects and checks the shard count.
         print("ready", flush=True)
-        await told()
+        await next_line()
         calls = [asyncio.ensure_future(products.get("k", load)) for _ in range(callers)]
         flights: Any = products._flights
         await until(lambda: (flight := flights.find("k")) and flight.callers == callers)
-        if coalesce == "process":  # its own load, though another process may be quicker
+        if coalesce == "process":  # Start this process's load before the other one finishes.
             await until(lambda: bool(loads))
         print("joined", flush=True)
-        await told()
+        await next_line()
         go.set()
         values = set(await asyncio.gather(*calls))
         del calls
         gc.collect()
         left = len(flights._by_name) + len(flights._tasks)
-        told_of = {"loads": len(loads), "values": sorted(values), "left": left}
-        print(json.dumps(told_of), flush=True)
+        report = {"loads": len(loads), "values": sorted(values), "left": left}
+        print(json.dumps(report), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,86 @@
+"""``set``, ``touch`` and conditional loads."""
+
+from __future__ import annotations
+
+import pytest
+
+from fencepost.cache import (
+    Loaded,
+    NotModified,
+)
+from fencepost.errors import RefreshRejected, Refused
+from support.adapters.cache import (
+    Loader,
+    Make,
+    both_apis,
+    put,
+)
+
+
+@both_apis
+async def test_set_and_touch(make: Make, kind: str) -> None:
+    api = make(ttl=10)
+    entry = await api.set("k", Loaded("v", revision=5), ttl=20, tags=["g"])
+    assert (entry.revision, entry.tags) == (5, ("g",))
+    with pytest.raises(RefreshRejected, match="revision 5") as caught:
+        await api.set("k", Loaded("older", revision=4))
+    assert caught.value.reason == "older"
+    assert await api.touch("k", ttl=500)
+    assert await api.command("PTTL", api.key("k").entry) > 400_000
+    assert not await api.touch("other")
+    await api.command("RPUSH", api.key("list").entry, "x")
+    assert not await api.touch("list")
+    await api.set("k", None)
+    peeked = await api.peek("k")
+    assert peeked is not None
+    assert peeked.status == "negative"
+
+
+@both_apis
+async def test_touch_does_not_revive_an_invalidated_entry(make: Make, kind: str) -> None:
+    api = make(stale=600)
+    await api.set("kept", "old")
+    await api.invalidate("kept", hard=False)
+    await api.set("tagged", "old", tags=["g"])
+    await api.invalidate_tags("g")
+    assert not await api.touch("kept")
+    assert not await api.touch("tagged")
+    assert (await api.peek("kept")).status == "stale"
+
+
+@both_apis
+async def test_touch_keeps_the_stale_period_of_the_entry(make: Make, kind: str) -> None:
+    api = make(stale=600)
+    await api.set("k", Loaded("v", stale=0))
+    assert await api.touch("k", ttl=100)
+    assert await api.command("PTTL", api.key("k").entry) <= 100_000
+
+
+@both_apis
+async def test_not_modified_keeps_the_previous_value(make: Make, kind: str) -> None:
+    api, loader = make(stale=600), Loader(kind, NotModified)
+    loader.value = NotModified()
+    await put(api, "k", "kept", age=5, revision=4)
+    await api.get("k", loader.load, conditional=True)
+    while (entry := await api.entry("k", loader.load, conditional=True)).status == "stale":
+        pass
+    assert (entry.value, entry.revision, loader.calls) == ("kept", 4, 1)
+    shown = loader.arguments[0][0]
+    assert (shown.value, shown.revision) == ("kept", 4)
+    with pytest.raises(Refused, match="NotModified"):
+        await api.get("other", loader.load, conditional=True)
+    assert loader.arguments[-1] == (None,)
+    (explanation,) = (await api.explain("other")).refreshes
+    assert (explanation.verdict, explanation.reason) == ("failed", "Refused")
+
+
+@both_apis
+async def test_not_modified_keeps_or_overrides_the_stale_period(make: Make, kind: str) -> None:
+    api = make(ttl=60, stale=600)
+    await api.get("k", Loader(kind, Loaded("v", stale=0)).load)
+    for answer, ends_in in ((NotModified(), 60), (NotModified(ttl=5, stale=7), 12)):
+        await api.refresh("k", Loader(kind, answer).load, conditional=True)
+        explanation = await api.explain("k")
+        assert explanation.ends_in == pytest.approx(ends_in, abs=4)
+    with pytest.raises(Refused, match="ttl"):
+        await api.refresh("k", Loader(kind, NotModified(ttl=0)).load, conditional=True)
