@@ -60,7 +60,7 @@ def hot(client: Client, cache: Any, *, waited: bool = True) -> Any:
 def count_reads(client: Client) -> Counter[str]:
     """Start counting the reads of each Redis key."""
     counts: Counter[str] = Counter()
-    server: Any = client._server
+    server: Any = client.transport()
     run = server.run_shared
 
     def counting(call: Any) -> Any:
@@ -91,8 +91,8 @@ def test_hot_key_is_read_from_all_copies_until_it_cools(
     client.hotkeys.stop()
     cache.get("hot", lambda: 2)
     assert counts[cache._context.entry("hot")] == 1
-    told = [event for event in events if isinstance(event, HotRead)]
-    assert told == [HotRead("p", "hot", "copied"), HotRead("p", "hot", "")]
+    reports = [event for event in events if isinstance(event, HotRead)]
+    assert reports == [HotRead("p", "hot", "copied"), HotRead("p", "hot", "")]
 
 
 def test_copies_have_different_slots(open_client: Callable[..., Client]) -> None:
@@ -102,14 +102,15 @@ def test_copies_have_different_slots(open_client: Callable[..., Client]) -> None
     assert len({client.command("CLUSTER", "KEYSLOT", name) for name in names}) == len(names)
 
 
+@pytest.mark.extended
 def test_on_a_cluster_a_hot_key_is_read_from_several_nodes(
     cluster: ClusterProcess, namespace: str
 ) -> None:
     def gets() -> list[int]:
         """Return the number of GET commands on each node."""
-        told = [cluster.raw(node, "INFO", "commandstats") for node in range(cluster.size)]
-        found = [re.search(rb"cmdstat_get:calls=(\d+)", text) for text in told]
-        return [int(one[1]) if one else 0 for one in found]
+        reports = [cluster.raw(node, "INFO", "commandstats") for node in range(cluster.size)]
+        found = [re.search(rb"cmdstat_get:calls=(\d+)", text) for text in reports]
+        return [int(match[1]) if match else 0 for match in found]
 
     with Client.from_url(cluster.url, namespace=namespace) as client:
         cache = client.cache("p", hot=HotOptions(near=None, copies=16, copies_ttl=3600.0))
@@ -180,6 +181,7 @@ def test_newly_hot_key_does_not_read_older_copies(
     assert cache.get("hot", lambda: 3) == 2
 
 
+@pytest.mark.extended
 def test_remote_change_is_visible_after_the_copies_expire(
     open_client: Callable[..., Client],
 ) -> None:
@@ -202,8 +204,8 @@ def test_copy_of_an_expired_entry_is_not_used(
     assert cache.get("hot", lambda: 3) == 1
     client.cache("p").set("hot", 2)
     assert cache.get("hot", lambda: 3) == 1
-    now = client._server.server_ms
-    client._server.server_ms = lambda: now() + 61_000.0  # type: ignore[method-assign]
+    now = client.port.server_ms
+    client.port.server_ms = lambda: now() + 61_000.0  # type: ignore[method-assign]
     entry, counts = cache._context.entry("hot"), count_reads(client)
     cache.get("hot", lambda: 3)
     assert counts[entry] == 1

@@ -114,11 +114,12 @@ def test_permit_is_released_when_no_thread_can_start(
         assert cache.get("b", lambda: "w") == "w"
 
 
+@pytest.mark.extended
 def test_failure_to_request_a_permit_releases_the_lease(
     server_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def none_left(thread: threading.Thread) -> None:
-        if thread.name == "fencepost-keeper":
+        if thread.name == "fencepost-lease-renewer":
             raise RuntimeError("can't start new thread")
         start(thread)
 
@@ -172,11 +173,11 @@ async def test_thread_that_takes_too_long_keeps_its_permit(
 async def make_async(server_url: str, namespace: str) -> Any:
     made: list[CacheAdapter] = []
 
-    def one(**options: Any) -> CacheAdapter:
+    def create(**options: Any) -> CacheAdapter:
         made.append(CacheAdapter("async", server_url, namespace, **options))
         return made[-1]
 
-    yield one
+    yield create
     for api in made:
         await api.close()
 
@@ -185,6 +186,7 @@ async def make_async(server_url: str, namespace: str) -> Any:
 
 
 @both_apis
+@pytest.mark.extended
 async def test_without_the_server_a_process_bounds_its_own_loads(
     server: ServerProcess, namespace: str, kind: str
 ) -> None:
@@ -233,7 +235,7 @@ async def test_on_down_raise_applies_to_the_permit(
         def gone(*_: Any, **__: Any) -> Any:
             raise Unavailable("a test says so")
 
-        api.cache._context.limiter._semaphore._take = gone
+        api.cache._context.limiter._semaphore._admit = gone
         with pytest.raises(Unavailable):
             await api.get("k", loader.load)
         assert loader.calls == 0
@@ -278,8 +280,8 @@ print(most, flush=True)
 def spawn(server_url: str, namespace: str) -> Iterator[Callable[..., subprocess.Popen[str]]]:
     made: list[subprocess.Popen[str]] = []
 
-    def one(total: int, me: int, hangs: str = "") -> subprocess.Popen[str]:
-        words = [server_url, namespace, str(total), str(me), hangs]
+    def create(total: int, index: int, hangs: str = "") -> subprocess.Popen[str]:
+        words = [server_url, namespace, str(total), str(index), hangs]
         made.append(
             subprocess.Popen(
                 [sys.executable, "-c", LOADS, *words],
@@ -291,7 +293,7 @@ def spawn(server_url: str, namespace: str) -> Iterator[Callable[..., subprocess.
         )
         return made[-1]
 
-    yield one
+    yield create
     for process in made:
         process.kill()
         process.communicate()
@@ -310,7 +312,8 @@ def resume(process: subprocess.Popen[str]) -> None:
     process.stdin.flush()
 
 
-@pytest.mark.parametrize("total", [1, 0], ids=["one in all", "control"])
+@pytest.mark.parametrize("total", [1, 0], ids=["limited", "control"])
+@pytest.mark.extended
 def test_processes_never_load_more_at_once_than_their_total(spawn: Any, total: int) -> None:
     """Each loader counts concurrent loads. The control without a limit sees more than one."""
     most: list[int] = []
@@ -324,6 +327,7 @@ def test_processes_never_load_more_at_once_than_their_total(spawn: Any, total: i
     assert max(most) == 1 if total else max(most) >= 2
 
 
+@pytest.mark.extended
 def test_permit_of_a_killed_process_expires(spawn: Any, server_url: str, namespace: str) -> None:
     dead = spawn(1, 0, "hangs")
     assert read_line(dead) == "ready"

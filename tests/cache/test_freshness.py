@@ -108,7 +108,7 @@ async def test_background_refresh_failure_is_logged_once(
 @both_apis
 @pytest.mark.parametrize("policy", ["reread", "stale"])
 @pytest.mark.parametrize(
-    "brings", [OSError("down"), {1: object()}, Loaded("older", revision=1)], ids=type
+    "outcome", [OSError("down"), {1: object()}, Loaded("older", revision=1)], ids=type
 )
 async def test_unsuccessful_refresh_is_not_retried_immediately(
     make: Make, kind: str, outcome: Any, policy: str, monkeypatch: pytest.MonkeyPatch
@@ -182,3 +182,39 @@ async def test_freshness_uses_the_server_clock(make: Make, kind: str) -> None:
     seconds, micros = await api.command("TIME")
     theirs = int(seconds) * 1000 + int(micros) / 1000
     assert api.client.port.server_ms() == pytest.approx(theirs, abs=1_000)
+
+
+@both_apis
+@pytest.mark.parametrize("soft", [False, True], ids=["expired", "softly invalidated"])
+@pytest.mark.parametrize("wait", ["failed refresh", "rejected refresh", "get_many"])
+async def test_stale_value_is_not_served_after_a_wait_past_its_deadline(
+    make, open_client, monkeypatch, soft, wait
+):
+    api, other = make(stale=600, soft_limit=30, on_rejected="stale"), open_client()
+    await put(api, "k", "old", age=5)
+    if soft:
+        await api.invalidate("k", hard=False)
+    server_ms, slow_loads = api.client.port.server_ms, []
+
+    def pass_the_deadline():
+        slow_loads.append(1)
+        monkeypatch.setattr(api.client.port, "server_ms", lambda: server_ms() + 601_000)
+        other.command("DEL", api.key("k").entry, api.key("k").lease)
+
+    def load():
+        if not slow_loads:
+            pass_the_deadline()
+            if wait == "failed refresh":
+                raise ConnectionError
+        return "new"
+
+    def load_many(keys):
+        if keys == ["missing"]:
+            pass_the_deadline()
+        return dict.fromkeys(keys, "new")
+
+    if wait == "get_many":
+        await api.command("SET", api.key("k").lease, "s" * 22, "PX", 600_000)
+        assert await api.get_many(["k", "missing"], load_many) == {"k": "new", "missing": "new"}
+    else:
+        assert await api.get("k", load) == "new"

@@ -45,7 +45,7 @@ def test_key_enters_and_leaves_the_near_cache_with_events(
     assert [event for event in events if isinstance(event, HotHeld)] == [HotHeld("p", "hot", True)]
     client.hotkeys.stop()
     assert held(cache) == set()
-    assert [event.entries for event in events if isinstance(event, HotHeld)] == [True, False]
+    assert [event.held for event in events if isinstance(event, HotHeld)] == [True, False]
     cache.get("hot", lambda: 1)
     assert held(cache) == set()
 
@@ -77,7 +77,7 @@ def test_frequently_written_key_is_not_stored(open_client: Callable[..., Client]
         cache.get("hot", lambda: 1)
         cache.set("hot", 1)
     merge(client)
-    assert [one.name for one in client.hotkeys.hot()] == ["cache:p:hot"]
+    assert [key.name for key in client.hotkeys.hot()] == ["cache:p:hot"]
     assert cache._local.near is not None
     assert cache._local.near.reserve("hot") is None
 

@@ -288,3 +288,11 @@ def test_forked_child_has_threads_of_its_own_for_plain_loaders(
         assert runner.run(get("parent")) == b"parent"
         assert in_child(lambda: asyncio.run(get("child"))) == b"child"
         runner.run(client.aclose())
+
+
+@both_apis
+async def test_quick_load_starts_no_renewal(make, monkeypatch):
+    api, spawned = make(lease=600, load_limit=600, remember=600), []
+    monkeypatch.setattr(api.client.port, "spawn", spawned.append)
+    assert (await api.entry("k", lambda: "v")).published
+    assert not spawned

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import random
 import threading
 from collections.abc import Callable, Iterator
@@ -14,7 +15,7 @@ import pytest
 
 from fencepost import AsyncClient, Client
 from fencepost._core.aio import clock
-from fencepost.cache import Cache, Loaded, NearOptions
+from fencepost.cache import Cache, CacheOptions, Codec, Loaded, NearOptions
 from fencepost.cache.engine.local_state import NearEntry
 from fencepost.cache.near import NearCache
 from fencepost.cache.protocol.result import Result
@@ -95,6 +96,7 @@ def test_near_hit_skips_the_server_and_sees_remote_changes(
 
 
 @pytest.mark.parametrize("control", [False, True], ids=["real", "control"])
+@pytest.mark.extended
 def test_invalidations_arrive_from_every_cluster_node(
     cluster: ClusterProcess, open_client: Callable[..., Client], control: bool
 ) -> None:
@@ -325,17 +327,44 @@ def test_without_resp3_changes_come_as_messages(
     until_sync(lambda: mine.get("k", lambda: 0) == 3)
 
 
-def test_near_cache_degrades_without_tracking(
-    restricted: ServerProcess, open_client: Callable[..., Client], caplog: pytest.LogCaptureFixture
-) -> None:
-    mine = open_client(as_user(restricted, "untracked")).cache("products", near=LONG)
-    near = near_of(mine)
-    mine.get("k", lambda: 1)
-    until_sync(lambda: "can't tell of changes" in caplog.text)
-    for _ in range(3):
-        mine.get("k", lambda: 1)
-    assert not near.listening
-    assert len(near.entries) == 0
+def test_near_cache_degrades_with_one_warning_without_tracking(restricted, open_client, caplog):
+    cache = open_client(as_user(restricted, "untracked")).cache("products", near=LONG)
+    other = open_client(restricted.url).cache("products")
+    cache.get("k", lambda: 0)
+    until_sync(lambda: caplog.records)
+    for value in range(20):
+        other.set("k", value)
+        assert [cache.get("k", pytest.fail) for _ in range(2)] == [value, value]
+    assert cache.stats()["near"] == {"entries": 0, "listening": False, "drops": 0, "losses": 0}
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
+
+
+@pytest.mark.parametrize("entry", ["slow", "compressed", "other format"])
+def test_slow_and_compressed_values_are_stored(open_client, monkeypatch, entry):
+    client, value = open_client(), ["x" * 1_000]
+    monkeypatch.setattr(client.port, "chance", lambda: 0.0)  # No early refresh.
+    cache = client.cache("products", near=NearOptions(ttl=3600))
+    if entry == "slow":
+        raw = packed(value, fresh_until=int(client.port.server_ms()) + 600_000, cost_ms=300_000)
+        client.command("SET", cache._context.entry("k"), raw)
+    else:
+        codec = Codec(zstd_above=10) if entry == "compressed" else Codec(format="json")
+        client.cache("products", codec=codec, ttl=600).set("k", value)
+    warm(cache, "k").append("changed by the first caller")
+    hits = cache.stats()["hits"]
+    assert [cache.get("k", pytest.fail) for _ in range(5)] == [value] * 5
+    assert cache.stats()["hits"] == hits
+
+
+def test_collected_cache_closes_its_tracking_connection(open_client):
+    client = open_client()
+    cache = Cache(client, "products", codec=Codec(), options=CacheOptions(near=LONG))
+    warm(cache, "k")
+    near = near_of(cache)
+    del cache
+    gc.collect()
+    until_sync(lambda: not near.listening)
+    assert near.losses == 1
 
 
 def test_flushall_empties_the_near_cache(
@@ -635,7 +664,7 @@ def test_reader_never_returns_an_expired_near_entry(open_client):
         lambda near: near._init_process_state(),
         lambda near: near.store("k", near.reserve("k"), "new", clock(), 100),
     ],
-    ids=["own", "heard", "flushed", "lost", "found", "forked", "read anew"],
+    ids=["own", "remote", "flushall", "disconnect", "connect", "fork", "reread"],
 )
 def test_each_kind_of_change_removes_the_near_entry(change):
     near = NearCache(LONG, lambda key: f"entry:{key}")
@@ -717,6 +746,7 @@ def stale_reads(
         return reads, wrong, near.stats()
 
 
+@pytest.mark.extended
 def test_no_read_is_staler_than_its_bound(
     server: ServerProcess, open_client: Callable[..., Client]
 ) -> None:

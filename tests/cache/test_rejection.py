@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 
 import pytest
 
 from fencepost.cache import (
     Loaded,
 )
-from fencepost.errors import RefreshRejected
+from fencepost.errors import OutcomeUnknown, RefreshRejected
 from support.adapters.cache import (
     Loader,
     Make,
     both_apis,
+    get_one,
     put,
+    single_and_bulk,
 )
 
 
@@ -115,3 +118,79 @@ async def test_outdated_revision_is_never_returned(make: Make, kind: str) -> Non
         await api.get("k", loader.load)
     assert (caught.value.reason, loader.calls) == ("older", 2)
     assert (await api.explain("k")).revision_floor == 7
+
+
+@both_apis
+@single_and_bulk
+@pytest.mark.parametrize("cached", [True, False])
+async def test_last_rejected_value_is_discarded(make, open_client, bulk, cached):
+    api, other, loads = make(), open_client().cache("products"), itertools.count(1)
+
+    def load():
+        number = next(loads)
+        other.invalidate("k")
+        if cached and number == 3:
+            other.set("k", "newer")
+        return number
+
+    assert await get_one(api, bulk, load) == ("newer" if cached else 4)
+    assert (api.count["rejected_invalidated"], api.count["unpublished"]) == (3, int(not cached))
+
+
+@both_apis
+@single_and_bulk
+async def test_value_loaded_during_a_write_through_is_discarded(make, kind, bulk):
+    api, save, loader = make(), Loader(kind, held=True), Loader("threads", "old", held=True)
+    writing = asyncio.ensure_future(make().write_through("k", "new", save.load))
+    await save.wait_began()
+    reading = asyncio.ensure_future(get_one(api, bulk, loader.load))
+    await loader.wait_began()
+    loader.value = "new"  # The save has committed, but has not returned.
+    loader.go.set()
+    assert await reading == "new"
+    assert (api.count["rejected_writing"], await api.peek("k")) == (1, None)
+    save.go.set()
+    assert (await writing).published
+
+
+@both_apis
+@single_and_bulk
+@pytest.mark.parametrize(
+    ("lease", "expected"), [("valid", 1), ("expired", 2), ("replaced", "newer")]
+)
+async def test_publication_without_a_reply(make, open_client, monkeypatch, bulk, lease, expected):
+    """The value is returned only while its lease is intact."""
+    api, other = make(lease=600, load_limit=600, remember=600), open_client().cache("products")
+    port, loads = api.client.port, itertools.count(1)
+    run, now = port.run, port.now
+
+    async def no_reply(call, *args):
+        if lease == "replaced" and call.verb != "publish":
+            return await run(call)
+        raise OutcomeUnknown("no reply")
+
+    def load():
+        monkeypatch.setattr(port, "run", no_reply)
+        if lease == "replaced":
+            other.set("k", "newer")
+        else:
+            monkeypatch.setattr(port, "all", no_reply)
+        if lease == "expired":
+            monkeypatch.setattr(port, "now", lambda: now() + 601)
+        return next(loads)
+
+    assert await get_one(api, bulk, load) == expected
+
+
+@both_apis
+@single_and_bulk
+async def test_uncached_load_respects_the_revision_floor(make, open_client, bulk):
+    api, other, revisions = make(rounds=1), open_client().cache("products"), [6, 7]
+
+    def load():
+        other.invalidate("k", revision=7)
+        return Loaded("v", revision=revisions.pop())
+
+    with pytest.raises(RefreshRejected) as caught:
+        await get_one(api, bulk, load)
+    assert (caught.value.reason, revisions) == ("older", [])

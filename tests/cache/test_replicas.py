@@ -14,7 +14,7 @@ from fencepost._core.port import run_sync
 from fencepost.cache import HotOptions
 from fencepost.errors import Refused
 from fencepost.observe import HotRead
-from support.adapters.cache import CacheAdapter, both_apis
+from support.adapters.cache import CacheAdapter
 from support.require import require
 from support.servers.cluster import ClusterProcess
 from support.servers.replicas import Pair
@@ -106,11 +106,11 @@ Open = Callable[..., Reader]
 async def opened(kind: str, namespace: str) -> AsyncIterator[Open]:
     apis: list[Reader] = []
 
-    def one(url: str, **more: Any) -> Reader:
+    def create(url: str, **more: Any) -> Reader:
         apis.append(Reader(kind, url, namespace, **more))
         return apis[-1]
 
-    yield one
+    yield create
     for api in apis:
         await api.close()
 
@@ -130,8 +130,8 @@ async def test_hot_key_is_read_from_a_replica_until_it_cools(pair: Pair, opened:
     assert await api.read() == 1
     assert api.replica_reads == before + 50
     assert api.client.hotkeys.reactions() == {}
-    told = [event.how for event in events if isinstance(event, HotRead)]
-    assert told == ["replica", ""]
+    strategies = [event.how for event in events if isinstance(event, HotRead)]
+    assert strategies == ["replica", ""]
 
 
 @pytest.mark.parametrize("kind", ["async"])
@@ -167,14 +167,14 @@ async def test_disconnected_replica_is_not_used_beyond_the_lag_limit(
 async def test_control_without_the_lag_check_returns_an_old_value(pair: Pair, opened: Open) -> None:
     """Both readers have an advanced clock, and only one checks the heartbeat."""
     api, careless, other = (opened(pair.url) for _ in range(3))
-    for one in (api, careless):
-        await one.heat()
+    for reader in (api, careless):
+        await reader.heat()
     await api.settle()
     pair.fall_behind()
     await other.set("hot", 2)
-    for one in (api, careless):
-        assert await one.read() == 1  # within the bound
-        one.cache._local.router._replicas.now = lambda: clock() + LONG + 1
+    for reader in (api, careless):
+        assert await reader.read() == 1  # within the bound
+        reader.cache._local.router._replicas.now = lambda: clock() + LONG + 1
     careless.cache._local.router._replicas.lag = math.inf
     assert await api.read() == 2
     assert await careless.read() == 1
@@ -190,6 +190,7 @@ def end(pair: Pair) -> None:
 
 @pytest.mark.parametrize("trouble", [stop, end])
 @both_apis
+@pytest.mark.extended
 async def test_primary_serves_reads_when_the_replica_fails(
     pair: Pair, opened: Open, trouble: Callable[[Pair], None]
 ) -> None:
@@ -272,6 +273,7 @@ async def test_primary_without_replicas_serves_reads(server_url: str, opened: Op
 
 
 @both_apis
+@pytest.mark.extended
 async def test_replicas_of_the_keys_own_node_are_found(several: str, opened: Open) -> None:
     api = opened(several)
     await api.heat()

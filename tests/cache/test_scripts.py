@@ -260,7 +260,7 @@ def test_invalid_ttl_changes_nothing(key: Key, verb: str, ttl_ms: Any) -> None:
         "begin": lambda: key.begin(OLD, ttl_ms),
         "touch": lambda: key.touch(OTHER, ttl_ms),
     }
-    with pytest.raises(ServerError, match="positive whole number"):
+    with pytest.raises(ServerError, match="positive integer"):
         calls[verb]()
     assert key.everything() == before
     assert key.value == "before"
@@ -555,7 +555,7 @@ def test_invalidation_prevents_a_writer_from_publishing(key: Key) -> None:
 
 
 def test_every_script_is_covered() -> None:
-    assert {one.name for one in dataclasses.fields(SCRIPTS)} == {
+    assert {field.name for field in dataclasses.fields(SCRIPTS)} == {
         *("claim", "renew", "release", "publish", "invalidate", "set"),
         *("touch", "discard", "stamp", "write_begin", "write_end"),
     }

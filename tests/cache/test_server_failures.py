@@ -9,9 +9,17 @@ from typing import Any
 
 import pytest
 
-from fencepost.cache import CacheBypassed, Loaded
+from fencepost.cache import (
+    CacheBypassed,
+    Loaded,
+)
 from fencepost.cache.engine.breaker import FAILURES, Breaker
-from fencepost.errors import ClientClosed, OutcomeUnknown, Overloaded, Unavailable
+from fencepost.errors import (
+    ClientClosed,
+    OutcomeUnknown,
+    Overloaded,
+    Unavailable,
+)
 from support.adapters.cache import (
     CacheAdapter,
     Loader,
@@ -74,6 +82,7 @@ async def test_permanent_bypass_is_logged_once(
 
 
 @both_apis
+@pytest.mark.extended
 async def test_on_down_raise_never_calls_the_loader(proxied: tuple[Proxy, Make], kind: str) -> None:
     proxy, make = proxied
     api, loader = make(on_down="raise"), Loader(kind)
@@ -104,6 +113,7 @@ async def test_closed_client_loads_nothing(kind: str, server_url: str, namespace
 
 @both_apis
 @pytest.mark.parametrize("step", ["claim", "publish"])
+@pytest.mark.extended
 async def test_frozen_in_the_middle_of_a_refresh(
     proxied: tuple[Proxy, Make], kind: str, step: str
 ) -> None:
@@ -124,6 +134,7 @@ async def test_frozen_in_the_middle_of_a_refresh(
 
 
 @both_apis
+@pytest.mark.extended
 async def test_frozen_before_the_tags_of_a_load_are_known(
     proxied: tuple[Proxy, Make], kind: str
 ) -> None:
@@ -139,6 +150,7 @@ async def test_frozen_before_the_tags_of_a_load_are_known(
 
 
 @both_apis
+@pytest.mark.extended
 async def test_breaker_opens_probes_and_closes(
     proxied: tuple[Proxy, Make], kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -165,6 +177,7 @@ async def test_breaker_opens_probes_and_closes(
 
 
 @both_apis
+@pytest.mark.extended
 async def test_loads_stay_shared_and_limited_while_the_server_is_down(
     proxied: tuple[Proxy, Make], kind: str
 ) -> None:
@@ -186,6 +199,7 @@ async def test_loads_stay_shared_and_limited_while_the_server_is_down(
 
 
 @pytest.mark.parametrize(("anyio_backend", "kind"), [(ASYNCIO, "async"), (ASYNCIO, "threads")])
+@pytest.mark.extended
 async def test_server_that_dies_and_comes_back_empty(kind: str, namespace: str) -> None:
     with ServerProcess("valkey") as server:
         apis = [CacheAdapter(kind, server.url, namespace) for _ in range(2)]
@@ -313,3 +327,29 @@ def test_breaker_counts_failures_in_a_row() -> None:
     assert breaker.admits(100)
     assert breaker.answered()
     assert breaker.admits(100)
+
+
+@both_apis
+async def test_caller_waits_for_slow_shared_loads_while_the_server_is_down(make, kind, monkeypatch):
+    """Late callers need a second load. Time spent on the first must not exhaust their wait."""
+    api = make(wait=60)
+    port, elapsed = api.client.port, [0]
+    now = port.now
+
+    async def down(*args):
+        raise Unavailable("the server is down")
+
+    monkeypatch.setattr(port, "run", down)
+    monkeypatch.setattr(port, "now", lambda: now() + elapsed[0])
+    first, second = Loader(kind, 1, held=True), Loader(kind, 2, held=True)
+    callers = [asyncio.ensure_future(api.entry("k", first.load))]
+    await first.wait_began()
+    callers += [asyncio.ensure_future(api.entry("k", second.load)) for _ in range(3)]
+    await joined(api, "k", 3)
+    elapsed[0] = 60
+    first.go.set()
+    await second.wait_began()
+    await joined(api, "k", 2)
+    second.go.set()
+    assert [entry.value for entry in await asyncio.gather(*callers)] == [1, 2, 2, 2]
+    assert second.calls == 1

@@ -10,7 +10,10 @@ from typing import Any
 import pytest
 
 from fencepost import AsyncClient, Client
-from fencepost.cache import Loaded
+from fencepost.cache import (
+    Loaded,
+    NotModified,
+)
 from fencepost.cache.engine import singleflight
 from fencepost.cache.protocol import write
 from fencepost.errors import Unavailable
@@ -375,3 +378,26 @@ async def test_coalesce_none_shares_no_load(make: Make, kind: str) -> None:
     await until(lambda: loader.calls == 5)
     loader.go.set()
     assert await asyncio.gather(*callers) == ["v"] * 5
+
+
+@both_apis
+@pytest.mark.parametrize("stale", [False, True])
+async def test_callers_that_share_a_load_get_separate_objects(make, kind, stale):
+    api, loader = make(stale=600, soft_limit=30), Loader(kind, {"items": [1]}, held=True)
+    if stale:
+        await put(api, "k", "old", age=5)
+    callers = [asyncio.ensure_future(api.get("k", loader.load)) for _ in range(5)]
+    await joined(api, "k", 5 if stale and kind == "threads" else 4)
+    loader.go.set()
+    values = [*await asyncio.gather(*callers), loader.value]
+    assert values == [{"items": [1]}] * 6
+    assert (len({id(value["items"]) for value in values}), loader.calls) == (6, 1)
+
+
+@both_apis
+async def test_conditional_loader_does_not_share_the_stale_object(make, kind):
+    api, loader = make(stale=600), Loader(kind, NotModified())
+    await put(api, "k", ["old"], age=5)
+    (await api.get("k", loader.load, conditional=True)).append("changed")
+    await until(lambda: api.count["published"])
+    assert loader.arguments[0][0].value == (await api.peek("k")).value == ["old"]

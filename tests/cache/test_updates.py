@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from datetime import timedelta
+
 import pytest
 
 from fencepost.cache import (
@@ -84,3 +87,42 @@ async def test_not_modified_keeps_or_overrides_the_stale_period(make: Make, kind
         assert explanation.ends_in == pytest.approx(ends_in, abs=4)
     with pytest.raises(Refused, match="ttl"):
         await api.refresh("k", Loader(kind, NotModified(ttl=0)).load, conditional=True)
+
+
+@both_apis
+async def test_set_many_stores_values_with_tags_and_ttl(make):
+    api, values = make(negative_ttl=600), {number: [number] for number in range(600)}
+    await api.set_many({})
+    await api.set_many({**values, "none": None}, tags=["g"], ttl=timedelta(hours=1))
+    assert await api.get_many([*values, "none"], pytest.fail) == values
+    assert (await api.explain(599)).ends_in > 3_000
+    await api.invalidate_tags("g")
+    assert await api.peek(0) is None
+
+
+@both_apis
+async def test_set_many_revokes_a_load_in_progress(make, kind):
+    api, loader = make(), Loader(kind, "old", held=True)
+    reading = asyncio.ensure_future(api.get("k", loader.load))
+    await loader.wait_began()
+    await make().set_many({"k": "new", "m": "new"})
+    loader.go.set()
+    assert await reading == "new"
+
+
+@both_apis
+@pytest.mark.parametrize("values", [{"a": 1, "b": object()}, {"a": 1, "": 2}, [("a", 1)]])
+async def test_set_many_with_invalid_input_stores_nothing(make, values):
+    api = make()
+    with pytest.raises(Refused):
+        await api.set_many(values)
+    assert await api.peek("a") is None
+
+
+@both_apis
+async def test_set_many_skips_only_outdated_revisions(make):
+    api = make()
+    await api.set("a", Loaded("new", revision=2))
+    with pytest.raises(RefreshRejected):
+        await api.set_many({"a": Loaded("old", revision=1), "b": "v"})
+    assert await api.get_many(["a", "b"], pytest.fail) == {"a": "new", "b": "v"}

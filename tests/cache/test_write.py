@@ -94,14 +94,14 @@ async def test_save_may_be_a_lambda_around_a_coroutine_function(
         rows[key] = value
 
     async def save_many(batch: Batch[int]) -> None:
-        rows.update({one.key: one.value or 0 for one in batch})
+        rows.update({entry.key: entry.value or 0 for entry in batch})
 
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         cache = client.cache("products")
         await cache.write_around("around", lambda: save("around", 1))
         await cache.write_through("through", 2, lambda value: save("through", value))
         behind = client.cache("behind", shards=1, on_down="raise").behind(
-            lambda one: save_many(one)
+            lambda batch: save_many(batch)
         )
         await behind.set("behind", 3)
         await behind.drain()
@@ -160,6 +160,7 @@ async def test_load_that_a_write_stopped_is_not_published(make: Make, kind: str)
 
 
 @both_apis
+@pytest.mark.extended
 async def test_save_is_not_called_if_the_intent_cannot_be_registered(
     kind: str, server: ServerProcess, namespace: str
 ) -> None:
@@ -175,6 +176,7 @@ async def test_save_is_not_called_if_the_intent_cannot_be_registered(
 
 
 @both_apis
+@pytest.mark.extended
 async def test_lost_write_end_is_reported_and_expires(
     make: Make, kind: str, server: ServerProcess, namespace: str
 ) -> None:
@@ -236,6 +238,7 @@ async def test_full_server_removes_the_entry_after_a_save(kind: str, namespace: 
 
 
 @both_apis
+@pytest.mark.extended
 async def test_unresponsive_server_after_the_save_does_not_raise(
     kind: str, server: ServerProcess, namespace: str
 ) -> None:

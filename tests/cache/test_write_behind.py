@@ -57,11 +57,11 @@ class Source:
         self.batches.append(batch)
         if self.down is not None:
             raise self.down
-        for one in batch:
-            if one.value in self.refuses:
-                raise self.refuses[one.value]
-        for one in batch:
-            self.rows[one.key] = one.value
+        for writer in batch:
+            if writer.value in self.refuses:
+                raise self.refuses[writer.value]
+        for writer in batch:
+            self.rows[writer.key] = writer.value
 
     @property
     def save(self) -> Callable[[Batch[Any]], Any]:
@@ -119,15 +119,15 @@ class Writer:
 
 
 @pytest.fixture
-def writer(make: Make, kind: str) -> Callable[..., Writer]:
+def make_writer(make: Make, kind: str) -> Callable[..., Writer]:
     """Return a factory for writers that have separate clients and share one source."""
     source = Source(kind, k="old")
 
-    def one(cache: dict[str, Any] | None = None, **options: Any) -> Writer:
+    def writer(cache: dict[str, Any] | None = None, **options: Any) -> Writer:
         api = make(**{"shards": 2, "on_down": "raise", **(cache or {})})
         return Writer(api, source, **{"flush_delay": 0.01, **options})
 
-    return one
+    return writer
 
 
 MakeWriter = Callable[..., Writer]
@@ -137,14 +137,14 @@ MakeWriter = Callable[..., Writer]
 
 
 @both_apis
-async def test_write_is_read_before_it_is_saved(writer: MakeWriter, kind: str) -> None:
-    here, there = writer(**LATER), writer(**LATER)
+async def test_write_is_read_before_it_is_saved(make_writer: MakeWriter, kind: str) -> None:
+    here, there = make_writer(**LATER), make_writer(**LATER)
     assert await here.read() == "old"
     first = await here.set("k", "new")
-    for one in (here, there):
-        assert await one.read() == "new"
-        assert (await one.api.peek("k")).value == "new"
-        assert await one.api.get_many(["k"], Loader(kind).load) == {"k": "new"}
+    for writer in (here, there):
+        assert await writer.read() == "new"
+        assert (await writer.api.peek("k")).value == "new"
+        assert await writer.api.get_many(["k"], Loader(kind).load) == {"k": "new"}
     assert here.source.rows == {"k": "old"}
     assert await here.set("k", "newer") > first
     assert await there.read() == "newer"
@@ -155,133 +155,141 @@ async def test_write_is_read_before_it_is_saved(writer: MakeWriter, kind: str) -
     assert await here.drain() == 0
     assert here.source.rows == {"k": "newer"}
     assert (await here.api.explain("k")).unsaved is None
-    assert [(one.key, one.value) for one in here.source.batches[0]] == [("k", "newer")]
+    assert [(item.key, item.value) for item in here.source.batches[0]] == [("k", "newer")]
 
 
 @both_apis
-async def test_nothing_makes_an_unsaved_value_a_miss(writer: MakeWriter, kind: str) -> None:
-    one = writer(cache={"ttl": 0.001, "beta": 1.0}, **LATER)
-    await one.set("k", "new", tags=["g"])
-    key = one.api.key("k")
-    assert await one.api.command("PTTL", key.entry) == -1  # No TTL.
-    await one.api.invalidate("k")
-    await one.api.invalidate("k", hard=False)
-    await one.api.invalidate_tags("g")
-    assert await one.api.touch("k", ttl=0.001)
-    assert await one.read() == "new"
-    assert await one.api.get("k", one.source.load("k"), tags=["other"], stale=0) == "new"
-    assert (await one.api.refresh("k", one.source.load("k"))).value == "new"
-    await one.api.command("DEL", key.entry)
-    assert await one.read() == "new"
-    await one.api.command("SET", key.entry, b"rubbish")
-    assert await one.read() == "new"
+async def test_nothing_makes_an_unsaved_value_a_miss(make_writer: MakeWriter, kind: str) -> None:
+    writer = make_writer(cache={"ttl": 0.001, "beta": 1.0}, **LATER)
+    await writer.set("k", "new", tags=["g"])
+    key = writer.api.key("k")
+    assert await writer.api.command("PTTL", key.entry) == -1  # No TTL.
+    await writer.api.invalidate("k")
+    await writer.api.invalidate("k", hard=False)
+    await writer.api.invalidate_tags("g")
+    assert await writer.api.touch("k", ttl=0.001)
+    assert await writer.read() == "new"
+    assert await writer.api.get("k", writer.source.load("k"), tags=["other"], stale=0) == "new"
+    assert (await writer.api.refresh("k", writer.source.load("k"))).value == "new"
+    await writer.api.command("DEL", key.entry)
+    assert await writer.read() == "new"
+    await writer.api.command("SET", key.entry, b"rubbish")
+    assert await writer.read() == "new"
 
 
 @both_apis
-async def test_saved_value_expires_normally(writer: MakeWriter, kind: str) -> None:
-    one = writer(cache={"ttl": 60, "stale": 40}, **LATER)
-    await one.set("k", "new", tags=["g"])
-    await one.drain()
-    entry = one.api.key("k").entry
-    left = await one.api.command("PTTL", entry)
+async def test_saved_value_expires_normally(make_writer: MakeWriter, kind: str) -> None:
+    writer = make_writer(cache={"ttl": 60, "stale": 40}, **LATER)
+    await writer.set("k", "new", tags=["g"])
+    await writer.drain()
+    entry = writer.api.key("k").entry
+    left = await writer.api.command("PTTL", entry)
     assert 90_000 < left <= 100_000
-    read = await one.api.entry("k", one.source.load("k"), tags=["g"])
+    read = await writer.api.entry("k", writer.source.load("k"), tags=["g"])
     assert (read.value, read.status) == ("new", "hit")
-    await one.api.invalidate_tags("g")
-    one.source.rows["k"] = "by somebody else"
-    assert await one.api.get("k", one.source.load("k"), tags=["g"]) == "by somebody else"
+    await writer.api.invalidate_tags("g")
+    writer.source.rows["k"] = "by somebody else"
+    assert await writer.api.get("k", writer.source.load("k"), tags=["g"]) == "by somebody else"
 
 
 @both_apis
-async def test_earlier_load_is_not_published_after_the_save(writer: MakeWriter, kind: str) -> None:
-    one, other = writer(**LATER), writer(**LATER)
+async def test_earlier_load_is_not_published_after_the_save(
+    make_writer: MakeWriter, kind: str
+) -> None:
+    writer, other = make_writer(**LATER), make_writer(**LATER)
     load = Loader(kind, "old", held=True)
     reading = asyncio.ensure_future(other.api.entry("k", load.load))
     await load.wait_began()
-    await one.set("k", "new")
-    await one.drain()
+    await writer.set("k", "new")
+    await writer.drain()
     load.go.set()
     await reading
     assert await other.read() == "new"
 
 
 @both_apis
-async def test_none_deletes(writer: MakeWriter, kind: str) -> None:
-    one = writer(**LATER)
-    await one.set("k", None)
-    entry = await one.api.peek("k")
+async def test_none_deletes(make_writer: MakeWriter, kind: str) -> None:
+    writer = make_writer(**LATER)
+    await writer.set("k", None)
+    entry = await writer.api.peek("k")
     assert (entry.value, entry.status) == (None, "negative")
-    assert await one.read() is None
-    await one.drain()
-    assert one.source.rows == {"k": None}
+    assert await writer.read() is None
+    await writer.drain()
+    assert writer.source.rows == {"k": None}
 
 
 # -- flushes
 
 
 @both_apis
-async def test_writes_between_two_flushes_are_one_save(writer: MakeWriter, kind: str) -> None:
-    one = writer(**LATER)
+async def test_writes_between_two_flushes_are_one_save(make_writer: MakeWriter, kind: str) -> None:
+    writer = make_writer(**LATER)
     for value in range(20):
-        await one.set("k", value)
-        await one.set(f"k{value % 3}", value)
-    await one.drain()
-    saved = [(entry.key, entry.value) for batch in one.source.batches for entry in batch]
+        await writer.set("k", value)
+        await writer.set(f"k{value % 3}", value)
+    await writer.drain()
+    saved = [(entry.key, entry.value) for batch in writer.source.batches for entry in batch]
     assert sorted(saved) == [("k", 19), ("k0", 18), ("k1", 19), ("k2", 17)]
-    assert one.stats()["saved"] == 4
+    assert writer.stats()["saved"] == 4
 
 
 @both_apis
-async def test_flusher_saves_due_values_and_drains_on_exit(writer: MakeWriter, kind: str) -> None:
-    one = writer()
-    async with one.flushing() as stats:
-        await one.set("k", "new")
+async def test_flusher_saves_due_values_and_drains_on_exit(
+    make_writer: MakeWriter, kind: str
+) -> None:
+    writer = make_writer()
+    async with writer.flushing() as stats:
+        await writer.set("k", "new")
         await until(lambda: stats.done.saved == 1)
-        assert one.source.rows == {"k": "new"}
-    assert (await one.waiting()).values == 0
-    late = writer(**LATER)
+        assert writer.source.rows == {"k": "new"}
+    assert (await writer.waiting()).values == 0
+    late = make_writer(**LATER)
     async with late.flushing():
         await late.set("k", "at the end")
     assert late.source.rows == {"k": "at the end"}
 
 
 @both_apis
-async def test_write_during_a_save_waits_for_the_next_flush(writer: MakeWriter, kind: str) -> None:
-    one = writer(**LATER)
-    await one.set("k", "first")
-    one.source.held.clear()
-    flushing = asyncio.ensure_future(one.drain())
-    await until(one.source.entered.is_set)
-    await one.set("k", "second")
-    one.source.held.set()
+async def test_write_during_a_save_waits_for_the_next_flush(
+    make_writer: MakeWriter, kind: str
+) -> None:
+    writer = make_writer(**LATER)
+    await writer.set("k", "first")
+    writer.source.held.clear()
+    flushing = asyncio.ensure_future(writer.drain())
+    await until(writer.source.entered.is_set)
+    await writer.set("k", "second")
+    writer.source.held.set()
     assert await flushing == 0
-    saved = [entry.value for batch in one.source.batches for entry in batch]
+    saved = [entry.value for batch in writer.source.batches for entry in batch]
     assert saved == ["first", "second"]
-    assert await one.read() == "second"
+    assert await writer.read() == "second"
 
 
 @both_apis
 async def test_drain_timeout_leaves_values_in_the_journal(
-    writer: MakeWriter, kind: str, caplog: pytest.LogCaptureFixture
+    make_writer: MakeWriter, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    one = writer(**LATER)
-    async with one.flushing(drain=0):
-        await one.set("k", "new")
+    writer = make_writer(**LATER)
+    async with writer.flushing(drain=0):
+        await writer.set("k", "new")
     assert "1 items are still in the journal" in caplog.text
-    assert await one.read() == "new"
-    assert await writer().drain() == 0
-    assert one.source.rows == {"k": "new"}
+    assert await writer.read() == "new"
+    assert await make_writer().drain() == 0
+    assert writer.source.rows == {"k": "new"}
 
 
 @both_apis
-async def test_batches_carry_scope_epoch_fence_and_versions(writer: MakeWriter, kind: str) -> None:
-    one = writer(cache={"shards": 1}, **LATER)
-    version = await one.set("k", 1)
-    await one.drain()
-    await one.set("k", 2)
-    await one.drain()
-    first, second = one.source.batches
-    assert first.scope == second.scope == f"{one.api.client.namespace}:cache:products/0"
+async def test_batches_carry_scope_epoch_fence_and_versions(
+    make_writer: MakeWriter, kind: str
+) -> None:
+    writer = make_writer(cache={"shards": 1}, **LATER)
+    version = await writer.set("k", 1)
+    await writer.drain()
+    await writer.set("k", 2)
+    await writer.drain()
+    first, second = writer.source.batches
+    assert first.scope == second.scope == f"{writer.api.client.namespace}:cache:products/0"
     assert first.order < second.order
     assert first.entries[0].version >> 32 == first.epoch
     assert second.order < 2**63  # a BIGINT
@@ -294,65 +302,65 @@ async def test_batches_carry_scope_epoch_fence_and_versions(writer: MakeWriter, 
 
 
 @both_apis
-async def test_source_that_is_down_loses_nothing(writer: MakeWriter, kind: str) -> None:
-    one = writer()
-    one.source.down = ConnectionRefusedError("down")
-    async with one.flushing(drain=0) as stats:
-        await one.set("k", "new")
+async def test_source_that_is_down_loses_nothing(make_writer: MakeWriter, kind: str) -> None:
+    writer = make_writer()
+    writer.source.down = ConnectionRefusedError("down")
+    async with writer.flushing(drain=0) as stats:
+        await writer.set("k", "new")
         await until(lambda: stats.failures > 0)
-        assert await one.read() == "new"
-    assert one.source.rows == {"k": "old"}
-    assert await one.aside() == []
-    assert await one.drain(0.1) == 1
-    one.source.down = None
-    assert await one.drain() == 0
-    assert one.source.rows == {"k": "new"}
+        assert await writer.read() == "new"
+    assert writer.source.rows == {"k": "old"}
+    assert await writer.aside() == []
+    assert await writer.drain(0.1) == 1
+    writer.source.down = None
+    assert await writer.drain() == 0
+    assert writer.source.rows == {"k": "new"}
 
 
 @both_apis
 async def test_rejected_value_is_dead_lettered_without_blocking_others(
-    writer: MakeWriter, kind: str
+    make_writer: MakeWriter, kind: str
 ) -> None:
-    one = writer(cache={"shards": 1}, **LATER)
-    one.source.refuses = {"poison": Unsaveable("too bad")}
+    writer = make_writer(cache={"shards": 1}, **LATER)
+    writer.source.refuses = {"poison": Unsaveable("too bad")}
     for number in range(9):
-        await one.set(f"k{number}", "poison" if number == 4 else number)
-    assert await one.drain() == 0
-    assert one.source.rows == {"k": "old"} | {f"k{n}": n for n in range(9) if n != 4}
-    (aside,) = await one.aside()
+        await writer.set(f"k{number}", "poison" if number == 4 else number)
+    assert await writer.drain() == 0
+    assert writer.source.rows == {"k": "old"} | {f"k{n}": n for n in range(9) if n != 4}
+    (aside,) = await writer.aside()
     assert (aside.key, aside.value, aside.reason) == ("k4", "poison", "Unsaveable: too bad")
-    assert await one.read("k4") is None
-    one.source.refuses = {}
-    assert await one.retry("k4", "k5") == 1
-    assert await one.aside() == []
-    assert await one.drain() == 0
-    assert one.source.rows["k4"] == "poison"
+    assert await writer.read("k4") is None
+    writer.source.refuses = {}
+    assert await writer.retry("k4", "k5") == 1
+    assert await writer.aside() == []
+    assert await writer.drain() == 0
+    assert writer.source.rows["k4"] == "poison"
 
 
 @both_apis
-async def test_newer_write_replaces_a_dead_letter(writer: MakeWriter, kind: str) -> None:
-    one = writer(**LATER)
-    one.source.refuses = {"poison": Unsaveable("too bad")}
-    await one.set("k", "poison")
-    await one.drain()
-    await one.set("k", "better")
-    assert await one.aside() == []
-    await one.drain()
-    assert one.source.rows == {"k": "better"}
+async def test_newer_write_replaces_a_dead_letter(make_writer: MakeWriter, kind: str) -> None:
+    writer = make_writer(**LATER)
+    writer.source.refuses = {"poison": Unsaveable("too bad")}
+    await writer.set("k", "poison")
+    await writer.drain()
+    await writer.set("k", "better")
+    assert await writer.aside() == []
+    await writer.drain()
+    assert writer.source.rows == {"k": "better"}
 
 
 @both_apis
 async def test_retry_does_not_overwrite_a_concurrent_write(
-    writer: MakeWriter,
+    make_writer: MakeWriter,
     kind: str,
     open_client: Callable[..., Client],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    one = writer(**LATER)
-    one.source.refuses = {"poison": Unsaveable("too bad")}
-    await one.set("k", "poison")
-    await one.drain()
-    other = open_client().cache("products", shards=2, on_down="raise").behind(one.source.save)
+    writer = make_writer(**LATER)
+    writer.source.refuses = {"poison": Unsaveable("too bad")}
+    await writer.set("k", "poison")
+    await writer.drain()
+    other = open_client().cache("products", shards=2, on_down="raise").behind(writer.source.save)
     read = WriteBehindBase._dead_letter_value
 
     def overtaken(self: Any, key: str, packed: bytes) -> Any:
@@ -360,133 +368,137 @@ async def test_retry_does_not_overwrite_a_concurrent_write(
         return read(self, key, packed)
 
     monkeypatch.setattr(WriteBehindBase, "_dead_letter_value", overtaken)
-    assert await one.retry("k") == 0
-    assert await one.read() == "better"
+    assert await writer.retry("k") == 0
+    assert await writer.read() == "better"
 
 
 @both_apis
-async def test_failing_value_is_retried_up_to_tries(writer: MakeWriter, kind: str) -> None:
-    one = writer(cache={"shards": 1}, tries=3, **LATER)
-    one.source.refuses = {"poison": DataError("out of range")}
-    await one.set("k", "poison")
+async def test_failing_value_is_retried_up_to_tries(make_writer: MakeWriter, kind: str) -> None:
+    writer = make_writer(cache={"shards": 1}, tries=3, **LATER)
+    writer.source.refuses = {"poison": DataError("out of range")}
+    await writer.set("k", "poison")
     for tried in range(1, 4):
-        report: SaveReport = await flush(one, "k")
+        report: SaveReport = await flush(writer, "k")
         assert (report.deferred, report.aside) == ((1, 0) if tried < 3 else (0, 1))
-    (aside,) = await one.aside()
+    (aside,) = await writer.aside()
     assert aside.reason == "DataError: out of range"
 
 
 @both_apis
-async def test_unclassified_error_dead_letters_nothing(writer: MakeWriter, kind: str) -> None:
+async def test_unclassified_error_dead_letters_nothing(make_writer: MakeWriter, kind: str) -> None:
     """A ``save_many`` with a mistake in it must not empty the journal."""
-    one = writer(cache={"shards": 1}, tries=1, **LATER)
-    one.source.down = KeyError("a mistake")
+    writer = make_writer(cache={"shards": 1}, tries=1, **LATER)
+    writer.source.down = KeyError("a mistake")
     for number in range(4):
-        await one.set(f"k{number}", number)
+        await writer.set(f"k{number}", number)
     names = [f"k{number}" for number in range(4)]
     with pytest.raises(KeyError):
-        await flush(one, *names)
-    assert (await one.waiting()).values == 4
-    one.source.down = None
-    one.source.refuses = {2: KeyError("a mistake of this one")}
-    report = await flush(one, *names)
+        await flush(writer, *names)
+    assert (await writer.waiting()).values == 4
+    writer.source.down = None
+    writer.source.refuses = {2: KeyError("a mistake of this one")}
+    report = await flush(writer, *names)
     assert (report.saved, report.aside) == (3, 1)
 
 
 @both_apis
-async def test_failing_source_is_not_called_for_every_value(writer: MakeWriter, kind: str) -> None:
-    one = writer(cache={"shards": 1}, **LATER)
-    one.source.down = KeyError("a mistake")
+async def test_failing_source_is_not_called_for_every_value(
+    make_writer: MakeWriter, kind: str
+) -> None:
+    writer = make_writer(cache={"shards": 1}, **LATER)
+    writer.source.down = KeyError("a mistake")
     for number in range(64):
-        await one.set(f"k{number}", number)
+        await writer.set(f"k{number}", number)
     with pytest.raises(KeyError):
-        await flush(one, *(f"k{number}" for number in range(64)))
-    assert len(one.source.batches) == 16
-    one.source.batches.clear()
-    one.source.down = ConnectionRefusedError("down")
+        await flush(writer, *(f"k{number}" for number in range(64)))
+    assert len(writer.source.batches) == 16
+    writer.source.batches.clear()
+    writer.source.down = ConnectionRefusedError("down")
     with pytest.raises(ConnectionRefusedError):
-        await flush(one, *(f"k{number}" for number in range(64)))
-    assert len(one.source.batches) == 1
+        await flush(writer, *(f"k{number}" for number in range(64)))
+    assert len(writer.source.batches) == 1
 
 
 @both_apis
-async def test_max_aside_limits_dead_letters(writer: MakeWriter, kind: str) -> None:
-    one = writer(cache={"shards": 1}, max_aside=1, **LATER)
-    one.source.refuses = {"poison": Unsaveable("too bad")}
-    await one.set("a", "poison")
-    await one.set("b", "poison")
-    report = await flush(one, "a", "b")
+async def test_max_aside_limits_dead_letters(make_writer: MakeWriter, kind: str) -> None:
+    writer = make_writer(cache={"shards": 1}, max_aside=1, **LATER)
+    writer.source.refuses = {"poison": Unsaveable("too bad")}
+    await writer.set("a", "poison")
+    await writer.set("b", "poison")
+    report = await flush(writer, "a", "b")
     assert report.aside == 1
-    assert (await one.waiting()).values == 1
-    assert {await one.read("a"), await one.read("b")} == {None, "poison"}
+    assert (await writer.waiting()).values == 1
+    assert {await writer.read("a"), await writer.read("b")} == {None, "poison"}
 
 
 @both_apis
-async def test_value_of_another_type_is_dead_lettered(writer: MakeWriter, kind: str) -> None:
-    first = writer(cache={"shards": 1}, **LATER)
-    await first.set("k", "a text")
-    typed = writer(cache={"shards": 1, "type": int}, **LATER)
+async def test_value_of_another_type_is_dead_lettered(make_writer: MakeWriter, kind: str) -> None:
+    first = make_writer(cache={"shards": 1}, **LATER)
+    await first.set("k", "text")
+    typed = make_writer(cache={"shards": 1, "type": int}, **LATER)
     report = await flush(typed, "k")
     assert report.aside == 1
     (aside,) = await first.aside()
-    assert aside.value == "a text"
+    assert aside.value == "text"
     with pytest.raises(Refused, match="not of the type"):
         await typed.set("k", "another")
 
 
 @both_apis
-async def test_undecodable_dead_letter_is_not_retried(writer: MakeWriter, kind: str) -> None:
+async def test_undecodable_dead_letter_is_not_retried(make_writer: MakeWriter, kind: str) -> None:
     """It would be written as None, which deletes the row."""
-    first = writer(cache={"shards": 1}, **LATER)
-    await first.set("k", "a text")
-    typed = writer(cache={"shards": 1, "type": int}, **LATER)
+    first = make_writer(cache={"shards": 1}, **LATER)
+    await first.set("k", "text")
+    typed = make_writer(cache={"shards": 1, "type": int}, **LATER)
     await flush(typed, "k")
     with pytest.raises(Refused, match="another type"):
         await typed.retry("k")
     assert (await typed.waiting()).values == 0
     assert await first.retry("k") == 1
     assert await first.drain() == 0
-    assert first.source.rows == {"k": "a text"}
+    assert first.source.rows == {"k": "text"}
 
 
 @both_apis
-async def test_reading_an_undecodable_unsaved_value_raises(writer: MakeWriter, kind: str) -> None:
-    first = writer(cache={"shards": 1}, **LATER)
-    await first.set("k", "a text")
-    typed = writer(cache={"shards": 1, "type": int}, **LATER)
+async def test_reading_an_undecodable_unsaved_value_raises(
+    make_writer: MakeWriter, kind: str
+) -> None:
+    first = make_writer(cache={"shards": 1}, **LATER)
+    await first.set("k", "text")
+    typed = make_writer(cache={"shards": 1, "type": int}, **LATER)
     with pytest.raises(Refused, match="another type"):
         await typed.read()
     with pytest.raises(Refused, match="another type"):
         await typed.api.get_many(["k", "other"], Loader(kind).load)
     assert (await typed.api.explain("other")).lease == ""
     assert typed.api.cache.stats()["discarded"] < 5
-    assert await first.read() == "a text"
+    assert await first.read() == "text"
 
 
 @both_apis
-async def test_writers_are_slowed_and_then_refused(writer: MakeWriter, kind: str) -> None:
-    one = writer(cache={"shards": 1}, max_dirty=8, **LATER)
-    one.source.down = ConnectionRefusedError("down")
+async def test_writers_are_slowed_and_then_refused(make_writer: MakeWriter, kind: str) -> None:
+    writer = make_writer(cache={"shards": 1}, max_dirty=8, **LATER)
+    writer.source.down = ConnectionRefusedError("down")
     refused: Overloaded | None = None
     for number in range(100):
-        one.writes._backpressure.next_look = 0.0
+        writer.writes._backpressure.next_look = 0.0
         try:
-            await one.set(f"k{number}", number)
+            await writer.set(f"k{number}", number)
         except Overloaded as error:
             refused = error
             break
     assert refused is not None
     assert "the source does not keep up" in str(refused)
-    waiting = (await one.waiting()).values
+    waiting = (await writer.waiting()).values
     assert waiting == number == 8
-    one.source.down = None
-    await one.drain()
-    await one.set("k", "again")
+    writer.source.down = None
+    await writer.drain()
+    await writer.set("k", "again")
     # At 75% of the limit, a writer waits for its own flush.
     for number in range(20):
-        one.writes._backpressure.next_look = one.writes._backpressure.no_join_before = 0.0
-        await one.set(f"k{number}", number)
-    assert (await one.waiting()).values <= 6
+        writer.writes._backpressure.next_look = writer.writes._backpressure.no_join_before = 0.0
+        await writer.set(f"k{number}", number)
+    assert (await writer.waiting()).values <= 6
 
 
 @both_apis
@@ -495,30 +507,30 @@ async def test_full_server_rejects_writes_atomically_and_can_be_drained(
 ) -> None:
     with ServerProcess("valkey") as server:
         api = CacheAdapter(kind, server.url, namespace, shards=1, on_down="raise")
-        one = Writer(api, Source(kind, k="old"), **LATER)
-        await one.set("k", "new")
+        writer = Writer(api, Source(kind, k="old"), **LATER)
+        await writer.set("k", "new")
         await api.command("CONFIG", "SET", "maxmemory", "1")
         with pytest.raises(Overloaded):
-            await one.set("k", "newer")
+            await writer.set("k", "newer")
         with pytest.raises(Overloaded):
-            await one.set("other", "newer")
-        assert await one.read() == "new"
+            await writer.set("other", "newer")
+        assert await writer.read() == "new"
         assert await api.command("EXISTS", api.key("other").entry, api.key("other").journal) == 0
-        assert await one.drain() == 0
-        assert one.source.rows == {"k": "new"}
+        assert await writer.drain() == 0
+        assert writer.source.rows == {"k": "new"}
         assert await api.command("EXISTS", api.key("k").journal) == 0
         await api.close()
 
 
 @both_apis
 async def test_every_operation_detects_a_different_shard_count(
-    kind: str, make: Make, writer: MakeWriter
+    kind: str, make: Make, make_writer: MakeWriter
 ) -> None:
-    one = writer(**LATER)
-    shards = one.api.options.shards
+    writer = make_writer(**LATER)
+    shards = writer.api.options.shards
     names = (f"k{number}" for number in itertools.count())
     key = next(k for k in names if shard_number(k, shards) != shard_number(k, shards + 1))
-    await one.set(key, "new")
+    await writer.set(key, "new")
     for other in (0, shards + 1):
         options: dict[str, Any] = {"on_down": "raise"} if other else {}
         api, loader = make(shards=other, **options), Loader(kind, "old")
@@ -540,12 +552,12 @@ async def test_every_operation_detects_a_different_shard_count(
             with pytest.raises(ConfigMismatch, match=f"pass shards={shards}"):
                 await call()
         assert loader.calls == 0
-    assert (await one.api.peek(key)).value == "new"
+    assert (await writer.api.peek(key)).value == "new"
     # After data loss, the next writer stores the shard count again.
-    prefix = one.api._context.prefix
-    await one.api.command("DEL", *await one.api.command("KEYS", f"{prefix}*"))
+    prefix = writer.api._context.prefix
+    await writer.api.command("DEL", *await writer.api.command("KEYS", f"{prefix}*"))
     for number in range(2):
-        await one.set(key, number)
+        await writer.set(key, number)
     with pytest.raises(ConfigMismatch):
         await make(shards=shards + 1, on_down="raise").peek(key)
 
@@ -574,36 +586,36 @@ async def test_running_process_detects_a_changed_shard_count(
 
 @both_apis
 async def test_direct_writes_are_rejected_on_a_write_behind_cache(
-    writer: MakeWriter, make: Make, kind: str
+    make_writer: MakeWriter, make: Make, kind: str
 ) -> None:
-    one = writer(**LATER)
+    writer = make_writer(**LATER)
     with pytest.raises(Refused, match="write-behind"):
-        await one.api.set("k", 1)
+        await writer.api.set("k", 1)
     with pytest.raises(Refused, match="write-behind"):
-        await one.api.write_through("k", 1, Loader(kind).load)
+        await writer.api.write_through("k", 1, Loader(kind).load)
     with pytest.raises(Refused, match="write-behind"):
-        await one.api.write_around("k", Loader(kind).load)
+        await writer.api.write_around("k", Loader(kind).load)
     with pytest.raises(Refused, match="shards=16"):
-        make().cache.behind(one.source.save)
+        make().cache.behind(writer.source.save)
     with pytest.raises(Refused, match="on_down='raise'"):
         make(shards=4)
     with pytest.raises(Refused, match="no revision"):
-        await one.set("k", Loaded(1))
+        await writer.set("k", Loaded(1))
     with pytest.raises(Refused):
-        await one.set("k", object())
+        await writer.set("k", object())
     with pytest.raises(Refused, match="batch_items"):
-        one.api.cache.behind(one.source.save, batch_items=0)
-    assert one.source.batches == []
+        writer.api.cache.behind(writer.source.save, batch_items=0)
+    assert writer.source.batches == []
 
 
-async def flush(one: Writer, *names: str) -> SaveReport:
+async def flush(writer: Writer, *names: str) -> SaveReport:
     """Flush some keys of the only shard, due or not."""
-    if one.api.kind == "async":
-        report: SaveReport = await one.writes._flush(0, names)
+    if writer.api.kind == "async":
+        report: SaveReport = await writer.writes._flush(0, names)
         return report
     from fencepost._core.port import run_sync
 
-    return await asyncio.to_thread(lambda: run_sync(one.writes._flush(0, names)))
+    return await asyncio.to_thread(lambda: run_sync(writer.writes._flush(0, names)))
 
 
 async def test_cancellation_during_flusher_shutdown_propagates() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -10,24 +11,27 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, create_engine, event
+from sqlalchemy import Engine, create_engine, event, exc
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from fencepost import AsyncClient, Client
 from fencepost.cache import Batch, Unsaved
-from fencepost.errors import ConfigMismatch, Superseded
+from fencepost.errors import ConfigMismatch, FencepostError, Superseded
 from fencepost.journal.protocol import ShardId
 from fencepost.sql.gate import AsyncSqlGate, SqlGate
 from support.process import Told, pause
 from support.worlds.behind_sql import OPTIONS, metadata, rows_of, save_in, save_rows
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
-def database(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    if request.param == "sqlite":
-        return f"sqlite:///{tmp_path / 'rows.db'}"
-    url: str = request.getfixturevalue("postgres_url")
-    return url
+@pytest.fixture(
+    params=[
+        "sqlite",
+        pytest.param("postgres", marks=pytest.mark.extended),
+        pytest.param("mariadb", marks=pytest.mark.extended),
+    ]
+)
+def database(request):
+    return request.getfixturevalue(f"{request.param}_url")
 
 
 @pytest.fixture
@@ -213,13 +217,86 @@ def test_lost_reply_of_commit_is_saved_once(engine: Engine, client: Client) -> N
 
     @event.listens_for(engine, "before_cursor_execute")
     def note(*arguments: Any) -> None:
-        if "INTO rows" in arguments[2]:
+        if "INTO rows" in arguments[2].replace("`", ""):
             executed.append(arguments[2])
 
     assert writes.drain() == 0
     assert writes.stats()["failures"] == 1
     assert rows_of(engine) == {"k": "new"}
     assert len(executed) == 1
+
+
+# -- SQL failures
+
+FAULTS = {
+    "busy": lambda: exc.OperationalError("", None, Exception("database is locked")),
+    "constraint": lambda: exc.IntegrityError("", None, Exception("constraint failed")),
+    "disconnect": lambda: exc.DBAPIError(
+        "", None, Exception("closed"), connection_invalidated=True
+    ),
+    "pool timeout": exc.TimeoutError,
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_failure_at_each_sql_step_loses_no_acknowledged_write(engine, client, fault):
+    """Fails each statement and commit in turn, from opening the shard to saving the batch."""
+    gate, countdown = SqlGate(engine), -1
+
+    def fail_once(connection, *args):
+        nonlocal countdown
+        countdown -= 1
+        if countdown == 0:
+            connection.connection.rollback()
+            raise FAULTS[fault]()
+
+    event.listen(engine, "before_cursor_execute", fail_once)
+    event.listen(engine, "commit", fail_once)
+    expected = {}
+    for step in itertools.count(1):
+        cache = client.cache(f"rows{step}", **OPTIONS)
+        writes = cache.behind(lambda batch: save_rows(engine, gate, batch), gate=gate)
+        countdown = step
+        for key in (f"a{step}", f"b{step}"):
+            try:
+                writes.set(key, "new")
+            except (FencepostError, exc.SQLAlchemyError):
+                assert cache.peek(key) is None
+            else:
+                expected[key] = cache.get(key, pytest.fail)
+        assert writes.drain(30) == 0
+        injected, countdown = countdown <= 0, -1
+        assert (rows_of(engine), writes.aside()) == (expected, [])
+        if not injected:
+            break
+    assert step > 5
+
+
+def test_check_constraint_dead_letters_only_its_row(engine, client):
+    gate = SqlGate(engine)
+    writes = client.cache("rows", **OPTIONS).behind(
+        lambda batch: save_rows(engine, gate, batch), gate=gate, tries=1
+    )
+    for key, value in {"a": "v", "b": "forbidden", "c": "v"}.items():
+        writes.set(key, value)
+    assert writes.drain(30) == 0
+    assert rows_of(engine) == {"a": "v", "c": "v"}
+    assert [(letter.key, letter.value) for letter in writes.aside()] == [("b", "forbidden")]
+
+
+@pytest.mark.parametrize("fault", ["busy", "disconnect", "pool timeout"])
+def test_outage_after_a_partial_save_dead_letters_nothing(client, fault):
+    errors, saved = [FAULTS["constraint"](), None, FAULTS[fault]()], []
+
+    def save(batch):
+        if errors and (error := errors.pop(0)):
+            raise error
+        saved.extend(entry.key for entry in batch)
+
+    writes = client.cache("rows", **OPTIONS).behind(save, tries=1)
+    writes.set("a", 1)
+    writes.set("b", 1)
+    assert (writes.drain(30), writes.aside(), sorted(saved)) == (0, [], ["a", "b"])
 
 
 # -- processes
@@ -239,6 +316,7 @@ def flusher(
         yield make
 
 
+@pytest.mark.extended
 def test_flusher_that_is_killed_loses_nothing(
     flusher: Callable[[], Told], engine: Engine, client: Client
 ) -> None:
@@ -256,6 +334,7 @@ def test_flusher_that_is_killed_loses_nothing(
     assert rows_of(engine) == {"k": "new"}
 
 
+@pytest.mark.extended
 def test_paused_flusher_is_rejected_when_it_resumes(
     flusher: Callable[[], Told], engine: Engine, client: Client
 ) -> None:

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import Generic, Literal, TypeVar
 
 from fencepost._core.validate import Duration
-from fencepost.cache.format import decode as decode  # old name
 from fencepost.errors import FencepostError
 
 T = TypeVar("T")

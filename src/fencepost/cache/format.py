@@ -58,7 +58,6 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
     negative: bool
     format: str
     tag_versions: dict[str, str]
-    stamps = property(lambda self: self.tag_versions)  # old name
 
 
 _decode_header: Final = msgspec.msgpack.Decoder(Header).decode

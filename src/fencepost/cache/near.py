@@ -151,8 +151,6 @@ class NearCache(PerProcess):
             self._remove_all()
             self._cache_keys.clear()
 
-    heard, found, lost = on_invalidate, on_connect, on_disconnect  # old name
-
     def stats(self) -> dict[str, Any]:
         """Return the size, the tracking status, and counts of invalidations and disconnects."""
         return {

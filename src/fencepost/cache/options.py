@@ -69,11 +69,11 @@ class CacheOptions:
             A failed bulk load counts for each of its keys.
         wait: How long a caller waits for another caller's load. Callers in one process share their
             wait for another process, so a later caller may time out after half of this time.
-        on_timeout: What happens after ``wait``: ``"raise"`` raises ``WaitTimeout``, ``"stale"``
+        on_timeout: Policy after ``wait``: ``"raise"`` raises ``WaitTimeout``, ``"stale"``
             returns a stale value if there is one, and ``"load"`` loads without caching.
-        on_rejected: What happens when the server rejects a loaded value: ``"reread"`` tries again,
+        on_rejected: Policy when the server rejects a loaded value: ``"reread"`` tries again,
             ``"stale"`` returns a stale value if there is one, ``"raise"`` raises ``RefreshRejected``.
-        on_down: What happens when the server is down: ``"load"`` without caching, or ``"raise"``.
+        on_down: Policy when the server is down: ``"load"`` without caching, or ``"raise"``.
         max_loads: Maximum concurrent loads per process, or per event loop in the async API. Further
             loads queue for up to ``load_limit``. A nested load shares the slot of the outer load.
         max_loads_total: Maximum concurrent loads across all processes, or None for no limit. It is

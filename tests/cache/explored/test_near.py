@@ -13,12 +13,13 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+from fencepost.wire.sync.connect import open_connection
 from hiredis import pack_command
 
 from fencepost import Client
 from fencepost.cache.near import NearCache, NearOptions
 from fencepost.wire.address import parse_url
-from fencepost.wire.sync.connection import Connection, open_connection
+from fencepost.wire.sync.connection import Connection
 
 OPTIONS = NearOptions(ttl=3600.0)
 
@@ -72,10 +73,10 @@ class Real:
     def _receive(self) -> None:
         if self._tracking is None:
             return
-        self._tracking.tell(pack_command(("PING",)))
+        self._tracking.send(pack_command(("PING",)))
         answered = False  # The reply to PING follows all pending invalidations.
         while not answered:
-            for reply in self._tracking.hear():
+            for reply in self._tracking.receive():
                 answered = not isinstance(reply, list)
                 if not answered:
                     self.pushes.extend("k" for name in reply[1] if name.decode() == self._key)
@@ -89,7 +90,7 @@ class Real:
     def track(self) -> None:
         self._tracking = open_connection(parse_url(self._url), 30.0, 30.0)
         arguments = ("CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", self._key)
-        assert self._tracking.ask(pack_command(arguments), math.inf) == b"OK"
+        assert self._tracking.request(pack_command(arguments), math.inf) == b"OK"
 
 
 class World:
@@ -242,6 +243,7 @@ SCENARIOS = (
 
 
 @pytest.mark.parametrize("actors", SCENARIOS, ids="-".join)
+@pytest.mark.extended
 def test_fetch_against_invalidate_in_every_order(actors: tuple[str, ...]) -> None:
     orders, wrong = explore(make_near, actors, 60_000)
     assert orders > 10

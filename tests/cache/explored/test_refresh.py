@@ -140,6 +140,7 @@ def test_loader_that_dies_leaves_nothing_behind(run: Explorer) -> None:
     clean(run(world, actors, {"x": expiry(1, suffixes("l"))}, crashes=frozenset({"a"})))
 
 
+@pytest.mark.extended
 def test_renewals_are_lost_and_come_late(run: Explorer) -> None:
     """A renewal may be lost, or may arrive after a successor has the lease."""
     world = CacheWorld(rounds=2, wait=0)
@@ -283,12 +284,14 @@ def tag_writer(world: CacheWorld, ctx: Any = None) -> Any:
     return work
 
 
+@pytest.mark.extended
 def test_tag_invalidate_and_readers(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     actors = {"a": world.reads(read=TAGGED), "b": world.reads(read=TAGGED), "w": tag_writer(world)}
     clean(run(world, actors, {"x": expiry(1, lambda key: True)}))
 
 
+@pytest.mark.extended
 def test_tag_invalidate_and_background_refresh(run: Explorer) -> None:
     world = CacheWorld(rounds=2, wait=0)
     old = packed(1, fresh_until=1_000_001, cost_ms=1_000, stamps={"g": "first"})

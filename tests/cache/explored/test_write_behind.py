@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 
+from fencepost.cache import Unsaved
+from fencepost.cache.protocol import flush
 from fencepost.cache.scripts import BEHIND, SCRIPTS, BehindScripts, Scripts
 from fencepost.testing import (
     Faults,
@@ -124,9 +126,31 @@ def test_replies_are_lost_at_any_point(run: Explorer) -> None:
     clean(run(world, actors, faults=Faults(times=1, on=labels)))
 
 
+@pytest.mark.parametrize("acknowledge_failures", [False, True], ids=["real", "control"])
+def test_sql_fails_at_any_step(run, monkeypatch, acknowledge_failures):
+    """Each call to the gate or to ``save_many`` may fail before or after it commits."""
+    save = flush._save
+
+    async def ignore_failure(*args):
+        outcome = await save(*args)
+        outcome.saved = [Unsaved("k", None, 0)]
+        return outcome
+
+    if acknowledge_failures:
+        monkeypatch.setattr(flush, "_save", ignore_failure)
+    world = BehindWorld(opened=False)
+    actors = {"w": world.writes(2), "f": world.flushes()}
+    report = run(world, actors, faults=Faults(on=frozenset({"epoch", "raise_epoch", "save"})))
+    if acknowledge_failures:
+        found(report, "the source holds")
+    else:
+        clean(report)
+
+
 # -- the server loses its data
 
 
+@pytest.mark.extended
 def test_everything_is_lost_and_an_old_flusher_comes_back(run: Explorer) -> None:
     """Unsaved values may be lost, but an older value must not overwrite a newer one."""
     world = BehindWorld()
@@ -134,6 +158,7 @@ def test_everything_is_lost_and_an_old_flusher_comes_back(run: Explorer) -> None
     clean(run(world, actors, {"x": flush_all()}, heal=False))
 
 
+@pytest.mark.extended
 def test_failover_to_a_lagging_replica(run: Explorer) -> None:
     """The restored journal contains old values, which the version check skips."""
     world = BehindWorld()
@@ -169,6 +194,7 @@ def test_failover_to_a_lagging_replica(run: Explorer) -> None:
         ),
     ],
 )
+@pytest.mark.extended
 def test_control_journal_script_mutants(
     run: Explorer, scripts: BehindScripts, words: tuple[str, ...]
 ) -> None:
@@ -227,6 +253,7 @@ def test_control_restored_journal_without_version_check(run: Explorer) -> None:
     found(run(world, actors, {"x": failover()}, heal=False), "came after")
 
 
+@pytest.mark.extended
 def test_control_data_loss_without_epoch_check(run: Explorer) -> None:
     """Fencing tokens restart after data loss, so an old flusher's token can be high enough."""
     world = BehindWorld(source={"epochs": False, "versioned": False})

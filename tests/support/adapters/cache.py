@@ -22,6 +22,7 @@ _UVLOOP = pytest.param(UVLOOP, "async", id="uvloop", marks=pytest.mark.extended)
 both_apis = pytest.mark.parametrize(("anyio_backend", "kind"), [_ASYNC, _UVLOOP, _THREADS])
 only_async = pytest.mark.parametrize(("anyio_backend", "kind"), [_ASYNC])
 only_threads = pytest.mark.parametrize(("anyio_backend", "kind"), [_THREADS])
+single_and_bulk = pytest.mark.parametrize("bulk", [False, True], ids=["get", "get_many"])
 Make = Callable[..., "CacheAdapter"]
 
 
@@ -166,3 +167,10 @@ async def put(api: CacheAdapter, key: str, value: Any, age: float = 0.0, **more:
 
 
 CacheFace = CacheAdapter  # old name
+
+
+async def get_one(api: CacheAdapter, bulk: bool, load: Callable[[], Any]) -> Any:
+    """Read the key ``k`` with ``get`` or ``get_many``, using a plain function as the loader."""
+    if bulk:
+        return (await api.get_many(["k"], lambda keys: {"k": load()})).get("k")
+    return await api.get("k", load)

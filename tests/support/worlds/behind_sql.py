@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from sqlalchemy import Column, Engine, MetaData, String, Table, delete, select
+from sqlalchemy import CheckConstraint, Column, Engine, MetaData, String, Table, delete, select
 
-from fencepost.sql.fence import upsert
+from fencepost.sql.dialects import upsert
 from fencepost.sql.gate import SqlGate
 
 OPTIONS: dict[str, Any] = {"shards": 1, "on_down": "raise"}
@@ -16,6 +16,7 @@ rows = Table(
     metadata,
     Column("id", String(50), primary_key=True),
     Column("value", String(50), nullable=False),
+    CheckConstraint("value <> 'forbidden'"),
 )
 
 

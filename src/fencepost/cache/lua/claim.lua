@@ -10,7 +10,7 @@
 local entry, lease, intents, journal = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local token, seen, lease_ms = ARGV[1], ARGV[2], ARGV[3]
 
-if not whole(lease_ms) then return redis.error_reply('ERR lease_ms is a positive whole number') end
+if not whole(lease_ms) then return redis.error_reply('ERR lease_ms must be a positive integer') end
 local owner = redis.call('GET', lease)
 if owner and owner:sub(1, #token) == token then return {'WON'} end
 -- Another caller may have published since the miss. Bytes 2-23 are the entry's token.

@@ -10,7 +10,7 @@ local entry, lease, meta = KEYS[1], KEYS[2], KEYS[3]
 local token, revision, value, ttl_ms, remember_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
 local seen = ARGV[6]
 
-if not whole(ttl_ms) then return redis.error_reply('ERR ttl_ms is a positive whole number') end
+if not whole(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
 if redis.call('GETRANGE', entry, 2, 23) == token then return {'PUBLISHED'} end
 local owner = redis.call('GET', lease)
 local highest = newest_revision(entry, meta, revision)

@@ -12,7 +12,7 @@ local epoch, key, value = ARGV[1], ARGV[2], ARGV[3]
 local fresh_ms, ttl_ms, delay_ms, remember_ms = ARGV[4], ARGV[5], ARGV[6], ARGV[7]
 local retried = ARGV[8]
 
-if not whole(ttl_ms) then return redis.error_reply('ERR ttl_ms is a positive whole number') end
+if not whole(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
 local refusal = closed(opening, epoch)
 if refusal then return refusal end
 -- Scripts are not rolled back, so provoke any wrong-type error before the first write.

@@ -8,7 +8,7 @@
 local entry, lease, meta = KEYS[1], KEYS[2], KEYS[3]
 local token, lease_ms, seen = ARGV[1], ARGV[2], ARGV[3]
 
-if not whole(lease_ms) then return redis.error_reply('ERR lease_ms is a positive whole number') end
+if not whole(lease_ms) then return redis.error_reply('ERR lease_ms must be a positive integer') end
 if redis.call('GETRANGE', lease, 0, #token - 1) ~= token then
   return {'LOST', loss_reason(token, redis.call('EXISTS', lease) == 1, entry, seen, meta)}
 end

@@ -8,7 +8,7 @@
 local entry, lease, meta, intents = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local token, revision, value, ttl_ms, remember_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
 
-if not whole(ttl_ms) then return redis.error_reply('ERR ttl_ms is a positive whole number') end
+if not whole(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
 local highest = newest_revision(entry, meta, revision)
 if revision:match('^%d') and revision ~= highest then return {'OLDER', highest} end
 -- A concurrent writer may still save and then crash, so the entry must expire with its intent.

@@ -7,7 +7,7 @@
 local version = KEYS[1]
 local new_version, ttl_ms = ARGV[1], ARGV[2]
 
-if not whole(ttl_ms) then return redis.error_reply('ERR ttl_ms is a positive whole number') end
+if not whole(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
 local current = redis.call('GET', version)
 if not current then
   redis.call('SET', version, new_version, 'PX', ttl_ms)

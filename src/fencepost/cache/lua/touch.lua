@@ -8,7 +8,7 @@
 local entry, intents = KEYS[1], KEYS[2]
 local seen, fresh_until, ttl_ms = ARGV[1], ARGV[2], ARGV[3]
 
-if not whole(ttl_ms) then return redis.error_reply('ERR ttl_ms is a positive whole number') end
+if not whole(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
 if redis.call('GETRANGE', entry, 2, 23) ~= seen then return {'CHANGED'} end
 -- During a write the entry must keep its shortened TTL; see write_begin.
 if redis.call('EXISTS', intents) == 1 then return {'CHANGED'} end

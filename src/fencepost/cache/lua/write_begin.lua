@@ -8,7 +8,7 @@
 local entry, lease, meta, intents = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local token, intent_ms, remember_ms = ARGV[1], ARGV[2], ARGV[3]
 
-if not whole(intent_ms) then return redis.error_reply('ERR intent_ms is a positive whole number') end
+if not whole(intent_ms) then return redis.error_reply('ERR intent_ms must be a positive integer') end
 local existing = redis.call('HGET', intents, token)
 if existing then return {'BEGUN', existing} end
 local state = redis.call('EXISTS', intents) == 0 and 'alone' or 'shared'

@@ -11,7 +11,6 @@ from fencepost._core.codec import Codec
 from fencepost._core.keys import CacheKeys, cache_entry, cache_epoch, cache_keys, cache_tag_version
 from fencepost._core.port import Port, Task, Waiter
 from fencepost._core.script import Call
-from fencepost.cache.arguments import DEFAULT_READ, ReadOptions  # noqa: F401  # old name
 from fencepost.cache.format import TOKEN_CHARS
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol.recorder import CacheRecorder
@@ -69,7 +68,6 @@ class CacheContext:
     call_later: CallLater | None = field(default=None, compare=False)
     implicit_tags: set[str] = field(default_factory=set, compare=False)
     own_tokens: OrderedDict[str, None] = field(default_factory=OrderedDict, compare=False)
-    renews: bool = True  # old name
 
     @property
     def remember_ms(self) -> int:
@@ -98,8 +96,6 @@ class CacheContext:
     def tag_key(self, tag: str) -> str:
         """Return the Redis key that stores a tag's version."""
         return cache_epoch(self.prefix) if tag == TAG_EPOCH else cache_tag_version(self.prefix, tag)
-
-    stamp = tag_key  # old name
 
 
 def new_token(io: Port) -> str:

@@ -31,7 +31,6 @@ from fencepost.cache.protocol.context import CacheContext, Loader, new_token, ru
 from fencepost.cache.protocol.lease import Lease, RefreshState, admit, release_after
 from fencepost.cache.protocol.load import previous_entry
 from fencepost.cache.protocol.lookup import NOT_FOUND, Lookup, evaluate, still_usable
-from fencepost.cache.protocol.lookup import lookup as look  # noqa: F401  # old name
 from fencepost.cache.protocol.publish import load_and_publish
 from fencepost.cache.protocol.result import Result
 from fencepost.cache.scripts import Value, Wait
