@@ -13,12 +13,12 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from fencepost.wire.sync.connect import open_connection
 from hiredis import pack_command
 
 from fencepost import Client
 from fencepost.cache.near import NearCache, NearOptions
 from fencepost.wire.address import parse_url
+from fencepost.wire.sync.connect import open_connection
 from fencepost.wire.sync.connection import Connection
 
 OPTIONS = NearOptions(ttl=3600.0)
