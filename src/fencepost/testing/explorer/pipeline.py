@@ -13,12 +13,11 @@ from collections.abc import Sequence
 from time import monotonic
 from typing import Any, Final, TypeVar
 
-import hiredis
-
 from fencepost._core.port import run_sync
 from fencepost._core.script import Call
 from fencepost.errors import FencepostError, ServerError
 from fencepost.testing.scratch import ScratchServer
+from fencepost.wire.resp import pack
 
 T = TypeVar("T")
 _MAX_PACKED: Final = 10_000  # The number of encoded calls to cache.
@@ -121,7 +120,7 @@ class PrefixPipeline:
         if known is not None and known[0] is call:
             return known[1]
         info = self._connection.info
-        packed: bytes = hiredis.pack_command(call.words(info.identity, info.flagged))
+        packed = pack(call.words(info.identity, info.flagged))
         if len(self._packed) > _MAX_PACKED:
             self._packed.clear()
         self._packed[id(call)] = (call, packed)
