@@ -1,4 +1,4 @@
-"""The tools of the tests are held too: a skip that should fail, a server that should be gone."""
+"""The test helpers: capability checks, server processes and event loops."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from support.require import require, required
 from support.servers.valkey import ServerProcess, find_binary
 
 
-def ask(server: ServerProcess, line: str) -> bytes:
+def send_command(server: ServerProcess, line: str) -> bytes:
     with socket.socket(socket.AF_UNIX) as sock:
         sock.settimeout(5)
         sock.connect(str(server.socket))
@@ -24,48 +24,48 @@ def ask(server: ServerProcess, line: str) -> bytes:
         return sock.recv(1000)
 
 
-def gone(pid: int) -> bool:
-    """No process, or one that only waits for its parent (an orphan's may be slow to look)."""
+def has_exited(pid: int) -> bool:
+    """Return whether a process has exited, even if it has not been reaped."""
     try:
         return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return True
 
 
-def test_missing_capability_skips_unless_promised(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_capability_skips_unless_required(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("FENCEPOST_REQUIRE", raising=False)
     with pytest.raises(pytest.skip.Exception, match="redis: no server here"):
         require("redis", False, "no server here")
     monkeypatch.setenv("FENCEPOST_REQUIRE", "browser, redis")
-    with pytest.raises(pytest.fail.Exception, match="promised"):
+    with pytest.raises(pytest.fail.Exception, match="redis"):
         require("redis", False, "no server here")
     require("redis", True)
 
 
-def test_promise_of_an_unknown_capability_stops_the_run() -> None:
+def test_unknown_required_capability_is_rejected() -> None:
     with pytest.raises(pytest.UsageError, match="reddis"):
         required("reddis")
 
 
 def test_server_url_answers(server: ServerProcess, server_url: str) -> None:
     assert server_url == f"unix://{server.socket}"
-    assert ask(server, "PING") == b"+PONG\r\n"
+    assert send_command(server, "PING") == b"+PONG\r\n"
 
 
-def test_append_only_file_survives_a_kill_and_nothing_survives_a_lost_disk() -> None:
+def test_restart_keeps_data_unless_emptied() -> None:
     require("valkey", find_binary("valkey") is not None)
     with ServerProcess(aof="always", port=0) as server:
         url = server.url
-        assert ask(server, "SET k v") == b"+OK\r\n"
+        assert send_command(server, "SET k v") == b"+OK\r\n"
         server.restart()
-        assert ask(server, "GET k") == b"$1\r\nv\r\n"
+        assert send_command(server, "GET k") == b"$1\r\nv\r\n"
         server.restart(empty=True)
-        assert ask(server, "GET k") == b"$-1\r\n"
+        assert send_command(server, "GET k") == b"$-1\r\n"
         assert server.url == url
     assert not server.home.exists()
 
 
-def test_paused_server_is_silent_and_can_be_killed() -> None:
+def test_paused_server_does_not_reply_and_can_be_killed() -> None:
     require("valkey", find_binary("valkey") is not None)
     with ServerProcess() as server:
         pid = server.pid
@@ -80,10 +80,10 @@ def test_paused_server_is_silent_and_can_be_killed() -> None:
             sock.settimeout(5)
             assert sock.recv(7) == b"+PONG\r\n"
         server.pause()
-    assert gone(pid)
+    assert has_exited(pid)
 
 
-def test_server_that_cannot_start_says_why() -> None:
+def test_startup_error_includes_server_output() -> None:
     require("valkey", find_binary("valkey") is not None)
     with (
         pytest.raises(RuntimeError, match="no-such-option"),
@@ -107,16 +107,16 @@ def test_killed_test_run_leaves_no_server() -> None:
         check=False,
     )
     pid, home = run.stdout.split()
-    # The reaper holds our pipe for stderr until it has done its work, so `run` returned after it.
-    assert gone(int(pid))
+    # The reaper keeps stderr open until it has finished, so run() has waited for it.
+    assert has_exited(int(pid))
     assert not Path(home).exists()
 
 
 @loops.on_both_loops
-async def test_tests_that_ask_run_on_both_loops(anyio_backend: loops.Backend) -> None:
-    on = type(asyncio.get_running_loop()).__module__
-    assert on.startswith("uvloop") == (anyio_backend == loops.UVLOOP)
+async def test_marked_tests_run_on_both_loops(anyio_backend: loops.Backend) -> None:
+    module = type(asyncio.get_running_loop()).__module__
+    assert module.startswith("uvloop") == (anyio_backend == loops.UVLOOP)
 
 
-async def test_tests_that_do_not_ask_run_on_plain_asyncio() -> None:
+async def test_default_loop_is_asyncio() -> None:
     assert type(asyncio.get_running_loop()).__module__.startswith("asyncio")

@@ -1,7 +1,6 @@
-"""What may happen to a fleet, one small class each. ``strike`` begins it, ``heal`` ends it.
+"""Process, server and network faults, and seeded plans that combine them.
 
-A fault chooses its victim from the dice of its plan, so a seed replays everything that is struck, in
-order and for as long. What traffic meets it with is for the machine to say.
+A seed fixes each fault's target, order and duration. Its timing relative to requests still varies.
 """
 
 from __future__ import annotations
@@ -19,41 +18,37 @@ if TYPE_CHECKING:
 
 
 class Fault(ABC):
-    """One thing that goes wrong, and is mended.
-
-    Args:
-        dice: Chooses the victim.
-    """
+    """A fault that can be injected and healed. ``rng`` chooses its target."""
 
     seconds = (0.3, 1.2)
-    """How long it lasts."""
-    loses = False
-    """Whether it is declared to lose data."""
-    needed = False
-    """Whether a process can't start before it is healed."""
+    """The range of its duration."""
+    loses_data = False
+    """Whether acknowledged writes may be lost."""
+    blocks_startup = False
+    """Whether it must be healed before a process can start."""
 
-    def __init__(self, dice: random.Random) -> None:
-        self.victim = dice.randrange(2)
+    def __init__(self, rng: random.Random) -> None:
+        self.victim = rng.randrange(2)
 
     @abstractmethod
-    def strike(self, fleet: Fleet) -> None:
-        """Do it."""
+    def inject(self, fleet: Fleet) -> None:
+        """Start the fault."""
 
-    def heal(self, fleet: Fleet) -> None:  # noqa: B027  # most end by themselves
-        """By itself, unless a class says how."""
+    def heal(self, fleet: Fleet) -> None:  # noqa: B027
+        """End the fault. Most faults need no action."""
 
     def __str__(self) -> str:
         return f"{type(self).__name__}({self.victim})"
 
 
-class _OfWorker(Fault):
+class _WorkerFault(Fault):
     @abstractmethod
     def worker(self, fleet: Fleet) -> Worker:
-        """Whom it meets."""
+        """Return the target process."""
 
 
-class _Killed(_OfWorker):
-    def strike(self, fleet: Fleet) -> None:
+class _Killed(_WorkerFault):
+    def inject(self, fleet: Fleet) -> None:
         self.worker(fleet).kill()
 
     def heal(self, fleet: Fleet) -> None:
@@ -61,49 +56,49 @@ class _Killed(_OfWorker):
         self.worker(fleet).wait_ready()
 
 
-class _Stopped(_OfWorker):
-    def strike(self, fleet: Fleet) -> None:
+class _Stopped(_WorkerFault):
+    def inject(self, fleet: Fleet) -> None:
         self.worker(fleet).pause()
 
     def heal(self, fleet: Fleet) -> None:
-        self.worker(fleet).tell(signal.SIGCONT)
+        self.worker(fleet).send_signal(signal.SIGCONT)
 
 
-class _Flusher(_OfWorker):
+class _Flusher(_WorkerFault):
     def worker(self, fleet: Fleet) -> Worker:
         return fleet.flushers[self.victim]
 
 
-class _Service(_OfWorker):
+class _Service(_WorkerFault):
     def worker(self, fleet: Fleet) -> Worker:
         return fleet.services[self.victim]
 
 
 class KillFlusher(_Killed, _Flusher):
-    """SIGKILL of a flusher, wherever it is."""
+    """SIGKILL a flusher."""
 
 
 class StopFlusher(_Stopped, _Flusher):
-    """SIGSTOP of a flusher past its claim: another one takes over, then it wakes up."""
+    """Pause a flusher until its claim has expired and another has taken over."""
 
     seconds = (2.2, 3.0)
 
 
 class KillService(_Killed, _Service):
-    """SIGKILL of a service with requests in it."""
+    """SIGKILL a service with requests in flight."""
 
 
 class StopService(_Stopped, _Service):
-    """SIGSTOP of a service with requests in it."""
+    """Pause a service with requests in flight."""
 
 
 class KillServer(Fault):
-    """SIGKILL of the Valkey server; it comes back with what its append-only file holds."""
+    """SIGKILL the server, which then recovers from its append-only file."""
 
     seconds = (0.5, 4.0)
-    needed = True
+    blocks_startup = True
 
-    def strike(self, fleet: Fleet) -> None:
+    def inject(self, fleet: Fleet) -> None:
         fleet.server.kill()
 
     def heal(self, fleet: Fleet) -> None:
@@ -111,40 +106,40 @@ class KillServer(Fault):
 
 
 class StopServer(Fault):
-    """SIGSTOP of the Valkey server: connections stay, nothing is answered."""
+    """Pause the server while its connections stay open."""
 
     seconds = (0.5, 3.0)
-    needed = True
+    blocks_startup = True
 
-    def strike(self, fleet: Fleet) -> None:
+    def inject(self, fleet: Fleet) -> None:
         fleet.server.pause()
 
     def heal(self, fleet: Fleet) -> None:
         fleet.server.resume()
 
 
-class ForgetScripts(Fault):
+class FlushScripts(Fault):
     """SCRIPT FLUSH."""
 
-    def strike(self, fleet: Fleet) -> None:
+    def inject(self, fleet: Fleet) -> None:
         fleet.command("SCRIPT", "FLUSH", "SYNC")
 
 
 class KillClients(Fault):
     """CLIENT KILL of every connection."""
 
-    def strike(self, fleet: Fleet) -> None:
+    def inject(self, fleet: Fleet) -> None:
         fleet.command("CLIENT", "KILL", "TYPE", "NORMAL", "SKIPME", "YES")
 
 
 class PauseClients(Fault):
-    """CLIENT PAUSE: everybody waits, then everything is done at once."""
+    """CLIENT PAUSE, after which all queued commands run at once."""
 
-    def __init__(self, dice: random.Random) -> None:
-        super().__init__(dice)
-        self._milliseconds, self._mode = dice.randrange(300, 2500), dice.choice(("ALL", "WRITE"))
+    def __init__(self, rng: random.Random) -> None:
+        super().__init__(rng)
+        self._milliseconds, self._mode = rng.randrange(300, 2500), rng.choice(("ALL", "WRITE"))
 
-    def strike(self, fleet: Fleet) -> None:
+    def inject(self, fleet: Fleet) -> None:
         fleet.command("CLIENT", "PAUSE", self._milliseconds, self._mode)
 
     def heal(self, fleet: Fleet) -> None:
@@ -154,7 +149,7 @@ class PauseClients(Fault):
 class OutOfMemory(Fault):
     """The server has no memory left for writes."""
 
-    def strike(self, fleet: Fleet) -> None:
+    def inject(self, fleet: Fleet) -> None:
         fleet.command("CONFIG", "SET", "maxmemory", "100kb")
 
     def heal(self, fleet: Fleet) -> None:
@@ -162,20 +157,20 @@ class OutOfMemory(Fault):
 
 
 class LoseHeaders(Fault):
-    """Every cached header is gone at once, dirty ones too, as no eviction policy would do it."""
+    """Delete all cached headers, including those with unflushed changes."""
 
-    def strike(self, fleet: Fleet) -> None:
+    def inject(self, fleet: Fleet) -> None:
         headers = fleet.command("KEYS", "*}:H:*")
         if headers:
             fleet.command("DEL", *headers)
 
 
 class LockDatabase(Fault):
-    """Somebody else writes to the SQLite file for a while."""
+    """Hold SQLite's write lock."""
 
     seconds = (0.5, 2.0)
 
-    def strike(self, fleet: Fleet) -> None:
+    def inject(self, fleet: Fleet) -> None:
         self._connection: sqlite3.Connection = fleet.sql()
         self._connection.execute("BEGIN IMMEDIATE")
 
@@ -185,76 +180,76 @@ class LockDatabase(Fault):
 
 
 class CutConnections(Fault):
-    """All connections of the services end, with requests and replies in them."""
+    """Close the services' connections with requests in flight."""
 
-    def strike(self, fleet: Fleet) -> None:
+    def inject(self, fleet: Fleet) -> None:
         fleet.proxy.cut()
 
 
 class LoseReply(Fault):
-    """One script is run, and the connection ends before its reply; or before the script."""
+    """Close a connection just before or after one script runs."""
 
     action: Any = "cut"
 
-    def __init__(self, dice: random.Random) -> None:
-        super().__init__(dice)
-        self._what: Any = dice.choice(("request", "reply"))
+    def __init__(self, rng: random.Random) -> None:
+        super().__init__(rng)
+        self._direction: Any = rng.choice(("request", "reply"))
 
-    def strike(self, fleet: Fleet) -> None:
-        fleet.proxy.fault(self._what, "EVALSHA", self.action)
+    def inject(self, fleet: Fleet) -> None:
+        fleet.proxy.fault(self._direction, "EVALSHA", self.action)
 
 
 class _Hold(Fault):
-    way: Any
+    direction: Any
     seconds = (0.3, 2.6)
 
-    def __init__(self, dice: random.Random) -> None:
-        super().__init__(dice)
-        self._cut = dice.random() < 0.5
+    def __init__(self, rng: random.Random) -> None:
+        super().__init__(rng)
+        self._cut = rng.random() < 0.5
 
-    def strike(self, fleet: Fleet) -> None:
-        fleet.proxy.hold(self.way)
+    def inject(self, fleet: Fleet) -> None:
+        fleet.proxy.hold(self.direction)
 
     def heal(self, fleet: Fleet) -> None:
         if self._cut:
             fleet.proxy.cut()
-        fleet.proxy.release(self.way)
+        fleet.proxy.release(self.direction)
 
 
 class HoldReplies(_Hold):
-    """The network swallows replies for a while, then gives them back, or never does."""
+    """Delay replies, then deliver or discard them."""
 
-    way = "reply"
+    direction = "reply"
 
 
 class HoldRequests(_Hold):
-    """The same with requests: what was sent long ago may still arrive, after others."""
+    """Delay requests, so that they may arrive after newer ones."""
 
-    way = "request"
+    direction = "request"
 
 
-class HalfALine(LoseReply):
-    """Half of a request or of a reply arrives, and the connection ends."""
+class TruncateFrame(LoseReply):
+    """Deliver half of a request or reply, then close the connection."""
 
     action = "half"
 
 
-class DeadLine(LoseReply):
-    """From some request or reply on nothing arrives any more, and the connection stays open."""
+class BlackHole(LoseReply):
+    """Discard a connection's traffic without closing it."""
 
     action = "drop"
 
 
 class EmptyServer(Fault):
-    """FLUSHALL by a hand. What was not in SQL yet is lost, and that is declared."""
+    """FLUSHALL, which loses unflushed likes."""
 
-    loses = True
+    loses_data = True
 
-    def strike(self, fleet: Fleet) -> None:
+    def inject(self, fleet: Fleet) -> None:
         fleet.command("FLUSHALL")
 
 
-AROUND: tuple[type[Fault], ...] = (
+APP_FAULTS: tuple[type[Fault], ...] = (
     KillFlusher,
     StopFlusher,
     KillService,
@@ -264,23 +259,23 @@ AROUND: tuple[type[Fault], ...] = (
     LoseReply,
     HoldReplies,
 )
-"""What strikes around the server."""
+"""Faults in the application's processes, database and connections."""
 
-OF_SERVER: tuple[type[Fault], ...] = (
+SERVER_FAULTS: tuple[type[Fault], ...] = (
     KillServer,
     StopServer,
-    ForgetScripts,
+    FlushScripts,
     KillClients,
     PauseClients,
     OutOfMemory,
     LoseHeaders,
 )
-"""What strikes the server; either kind can be met by the other at the same time."""
+"""Faults in the server, each of which can overlap with an application fault."""
 
-NETWORK: tuple[type[Fault], ...] = (HoldRequests, HalfALine, DeadLine)
-"""What else a network may do; apart, so that the seeds of older runs say what they said."""
+NETWORK: tuple[type[Fault], ...] = (HoldRequests, TruncateFrame, BlackHole)
+"""Further network faults, which only some plans use."""
 
-FAULTS = (*AROUND, *OF_SERVER)
+FAULTS = (*APP_FAULTS, *SERVER_FAULTS)
 
 
 @dataclass(frozen=True)
@@ -295,36 +290,25 @@ class Planned:
 
 
 def plan(seed: int, length: int, kinds: Sequence[type[Fault]] = FAULTS) -> list[Planned]:
-    """What happens, in order: each kind once before any comes again.
-
-    Args:
-        seed: Says all of it.
-        length: How many.
-        kinds: Of which.
-    """
-    dice = random.Random(seed)
+    """Return ``length`` faults in a seeded order that uses each kind before repeating any."""
+    rng = random.Random(seed)
     planned: list[Planned] = []
     while len(planned) < length:
-        order = dice.sample(list(kinds), len(kinds))
-        planned += [Planned(kind(dice), dice.uniform(*kind.seconds)) for kind in order]
+        order = rng.sample(list(kinds), len(kinds))
+        planned += [Planned(kind(rng), rng.uniform(*kind.seconds)) for kind in order]
     return planned[:length]
 
 
-Storm = tuple[Planned, ...]
+FaultGroup = tuple[Planned, ...]
 
 
-def storms(
+def fault_pairs(
     seed: int,
     length: int,
-    of_server: Sequence[type[Fault]] = OF_SERVER,
-    around: Sequence[type[Fault]] = AROUND,
-) -> list[Storm]:
-    """Two faults at once, one of the server and one around it, so many times.
-
-    Args:
-        seed: Says all of it.
-        length: How many.
-        of_server: What may strike the server.
-        around: What may strike around it.
-    """
-    return list(zip(plan(seed, length, around), plan(seed + 1000, length, of_server), strict=True))
+    server_faults: Sequence[type[Fault]] = SERVER_FAULTS,
+    app_faults: Sequence[type[Fault]] = APP_FAULTS,
+) -> list[FaultGroup]:
+    """Return ``length`` pairs of simultaneous faults, one from each list."""
+    return list(
+        zip(plan(seed, length, app_faults), plan(seed + 1000, length, server_faults), strict=True)
+    )

@@ -1,7 +1,7 @@
-"""A fleet: services and flushers as processes, one Valkey with an append-only file, one SQLite file.
+"""A test deployment of campus services, flushers, a Valkey server and a database.
 
-Services reach the server through a proxy that may cut and hold, over TLS if asked for; flushers reach it
-directly. In place of the SQLite file there may be a PostgreSQL, behind a proxy that cuts at COMMIT.
+Services reach the server through a fault-injecting proxy, and flushers connect directly. The
+database is SQLite, or PostgreSQL behind a proxy that can disconnect at COMMIT.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ import sqlite3
 import ssl
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, Self
@@ -26,56 +25,52 @@ import redis
 import trustme
 from sqlalchemy import make_url, text
 
-from campus.running import bytecode
 from fencepost.campus.domain.tables import open_engine
 from fencepost.campus.service import open_client, open_likes, open_store
 from fencepost.campus.settings import Settings
 from fencepost.errors import FencepostError
 from robustness.machine import Clock, small_disk
-from robustness.validate import Ending, Pair
-from support.process import pause
+from robustness.validate import FinalState, Pair
+from support.process import bytecode, pause
 from support.servers.postgres import CommitCutter, PostgresProcess
 from support.servers.proxy import Proxy
 from support.servers.valkey import ServerProcess, ended, ends_with_us
+from support.until import until_sync
 
-SOON = 60.0
-_PATIENCE: Final = {"deadlock_timeout": "100ms"}
+TIMEOUT = 60.0
+_POSTGRES_SETTINGS: Final = {"deadlock_timeout": "100ms"}
 _TESTS = Path(__file__).parent.parent
 
 
-def eventually(holds: Callable[[], bool], what: str) -> None:
-    """Wait until something holds."""
-    until = time.monotonic() + SOON
-    while not holds():
-        assert time.monotonic() < until, f"never came true: {what}"
-        # time itself: processes start and end when the machine lets them
-        time.sleep(0.02)
+def eventually(condition: Callable[[], bool], description: str) -> None:
+    """Wait for an expensive condition, with enough time for processes to start."""
+    until_sync(condition, description, timeout=TIMEOUT, interval=0.02)
 
 
 class Worker:
-    """One process that can be killed, stopped and started again.
+    """A process that can be killed, paused and restarted.
 
     Args:
-        log: What it prints goes here.
-        words: Its command line.
-        ready: What it prints once it is up; a group in it is kept in ``found``.
-        env: Variables that it gets beside ours.
+        log: The file for its output.
+        arguments: Its command line.
+        ready: A pattern that it prints when ready. The first group is stored in ``found``.
+        env: Additional environment variables.
     """
 
     def __init__(
-        self, log: Path, words: list[str], ready: str, env: Mapping[str, str] | None = None
+        self, log: Path, arguments: list[str], ready: str, env: Mapping[str, str] | None = None
     ) -> None:
-        self.log, self._words, self._ready, self._env = log, words, ready, env or {}
+        self.log, self._arguments, self._ready, self._env = log, arguments, ready, env or {}
         self._process: subprocess.Popen[bytes] | None = None
-        self._from = 0
+        self._log_offset = 0
         self.found = ""
 
     def start(self) -> None:
         clean = {name: text for name, text in os.environ.items() if "FENCEPOST" not in name}
         with self.log.open("ab") as out:
-            self._from = out.tell()
+            self._log_offset = out.tell()
             self._process = subprocess.Popen(
-                self._words,
+                self._arguments,
                 cwd=_TESTS,
                 env={**clean, "PYTHONUNBUFFERED": "1", **bytecode(), **self._env},
                 stdin=subprocess.DEVNULL,
@@ -86,20 +81,20 @@ class Worker:
         ends_with_us(self._process)
 
     def wait_ready(self) -> None:
-        eventually(self._is_ready, f"{self._words[1:4]} is up; it said {self.said()[-2000:]}")
+        eventually(self._is_ready, f"the process that logs to {self.log} is ready")
 
     def _is_ready(self) -> bool:
         assert self._process is not None
-        assert self._process.poll() is None, f"it ended: {self.said()[-2000:]}"
-        found = re.search(self._ready, self.said())
+        assert self._process.poll() is None, f"the process exited: {self.output()[-2000:]}"
+        found = re.search(self._ready, self.output())
         if found:
             self.found = found[1] if found.groups() else found[0]
         return found is not None
 
-    def said(self) -> str:
-        return self.log.read_bytes()[self._from :].decode(errors="replace")
+    def output(self) -> str:
+        return self.log.read_bytes()[self._log_offset :].decode(errors="replace")
 
-    def tell(self, number: signal.Signals) -> None:
+    def send_signal(self, number: signal.Signals) -> None:
         assert self._process is not None
         self._process.send_signal(number)
 
@@ -116,25 +111,25 @@ class Worker:
     def stop(self) -> int:
         assert self._process is not None
         self._process.terminate()
-        code = self._process.wait(SOON)
+        code = self._process.wait(TIMEOUT)
         ended(self._process)
         return code
 
 
 class Fleet:
-    """Everything that runs.
+    """All processes of one run.
 
     Args:
-        home: Where files go.
-        services: How many services.
-        flushers: How many flushers.
-        items: How many activities there are.
-        proxy: Whether services reach the server through a proxy, which takes its time.
-        careless: Take a guard away from the flushers, for a run that must fail.
-        clocks: Give the server a clock that can be set, and the workers another.
-        disk: Give the database a small disk of its own.
-        tls: Let services speak TLS to the proxy.
-        postgres: Keep the rows in a PostgreSQL.
+        home: The directory for data and logs.
+        services: The number of HTTP services.
+        flushers: The number of flushers.
+        items: The number of activities.
+        proxy: Whether services use the proxy, which limits throughput.
+        broken_ack: Run flushers with a mutated script, as a negative control.
+        clocks: Give the server and the workers adjustable clocks.
+        disk: Put the database on a small tmpfs.
+        tls: Use TLS between the services and the proxy.
+        postgres: Use PostgreSQL instead of SQLite.
     """
 
     postgres: PostgresProcess
@@ -149,7 +144,7 @@ class Fleet:
         flushers: int = 2,
         items: int = 6,
         proxy: bool = True,
-        careless: bool = False,
+        broken_ack: bool = False,
         clocks: bool = False,
         disk: bool = False,
         tls: bool = False,
@@ -166,7 +161,7 @@ class Fleet:
         self._disk, self._behind_proxy, self._tls = disk, proxy, tls
         self._with_postgres = postgres
         self._count = (services, flushers, items)
-        self._careless = ["careless"] if careless else []
+        self._mutant_args = ["broken-ack"] if broken_ack else []
         self.services: list[Worker] = []
         self.flushers: list[Worker] = []
         self.items: list[int] = []
@@ -176,9 +171,9 @@ class Fleet:
             if self._disk:
                 self._stack.enter_context(small_disk(self.settings.data))
             self._stack.enter_context(self.server)
-            self.proxy = self._stack.enter_context(Proxy(self.server, tls=self._certified()))
+            self.proxy = self._stack.enter_context(Proxy(self.server, tls=self._tls_context()))
             if self._with_postgres:
-                self._keep_rows_in(self._stack.enter_context(PostgresProcess(**_PATIENCE)))
+                self._use_postgres(self._stack.enter_context(PostgresProcess(**_POSTGRES_SETTINGS)))
             self._start()
             self._stack = self._stack.pop_all()
         return self
@@ -186,8 +181,8 @@ class Fleet:
     def __exit__(self, *exc: object) -> None:
         self._stack.close()
 
-    def _certified(self) -> ssl.SSLContext | None:
-        """What a proxy that speaks TLS needs; services trust its authority."""
+    def _tls_context(self) -> ssl.SSLContext | None:
+        """Return the proxy's TLS context, and write its CA certificate for the services."""
         if not self._tls:
             return None
         authority, context = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -195,7 +190,7 @@ class Fleet:
         authority.cert_pem.write_to_path(self.home / "ca.pem")
         return context
 
-    def _keep_rows_in(self, postgres: PostgresProcess) -> None:
+    def _use_postgres(self, postgres: PostgresProcess) -> None:
         url = postgres.create_database()
         self.postgres, self.database = postgres, make_url(url).database or ""
         self.cutter = self._stack.enter_context(CommitCutter(postgres))
@@ -212,7 +207,7 @@ class Fleet:
         if database:
             serve += ["--database", database]
         flush = [sys.executable, "-m", "robustness.flusher", str(settings.data)]
-        flush += [str(settings.url), settings.namespace, database, *self._careless]
+        flush += [str(settings.url), settings.namespace, database, *self._mutant_args]
         for number in range(services):
             self.services.append(
                 Worker(
@@ -228,7 +223,7 @@ class Fleet:
         for worker in self.services:
             self._stack.callback(worker.kill)
             worker.start()
-        self.services[0].wait_ready()  # its tables are what the flushers need
+        self.services[0].wait_ready()  # It creates the tables that the flushers need.
         for worker in self.flushers:
             self._stack.callback(worker.kill)
             worker.start()
@@ -237,7 +232,7 @@ class Fleet:
         self._add(items)
 
     def _add(self, items: int) -> None:
-        with httpx.Client(base_url=f"http://127.0.0.1:{self.port(0)}", timeout=SOON) as client:
+        with httpx.Client(base_url=f"http://127.0.0.1:{self.port(0)}", timeout=TIMEOUT) as client:
             for number in range(items):
                 new = {
                     "title": f"no. {number}",
@@ -250,23 +245,21 @@ class Fleet:
                 self.items.append(answer.json()["id"])
 
     def port(self, service: int) -> int:
-        """Where a service listens now."""
+        """Return a service's current port."""
         return int(self.services[service].found)
 
-    def command(self, *words: Any) -> Any:
-        """A command past everything of ours, on a connection of its own."""
+    def command(self, *arguments: Any) -> Any:
+        """Run a command on the server directly, without fencepost or the proxy."""
         client: Any = redis.Redis(unix_socket_path=str(self.server.socket))
         with contextlib.closing(client):
-            return client.execute_command(*words)
+            return client.execute_command(*arguments)
 
     def sql(self) -> sqlite3.Connection:
-        """The database, past everything of ours."""
+        """Open a direct connection to the SQLite database."""
         return sqlite3.connect(self.settings.sqlite_path, timeout=10, isolation_level=None)
 
-    # -- the end
-
     def drain(self) -> None:
-        """Wait until the fleet's own flushers have brought everything into SQL."""
+        """Wait until the flushers have emptied the journal."""
         eventually(lambda: asyncio.run(self._backlog()) == 0, "the flushers empty the journal")
 
     async def _backlog(self) -> int:
@@ -280,13 +273,13 @@ class Fleet:
             engine.dispose()
 
     def stop(self) -> None:
-        """Stop services and flushers as a deploy would; each must end in order."""
+        """Send SIGTERM to each service and flusher, and assert a clean exit."""
         for worker in (*self.services, *self.flushers):
             code = worker.stop()
-            assert code == 0, f"it ended with {code}: {worker.said()[-2000:]}"
+            assert code == 0, f"exit code {code}: {worker.output()[-2000:]}"
 
-    def complaints(self, allowed: str = "") -> list[str]:
-        """Errors and traces in anybody's log, but for those that a run expects."""
+    def logged_errors(self, allowed: str = "") -> list[str]:
+        """Return the logged errors and tracebacks that do not contain ``allowed``."""
         lines = [
             f"{worker.log.name}: {line}"
             for worker in (*self.services, *self.flushers)
@@ -295,11 +288,11 @@ class Fleet:
         ]
         return [line for line in lines if not allowed or allowed not in line]
 
-    def ending(self, pairs: list[Pair]) -> Ending:
-        """What SQL and the cache say of these pairs, and what an audit finds."""
-        return asyncio.run(self._ending(pairs))
+    def final_state(self, pairs: list[Pair]) -> FinalState:
+        """Read the final state of SQL and the cache, and run an audit."""
+        return asyncio.run(self._final_state(pairs))
 
-    async def _ending(self, pairs: list[Pair]) -> Ending:
+    async def _final_state(self, pairs: list[Pair]) -> FinalState:
         engine = open_engine(self.settings)
         try:
             async with open_client(self.settings) as client:
@@ -320,7 +313,7 @@ class Fleet:
         finally:
             engine.dispose()
         found = [
-            f"{one.kind} of {one.item}: {one.found}, not {one.expected}"
-            for one in audit.differences
+            f"{difference.kind} of {difference.item}: {difference.found}, not {difference.expected}"
+            for difference in audit.differences
         ]
-        return Ending(liked, counted, cached, backlog, found)
+        return FinalState(liked, counted, cached, backlog, found)

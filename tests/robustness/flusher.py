@@ -1,8 +1,7 @@
-"""A process that does nothing but flush the likes of a campus: ``python -m robustness.flusher``.
+"""A flusher process that runs until SIGTERM.
 
-Its arguments are data directory, like server, namespace and database ('': the SQLite file there); SIGTERM
-ends it. A fifth one, ``careless``, takes a guard away: an ack then removes whatever the journal holds,
-newer changes too.
+Usage: ``python -m robustness.flusher DATA URL NAMESPACE DATABASE [broken-ack]``. An empty DATABASE
+selects SQLite. With ``broken-ack``, an acknowledgement also deletes newer journal entries.
 """
 
 from __future__ import annotations
@@ -20,17 +19,17 @@ from fencepost.campus.settings import Settings
 from support.worlds.likes import without
 
 
-async def main(data: str, url: str, namespace: str, database: str, careless: str = "") -> None:
+async def main(data: str, url: str, namespace: str, database: str, broken_ack: str = "") -> None:
     settings = Settings(data=Path(data), url=url, namespace=namespace, database=database or None)
     engine = open_engine(settings)
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     async with open_client(settings) as client:
         likes = open_likes(client, open_store(engine))
-        if careless:
+        if broken_ack:
             exact = "stands[n] == ARGV[i + 2 * n - 1]"
             scripts = without("ack", exact, "true")
-            likes._shards = [dataclasses.replace(one, scripts=scripts) for one in likes._shards]
+            likes._shards = [dataclasses.replace(shard, scripts=scripts) for shard in likes._shards]
         async with likes.flusher(drain=0.0):
             print("flushing", flush=True)
             await stop.wait()

@@ -1,7 +1,7 @@
-"""What may happen to the machine under a fleet: its clocks jump, its disk is full. One class each.
+"""Clock jumps and a full disk.
 
-Clocks are libfaketime's: a file says by how much they are wrong. Only the time of day jumps; the
-clocks that never go back do not, as on a machine whose time is set. A disk is a small tmpfs.
+libfaketime shifts the wall clock and leaves monotonic clocks alone, as setting the system time
+would. The disk is a small tmpfs.
 """
 
 from __future__ import annotations
@@ -28,18 +28,14 @@ if TYPE_CHECKING:
 
 
 def require_clocks() -> Path:
-    """libfaketime, or a skip that names it."""
+    """Return the path of libfaketime, or skip the test."""
     found = sorted(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))
     require("faketime", bool(found))
     return found[0]
 
 
 class Clock:
-    """The time of day of some processes, which a test may set.
-
-    Args:
-        file: Where libfaketime reads by how much it is wrong.
-    """
+    """An adjustable wall clock for processes started with ``env``. ``file`` holds its offset."""
 
     def __init__(self, file: Path) -> None:
         self._file = file
@@ -53,15 +49,15 @@ class Clock:
         }
 
     def jump(self, seconds: int) -> None:
-        """Be wrong by so many seconds from now on."""
+        """Set the offset from real time."""
         new = self._file.with_suffix(".new")
         new.write_text(f"{seconds:+d}\n")
-        new.replace(self._file)  # a reader finds the one or the other
+        new.replace(self._file)  # Readers must never see a partial file.
 
 
 @contextlib.contextmanager
 def small_disk(path: Path, megabytes: int = 8) -> Iterator[Path]:
-    """A disk of its own at ``path``, or a skip that says why there is none."""
+    """Mount a small tmpfs at ``path``, or skip the test if mounting is not permitted."""
     path.mkdir(parents=True, exist_ok=True)
     size = ("-o", f"size={megabytes}m,mode=700")
     done = subprocess.run(
@@ -75,64 +71,64 @@ def small_disk(path: Path, megabytes: int = 8) -> Iterator[Path]:
 
 
 class _Jump(Fault):
-    """The time of day jumps, forward or back, by seconds, an hour or a day, and back again."""
+    """Shift a wall clock in either direction, and restore it afterwards."""
 
-    BY: ClassVar = (-86_400, -3_600, -7, 7, 3_600, 86_400)
+    OFFSETS: ClassVar = (-86_400, -3_600, -7, 7, 3_600, 86_400)
 
-    def __init__(self, dice: random.Random) -> None:
-        super().__init__(dice)
-        self._by = dice.choice(self.BY)
+    def __init__(self, rng: random.Random) -> None:
+        super().__init__(rng)
+        self._offset = rng.choice(self.OFFSETS)
 
     @abstractmethod
     def clock(self, fleet: Fleet) -> Clock:
         """The clock that jumps."""
 
-    def strike(self, fleet: Fleet) -> None:
-        self.clock(fleet).jump(self._by)
+    def inject(self, fleet: Fleet) -> None:
+        self.clock(fleet).jump(self._offset)
 
     def heal(self, fleet: Fleet) -> None:
         self.clock(fleet).jump(0)
 
     def __str__(self) -> str:
-        return f"{type(self).__name__}({self._by:+,} s)"
+        return f"{type(self).__name__}({self._offset:+,} s)"
 
 
 class JumpServerClock(_Jump):
-    """The clock of the Valkey server: keys with a TTL expire at once, or live on for a day."""
+    """Shift the server's clock, so that keys expire early or late."""
 
     seconds = (0.5, 2.0)
 
     def clock(self, fleet: Fleet) -> Clock:
         return fleet.clocks[0]
 
-    def strike(self, fleet: Fleet) -> None:
-        super().strike(fleet)
-        until_sync(lambda: abs(self._seen(fleet) - self._by) < 3)  # its event loop has seen it
+    def inject(self, fleet: Fleet) -> None:
+        super().inject(fleet)
+        until_sync(lambda: abs(self._server_offset(fleet) - self._offset) < 3)
 
     def heal(self, fleet: Fleet) -> None:
         super().heal(fleet)
-        until_sync(lambda: abs(self._seen(fleet)) < 3)
+        until_sync(lambda: abs(self._server_offset(fleet)) < 3)
 
-    def _seen(self, fleet: Fleet) -> float:
+    def _server_offset(self, fleet: Fleet) -> float:
         seconds, micros = fleet.command("TIME")
         return float(seconds) + float(micros) / 1e6 - time.time()
 
 
 class JumpWorkerClocks(_Jump):
-    """The clock of the services and flushers: nothing that they decide may rest on it."""
+    """Shift the clock of the services and flushers, which must not affect correctness."""
 
     def clock(self, fleet: Fleet) -> Clock:
         return fleet.clocks[1]
 
 
 class FillDisk(Fault):
-    """The disk under the SQLite file is full to the last byte: no COMMIT can be written."""
+    """Fill the SQLite file's disk, so that every COMMIT fails."""
 
     seconds = (0.5, 2.0)
 
-    def strike(self, fleet: Fleet) -> None:
+    def inject(self, fleet: Fleet) -> None:
         with contextlib.closing(fleet.sql()) as connection, contextlib.suppress(sqlite3.Error):
-            # What the log has room for already would still be written.
+            # Otherwise commits could reuse space that the WAL has already allocated.
             connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         self._filler = fleet.settings.data / "filler"
         with self._filler.open("ab", buffering=0) as out, contextlib.suppress(OSError):

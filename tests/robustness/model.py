@@ -1,11 +1,10 @@
-"""What may be true of one user's like of one item, after everything that its user was told.
+"""Compute the allowed states of each like from a client's history.
 
-One client speaks for a user, one request after the other, so a pair's history is a sequence, and
-after an answer there is one thing that may be true. A request whose outcome is unknown may be
-applied now, later or never: what it wanted *floats*. A calm moment ends that (the fault is over, and
-every client has had answers since: what was in a socket then has been read).
-
-Where data was declared lost, nothing is known from the loss to the next calm, and everything after.
+Each user belongs to one client, which sends requests sequentially. A successful reply therefore
+determines the state. A write with an unknown outcome stays in doubt, because it may be applied
+later. A ``recovered`` mark resolves that: the fault has healed and every client has had replies
+since, so no old request is still in flight. Between a ``loss`` mark and the next recovery, any
+state is allowed.
 """
 
 from __future__ import annotations
@@ -20,15 +19,15 @@ Outcome = Literal["ok", "refused", "unknown"]
 
 @dataclass(frozen=True, slots=True)
 class Op:
-    """One request, as its client saw it end.
+    """One completed request.
 
     Args:
-        item: Of which item.
-        user: For which user.
-        want: What was asked for; None: it was a question.
-        outcome: ``ok``, ``refused`` (nothing was changed, says the answer) or ``unknown``.
-        liked: What the answer said.
-        detail: Status and place, for people.
+        item: The item's id.
+        user: The user's id.
+        want: The requested state, or None for a read.
+        outcome: ``ok``, ``refused`` (not applied) or ``unknown``.
+        liked: The state in the response.
+        detail: The status and service, for failure messages.
     """
 
     item: int
@@ -41,9 +40,9 @@ class Op:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """A moment between requests: ``calm``, or the beginning of a ``loss``."""
+    """A point in a history at which the system recovered or began to lose data."""
 
-    kind: Literal["calm", "loss"]
+    kind: Literal["recovered", "loss"]
 
 
 @dataclass(slots=True)
@@ -51,60 +50,60 @@ class Pair:
     """One user's like of one item."""
 
     possible: frozenset[bool] = frozenset({False})
-    floating: frozenset[bool] = frozenset()
+    in_doubt: frozenset[bool] = frozenset()
     lost: bool = False
 
     @property
-    def may_be(self) -> frozenset[bool]:
-        """What may be true."""
-        return BOTH if self.lost else self.possible | self.floating
+    def allowed(self) -> frozenset[bool]:
+        """The states that are consistent with the history."""
+        return BOTH if self.lost else self.possible | self.in_doubt
 
-    def take(self, op: Op) -> str:
-        """Go on by one request; what is wrong with its answer, '' if nothing is."""
+    def apply(self, op: Op) -> str:
+        """Apply a request. Return a violation or an empty string."""
         if op.outcome == "unknown" and op.want is not None:
-            self.floating |= {op.want}
+            self.in_doubt |= {op.want}
         if op.outcome != "ok":
             return ""
         if op.want is not None:
             self.possible = frozenset({op.want})
-            return "" if op.liked == op.want else f"asked for {op.want}, told {op.liked}"
-        if op.liked not in self.may_be:
-            return f"told {op.liked}, can only be {set(self.may_be)}"
+            return "" if op.liked == op.want else f"requested {op.want}, got {op.liked}"
+        if op.liked not in self.allowed:
+            return f"read {op.liked}, expected one of {set(self.allowed)}"
         assert op.liked is not None
         self.possible = frozenset({op.liked})
         return ""
 
     def mark(self, mark: Mark) -> None:
-        """Go on by a moment."""
+        """Apply a loss or recovery mark."""
         if mark.kind == "loss":
             self.lost = True
         else:
-            self.possible, self.floating, self.lost = self.may_be, frozenset(), False
+            self.possible, self.in_doubt, self.lost = self.allowed, frozenset(), False
 
 
 @dataclass(slots=True)
-class Truth:
-    """All pairs, and every answer that can't have been right."""
+class Expected:
+    """The allowed states of all likes, and the responses that contradicted them."""
 
     pairs: dict[tuple[int, str], Pair] = field(default_factory=dict)
-    wrong: list[str] = field(default_factory=list)
+    violations: list[str] = field(default_factory=list)
 
 
-def follow(history: Iterable[Op | Mark], truth: Truth) -> Truth:
-    """Go through one client's history."""
-    mine: dict[tuple[int, str], Pair] = {}
+def follow(history: Iterable[Op | Mark], expected: Expected) -> Expected:
+    """Add one client's history to ``expected``."""
+    pairs: dict[tuple[int, str], Pair] = {}
     lost = False
     for number, event in enumerate(history):
         if isinstance(event, Mark):
             lost = event.kind == "loss"
-            for pair in mine.values():
+            for pair in pairs.values():
                 pair.mark(event)
             continue
         key = (event.item, event.user)
-        pair = mine.setdefault(key, Pair(lost=lost))
-        if wrong := pair.take(event):
-            truth.wrong.append(
-                f"{event.user} of item {event.item}, request {number}: {wrong} ({event.detail})"
+        pair = pairs.setdefault(key, Pair(lost=lost))
+        if violation := pair.apply(event):
+            expected.violations.append(
+                f"{event.user} of item {event.item}, request {number}: {violation} ({event.detail})"
             )
-    truth.pairs.update(mine)
-    return truth
+    expected.pairs.update(pairs)
+    return expected

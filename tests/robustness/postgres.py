@@ -1,4 +1,4 @@
-"""What may happen to a PostgreSQL under a fleet, one class each."""
+"""PostgreSQL faults."""
 
 from __future__ import annotations
 
@@ -18,34 +18,34 @@ def _session(fleet: Fleet) -> psycopg.Connection[Any]:
 
 
 class _Cut(Fault):
-    """A connection breaks at a COMMIT, and at the next one."""
+    """Close the connections of the next two commits."""
 
     when: Literal["before", "after"]
 
-    def strike(self, fleet: Fleet) -> None:
+    def inject(self, fleet: Fleet) -> None:
         for _ in range(2):
             fleet.cutter.cut(self.when)
 
     def heal(self, fleet: Fleet) -> None:
-        fleet.cutter.wait(lambda: fleet.cutter.left == 0)  # traffic goes on, so somebody commits
+        fleet.cutter.wait(lambda: fleet.cutter.left == 0)  # Continuing traffic causes the commits.
 
 
 class CutBeforeCommit(_Cut):
-    """The server never hears of it."""
+    """The transaction is not committed."""
 
     when = "before"
 
 
 class CutAfterCommit(_Cut):
-    """The server did it, and nobody hears of that."""
+    """The transaction is committed, but the reply is lost."""
 
     when = "after"
 
 
-class _Told(Fault):
-    """Somebody with a session of the server's owner."""
+class _AdminFault(Fault):
+    """A fault that is injected through a superuser session."""
 
-    def tell(self, fleet: Fleet, *statements: str) -> None:
+    def execute(self, fleet: Fleet, *statements: str) -> None:
         with psycopg.connect(fleet.postgres.dsn(), autocommit=True) as session:
             for statement in statements:
                 session.execute(statement)
@@ -57,46 +57,46 @@ _END_ALL = (
 )
 
 
-class KillSessions(_Told):
+class KillSessions(_AdminFault):
     """An administrator ends every session."""
 
-    def strike(self, fleet: Fleet) -> None:
-        self.tell(fleet, _END_ALL)
+    def inject(self, fleet: Fleet) -> None:
+        self.execute(fleet, _END_ALL)
 
 
-class Serializable(_Told):
-    """What does not choose its isolation is serializable: whoever had to wait is told to try again."""
+class Serializable(_AdminFault):
+    """Make SERIALIZABLE the default isolation level, which causes serialization failures."""
 
     seconds = (1.0, 3.0)
 
-    def strike(self, fleet: Fleet) -> None:
+    def inject(self, fleet: Fleet) -> None:
         self._set(fleet, "serializable")
 
     def heal(self, fleet: Fleet) -> None:
         self._set(fleet, "read committed")
 
     def _set(self, fleet: Fleet, level: str) -> None:
-        self.tell(
+        self.execute(
             fleet, f"ALTER ROLE postgres SET default_transaction_isolation = '{level}'", _END_ALL
         )
 
 
 class Deadlock(Fault):
-    """Somebody locks what a flush locks in the other order, until the server has undone one of two."""
+    """Take a flush's locks in reverse order until PostgreSQL detects a deadlock."""
 
     seconds = (0.1, 0.5)
 
-    def strike(self, fleet: Fleet) -> None:
+    def inject(self, fleet: Fleet) -> None:
         with _session(fleet) as session:
             before = self._deadlocks(session)
             for _ in range(100):
                 with contextlib.suppress(psycopg.errors.DeadlockDetected), session.transaction():
                     session.execute("SELECT 1 FROM activities FOR UPDATE")
-                    session.execute("SELECT pg_sleep(0.2)")  # time for a flush to come
+                    session.execute("SELECT pg_sleep(0.2)")  # Let a flush take its first lock.
                     session.execute("SELECT 1 FROM fencepost_fence FOR UPDATE")
                 if self._deadlocks(session) > before:
                     return
-        raise AssertionError("no flush came meanwhile")
+        raise AssertionError("no deadlock occurred")
 
     def _deadlocks(self, session: psycopg.Connection[Any]) -> int:
         session.execute("SELECT pg_stat_force_next_flush()")
@@ -106,12 +106,12 @@ class Deadlock(Fault):
 
 
 class LockTable(Fault):
-    """A migration holds the table of activities for a while."""
+    """Lock the activities table, as a migration would."""
 
     seconds = (0.5, 2.0)
-    needed = True
+    blocks_startup = True
 
-    def strike(self, fleet: Fleet) -> None:
+    def inject(self, fleet: Fleet) -> None:
         self._session = _session(fleet)
         self._session.execute("BEGIN")
         self._session.execute("LOCK TABLE activities IN ACCESS EXCLUSIVE MODE")
@@ -122,12 +122,12 @@ class LockTable(Fault):
 
 
 class KillPostgres(Fault):
-    """SIGKILL; it recovers from its log."""
+    """SIGKILL PostgreSQL, which then recovers from its WAL."""
 
     seconds = (0.2, 1.0)
-    needed = True
+    blocks_startup = True
 
-    def strike(self, fleet: Fleet) -> None:
+    def inject(self, fleet: Fleet) -> None:
         fleet.postgres.kill()
 
     def heal(self, fleet: Fleet) -> None:

@@ -1,7 +1,6 @@
-"""Real processes under real faults: what users were told must be what is true when all has healed.
+"""After injected faults have healed, the stored state must match all acknowledged requests.
 
-A seed says what is struck, in order and for how long: ``ROBUSTNESS_SEED=7 make robustness``. A run
-that fails prints its plan, and keeps its logs where it says.
+``ROBUSTNESS_SEED`` selects the faults. A failing run prints its plan and the location of its logs.
 """
 
 from __future__ import annotations
@@ -15,18 +14,18 @@ from typing import Any
 import pytest
 
 from robustness.faults import (
-    AROUND,
+    APP_FAULTS,
     FAULTS,
     NETWORK,
-    OF_SERVER,
+    SERVER_FAULTS,
     CutConnections,
     EmptyServer,
+    FaultGroup,
     HoldReplies,
     LockDatabase,
     LoseReply,
-    Storm,
+    fault_pairs,
     plan,
-    storms,
 )
 from robustness.fleet import Fleet, eventually
 from robustness.machine import (
@@ -39,155 +38,157 @@ from robustness.machine import (
 )
 from robustness.postgres import POSTGRES
 from robustness.traffic import Client, Traffic
-from robustness.validate import Judgement, judge
+from robustness.validate import Validation, validate_run
 from support.require import require
 from support.servers.postgres import has_postgres
 from support.servers.valkey import find_binary
 
 SEED = int(os.environ.get("ROBUSTNESS_SEED", "1"))
-LOSSY = (*OF_SERVER, EmptyServer)
-FAULTS_OF_WORKERS = tuple(one for one in AROUND if one is not LockDatabase)  # that is of SQLite
+LOSSY = (*SERVER_FAULTS, EmptyServer)
+# LockDatabase needs SQLite.
+FAULTS_OF_WORKERS = tuple(kind for kind in APP_FAULTS if kind is not LockDatabase)
 
 
 def traffic(fleet: Fleet, seed: int, clients: int = 4) -> Traffic:
-    """Clients of a fleet."""
     return Traffic([Client(n, fleet.port, fleet.items, seed) for n in range(clients)])
 
 
-def suffer(fleet: Fleet, clients: Traffic, planned: Sequence[Storm]) -> None:
-    """One storm after the other; after each, everybody must get answers again."""
-    for storm in planned:
-        print(" with ".join(map(str, storm)), "…", flush=True)
-        if any(one.fault.loses for one in storm):
+def inject_faults(fleet: Fleet, clients: Traffic, planned: Sequence[FaultGroup]) -> None:
+    """Inject each group of faults in turn. All clients must make progress after each one."""
+    for group in planned:
+        print(" with ".join(map(str, group)), "…", flush=True)
+        if any(entry.fault.loses_data for entry in group):
             clients.mark("loss")
-        for one in storm:
-            one.fault.strike(fleet)
-        # time itself: traffic meets the faults for a while
-        time.sleep(max(one.seconds for one in storm))
-        # What others need to start comes first.
-        last = [one for one in reversed(storm) if not one.fault.needed]
-        for one in [one for one in storm if one.fault.needed] + last:
-            one.fault.heal(fleet)
-        clients.go_on()
-        clients.mark("calm")
+        for entry in group:
+            entry.fault.inject(fleet)
+        # Keep the faults active under traffic.
+        time.sleep(max(entry.seconds for entry in group))
+        # Restore the server and database before restarting the processes that need them.
+        last = [entry for entry in reversed(group) if not entry.fault.blocks_startup]
+        for entry in [entry for entry in group if entry.fault.blocks_startup] + last:
+            entry.fault.heal(fleet)
+        clients.wait_for_progress()
+        clients.mark("recovered")
 
 
-def run(home: Path, seed: int, planned: Sequence[Storm], **fleet_options: Any) -> Judgement:
-    """A whole run: start, suffer, drain, stop, judge."""
+def run(home: Path, seed: int, planned: Sequence[FaultGroup], **fleet_options: Any) -> Validation:
+    """Start a fleet, inject faults under traffic, drain it and validate the result."""
     require("valkey", find_binary("valkey") is not None)
     print(f"seed {seed}; logs in {home}")
     with Fleet(home, **fleet_options) as fleet:
         with traffic(fleet, seed) as clients:
-            clients.go_on()
-            suffer(fleet, clients, planned)
+            clients.wait_for_progress()
+            inject_faults(fleet, clients, planned)
             clients.stop()
         fleet.drain()
         fleet.stop()
-        lossy = any(one.fault.loses for storm in planned for one in storm)
-        return judgement(fleet, clients, "lost data" if lossy else "")
+        lossy = any(entry.fault.loses_data for group in planned for entry in group)
+        return validate_fleet(fleet, clients, "lost data" if lossy else "")
 
 
-def judgement(fleet: Fleet, clients: Traffic, expected: str) -> Judgement:
-    """What its clients were told, held against what there is now; and nobody may have complained."""
+def validate_fleet(fleet: Fleet, clients: Traffic, expected: str) -> Validation:
+    """Compare the clients' histories with the final state, and check the logs for errors."""
     histories = [client.history for client in clients.clients]
     pairs = {(op.item, op.user) for history in histories for op in history if hasattr(op, "user")}
-    unannounced = [one for client in clients.clients for one in client.unannounced]
-    found = judge(histories, unannounced, fleet.ending(sorted(pairs)))
-    found.wrong += [f"in the log of {one}" for one in fleet.complaints(expected)]
-    return found
+    unexpected = [line for client in clients.clients for line in client.unexpected]
+    result = validate_run(histories, unexpected, fleet.final_state(sorted(pairs)))
+    result.violations += [f"in the log of {line}" for line in fleet.logged_errors(expected)]
+    return result
 
 
-def came_out_right(found: Judgement) -> None:
-    print(found)
-    assert found.wrong == [], str(found)
-    assert found.requests["ok"] > 100
-    assert found.exact > 0.9 * found.pairs  # else nothing was held against anything
+def assert_consistent(result: Validation) -> None:
+    print(result)
+    assert result.violations == [], str(result)
+    assert result.requests["ok"] > 100
+    assert result.exact > 0.9 * result.pairs  # Otherwise the validation would prove little.
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_every_fault_once(tmp_path: Path) -> None:
-    """The short slice: every kind of fault, two at a time."""
-    came_out_right(run(tmp_path, SEED, storms(SEED, len(AROUND))))
+    """Inject the application and server faults in pairs."""
+    assert_consistent(run(tmp_path, SEED, fault_pairs(SEED, len(APP_FAULTS))))
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(600)
-def test_the_network_holds_halves_and_swallows(tmp_path: Path) -> None:
-    came_out_right(run(tmp_path, SEED, [(one,) for one in plan(SEED, len(NETWORK), NETWORK)]))
+def test_delayed_truncated_and_dropped_traffic(tmp_path: Path) -> None:
+    assert_consistent(
+        run(tmp_path, SEED, [(entry,) for entry in plan(SEED, len(NETWORK), NETWORK)])
+    )
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_clocks_jump(tmp_path: Path) -> None:
-    """The server's clock, and that of the services and flushers, a day ahead and a day behind."""
     require_clocks()
-    jumps = [(one,) for one in plan(SEED, 2 * len(CLOCKS), CLOCKS)]
-    came_out_right(run(tmp_path, SEED, jumps, clocks=True))
+    jumps = [(entry,) for entry in plan(SEED, 2 * len(CLOCKS), CLOCKS)]
+    assert_consistent(run(tmp_path, SEED, jumps, clocks=True))
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(600)
-def test_the_rows_are_in_a_postgresql_that_is_cut_locked_and_killed(tmp_path: Path) -> None:
-    """And services speak TLS to the server, which is cut and held meanwhile."""
+def test_postgres_faults_with_network_faults_over_tls(tmp_path: Path) -> None:
     require("postgres", has_postgres())
-    around = storms(SEED, len(POSTGRES), (CutConnections, LoseReply, HoldReplies), POSTGRES)
-    came_out_right(run(tmp_path, SEED, around, postgres=True, tls=True))
+    groups = fault_pairs(SEED, len(POSTGRES), (CutConnections, LoseReply, HoldReplies), POSTGRES)
+    assert_consistent(run(tmp_path, SEED, groups, postgres=True, tls=True))
 
 
-class FillDiskUntilFelt(FillDisk):
-    """Until a flusher has said so (it does once), however slow the machine is."""
+class FillDiskUntilLogged(FillDisk):
+    """Keep the disk full until a flusher has logged the error."""
 
     def heal(self, fleet: Fleet) -> None:
-        eventually(lambda: self._met(fleet), "a flusher finds the disk full")
+        eventually(lambda: self._was_logged(fleet), "a flusher finds the disk full")
         super().heal(fleet)
 
-    def _met(self, fleet: Fleet) -> bool:
-        return any("database or disk is full" in worker.said() for worker in fleet.flushers)
+    def _was_logged(self, fleet: Fleet) -> bool:
+        return any("database or disk is full" in worker.output() for worker in fleet.flushers)
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_the_disk_of_the_database_is_full(tmp_path: Path) -> None:
-    full = [(one,) for one in (*plan(SEED, 1, [FillDiskUntilFelt]), *plan(SEED, 1, DISKS))]
-    came_out_right(run(tmp_path, SEED, full, disk=True))
-    told = "".join(log.read_text() for log in tmp_path.glob("flusher*.log"))
-    assert "database or disk is full" in told
-    # A COMMIT that found no room was not done, and is not said to be unknown.
-    assert "OutcomeUnknown" not in told
+    full = [(entry,) for entry in (*plan(SEED, 1, [FillDiskUntilLogged]), *plan(SEED, 1, DISKS))]
+    assert_consistent(run(tmp_path, SEED, full, disk=True))
+    logs = "".join(log.read_text() for log in tmp_path.glob("flusher*.log"))
+    assert "database or disk is full" in logs
+    # A COMMIT that fails on a full disk is known not to have been applied.
+    assert "OutcomeUnknown" not in logs
 
 
 @pytest.mark.robustness
 @pytest.mark.parametrize("seed", range(SEED, SEED + 2))
-def test_many_storms_on_a_bad_machine(tmp_path: Path, seed: int) -> None:
-    """Two faults at a time, jumping clocks and a full disk among them."""
-    around = (*AROUND, *NETWORK, *DISKS, JumpWorkerClocks)
-    of_server = (*OF_SERVER, JumpServerClock)
+def test_fault_pairs_with_clock_jumps_and_full_disk(tmp_path: Path, seed: int) -> None:
+    app_faults = (*APP_FAULTS, *NETWORK, *DISKS, JumpWorkerClocks)
+    server_faults = (*SERVER_FAULTS, JumpServerClock)
     require_clocks()
-    storm = storms(seed, 40, of_server, around)
-    came_out_right(run(tmp_path, seed, storm, clocks=True, disk=True))
+    groups = fault_pairs(seed, 40, server_faults, app_faults)
+    assert_consistent(run(tmp_path, seed, groups, clocks=True, disk=True))
 
 
 @pytest.mark.robustness
 @pytest.mark.parametrize("seed", range(SEED, SEED + 2))
-def test_many_storms_over_a_postgresql(tmp_path: Path, seed: int) -> None:
-    """Two faults at a time, one of them of the database."""
+def test_fault_pairs_on_postgres(tmp_path: Path, seed: int) -> None:
     require("postgres", has_postgres())
-    storm = storms(seed, 40, (*FAULTS_OF_WORKERS, *OF_SERVER, *NETWORK), POSTGRES)
-    came_out_right(run(tmp_path, seed, storm, postgres=True, tls=True))
+    groups = fault_pairs(seed, 40, (*FAULTS_OF_WORKERS, *SERVER_FAULTS, *NETWORK), POSTGRES)
+    assert_consistent(run(tmp_path, seed, groups, postgres=True, tls=True))
 
 
 @pytest.mark.robustness
 @pytest.mark.parametrize("seed", range(SEED, SEED + 2))
 def test_many_faults(tmp_path: Path, seed: int) -> None:
-    """No data is declared lost, so nothing that was acknowledged may be missing or reversed."""
-    came_out_right(run(tmp_path, seed, [(one,) for one in plan(seed, 4 * len(FAULTS))]))
+    """None of these faults may lose or reverse an acknowledged write."""
+    assert_consistent(run(tmp_path, seed, [(entry,) for entry in plan(seed, 4 * len(FAULTS))]))
 
 
 @pytest.mark.robustness
 @pytest.mark.parametrize("seed", range(SEED, SEED + 3))
-def test_many_storms(tmp_path: Path, seed: int) -> None:
-    """The same, two faults at a time."""
-    came_out_right(run(tmp_path, seed, storms(seed, 56)))
+def test_many_fault_pairs(tmp_path: Path, seed: int) -> None:
+    assert_consistent(run(tmp_path, seed, fault_pairs(seed, 56)))
 
 
 @pytest.mark.robustness
 @pytest.mark.parametrize("seed", range(SEED, SEED + 2))
-def test_many_storms_and_losses(tmp_path: Path, seed: int) -> None:
-    """The server is emptied too: what was told after the last loss holds, and all sides agree."""
-    came_out_right(run(tmp_path, seed, storms(seed, 48, LOSSY)))
+def test_fault_pairs_with_data_loss(tmp_path: Path, seed: int) -> None:
+    """Writes after the last FLUSHALL must survive, and the cache must agree with SQL."""
+    assert_consistent(run(tmp_path, seed, fault_pairs(seed, 48, LOSSY)))

@@ -1,8 +1,7 @@
-"""Seats under a crowd, while services that release them are killed: never too many, none lost, none stuck.
+"""Seat reservations under load while services are killed at arbitrary points.
 
-Users hold, confirm, let time pass, give back; what they were told is held against the rows at the end.
-Meanwhile the rows are counted again and again: there must never be more than fit. A SIGKILL strikes a
-service at any step: between the commit and the relay, in the middle of a release, with jobs in hand.
+Users hold, confirm, abandon and release seats. An activity must never be overbooked, confirmed
+seats must survive, and every abandoned hold must expire.
 """
 
 from __future__ import annotations
@@ -24,46 +23,48 @@ from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
 
 CAPACITY = 7
-BETWEEN = 20
-"""Answers between two kills, so that work is under way when the next one strikes."""
+RESPONSES_PER_KILL = 20
+"""Responses between kills, so that each kill interrupts work in progress."""
 HOLD = "0.5"
 
 
 @dataclass
-class Hall:
-    """Several services on one database and one server, and what users were told."""
+class Deployment:
+    """Services that share a database and a server, with the results that users have received."""
 
     home: Path
     url: str
-    serves: list[Serve] = field(default_factory=list)
-    begun: list[Serve] = field(default_factory=list)
+    running: list[Serve] = field(default_factory=list)
+    started: list[Serve] = field(default_factory=list)
     up: asyncio.Event = field(default_factory=asyncio.Event)
     kills: int = 0
     answers: int = 0
-    most: dict[int, int] = field(default_factory=dict)
+    peak: dict[int, int] = field(default_factory=dict)
     taken: dict[tuple[int, str], bool] = field(default_factory=dict)
     codes: dict[int, int] = field(default_factory=dict)
-    wrong: list[str] = field(default_factory=list)
+    violations: list[str] = field(default_factory=list)
 
     def start(self) -> Serve:
-        one = Serve(
+        service = Serve(
             *("--data", str(self.home / "data"), "--url", self.url),
             *("--no-samples", "--hold", HOLD, "--drain", "5"),
         )
-        self.begun.append(one)
-        assert one.url
-        return one
+        self.started.append(service)
+        assert service.url
+        return service
 
     def rows(self) -> list[tuple[int, str, str]]:
-        with closing(sqlite3.connect(self.home / "data" / "campus.sqlite3", timeout=30)) as one:
+        with closing(
+            sqlite3.connect(self.home / "data" / "campus.sqlite3", timeout=30)
+        ) as connection:
             query = "SELECT activity_id, user_id, state FROM campus_seats"
-            return list(one.execute(query))
+            return list(connection.execute(query))
 
-    async def ask(self, http: httpx.AsyncClient, method: str, path: str) -> int:
-        """An answer, from whichever service lives; what is asked states how things shall be."""
+    async def request(self, http: httpx.AsyncClient, method: str, path: str) -> int:
+        """Retry an idempotent request on random services, and return its final status."""
         while True:
             await self.up.wait()
-            serve = random.choice(self.serves)
+            serve = random.choice(self.running)
             try:
                 answer = await http.request(method, f"{serve.url}{path}")
             except httpx.TransportError:
@@ -73,106 +74,110 @@ class Hall:
             if answer.status_code != 503:
                 return answer.status_code
 
-    async def lives(
+    async def run_user(
         self, http: httpx.AsyncClient, user: str, items: list[int], rounds: int
     ) -> None:
-        dice = random.Random(f"{SEED} {user}")
+        rng = random.Random(f"{SEED} {user}")
         for _ in range(rounds):
-            item = dice.choice(items)
+            item = rng.choice(items)
             seat = f"/api/activities/{item}/seats/{user}"
-            held = await self.ask(http, "PUT", seat)
+            held = await self.request(http, "PUT", seat)
             if held not in (200, 409):
-                self.wrong.append(f"PUT {seat}: {held}")
-            if held == 200 and dice.random() < 0.5:
-                confirmed = await self.ask(http, "PUT", f"{seat}/confirmation")
+                self.violations.append(f"PUT {seat}: {held}")
+            if held == 200 and rng.random() < 0.5:
+                confirmed = await self.request(http, "PUT", f"{seat}/confirmation")
                 had = self.taken.get((item, user), False)
                 if confirmed == 409 and had:
-                    self.wrong.append(f"{user} had a seat of {item} for good, and has lost it")
+                    self.violations.append(f"{user} lost a confirmed seat for activity {item}")
                 self.taken[item, user] = confirmed == 200
-                if dice.random() < 0.4:
-                    await self.ask(http, "DELETE", seat)
+                if rng.random() < 0.4:
+                    await self.request(http, "DELETE", seat)
                     self.taken[item, user] = False
 
-    async def counts(self) -> None:
-        """How many seats there ever were at once; a loop until it is cancelled."""
+    async def watch_occupancy(self) -> None:
+        """Track the peak number of seats per activity until cancelled."""
         while True:
             found: dict[int, int] = {}
             for item, *_ in await asyncio.to_thread(self.rows):
                 found[item] = found.get(item, 0) + 1
             for item, count in found.items():
-                self.most[item] = max(self.most.get(item, 0), count)
+                self.peak[item] = max(self.peak.get(item, 0), count)
 
-    async def kill_some(self, times: int, crowd: asyncio.Future[Any]) -> None:
-        """Kill a service and start another, so many times."""
+    async def kill_some(self, times: int, traffic: asyncio.Future[Any]) -> None:
+        """Kill and replace a service ``times`` times."""
         while self.kills < times:
-            enough = self.answers + BETWEEN
+            enough = self.answers + RESPONSES_PER_KILL
 
             async def worked(enough: int = enough) -> bool:
-                return self.answers >= enough or crowd.done()
+                return self.answers >= enough or traffic.done()
 
             await eventually(worked)
-            victim = self.serves.pop(random.randrange(len(self.serves)))
-            if not self.serves:
+            victim = self.running.pop(random.randrange(len(self.running)))
+            if not self.running:
                 self.up.clear()
             await asyncio.to_thread(victim.kill)
             self.kills += 1
-            self.serves.append(await asyncio.to_thread(self.start))
+            self.running.append(await asyncio.to_thread(self.start))
             self.up.set()
 
 
 async def run(
-    hall: Hall, *, users: int, rounds: int, items: int, services: int, kills: int
+    deployment: Deployment, *, users: int, rounds: int, items: int, services: int, kills: int
 ) -> None:
-    hall.serves = [await asyncio.to_thread(hall.start) for _ in range(services)]
-    hall.up.set()
+    deployment.running = [await asyncio.to_thread(deployment.start) for _ in range(services)]
+    deployment.up.set()
     limits = httpx.Limits(max_connections=64)
     async with httpx.AsyncClient(timeout=SOON, limits=limits) as http:
-        made = []
+        activities = []
         for number in range(items):
             new = {"title": f"Nr. {number}", "place": "x", "capacity": CAPACITY}
             new["starts_at"] = "2090-01-01T00:00:00Z"
-            answer = await http.post(f"{hall.serves[0].url}/api/activities", json=new)
-            made.append(int(answer.json()["id"]))
-        counting = asyncio.create_task(hall.counts())
-        crowd = asyncio.gather(*[hall.lives(http, f"u{n}", made, rounds) for n in range(users)])
-        await asyncio.gather(crowd, hall.kill_some(kills, crowd))
+            answer = await http.post(f"{deployment.running[0].url}/api/activities", json=new)
+            activities.append(int(answer.json()["id"]))
+        counting = asyncio.create_task(deployment.watch_occupancy())
+        traffic = asyncio.gather(
+            *[deployment.run_user(http, f"u{n}", activities, rounds) for n in range(users)]
+        )
+        await asyncio.gather(traffic, deployment.kill_some(kills, traffic))
 
         async def settled() -> bool:
-            return all(state == "taken" for *_, state in await asyncio.to_thread(hall.rows))
+            return all(state == "taken" for *_, state in await asyncio.to_thread(deployment.rows))
 
         await eventually(settled)
         counting.cancel()
 
 
-def judge(hall: Hall) -> None:
-    assert hall.wrong == []
-    assert max(hall.most.values()) <= CAPACITY, hall.most
-    there = {(item, user) for item, user, _ in hall.rows()}
-    assert there == {pair for pair, taken in hall.taken.items() if taken}
-    assert hall.codes.get(200, 0) > 0
-    assert set(hall.codes) <= {200, 204, 409, 503}, hall.codes
-    print(f"{hall.kills} kills, answers {hall.codes}, at most {hall.most} seats of {CAPACITY}")
+def assert_consistent(deployment: Deployment) -> None:
+    assert deployment.violations == []
+    assert max(deployment.peak.values()) <= CAPACITY, deployment.peak
+    stored = {(item, user) for item, user, _ in deployment.rows()}
+    assert stored == {pair for pair, taken in deployment.taken.items() if taken}
+    assert deployment.codes.get(200, 0) > 0
+    assert set(deployment.codes) <= {200, 204, 409, 503}, deployment.codes
+    print(
+        f"{deployment.kills} kills, answers {deployment.codes}, at most {deployment.peak} seats of {CAPACITY}"
+    )
 
 
 @pytest.fixture
-def hall(tmp_path: Path) -> Any:
+def deployment(tmp_path: Path) -> Any:
     require("valkey", find_binary("valkey") is not None)
     with ServerProcess("valkey", aof="always") as server:
-        hall = Hall(tmp_path, server.unix_url)
-        yield hall
-        for one in hall.begun:
-            one.kill()
+        deployment = Deployment(tmp_path, server.unix_url)
+        yield deployment
+        for service in deployment.started:
+            service.kill()
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(300)
-async def test_a_small_crowd_while_services_are_killed(hall: Hall) -> None:
-    """The short slice."""
-    await run(hall, users=16, rounds=2, items=2, services=1, kills=1)
-    judge(hall)
+async def test_sixteen_users_while_services_are_killed(deployment: Deployment) -> None:
+    await run(deployment, users=16, rounds=2, items=2, services=1, kills=1)
+    assert_consistent(deployment)
 
 
 @pytest.mark.robustness
-async def test_two_hundred_users_while_services_are_killed(hall: Hall) -> None:
-    await run(hall, users=200, rounds=12, items=12, services=3, kills=15)
-    judge(hall)
-    assert hall.codes[409] > 0
+async def test_two_hundred_users_while_services_are_killed(deployment: Deployment) -> None:
+    await run(deployment, users=200, rounds=12, items=12, services=3, kills=15)
+    assert_consistent(deployment)
+    assert deployment.codes[409] > 0

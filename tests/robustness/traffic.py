@@ -1,4 +1,4 @@
-"""Clients that like, unlike and look, each for users of its own, and write down what they were told."""
+"""HTTP clients that like, unlike and read, and record every response."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from typing import Any, Self
 
 from robustness.model import Mark, Op, Outcome
 
-PATIENCE = 60.0
-"""Seconds after which a fleet that has healed and still gives no answers fails the run."""
+TIMEOUT = 60.0
+"""Seconds that a healed fleet may take to respond."""
 
-_ANNOUNCED: dict[str, Outcome] = {
+_DOCUMENTED_ERRORS: dict[str, Outcome] = {
     "unavailable": "refused",
     "overloaded": "refused",
     "outcome-unknown": "unknown",
@@ -23,66 +23,65 @@ _ANNOUNCED: dict[str, Outcome] = {
 
 
 class Client:
-    """One client: a thread, some users, and a history.
+    """A client that sends sequential requests for its own three users.
 
     Args:
-        number: Names its users.
-        where: Where services listen now, by number; asked before each connection.
-        items: Ids of the items.
-        seed: Of what it does.
-        services: How many there are.
+        number: Makes the user names unique.
+        port_of: Returns a service's current port, which changes when it restarts.
+        items: The item ids.
+        seed: The random seed for its requests.
+        services: The number of services.
     """
 
     def __init__(
         self,
         number: int,
-        where: Callable[[int], int],
+        port_of: Callable[[int], int],
         items: Sequence[int],
         seed: int,
         services: int = 2,
     ) -> None:
         self.history: list[Op | Mark] = []
-        self.unannounced: list[str] = []
+        self.unexpected: list[str] = []
         self.answers = 0
         self._users = [f"c{number}u{user}" for user in range(3)]
-        self._where = where
+        self._port_of = port_of
         self._services = services
         self._items = items
-        self._dice = random.Random(f"{seed}:{number}")
+        self._rng = random.Random(f"{seed}:{number}")
         self._connections: dict[int, http.client.HTTPConnection] = {}
         self._state: dict[tuple[int, str], bool] = {}
 
     def run(self, stopped: Callable[[], bool], answered: Callable[[], None]) -> None:
-        """Go on until it is told to stop; a request whose outcome is unknown is repeated first."""
+        """Send requests until stopped, and retry each write until it succeeds."""
         try:
             while not stopped():
-                pair = (self._dice.choice(self._items), self._dice.choice(self._users))
-                if self._dice.random() < 0.4:
-                    self._ask(*pair, None)
+                pair = (self._rng.choice(self._items), self._rng.choice(self._users))
+                if self._rng.random() < 0.4:
+                    self._request(*pair, None)
                 else:
                     want = not self._state.get(pair, False)
                     self._state[pair] = want
-                    while self._ask(*pair, want) != "ok" and not stopped():
-                        # time itself: what a client waits before it tries again
+                    while self._request(*pair, want) != "ok" and not stopped():
                         threading.Event().wait(0.05)
                 answered()
         finally:
-            self._hang_up()
+            self._disconnect()
 
-    def look_round(self) -> None:
-        """Ask once for every pair: what was lost long ago, and not touched since, is known again."""
+    def read_all(self) -> None:
+        """Read every like once, to determine states that a data loss left unknown."""
         for item in self._items:
             for user in self._users:
-                self._ask(item, user, None)
-        self._hang_up()
+                self._request(item, user, None)
+        self._disconnect()
 
-    def _hang_up(self) -> None:
+    def _disconnect(self) -> None:
         for connection in self._connections.values():
             connection.close()
         self._connections.clear()
 
-    def _ask(self, item: int, user: str, want: bool | None) -> Outcome:
-        service = self._dice.randrange(self._services)
+    def _request(self, item: int, user: str, want: bool | None) -> Outcome:
+        service = self._rng.randrange(self._services)
         path = f"/api/activities/{item}"
         if want is None:
             method, path = "GET", f"{path}?user={user}"
@@ -93,11 +92,12 @@ class Client:
             status, body = self._send(service, method, path)
         except (OSError, http.client.HTTPException, ValueError) as error:
             body = {"detail": f"{type(error).__name__}: {error}"}
-            self._connections.pop(service).close() if service in self._connections else None
+            if service in self._connections:
+                self._connections.pop(service).close()
         outcome = self._outcome(status, body)
         detail = f"{method} {path} at service {service}: {status} {body.get('detail', '')}"
         if outcome is None:
-            self.unannounced.append(detail)
+            self.unexpected.append(detail)
             outcome = "unknown"
         self.answers += outcome == "ok"
         self.history.append(Op(item, user, want, outcome, body.get("liked"), detail))
@@ -107,7 +107,7 @@ class Client:
         connection = self._connections.get(service)
         if connection is None:
             connection = http.client.HTTPConnection(
-                "127.0.0.1", self._where(service), timeout=PATIENCE
+                "127.0.0.1", self._port_of(service), timeout=TIMEOUT
             )
             self._connections[service] = connection
         connection.request(method, path)
@@ -115,27 +115,23 @@ class Client:
         return answer.status, json.loads(answer.read())
 
     def _outcome(self, status: int, body: dict[str, Any]) -> Outcome | None:
-        """What an answer means; None if it is none that was announced."""
+        """Classify a response. Return None if the API does not document it."""
         if status == 200:
             return "ok"
-        if status == 0:  # no answer at all: the service died, or its connection did
+        if status == 0:  # The connection failed without a response.
             return "unknown"
         slug = str(body.get("type", "")).removeprefix("/problems/")
-        return _ANNOUNCED.get(slug) if status == 503 and "retry_after" in body else None
+        return _DOCUMENTED_ERRORS.get(slug) if status == 503 and "retry_after" in body else None
 
 
 class Traffic:
-    """All clients.
-
-    Args:
-        clients: Them.
-    """
+    """Runs each client in its own thread."""
 
     def __init__(self, clients: Sequence[Client]) -> None:
         self.clients = clients
         self._changed = threading.Condition()
         self._stop = threading.Event()
-        self._broken: list[BaseException] = []
+        self._errors: list[BaseException] = []
         self._threads = [
             threading.Thread(target=self._run, args=(client,), daemon=True) for client in clients
         ]
@@ -144,7 +140,7 @@ class Traffic:
         try:
             client.run(self._stop.is_set, self._answered)
         except BaseException as error:
-            self._broken.append(error)
+            self._errors.append(error)
             self._answered()
 
     def _answered(self) -> None:
@@ -152,38 +148,34 @@ class Traffic:
             self._changed.notify_all()
 
     def mark(self, kind: Any) -> None:
-        """Note a moment in every history."""
+        """Append a mark to every client's history."""
         for client in self.clients:
             client.history.append(Mark(kind))
 
-    def go_on(self, answers: int = 3) -> None:
-        """Wait until every client has had so many more answers.
-
-        Raises:
-            AssertionError: One has not, though nothing hinders it any more.
-        """
+    def wait_for_progress(self, answers: int = 3) -> None:
+        """Wait until every client has received ``answers`` more successful responses."""
         goals = [client.answers + answers for client in self.clients]
 
-        def there() -> bool:
-            return bool(self._broken) or all(
+        def progressed() -> bool:
+            return bool(self._errors) or all(
                 client.answers >= goal for client, goal in zip(self.clients, goals, strict=True)
             )
 
         with self._changed:
-            arrived = self._changed.wait_for(there, PATIENCE)
-        if self._broken:
-            raise self._broken[0]
+            arrived = self._changed.wait_for(progressed, TIMEOUT)
+        if self._errors:
+            raise self._errors[0]
         last = [client.history[-1] if client.history else None for client in self.clients]
-        assert arrived, f"clients get no answers though everything has healed; their last: {last}"
+        assert arrived, f"clients made no progress after recovery; last requests: {last}"
 
-    def stop(self, *, look_round: bool = True) -> None:
-        """Let everybody finish what it is at, and look round."""
+    def stop(self, *, read_all: bool = True) -> None:
+        """Finish the requests in flight, and optionally read every like once."""
         self._stop.set()
         for thread in self._threads:
-            thread.join(PATIENCE)
+            thread.join(TIMEOUT)
             assert not thread.is_alive(), "a request got no answer"
-        for client in self.clients if look_round else ():
-            client.look_round()
+        for client in self.clients if read_all else ():
+            client.read_all()
 
     def __enter__(self) -> Self:
         for thread in self._threads:
@@ -193,4 +185,4 @@ class Traffic:
     def __exit__(self, *exc: object) -> None:
         self._stop.set()
         for thread in self._threads:
-            thread.join(PATIENCE)
+            thread.join(TIMEOUT)

@@ -1,4 +1,4 @@
-"""The judge: histories on one side, what SQL and the cache say at the end on the other."""
+"""Compare client histories with the final state of SQL and the cache."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from robustness.model import Mark, Op, Truth, follow
+from robustness.model import Expected, Mark, Op, follow
 
 Pair = tuple[int, str]
 
 
 @dataclass(frozen=True)
-class Ending:
-    """Everything at the end, when all is flushed and nobody acts any more.
+class FinalState:
+    """The state after traffic has stopped and the journal is drained.
 
     Args:
-        rows: Who likes what, says SQL.
-        counts: Each item's like_count, says SQL.
-        cached: What the cache answers for each pair: liked, and the item's count.
-        backlog: Items that still wait in the journal.
-        audit: What fencepost's own audit finds.
+        rows: The (item, user) pairs in SQL.
+        counts: Each item's ``like_count`` in SQL.
+        cached: The cached state and count for each pair.
+        backlog: The number of items still in the journal.
+        audit: The differences that ``audit()`` reports.
     """
 
     rows: frozenset[Pair]
@@ -31,76 +31,79 @@ class Ending:
 
 
 @dataclass
-class Judgement:
-    """What is wrong, and how much of what was said could be held against the end.
+class Validation:
+    """The result of validating a run.
 
     Args:
-        wrong: One sentence a fault.
-        exact: Pairs of which only one thing can be true.
-        pairs: All pairs.
-        requests: Requests by outcome.
+        violations: One message per inconsistency.
+        exact: The number of pairs with exactly one allowed state.
+        pairs: The total number of pairs.
+        requests: The number of requests by outcome.
     """
 
-    wrong: list[str] = field(default_factory=list)
+    violations: list[str] = field(default_factory=list)
     exact: int = 0
     pairs: int = 0
     requests: Counter[str] = field(default_factory=Counter)
 
     def __str__(self) -> str:
-        asked = ", ".join(f"{count} {outcome}" for outcome, count in sorted(self.requests.items()))
-        head = f"{asked}; {self.exact} of {self.pairs} pairs known exactly"
-        return "\n  ".join([head, *self.wrong[:40]])
+        totals = ", ".join(f"{count} {outcome}" for outcome, count in sorted(self.requests.items()))
+        head = f"{totals}; {self.exact} of {self.pairs} pairs known exactly"
+        return "\n  ".join([head, *self.violations[:40]])
 
 
-def judge(
-    histories: Iterable[Sequence[Op | Mark]], unannounced: Sequence[str], ending: Ending
-) -> Judgement:
-    """Hold the end against what users were told.
+def validate_run(
+    histories: Iterable[Sequence[Op | Mark]], unexpected: Sequence[str], final_state: FinalState
+) -> Validation:
+    """Check the final state against one history per client.
 
-    Args:
-        histories: One a client.
-        unannounced: Answers that are no contract of ours: a 500, a 503 that says nothing.
-        ending: How it ended.
+    ``unexpected`` lists undocumented responses, each of which is a violation.
     """
-    truth, judgement = Truth(), Judgement()
+    expected, result = Expected(), Validation()
     for history in histories:
-        follow(history, truth)
-        judgement.requests.update(op.outcome for op in history if isinstance(op, Op))
-    judgement.pairs = len(truth.pairs)
-    judgement.exact = sum(len(pair.may_be) == 1 for pair in truth.pairs.values())
-    judgement.wrong += [f"unannounced: {one}" for one in unannounced]
-    judgement.wrong += [f"a wrong answer: {one}" for one in truth.wrong]
-    if ending.backlog:
-        judgement.wrong.append(f"{ending.backlog} items are still in the journal")
-    judgement.wrong += _against_rows(truth, ending)
-    judgement.wrong += _within(ending)
-    judgement.wrong += [f"audit: {one}" for one in ending.audit]
-    return judgement
+        follow(history, expected)
+        result.requests.update(op.outcome for op in history if isinstance(op, Op))
+    result.pairs = len(expected.pairs)
+    result.exact = sum(len(pair.allowed) == 1 for pair in expected.pairs.values())
+    result.violations += [f"unexpected response: {message}" for message in unexpected]
+    result.violations += [f"a wrong answer: {message}" for message in expected.violations]
+    if final_state.backlog:
+        result.violations.append(f"{final_state.backlog} items are still in the journal")
+    result.violations += _check_rows(expected, final_state)
+    result.violations += _check_agreement(final_state)
+    result.violations += [f"audit: {message}" for message in final_state.audit]
+    return result
 
 
-def _against_rows(truth: Truth, ending: Ending) -> list[str]:
-    wrong = []
-    for (item, user), pair in sorted(truth.pairs.items()):
-        there = (item, user) in ending.rows
-        if there in pair.may_be:
+def _check_rows(expected: Expected, final_state: FinalState) -> list[str]:
+    violations = []
+    for (item, user), pair in sorted(expected.pairs.items()):
+        has_row = (item, user) in final_state.rows
+        if has_row in pair.allowed:
             continue
-        what = "an acknowledged like is not in SQL" if not there else "an unliked like is in SQL"
-        wrong.append(f"{what}: {user} of item {item}")
-    strangers = ending.rows - truth.pairs.keys()
-    return wrong + [f"a row that nobody asked for: {pair}" for pair in sorted(strangers)]
+        problem = (
+            "an acknowledged like is not in SQL" if not has_row else "an unliked like is in SQL"
+        )
+        violations.append(f"{problem}: {user} of item {item}")
+    foreign = final_state.rows - expected.pairs.keys()
+    return violations + [f"a row without a request: {pair}" for pair in sorted(foreign)]
 
 
-def _within(ending: Ending) -> list[str]:
-    """Rows, counter and cache say the same."""
-    by_item = Counter(item for item, _ in ending.rows)
-    wrong = [
+def _check_agreement(final_state: FinalState) -> list[str]:
+    """Return the disagreements between rows, counts and the cache."""
+    by_item = Counter(item for item, _ in final_state.rows)
+    violations = [
         f"like_count of item {item} is {count}, it has {by_item[item]} rows"
-        for item, count in sorted(ending.counts.items())
+        for item, count in sorted(final_state.counts.items())
         if count != by_item[item]
     ]
-    for pair, (liked, count) in sorted(ending.cached.items()):
-        if liked != (pair in ending.rows):
-            wrong.append(f"the cache says {liked} of {pair}, SQL says {pair in ending.rows}")
+    for pair, (liked, count) in sorted(final_state.cached.items()):
+        if liked != (pair in final_state.rows):
+            violations.append(
+                f"the cache has {liked} of {pair}, SQL has {pair in final_state.rows}"
+            )
         if count != by_item[pair[0]]:
-            wrong.append(f"the cache counts {count} of {pair}, SQL has {by_item[pair[0]]} rows")
-    return wrong
+            violations.append(
+                f"the cache counts {count} of {pair}, SQL has {by_item[pair[0]]} rows"
+            )
+    return violations

@@ -1,1 +1,1 @@
-"""What several tests need: servers, capabilities, loops. Import as ``support.servers.valkey``."""
+"""Helpers that several test packages share."""

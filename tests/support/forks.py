@@ -1,4 +1,4 @@
-"""Forked children."""
+"""Run code in a forked child."""
 
 from __future__ import annotations
 
@@ -10,22 +10,23 @@ from collections.abc import Callable
 
 
 def in_child(work: Callable[[], bytes]) -> bytes:
-    """Run in a forked child; what it returns, or how it failed."""
+    """Call ``work`` in a forked child, and return its result or its traceback."""
     reading, writing = os.pipe()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # 3.12: this process has threads
+        # Python 3.12 warns about forking with threads.
+        warnings.simplefilter("ignore", DeprecationWarning)
         pid = os.fork()
     if not pid:
         try:
             os.close(reading)
-            said = work()
+            output = work()
         except BaseException:
-            said = traceback.format_exc().encode()
+            output = traceback.format_exc().encode()
         with contextlib.suppress(OSError):
-            os.write(writing, said)
+            os.write(writing, output)
         os._exit(0)
     os.close(writing)
     with os.fdopen(reading, "rb") as pipe:
-        said = pipe.read()
+        output = pipe.read()
     os.waitpid(pid, 0)
-    return said
+    return output

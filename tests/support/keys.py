@@ -1,4 +1,4 @@
-"""The names of what there is, on a server or on all nodes of a cluster."""
+"""List the keys of a server or a cluster."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ if TYPE_CHECKING:
 
 
 async def keys_like(command: Callable[..., Awaitable[Any]], pattern: str) -> set[bytes]:
-    """Each key that matches a pattern."""
+    """Return all keys that match a glob pattern."""
     found: set[bytes] = set()
     cursor: bytes | int = 0
     while True:
-        cursor, some = await command("SCAN", cursor, "MATCH", pattern, "COUNT", 10_000)
-        found.update(some)
+        cursor, batch = await command("SCAN", cursor, "MATCH", pattern, "COUNT", 10_000)
+        found.update(batch)
         if not int(cursor):
             return found

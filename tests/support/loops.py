@@ -1,10 +1,7 @@
-"""The event loops that async tests run on: plain asyncio unless a test asks for both.
+"""Event loops for async tests, which run on plain asyncio by default.
 
-    @pytest.mark.parametrize("anyio_backend", BOTH_LOOPS)
-    async def test_something(): ...
-
-or, for a module, ``pytestmark = on_both_loops``. With ``eager_too`` a test runs on asyncio again, whose
-tasks are eager then: their first step runs before who began them has them.
+``on_both_loops`` also runs a test on uvloop. ``eager_too`` also runs it with eager tasks, which
+start before ``create_task`` returns.
 """
 
 from __future__ import annotations

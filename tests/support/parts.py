@@ -1,9 +1,6 @@
-"""Each part used once, as an application would: for servers of any topology.
+"""A smoke test of every feature, for use with any server topology.
 
-parts = Parts(AsyncClient.from_url(url), tmp_path)
-await parts.cache(); await parts.locks(); await parts.jobs(); await parts.likes()
-
-Whatever can be called again is: names are new at each call, and what was there before is checked.
+The checks can be repeated. Each call uses new names and verifies the state from earlier calls.
 """
 
 from __future__ import annotations
@@ -20,11 +17,11 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 LONG = 60.0
-"""Seconds that a test never takes."""
+"""A duration in seconds that outlasts any test."""
 
 
 class Parts:
-    """Of one async client; what it did is looked at again by the next call."""
+    """Exercises the cache, locks, jobs and likes of one async client."""
 
     def __init__(self, client: AsyncClient, path: Path, **likes: Any) -> None:
         self.client = client
@@ -36,24 +33,24 @@ class Parts:
         self.hearts = client.likes("likes", store=self.store, options=LikeOptions(**likes))
 
     async def all(self) -> None:
-        """Every part once."""
+        """Check every feature once."""
         await self.cache()
         await self.locks()
         await self.jobs()
         await self.likes()
 
     async def cache(self) -> None:
-        """Load, hit, tags, many at once, invalidation."""
+        """Check loads, hits, bulk reads, tags and invalidation."""
         number = next(self._numbers)
         products = self.client.cache("products", type=int, ttl=LONG)
-        asked: list[str] = []
+        loaded: list[str] = []
 
         async def load(key: str) -> int:
-            asked.append(key)
+            loaded.append(key)
             return number
 
         async def load_many(keys: list[str]) -> dict[str, int]:
-            asked.extend(keys)
+            loaded.extend(keys)
             return dict.fromkeys(keys, number)
 
         names = [f"{number}-{letter}" for letter in "abcdef"]
@@ -62,31 +59,31 @@ class Parts:
         assert await products.get_many(names, load_many, tags=("t",)) == dict.fromkeys(
             names, number
         )
-        assert asked == names
+        assert loaded == names
         await products.invalidate_tags("t")
         assert await products.get_many(names, load_many, tags=("t",)) == dict.fromkeys(
             names, number
         )
-        assert asked == names * 2
+        assert loaded == names * 2
         await products.invalidate(names[0])
         assert await products.peek(names[0]) is None
 
     async def locks(self) -> None:
-        """One holder, a waiter that is called, several at once; fences rise over all calls."""
+        """Check waiting, multi-key locks, and that fencing tokens increase across calls."""
         async with self.client.lock("one", ttl=LONG) as lease:
             self._fences.append(lease.fence)
-            waiting = asyncio.create_task(self._take())
+            waiting = asyncio.create_task(self._acquire())
             async with self.client.lock_all(["a", "b", "c"], ttl=LONG, wait=LONG):
                 pass
         self._fences.append(await waiting)
         assert self._fences == sorted(set(self._fences))
 
-    async def _take(self) -> int:
+    async def _acquire(self) -> int:
         async with self.client.lock("one", ttl=LONG, wait=LONG) as lease:
             return lease.fence
 
     async def jobs(self) -> None:
-        """Sent, run by a worker, answered."""
+        """Check that a worker runs jobs and returns their results."""
         mail = self.client.jobs("mail")
 
         @mail.job()
@@ -95,12 +92,12 @@ class Parts:
 
         number = next(self._numbers)
         async with mail.worker():
-            handles = [await double.send(number + more) for more in range(3)]
+            handles = [await double.send(number + offset) for offset in range(3)]
             results = [await handle.result(wait=LONG) for handle in handles]
-        assert results == [2 * (number + more) for more in range(3)]
+        assert results == [2 * (number + offset) for offset in range(3)]
 
     async def likes(self, **options: Any) -> None:
-        """Liked, read over several items, flushed, counted by SQL; earlier likes are still there."""
+        """Check that new and earlier likes are readable and reach SQL."""
         first = self.items + 1
         self.items += 5
         for item in range(first, self.items + 1):
@@ -108,7 +105,7 @@ class Parts:
             assert (await self.hearts.set(item, "ann", liked=True, **options)).count == 1
         items = range(1, self.items + 1)
         status = await self.hearts.status_many(items, "ann")
-        assert [item for item, one in status.items() if one.liked] == [*items]
+        assert [item for item, state in status.items() if state.liked] == [*items]
         await self.hearts.drain(LONG)
         for item in items:
             assert await asyncio.to_thread(rows_of, self._engine, item) == {"ann"}

@@ -1,4 +1,4 @@
-"""A module of ``support`` in a process of its own: it says lines, and is told to go on."""
+"""Start, pause and step through child processes."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ TESTS = Path(__file__).parent.parent
 
 @cache
 def bytecode() -> dict[str, str]:
-    """Environment in which processes that must not write bytecode beside the sources share theirs.
+    """Return environment variables that give child processes a shared bytecode cache.
 
-    Without it each of them compiles all its imports again, which takes longer than most tests.
+    If writing bytecode is disabled, each child would otherwise recompile all of its imports.
     """
     if not sys.dont_write_bytecode:
         return {}
@@ -29,27 +29,22 @@ def bytecode() -> dict[str, str]:
 
 
 def pause(pid: int) -> None:
-    """SIGSTOP to a child of ours; returns when none of its threads runs any more.
+    """Send SIGSTOP to a child, and wait until all of its threads have stopped.
 
-    ``kill`` returns earlier: until the child's main thread has a processor, its other threads go on,
-    and may be stopped with a lock in their hands that everybody needs.
+    ``os.kill`` returns earlier, while other threads can still run and acquire shared locks.
     """
     os.kill(pid, signal.SIGSTOP)
-    os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOWAIT)  # it may be paused again: seen, not taken
+    # WNOWAIT allows pausing a stopped child again.
+    os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOWAIT)
 
 
 class Told:
-    """A process that prints a line at each step, and waits for one.
+    """Runs a module of ``support.programs`` that prints a line and waits at each step."""
 
-    Args:
-        module: Of ``support``.
-        *words: Its arguments.
-    """
-
-    def __init__(self, module: str, *words: str) -> None:
+    def __init__(self, module: str, *arguments: str) -> None:
         path = os.pathsep.join([str(TESTS), os.environ.get("PYTHONPATH", "")])
         self.process = subprocess.Popen(
-            [sys.executable, "-m", f"support.programs.{module}", *words],
+            [sys.executable, "-m", f"support.programs.{module}", *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -57,12 +52,12 @@ class Told:
         )
 
     def says(self) -> str:
-        """Its next line."""
+        """Return the next line of output."""
         assert self.process.stdout is not None
         return self.process.stdout.readline().strip()
 
     def go(self) -> None:
-        """Tell it to go on."""
+        """Let the program continue to its next step."""
         assert self.process.stdin is not None
         self.process.stdin.write("\n")
         self.process.stdin.flush()

@@ -13,12 +13,12 @@ PATIENCE = 30.0
 """The number of seconds after which a wait fails the test."""
 
 
-def _pauses(condition):
+def _pauses(condition, description="the condition holds", timeout=None):
     """Yield the pause before each further check. A long wait stops using a whole core."""
     start = time.monotonic()
     while not condition():
         waited = time.monotonic() - start
-        assert waited < PATIENCE, "the condition never came true"
+        assert waited < (timeout or PATIENCE), f"timed out waiting until {description}"
         yield 0 if waited < 0.1 else 0.001
 
 
@@ -28,7 +28,7 @@ async def until(condition: Callable[[], bool]) -> None:
         await asyncio.sleep(pause)
 
 
-def until_sync(condition: Callable[[], bool]) -> None:
-    """Block until ``condition()`` is true."""
-    for pause in _pauses(condition):
-        time.sleep(pause)
+def until_sync(condition, description="the condition holds", *, timeout=None, interval=0):
+    """Block until ``condition()`` is true, with at least ``interval`` seconds between checks."""
+    for pause in _pauses(condition, description, timeout):
+        time.sleep(max(pause, interval))

@@ -1,4 +1,4 @@
-"""For processes under libfaketime, which breaks clock_nanosleep; time.sleep rests on that since Python 3.11."""
+"""Replace time.sleep under libfaketime, which breaks the clock_nanosleep call that it uses."""
 
 from __future__ import annotations
 
