@@ -9,6 +9,7 @@ from urllib.parse import unquote
 
 from fencepost.errors import Refused
 from fencepost.wire.credentials import CredentialProvider, fetch_credentials
+from fencepost.wire.options import MAX_SECONDS
 from fencepost.wire.tls import pop_tls_context
 from fencepost.wire.url import Url, split_url
 
@@ -108,8 +109,8 @@ def pop_settings(url: Url, ssl_context: ssl.SSLContext | None = None) -> Address
 def pop_limits(url: Url) -> dict[str, float]:
     """Translate redis-py's URL options to ``WireOptions`` fields. Zero selects the default."""
     limits = {
-        "budget": url.pop_float("socket_timeout"),
-        "health": url.pop_float("health_check_interval"),
+        "budget": min(url.pop_float("socket_timeout"), MAX_SECONDS),
+        "health": min(url.pop_float("health_check_interval"), MAX_SECONDS),
         "max_connections": url.pop_int("max_connections"),
     }
     return {name: value for name, value in limits.items() if value}

@@ -39,7 +39,7 @@ class ConnectionKwargs(TypedDict, total=False):
             queue. Default 32,768.
         max_bytes: Unanswered request bytes before further async calls queue. Default 64 MiB.
         max_connections: Pooled connections per server for the sync client. Default 64.
-        eviction_check: What happens when a feature is unsafe under the server's eviction policy:
+        eviction_check: The response to a feature that is unsafe under the server's eviction policy:
             ``warn`` (the default), ``strict`` (raise ``Refused``) or ``off``.
         username: ACL user name.
         password: Password, which needs no URL escaping.

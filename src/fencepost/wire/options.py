@@ -8,6 +8,7 @@ from typing import Final, get_args
 from fencepost._core import validate
 from fencepost.wire.eviction import EvictionCheck
 
+MAX_SECONDS: Final = 3600
 _REPLICA_TIMEOUT: Final = 0.25
 
 
@@ -30,7 +31,9 @@ class WireOptions:
 
     def __post_init__(self) -> None:
         for name in ("budget", "health"):
-            object.__setattr__(self, name, validate.seconds(name, getattr(self, name), 0.001, 3600))
+            object.__setattr__(
+                self, name, validate.seconds(name, getattr(self, name), 0.001, MAX_SECONDS)
+            )
         for name in ("max_requests", "max_bytes", "max_connections"):
             validate.integer(name, getattr(self, name), 1)
         validate.choice("eviction_check", self.eviction_check, get_args(EvictionCheck))

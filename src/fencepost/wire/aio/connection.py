@@ -37,6 +37,8 @@ _READ_BYTES: Final = 256 * 1024
 _GRACE: Final = 0.05  # Seconds allowed for reading replies that arrived while the loop was blocked.
 _RECENTLY_USED: Final = 0.005  # Seconds after a reply in which the socket is assumed to be open.
 _MAX_CLOCK_ROUND_TRIP: Final = 0.5  # A slower TIME reply would make the clock estimate worse.
+_INTERRUPTED: Final = "a request was interrupted"
+"""An exception from a signal handler can leave the futures out of step with the replies."""
 
 _inherited_transports: list[asyncio.Transport] = []
 """Transports of the parent process, kept alive so that they are never closed. A forked child
@@ -148,13 +150,18 @@ class AsyncConnection(asyncio.BufferedProtocol):
             raise unsent(self.lost or self.retired)
         future: asyncio.Future[Any] = asyncio.Future(loop=self._loop)
         idle = not self.waiting
-        self.waiting.append([future])
-        self._unwritten.append(packed)
-        if (idle and self._sequential) or len(self._unwritten) >= _MAX_WRITE_REQUESTS:
-            self._flush()
-        elif not self._flush_scheduled:
-            self._flush_scheduled = True
-            self._loop.call_soon(self._scheduled_flush)
+        try:
+            self.waiting.append([future])
+            self._unwritten.append(packed)
+            if (idle and self._sequential) or len(self._unwritten) >= _MAX_WRITE_REQUESTS:
+                self._flush()
+            elif not self._flush_scheduled:
+                self._flush_scheduled = True
+                self._loop.call_soon(self._scheduled_flush)
+        except BaseException:
+            future.cancel()
+            self.abort(_INTERRUPTED)
+            raise
         return future
 
     def share(self, packed: bytes) -> asyncio.Future[Any]:
@@ -187,13 +194,19 @@ class AsyncConnection(asyncio.BufferedProtocol):
         self._sent += len(requests)
         self.pending_bytes += len(data)
         self._writes.append((self._sent, monotonic() + self._options.budget, len(data)))
-        requests.clear()
-        self._joinable.clear()
-        if self.pending_bytes >= self._options.max_bytes:
-            self.open = False
-        if self._deadline_timer is None:
-            self._deadline_timer = self._loop.call_later(self._options.budget, self._check_deadline)
-        self._transport.write(data)
+        try:
+            requests.clear()
+            self._joinable.clear()
+            if self.pending_bytes >= self._options.max_bytes:
+                self.open = False
+            if self._deadline_timer is None:
+                self._deadline_timer = self._loop.call_later(
+                    self._options.budget, self._check_deadline
+                )
+            self._transport.write(data)
+        except BaseException:
+            self.abort(_INTERRUPTED)
+            raise
 
     # Replies
 
@@ -227,6 +240,9 @@ class AsyncConnection(asyncio.BufferedProtocol):
         except Exception as error:  # Invalid RESP, or a reply without a request.
             self.abort(f"the server broke the protocol: {error!r}")
             return
+        except BaseException:
+            self.abort(_INTERRUPTED)
+            raise
         while self._writes:
             last_request, _, size = self._writes[0]
             if last_request > self._answered:
