@@ -113,7 +113,7 @@ def test_password_is_never_shown() -> None:
     "form", ["redis://{}@h", "redis+cluster://{}@h", "redis+sentinel://{}@h/s"]
 )
 def test_unescaped_password_is_rejected_and_hidden(form: str, login: str, sign: str) -> None:
-    """Else ``ann`` would be the host, and 12 its port."""
+    """Otherwise ``ann`` would be the host, and 12 its port."""
     with pytest.raises(Refused, match="%23") as caught:
         Client.from_url(form.format(login.format(sign)))
     assert not any(part in str(caught.value) for part in ("hidden", "12", "34"))
@@ -241,6 +241,7 @@ async def test_tls_refuses_another_host_name(connect, tls_proxy: Proxy, ca_file:
 
 
 @every_api
+@pytest.mark.extended
 async def test_tls_to_a_server_without_it_is_unavailable(
     connect, own_server: ServerProcess
 ) -> None:

@@ -38,12 +38,12 @@ from fencepost.wire.config import parse_endpoint
 from fencepost.wire.options import WireOptions
 from fencepost.wire.sync.server import SyncServer
 from support.keys import keys_like
-from support.parts import LONG, Parts
 from support.require import require
 from support.servers.cluster import ClusterProcess
 from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
 
+from .features import LONG, Features
 from .test_scripts import script
 
 if TYPE_CHECKING:
@@ -208,7 +208,7 @@ async def test_unsendable_call_in_batch_leaks_no_futures(
             await client.command("SET", key, "text")
         wrong = [commands.raw("INCR", key) for key in keys]
         elsewhere = Call[Any]("get", ("GET", keys[0]), commands.same, only="a server that is gone")
-        with pytest.raises(ServerError, match="not an integer"):  # the first, when all are answered
+        with pytest.raises(ServerError, match="not an integer"):  # The first error wins.
             await client.port.all([*wrong, elsewhere])
         with pytest.raises(OtherServer):
             await client.port.all([elsewhere, *wrong])
@@ -294,7 +294,7 @@ async def test_removed_node_is_disconnected_once_idle(
 
     assert await answers() == {None}
     nodes, ranges = transport.nodes, endpoint.ranges
-    endpoint.refresh_soon = lambda: None  # type: ignore[method-assign]  # the map is what this test says
+    endpoint.refresh_soon = lambda: None  # type: ignore[method-assign]  # The map is what this test says.
     assert await answers() == {None}
     assert len(nodes.by_address) == 3
     gone = ranges[0].primary
@@ -373,6 +373,7 @@ def gets(transport: SyncCluster) -> dict[SyncServer, Any]:
     return {node: calls[node] for node in sorted(calls, key=id)}
 
 
+@pytest.mark.extended
 def test_unreachable_node_leaves_time_for_other_nodes(
     pausable_cluster: ClusterProcess, transport: SyncCluster
 ) -> None:
@@ -388,13 +389,14 @@ def test_unreachable_node_leaves_time_for_other_nodes(
     pytest.fail(f"{second} was not served: {outcomes}")
 
 
+@pytest.mark.extended
 def test_unresponsive_nodes_share_one_deadline(
     pausable_cluster: ClusterProcess, transport: SyncCluster
 ) -> None:
     calls = gets(transport)
     took = []
     for _ in range(10):
-        transport.all([*calls.values()])  # now it is connected to each
+        transport.all([*calls.values()])  # Now it is connected to each.
         with paused(pausable_cluster, *[*calls][:2]):
             began = monotonic()
             outcomes = transport.outcomes([*calls.values()])
@@ -407,10 +409,11 @@ def test_unresponsive_nodes_share_one_deadline(
 
 
 @both
+@pytest.mark.extended
 async def test_unresponsive_node_does_not_disable_cache_on_other_nodes(
     pausable_cluster: ClusterProcess, connect, namespace: str
 ) -> None:
-    """Else the loss of one of many nodes would send all readers to the source."""
+    """Otherwise the loss of one of many nodes would send all readers to the source."""
     api = connect(pausable_cluster.url, namespace=namespace, budget=SHORT_TIMEOUT.budget)
     cache = api.client.cache("c", ttl=LONG)
 
@@ -440,6 +443,7 @@ def _all_loaded(names: list[str]) -> dict[str, str]:
     return dict.fromkeys(names, "loaded")
 
 
+@pytest.mark.extended
 def test_unresponsive_node_does_not_block_renewals_on_other_nodes(
     pausable_cluster: ClusterProcess,
 ) -> None:
@@ -512,7 +516,7 @@ async def test_migration_does_not_abort_script_midway(
     cluster.begin_move(slot, target)
     with pytest.raises(ServerError, match="non local key"):
         await single.run(RENEW([usual]))
-    with pytest.raises(ServerError, match="ASK"):  # half of it was done: the key is gone
+    with pytest.raises(ServerError, match="ASK"):  # Half of it was done: the key is gone.
         await single.command("GET", usual)
     refused = _count(cluster, source, "TRYAGAIN")
     renewing = asyncio.create_task(api.run(RENEW([ours])))
@@ -539,6 +543,7 @@ def _run_id(cluster: ClusterProcess, node: int) -> bytes:
 
 
 @both
+@pytest.mark.extended
 async def test_slots_migrate_under_traffic(
     connect, cluster: ClusterProcess, namespace: str
 ) -> None:
@@ -587,16 +592,17 @@ def use(client: Client) -> None:
         assert double.send(4).result(wait=LONG) == 8
 
 
+@pytest.mark.extended
 async def test_features_survive_cluster_failover(tmp_path: Path) -> None:
     require("valkey", find_binary("valkey") is not None)
     with ClusterProcess(replicas=True, timeout=500) as cluster:
         client = AsyncClient.from_url(cluster.url, budget=LONG)
-        parts = Parts(client, tmp_path, replicas=1, replicated_wait=LONG)
+        features = Features(client, tmp_path, replicas=1, replicated_wait=LONG)
         with Client.from_url(cluster.url, budget=LONG) as threads:
             try:
                 near = client.cache("near", near=NearOptions(ttl=3600))
-                await parts.all()
-                await parts.likes(durability="replicated")
+                await features.core()
+                await features.likes(durability="replicated")
                 keys = slots("k", 30)
                 await asyncio.to_thread(use, threads)
                 for key in keys:
@@ -606,38 +612,39 @@ async def test_features_survive_cluster_failover(tmp_path: Path) -> None:
                 await until(lambda: near.stats()["near"]["listening"])
                 cluster.nodes[1].kill()
                 await until(lambda: not near.stats()["near"]["listening"])
-                await parts.all()
-                await until(lambda: near.stats()["near"]["listening"])  # at the new primary
+                await features.core()
+                await until(lambda: near.stats()["near"]["listening"])  # At the new primary.
                 for key in keys:
                     try:
                         assert threads.command("GET", key) == key.encode()
-                    except OutcomeUnknown:  # its socket had been used just before
+                    except OutcomeUnknown:  # Its socket had been used just before.
                         assert threads.command("GET", key) == key.encode()
             finally:
-                await parts.close()
+                await features.close()
 
 
+@pytest.mark.extended
 async def test_likes_survive_slot_migration(
     cluster: ClusterProcess, namespace: str, tmp_path: Path
 ) -> None:
     """Every acknowledged like reaches SQL exactly once."""
     client = AsyncClient.from_url(cluster.url, namespace=namespace, budget=LONG)
-    parts = Parts(client, tmp_path, shards=3)
-    slots_of = [slot_of(shard.keys.opening) for shard in parts.hearts._shards]
+    features = Features(client, tmp_path, shards=3)
+    slots_of = [slot_of(shard.keys.opening) for shard in features.like_cache._shards]
     stop = False
 
     async def like() -> None:
         while not stop:
-            await parts.likes()
+            await features.likes()
 
     liking = asyncio.create_task(like())
     try:
         for slot in slots_of * 2:
-            seen = parts.items
-            await until(lambda seen=seen: parts.items > seen or liking.done())
+            seen = features.items
+            await until(lambda seen=seen: features.items > seen or liking.done())
             await asyncio.to_thread(cluster.move, slot, (cluster.owner(slot) + 1) % 3)
         stop = True
         await liking
     finally:
         liking.cancel()
-        await parts.close()
+        await features.close()

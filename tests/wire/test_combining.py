@@ -215,7 +215,7 @@ def test_recursion_error_in_sender_wakes_its_batch() -> None:
         if below:
             return fetch(combiner, batch, below - 1)
         assert combiner.begin("mine") is None
-        combiner._waiting.append(batch)  # it came meanwhile
+        combiner._waiting.append(batch)  # A batch formed in the meantime.
         return combiner.end(None, TIMEOUT)
 
     outcomes = set()
@@ -280,7 +280,7 @@ def test_threads_get_own_replies_while_connections_are_killed(
             try:
                 read(number)
             except (Unavailable, OutcomeUnknown):
-                continue  # cut at each try
+                continue  # Every attempt lost its connection.
             right += 1
         return right
 
@@ -293,6 +293,7 @@ def test_threads_get_own_replies_while_connections_are_killed(
     assert is_idle(client._server._combiner)
 
 
+@pytest.mark.extended
 def test_threads_time_out_on_frozen_server_and_recover(namespace: str) -> None:
     with (
         ServerProcess("valkey") as server,
@@ -364,7 +365,7 @@ def test_a_large_entry_is_read_on_a_connection_of_its_own(
         assert cache.get("large", lambda: "?") == "l" * 100_000
     small, large = (cache._context.entry(key) for key in ("small", "large"))
     assert shared_keys.count(small) == 3
-    # known to be large from its first read on
+    # Known to be large from its first read on.
     assert shared_keys.count(large) <= 1
 
 

@@ -123,7 +123,7 @@ async def test_connection_lost_right_after_handshake_is_replaced(
     def cut(event: Event) -> None:
         if isinstance(event, Connected) and cuts[0]:
             cuts[0] -= 1
-            transport._pool.connection.abort("cut")  # type: ignore[union-attr]  # it has just connected
+            transport._pool.connection.abort("cut")  # type: ignore[union-attr]  # It has just connected.
 
     transport = AsyncServer(parse_url(server_url), WireOptions(budget=20), Hook(cut))
     calls = [transport.run(commands.raw("PING")) for _ in range(10)]

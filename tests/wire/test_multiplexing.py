@@ -51,13 +51,14 @@ async def cancel_at_random(client: AsyncClient, calls: int, seed: int) -> tuple[
     return right, wrong
 
 
+@pytest.mark.extended
 async def test_ten_thousand_random_cancels_never_mix_replies(server_url: str) -> None:
     async with AsyncClient.from_url(server_url) as client:
         right, wrong = await cancel_at_random(client, 20_000, seed=1)
         assert wrong == 0
         assert right >= 10_000
         identity = await client.command("CLIENT", "ID")
-        assert await client.command("CLIENT", "ID") == identity  # the connection lived through it
+        assert await client.command("CLIENT", "ID") == identity  # The connection lived through it.
 
 
 async def test_dropping_cancelled_callers_from_queue_mixes_replies(proxy: Proxy) -> None:
@@ -130,7 +131,7 @@ async def test_cancelled_batch_that_keeps_its_requests_is_reported(
         future = send(self, packed)
         if b"INCR" not in packed:
             return future
-        mine = asyncio.get_running_loop().create_future()  # what is cancelled is another one
+        mine = asyncio.get_running_loop().create_future()  # The batch cancels this future instead.
         future.add_done_callback(lambda done: mine.done() or mine.set_result(done))
         return mine
 
@@ -194,6 +195,7 @@ async def completion_order(proxy: Proxy) -> list[int]:
     return order
 
 
+@pytest.mark.extended
 async def test_queued_call_raises_overloaded_at_deadline(proxy: Proxy) -> None:
     async with AsyncClient.from_url(proxy.url, max_requests=4) as client:
         await client.command("PING")
@@ -207,6 +209,7 @@ async def test_queued_call_raises_overloaded_at_deadline(proxy: Proxy) -> None:
         assert await client.command("ECHO", "again") == b"again"
 
 
+@pytest.mark.extended
 async def test_timeout_applies_after_idle_period(
     proxy: Proxy,
 ) -> None:
@@ -237,7 +240,7 @@ async def test_blocked_loop_reads_socket_before_timing_out(proxy: Proxy) -> None
                 number,
                 monotonic() - 1,
                 size,
-            )  # as if this loop had stood still
+            )  # As if this loop had stood still.
             for _ in range(checks):
                 connection._check_deadline()
             proxy.release("reply")
@@ -349,7 +352,7 @@ async def test_one_connection_for_all_holds_small_calls_up(
         small = asyncio.create_task(client.command("INCR", namespace + "n"))
         while await direct.command("GET", namespace + "n") is None:
             pass
-        assert not small.done()  # the server has answered long since
+        assert not small.done()  # Its reply is stuck behind the large one.
         proxy.release("reply")
         assert len(await reading) == 4 << 20
         assert await small == 1
@@ -369,3 +372,18 @@ async def test_key_with_large_reply_moves_to_bulk_connection(
         small: Callable[[int], Any] = lambda n: client.command("ECHO", n)  # noqa: E731
         assert await asyncio.gather(*map(small, range(50))) == [b"%d" % n for n in range(50)]
         assert proxy.connections == 2
+
+
+async def test_exception_while_queueing_does_not_shift_replies(server_url):
+    class Interrupting(list):
+        def append(self, _):
+            raise InterruptedError  # As a signal handler might.
+
+    async with AsyncClient.from_url(server_url, budget=30) as client:
+        await client.command("PING")
+        connection = client.transport()._pool.connection
+        connection._unwritten = Interrupting()
+        with pytest.raises(InterruptedError):
+            await client.command("ECHO", 1)
+        connection._unwritten = []
+        assert await asyncio.gather(*(client.command("ECHO", n) for n in (2, 3))) == [b"2", b"3"]

@@ -79,6 +79,7 @@ def test_threads_over_the_bound_wait_in_order(proxy: Proxy) -> None:
         assert proxy.connections == 1
 
 
+@pytest.mark.extended
 def test_thread_that_waited_its_whole_budget_is_overloaded(proxy: Proxy) -> None:
     with Client.from_url(proxy.url, max_connections=1) as client:
         client.command("PING")
@@ -218,7 +219,7 @@ def test_discovery_gets_half_of_the_timeout(
 
 
 def interrupt_a_read(client: Client, proxy: Proxy) -> None:
-    """Ctrl-C while the reply to ECHO old is on its way."""
+    """Ctrl-C while the reply to ECHO old is in flight."""
     main = threading.get_ident()
     proxy.hold("reply", "ECHO")
 
@@ -258,7 +259,7 @@ def test_socket_kept_after_ctrl_c_gives_the_next_caller_the_old_reply(
             patch.setattr(Connection, "alive", lambda *_: True)
             interrupt_a_read(client, proxy)
             [connection] = client._server._pool._idle
-            select.select([connection._sock], [], [])  # the old reply is there, and alone:
+            select.select([connection._sock], [], [])  # Wait for the old reply.
             proxy.hold("reply", "ECHO")
             deadline = connection.used + 60
             assert connection.request(b"*2\r\n$4\r\nECHO\r\n$3\r\nnew\r\n", deadline) == b"old"

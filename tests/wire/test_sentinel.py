@@ -16,13 +16,13 @@ from fencepost._core import commands
 from fencepost.wire.address import Address, parse_url
 from fencepost.wire.config import parse_endpoint
 from fencepost.wire.sentinel import Sentinels
-from support.parts import LONG, Parts
 from support.require import require
 from support.servers.sentinels import SERVICE, Watched
 from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
 
 from .clients import every_api
+from .features import LONG, Features
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -115,6 +115,7 @@ def test_sentinel_support_is_imported_lazily() -> None:
 
 @pytest.mark.parametrize("watched", ["valkey", "redis"], indirect=True)
 @pytest.mark.parametrize("kind", ["threads"])  # The last test covers the async client.
+@pytest.mark.extended
 async def test_a_dead_primary_is_replaced_and_found(connect, watched: Watched) -> None:
     api = connect(watched.url, budget=LONG)
     answered = 0
@@ -124,18 +125,18 @@ async def test_a_dead_primary_is_replaced_and_found(connect, watched: Watched) -
         for _ in range(40):
             try:
                 await api.command("INCR", "n")
-            except OutcomeUnknown:  # it was on its way when the server was killed
+            except OutcomeUnknown:  # It was in flight when the server was killed
                 continue
             answered += 1
 
     assert await api.command("SET", "n", 0) == b"OK"
     first = watched.sentinels.pop(0)
-    first.kill()  # one of three may be gone
+    first.kill()  # One of three may be gone.
     counting = [asyncio.create_task(count()) for _ in range(4)]
     await until(lambda: answered >= 20)
     watched.primary.kill()
     await asyncio.gather(*counting)
-    assert answered >= 4 * 39  # each lost one at most
+    assert answered >= 4 * 39  # Each lost one at most.
     assert b"tcp_port:%d" % watched.pair.replica.port in await api.command("INFO", "server")
 
 
@@ -160,6 +161,7 @@ def test_unresponsive_sentinels_share_the_timeout(monkeypatch):
 
 
 @every_api
+@pytest.mark.extended
 async def test_sentinels_that_do_not_answer_are_named(connect, closed_port) -> None:
     api = connect(f"redis+sentinel://127.0.0.1:{closed_port}/main")
     with pytest.raises(Unavailable, match=f"'main'.*:{closed_port}"):
@@ -195,14 +197,14 @@ async def test_replaced_primary_is_dropped_before_its_demotion(connect, watched:
 
 async def test_features_survive_sentinel_failover(watched: Watched, tmp_path: Path) -> None:
     client = AsyncClient.from_url(watched.url, budget=LONG)
-    parts = Parts(client, tmp_path, replicas=1, replicated_wait=LONG)
+    features = Features(client, tmp_path, replicas=1, replicated_wait=LONG)
     async with AsyncClient.from_url(watched.url.replace(SERVICE, "other")) as other:
         with pytest.raises(Unavailable, match="no primary of 'other'"):
             await other.command("PING")
     try:
-        await parts.all()
-        await parts.likes(durability="replicated")
+        await features.core()
+        await features.likes(durability="replicated")
         watched.primary.kill()
-        await parts.all()
+        await features.core()
     finally:
-        await parts.close()
+        await features.close()

@@ -31,6 +31,7 @@ pytestmark = every_api
 # -- replica
 
 
+@pytest.mark.extended
 async def test_demoted_server_is_unused_until_promoted(
     connect, closed_port, own_server: ServerProcess
 ) -> None:
@@ -39,13 +40,14 @@ async def test_demoted_server_is_unused_until_promoted(
     await direct.command("REPLICAOF", "127.0.0.1", closed_port)
     with pytest.raises(Unavailable, match="replica"):
         await api.command("SET", "k", "w")
-    with pytest.raises(Unavailable, match="replica"):  # not read from a replica either
+    with pytest.raises(Unavailable, match="replica"):  # Not read from a replica either.
         await api.command("GET", "k")
     await direct.command("REPLICAOF", "NO", "ONE")
     assert await api.command("GET", "k") == b"v"
     assert await api.command("SET", "k", "w") == b"OK"
 
 
+@pytest.mark.extended
 async def test_demotion_under_load_loses_no_acknowledged_write(
     connect, closed_port, own_server: ServerProcess
 ) -> None:
@@ -57,7 +59,7 @@ async def test_demotion_under_load_loses_no_acknowledged_write(
         while True:
             try:
                 await api.command("INCR", "n")
-            except Unavailable:  # never OutcomeUnknown: every answer of a replica is a refusal
+            except Unavailable:  # Never OutcomeUnknown: every answer of a replica is a refusal.
                 return
             acked += 1
 
@@ -81,6 +83,7 @@ async def test_loading_server_is_waited_for(connect) -> None:
         assert scripted.connections == 1
 
 
+@pytest.mark.extended
 async def test_server_that_never_loads_is_unavailable(connect) -> None:
     with ScriptedServer(GET="-LOADING Redis is loading the dataset in memory") as scripted:
         api = connect(scripted.url)
@@ -171,7 +174,7 @@ async def test_server_without_hello_uses_resp2(
 ) -> None:
     seen: list[Event] = []
     own_server.stop()
-    own_server.args = ("--rename-command", "HELLO", "")  # an ACL can't take it away
+    own_server.args = ("--rename-command", "HELLO", "")  # An ACL can't take it away.
     own_server.start()
     api = connect(own_server.url, observe=seen.append)
     with caplog.at_level(logging.WARNING):
@@ -216,6 +219,7 @@ async def test_server_without_admin_commands_warns_once(
     assert caplog.text.count("forbids INFO") == 1
 
 
+@pytest.mark.extended
 async def test_user_without_info_permission_works_with_warning(
     connect, closed_port, own_server: ServerProcess, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -281,23 +285,24 @@ async def test_denied_is_raised_without_retry_and_next_call_reconnects(
         with pytest.raises(Denied, match="WRONGPASS"):
             await api.command("PING")
         assert scripted.count("HELLO") == 1
-        scripted.say("HELLO", HELLO)  # the password was given to the server meanwhile
-        scripted.say("PING", "+PONG")
+        scripted.set_replies("HELLO", HELLO)  # The password was given to the server meanwhile.
+        scripted.set_replies("PING", "+PONG")
         assert await api.command("PING") == b"PONG"
         assert scripted.count("HELLO") == 2
 
 
+@pytest.mark.extended
 async def test_failed_handshake_raises_unavailable(
     connect,
 ) -> None:
     with ScriptedServer(HELLO=HANG_UP) as scripted:
         with pytest.raises(Unavailable, match="handshake"):
             await connect(scripted.url).command("PING")
-        scripted.say("HELLO", "-ERR max number of clients reached")
+        scripted.set_replies("HELLO", "-ERR max number of clients reached")
         with pytest.raises(Unavailable, match="ERR max number of clients"):
             await connect(scripted.url).command("PING")
-        scripted.say("HELLO", "+OK")
-        scripted.say("INFO", info(role="slave"))
+        scripted.set_replies("HELLO", "+OK")
+        scripted.set_replies("INFO", info(role="slave"))
         with pytest.raises(Unavailable, match="replica"):
             await connect(scripted.url).command("PING")
 

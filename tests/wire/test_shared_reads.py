@@ -41,8 +41,8 @@ def start_readers(cache: AsyncCache[Any], size: int = READERS) -> list[asyncio.T
 async def test_concurrent_readers_share_requests(cache: AsyncCache[Any], proxy: Proxy) -> None:
     before = proxy.count("GET")
     values = await asyncio.gather(*start_readers(cache))
-    assert proxy.count("GET") - before <= 2  # the first does not wait for the others
-    values[0].append(2)  # each has a value of its own
+    assert proxy.count("GET") - before <= 2  # The first does not wait for the others.
+    values[0].append(2)  # Each has a value of its own.
     assert values[1:] == [[1]] * (READERS - 1)
 
 
@@ -61,12 +61,12 @@ async def read_after_remote_write(
     """Return what readers get after another client's write, while older replies are in flight."""
     answered = proxy.answered("GET")
     proxy.hold("reply", "GET")
-    busy = asyncio.create_task(cache._client.command("PING"))  # so the first waits for the others
+    busy = asyncio.create_task(cache._client.command("PING"))  # So the first waits for the others.
     early = start_readers(cache)
     await proxy.seen(lambda: proxy.answered("GET") > answered)
     other.cache("c").set("k", [2])
     late = start_readers(cache)
-    await asyncio.sleep(0)  # they have asked
+    await asyncio.sleep(0)  # Let them queue their reads.
     proxy.release("reply")
     assert await asyncio.gather(*early) == [[1]] * READERS
     await busy
@@ -103,7 +103,7 @@ async def test_joining_a_sent_request_would_return_stale_value(
 async def test_cancelled_reader_does_not_affect_others(cache: AsyncCache[Any]) -> None:
     readers = start_readers(cache, 5)
     await asyncio.sleep(0)
-    for gone in (readers[0], readers[1], readers[3]):  # the second asked for the others
+    for gone in (readers[0], readers[1], readers[3]):  # The second owns the shared request.
         gone.cancel()
     results = await asyncio.gather(*readers, return_exceptions=True)
     assert [item for item in results if not isinstance(item, BaseException)] == [[1], [1]]

@@ -12,13 +12,13 @@ from fencepost import Denied
 from fencepost._core import commands
 from fencepost.wire.cluster.slots import slot_of
 from support.keys import keys_like
-from support.parts import LONG
 from support.require import require
 from support.servers.cluster import ClusterProcess
 from support.servers.valkey import ServerProcess, find_binary, free_port
 from support.until import until
 
 from .clients import every_api
+from .features import LONG
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -46,6 +46,7 @@ def cluster(tls: tuple[str, ...]) -> Iterator[ClusterProcess]:
 
 
 @every_api
+@pytest.mark.extended
 async def test_cluster_uses_tls_for_every_node(
     connect, cluster: ClusterProcess, tls: tuple[str, ...], namespace: str
 ) -> None:
