@@ -9,6 +9,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import redis
 import redis.asyncio
+import redis.asyncio.retry
+import redis.retry
+from redis.backoff import NoBackoff
 
 from fencepost import OutcomeUnknown, Unavailable
 from fencepost._core import commands
@@ -47,16 +50,18 @@ async def test_lost_reply_is_unknown_and_applied_once(
 async def test_lost_reply_makes_redis_py_apply_it_twice(
     kind: str, proxy: Proxy, namespace: str
 ) -> None:
-    """Negative control: its default retries repeat what was applied."""
+    """Negative control: retries, on by default since redis-py 6, repeat an applied command."""
     proxy.fault("reply", "INCR", "cut")
     path = proxy.url.removeprefix("unix://")
+    policy = (redis.asyncio if kind == "async" else redis).retry.Retry(NoBackoff(), 1)
+    options = {"retry": policy, "retry_on_error": [redis.ConnectionError]}
     if kind == "async":
-        async with redis.asyncio.Redis(unix_socket_path=path) as client:
+        async with redis.asyncio.Redis(unix_socket_path=path, **options) as client:
             assert await client.execute_command("INCR", namespace) == 2
     else:
 
         def blocking() -> Any:
-            with redis.Redis(unix_socket_path=path) as client:
+            with redis.Redis(unix_socket_path=path, **options) as client:
                 return client.execute_command("INCR", namespace)
 
         assert await asyncio.to_thread(blocking) == 2
