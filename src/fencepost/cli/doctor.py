@@ -1,82 +1,162 @@
-"""``fencepost doctor``: what a server's settings do to what is kept on it. Nothing is changed."""
+"""``fencepost doctor``: check a deployment without changing it."""
 
 from __future__ import annotations
 
-import json
 import sys
-from dataclasses import asdict
+from pathlib import Path
 
 import click
+from click.core import ParameterSource
 
 from fencepost import Client
 from fencepost._core.port import run_sync
+from fencepost.cli.db import data_option, database_option, default_database, reported_errors
+from fencepost.cli.output import echo, echo_json, printable
 from fencepost.cli.server import asked, server_options
-from fencepost.errors import Refused
+from fencepost.doctor.deployment import check_servers
+from fencepost.doctor.eviction import assess
+from fencepost.doctor.findings import FEATURES, Finding, worst_first
+from fencepost.doctor.sample import MemoryReport, collect
+from fencepost.errors import FencepostError, Refused
+from fencepost.server import start
+from fencepost.server.directory import server_folder
 from fencepost.wire.cluster.slots import Slots
 
 _COLOURS = {"danger": "red", "warning": "yellow", "ok": "green", "note": None}
+_INDENT = " " * 21
 
 
-@click.group()
-def doctor() -> None:
-    """Look at a server, and tell what its settings do to what is kept on it. Nothing is changed."""
+@click.group(invoke_without_command=True)
+@server_options
+@database_option
+@data_option
+@click.option(
+    "--feature",
+    "features",
+    type=click.Choice(FEATURES),
+    multiple=True,
+    help="Report only what affects this feature. May be repeated.",
+)
+@click.option("--strict", is_flag=True, help="Also exit with status 1 on warnings.")
+@click.pass_context
+def doctor(
+    context: click.Context,
+    url: str | None,
+    namespace: str,
+    as_json: bool,
+    database: str | None,
+    data: Path,
+    features: tuple[str, ...],
+    strict: bool,
+) -> None:
+    """Check a deployment's server and database without changing their data.
+
+    The checks cover version, eviction, memory, persistence, replication, permissions, clock offset
+    and schema versions. Without --url, the embedded server in the data folder is checked.
+
+    The exit status is 1 if any finding is a danger, 2 for a usage error, and 0 otherwise.
+    """
+    if context.invoked_subcommand is not None:
+        if any(
+            context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+            for name in context.params
+        ):
+            raise click.UsageError(f"put the options after `{context.invoked_subcommand}`")
+        return
+    with reported_errors():
+        findings = worst_first(_check(url, namespace, database, data))
+    if features:
+        findings = [finding for finding in findings if set(features) & set(finding.features)]
+    levels = [finding.level for finding in findings]
+    failed = "danger" in levels or (strict and "warning" in levels)
+    if as_json:
+        echo_json({"ok": not failed, "namespace": namespace, "findings": findings})
+    else:
+        _print(findings)
+        echo(f"Dangers: {levels.count('danger')}. Warnings: {levels.count('warning')}.")
+    context.exit(int(failed))
+
+
+def _check(url: str | None, namespace: str, database: str | None, data: Path) -> list[Finding]:
+    findings = check_servers(url, namespace) if url else []
+    try:
+        database = database or default_database(data)
+        if not url and (folder := server_folder(data)):
+            with start(folder) as server:
+                findings += check_servers(server.url, namespace, embedded=True)
+    except FencepostError as error:
+        findings.append(
+            Finding("danger", "data folder", str(error), "Resolve this error, or check --data.")
+        )
+    if not findings:
+        if not database:
+            raise click.UsageError("nothing to check; pass --url, --database or --data")
+        findings.append(Finding("note", "connection", "No server was checked.", "Pass --url."))
+    if not database:
+        return [
+            *findings,
+            Finding("note", "schema", "No database was checked.", "Pass --database."),
+        ]
+    from fencepost.doctor.database import check_database
+
+    return findings + check_database(database)
 
 
 @doctor.command()
 @server_options
 @click.option(
-    "--sample", type=click.IntRange(1, 100_000), default=1000, show_default=True,
-    help="Keys that are looked at, by chance.",
-)  # fmt: skip
+    "--sample",
+    type=click.IntRange(1, 100_000),
+    default=1000,
+    show_default=True,
+    help="The number of random keys to inspect.",
+)
 def eviction(url: str | None, namespace: str, sample: int, as_json: bool) -> None:
-    """Does the eviction policy endanger journals, leases or jobs, and does it know hot from cold?
+    """Sample the server's keys and explain which ones its policy would evict.
 
-    The exit code is 1 if something is in danger.
+    The exit status is 1 if journals, locks or jobs are in danger.
     """
-    from fencepost.doctor.eviction import judge
-    from fencepost.doctor.server import Facts, look
-
-    told = sys.stderr.isatty() and not as_json
+    interactive = sys.stderr.isatty() and not as_json
 
     def progress(done: int) -> None:
-        if told:
+        if interactive:
             click.echo(f"\r{done:,} of {sample:,} keys …", nl=False, err=True)
 
-    def work(client: Client) -> Facts:
-        if isinstance(place := client.endpoint, Slots):
-            place()
+    def inspect(client: Client) -> MemoryReport:
+        if isinstance(slots := client.endpoint, Slots):
+            slots()  # Load the slot map.
+            nodes = ", ".join(map(str, slots.primaries()))
             raise Refused(
-                "each node of a cluster evicts for itself; look at one after the other: "
-                + ", ".join(map(str, place.primaries()))
+                f"each node of a cluster evicts separately; run this command on each of {nodes}"
             )
-        return run_sync(look(client.port, namespace, sample, progress))
+        return run_sync(collect(client.port, namespace, sample, progress))
 
-    facts: Facts = asked(url, namespace, work)
-    if told:
+    report: MemoryReport = asked(url, namespace, inspect)
+    if interactive:
         click.echo("\r\x1b[K", nl=False, err=True)
-    findings = judge(facts)
+    findings = assess(report)
     if as_json:
-        click.echo(
-            json.dumps(
-                {
-                    "policy": facts.policy,
-                    "settings": facts.settings,
-                    "used": facts.used,
-                    "limit": facts.limit,
-                    "keys": facts.keys,
-                    "expiring": facts.expiring,
-                    "evicted": facts.evicted,
-                    "sampled": len(facts.sample),
-                    "findings": [asdict(one) for one in findings],
-                }
-            )
-        )
+        fields = ("policy", "settings", "used", "limit", "keys", "expiring", "evicted")
+        summary = {name: getattr(report, name) for name in fields}
+        echo_json({**summary, "sampled": len(report.sample), "findings": findings})
     else:
-        click.echo(
-            f"{facts.keys:,} keys, {facts.expiring:,} of them with a TTL; a sample of {len(facts.sample):,}"
+        echo(
+            f"{report.keys:,} keys, {report.expiring:,} with a TTL. "
+            f"Sampled {len(report.sample):,} and classified them for the namespace {namespace!r}."
         )
-        for one in findings:
-            mark = click.style(f"{one.level:8}", fg=_COLOURS[one.level])
-            click.echo(f"{mark} {one.text}")
-    if any(one.level == "danger" for one in findings):
+        _print(findings)
+    if any(finding.level == "danger" for finding in findings):
         raise SystemExit(1)
+
+
+def _print(findings: list[Finding]) -> None:
+    for finding in findings:
+        level = click.style(f"{finding.level:8}", fg=_COLOURS[finding.level])
+        text = f"{finding.node}: {finding.text}" if finding.node else finding.text
+        click.echo(f"{level} {finding.check:11} {printable(text)}")
+        if finding.fix:
+            affected = (
+                "all features" if finding.features == FEATURES else ", ".join(finding.features)
+            )
+            echo(f"{_INDENT}Affects: {affected}")
+            echo(f"{_INDENT}Fix: {finding.fix}")

@@ -1,1 +1,1 @@
-"""What a server's settings do to what is kept on it: looked at without changing anything."""
+"""Read-only checks of a deployment, for ``fencepost doctor``."""

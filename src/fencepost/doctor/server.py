@@ -1,162 +1,184 @@
-"""What a look at the server finds: settings, memory, and a sample of keys.
-
-Every command of it leaves alone what the server ranks keys by (``OBJECT``, ``TYPE``, ``PTTL`` and ``MEMORY
-USAGE`` do not count as a use), none goes through the key space, and each write asks for a few keys only.
-"""
+"""Check one server's version, eviction policy, memory, persistence, replication and clock."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import Any, Final
+import time
+from collections.abc import Iterator, Mapping
+from typing import Final
 
-from fencepost._core import commands
-from fencepost._core.keys import escape
-from fencepost._core.port import Port
-from fencepost.errors import ServerError
+from fencepost.doctor.findings import STATEFUL, Finding
+from fencepost.doctor.node import Node
+from fencepost.wire.eviction import FIX, risks
 
-SETTINGS: Final = (
-    "maxmemory",
-    "maxmemory-policy",
-    "maxmemory-samples",
-    "lfu-decay-time",
-    "lfu-log-factor",
-)
-_BATCH: Final = 50
-_LOCKS: Final = ("lock", "semaphore", "rwlock")
+Fields = Mapping[str, str]
+
+NEARLY_FULL: Final = 0.85
+EVICTION_FIX: Final = f"{FIX.capitalize()}."
+_SHARED_RISKS: Final = {"locks": ("locks", "elections")}
+_MIN_VERSION: Final = (6, 2)
+_MAX_REPLICA_LAG: Final = 10  # seconds
+_MAX_CLOCK_OFFSET: Final = 1.0  # seconds
 
 
-@dataclass(frozen=True, slots=True)
-class Seen:
-    """One key of the sample."""
-
-    group: str
-    ttl: float | None  # seconds; None is for ever
-    size: int  # bytes
-    idle: float | None = None  # seconds since its last use, under a policy that knows
-    freq: int | None = None  # the server's logarithmic counter, under an LFU policy
-
-
-@dataclass(frozen=True, slots=True)
-class Facts:
-    """What was found."""
-
-    settings: dict[str, str]  # those that the server tells
-    used: int  # bytes
-    limit: int  # bytes; 0 is none
-    policy: str
-    keys: int
-    expiring: int
-    evicted: int  # keys, since the server began
-    uptime: float
-    sample: tuple[Seen, ...] = field(default=())
-
-    def number(self, name: str, default: int) -> int:
-        """A setting as a number, or what the server does without it."""
-        return int(self.settings.get(name, default))
-
-
-def group_of(key: str, namespace: str) -> str:
-    """What a key belongs to: ``journal``, ``lease``, ``fence``, ``jobs``, ``cache`` or ``other``."""
-    lead = "{" + escape(namespace) + ":"
-    if not key.startswith(lead):
-        return "other"
-    part, _, rest = key[len(lead) :].partition(":")
-    kind = rest.rpartition("}")[2].removeprefix(":")
-    last = kind.rpartition(":")[2]
-    if part == "likes":
-        return "journal" if kind[:1] in ("P", "Q", "D", "E") else "cache"
-    if part == "jobs":
-        return "jobs"
-    if part in _LOCKS:
-        return "fence" if kind == "n" else "lease"
-    if part == "cache":
-        return "cache" if last in ("", "v", "l", "m", "w") else "journal"
-    return "other"
-
-
-async def look(
-    io: Port, namespace: str, number: int, progress: Callable[[int], None] = lambda done: None
-) -> Facts:
-    """Look at a server.
-
-    Args:
-        io: Reaches it.
-        namespace: Whose keys are told apart.
-        number: Keys of the sample, by chance, the same one twice maybe.
-        progress: Told how many were looked at.
-    """
-    settings: dict[str, str] = {}
-    for name in SETTINGS:
-        try:
-            reply: Any = await io.run(commands.raw("CONFIG", "GET", name))
-        except ServerError:  # forbidden, or not there: INFO knows the most of it
-            break
-        pairs = (
-            reply.items() if isinstance(reply, dict) else zip(reply[::2], reply[1::2], strict=True)
-        )
-        settings |= {_text(key): _text(value) for key, value in pairs}
-    info = _info(await io.run(commands.raw("INFO")))
-    space = [value for key, value in info.items() if re.fullmatch(r"db\d+", key)]
-    policy = info.get("maxmemory_policy", settings.get("maxmemory-policy", "noeviction"))
-    return Facts(
-        settings=settings,
-        used=int(info.get("used_memory", 0)),
-        limit=int(info.get("maxmemory", 0)),
-        policy=policy,
-        keys=sum(_field(one, "keys") for one in space),
-        expiring=sum(_field(one, "expires") for one in space),
-        evicted=int(info.get("evicted_keys", 0)),
-        uptime=float(info.get("uptime_in_seconds", 0)),
-        sample=await _sample(io, namespace, number, "lfu" in policy, progress),
-    )
-
-
-async def _sample(
-    io: Port, namespace: str, number: int, lfu: bool, progress: Callable[[int], None]
-) -> tuple[Seen, ...]:
-    seen: list[Seen] = []
-    rank = "FREQ" if lfu else "IDLETIME"  # the other one is an error
-    for done in range(0, number, _BATCH):
-        batch = min(_BATCH, number - done)
-        found = await io.all([commands.raw("RANDOMKEY") for _ in range(batch)])
-        names = [name for name in found if name is not None]
-        calls = [
-            call
-            for name in names
-            for call in (
-                commands.raw("PTTL", name),
-                commands.raw("MEMORY", "USAGE", name),
-                commands.raw("OBJECT", rank, name),
-            )
+async def check_server(node: Node, *, embedded: bool = False) -> list[Finding]:
+    """Run every check on one server. ``embedded`` leaves out advice that does not apply to it."""
+    info = await node.info()
+    findings = [await _check_clock(node)]
+    if not info:
+        return [
+            *findings,
+            Finding(
+                "warning",
+                "permissions",
+                "INFO is unavailable, so version, eviction, persistence and replication were not "
+                "checked. A failover behind a proxy may also go unnoticed.",
+                "Add +info to the user's ACL.",
+            ),
         ]
-        facts = await io.all(calls) if calls else []
-        for at, name in enumerate(names):
-            ttl, size, used = facts[3 * at : 3 * at + 3]
-            if ttl != -2 and size is not None and used is not None:  # else it has gone meanwhile
-                seen.append(
-                    Seen(
-                        group_of(_text(name), namespace),
-                        None if ttl < 0 else ttl / 1000,
-                        int(size),
-                        None if lfu else float(used),
-                        int(used) if lfu else None,
-                    )
-                )
-        progress(done + batch)
-    return tuple(seen)
+    config = await node.config("appendfsync", "save", "maxmemory-policy")
+    findings += check_version(info)
+    findings += check_eviction(info.get("maxmemory_policy") or config.get("maxmemory-policy", ""))
+    findings += check_persistence(info, config)
+    if not embedded:
+        findings += check_memory(info)
+        findings += check_replication(info)
+    return findings
 
 
-def _info(reply: Any) -> dict[str, str]:
-    lines = (line.partition(":") for line in _text(reply).splitlines() if ":" in line)
-    return {name: value for name, _, value in lines}
+def unchecked(check: str, subject: str, fix: str) -> Finding:
+    """Return the warning for a setting that the server does not disclose."""
+    return Finding("warning", check, f"The server does not report its {subject}.", fix)
 
 
-def _field(text: str, name: str) -> int:
-    found = re.search(rf"\b{name}=(\d+)", text)
-    return int(found[1]) if found else 0
+def check_version(info: Fields) -> Iterator[Finding]:
+    product = "valkey" if "valkey_version" in info else "redis"
+    version = info.get(f"{product}_version", "")
+    numbers = tuple(map(int, re.findall(r"\d+", version)))
+    fix = "Use Valkey, or Redis 6.2 or newer."
+    if not numbers:
+        yield unchecked("version", "version", fix)
+    elif numbers < _MIN_VERSION:
+        yield Finding("danger", "version", f"Redis {version} is not supported.", fix)
+    else:
+        yield Finding("ok", "version", f"{product.title()} {version} is supported.")
+        if numbers < (7, 2):
+            text = 'This version has no WAITAOF, so replicated="aof" is unavailable.'
+            yield Finding("note", "version", text, "Upgrade to 7.2 if you need it.", ("likes",))
 
 
-def _text(value: Any) -> str:
-    return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
+def check_eviction(policy: str) -> Iterator[Finding]:
+    if not policy:
+        yield unchecked("eviction", "eviction policy", EVICTION_FIX)
+    elif policy == "noeviction":
+        yield Finding("ok", "eviction", "maxmemory-policy is noeviction.")
+    else:
+        yield Finding(
+            "note",
+            "eviction",
+            f"{policy} evicts cache entries, which are loaded again.",
+            features=("cache",),
+        )
+        for feature, risk in risks(policy).items():
+            yield Finding(
+                "danger",
+                "eviction",
+                f"Under {policy}, {risk}.",
+                EVICTION_FIX,
+                _SHARED_RISKS.get(feature, (feature,)),
+            )
+
+
+def check_memory(info: Fields) -> Iterator[Finding]:
+    limit, used = int(info.get("maxmemory", 0)), int(info.get("used_memory", 0))
+    if not limit:
+        yield Finding(
+            "warning",
+            "memory",
+            "maxmemory is 0 or hidden. Without a limit, the server grows until the kernel kills it.",
+            "Set maxmemory to the memory that the machine can spare.",
+        )
+    elif used >= NEARLY_FULL * limit:
+        yield Finding(
+            "danger"
+            if used >= limit and info.get("maxmemory_policy") == "noeviction"
+            else "warning",
+            "memory",
+            f"{used / limit:.0%} of maxmemory is in use. A full server rejects writes or evicts keys.",
+            "Raise maxmemory or shorten cache TTLs.",
+        )
+    else:
+        yield Finding("ok", "memory", f"{used / limit:.0%} of maxmemory is in use.")
+
+
+def check_persistence(info: Fields, config: Fields) -> Iterator[Finding]:
+    fix = "Set appendonly yes and appendfsync everysec."
+    fsync = config.get("appendfsync")
+    for field in ("aof_last_write_status", "aof_last_bgrewrite_status", "rdb_last_bgsave_status"):
+        if info.get(field, "ok") != "ok":
+            text = f"The server failed to write to disk ({field}) and may reject writes."
+            yield Finding("danger", "persistence", text, "Check its log and its free disk space.")
+    if "aof_enabled" not in info:
+        yield unchecked("persistence", "persistence settings", fix)
+    elif info["aof_enabled"] != "1":
+        lost = "all data" if config.get("save") == "" else "all writes since the last snapshot"
+        text = f"The append-only file is off, so a crash loses {lost}, including jobs and unflushed changes."
+        yield Finding("warning", "persistence", text, fix, STATEFUL)
+    elif fsync == "no":
+        text = (
+            "appendfsync is no, so a power failure loses whatever the kernel has not written yet."
+        )
+        yield Finding("warning", "persistence", text, fix, STATEFUL)
+    else:
+        text = f"The append-only file is on (appendfsync {fsync or 'not reported'})."
+        yield Finding("ok", "persistence", text, features=STATEFUL)
+
+
+def check_replication(info: Fields) -> Iterator[Finding]:
+    if "role" not in info:
+        yield unchecked("replication", "role", "Make sure that the URL names the primary.")
+        return
+    replicas = [
+        dict(re.findall(r"(\w+)=([^,]*)", value))
+        for name, value in info.items()
+        if re.fullmatch(r"slave\d+", name)
+    ]
+    lagging = [
+        f"{replica.get('ip')}:{replica.get('port')}"
+        for replica in replicas
+        if replica.get("state") != "online" or int(replica.get("lag", 0)) > _MAX_REPLICA_LAG
+    ]
+    if info.get("min_slaves_good_slaves") == "0":
+        text = "min-replicas-to-write is set and no replica is healthy, so writes are rejected."
+        yield Finding("danger", "replication", text, "Restore a replica or lower that setting.")
+    elif lagging:
+        text = f"A failover would lose writes, because these replicas are behind: {', '.join(lagging)}."
+        yield Finding(
+            "warning", "replication", text, "Check their load and network link.", STATEFUL
+        )
+    elif count := int(info.get("connected_slaves", len(replicas))):
+        yield Finding("ok", "replication", f"Connected replicas: {count}.", features=STATEFUL)
+    else:
+        text = "There is no replica, so failover and waiting for replication are unavailable."
+        yield Finding("note", "replication", text, "Add a replica if you need either.", STATEFUL)
+
+
+async def _check_clock(node: Node) -> Finding:
+    fix = "Synchronize all machines with NTP."
+    before = time.time()
+    reply = await node.query("TIME")
+    after = time.time()
+    if reply is None:
+        return unchecked("clock", "time", fix)
+    server_time = int(reply[0]) + int(reply[1]) / 1e6
+    # The server read its clock somewhere in the round trip, so only the excess is an offset.
+    offset = server_time - min(max(server_time, before), after)
+    features = ("jobs", "locks", "elections")
+    if abs(offset) <= _MAX_CLOCK_OFFSET:
+        text = f"The server's clock is within {abs(offset) + after - before + 0.001:.3f} s of this machine's."
+        return Finding("ok", "clock", text, features=features)
+    text = (
+        f"The server's clock is {abs(offset):.1f} s {'ahead of' if offset > 0 else 'behind'} this "
+        "machine's. Jobs run by the server's clock, and a sudden correction can end leases early."
+    )
+    return Finding("warning", "clock", text, fix, features)

@@ -1,0 +1,39 @@
+"""The result type of every check."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final, Literal, get_args
+
+Level = Literal["danger", "warning", "ok", "note"]
+
+FEATURES: Final = ("cache", "write-behind", "likes", "locks", "elections", "jobs", "hotkeys")
+#: The features that keep state on the server which cannot be loaded again from elsewhere.
+STATEFUL: Final = ("write-behind", "likes", "locks", "elections", "jobs")
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """The result of one check.
+
+    Attributes:
+        level: ``danger`` means that a feature fails or can lose data in normal operation.
+        check: The name of the check, such as ``persistence``.
+        text: What was found and why it matters.
+        fix: What to change. It is empty if nothing needs to change.
+        features: The affected features.
+        node: The cluster node that the finding is about, if any.
+    """
+
+    level: Level
+    check: str
+    text: str
+    fix: str = ""
+    features: tuple[str, ...] = FEATURES
+    node: str = ""
+
+
+def worst_first(findings: Iterable[Finding]) -> list[Finding]:
+    """Sort findings by level, keeping their order within a level."""
+    return sorted(findings, key=lambda finding: get_args(Level).index(finding.level))
