@@ -1,4 +1,4 @@
-"""Fixtures that any test may ask for; the machinery stands in ``tests/support``."""
+"""Fixtures shared by all tests. Their implementations are in ``tests/support``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import HealthCheck, settings
 
-# Before anything imports them: their asserts say what they saw, like those of a test.
+# Register these before they are imported, so that their failed asserts show the values.
 pytest.register_assert_rewrite(
     "support.worlds.likes",
     "support.adapters.likes",
@@ -32,9 +32,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-# Fuzzing is bounded by examples, not by time: machines that are shared are slow at times.
-# The suite tries the same examples each time, so that a red run is about what was changed;
-# `make explore` looks for new ones.
+# Property tests are bounded by examples, because shared machines make deadlines unreliable. The
+# default profile is deterministic, and the "fuzz" profile searches for new examples.
 settings.register_profile(
     "suite",
     deadline=None,
@@ -58,7 +57,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    required()  # a promise that nothing can hold stops the run here
+    required()  # Fail early if FENCEPOST_REQUIRE contains an unknown name.
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -75,7 +74,7 @@ def anyio_backend() -> Backend:
 
 @pytest.fixture(scope="session")
 def server() -> Iterator[ServerProcess]:
-    """One real server for the whole run. Share it: use ``namespace``, never FLUSHALL or kill it."""
+    """A server shared by all tests. Use ``namespace``, and never flush or kill it."""
     require("valkey", find_binary("valkey") is not None)
     with ServerProcess("valkey") as server:
         yield server
@@ -83,7 +82,7 @@ def server() -> Iterator[ServerProcess]:
 
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[ClusterProcess]:
-    """One real cluster of three for the whole run, started by the first test that wants it."""
+    """A three-node cluster shared by all tests."""
     require("valkey", find_binary("valkey") is not None)
     with ClusterProcess() as cluster:
         yield cluster
@@ -101,7 +100,7 @@ def server_url(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[PostgresProcess]:
-    """One real PostgreSQL for the whole run, fsync on. Share it: never kill this one."""
+    """A PostgreSQL server shared by all tests. Do not kill it."""
     require("postgres", has_postgres())
     with PostgresProcess(deadlock_timeout="100ms") as postgres:
         yield postgres
@@ -145,13 +144,13 @@ def database_url(request):
 
 @pytest.fixture
 def namespace() -> str:
-    """A short string that no other test has: what keeps tests on one server apart."""
+    """A unique namespace, which isolates the test on the shared server."""
     return f"t{secrets.token_hex(4)}"
 
 
 @pytest.fixture
 def client(server_url: str, namespace: str) -> Iterator[Client]:
-    """A client of threads on the shared server."""
+    """A sync client of the shared server."""
     with Client.from_url(server_url, namespace=namespace) as client:
         yield client
 

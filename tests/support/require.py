@@ -1,7 +1,8 @@
-"""A capability that is missing is a skip that names it, or a failure where it was promised.
+"""Skip a test whose dependency is missing, or fail it if that dependency is required.
 
-``FENCEPOST_REQUIRE=browser,redis`` promises both: ``.ci/run`` sets it, so that a run there cannot
-shrink in silence. Elsewhere the variable is unset and a machine without a browser skips.
+CI lists dependencies in ``FENCEPOST_REQUIRE``, such as ``browser,redis``, so that it cannot
+silently
+skip tests.
 """
 
 from __future__ import annotations
@@ -30,13 +31,10 @@ CAPABILITIES = {
 
 
 def required(setting: str | None = None) -> frozenset[str]:
-    """The capabilities that were promised.
-
-    Args:
-        setting: What to read instead of ``FENCEPOST_REQUIRE``.
+    """Return the capabilities named in ``setting``, or by default in ``FENCEPOST_REQUIRE``.
 
     Raises:
-        pytest.UsageError: A promised name is unknown, so nothing would ever hold it.
+        pytest.UsageError: A name is unknown.
     """
     text = os.environ.get("FENCEPOST_REQUIRE", "") if setting is None else setting
     names = frozenset(name.strip() for name in text.split(",") if name.strip())
@@ -50,12 +48,12 @@ def required(setting: str | None = None) -> frozenset[str]:
 
 
 def require(capability: str, available: bool, why: str = "") -> None:
-    """Go on if ``available``; else skip, or fail if the capability was promised.
+    """Skip the test unless ``available``, or fail it if the capability is required.
 
     Args:
-        capability: One of ``CAPABILITIES``.
-        available: Whether it is here.
-        why: What is missing, in a few words; by default what ``CAPABILITIES`` says.
+        capability: A key of ``CAPABILITIES``.
+        available: Whether the capability is present.
+        why: A reason to show instead of the capability's description.
     """
     __tracebackhide__ = True
     what = CAPABILITIES[capability]

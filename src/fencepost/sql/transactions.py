@@ -1,8 +1,7 @@
-"""Transactions whose failures are told apart: nothing applied, or unknown.
+"""Run a function in a transaction, and distinguish "not applied" from "outcome unknown".
 
-One function a transaction, over a plain ``Connection``; a sync engine calls it, an async engine
-runs the same function through ``run_sync``. It may be called again, so it keeps nothing: the victim
-of a deadlock, and whoever was given a connection that had died idle, is tried anew at once.
+The function takes a plain ``Connection``, so sync and async engines share it. It must have no side
+effects outside the transaction, because it is called again after a deadlock or a lost connection.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Work = Callable[[Connection], T]
 _TRIES: Final = 4
-_AGAIN: Final = Backoff(0.01, 0.2)
+_BACKOFF: Final = Backoff(0.01, 0.2)
 
 
 def create_tables(engine: Engine, tables: MetaData) -> None:
@@ -96,162 +95,161 @@ def transact(engine: Engine, work: Work[T], *, write: bool) -> T:
     """Run ``work`` in one transaction.
 
     Args:
-        engine: Where.
-        work: Called with the connection; once more where its transaction was undone in passing.
-        write: Takes the write lock first (SQLite), reads what is committed (PostgreSQL); else one
-            consistent snapshot is read.
+        engine: The engine to take a connection from.
+        work: Called with the connection, and again after a retryable failure.
+        write: If true, take SQLite's write lock first, or use READ COMMITTED on other databases.
+            If false, read a single snapshot.
 
     Raises:
-        Unavailable: Nothing was applied: the database can't be reached, is locked, cancelled it,
-            undid it time and again, or does not let us do it.
-        Refused: Nothing was applied: ``create_tables`` was never called.
-        DBAPIError: Nothing was applied: it objects to a row.
-        OutcomeUnknown: COMMIT was sent and its reply was lost.
+        Unavailable: Nothing was applied. The database is unreachable, locked or read-only, or it
+            cancelled the transaction.
+        Refused: Nothing was applied, because ``create_tables`` has not been called.
+        DBAPIError: Nothing was applied, because the database rejected a row.
+        OutcomeUnknown: The reply to COMMIT was lost.
     """
     tries = 0
     while True:
         engines.prepare(engine)
         try:
             with engine.connect() as connection:
-                return _within(connection, work, write)
+                return _run_transaction(connection, work, write)
         except (DBAPIError, PoolTimeout) as error:
             tries += 1
-            time.sleep(_pause(error, tries))
+            time.sleep(_retry_delay(error, tries))
 
 
 async def transact_async(engine: AsyncEngine, work: Work[T], *, write: bool) -> T:
-    """The same on an async engine."""
+    """Run ``work`` in one transaction on an async engine, with the errors of ``transact``."""
     tries = 0
     while True:
         engines.prepare(engine)
         try:
             async with _connected(engine) as connection:
-                return await connection.run_sync(_within, work, write)
+                return await connection.run_sync(_run_transaction, work, write)
         except (DBAPIError, PoolTimeout) as error:
             tries += 1
-            await asyncio.sleep(_pause(error, tries))
+            await asyncio.sleep(_retry_delay(error, tries))
 
 
 @contextlib.asynccontextmanager
 async def _connected(engine: AsyncEngine) -> AsyncIterator[AsyncConnection]:
-    """Its connection; what SQLAlchemy lets through of a driver that can't connect is ``Unavailable``."""
+    """Connect, and turn the driver errors that SQLAlchemy does not wrap into ``Unavailable``."""
     async with contextlib.AsyncExitStack() as stack:
         try:
             connection = await stack.enter_async_context(engine.connect())
         except Exception as error:
             if failures.is_unwrapped_connect_error(error):
                 raise Unavailable(
-                    f"the database can't be reached, nothing was sent: {error}"
+                    f"the database is unreachable, so nothing was sent: {error}"
                 ) from error
             raise
         yield connection
 
 
 def autocommit(engine: Engine, work: Work[T]) -> T:
-    """Run ``work``, one statement that commits by itself and may be sent twice.
+    """Run ``work``, which sends one idempotent statement, without a separate COMMIT.
 
-    Args:
-        engine: Where.
-        work: Called with the connection; once more where its statement was undone in passing, or
-            its connection broke.
+    The statement is repeated after a deadlock or a lost connection.
 
     Raises:
         Unavailable: Nothing was applied.
-        OutcomeUnknown: It was sent, and its last reply was lost.
+        OutcomeUnknown: The statement was sent, but its reply was lost.
     """
-    tries = _Tries()
+    tries = _Attempts()
     while True:
         engines.prepare(engine)
         try:
             with engine.connect() as connection:
                 tries.sent = True
-                return _alone(connection, work)
+                return _run_autocommit(connection, work)
         except (DBAPIError, PoolTimeout) as error:
-            time.sleep(tries.pause(error))
+            time.sleep(tries.retry_delay(error))
 
 
 async def autocommit_async(engine: AsyncEngine, work: Work[T]) -> T:
-    """The same on an async engine."""
-    tries = _Tries()
+    """Run one idempotent statement on an async engine, with the errors of ``autocommit``."""
+    tries = _Attempts()
     while True:
         engines.prepare(engine)
         try:
             async with _connected(engine) as connection:
                 tries.sent = True
-                return await connection.run_sync(_alone, work)
+                return await connection.run_sync(_run_autocommit, work)
         except (DBAPIError, PoolTimeout) as error:
-            await asyncio.sleep(tries.pause(error))
+            await asyncio.sleep(tries.retry_delay(error))
 
 
-def _alone(connection: Connection, work: Work[T]) -> T:
+def _run_autocommit(connection: Connection, work: Work[T]) -> T:
     if connection.dialect.driver != "asyncpg":
         return work(connection.execution_options(isolation_level="AUTOCOMMIT"))
-    # It sends a statement and its values apart. Outside a transaction a PgBouncer that pools those may
-    # give the two to different servers.
-    done = work(connection.execution_options(isolation_level="READ COMMITTED"))
+    # asyncpg sends a statement and its parameters separately. Outside a transaction, PgBouncer in
+    # transaction mode could route them to different server connections.
+    result = work(connection.execution_options(isolation_level="READ COMMITTED"))
     connection.commit()
-    return done
+    return result
 
 
-class _Tries:
-    """How often one statement was tried, and whether it may have been applied without a word."""
+class _Attempts:
+    """Counts the attempts of one statement, and remembers whether any may have been applied."""
 
     def __init__(self) -> None:
         self.sent = False
         self._unknown = False
         self._count = 0
 
-    def pause(self, error: DBAPIError | PoolTimeout) -> float:
-        """Seconds until the next try; the error, if there is none."""
+    def retry_delay(self, error: DBAPIError | PoolTimeout) -> float:
+        """Return the seconds to wait before the next attempt, or raise if there is none."""
         self._count += 1
         if self.sent and isinstance(error, DBAPIError):
-            # Who was told by the server knows; who was cut off does not.
+            # Only an error reply from the server proves that nothing was applied.
             self._unknown = self._unknown or not failures.is_not_committed(error)
         self.sent = False
         try:
-            return _pause(error, self._count)
+            return _retry_delay(error, self._count)
         except Unavailable:
             if self._unknown:
                 cause = getattr(error, "orig", None) or error
                 raise OutcomeUnknown(
-                    f"the reply was lost: it was applied once or not at all: {cause}"
+                    f"the reply was lost, so it was applied once or not at all: {cause}"
                 ) from error
             raise
 
 
-def _within(connection: Connection, work: Work[T], write: bool) -> T:
+def _run_transaction(connection: Connection, work: Work[T], write: bool) -> T:
     connection, commit, rollback = dialects.begin(connection, write=write)
     try:
         result = work(connection)
     except BaseException:
-        _undo(rollback)
+        _try_rollback(rollback)
         raise
     try:
         commit()
     except DBAPIError as error:
         if failures.is_not_committed(error):
-            _undo(rollback)  # SQLite keeps what it could not commit, for another try
+            _try_rollback(rollback)  # SQLite leaves the transaction open after a failed COMMIT.
             raise
         raise OutcomeUnknown(
-            f"the reply to COMMIT was lost: it was applied once or not at all: {error.orig}"
+            f"the reply to COMMIT was lost, so it was applied once or not at all: {error.orig}"
         ) from error
     return result
 
 
-def _undo(rollback: Callable[[], object]) -> None:
-    # The error before it is the one to tell; who was cancelled in the middle of a statement has no
-    # connection any more, which is refused in SQLAlchemy's own way.
+def _try_rollback(rollback: Callable[[], object]) -> None:
+    # Keep the original error. A task that was cancelled mid-statement has lost its connection,
+    # which SQLAlchemy reports as InvalidRequestError.
     with contextlib.suppress(DBAPIError, InvalidRequestError):
         rollback()
 
 
-def _pause(error: DBAPIError | PoolTimeout, tries: int) -> float:
-    """Seconds until the next try of a transaction that was undone; the error, if there is none."""
+def _retry_delay(error: DBAPIError | PoolTimeout, tries: int) -> float:
+    """Return the seconds to wait before retrying, or raise if the error is final."""
     if isinstance(error, DBAPIError):
         if tries < _TRIES and failures.is_retryable(error):
-            return _AGAIN.delay(tries, random.random())
+            return _BACKOFF.delay(tries, random.random())
         if failures.is_row_error(error):
             raise error
         failures.raise_if_table_missing(error)
     cause = getattr(error, "orig", None) or error
-    raise Unavailable(f"the database did not do it, nothing was applied there: {cause}") from error
+    raise Unavailable(
+        f"the database transaction failed, and nothing was applied: {cause}"
+    ) from error

@@ -1,9 +1,4 @@
-"""A real cluster: three nodes or more, slots that move on purpose, replicas where they are asked for.
-
-with ClusterProcess() as cluster:
-    client = Client.from_url(cluster.url)
-    with cluster.moving(slot) as move: ...    # MIGRATING and IMPORTING, until move.finish()
-"""
+"""A real cluster for tests, with step-by-step control over slot migration."""
 
 from __future__ import annotations
 
@@ -21,14 +16,14 @@ if TYPE_CHECKING:
 
 
 class ClusterProcess:
-    """Its nodes run, agree, and hold all slots.
+    """A cluster that is ready once it is entered as a context manager.
 
     Args:
-        size: How many primaries.
-        replicas: Whether each has one.
-        timeout: Milliseconds after which a silent node is given up.
-        binary: See ``ServerProcess``.
-        tls: Options of servers that have certificates: then its URL leads to ports with TLS.
+        size: The number of primaries.
+        replicas: Whether each primary has a replica.
+        timeout: ``cluster-node-timeout`` in milliseconds.
+        binary: A name that ``find_binary`` accepts.
+        tls: The servers' certificate arguments. If given, ``url`` uses TLS.
     """
 
     def __init__(
@@ -60,22 +55,22 @@ class ClusterProcess:
     def url(self) -> str:
         return f"{self._scheme}+cluster://" + ",".join(f"127.0.0.1:{port}" for port in self._ports)
 
-    def ask(self, node: int, *words: Any) -> Any:
-        """A command to one node."""
+    def ask(self, node: int, *args: Any) -> Any:
+        """Run a command on one node."""
         with redis.Redis(port=self.nodes[node].port or 0) as client:
-            return client.execute_command(*words)
+            return client.execute_command(*args)
 
-    def raw(self, node: int, *words: str) -> bytes:
-        """A reply as it came: redis-py would make something of it."""
+    def raw(self, node: int, *args: str) -> bytes:
+        """Run a command on one node and return the reply without redis-py's parsing."""
         with redis.Redis(port=self.nodes[node].port or 0) as client:
             client.response_callbacks.clear()
-            return bytes(client.execute_command(*words))
+            return bytes(client.execute_command(*args))
 
     def id_of(self, node: int) -> str:
         return str(self.ask(node, "CLUSTER", "MYID").decode())
 
     def owner(self, slot: int) -> int:
-        """Which node says that a slot is its own; between two of them there may be none for a moment."""
+        """Return the node that owns a slot, waiting if none does during a migration."""
         owners: list[int] = []
         self._until(lambda: owners.extend(self._owners(slot)) or owners)
         return owners[0]
@@ -89,34 +84,34 @@ class ClusterProcess:
                             yield number
 
     def begin_move(self, slot: int, to: int) -> int:
-        """The slot is on its way; returns from where."""
+        """Mark a slot as migrating and return its source node."""
         source = self.owner(slot)
         self.ask(to, "CLUSTER", "SETSLOT", slot, "IMPORTING", self.id_of(source))
         self.ask(source, "CLUSTER", "SETSLOT", slot, "MIGRATING", self.id_of(to))
         return source
 
     def move_keys(self, source: int, to: int, *names: str | bytes) -> None:
-        """Some keys of a slot go."""
-        port = self._ports[to]  # nodes speak to each other as clients do
+        """Migrate some keys of a migrating slot."""
+        port = self._ports[to]  # MIGRATE uses the client port.
         self.ask(source, "MIGRATE", "127.0.0.1", port, "", 0, 5000, "KEYS", *names)
 
     def end_move(self, slot: int, source: int, to: int) -> None:
-        """The rest goes, and everybody is told."""
+        """Migrate the remaining keys and assign the slot on every primary."""
         while names := self.ask(source, "CLUSTER", "GETKEYSINSLOT", slot, 1000):
             self.move_keys(source, to, *names)
-        there = self.id_of(to)
+        target_id = self.id_of(to)
         for node in (to, source, *range(self.size)):
-            self.ask(node, "CLUSTER", "SETSLOT", slot, "NODE", there)
+            self.ask(node, "CLUSTER", "SETSLOT", slot, "NODE", target_id)
 
     def move(self, slot: int, to: int) -> None:
-        """A slot moves, key by key."""
+        """Migrate a slot key by key."""
         source = self.begin_move(slot, to)
         self.end_move(slot, source, to)
 
     def move_whole(self, slot: int, to: int) -> None:
-        """A slot moves in one step, as Valkey 9 can."""
-        source, there = self.owner(slot), self.id_of(to)
-        self.ask(source, "CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", slot, slot, "NODE", there)
+        """Migrate a slot atomically, which requires Valkey 9."""
+        source, target_id = self.owner(slot), self.id_of(to)
+        self.ask(source, "CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", slot, slot, "NODE", target_id)
         self._until(lambda: self.owner(slot) == to)
 
     def __enter__(self) -> Self:
@@ -156,7 +151,6 @@ class ClusterProcess:
         limit = time.monotonic() + READY_WITHIN
         while not condition():
             assert time.monotonic() < limit, "the cluster does not agree"
-            # time itself: nodes gossip when they like
             time.sleep(0.01)
 
     def __exit__(self, *exc: object) -> None:

@@ -49,7 +49,7 @@ class MariaDbProcess:
             "--debug-no-sync",
             *(["--user=root"] if os.geteuid() == 0 else []),
         ]
-        _reaper.tell(f"pid 0 {self.home}")
+        _reaper.send(f"pid 0 {self.home}")
 
     def start(self):
         """Start the server and wait until it accepts connections."""
@@ -73,7 +73,7 @@ class MariaDbProcess:
                 stderr=log,
                 start_new_session=True,
             )
-        _reaper.tell(f"pid {self._process.pid} {self.home}")
+        _reaper.send(f"pid {self._process.pid} {self.home}")
         deadline = time.monotonic() + READY_WITHIN
         while self._process.poll() is None and time.monotonic() < deadline:
             with socket.socket(socket.AF_UNIX) as probe:
@@ -122,7 +122,7 @@ class MariaDbProcess:
             self._process.kill()
             self._process.wait()
             self._process = None
-            _reaper.tell(f"pid 0 {self.home}")
+            _reaper.send(f"pid 0 {self.home}")
 
     def restart(self):
         """Kill the server and start it again on the same files."""
@@ -139,4 +139,4 @@ class MariaDbProcess:
     def __exit__(self, *exc):
         self.kill()
         shutil.rmtree(self.home, ignore_errors=True)
-        _reaper.tell(f"gone {self.home}")
+        _reaper.send(f"gone {self.home}")

@@ -1,4 +1,4 @@
-"""``fencepost.testing.proxy`` before a ``ServerProcess``."""
+"""The fault-injecting proxy of ``fencepost.testing``, in front of a ``ServerProcess``."""
 
 from __future__ import annotations
 
@@ -15,12 +15,7 @@ __all__ = ["WAIT_TIMEOUT", "LoopThread", "Proxy", "split", "words_of"]
 
 
 class Proxy(proxy.Proxy):
-    """A proxy before a server of the tests.
-
-    Args:
-        server: Where to.
-        **options: As for ``LoopThread``.
-    """
+    """A proxy to ``server``. The options are those of ``LoopThread``."""
 
     def __init__(self, server: ServerProcess, **options: Any) -> None:
         super().__init__(server.unix_url, **options)

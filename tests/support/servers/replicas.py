@@ -1,10 +1,12 @@
-"""A primary and its replica, and a failover between them that loses what the replica had not received.
+"""A primary and a replica, for failovers that lose unreplicated writes.
 
-with Pair() as pair:
-    client = Client.from_url(pair.url)      # wherever the primary is
-    pair.fall_behind()                      # from here on the replica receives nothing
-    ...
-    pair.fail_over()                        # the primary is gone, the replica is promoted
+::
+
+    with Pair() as pair:
+        client = Client.from_url(pair.url)  # always the current primary
+        pair.fall_behind()
+        ...                                 # these writes are lost
+        pair.fail_over()
 """
 
 from __future__ import annotations
@@ -19,44 +21,40 @@ from support.servers.valkey import ServerProcess
 
 
 class Pair:
-    """Both run, and the replica has everything that the primary has.
-
-    Args:
-        binary: See ``ServerProcess``.
-    """
+    """A primary and a replica, which are in sync once the context manager is entered."""
 
     def __init__(self, binary: str = "valkey") -> None:
         quick = ("--repl-diskless-sync-delay", "0", "--repl-ping-replica-period", "1")
         self.primary = ServerProcess(binary, *quick, port=0)
         follow = ("--replicaof", "127.0.0.1", str(self.primary.port))
         self.replica = ServerProcess(binary, *follow, port=0)
-        self._now = self.replica.home / "now"
+        self._primary_symlink = self.replica.home / "now"
 
     @property
     def url(self) -> str:
-        """Where clients find the primary: before a failover and after it."""
-        return f"unix://{self._now}"
+        """A URL that leads to the current primary, also after a failover."""
+        return f"unix://{self._primary_symlink}"
 
     def fall_behind(self) -> None:
-        """The replica loses its primary, keeps what it has, and waits."""
-        _ask(self.replica, "REPLICAOF", "127.0.0.1", 1)
+        """Disconnect the replica from the primary. It keeps its data."""
+        _execute(self.replica, "REPLICAOF", "127.0.0.1", 1)
 
     def follow_again(self) -> None:
-        """The replica finds its primary, and has everything that it has."""
-        _ask(self.replica, "REPLICAOF", "127.0.0.1", self.primary.port)
+        """Reconnect the replica and wait until it has caught up."""
+        _execute(self.replica, "REPLICAOF", "127.0.0.1", self.primary.port)
         self.caught_up()
 
-    def ask_replica(self, *words: Any) -> Any:
-        """A command to the replica, in whatever role it is."""
-        return _ask(self.replica, *words)
+    def ask_replica(self, *args: Any) -> Any:
+        """Run a command on the replica, even after its promotion."""
+        return _execute(self.replica, *args)
 
     def promote(self) -> None:
-        """The replica becomes a primary, and clients find it; the old primary is left alone."""
-        _ask(self.replica, "REPLICAOF", "NO", "ONE")
+        """Promote the replica and point ``url`` at it. The old primary keeps running."""
+        _execute(self.replica, "REPLICAOF", "NO", "ONE")
         self._point_at(self.replica)
 
     def fail_over(self) -> None:
-        """The primary is gone for good, and the replica takes its place."""
+        """Kill the primary and promote the replica."""
         self.primary.kill()
         self.promote()
 
@@ -65,13 +63,13 @@ class Pair:
         with _connected(self.primary) as client:
             while client.info("replication").get("slave0", {}).get("state") != "online":
                 client.ping()
-            client.set("caught:up", 1)  # what the WAIT behind it waits for
+            client.set("caught:up", 1)  # WAIT needs a write on this connection.
             assert client.wait(1, 0) == 1
 
     def _point_at(self, server: ServerProcess) -> None:
-        other = self._now.with_name("next")
+        other = self._primary_symlink.with_name("next")
         other.symlink_to(server.socket)
-        os.replace(other, self._now)
+        os.replace(other, self._primary_symlink)
 
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as stack:
@@ -89,11 +87,11 @@ class Pair:
 
 
 def _connected(server: ServerProcess) -> Any:
-    """A plain client: ours would refuse a replica."""
+    """Use redis-py, because fencepost's client rejects replicas."""
     client: Any = redis.Redis(unix_socket_path=str(server.socket))
     return contextlib.closing(client)
 
 
-def _ask(server: ServerProcess, *words: Any) -> Any:
+def _execute(server: ServerProcess, *args: Any) -> Any:
     with _connected(server) as client:
-        return client.execute_command(*words)
+        return client.execute_command(*args)

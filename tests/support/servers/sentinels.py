@@ -1,9 +1,4 @@
-"""A primary, a replica, and three sentinels that make the replica the primary when the other is gone.
-
-with Watched() as watched:
-    client = Client.from_url(watched.url)
-    watched.primary.kill()      # the sentinels do the rest
-"""
+"""A primary, a replica and three sentinels, which fail over when the primary is killed."""
 
 from __future__ import annotations
 
@@ -21,11 +16,7 @@ _DOWN_MS = 300
 
 
 class Watched:
-    """All five run, and each sentinel knows of the others and of the replica.
-
-    Args:
-        binary: See ``ServerProcess``.
-    """
+    """A Sentinel deployment that is ready once it is entered as a context manager."""
 
     def __init__(self, binary: str = "valkey") -> None:
         self._binary = binary
@@ -34,12 +25,12 @@ class Watched:
 
     @property
     def primary(self) -> ServerProcess:
-        """What was the primary at the beginning."""
+        """The initial primary."""
         return self.pair.primary
 
     @property
     def url(self) -> str:
-        hosts = ",".join(f"127.0.0.1:{one.port}" for one in self.sentinels)
+        hosts = ",".join(f"127.0.0.1:{sentinel.port}" for sentinel in self.sentinels)
         return f"redis+sentinel://{hosts}/{SERVICE}"
 
     def __enter__(self) -> Self:
@@ -51,19 +42,19 @@ class Watched:
                 f"sentinel failover-timeout {SERVICE} 3000\n"
                 f"sentinel known-replica {SERVICE} 127.0.0.1 {self.pair.replica.port}\n"
             )
-            # Told of each other: to find out by themselves takes them seconds.
+            # Configure the peers explicitly, because discovery takes seconds.
             ports = {token_hex(20): free_port() for _ in range(3)}
-            for me, port in ports.items():
+            for own_id, port in ports.items():
                 others = "".join(
                     f"sentinel known-sentinel {SERVICE} 127.0.0.1 {other} {name}\n"
                     for name, other in ports.items()
-                    if name != me
+                    if name != own_id
                 )
-                config = f"sentinel myid {me}\n{common}{others}"
+                config = f"sentinel myid {own_id}\n{common}{others}"
                 sentinel = ServerProcess(self._binary, "--sentinel", port=port, config=config)
                 self.sentinels.append(stack.enter_context(sentinel))
             for sentinel in self.sentinels:
-                _wait_informed(sentinel)
+                _wait_for_peers(sentinel)
             self._stack = stack.pop_all()
         return self
 
@@ -71,7 +62,7 @@ class Watched:
         self._stack.close()
 
 
-def _wait_informed(sentinel: ServerProcess) -> None:
+def _wait_for_peers(sentinel: ServerProcess) -> None:
     with redis.Redis(port=sentinel.port or 0) as client:
         while True:
             state = client.sentinel_masters()[SERVICE]

@@ -1,12 +1,14 @@
-"""Real servers for tests: started, paused, killed and restarted on purpose, and never left over.
+"""Real Valkey and Redis servers that tests can pause, kill and restart.
+
+::
 
     with ServerProcess("valkey", aof="always") as server:
         server.kill()
         server.restart()
 
-Each server has a directory of its own, which lives as long as the ``ServerProcess`` is open: what
-a restart finds there is what the server had made durable. Servers are sessions of their own, so
-Ctrl-C reaches pytest alone; a reaper process kills them if pytest itself is killed.
+Each server keeps its directory until it is closed, so a restart sees only what was made durable.
+Servers run in their own sessions, so Ctrl-C reaches only pytest. A reaper process kills them if
+pytest itself is killed.
 """
 
 from __future__ import annotations
@@ -60,13 +62,13 @@ for home in alive:
 
 
 class _Reaper:
-    """A child that outlives us by a moment: when its pipe closes, it kills what we left."""
+    """A helper process that kills the registered processes when the pipe from pytest closes."""
 
     def __init__(self) -> None:
         self._child: subprocess.Popen[str] | None = None
         self._owner = 0
 
-    def tell(self, line: str) -> None:
+    def send(self, line: str) -> None:
         if self._child is None or self._owner != os.getpid():
             self._owner = os.getpid()
             self._child = subprocess.Popen(
@@ -85,13 +87,13 @@ _reaper = _Reaper()
 
 
 def ends_with_us(child: subprocess.Popen[Any]) -> None:
-    """Have a process killed if we are, though it is a session of its own; until ``ended``."""
-    _reaper.tell(f"child {child.pid}")
+    """Have the reaper kill ``child`` if pytest dies before ``ended`` is called."""
+    _reaper.send(f"child {child.pid}")
 
 
 def ended(child: subprocess.Popen[Any]) -> None:
-    """Its number may be somebody else's from now on."""
-    _reaper.tell(f"ended {child.pid}")
+    """Unregister a child that has exited, because its pid may be reused."""
+    _reaper.send(f"ended {child.pid}")
 
 
 def find_binary(name: str) -> Path | None:
@@ -117,8 +119,7 @@ def find_binary(name: str) -> Path | None:
 
 
 def free_port() -> int:
-    """A TCP port of 127.0.0.1 that nobody uses, below those that connections are given when they dial:
-    one of them would take it before its server has started."""
+    """Return a free local port below the ephemeral range, where no outgoing connection can take it."""
     while True:
         port = 10_000 + secrets.randbelow(22_000)
         with socket.socket() as sock, contextlib.suppress(OSError):
@@ -128,16 +129,16 @@ def free_port() -> int:
 
 
 class ServerProcess:
-    """One server process on a unix socket, and on a TCP port when asked.
+    """One server on a Unix socket, and optionally on a TCP port.
 
     Args:
-        binary: ``valkey``, ``redis`` or a path; see ``find_binary``.
-        *args: More arguments, as on the command line: ``"--maxmemory", "10mb"``.
-        port: None: the unix socket only. 0: a free port, the same after a restart.
-        aof: None: nothing is durable. Else the ``appendfsync`` policy of an append-only file.
-        ready: Whether ``start`` waits for PONG; switch off for a server that must not come up.
-        env: Variables that it gets beside ours.
-        config: Lines of a configuration file, which the server may write to.
+        binary: A name that ``find_binary`` accepts.
+        *args: Command-line arguments, such as ``"--maxmemory", "10mb"``.
+        port: None for no TCP port, or 0 for a free port that stays the same across restarts.
+        aof: The ``appendfsync`` policy, or None for no persistence.
+        ready: Whether ``start`` waits until the server responds.
+        env: Additional environment variables.
+        config: The contents of a configuration file, which the server may rewrite.
     """
 
     def __init__(
@@ -167,11 +168,11 @@ class ServerProcess:
         self._ready = ready
         self._process: subprocess.Popen[bytes] | None = None
         self._out: IO[bytes] | None = None
-        _reaper.tell(f"pid 0 {self.home}")
+        _reaper.send(f"pid 0 {self.home}")
 
     @property
     def url(self) -> str:
-        """Where clients find it: TCP if there is a port, else the unix socket."""
+        """The TCP URL if the server has a port, otherwise the Unix socket's."""
         return self.unix_url if self.port is None else f"redis://127.0.0.1:{self.port}"
 
     @property
@@ -190,11 +191,7 @@ class ServerProcess:
         return self._process is not None and self._process.poll() is None
 
     def start(self) -> Self:
-        """Start it; returns when it answers PING.
-
-        Raises:
-            RuntimeError: It ended, or did not answer in time; the message has its log.
-        """
+        """Start the server and wait until it responds. On failure, raise RuntimeError with its log."""
         if self.running:
             return self
         self._forget()
@@ -219,7 +216,7 @@ class ServerProcess:
             stderr=subprocess.STDOUT,
             start_new_session=True,
         )
-        _reaper.tell(f"pid {self._process.pid} {self.home}")
+        _reaper.send(f"pid {self._process.pid} {self.home}")
         if self._ready:
             try:
                 self.wait_ready()
@@ -229,11 +226,7 @@ class ServerProcess:
         return self
 
     def wait_ready(self, within: float = READY_WITHIN) -> None:
-        """Wait until it answers PING (LOADING is not an answer yet; NOAUTH is).
-
-        Raises:
-            RuntimeError: It ended, or did not answer within so many seconds.
-        """
+        """Wait up to ``within`` seconds for the server to load its data, or raise RuntimeError."""
         deadline = time.monotonic() + within
         while True:
             if not self.running:
@@ -246,14 +239,13 @@ class ServerProcess:
                 raise RuntimeError(
                     f"{self.binary.name} gave no PONG within {within} s:\n{self.read_log()[-2000:]}"
                 )
-            # time itself: a process starts when the machine lets it
             time.sleep(0.005)
 
     def read_log(self) -> str:
         return self.log.read_text(errors="replace") if self.log.exists() else ""
 
     def pause(self) -> None:
-        """SIGSTOP: the process keeps its sockets and answers nothing."""
+        """Send SIGSTOP. Connections stay open but get no replies."""
         pause(self.pid)
 
     def resume(self) -> None:
@@ -261,14 +253,14 @@ class ServerProcess:
         os.kill(self.pid, signal.SIGCONT)
 
     def kill(self) -> None:
-        """SIGKILL, and wait until it is gone; a paused one too."""
+        """Send SIGKILL and wait for the server to exit."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
         self._forget()
 
     def stop(self, within: float = 10.0) -> None:
-        """SIGTERM, as a service manager would; SIGKILL after so many seconds."""
+        """Send SIGTERM, and SIGKILL after ``within`` seconds."""
         if self._process is not None and self._process.poll() is None:
             self._process.terminate()
             with contextlib.suppress(ProcessLookupError):
@@ -278,11 +270,11 @@ class ServerProcess:
         self.kill()
 
     def restart(self, *, graceful: bool = False, empty: bool = False) -> Self:
-        """End it and start it again on the same addresses.
+        """Restart the server on the same addresses.
 
         Args:
-            graceful: SIGTERM instead of SIGKILL.
-            empty: Throw its files away in between, as a lost disk would.
+            graceful: Use SIGTERM instead of SIGKILL.
+            empty: Delete its files first, as if the disk had been lost.
         """
         if graceful:
             self.stop()
@@ -298,7 +290,7 @@ class ServerProcess:
         """Kill it and remove its directory."""
         self.kill()
         shutil.rmtree(self.home, ignore_errors=True)
-        _reaper.tell(f"gone {self.home}")
+        _reaper.send(f"gone {self.home}")
 
     def __enter__(self) -> Self:
         try:
@@ -316,7 +308,7 @@ class ServerProcess:
 
     def _forget(self) -> None:
         if self._process is not None:
-            _reaper.tell(f"pid 0 {self.home}")
+            _reaper.send(f"pid 0 {self.home}")
         self._process = None
         if self._out is not None:
             self._out.close()
