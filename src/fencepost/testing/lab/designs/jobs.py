@@ -15,7 +15,7 @@ from fencepost._core.keys import job_keys
 from fencepost._core.port import run_sync
 from fencepost.jobs import protocol
 from fencepost.jobs.cron.expression import Cron
-from fencepost.jobs.cron.schedule import Schedule, Watch, look
+from fencepost.jobs.cron.schedule import Schedule, ScheduleState, enqueue_due
 from fencepost.jobs.protocol import Ack, NewJob, QueueContext, WorkerIdentity
 from fencepost.jobs.record import head, pack, pack_value, unpack_value
 from fencepost.testing.lab.designs.base import Design
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 JOB = "welcome:ann"
 NOTES = {
     "time": "Read the server's clock with TIME.",
-    "chosen": "Compute the occurrences of 02:30 in New York since the last check.",
+    "due_runs": "Compute the occurrences of 02:30 in New York since the last check.",
     "next_ms": "Compute the next occurrence.",
     "hset": "Confirm receipt of the claim before running the job.",
 }
@@ -184,7 +184,7 @@ class FencepostQueue(_QueueDesign):
             identity, applied = WorkerIdentity(f"{name}:1"), ()
             answer: Any = await protocol.turn(io, self.queue, identity, 1, [])
             for claim in answer.claims:
-                await io.run(protocol.knowing(self.queue, identity))
+                await io.run(protocol.confirm_call(self.queue, identity))
                 await io.call(self.send, name)
                 outcome = pack_value(f"sent by {name}", "")
                 ack = Ack(claim.id, claim.epoch, "D", 600_000, outcome)
@@ -208,15 +208,15 @@ class FencepostQueue(_QueueDesign):
         mark_ms = int(time.time() * 1000) - 25 * 3_600_000  # At least one occurrence is due.
 
         async def work(io: SimPort) -> int:
-            watch = Watch(schedule, mark_ms=mark_ms)
-            await look(io, self.queue, [watch])
-            return watch.added
+            state = ScheduleState(schedule, mark_ms=mark_ms)
+            await enqueue_due(io, self.queue, [state])
+            return state.added
 
         return work
 
     def outcome(self) -> str:
         """Return the job's recorded outcome."""
-        status = run_sync(protocol.look(self.port, self.queue, self.id))
+        status = run_sync(protocol.status(self.port, self.queue, self.id))
         if status.state == "done":
             return str(unpack_value(status.outcome))
         return f"{status.state} {status.counts.why}".strip()

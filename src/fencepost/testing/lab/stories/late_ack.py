@@ -135,7 +135,7 @@ class _FencepostQueue(Design):
         )
 
     def _status(self) -> JobStatus:
-        return run_sync(protocol.look(self.port, self.queue, "job"))
+        return run_sync(protocol.status(self.port, self.queue, "job"))
 
     def picture(self) -> dict[str, str]:
         status = self._status()

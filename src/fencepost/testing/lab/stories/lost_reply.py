@@ -49,6 +49,8 @@ class Counter:
 def _redis_py(stage: Stage, retries: bool) -> Scene:
     design = Counter(stage)
     options: dict[str, Any] = {} if retries else {"retry": Retry(NoBackoff(), 0)}
+    if retries and redis.__version__.startswith("5."):  # Only later versions retry by default.
+        options = {"retry": Retry(NoBackoff(), 3), "retry_on_error": [redis.ConnectionError]}
     client: Any = stage.keep(
         redis.Redis(unix_socket_path=unquote(design.proxy.url.removeprefix("unix://")), **options)
     )
@@ -128,7 +130,7 @@ STORY = Story(
         Column(
             name="defaults",
             kind="usual",
-            title="redis-py with its default retries",
+            title="redis-py with automatic retries",
             by="redis-py",
             schedule="world.cut_reply app.incr",
             scene=lambda stage: _redis_py(stage, retries=True),

@@ -67,8 +67,8 @@ STORY = Story(
             kind="ours",
             title="each occurrence has an id from its schedule and UTC time",
             by="fencepost",
-            schedule="one.time other.time one.chosen other.chosen one.occur other.occur one.next_ms other.next_ms "
-            "worker.turn worker.hset worker.send worker.turn",
+            schedule="one.time other.time one.due_runs other.due_runs one.schedule other.schedule "
+            "one.next_ms other.next_ms worker.turn worker.hset worker.send worker.turn",
             scene=_fencepost,
         ),
     ),
