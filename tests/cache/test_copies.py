@@ -204,8 +204,8 @@ def test_copy_of_an_expired_entry_is_not_used(
     assert cache.get("hot", lambda: 3) == 1
     client.cache("p").set("hot", 2)
     assert cache.get("hot", lambda: 3) == 1
-    now = client.port.server_ms
-    client.port.server_ms = lambda: now() + 61_000.0  # type: ignore[method-assign]
+    now = client.transport().server_ms
+    client.port.server_ms = client.transport().server_ms = lambda: now() + 61_000.0
     entry, counts = cache._context.entry("hot"), count_reads(client)
     cache.get("hot", lambda: 3)
     assert counts[entry] == 1
@@ -228,7 +228,7 @@ def test_delayed_copy_is_already_expired(open_client: Callable[..., Client]) -> 
     cache: Any = client.cache("p", hot=LONG)
     cache.set("k", 1)
     names, entry = cache._local.router.copy_keys("k"), cache._context.entry("k")
-    paused_ms = int(client.port.server_ms()) - 10_000
+    paused_ms = int(client.transport().server_ms()) - 10_000
     assert run_sync(write_copies(client.port, entry, names, paused_ms, 9_000))
     assert count_existing(client, names) == 0
     assert run_sync(write_copies(client.port, entry, names, paused_ms, 3_600_000))

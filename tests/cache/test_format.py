@@ -59,7 +59,7 @@ def test_cached_header_matches_only_the_same_fresh_entry(change):
     fields = {"fresh_until": 1_000_000, "cost_ms": 10}
     header, raw = CachedHeader(None), packed("v", **fields)
     assert not header.matches(raw, 0)
-    header.update(decode(raw, "k", CODEC), beta=1.0)
+    header.update("k", raw, beta=1.0)
     assert header.snapshot.early_refresh_start == 1_000_000 - 400
     assert raw.removeprefix(header.snapshot.prefix) == CODEC.encode("v")[1]
     assert header.matches(raw, 0)
@@ -72,5 +72,5 @@ def test_cached_header_matches_only_the_same_fresh_entry(change):
 )
 def test_negative_and_tagged_entries_never_take_the_fast_path(raw):
     header = CachedHeader(None)
-    header.update(decode(raw, "k", CODEC), beta=1.0)
+    header.update("k", raw, beta=1.0)
     assert not header.matches(raw, 0)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Any, ClassVar, Final, NamedTuple
 
 from fencepost._core.script import Call
-from fencepost.cache.format import StoredEntry
+from fencepost.cache.format import Unreadable, decode_metadata
 from fencepost.cache.protocol.freshness import early_refresh_start
 
 Fetch = Callable[[Call[Any], bool], Awaitable[bytes | None]]
@@ -24,7 +25,7 @@ class Snapshot(NamedTuple):
     fresh_until: int
 
 
-NO_SNAPSHOT: Final = Snapshot(b"?", "", 0.0, 0)  # No entry has this prefix.
+NO_SNAPSHOT: Final = Snapshot(b"?", "", 0.0, 0)  # It matches no entry and is never fresh.
 
 
 class CachedHeader:
@@ -42,19 +43,19 @@ class CachedHeader:
         self.large = False  # A large reply would delay the reads that it is batched with.
         self.snapshot = NO_SNAPSHOT  # Replaced as a whole, because other threads read it.
 
-    def update(self, stored: StoredEntry[Any], beta: float) -> None:
-        """Remember an entry, unless its tags or its missing value require the slow path."""
-        header = stored.header
-        self.large = len(stored.raw) > _LARGE_BYTES
-        if header.tag_versions or header.negative:
-            self.snapshot = NO_SNAPSHOT
-        else:
-            self.snapshot = Snapshot(
-                stored.raw[: stored.offset],
-                header.format,
-                early_refresh_start(stored, beta),
-                stored.fresh_until,
-            )
+    def update(self, key: str, raw: bytes, beta: float) -> Snapshot:
+        """Parse and remember a new entry. Tagged, negative and invalid entries get no snapshot."""
+        snapshot = NO_SNAPSHOT
+        with contextlib.suppress(Unreadable):
+            stored = decode_metadata(raw)
+            header = stored.header
+            if header.key == key and not header.tag_versions and not header.negative:
+                refresh_start = early_refresh_start(stored, beta)
+                snapshot = Snapshot(
+                    raw[: stored.offset], header.format, refresh_start, stored.fresh_until
+                )
+        self.snapshot, self.large = snapshot, len(raw) > _LARGE_BYTES
+        return snapshot
 
     def matches(self, raw: bytes | None, now_ms: float) -> bool:
         """Return whether ``raw`` is the remembered entry and is still fresh."""

@@ -139,7 +139,12 @@ _REPLY_TYPES: Final[dict[bytes, Any]] = {
 }
 
 
+_CONSTANT_REPLIES: Final = {code: kind() for code, kind in _REPLY_TYPES.items() if not fields(kind)}
+
+
 def _parse_reply(reply: list[Any]) -> Any:
+    if (constant := _CONSTANT_REPLIES.get(reply[0])) is not None:
+        return constant
     kind = _REPLY_TYPES[reply[0]]
     values = reply[1 : 1 + len(fields(kind))]
     if kind is Value:

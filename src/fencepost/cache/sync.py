@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, Protocol, TypeVar, Unpack
+from typing import Any, Protocol, TypeVar, Unpack, cast
 
 from fencepost._context import SyncContext
 from fencepost._core.codec import Codec
@@ -23,6 +23,7 @@ from fencepost.cache.decorator import (
     SyncDecorator,
     decorate_sync,
 )
+from fencepost.cache.engine.base import SERVER_FAILURES
 from fencepost.cache.engine.bulk import BulkReads
 from fencepost.cache.engine.fleet_limiter import SyncFleetLimiter, load_semaphore
 from fencepost.cache.engine.limiter import SyncLimiter
@@ -104,8 +105,28 @@ class Cache(BulkReads[T], Writes[T]):
         name, read = cache_key(key), read_options(**options) if options else DEFAULT_READ
         entry = self._near_entry(name, read)
         value: T | None = None if entry is None else entry.value(self._codec)
+        if value is not None:
+            return value
+        began, local = self._io.now(), self._local
+        if read.tags or self._breaker.failing:
+            result = run_sync(self._read_through(name, load, read, began))
+            return cast("T | None", result.value)
+        # A hit does its I/O here, since each further coroutine adds noticeably to its cost.
+        header = local.headers.get(name) or local.header(name)
+        reservation, transport = local.near and local.near.reserve(name), self._client.transport()
+        reply: bytes | Exception | None
+        try:
+            if header.direct and not header.large:
+                reply = transport.run_shared(header.call)
+            else:
+                reply = run_sync(self._fetch_special(header, read))
+        except SERVER_FAILURES as error:
+            reply = error
+        if type(reply) is bytes:
+            value = self._fast_hit(header, name, reply, transport.server_ms(), reservation, began)
         if value is None:
-            value = run_sync(self._get(name, load, read))
+            result = run_sync(self._slow_get(name, load, read, reply, reservation, began))
+            value = result.value
         return value
 
     def reader(self, load: Loader, **options: Unpack[ReadKwargs]) -> Callable[[Key], T | None]:
@@ -113,18 +134,13 @@ class Cache(BulkReads[T], Writes[T]):
 
         Args:
             load: Called with the key on a miss.
-            **options: ``tags``, ``ttl``, ``stale``, ``conditional`` and ``consistency``. They are
-                validated once, not on each read.
+            **options: ``tags``, ``ttl``, ``stale``, ``conditional`` and ``consistency``.
         """
-        read, codec = read_options(**options), self._codec
+        if tags := read_options(**options).tags:
+            options["tags"] = tags  # The argument may have been an iterator.
 
         def get(key: Key) -> T | None:
-            name = cache_key(key)
-            entry = self._near_entry(name, read)
-            value: T | None = None if entry is None else entry.value(codec)
-            if value is None:
-                value = run_sync(self._get(name, partial(load, key), read))
-            return value
+            return self.get(key, partial(load, key), **options)
 
         return get
 

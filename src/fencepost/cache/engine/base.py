@@ -74,7 +74,6 @@ class CacheBase(Generic[T]):
             make_waiter=make_waiter,
             call_later=call_later,
         )
-        self._region = ctx  # old name
         self._flights = make_flights(partial(release_leases, self._io, ctx))
         self._breaker = Breakers(lambda key: endpoint_for_key(client.endpoint, ctx.entry(key)))
         self._failures = RecentFailures(options.error_ttl)

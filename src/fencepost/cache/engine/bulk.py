@@ -83,6 +83,7 @@ class BulkReads(Reads[T]):
         found, unparsed = {}, {}
         try:
             replies = await io.all([header.call for header in headers], True) if keys else []
+            now_ms = io.server_ms()
             for key, header, reply in zip(keys, headers, replies, strict=True):
                 if isinstance(reply, Exception):
                     if is_wrong_type(reply):
@@ -94,7 +95,12 @@ class BulkReads(Reads[T]):
                 if (
                     reply is None
                     or read.tags
-                    or (value := self._fast_hit(header, reply, reservations.get(key), sent)) is None
+                    or (
+                        value := self._fast_hit(
+                            header, key, reply, now_ms, reservations.get(key), sent
+                        )
+                    )
+                    is None
                 ):
                     unparsed[key] = reply
                 else:

@@ -91,10 +91,8 @@ class LocalState:
     def remember(
         self, stored: StoredEntry[Any], codec: Codec[Any], reservation: object, sent: float
     ) -> None:
-        """Keep a fresh entry for the fast path, and in the near cache if it was reserved."""
+        """Store a fresh entry in the near cache, if it was reserved."""
         header = stored.header
-        if (cached := self.headers.get(header.key)) is not None:
-            cached.update(stored, self._beta)
         if self.near is None or reservation is None or header.tag_versions or header.negative:
             return
         # Only reads from the server trigger an early refresh. Once that is possible, the entry is

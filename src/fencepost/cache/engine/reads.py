@@ -53,7 +53,8 @@ class Reads(CacheBase[T], ABC):
 
     def _near_entry(self, key: str, read: ReadOptions) -> NearEntry | None:
         """Sample a read, and return its near-cache entry if the read may use it."""
-        self._sample(key)
+        if self._original._tap is not None:  # noqa: SLF001
+            self._sample(key)
         near = self._local.near
         return near.get(key) if near is not None and read.allow_copies and not read.tags else None
 
@@ -63,36 +64,27 @@ class Reads(CacheBase[T], ABC):
             return None
         return replace(entry.result, value=value)
 
-    async def _get(self, key: str, load: Loader, read: ReadOptions) -> Any:
-        """Return the value of a key that is not in the near cache."""
-        io, local = self._io, self._local
-        began = io.now()
-        if read.tags or self._breaker.failing:
-            return (await self._read_through(key, load, read, began)).value
-        header, reservation = local.header(key), local.reserve(key, read)
-        found, failure = NOT_FOUND, None
-        try:
-            if header.direct or not read.allow_copies:
-                raw = await self._fetch(header.call, header.large)
-            else:
-                raw = await header.read(self._fetch, io.server_ms)
-            if raw is not None:
-                if (value := self._fast_hit(header, raw, reservation, began)) is not None:
-                    return value
-                found = (await evaluate(io, self._context, {key: raw}, read, began))[key]
-                self._remember(found, reservation)
-        except SERVER_FAILURES as error:
-            if is_wrong_type(error):
-                found, failure = await self._lookup(key, read)  # This deletes the foreign key.
-            else:
-                self._server_failed(error, key)
-                failure = error
-        return (await self._read_through(key, load, read, began, found, failure)).value
+    def _fetch_special(self, header: CachedHeader, read: ReadOptions) -> Awaitable[bytes | None]:
+        """Read a large entry, or a hot entry that has copies or replicas."""
+        if read.allow_copies:
+            return header.read(self._fetch, self._io.server_ms)
+        return self._fetch(header.call, header.large)
 
-    def _fast_hit(self, header: CachedHeader, raw: bytes, reservation: object, sent: float) -> Any:
-        """Return the value if ``raw`` is the entry that was last seen and needs no refresh yet."""
-        prefix, letter, early_refresh_start, _ = header.snapshot
-        if not raw.startswith(prefix) or self._io.server_ms() >= early_refresh_start:
+    def _fast_hit(
+        self,
+        header: CachedHeader,
+        key: str,
+        raw: bytes,
+        now_ms: float,
+        reservation: object,
+        sent: float,
+    ) -> Any:
+        """Return the value of an untagged entry that needs no refresh yet, and otherwise None."""
+        snapshot = header.snapshot
+        if not raw.startswith(snapshot.prefix):
+            snapshot = header.update(key, raw, self.options.beta)
+        prefix, letter, early_refresh_start, _ = snapshot
+        if now_ms >= early_refresh_start:
             return None
         try:
             value = self._codec.decode(letter, raw[len(prefix) :])
@@ -124,6 +116,30 @@ class Reads(CacheBase[T], ABC):
             self._local.remember(found.stored, self._codec, reservation, found.as_of)
 
     # Misses
+
+    async def _slow_get(
+        self,
+        key: str,
+        load: Loader,
+        read: ReadOptions,
+        reply: bytes | Exception | None,
+        reservation: object,
+        began: float,
+    ) -> Result:
+        """Continue ``get()`` after a ``GET`` whose reply, or error, was not a fast-path hit."""
+        found: Lookup | None = NOT_FOUND
+        failure = reply if isinstance(reply, Exception) else None
+        if isinstance(reply, bytes):
+            try:
+                found = (await evaluate(self._io, self._context, {key: reply}, read, began))[key]
+                self._remember(found, reservation)
+            except SERVER_FAILURES as error:
+                failure = error
+        if is_wrong_type(failure):
+            found = None  # A full lookup deletes the foreign key.
+        elif failure is not None:
+            self._server_failed(failure, key)
+        return await self._read_through(key, load, read, began, found, failure)
 
     async def _read_through(
         self,

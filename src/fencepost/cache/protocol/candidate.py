@@ -100,6 +100,13 @@ class Candidate:
         )
         return encode(token, revision_text(self.revision), expiry.fresh_until, header, encoded)
 
+    def script_arguments(
+        self, ctx: CacheContext, key: str, token: str, expiry: Expiry, versions: Mapping[str, str]
+    ) -> tuple[str, str, bytes, int, int]:
+        """Return the arguments that the ``publish``, ``set`` and ``write_end`` scripts share."""
+        entry = self.encode(key, token, expiry, versions)
+        return token, revision_text(self.revision), entry, expiry.ttl_ms, ctx.remember_ms
+
     def expiry(self, io: Port, ctx: CacheContext, read: ReadOptions) -> Expiry:
         """Return the entry's deadlines. They count from the start of the load, like its age."""
         options = ctx.options

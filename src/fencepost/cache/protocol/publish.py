@@ -7,7 +7,7 @@ from typing import Any
 from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost.cache.arguments import ReadOptions
-from fencepost.cache.format import StoredEntry, revision_text
+from fencepost.cache.format import StoredEntry
 from fencepost.cache.protocol.candidate import Candidate
 from fencepost.cache.protocol.context import UNREACHABLE, CacheContext, Loader, run_all
 from fencepost.cache.protocol.current_load import Stopped
@@ -43,7 +43,7 @@ async def load_and_publish(
             versions = await tag_versions(io, ctx, (*tags, *ctx.implicit_tags))
             candidates = await call_loader(io, ctx, tokens, load, read, previous)
             tags = next(iter(candidates.values())).tags  # The same for every key of a bulk load.
-            if trusted := await add_loader_tags(io, ctx, tags, versions):
+            if trusted := not tags or await add_loader_tags(io, ctx, tags, versions):
                 break
     except Stopped as stopped:
         return dict.fromkeys(tokens, Rejected(stopped.reason))
@@ -77,11 +77,7 @@ async def _publish(
     for key, keys, token, seen in state.leases:
         candidate = candidates[key]
         expiry = candidate.expiry(io, ctx, read)
-        entry, revision = (
-            candidate.encode(key, token, expiry, versions),
-            revision_text(candidate.revision),
-        )
-        arguments = (token, revision, entry, expiry.ttl_ms, ctx.remember_ms, seen)
+        arguments = (*candidate.script_arguments(ctx, key, token, expiry, versions), seen)
         calls.append(ctx.scripts.publish((keys.entry, keys.lease, keys.marks), arguments))
         expiries.append(expiry)
     sent = io.now()

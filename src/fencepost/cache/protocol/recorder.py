@@ -32,7 +32,7 @@ class CacheRecorder:
         self.counts = Counter(dict.fromkeys(_COUNTERS, 0))
         self._on_refresh = on_refresh
         self._load_times: deque[float] = deque(maxlen=_LOAD_TIMES)
-        self._history: OrderedDict[str, deque[Refresh]] = OrderedDict()
+        self._history: OrderedDict[str, tuple[Refresh, ...]] = OrderedDict()
 
     def emit(self, event: Event) -> None:
         """Send an event to the client's observer."""
@@ -47,17 +47,14 @@ class CacheRecorder:
         self.counts[counter] += 1
         if not aborted:
             self._load_times.append(event.read_ended - event.read_began)
-        history = self._history.get(event.key)
-        if history is None:
-            while len(self._history) >= _HISTORY_KEYS:
-                self._history.popitem(last=False)
-            history = self._history[event.key] = deque(maxlen=_HISTORY_PER_KEY)
-        history.append(event)
+        self._history[event.key] = (*self.history(event.key), event)[-_HISTORY_PER_KEY:]
+        if len(self._history) > _HISTORY_KEYS:
+            self._history.popitem(last=False)
         self.emit(event)
 
     def history(self, key: str) -> tuple[Refresh, ...]:
         """Return the recent refreshes of a key, oldest first."""
-        return tuple(self._history.get(key, ()))
+        return self._history.get(key, ())
 
     def load_time(self, quantile: float) -> float:
         """Return a quantile of the recent load times, in seconds."""

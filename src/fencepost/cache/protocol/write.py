@@ -28,7 +28,6 @@ from fencepost.cache.protocol.context import (
     UNREACHABLE,
     CacheContext,
     new_token,
-    run_all,
 )
 from fencepost.cache.protocol.freshness import GONE
 from fencepost.cache.protocol.lookup import lookup
@@ -63,12 +62,19 @@ Written = WriteResult  # The name in earlier releases.
 
 async def set_value(io: Port, ctx: CacheContext, key: str, value: Any, read: ReadOptions) -> Result:
     """Store one value and revoke the lease of any earlier load."""
-    return (await set_values(io, ctx, {key: value}, read))[0]
+    candidate, token = Candidate.now(io, read).fill(ctx, value), new_token(io)
+    expiry = candidate.expiry(io, ctx, read)
+    versions = await tag_versions(io, ctx, candidate.tags, expiry.ttl_ms) if candidate.tags else {}
+    arguments = candidate.script_arguments(ctx, key, token, expiry, versions)
+    reply = await io.run(ctx.scripts.set(ctx.keys(key).all, arguments))
+    if isinstance(reply, Older):
+        raise _outdated(key, reply)
+    return candidate.result("hit", fresh_until=expiry.fresh_until, token=token)
 
 
 async def set_values(
     io: Port, ctx: CacheContext, values: Mapping[str, Any], read: ReadOptions
-) -> list[Result]:
+) -> None:
     """Store values and revoke the leases of earlier loads. All are encoded before the first write.
 
     Raises:
@@ -83,23 +89,20 @@ async def set_values(
         tags += candidate.tags
         longest_ms = max(longest_ms, expiry.ttl_ms)
     versions = await tag_versions(io, ctx, tags, longest_ms)
-    calls, results = [], []
+    calls, replies = [], []
     for key, candidate, expiry in prepared:
-        token, revision = new_token(io), revision_text(candidate.revision)
-        entry = candidate.encode(key, token, expiry, versions)
-        arguments = (token, revision, entry, expiry.ttl_ms, ctx.remember_ms)
+        arguments = candidate.script_arguments(ctx, key, new_token(io), expiry, versions)
         calls.append(ctx.scripts.set(ctx.keys(key).all, arguments))
-        results.append(candidate.result("hit", fresh_until=expiry.fresh_until, token=token))
-    replies = []
     for start in range(0, len(calls), _PIPELINE_KEYS):
-        replies += await run_all(io, calls[start : start + _PIPELINE_KEYS])
+        replies += await io.all(calls[start : start + _PIPELINE_KEYS])
     for key, reply in zip(values, replies, strict=True):
         if isinstance(reply, Older):
-            raise RefreshRejected(
-                f"{key!r} was not stored: the cache has seen the newer revision {int(reply.revision)}",
-                reason="older",
-            )
-    return results
+            raise _outdated(key, reply)
+
+
+def _outdated(key: str, reply: Older) -> RefreshRejected:
+    message = f"{key!r} was not stored: the cache has seen the newer revision {int(reply.revision)}"
+    return RefreshRejected(message, reason="older")
 
 
 async def touch(io: Port, ctx: CacheContext, key: str, ttl: float | None) -> bool:
@@ -153,11 +156,7 @@ async def write_through(
         candidate.fill(ctx, saved if isinstance(saved, Loaded) else value)
         expiry = candidate.expiry(io, ctx, read)
         versions = await tag_versions(io, ctx, candidate.tags, expiry.ttl_ms)
-        entry, revision = (
-            candidate.encode(key, token, expiry, versions),
-            revision_text(candidate.revision),
-        )
-        arguments = (token, revision, entry, expiry.ttl_ms, ctx.remember_ms)
+        arguments = candidate.script_arguments(ctx, key, token, expiry, versions)
         reply = await io.run(ctx.scripts.write_end(ctx.keys(key).all, arguments))
     except UNREACHABLE:
         ctx.recorder.counts["ends_lost"] += 1
