@@ -16,7 +16,7 @@ from benches.likes import COMMON, WIDTH, Turns, database, warm
 from benches.runner import Case, Row, Scale, compare, server
 from fencepost import AsyncClient
 from fencepost.likes import AsyncLikes, LikeOptions
-from fencepost.likes.protocol.state import put_alone
+from fencepost.likes.protocol.state import send_change
 
 PEER: Final = "set + count + list"
 AIM: Final = 0.5  # our `set` costs at most twice the common script
@@ -54,7 +54,7 @@ class _Pair:
 
     async def set(self) -> int:
         """A call each: what the script costs."""
-        with patch.object(self._likes._together, "put", put_alone):
+        with patch.object(self._likes._batcher, "put", send_change):
             return await self.merged_set()
 
     async def merged_set(self) -> int:

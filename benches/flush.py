@@ -52,7 +52,7 @@ async def flushes(
 
 def _one_by_one(store: SqlLikes, number: int) -> float:
     """Likes a second where each is a transaction of its own: a row, and the count."""
-    likes, item, count = store._likes, store._item, store._count
+    likes, item, count = store._tables.likes, store._tables.item, store._tables.count
     start = time.perf_counter()
     for one in range(SINGLES):
         with store.engine.begin() as connection:

@@ -32,7 +32,7 @@ from fencepost import AsyncClient
 from fencepost._core.keys import shard_number
 from fencepost.likes import AsyncLikes, LikeOptions, SqlLikes
 from fencepost.likes.options import milliseconds
-from fencepost.likes.protocol.state import put_alone
+from fencepost.likes.protocol.state import send_change
 from fencepost.likes.scripts import SCRIPTS
 
 PEER: Final = "redis-py, common script"
@@ -134,7 +134,7 @@ async def _ours(
     ):
         likes = client.likes("bench", store=store, options=LikeOptions())
         if not merged:
-            likes._together.put = put_alone  # type: ignore[method-assign]
+            likes._batcher.put = send_change  # type: ignore[method-assign]
         await warm(likes, ITEMS if spread else 1)
 
         async def work(worker: int, calls: int) -> None:

@@ -103,7 +103,7 @@ async def _committed(path: str, store: SqlLikes, waits: Waits) -> AsyncIterator[
 
 
 def _transactions(engine: Engine, store: SqlLikes, waits: Waits) -> Threaded:
-    likes, item, count = store._likes, store._item, store._count
+    likes, item, count = store._tables.likes, store._tables.item, store._tables.count
     done = [0] * CALLERS
 
     def work(worker: int, calls: int) -> None:

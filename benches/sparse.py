@@ -28,14 +28,14 @@ _AT_ONCE: Final = 50_000
 
 def fill(store: SqlLikes, item: int, likers: int) -> None:
     """So many people like it, says SQL."""
-    likes, items = store._likes, store._items
+    likes, items = store._tables.likes, store._tables.items
     with store.engine.begin() as connection:
         for first in range(0, likers, _AT_ONCE):
             numbers = range(first, min(first + _AT_ONCE, likers))
             rows = [{"activity_id": item, "user_id": f"{number:08}"} for number in numbers]
             connection.execute(insert(likes), rows)
         connection.execute(
-            update(items).where(items.c.id == item).values({store._count.name: likers})
+            update(items).where(items.c.id == item).values({store._tables.count.name: likers})
         )
 
 

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import inspect
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
 import pytest
 
-# their asserts say what they saw
-from support.worlds.likes import Lab, LabMaker, add_item, lab_maker, open_database
+from fencepost import AsyncClient, Client
+from fencepost.likes import LikeOptions, SqlLikes
+from support.worlds.likes import NEVER, TABLES, Lab, LabMaker, add_item, lab_maker, open_database
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -36,3 +41,38 @@ def make_lab(server_url: str, namespace: str, tmp_path: Path) -> Iterator[LabMak
 def lab(make_lab: LabMaker) -> Lab:
     """One shard, opened, all as it comes."""
     return make_lab()
+
+
+@pytest.fixture(params=["sync", "async"])
+async def open_likes(request, server_url, namespace, engine):
+    """Open the same like cache with a new client, as a restarted process would."""
+    async with contextlib.AsyncExitStack() as stack:
+
+        def open_likes(store=None, url=server_url, **options):
+            if request.param == "sync":
+                client = stack.enter_context(Client.from_url(url, namespace=namespace, budget=30))
+            else:
+                client = AsyncClient.from_url(url, namespace=namespace, budget=30)
+                stack.push_async_callback(client.aclose)
+            defaults = {"shards": 2, "flush_delay": NEVER, "load_limit": 60, "commit_wait": 60}
+            store = store or SqlLikes(engine, **TABLES)
+            likes = client.likes("posts", store=store, options=LikeOptions(**defaults | options))
+            return AwaitableLikes(likes, threads)
+
+        threads = stack.enter_context(ThreadPoolExecutor(64))
+        yield open_likes
+
+
+class AwaitableLikes:
+    """Makes the methods of either API awaitable. ``api`` is the wrapped object."""
+
+    def __init__(self, api, threads):
+        self.api, self._threads = api, threads
+
+    def __getattr__(self, name):
+        method = getattr(self.api, name)
+        if inspect.iscoroutinefunction(method):
+            return method
+        return lambda *args, **kwargs: asyncio.wrap_future(
+            self._threads.submit(method, *args, **kwargs)
+        )

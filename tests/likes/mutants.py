@@ -322,7 +322,7 @@ MUTANTS = [
         "fill overwrites",
         "last_unlike",
         "fill",
-        (("'HSETNX', header, ARGV[i]", "'HSET', header, ARGV[i]"),),
+        (("'HSETNX', header, states[i]", "'HSET', header, states[i]"),),
     ),
     Mutant(
         "fill takes some likers for all",

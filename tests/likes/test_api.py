@@ -370,7 +370,7 @@ async def test_flusher_outlives_trouble(
             await until(lambda: stats.failures >= 2)
             lock.close()
             await until(lambda: rows_of(face.engine, item) == {"u1"})
-    told = [one for one in caplog.records if "will be tried again" in one.message]
+    told = [one for one in caplog.records if "flush failed" in one.message]
     assert len(told) == 1
     assert "locked" in stats.last_failure
 

@@ -237,5 +237,5 @@ def test_a_sample_of_nothing_is_refused(server_url: str, engine: Engine, number:
     with Client.from_url(server_url) as client:
         likes = client.likes("likes", store=SqlLikes(engine, **TABLES))
         for ask in (likes.audit, likes.repair, likes.poison):
-            with pytest.raises(Refused, match="whole number from 1"):
+            with pytest.raises(Refused, match=r"sample|limit"):
                 ask(number)

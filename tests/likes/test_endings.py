@@ -142,7 +142,7 @@ def test_the_end_of_a_thread_that_flushes_does_not_wait_for_its_next_try(
     server_url: str, namespace: str, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After trouble it waits, here longer than any test."""
-    monkeypatch.setattr(flusher, "_TROUBLE", Backoff(NEVER, NEVER))
+    monkeypatch.setattr(flusher, "_BACKOFF", Backoff(NEVER, NEVER))
     options = LikeOptions(shards=1, flush_delay=0.0)
     with Client.from_url(server_url, namespace=namespace) as client:
         likes = client.likes("likes", store=Away(engine, **TABLES), options=options)

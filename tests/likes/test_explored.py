@@ -15,12 +15,11 @@ from typing import Any
 import pytest
 
 from fencepost._core.keys import field_of
-from fencepost.likes.protocol import durable
+from fencepost.likes.protocol import durable, load
 from fencepost.likes.protocol import flush as flushing
-from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.durable import DONE, ChangeRequest, classify
 from fencepost.likes.protocol.flush import Flush
-from fencepost.likes.protocol.state import fill_arguments
+from fencepost.likes.protocol.load import fill_arguments
 from fencepost.likes.scripts import HEADER_FIELD
 from fencepost.testing import PlayError, ScratchServer, explore, replay
 from likes import proof
@@ -163,7 +162,7 @@ def test_a_load_of_one_pair_that_claims_to_know_all_is_missed(
     def claims(store: Any, snapshot: Any, token_field: str, user: str | None) -> Any:
         return fill_arguments(store, snapshot, HEADER_FIELD, user)
 
-    monkeypatch.setattr(protocol, "fill_arguments", claims)
+    monkeypatch.setattr(load, "fill_arguments", claims)
     finding = explore(SCENARIOS["pair_of_nobody"](full=False), server=scratch).finding
     assert finding is not None
     assert "is full and lacks" in finding.message

@@ -110,7 +110,7 @@ def test_a_flush_is_in_every_bucket_that_it_fits() -> None:
     assert hook.listener is not None
     for seconds in (0.0005, 0.001, 0.3, 60.0):
         hook.listener(Flushed("x", 0, 1, 1, 1, 0, seconds))
-    told = figures.told()
+    told = figures.as_dict()
     assert told["flushes"] == 4
     assert told["flush_seconds"] == pytest.approx(60.3015)
     assert told["flush_buckets"][0.001] == 2

@@ -199,7 +199,7 @@ def test_opening_record_lost_in_part_is_no_opening_record(lab: Lab) -> None:
         lab.command("HDEL", lab.keys.opening, part)
         lab.open()
         assert int(lab.opening()["e"]) == before + 1
-        assert lab.opening().keys() == {"e", "f", "s", "id"}
+        assert lab.opening().keys() == {"e", "f", "s", "id", "v"}
 
 
 def test_journal_lost_alone(lab: Lab) -> None:

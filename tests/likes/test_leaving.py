@@ -10,7 +10,7 @@ from sqlalchemy import insert
 from fencepost import Client
 from fencepost.errors import Refused
 from fencepost.likes import LikeOptions, SqlLikes
-from fencepost.likes.protocol import lifecycle
+from fencepost.likes.protocol import users
 from fencepost.likes.sql import poison as sql_poison
 from likes.test_protocol import dirty_item, play_every_order
 from support.worlds.likes import (
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 def leaving(lab: Lab, user: str = "u1") -> Actor:
-    return lambda io: lifecycle.forget_user(io, [lab.shard], [lab.known], user)
+    return lambda io: users.forget_user(io, [lab.shard], [lab.known], user)
 
 
 def leaves_beside_a_flusher(lab: Lab, leave: Actor) -> int:
@@ -52,9 +52,9 @@ def test_control_rows_before_the_journal(lab: Lab) -> None:
 
     async def leave(io: Any) -> None:
         rows = (await io.call(lab.store.liked_by, "u1", 10, None)).rows
-        owed = await lifecycle.pending_items(io, lab.shard, "u1")
-        for item in {*owed, *(str(row.id) for row in rows)}:
-            await lifecycle.forget_pair(io, lab.shard, lab.known, item, "u1")
+        owed = await users.pending_items(io, lab.shard, "u1")
+        removal = users.UserRemoval([lab.shard], [lab.known], "u1")
+        await removal.remove(io, [*owed, *(str(row.id) for row in rows)])
 
     with goes_wrong():
         leaves_beside_a_flusher(lab, leave)
@@ -106,7 +106,7 @@ def test_a_like_that_sql_refuses_to_delete_is_told(
     monkeypatch.setattr(sql_poison, "KEPT_MAX", room)
     item, other = lab.item("u1", "u2"), lab.item("u1")
     object_to(lab, f"DELETE ON activities_likes WHEN OLD.activity_id = {item}")
-    with pytest.raises(Refused, match=f"^1 of .* 1 stay, .* of {item} for one: not that"):
+    with pytest.raises(Refused, match=f"^1 of .* 1 remain, .*item {item}: not that"):
         lab.do(leaving(lab))
     assert (lab.rows(item), lab.rows(other)) == ({"u1", "u2"}, set())
     with lab.engine.begin() as connection:
@@ -125,7 +125,7 @@ def test_a_like_behind_refused_changes_of_others_is_told(
     item = lab.item("u1")
     object_to(lab, "INSERT ON activities_likes")
     lab.like(item, "u2")
-    with pytest.raises(Refused, match=r"^0 of .* 1 stay"):
+    with pytest.raises(Refused, match=r"^0 of .* 1 remain"):
         lab.do(leaving(lab))
 
 

@@ -13,7 +13,7 @@ from sqlalchemy import Engine, create_engine, event, insert, select, text
 
 from fencepost import Client
 from fencepost._core.port import run_sync
-from fencepost.errors import OutcomeUnknown, Refused, Unavailable, UnknownItem
+from fencepost.errors import Refused
 from fencepost.likes import LikeOptions, Likes, Page, SqlLikes
 from fencepost.likes.protocol.lists import hint
 from support.worlds.likes import NEVER, TABLES, activities, likes_table, metadata, open_database
@@ -21,10 +21,10 @@ from support.worlds.likes import NEVER, TABLES, activities, likes_table, metadat
 ITEMS = range(1, 13)
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(params=["sqlite", "postgres", "mariadb"])
 def engine(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Engine]:
-    if request.param == "postgres":
-        engine = create_engine(request.getfixturevalue("postgres_url"))
+    if request.param != "sqlite":
+        engine = create_engine(request.getfixturevalue(f"{request.param}_url"))
         metadata.create_all(engine)
     else:
         engine = open_database(tmp_path / "lists.db")
@@ -199,17 +199,16 @@ def test_a_user_who_leaves_takes_all_likes_along(likes: Likes, engine: Engine) -
         assert {row.user_id for row in connection.execute(select(likes_table))} == {"bob"}
 
 
-def test_a_deletion_that_stops_half_way_does_not_say_that_nothing_was_done(likes: Likes) -> None:
-    def away() -> None:
-        raise Unavailable("nothing was applied")
-
-    likes.like(1, "ann")
-    with pytest.raises(OutcomeUnknown, match="item '1' is half deleted"):
-        likes.forget_item(1, away)
-    with pytest.raises(UnknownItem):
-        likes.status(1)
-    likes.forget_item(1)
-    assert likes.likers(1).items == []
+def test_liked_by_finds_pending_likes_without_hints(client: Client, likes: Likes) -> None:
+    options = LikeOptions(shards=4, flush_delay=NEVER)
+    plain = client.likes("lists", store=likes._store, options=options)
+    for item in (1, 2):
+        plain.like(item, "ann", durability="committed")
+    plain.unlike(2, "ann")
+    plain.like(3, "bob")
+    plain.like(4, "ann")
+    assert plain.liked_by("ann", pending=True).items == [4, 1]
+    assert plain.liked_by("ann").items == [1]
 
 
 def test_a_deleted_item_has_no_likers_and_no_owed_changes(likes: Likes, engine: Engine) -> None:

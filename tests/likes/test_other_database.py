@@ -59,7 +59,7 @@ def test_control_it_would_be_lost(
 ) -> None:
     async def look_away(*_: Any) -> None: ...
 
-    monkeypatch.setattr(protocol, "_not_of_another", look_away)
+    monkeypatch.setattr(protocol, "_check_same_source", look_away)
     right, wrong = (likes_in(client, engine) for engine in engines)
     right.like(1, "ann")
     assert wrong.drain() == 0

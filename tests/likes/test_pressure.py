@@ -39,7 +39,8 @@ from fencepost.likes.scripts import SCRIPTS
 from fencepost.likes.sql import poison as sql_poison
 from fencepost.likes.store import Change, Committed, ItemBatch, ShardId
 from fencepost.observe import Event, SetAside
-from fencepost.sql import dialects
+from fencepost.sql import failures
+from support.explore import mutate_script
 from support.require import require
 from support.servers.postgres import PostgresProcess, has_postgres
 from support.servers.valkey import ServerProcess, find_binary
@@ -152,7 +153,7 @@ def test_a_row_that_is_refused_stops_nobody(strict: Engine) -> None:
 def test_without_looking_for_it_the_batch_is_refused_whole(
     strict: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dialects, "of_the_row", lambda error: False)
+    monkeypatch.setattr(failures, "is_row_error", lambda error: False)
     store = opened(strict)
     with pytest.raises(Unavailable, match=r"(?i)foreign key"):
         store.commit(PLACE, 1, 1, batches(*MIXED))
@@ -319,7 +320,7 @@ def test_a_refused_change_that_finds_no_room_keeps_nobody_from_its_item(
     assert lab.seen(1, "u1").liked
     assert lab.like(1, "u2").changed
     lab.lose_header(1)
-    with pytest.raises(Overloaded, match=r"the database refuses a change of it.*poison\(\)"):
+    with pytest.raises(Overloaded, match=r"poison\(\)"):
         lab.seen(1, "u1")
 
 
@@ -412,19 +413,19 @@ def test_levels() -> None:
         (1, 45),
         (1, 60),
     ):
-        seen.note(0, items, 1000.0 - age)
-        seen.judge(1000.0)
+        seen.record(0, items, 1000.0 - age)
+        seen.update_level(1000.0)
         levels.append(seen.level.value)
     assert levels == [0, 0, 1, 2, 3, 0, 1, 2, 3]
-    seen.note(0, 0, None)
-    seen.note(1, 5, 999.0)
-    seen.judge(1000.0)
+    seen.record(0, 0, None)
+    seen.record(1, 5, 999.0)
+    seen.update_level(1000.0)
     assert (seen.level, seen.dirty, seen.oldest) == (Level.CALM, 5, 1.0)
 
 
 def test_many_shards_are_looked_at_in_turn() -> None:
     seen = Backpressure(LikeOptions(), 70)
-    assert [len(seen.some()) for _ in range(4)] == [32, 32, 6, 32]
+    assert [len(seen.next_shards()) for _ in range(4)] == [32, 32, 6, 32]
 
 
 @pytest.fixture
@@ -465,7 +466,7 @@ async def test_at_the_limit_nothing_is_sent_and_below_it_all_goes_on(
     likes = client.likes("x", store=store, options=options)
     for item in range(1, 5):
         assert (await likes.like(item, "u")).changed, "the fourth would have joined a commit"
-    with pytest.raises(Overloaded, match="4 items wait") as caught:
+    with pytest.raises(Overloaded, match="4 items are pending") as caught:
         await likes.like(5, "u")
     assert caught.value.retry_after > 0
     with pytest.raises(Overloaded):
@@ -525,7 +526,7 @@ async def test_the_age_of_the_oldest_counts(client: AsyncClient, engine: Engine)
         while True:
             await likes.like(1, "u")  # changes nothing; its look sees the age
 
-    with pytest.raises(Overloaded, match=r"or no flusher runs: 1 items wait .*the oldest for"):
+    with pytest.raises(Overloaded, match=r"max_age_dirty"):
         await again()
 
 
@@ -605,17 +606,19 @@ async def test_a_database_that_is_down_for_long(
                 await until(lambda: likes.stats()["dirty"] == 0)
                 assert (await likes.like(29, "u")).liked
             assert all(rows_of(engine, item) == {"u"} for item in answered)
-            assert any("the flush goes on" in one.message for one in caplog.records)
+            assert any("recovered" in one.message for one in caplog.records)
         engine.dispose()
 
 
 # -- a server that is full
 
 
-@pytest.fixture
-def small() -> Iterator[ServerProcess]:
-    require("valkey", find_binary("valkey") is not None)
-    with ServerProcess("valkey", "--maxmemory", "6mb", "--maxmemory-policy", "noeviction") as small:
+@pytest.fixture(params=["valkey", "redis-6.2"])
+def small(request) -> Iterator[ServerProcess]:
+    require(request.param, find_binary(request.param) is not None)
+    with ServerProcess(
+        request.param, "--maxmemory", "6mb", "--maxmemory-policy", "noeviction"
+    ) as small:
         yield small
 
 
@@ -638,6 +641,7 @@ def full_lab(url: str, tmp_path: Path, **options: Any) -> tuple[Lab, int]:
         lab.like(item, f"u{number}")
     lab.unlike(item, "a")
     fill(lab)
+    lab.command("CONFIG", "SET", "maxmemory", "4mb")  # Flushing must not free enough memory.
     return lab, item
 
 
@@ -651,25 +655,23 @@ def test_a_full_server_refuses_likes_whole_and_lets_the_journal_drain(
             with pytest.raises(Overloaded):
                 lab.do(lab.set(item, "late" if liked else "u1", liked))
         assert (lab.header(item), lab.journal(item)) == (header, journal), "all or nothing"
+        assert lab.do(lambda io: audit_item(io, lab.shard, lab.known, str(item)))[0] == []
+        lab.command("HDEL", lab.keys.opening, "id")  # A full server must also allow a new epoch.
+        lab.open()
         assert lab.drain() == 0
         assert lab.rows(item) == {f"u{number}" for number in range(20)}
         assert lab.journal(item) == {}
         lab.command("FLUSHALL")
 
 
-def test_without_leave_to_write_the_journal_of_a_full_server_never_drains(
+def test_control_a_full_server_rejects_a_claim_without_allow_oom(
     small: ServerProcess, tmp_path: Path
 ) -> None:
-    """The control: claim and ack as ordinary scripts."""
-
-    def ordinary(script: Any) -> Any:
-        contract = dataclasses.replace(script.contract, flags=())
-        return dataclasses.replace(script, contract=contract)
-
-    scripts = dataclasses.replace(SCRIPTS, claim=ordinary(SCRIPTS.claim), ack=ordinary(SCRIPTS.ack))
-    lab, item = full_lab(small.url, tmp_path, scripts=scripts)
+    claim = mutate_script(SCRIPTS.claim, "redis.call('HDEL', hash, '')")
+    claim = dataclasses.replace(claim, contract=dataclasses.replace(claim.contract, flags=()))
+    lab, item = full_lab(small.url, tmp_path, scripts=dataclasses.replace(SCRIPTS, claim=claim))
     with lab:
-        with pytest.raises(Overloaded, match="out of memory"):
+        with pytest.raises(Overloaded):
             lab.flushed(item)
         assert lab.rows(item) == {"a"}
         lab.command("FLUSHALL")

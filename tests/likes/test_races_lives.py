@@ -62,9 +62,9 @@ def test_r39_item_deleted(lab: Lab) -> None:
 
 
 def deleted_under_a_reader(lab: Lab, rest: str) -> None:
-    """The deletion takes so long that its tombstone ends, and a reader loads the item once more."""
+    """A reader loads the item just before SQL deletes it."""
     item = warmed(lab, "u1")
-    play = lab.run("k.forget", k=forget(lab, item))
+    play = lab.run("k.claim", k=forget(lab, item))
     lab.lose_header(item)
     assert lab.seen(item, "u1") == LikeStatus(True, 1), "it is there until SQL has deleted it"
     play.run(f"k.remove_item {rest}")
@@ -72,12 +72,12 @@ def deleted_under_a_reader(lab: Lab, rest: str) -> None:
         lab.seen(item, "u1")
 
 
-def test_r39_its_tombstone_ended_too_soon(lab: Lab) -> None:
-    """So there is a second one, behind the deletion."""
+def test_r39_item_loaded_during_its_deletion(lab: Lab) -> None:
+    """The tombstone is written after the deletion, so it replaces what the reader cached."""
     deleted_under_a_reader(lab, "k.forget")
 
 
-def test_r39_control_one_tombstone(lab: Lab) -> None:
+def test_r39_control_no_tombstone_after_the_deletion(lab: Lab) -> None:
     with pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
         deleted_under_a_reader(lab, "k.crash")
 

@@ -17,6 +17,7 @@ import pytest
 from fencepost import AsyncClient, Client, Refused, Unavailable
 from fencepost._core.keys import like_shard
 from fencepost._core.port import run_sync
+from fencepost.journal.protocol import read_due
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import flush
 from fencepost.likes.protocol import state as protocol
@@ -337,7 +338,7 @@ def clock_steps_back(lab: Lab, clock: Clock) -> int:
 
 def due_in(lab: Lab) -> tuple[str, ...]:
     """What a flusher would flush now."""
-    return run_sync(lab.port.run(protocol.look_due(lab.shard))).items
+    return run_sync(lab.port.run(read_due(lab.shard))).items
 
 
 def test_r31_clock_steps_back(clock: Clock, namespace: str, tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -71,7 +72,7 @@ class Calls:
     ) -> Call[Any]:
         keys = (self.opening, self.header, self.journal, self.tokens)
         at = epoch or self.epoch
-        args: Words = (at, token, of, count, full, 60_000, 5_000, *states)
+        args: Words = (at, token, of, count, full, 60_000, 5_000, json.dumps(states))
         return SCRIPTS.fill(keys, args)
 
     def look(self, server: str | None = None) -> Call[Any]:
@@ -97,6 +98,7 @@ class Calls:
             60_000,
             600_000,
             5_000,
+            0,
             *entries,
         )
         return SCRIPTS.ack(self.all, args)
@@ -233,7 +235,7 @@ CASES: list[Case] = [
     ),
     ("look", "error", warm, lambda c: c.look(ELSEWHERE), kind(resp.NotPrimary)),
     ("open", "OPEN", warm, lambda c: c.open("1", 2), kind(s.Opened)),
-    ("open", "OTHER", warm, lambda c: c.open("7", 8), lambda r: r == s.Other("1")),
+    ("open", "OTHER", warm, lambda c: c.open("7", 8), lambda r: r == s.EpochConflict("1")),
     ("due", "wait_ms", warm, lambda c: c.due(), lambda r: r == s.Due(-1, ())),
     ("due", "wait_ms", dirty, lambda c: c.due(), lambda r: 0 <= r.wait_ms <= 250 or r.items),
     ("claim", "CLOSED", shut(dirty), lambda c: c.claim(), kind(s.Closed)),
@@ -517,15 +519,14 @@ def test_out_of_memory_does_not_stop_the_opening(cramped: Lab) -> None:
 
 @pytest.mark.parametrize("verb", ["open", "claim"])
 def test_out_of_memory_control(cramped: Lab, verb: str) -> None:
-    """The control: without its flag each of them is refused. (An ack begins by deleting, and then
-    the server asks no more.)"""
+    """Without both the allow-oom flag and a leading delete, a full server rejects the script."""
     calls = dirty(cramped)
     makers: dict[str, Callable[[], Call[Any]]] = {
         "open": lambda: calls.open("1", 2),
         "claim": calls.claim,
     }
     call = makers[verb]()
-    script = getattr(SCRIPTS, verb)
+    script = altered(getattr(SCRIPTS, verb), "'HDEL'", "'HGET'")
     plain = Script(dataclasses.replace(script.contract, flags=()), script.plain, script.parse)
     fill_up(cramped)
     with pytest.raises(Overloaded):

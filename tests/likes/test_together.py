@@ -11,7 +11,7 @@ import pytest
 from fencepost import AsyncClient
 from fencepost.errors import OutcomeUnknown, UnknownItem
 from fencepost.likes import LikeOptions, SqlLikes
-from fencepost.likes.batching import MAX_CHANGES_PER_CALL
+from fencepost.likes.options import MAX_CHANGES_PER_CALL
 from fencepost.likes.protocol.state import send_change
 from support.worlds.likes import NEVER, TABLES, add_item, open_database, rows_of
 
@@ -72,7 +72,7 @@ async def test_a_crowd_needs_two_calls_and_each_gets_its_own_count(likes: AsyncL
 async def test_without_it_a_crowd_needs_a_call_each(
     likes: AsyncLikes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(likes._together, "put", send_change)
+    monkeypatch.setattr(likes._batcher, "put", send_change)
     counts = calls_of(likes)
     await asyncio.gather(*(likes.like(1, f"u{n}") for n in range(50)))
     assert counts == {"set": 50}

@@ -1,5 +1,6 @@
-"""A journal: what the server has answered and the source does not have yet. Likes and write-behind stand on it.
+"""A Redis journal of acknowledged changes that are not yet in the data source.
 
-A shard's keys share a slot: an opening record, journals an item each, and which items are dirty. A
-flusher claims, saves and acknowledges, under a fence that the source compares.
+Likes and write-behind caches are built on it. The keys of a shard share one hash slot: an epoch
+record, a journal per item, and two sorted sets that list the dirty items. A flusher claims
+entries, saves them under a fencing token that the source checks, and then acknowledges them.
 """

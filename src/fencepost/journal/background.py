@@ -1,38 +1,33 @@
-"""Where a flusher works while a block runs: in a task, or in a thread."""
+"""Runs a flusher in a task or a thread for the duration of a ``with`` block."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any
 
-from fencepost._core.aio import new_task
+from fencepost._core.background import BackgroundTask
 from fencepost._core.port import Cancelled
 from fencepost._core.sync import Thread
 
 Work = Callable[[Callable[[], bool]], Coroutine[Any, Any, None]]
-"""Flushes until what it is given says that it is to stop."""
+"""A flush loop. It runs until the function passed to it returns True."""
 
 
 @contextlib.asynccontextmanager
 async def in_a_task(name: str, work: Work) -> AsyncIterator[None]:
-    """Let a flusher work while the block runs; the end cuts short what it waits for."""
-    stopping = False
-    task = new_task(work(lambda: stopping), f"fencepost-flusher-{name}")
-    try:
+    """Run ``work`` in a task, and cancel it when the block exits."""
+    # The flag also stops a loop whose data source swallows the cancellation.
+    task: BackgroundTask = BackgroundTask(
+        f"fencepost-flusher-{name}", lambda: work(lambda: task.stopping)
+    )
+    async with task:
         yield
-    finally:
-        stopping = True  # for a source that swallows the cancel
-        task.cancel()
-        await asyncio.wait((task,))  # not awaited itself: a cancel of this caller must be seen
-        if not task.cancelled():
-            task.result()
 
 
 @contextlib.contextmanager
 def in_a_thread(name: str, work: Work) -> Iterator[None]:
-    """The same in a thread, each step of which raises once it is cancelled."""
+    """Run ``work`` in a thread. When the block exits, its next port call raises ``Cancelled``."""
     thread = Thread(work(lambda: False), f"fencepost-flusher-{name}")
     try:
         yield

@@ -1,13 +1,9 @@
-"""Pressure: what a journal does when the source can't keep up, or is away.
+"""Bounds the journal while the data source is slow or unreachable.
 
-Two figures say how much waits: for how long the oldest item does, and how many items do. Below half
-of a limit nothing happens. From there the flusher no longer waits for items to be due; from three
-quarters callers who change something wait for their commit, which slows them to what the source can take;
-at the limit they are refused before anything is sent, so that the journal stays bounded and nothing
-that was answered is ever lost.
-
-The figures are read a few times a second and process, beside the calls; the hit path compares one
-number. They are of all processes, since they stand on the server.
+The backlog has two limits: the number of dirty items and the age of the oldest one. ``Level``
+describes what happens as either limit is approached. Each process polls the backlog a few times
+per second, so a write only compares a cached level. The backlog is read from the server and
+therefore includes the writes of all processes.
 """
 
 from __future__ import annotations
@@ -21,99 +17,101 @@ from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost.errors import Overloaded
 from fencepost.journal.protocol import Limits, Shard
+from fencepost.journal.throttle import Throttle
 
 LOOK_EVERY: Final = 0.25
-"""Seconds between two looks of a process."""
-_SHARDS_A_LOOK: Final = 32
+"""Seconds between a process's polls of the backlog."""
+_SHARDS_PER_POLL: Final = 32
 
 
 class Level(IntEnum):
-    """What is done about it."""
+    """The response to the current backlog. ``stats()`` reports the names in lower case."""
 
     CALM = 0
+    """Below half of both limits."""
     EAGER = 1
+    """From half of a limit, the flusher no longer waits for items to become due."""
     JOIN = 2
+    """From 75% of a limit, writers wait for their commit."""
     REFUSE = 3
+    """At a limit, writes are rejected before anything is sent."""
 
 
 @dataclass(slots=True)
 class Backpressure:
-    """What a process last saw.
+    """The backlog as this process last saw it.
 
     Args:
-        options: The limits.
-        shards: How many shards there are.
-        source: The word for what it waits for, in messages.
+        options: The backlog limits.
+        shards: The number of shards.
+        source: The name of the data source in error messages.
+        throttle: Delays writers while the flusher is overloaded. None disables that.
     """
 
     options: Limits
     shards: int
     source: str = "SQL"
+    throttle: Throttle | None = None
     level: Level = Level.CALM
     dirty: int = 0
     oldest: float = 0.0
     next_look: float = 0.0
     no_join_before: float = 0.0
     _next_shard: int = 0
-    _seen: dict[int, tuple[int, float]] = field(default_factory=dict)  # items, and since when
+    _backlogs: dict[int, tuple[int, float]] = field(default_factory=dict)
 
-    def note(self, number: int, items: int, since: float | None) -> None:
-        """One shard's figures; ``since`` in seconds of the server's clock."""
+    def record(self, number: int, items: int, since: float | None) -> None:
+        """Record a shard's dirty items, and the server time at which the oldest became dirty."""
         if items and since is not None:
-            self._seen[number] = (items, since)
+            self._backlogs[number] = (items, since)
         else:
-            self._seen.pop(number, None)
+            self._backlogs.pop(number, None)
 
-    def judge(self, now: float) -> None:
-        """Set the level from what was noted; ``now`` by the server's clock."""
-        self.dirty = sum(items for items, _ in self._seen.values())
-        self.oldest = max((now - since for _, since in self._seen.values()), default=0.0)
-        full = max(self.dirty / self.options.max_dirty, self.oldest / self.options.max_age_dirty)
-        self.level = (
-            Level.REFUSE
-            if full >= 1
-            else Level.JOIN
-            if full >= 0.75
-            else Level.EAGER
-            if full >= 0.5
-            else Level.CALM
-        )
+    def update_level(self, now: float) -> None:
+        """Derive the level from the recorded backlogs. ``now`` is the server time in seconds."""
+        self.dirty = sum(items for items, _ in self._backlogs.values())
+        self.oldest = max((now - since for _, since in self._backlogs.values()), default=0.0)
+        usage = max(self.dirty / self.options.max_dirty, self.oldest / self.options.max_age_dirty)
+        self.level = Level(sum(usage >= threshold for threshold in (0.5, 0.75, 1)))
 
     def refusal(self) -> Overloaded:
+        """Return the error for a write that is rejected at ``Level.REFUSE``."""
         limits = self.options
         return Overloaded(
-            f"{self.source} does not keep up, or no flusher runs: {self.dirty} items wait (max_dirty "
-            f"{limits.max_dirty}), the oldest for {self.oldest:.1f} s (max_age_dirty {limits.max_age_dirty:g} s). "
-            "Nothing was sent, and what was answered before is safe in the journal",
+            f"{self.source} is not keeping up, or no flusher is running: {self.dirty} items are "
+            f"pending (max_dirty={limits.max_dirty}), the oldest for {self.oldest:.1f} s "
+            f"(max_age_dirty={limits.max_age_dirty:g}). Nothing was sent. Acknowledged changes are "
+            "still in the journal",
             retry_after=min(max(self.oldest / 10, 0.5), 30.0),
         )
 
-    def some(self) -> range:
-        """The shards to look at next: all of a few, a part of many."""
-        begin = self._next_shard if self._next_shard < self.shards else 0
-        self._next_shard = begin + _SHARDS_A_LOOK
-        return range(begin, min(begin + _SHARDS_A_LOOK, self.shards))
+    def next_shards(self) -> range:
+        """Return the shards to poll next. A large number of shards is polled in rotation."""
+        start = self._next_shard if self._next_shard < self.shards else 0
+        self._next_shard = start + _SHARDS_PER_POLL
+        return range(start, min(start + _SHARDS_PER_POLL, self.shards))
 
 
 async def read_level(io: Port, shards: Sequence[Shard], pressure: Backpressure) -> None:
-    """Read the figures of some shards, and judge anew."""
-    pressure.next_look = io.now() + LOOK_EVERY  # before it is awaited: one look at a time
-    numbers = pressure.some()
-    replies: list[Any] = await io.all(
+    """Poll the backlog in one round trip and update ``pressure``."""
+    pressure.next_look = io.now() + LOOK_EVERY  # Set first, so that other callers do not poll too.
+    numbers, throttle = pressure.next_shards(), pressure.throttle
+    (seconds, micros), *replies = await io.all(
         [
             commands.read("TIME"),
             *(commands.read("ZCARD", shards[n].keys.due) for n in numbers),
             *(commands.read("ZRANGE", shards[n].keys.since, 0, 0, "WITHSCORES") for n in numbers),
+            *([throttle.poll_call()] if throttle else []),
         ]
     )
-    seconds, micros = replies[0]
-    for place, number in enumerate(numbers):
-        first = replies[1 + len(numbers) + place]
-        since = float(score_of(first)) / 1000 if first else None
-        pressure.note(number, replies[1 + place], since)
-    pressure.judge(int(seconds) + int(micros) / 1e6)
+    if throttle:
+        throttle.active = replies.pop() is not None
+    sizes, oldest = replies[: len(numbers)], replies[len(numbers) :]
+    for number, size, first in zip(numbers, sizes, oldest, strict=True):
+        pressure.record(number, size, float(score_of(first)) / 1000 if first else None)
+    pressure.update_level(int(seconds) + int(micros) / 1e6)
 
 
-def score_of(first: Any) -> Any:
-    """The score of a ZRANGE WITHSCORES reply, nested in RESP3 and flat in RESP2."""
-    return first[0][1] if isinstance(first[0], list) else first[1]
+def score_of(reply: Any) -> Any:
+    """Return the first score of a ZRANGE WITHSCORES reply, in either RESP2 or RESP3 form."""
+    return reply[0][1] if isinstance(reply[0], list) else reply[1]

@@ -1,32 +1,44 @@
-"""The flusher: brings what is due to the source, as long as it runs. Any number may run at once.
+"""The flush loop, which saves due changes to the data source. Any number can run at once.
 
-It owns nothing: a flusher that dies costs the others one claim time, a paused one that comes back
-is refused by the fence, and what it had claimed is still in the journal.
+A flusher owns nothing, because claimed entries stay in the journal. If it dies, another flusher
+takes its items after ``claim_time``. If it pauses and resumes, the source rejects its old fencing
+token.
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
 from fencepost._core import commands
+from fencepost._core.background import FailureLog
 from fencepost._core.backoff import Backoff
 from fencepost._core.port import Port
+from fencepost._core.text import printable
 from fencepost.errors import FencepostError
 from fencepost.journal.backpressure import Backpressure, Level, read_level
-from fencepost.journal.protocol import TROUBLE, Flush, Shard, dirty_items, read_due
+from fencepost.journal.protocol import (
+    TRANSIENT_ERRORS,
+    Flush,
+    Shard,
+    dirty_items,
+    logger_of,
+    max_changes,
+    max_items,
+    read_due,
+)
 
 R = TypeVar("R")
-_TROUBLE: Final = Backoff(0.1, 5.0)
-_TELL: Final = 5.0  # seconds between two words on a recovery
-_POLL: Final = 0.25  # seconds after which a change is seen that comes while nothing is due
+_BACKOFF: Final = Backoff(0.1, 5.0)
+_PROGRESS_INTERVAL: Final = 5.0
+_IDLE_POLL: Final = 0.25
+_DUE_LIST_TTL: Final = 0.05  # Seconds after which a list of due items is read again.
 
 
 @dataclass(slots=True)
 class FlushStats(Generic[R]):
-    """What the flushers of this process did since it began; ``done`` is the sum of their reports."""
+    """Totals for the flushers of this process. ``done`` is the sum of their flush reports."""
 
     done: R
     passes: int = 0
@@ -42,42 +54,82 @@ async def flush_forever(
     pressure: Backpressure,
     stopped: Callable[[], bool],
 ) -> None:
-    """Flush what is due in all shards until ``stopped()``; trouble is logged and waited out."""
-    trouble, told, log = 0, 0.0, log_of(shards[0])
+    """Flush due items in all shards until ``stopped()``. Failures are logged and retried."""
+    first = shards[0]
+    failure_log = FailureLog(f"{first.what} {first.name!r}: flush", logger_of(first))
+    failed_passes, recovering, next_progress = 0, False, 0.0
+
+    def on_error(error: Exception) -> None:
+        _count_failure(stats, error)
+        failure_log.failed(error)
+
     while not stopped():
-        wait, failed = _POLL, False
-        try:
-            if io.now() >= pressure.next_look:
-                await read_level(io, shards, pressure)
-            dues = await io.all([read_due(one) for one in shards])
-        except FencepostError as error:
-            dues, failed = [], True
-            note(log, stats, error)
-        for number, due in enumerate(dues):
-            if 0 <= due.wait_ms < wait * 1000:
-                wait = due.wait_ms / 1000
-            if stopped():
-                continue
-            options = shards[number].options
-            try:
-                items = due.items
-                # Nothing is due, and yet it is late.
-                if not items and pressure.level >= Level.EAGER:
-                    items = tuple(await dirty_items(io, shards[number], options.batch_items))
-                if not items:
-                    continue
-                report = await flush(number, items)
-            except Exception as error:  # whatever one shard's rows do, the other shards go on
-                failed = True
-                note(log, stats, error)
-                continue
-            if len(items) == options.batch_items or report.entries >= options.batch_changes:
-                wait = 0.0  # there is more
+        failures = failure_log.failures
+        wait = await _flush_pass(io, shards, flush, pressure, stopped, on_error)
         stats.passes += 1
-        if (trouble and not failed) or told:
-            told = _progress(log, pressure, shards[0], told, io.now())
-        trouble = trouble + 1 if failed else 0
-        await io.sleep(_TROUBLE.delay(trouble, io.chance()) if failed else max(wait, 0.002))
+        if failure_log.failures > failures:
+            failed_passes, recovering = failed_passes + 1, True
+            await io.sleep(_BACKOFF.delay(failed_passes, io.chance()))
+            continue
+        failure_log.succeeded()
+        failed_passes = 0
+        recovering = recovering and pressure.oldest > first.options.flush_delay + _PROGRESS_INTERVAL
+        if recovering and io.now() >= next_progress:
+            next_progress = io.now() + _PROGRESS_INTERVAL
+            logger_of(first).info(
+                "%s %r: catching up; %d items are pending, the oldest for %.0f s",
+                first.what,
+                first.name,
+                pressure.dirty,
+                pressure.oldest,
+            )
+        await io.sleep(max(wait, 0.002))
+
+
+async def _flush_pass(
+    io: Port,
+    shards: Sequence[Shard],
+    flush: Flush,
+    pressure: Backpressure,
+    stopped: Callable[[], bool],
+    on_error: Callable[[Exception], None],
+) -> float:
+    """Flush at most one batch per shard. Return the seconds until the next pass."""
+    try:
+        if io.now() >= pressure.next_look:
+            await read_level(io, shards, pressure)
+        due_lists = await io.all([read_due(shard) for shard in shards])
+    except FencepostError as error:
+        on_error(error)
+        return _IDLE_POLL
+    listed_at = io.now()
+    next_pass = listed_at + _IDLE_POLL
+    for number, shard in enumerate(shards):
+        if stopped():
+            break
+        due, started, saved, more = due_lists[number], io.now(), 0, False
+        try:
+            if started - listed_at > max(_DUE_LIST_TTL, due.wait_ms / 1000) and (
+                due.items or due.wait_ms >= 0
+            ):
+                # Otherwise items that became due during a slow pass would wait for another one.
+                due = await io.run(read_due(shard))
+            if due.wait_ms >= 0:
+                next_pass = min(next_pass, started + due.wait_ms / 1000)
+            items: Sequence[str] = due.items
+            if not items and pressure.level >= Level.EAGER:
+                items = await dirty_items(io, shard, max_items(shard))
+            if items:
+                report = await flush(number, items)
+                saved = report.entries - report.stuck
+                more = len(items) == max_items(shard) or report.entries >= max_changes(shard)
+        except Exception as error:  # A failing shard must not stop the others.
+            on_error(error)
+        if more:
+            next_pass = started
+        if pressure.throttle is not None:
+            await pressure.throttle.record_visit(io, number, started, saved, more=more)
+    return next_pass - io.now()
 
 
 async def drain_all(
@@ -86,22 +138,22 @@ async def drain_all(
     flush: Flush,
     stats: FlushStats[R],
     within: float,
-    passing: tuple[type[Exception], ...] = TROUBLE,
+    retry_on: tuple[type[Exception], ...] = TRANSIENT_ERRORS,
 ) -> int:
-    """Flush everything now, due or not; how many items are left after ``within`` seconds.
+    """Flush all items, due or not, for up to ``within`` seconds. Return how many remain.
 
-    The shards share the time, in turns: one that is always busy keeps none of it from the others. An error
-    that is ``passing`` is logged, and its flush tried again until then.
+    Each shard gets a share of the time, so a busy shard cannot starve the others. Errors of the
+    types in ``retry_on`` are logged and retried.
     """
-    until = io.now() + within
+    deadline = io.now() + within
     while True:
-        left = 0
-        for others, shard in zip(reversed(range(len(shards))), shards, strict=True):
+        remaining = 0
+        for index, shard in enumerate(shards):
             now = io.now()
-            end = now + (until - now) / (others + 1)
-            left += await drain(io, shard, flush, stats, end, passing)
-        if not left or io.now() >= until:
-            return left
+            until = now + (deadline - now) / (len(shards) - index)
+            remaining += await drain(io, shard, flush, stats, until, retry_on)
+        if not remaining or io.now() >= deadline:
+            return remaining
 
 
 async def drain(
@@ -110,78 +162,58 @@ async def drain(
     flush: Flush,
     stats: FlushStats[R],
     until: float,
-    passing: tuple[type[Exception], ...] = TROUBLE,
+    retry_on: tuple[type[Exception], ...] = TRANSIENT_ERRORS,
 ) -> int:
-    """Flush a shard until its journal is empty or ``io.now()`` passes ``until``; how many items are left."""
-    while items := await dirty_items(io, shard, shard.options.batch_items):
+    """Flush a shard until it is clean or ``io.now()`` passes ``until``. Return the items left."""
+    while items := await dirty_items(io, shard, max_items(shard)):
         if io.now() >= until:
-            left: int = await io.run(commands.read("ZCARD", shard.keys.due))
-            return left
+            remaining: int = await io.run(commands.read("ZCARD", shard.keys.due))
+            return remaining
         try:
             report = await flush(shard.place.shard, items)
             if not report.entries or report.stuck < report.entries:
                 continue
-        except passing as error:
-            note(log_of(shard), stats, error)
-        # Nothing has left the journal: at once, it would be the same.
+        except retry_on as error:
+            if _count_failure(stats, error):
+                _warn(shard, "flush failed and will be retried", error)
+        # Nothing left the journal, so an immediate retry would have the same result.
         await io.sleep(0.05 + io.chance() * 0.05)
     return 0
 
 
-async def log_unflushed(shard: Shard, left: Awaitable[int]) -> None:
-    """Say what the end of a flusher leaves; it raises nothing, which would hide what its block raised."""
+async def log_unflushed(shard: Shard, final_drain: Awaitable[int]) -> None:
+    """Await a flusher's final drain and log what it leaves behind.
+
+    Errors are only logged. Raising one would hide an exception from the flusher's ``with`` block.
+    """
     try:
-        items = await left
+        items = await final_drain
     except Exception as error:
-        log_of(shard).warning(
-            "%s %r: how much is still in the journal is not known: %s",
-            shard.what,
-            shard.name,
-            error,
-            exc_info=not isinstance(error, FencepostError),
-        )
+        _warn(shard, "the final flush failed and the remaining backlog is not known", error)
         return
     if items:
-        log_of(shard).warning(
-            "%s %r: %d items are still in the journal; they are safe there and the next flusher takes them",
+        logger_of(shard).warning(
+            "%s %r: %d items are still in the journal; the next flusher will save them",
             shard.what,
             shard.name,
             items,
         )
 
 
-def log_of(shard: Shard) -> logging.Logger:
-    """Where the flushers of a journal tell of trouble."""
-    return logging.getLogger(f"fencepost.{shard.what}")
+def _count_failure(stats: FlushStats[R], error: Exception) -> bool:
+    """Count a failure. Return whether it differs from the previous one."""
+    stats.failures += 1
+    previous, stats.last_failure = stats.last_failure, f"{type(error).__name__}: {error}"
+    return stats.last_failure != previous
 
 
-def _progress(
-    log: logging.Logger, pressure: Backpressure, shard: Shard, told: float, now: float
-) -> float:
-    """Tell how a recovery goes, every few seconds until nothing waits; when it was told last, or 0."""
-    if not pressure.dirty:
-        log.info("%s %r: the flush goes on, and nothing waits any more", shard.what, shard.name)
-        return 0.0
-    if now - told < _TELL:
-        return told
-    log.info(
-        "%s %r: the flush goes on; %d items wait, the oldest for %.0f s",
+def _warn(shard: Shard, message: str, error: Exception) -> None:
+    logger_of(shard).warning(
+        "%s %r: %s: %s: %s",
         shard.what,
         shard.name,
-        pressure.dirty,
-        pressure.oldest,
+        message,
+        type(error).__name__,
+        printable(error),
+        exc_info=None if isinstance(error, FencepostError) else error,
     )
-    return now
-
-
-def note(log: logging.Logger, stats: FlushStats[R], error: Exception) -> None:
-    """Count a failure, and say it once."""
-    stats.failures += 1
-    words = f"{type(error).__name__}: {error}"
-    if words != stats.last_failure:  # once a kind: an outage of hours is not a million lines
-        log.warning(
-            "a flush failed and will be tried again: %s",
-            words,
-            exc_info=not isinstance(error, FencepostError),
-        )
-    stats.last_failure = words

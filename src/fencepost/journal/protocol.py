@@ -1,34 +1,58 @@
-"""What every journal does alike: open a shard, look what is due, claim it.
+"""Operations common to all journals: open a shard, find due items and claim them.
 
-What is guaranteed: a shard is open only while its opening record stands, which is born from an epoch
-that the source raised first; so what is lost is lost together, is noticed, and no flusher of the time
-before can save any more. Fences are drawn where the journal is read, in one script, so that their
-order is the order of readings; the source refuses an older one.
+A shard accepts changes only while its epoch record exists. The record is written only after the
+data source has stored the new epoch. If the server loses data or is replaced, the next caller
+therefore starts a new epoch, and the source rejects every flusher of an earlier one.
 
-What is not: where the source can't hold an epoch (``Epochs.epoch`` gives None), only the caller's ``least``
-tells it from those before (see ``cache.behind``).
+A claim takes a fencing token and reads the journal in one script, so the order of tokens is the
+order of reads. The source rejects an older token.
+
+If the source cannot store an epoch, only ``open_now(least=...)`` separates a new epoch from the
+earlier ones. See ``fencepost.cache.protocol.behind``.
 """
 
 from __future__ import annotations
 
+import logging
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from enum import Enum
 from typing import Any, Final, Protocol, TypeVar
 
 from fencepost._core import commands
 from fencepost._core.port import OtherServer, Port
 from fencepost._core.script import SERVER, Call, Script
-from fencepost.errors import ConfigMismatch, OutcomeUnknown, Overloaded, Refused, Unavailable
-from fencepost.journal.scripts import Closed, Due, Opened, Other, Seen
+from fencepost.errors import (
+    ConfigMismatch,
+    Denied,
+    OutcomeUnknown,
+    Overloaded,
+    Refused,
+    ServerError,
+    Unavailable,
+)
+from fencepost.journal.scripts import Closed, Due, EpochConflict, EpochRecord, Opened
 from fencepost.observe import Hook, ShardOpened
 
 R = TypeVar("R")
-TROUBLE: Final = (Unavailable, OutcomeUnknown, Overloaded)
+TRANSIENT_ERRORS: Final = (Unavailable, OutcomeUnknown, Overloaded)
+FORMAT: Final = "1"
+"""The journal format, stored in field ``v`` of the epoch record. A missing field means 1.
+
+A release that changes the format must also start a new epoch. Running processes of older releases
+then read the record again and stop.
+"""
+MAX_BATCH: Final = 1900
+"""The limit on items or changes per request.
+
+Each takes two arguments, and some managed servers reject requests with more than 3,999.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardEpoch:
-    """What a caller knows of a shard: it is open at this epoch, on this server."""
+    """The epoch at which a shard is open, and the identity of the server that it is open on."""
 
     epoch: str
     server: str
@@ -36,27 +60,43 @@ class ShardEpoch:
 
 @dataclass(frozen=True, slots=True)
 class ShardId:
-    """A shard's place at the source: ``scope`` names the journal, ``shard`` is one of ``shards``."""
+    """Identifies a shard in the data source: number ``shard`` of ``shards`` in journal ``scope``."""
 
     scope: str
     shard: int
     shards: int
 
 
+class Incident(Enum):
+    """The reason why a shard needed a new epoch. Each value is a log message."""
+
+    DATA_MISSING = (
+        "the server has lost the journal; acknowledged changes that were not flushed may be lost"
+    )
+    SERVER_CHANGED = (
+        "the server restarted or failed over; acknowledged changes that it had not yet synced or "
+        "replicated may be lost"
+    )
+    SOURCE_RESTORED = (
+        "the database is older than the cache, so it was restored or replaced; changes flushed "
+        "after that copy was made are lost"
+    )
+
+
 class Epochs(Protocol):
-    """The source's part of an opening; coroutine functions, or plain ones."""
+    """The data source's epoch storage. The methods may be plain or coroutine functions."""
 
     @property
     def epoch(self) -> Callable[[ShardId], Any]:
-        """A shard's epoch, 0 if it was never opened; None if the source can't hold one."""
+        """Return a shard's epoch, 0 if it was never opened, or None if epochs cannot be stored."""
 
     @property
     def raise_epoch(self) -> Callable[[ShardId, int, int], Any]:
-        """Set a shard's epoch if it still is the one that was seen; whether it was."""
+        """Compare and set a shard's epoch. Return whether it was set."""
 
 
 class Keys(Protocol):
-    """The keys of a shard."""
+    """A shard's epoch record, and its dirty items sorted by due time and by age."""
 
     @property
     def opening(self) -> str: ...
@@ -67,7 +107,7 @@ class Keys(Protocol):
 
 
 class Limits(Protocol):
-    """How a journal behaves."""
+    """The options that every journal has. ``LikeOptions`` documents them."""
 
     @property
     def rounds(self) -> int: ...
@@ -86,28 +126,28 @@ class Limits(Protocol):
 
 
 class Scripts(Protocol):
-    """What a shard is asked."""
+    """The scripts that every journal has."""
 
     @property
-    def look(self) -> Script[Seen]: ...
+    def look(self) -> Script[EpochRecord]: ...
     @property
-    def open(self) -> Script[Opened | Other]: ...
+    def open(self) -> Script[Opened | EpochConflict]: ...
     @property
     def due(self) -> Script[Due]: ...
 
 
 class Shard(Protocol):
-    """One shard of one journal: where it is, and how it behaves."""
+    """The keys, options and collaborators of one journal shard."""
 
     @property
     def name(self) -> str: ...
     @property
     def together(self) -> Callable[[], Awaitable[ShardEpoch | None]] | None:
-        """Opens it for all callers of a process at once; None: each by itself."""
+        """Opens the shard once for all concurrent callers. If None, each caller opens it."""
 
     @property
     def what(self) -> str:
-        """The word for what it holds, in messages."""
+        """The feature's name in messages and in its logger, such as ``"likes"``."""
 
     @property
     def keys(self) -> Keys: ...
@@ -123,93 +163,187 @@ class Shard(Protocol):
     def scripts(self) -> Scripts: ...
 
 
-def gave_up(shard: Shard, what: str) -> Overloaded:
+Flush = Callable[[int, Sequence[str]], Awaitable[Any]]
+"""Flushes items of the shard with the given number.
+
+The result has ``entries``, the number of changes read, and ``stuck``, the number of those that the
+source rejected and that remain in the journal.
+"""
+
+
+def logger_of(shard: Shard) -> logging.Logger:
+    """Return the logger of the feature that owns the shard."""
+    return logging.getLogger(f"fencepost.{shard.what}")
+
+
+def max_items(shard: Shard) -> int:
+    """Return the maximum number of items per flush."""
+    return min(shard.options.batch_items, MAX_BATCH)
+
+
+def max_changes(shard: Shard) -> int:
+    """Return the maximum number of changes per flush."""
+    return min(shard.options.batch_changes, MAX_BATCH)
+
+
+def retries_exhausted(shard: Shard, operation: str) -> Overloaded:
+    """Return the error for an operation that used all its attempts."""
     return Overloaded(
-        f"{what} met a changing shard {shard.options.rounds} times; nothing was changed by this call, try again",
+        f"{operation} conflicted with other changes to the shard {shard.options.rounds} times; "
+        "nothing was changed by this call, try again",
         retry_after=shard.options.flush_delay + 0.1,
     )
 
 
-# -- open: a shard is born from the source, and only from there
-
-
-async def open_shard(io: Port, shard: Shard) -> ShardEpoch | None:
-    """Make sure that the shard is open on this server; None if another process is at it: try again.
-
-    One caller asks the source for all who come meanwhile. Hundreds who come first would else wait for
-    its lock one after the other, until it gives up.
-    """
-    return await (shard.together() if shard.together is not None else open_now(io, shard))
-
-
-async def open_now(io: Port, shard: Shard, least: int = 0) -> ShardEpoch | None:
-    """The same, for this caller. A new epoch is greater than ``least``, too."""
-    # The source first: an opening record is right only if it equals what that said *before* it was read.
-    epoch: int | None = await io.call(shard.store.epoch, shard.place)
-    seen = await io.run(shard.scripts.look((shard.keys.opening,), (SERVER,)))
-    if seen.policy.startswith("allkeys"):
-        raise Refused(
-            f"the server's maxmemory-policy is {seen.policy}: it may evict {shard.what} that are not in SQL yet; "
-            "set it to volatile-lru or noeviction"
-        )
-    last = int(seen.epoch or 0)
-    if seen.identity == seen.server and (epoch is None or seen.epoch == str(epoch)):
-        return ShardEpoch(seen.epoch, seen.server)
-    if epoch == 0 and seen.epoch:
-        await _not_of_another(io, shard)
-    epoch = epoch or 0
-    # Raised there before the server is told: a flusher of the time before is refused from here on.
-    # Above what was seen, too: the database may be the one that was replaced by an older copy.
-    fresh = max(epoch, last, least) + 1
-    if not await io.call(shard.store.raise_epoch, shard.place, epoch, fresh):
-        await io.sleep(0.02 + io.chance() * 0.08)  # somebody else is opening
-        return None
-    try:
-        answer = await io.run(
-            shard.scripts.open((shard.keys.opening,), (seen.epoch, fresh, seen.server), seen.server)
-        )
-    except OtherServer:
-        return None
-    if isinstance(answer, Other):
-        return None
-    if shard.hook.listener is not None:
-        shard.hook.listener(ShardOpened(shard.name, shard.place.shard, fresh, seen.epoch))
-    return ShardEpoch(str(fresh), seen.server)
-
-
-async def _not_of_another(io: Port, shard: Shard) -> None:
-    """Refuse to open a journal for a source that has never heard of it, if anything waits in it.
-
-    That is a forgotten setting, most of the time: what waits would be saved to the wrong place, or
-    dropped there as changes of unknown items.
-    """
-    waiting = await io.run(commands.read("ZCARD", shard.keys.due))
-    # Asked again: another process may have opened it for the first time since.
-    if waiting and not await io.call(shard.store.epoch, shard.place):
-        raise ConfigMismatch(
-            f"{shard.what} {shard.name!r}: {waiting} items wait on this server for another database than this "
-            "one, which has never seen them, or were written without a gate. Give the right one, or drain them as "
-            f"they were written; if what they were for is gone for good, delete {shard.keys.due!r}"
-        )
-
-
-async def opened(io: Port, shard: Shard) -> ShardEpoch:
-    """The same, until it is.
+async def ensure_open(io: Port, shard: Shard) -> ShardEpoch:
+    """Open the shard, retrying on conflicts.
 
     Raises:
-        Overloaded: Other processes kept opening it.
+        Overloaded: Every attempt conflicted with another process.
     """
     for _ in range(shard.options.rounds):
         known = await open_shard(io, shard)
         if known is not None:
             return known
-    raise gave_up(shard, "an opening")
+    raise retries_exhausted(shard, "opening the journal")
 
 
-# -- claim, drain
+async def open_shard(io: Port, shard: Shard) -> ShardEpoch | None:
+    """Make one attempt to open the shard. Return None if another process interfered.
+
+    Concurrent callers share the attempt. Otherwise hundreds of them could queue for the same
+    database lock and time out.
+    """
+    return await (shard.together() if shard.together is not None else open_now(io, shard))
 
 
-def claiming(
+async def open_now(
+    io: Port,
+    shard: Shard,
+    least: int = 0,
+    on_incident: Callable[[Port, Shard, Incident, str], Awaitable[None]] | None = None,
+) -> ShardEpoch | None:
+    """Return the shard's current epoch, or start a new one. Return None after a conflict.
+
+    Args:
+        io: The port.
+        shard: The shard to open.
+        least: A new epoch will be greater than this.
+        on_incident: Called with the cause and the server identity if data may have been lost.
+
+    Raises:
+        Refused: The server may evict the journal.
+        ConfigMismatch: The journal has a newer format, or belongs to another database.
+    """
+    # The source is read first. A record is valid only if it matches what the source held earlier.
+    epoch: int | None = await io.call(shard.store.epoch, shard.place)
+    record = await read_record(io, shard)
+    await _check_eviction(io, shard, record.policy)
+    incident = await _find_incident(io, shard, epoch, record)
+    matches = epoch is None or record.epoch == str(epoch)
+    if incident is None and matches and record.identity == record.server:
+        return ShardEpoch(record.epoch, record.server)
+    if epoch == 0 and record.epoch:
+        await _check_same_source(io, shard)
+    # The server's epoch counts too, because the database may have been restored from a backup.
+    new_epoch = max(epoch or 0, int(record.epoch or 0), least) + 1
+    # The source is written first. From here on it rejects the flushers of earlier epochs.
+    if not await io.call(shard.store.raise_epoch, shard.place, epoch or 0, new_epoch):
+        await io.sleep(0.02 + io.chance() * 0.08)  # Another process is opening the shard.
+        return None
+    arguments = (record.epoch, new_epoch, record.server)
+    try:
+        reply = await io.run(shard.scripts.open((shard.keys.opening,), arguments, record.server))
+    except OtherServer:
+        return None
+    except OutcomeUnknown:
+        if incident and on_incident:  # The new record may have replaced the evidence.
+            await on_incident(io, shard, incident, record.server)
+        raise
+    # A resent request finds its own epoch. After any other conflict, the winner reports.
+    if incident and on_incident and reply in (Opened(), EpochConflict(str(new_epoch))):
+        await on_incident(io, shard, incident, record.server)
+    if isinstance(reply, EpochConflict):
+        return None
+    if shard.hook.listener is not None:
+        shard.hook.listener(ShardOpened(shard.name, shard.place.shard, new_epoch, record.epoch))
+    return ShardEpoch(str(new_epoch), record.server)
+
+
+async def read_record(io: Port, shard: Shard) -> EpochRecord:
+    """Read the shard's epoch record.
+
+    Raises:
+        ConfigMismatch: A newer version of fencepost wrote the journal.
+    """
+    record = await io.run(shard.scripts.look((shard.keys.opening,), (SERVER,)))
+    if record.format != FORMAT:
+        raise ConfigMismatch(
+            f"{shard.what} {shard.name!r}: the journal has format {record.format!r}, but this "
+            f"version supports only format {FORMAT}; upgrade fencepost. Nothing was changed"
+        )
+    return record
+
+
+async def _find_incident(
+    io: Port, shard: Shard, epoch: int | None, record: EpochRecord
+) -> Incident | None:
+    """Compare the source's epoch with the server's record, and name the side that lost data."""
+    if not record.identity:
+        return Incident.DATA_MISSING if epoch else None
+    if epoch is not None and epoch < int(record.epoch):
+        return Incident.SOURCE_RESTORED
+    # The record's token was committed before the record was read, so the source must have it.
+    committed_fence = getattr(shard.store, "committed_fence", None)
+    if (
+        record.committed_fence
+        and committed_fence is not None
+        and record.epoch == str(epoch)
+        and await io.call(committed_fence, shard.place) < record.committed_fence
+    ):
+        return Incident.SOURCE_RESTORED
+    return Incident.SERVER_CHANGED if record.identity != record.server else None
+
+
+async def _check_eviction(io: Port, shard: Shard, policy: str) -> None:
+    """Reject a server that evicts keys without a TTL."""
+    if not policy:  # Some managed servers allow INFO only outside scripts.
+        try:
+            info = await ask_server(io, shard, "INFO", "memory")
+        except (ServerError, Denied):
+            return
+        match = re.search(rb"maxmemory_policy:([\w-]+)", info)
+        policy = match[1].decode() if match else ""
+    if policy.startswith("allkeys"):
+        raise Refused(
+            f"{shard.what} {shard.name!r}: the server's maxmemory-policy is {policy}, so it may "
+            "evict changes that have not been flushed; set it to noeviction"
+        )
+
+
+async def ask_server(io: Port, shard: Shard, *command: str) -> Any:
+    """Run a read-only command without keys on the node that stores the shard."""
+    name, keys = command[0].lower(), (shard.keys.opening,)
+    return await io.run(Call(name, command, lambda reply: reply, keys, resend=True))
+
+
+async def _check_same_source(io: Port, shard: Shard) -> None:
+    """Reject a source that has never opened this shard, if the shard has pending changes.
+
+    The usual cause is a wrong database URL. The changes would be saved to the wrong database, or
+    dropped there as changes to unknown items.
+    """
+    pending = await io.run(commands.read("ZCARD", shard.keys.due))
+    # Read the epoch again, because another process may just have opened the shard.
+    if pending and not await io.call(shard.store.epoch, shard.place):
+        raise ConfigMismatch(
+            f"{shard.what} {shard.name!r}: {pending} items on this server have pending changes for "
+            "another database, or were written without a gate. Use the original database, or drain "
+            f"them with the original settings. If it no longer exists, delete {shard.keys.due!r}"
+        )
+
+
+def claim_call(
     shard: Shard,
     known: ShardEpoch,
     script: Script[Closed | R],
@@ -218,7 +352,7 @@ def claiming(
     claim_ms: int,
     limit: int,
 ) -> Call[Closed | R]:
-    """The call that draws the next fence and reads some items' journals."""
+    """Return the call that takes the next fencing token and reads the items' journals."""
     return script(
         (shard.keys.opening, shard.keys.due, *journals),
         (known.epoch, known.server, claim_ms, limit, *items),
@@ -236,43 +370,40 @@ async def claim(
     claim_ms: int,
     limit: int,
 ) -> R | None:
-    """The same, made; None if the shard must be opened anew."""
+    """Claim the items' journals. Return None if the shard must be opened again."""
     try:
-        claimed = await io.run(claiming(shard, known, script, journals, items, claim_ms, limit))
+        claimed = await io.run(claim_call(shard, known, script, journals, items, claim_ms, limit))
     except OtherServer:
         return None
     return None if isinstance(claimed, Closed) else claimed
 
 
 def read_due(shard: Shard) -> Call[Due]:
-    """The call that asks which items of a shard are due, a batch at most."""
+    """Return the call that lists up to one batch of due items."""
     options = shard.options
     longest_ms = max(1, round(max(options.flush_delay, options.claim_time) * 1000))
-    return shard.scripts.due((shard.keys.due,), (options.batch_items, longest_ms))
+    return shard.scripts.due((shard.keys.due,), (max_items(shard), longest_ms))
 
 
 async def dirty_items(io: Port, shard: Shard, limit: int = 1000) -> list[str]:
-    """Items with changes that the source does not have yet, the earliest due first."""
+    """Return up to ``limit`` items with unflushed changes, in order of due time."""
     reply = await io.run(commands.read("ZRANGE", shard.keys.due, 0, limit - 1))
     return [item.decode() for item in reply]
 
 
 async def all_dirty(io: Port, shard: Shard) -> list[str]:
-    """All of them, in no order; those that come or go meanwhile may be among them or not."""
-    found: dict[bytes, None] = {}
+    """Return every item that is dirty throughout the call, and possibly others, in any order."""
+    items: dict[bytes, None] = {}
     cursor = b"0"
     while True:
-        # By a cursor and not by place: places change when a flush puts an item off.
+        # Paging by rank would skip items, because a claim changes their due time.
         cursor, flat = await io.run(commands.read("ZSCAN", shard.keys.due, cursor, "COUNT", 1000))
-        found.update(dict.fromkeys(flat[::2]))
+        items.update(dict.fromkeys(flat[::2]))
         if cursor == b"0":
-            return [item.decode() for item in found]
+            return [item.decode() for item in items]
 
 
-Flush = Callable[[int, Sequence[str]], Awaitable[Any]]
-"""Flushes some items of a shard, by its number; its report says how many ``entries`` it read and how many
-of them are ``stuck``: still in the journal, since the source refused them."""
-
+gave_up = retries_exhausted
 
 # Names from release 0.1.0.
 Place = ShardId

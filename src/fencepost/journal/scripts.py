@@ -1,4 +1,4 @@
-"""The scripts that every journal shares: what each answers, as values."""
+"""The scripts that all journals share, and their replies as typed values."""
 
 from __future__ import annotations
 
@@ -9,41 +9,52 @@ from typing import Any, Final
 from fencepost._core.script import Script, load_script
 
 PACKAGE: Final = __package__
-"""Where snippets stand that scripts of other parts splice in."""
+"""The package whose Lua snippets other features include."""
 
 
 @dataclass(frozen=True, slots=True)
 class Closed:
-    """The shard is not open at this epoch."""
+    """The shard is not open at the caller's epoch. ``epoch`` is the current one, or empty."""
 
     epoch: str
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
-    """A shard's opening record (``epoch`` and ``identity`` are '' where there is none), and who answers."""
+class EpochRecord:
+    """A shard's epoch record, and facts about the server that returned it.
+
+    Args:
+        epoch: The stored epoch. It is empty if there is no record.
+        identity: The server that opened the epoch. It is empty if the record is incomplete.
+        server: The identity of the server that replied.
+        policy: The server's eviction policy. It is empty if scripts cannot read it.
+        format: The journal format.
+        committed_fence: The greatest fencing token known to be committed in this epoch.
+    """
 
     epoch: str
     identity: str
     server: str
     policy: str
+    format: str = "1"
+    committed_fence: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """The opening record was written."""
+    """The epoch record was written."""
 
 
 @dataclass(frozen=True, slots=True)
-class Other:
-    """The opening record is not what was seen."""
+class EpochConflict:
+    """The epoch record changed after it was read. It now holds ``epoch``."""
 
     epoch: str
 
 
 @dataclass(frozen=True, slots=True)
 class Due:
-    """Items to flush, and milliseconds until the next (-1: none waits)."""
+    """The items to flush now, and the milliseconds until another is due (-1 if there is none)."""
 
     wait_ms: int
     items: tuple[str, ...]
@@ -51,7 +62,7 @@ class Due:
 
 @dataclass(frozen=True, slots=True)
 class Journal:
-    """What one claim read of an item's journal, by field; ``whole`` if that is all of it."""
+    """The claimed (field, value) entries of one item. ``whole`` is True if there are no others."""
 
     whole: bool
     entries: tuple[tuple[str, Any], ...]
@@ -59,54 +70,59 @@ class Journal:
 
 @dataclass(frozen=True, slots=True)
 class Claimed:
-    """A batch under one fence, an item each in the order asked."""
+    """A fencing token, the server time of the claim, and a journal per requested item."""
 
     fence: int
     at_ms: int
     journals: tuple[Journal, ...]
 
 
-ANSWERS: Final[dict[str, Any]] = {"CLOSED": Closed, "OPEN": Opened, "OTHER": Other}
+ANSWERS: Final[dict[str, Any]] = {"CLOSED": Closed, "OPEN": Opened, "OTHER": EpochConflict}
 
 
-def reader(answers: dict[str, Any]) -> Callable[[list[Any]], Any]:
-    """Reads replies that begin with a word, as the record of that word."""
-    kinds = {word.encode(): (kind, 1 + len(fields(kind))) for word, kind in answers.items()}
+def reader(types: dict[str, Any]) -> Callable[[list[Any]], Any]:
+    """Return a parser that builds the dataclass which ``types`` lists for a reply's code."""
+    by_code = {code.encode(): (cls, 1 + len(fields(cls))) for code, cls in types.items()}
 
-    def read(reply: list[Any]) -> Any:
-        kind, end = kinds[reply[0]]
-        return kind(*[word.decode() if type(word) is bytes else word for word in reply[1:end]])
+    def parse(reply: list[Any]) -> Any:
+        cls, end = by_code[reply[0]]
+        return cls(*[value.decode() if type(value) is bytes else value for value in reply[1:end]])
 
-    return read
-
-
-_answer: Final = reader(ANSWERS)
+    return parse
 
 
-def claim_reader(value: Callable[[bytes], Any]) -> Callable[[list[Any]], Closed | Claimed]:
-    """Reads what a claim answers; ``value`` reads what stands in a journal's fields."""
+_parse_reply: Final = reader(ANSWERS)
 
-    def read(reply: list[Any]) -> Closed | Claimed:
+
+def claim_reader(decode: Callable[[bytes], Any]) -> Callable[[list[Any]], Closed | Claimed]:
+    """Return a parser for the claim script that converts entry values with ``decode``."""
+
+    def parse(reply: list[Any]) -> Closed | Claimed:
         if reply[0] != b"CLAIMED":
-            closed: Closed = _answer(reply)
+            closed: Closed = _parse_reply(reply)
             return closed
+        _, fence, at_ms, *batches = reply
         journals = []
-        for whole, *flat in reply[3:]:
-            entries = zip(map(bytes.decode, flat[::2]), map(value, flat[1::2]), strict=True)
+        for whole, *flat in batches:
+            entries = zip(map(bytes.decode, flat[::2]), map(decode, flat[1::2]), strict=True)
             journals.append(Journal(bool(whole), tuple(sorted(entries))))
-        return Claimed(reply[1], reply[2], tuple(journals))
+        return Claimed(fence, at_ms, tuple(journals))
 
-    return read
+    return parse
 
 
-def _due(reply: list[Any]) -> Due:
+def _parse_due(reply: list[Any]) -> Due:
     return Due(reply[0], tuple(item.decode() for item in reply[1:]))
 
 
-def _seen(reply: list[Any]) -> Seen:
-    return Seen(*(word.decode() for word in reply))
+def _parse_record(reply: list[Any]) -> EpochRecord:
+    epoch, identity, server, policy, version = map(bytes.decode, reply[:-1])
+    return EpochRecord(epoch, identity, server, policy, version, reply[-1])
 
 
-LOOK: Final[Script[Seen]] = load_script(PACKAGE, "look", _seen)
-OPEN: Final[Script[Opened | Other]] = load_script(PACKAGE, "open", _answer)
-DUE: Final[Script[Due]] = load_script(PACKAGE, "due", _due)
+LOOK: Final[Script[EpochRecord]] = load_script(PACKAGE, "look", _parse_record)
+OPEN: Final[Script[Opened | EpochConflict]] = load_script(PACKAGE, "open", _parse_reply)
+DUE: Final[Script[Due]] = load_script(PACKAGE, "due", _parse_due)
+
+Seen = EpochRecord
+Other = EpochConflict

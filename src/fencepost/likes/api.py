@@ -1,41 +1,47 @@
-"""The two faces of the like cache, side by side; the docstrings stand on the async one."""
+"""The public like APIs: ``AsyncLikes`` for asyncio and ``Likes`` for threads."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, TypeVar
 
+from fencepost._context import AsyncContext, SyncContext
+from fencepost._core import validate
 from fencepost._core.aio import AsyncPort
 from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit
 from fencepost._core.port import run_sync
+from fencepost._core.validate import Duration
 from fencepost.errors import Unavailable
 from fencepost.journal.background import in_a_task, in_a_thread
 from fencepost.journal.flusher import FlushStats, drain_all, log_unflushed
 from fencepost.journal.protocol import ShardEpoch
-from fencepost.likes.base import AuditReport, Backlog, Durability, ItemT, LikesBase
+from fencepost.likes.backlog import Backlog, read_backlog
+from fencepost.likes.base import Durability, ItemT, LikesBase
 from fencepost.likes.options import LikeOptions
-from fencepost.likes.protocol import lifecycle
+from fencepost.likes.protocol.audit import AuditReport
+from fencepost.likes.protocol.bulk import load_for_callers
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult
+from fencepost.likes.protocol.flush import FlushReport
 from fencepost.likes.protocol.lists import Page
-from fencepost.likes.protocol.state import FlushReport, LikeResult, LikeStatus
+from fencepost.likes.protocol.load import LoadRequest, LoadResult
+from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.store import Id, LikeStore, Poisoned
 
-if TYPE_CHECKING:
-    from fencepost.client import AsyncClient, Client
-
-_GROUP_MAX: Final = 1000  # callers who share a transaction
-_OPEN: Final = 3600.0  # seconds that a thread waits for an opening: as long as the database takes
-_PATIENCE: Final = 0.25
-"""Of a transaction's time: how long the next one waits for callers who come back."""
+A = TypeVar("A")
+R = TypeVar("R")
+_MAX_GROUP: Final = 1000  # Callers that share one commit, load or opening of a shard.
+_LINGER: Final = 0.25  # The fraction of a commit's duration that the next one waits for callers.
+_THREAD_WAIT: Final = 3600.0  # Threads effectively wait as long as the database driver does.
 
 
-class _Asking(AsyncPort):
-    """The port of callers: a database that hangs keeps nobody longer than a load may take.
+class _TimeoutPort(AsyncPort):
+    """A port that limits each store call, so that a hung database cannot block a request.
 
-    Only what is read before a change is asked for by it, so that nothing was applied.
+    Requests call the store only before their own change, so a timeout means "not applied".
     """
 
     def __init__(self, port: AsyncPort, limit: float) -> None:
@@ -44,35 +50,40 @@ class _Asking(AsyncPort):
 
     async def call(self, fn: Callable[..., Any], /, *args: Any) -> Any:
         try:
-            async with asyncio.timeout(self._limit) as time:
+            async with asyncio.timeout(self._limit) as timeout:
                 return await super().call(fn, *args)
         except TimeoutError:
-            if not time.expired():
+            if not timeout.expired():
                 raise
-            raise _late(self._limit) from None
+            raise _load_timeout(self._limit) from None
 
 
-def _late(limit: float) -> Unavailable:
+def _load_timeout(limit: float) -> Unavailable:
     return Unavailable(
-        f"the database did not answer within load_limit, {limit:g} s; nothing was applied"
+        f"the database did not respond within load_limit ({limit:g} s); nothing was applied"
     )
 
 
+def _time_limit(name: str, value: Duration) -> float:
+    """Return a limit in seconds. A negative one, such as an overrun deadline, counts as 0."""
+    return max(0, validate.seconds(name, value, -math.inf))
+
+
 class AsyncLikes(LikesBase):
-    """Likes of one kind of item. Make it with ``AsyncClient.likes``.
+    """Likes for one kind of item, cached in Redis and saved to SQL. Use ``AsyncClient.likes``.
 
     Args:
-        client: Whose server and namespace to use.
-        name: Names this like cache on the server and in the database.
-        store: The database side, ``fencepost.likes.SqlLikes`` or your own ``LikeStore``.
-        options: See ``LikeOptions``.
+        client: The client whose server and namespace are used.
+        name: Identifies the like cache in Redis and in the database.
+        store: ``SqlLikes``, ``AsyncSqlLikes`` or your own ``LikeStore``.
+        options: Sizes, timeouts and limits. The default is ``LikeOptions()``.
     """
 
-    _merges = True
+    _merges_likes = True
 
     def __init__(
         self,
-        client: AsyncClient,
+        client: AsyncContext,
         name: str,
         *,
         store: LikeStore,
@@ -80,400 +91,593 @@ class AsyncLikes(LikesBase):
     ) -> None:
         super().__init__(client, name, store=store, options=options)
         self._io, self._client = client.port, client
-        self._request_io = _Asking(client.port, self.options.load_limit)
+        self._request_io = _TimeoutPort(client.port, self.options.load_limit)
+        self._reports: set[asyncio.Task[None]] = set()
         self._commit_groups = [
-            AsyncGroupCommit(partial(self._commit_group, self._io, number), _GROUP_MAX, _PATIENCE)
+            AsyncGroupCommit(partial(self._commit_group, self._io, number), _MAX_GROUP, _LINGER)
             for number in range(self.options.shards)
         ]
-        self._openings = [
-            AsyncGroupCommit(partial(self._open_group, self._request_io, number), _GROUP_MAX)
+        self._open_groups = [
+            AsyncGroupCommit(partial(self._open_group, self._request_io, number), _MAX_GROUP)
             for number in range(self.options.shards)
         ]
-        self._lookups: AsyncGroupCommit[str, bool] = AsyncGroupCommit(
-            partial(self._look_up, self._io), _GROUP_MAX
-        )
-
-    async def _open_together(self, number: int) -> ShardEpoch | None:
-        limit = self.options.load_limit
-        try:
-            return await self._openings[number].join(None, limit)
-        except TimeoutError:
-            raise _late(limit) from None
-
-    async def _is_there(self, item: str) -> bool:
-        return await self._lookups.join(item, self.options.load_limit)
+        self._load_groups = [
+            AsyncGroupCommit(partial(load_for_callers, self._request_io), _MAX_GROUP)
+            for _ in range(self.options.max_loads)
+        ]
 
     async def check(self) -> None:
-        """Find out when a service starts, and not at its first like, whether this can work.
+        """Connect and verify the setup. Call this when the application starts.
 
-        Nothing is sent when a client or a like cache is made, so this is where what can't be done
-        is refused: an eviction policy that takes what is not in SQL yet, another number of shards
-        than the database knows, ``replicated="aof"`` on a server without an append-only file or
-        WAITAOF (Redis 7.2, Valkey).
+        Creating a like cache does no I/O, so problems would otherwise appear on first use. This
+        also logs a warning if Redis may have lost likes, and discards the cached state if the
+        database was restored from a backup.
 
         Raises:
-            Refused, ConfigMismatch: It can't work; the message says what to change.
-            Unavailable: Server or database can't be reached.
+            Refused: The server's eviction policy is unsafe, or it cannot do ``replicated="aof"``.
+            ConfigMismatch: The number of shards, the database or the journal format is wrong.
+            Unavailable: The database or the server could not be reached.
         """
         await self._check(self._request_io)
 
     async def set(
-        self,
-        item: Id,
-        user: Id,
-        *,
-        liked: bool,
-        durability: Durability = "behind",
+        self, item: Id, user: Id, *, liked: bool, durability: Durability = "behind"
     ) -> LikeResult:
-        """Like (or unlike) an item; absolute, so repeating it is harmless.
+        """Set whether a user likes an item. Repeating the call changes nothing.
 
         Args:
-            item: The item's id, of the type of its column.
-            user: The user's id likewise.
-            liked: What shall be.
-            durability: When to answer. ``behind``: when the server has it; the flusher brings it
-                into SQL. ``replicated``: when its replicas (or disks, see ``LikeOptions``) have it
-                too. ``committed``: when it is in SQL; all who wait are applied together and share
-                one transaction. What changes nothing waits likewise.
+            item: The item id, in the type of its column.
+            user: The user id, in the type of its column.
+            liked: True to like the item, False to unlike it.
+            durability: ``"behind"`` returns once Redis has the change, and a flusher saves it
+                later. ``"replicated"`` also waits for replicas or the disk, as set in
+                ``LikeOptions``. ``"committed"`` waits for SQL, sharing a transaction with
+                concurrent callers. A call that changes nothing waits in the same way.
 
         Returns:
-            ``LikeResult(liked, count, changed)``, as of this change.
+            The user's state, the new count, and whether the call changed anything.
 
         Raises:
-            UnknownItem: There is no such item; nothing was written.
-            Refused: An id is not of its column's type, empty, or longer than 200 bytes; or the
-                database refuses the like and was waited for: then it was undone in the cache.
-            Unavailable: Nothing was applied.
-            OutcomeUnknown: The reply was lost, or what was waited for did not come in time; repeating
-                it is harmless.
-            Overloaded: Nothing was applied: the server is out of memory, the shard kept changing, or
-                too much waits for SQL already.
+            UnknownItem: The item does not exist.
+            Refused: An id has the wrong type, is empty or exceeds 200 bytes. Or the database
+                rejected a ``"committed"`` change, which was then undone in the cache.
+            Unavailable: The server or the database could not be reached. Nothing was applied.
+            Overloaded: The server is full, the backlog is at its limit, or every attempt met a
+                conflict. Nothing was applied.
+            OutcomeUnknown: The reply was lost or the wait timed out. It is safe to call again.
         """
-        return await self._set(self._request_io, item, user, liked, durability, self._together.put)
+        return await self._set(self._request_io, item, user, liked, durability, self._batcher.put)
 
     async def like(self, item: Id, user: Id, *, durability: Durability = "behind") -> LikeResult:
-        """``set(item, user, liked=True)``."""
-        return await self._set(self._request_io, item, user, True, durability, self._together.put)
+        """Add a user's like to an item, unless it exists. Return the new state and count.
 
-    async def unlike(self, item: Id, user: Id, *, durability: Durability = "behind") -> LikeResult:
-        """``set(item, user, liked=False)``."""
-        return await self._set(self._request_io, item, user, False, durability, self._together.put)
-
-    def _in_sql(self, number: int, verdicts: Sequence[ChangeResult | None]) -> None:
-        self._commit_groups[number].answer(verdicts)
-
-    def _reopened(self, number: int) -> None:
-        task = self._io.spawn(self._report(self._io, number))
-        self._reports.add(task)
-        task.add_done_callback(self._reports.discard)
-
-    async def _can_replicate(self, number: int) -> None:
-        key = self._shards[number].keys.barrier
-        await self._client.barrier(self._copies, key).ready(key)
-
-    async def _replicated(self, number: int, server: str) -> None:
-        key = self._shards[number].keys.barrier
-        await self._client.barrier(self._copies, key).confirm(server, key)
-
-    def _joined(self, number: int, wanted: ChangeRequest) -> Awaitable[ChangeResult]:
-        return self._commit_groups[number].join(wanted, self.options.commit_wait)
-
-    async def poison(self, limit: int = 100) -> list[Poisoned]:
-        """Changes that the database refuses, set aside with its words, the newest first.
-
-        They stopped nobody else and left the journal; the cache shows what SQL has. Nobody tries them
-        again, and they stay listed: mend the cause, like again, then delete the rows of
-        ``fencepost_like_poison``. The log tells of them once a minute at most, and ``fencepost likes
-        poison`` shows them.
-        """
-        return await self._poison(self._io, limit)
-
-    async def status(self, item: Id, user: Id | None = None) -> LikeStatus:
-        """One user's state of one item, and its count. What the cache does not know is loaded.
-
-        Returns:
-            ``LikeStatus(liked, count)``; ``liked`` is False without a user.
+        ``durability`` selects when the call returns: once the change is in Redis (``"behind"``), on
+        its replicas or its disk (``"replicated"``), or in SQL (``"committed"``).
 
         Raises:
-            UnknownItem: There is no such item.
-            Refused, Unavailable, OutcomeUnknown, Overloaded: As for ``set``; no like was changed.
+            UnknownItem: The item does not exist.
+            Refused: An id is invalid, or the database rejected a ``"committed"`` change.
+            Unavailable, Overloaded: Nothing was applied.
+            OutcomeUnknown: The change may have been applied. It is safe to call again.
+        """
+        return await self._set(self._request_io, item, user, True, durability, self._batcher.put)
+
+    async def unlike(self, item: Id, user: Id, *, durability: Durability = "behind") -> LikeResult:
+        """Remove a user's like from an item, if it exists. Return the new state and count.
+
+        ``durability`` selects when the call returns: once the change is in Redis (``"behind"``), on
+        its replicas or its disk (``"replicated"``), or in SQL (``"committed"``).
+
+        Raises:
+            UnknownItem: The item does not exist.
+            Refused: An id is invalid, or the database rejected a ``"committed"`` change.
+            Unavailable, Overloaded: Nothing was applied.
+            OutcomeUnknown: The change may have been applied. It is safe to call again.
+        """
+        return await self._set(self._request_io, item, user, False, durability, self._batcher.put)
+
+    async def status(self, item: Id, user: Id | None = None) -> LikeStatus:
+        """Return an item's like count and whether ``user`` likes it, including pending changes.
+
+        Raises:
+            UnknownItem: The item does not exist.
+            Refused: An id is invalid.
+            Unavailable, OutcomeUnknown, Overloaded: The read failed. No like was changed.
         """
         return await self._status(self._request_io, item, user)
 
     async def status_many(
         self, items: Iterable[ItemT], user: Id | None = None
     ) -> dict[ItemT, LikeStatus]:
-        """The same of many items, in their order: one write and one round trip when all are warm.
+        """Return each item's like count and whether ``user`` likes it, in the given order.
 
-        Items that do not exist are left out.
+        Cached items take one round trip in total, and the others are loaded together. Items that do
+        not exist are omitted.
         """
         return await self._status_many(self._request_io, items, user)
 
     async def likers(self, item: Id, limit: int = 50, after: str | None = None) -> Page[Id]:
-        """Who likes an item, the newest first.
+        """Return a page of the users who like an item, newest first.
 
-        What is not in SQL yet leads the first page, so that one may be longer than ``limit``. Where more
-        than 2,000 changes of the item wait, the rows are shown as they are. Where the rows have no time
-        (``liked_at=None``) the list goes by id, and what led the first page may stand on a later one again.
+        Pending likes are prepended to the first page, which can therefore exceed ``limit``. If the
+        item has more than 2,000 pending changes, only its rows are listed. With ``liked_at=None``
+        the order is by id, and a pending like can appear again on a later page.
 
         Args:
-            item: The item's id.
-            limit: 1 to 1,000 rows.
-            after: The cursor of the page before; None begins.
-
-        Returns:
-            ``Page(items, after)``; ``after`` is None on the last page. Rows that come meanwhile
-            move nothing below the cursor.
+            item: The item id.
+            limit: The number of rows, from 1 to 1,000.
+            after: The ``after`` cursor of the previous page, or None for the first page.
 
         Raises:
-            Refused: The limit or the cursor is wrong.
-            Unavailable: The database or the server can't be reached.
+            Refused: The id, the limit or the cursor is invalid.
+            Unavailable: The database or the server could not be reached.
         """
         return await self._likers(self._request_io, item, limit, after)
 
-    async def liked_by(self, user: Id, limit: int = 50, after: str | None = None) -> Page[Id]:
-        """What a user likes, the newest first; each is verified, so none is shown that is not liked.
+    async def liked_by(
+        self, user: Id, limit: int = 50, after: str | None = None, *, pending: bool = False
+    ) -> Page[Id]:
+        """Return a page of the items that a user likes, newest first.
 
-        What is not in SQL yet is shown where a hint tells of it (``LikeOptions(hints=True)``), and
-        after its flush otherwise. Args, Returns and Raises as for ``likers``; a page may be shorter
-        than ``limit`` where likes were just taken back.
-        """
-        return await self._liked_by(self._request_io, user, limit, after)
-
-    async def invalidate(self, item: Id) -> None:
-        """Call this after somebody wrote an item's rows past fencepost: they are read anew.
-
-        What is owed to SQL is kept, and flushed before the item is read.
-        """
-        key, number = self._find(item)
-        await lifecycle.invalidate(self._io, self._shards[number], key)
-
-    async def forget_item(self, item: Id, remove: Callable[[], Any] | None = None) -> None:
-        """Delete an item with its likes, and what the database refused of it, so that nothing brings them back.
+        Items that the user has unliked are never listed, so a page can be shorter than ``limit``.
+        A new like appears after its flush, unless ``pending`` or ``LikeOptions.hints`` is set.
 
         Args:
-            item: The item's id.
-            remove: Deletes the item's row and its likes in your own way (a plain or a coroutine
-                function); None lets the store do it.
+            user: The user id.
+            limit: The number of rows, from 1 to 1,000.
+            after: The ``after`` cursor of the previous page, or None for the first page.
+            pending: Prepend unflushed likes to the first page, in approximate order. This searches
+                the journals of about 2,000 recently changed items at most.
+
+        Raises:
+            Refused: The id, the limit or the cursor is invalid.
+            Unavailable: The database or the server could not be reached.
+        """
+        return await self._liked_by(self._request_io, user, limit, after, pending)
+
+    async def invalidate(self, item: Id) -> None:
+        """Drop an item from the cache. Call this after changing its rows directly in SQL.
+
+        Pending changes are kept, and are flushed before the item is loaded again.
+        """
+        await self._invalidate(self._io, item)
+
+    async def forget_item(self, item: Id, remove: Callable[[], Any] | None = None) -> None:
+        """Delete an item with its likes, its pending changes and its dead letters.
+
+        If the database rejects the deletion, its error propagates and all likes are kept.
+
+        Args:
+            item: The item id.
+            remove: A function that deletes the item and its like rows, and commits. It should lock
+                or delete the item's row first, to exclude flushes. By default the store does this.
 
         Raises:
             Unavailable, Overloaded: Nothing was applied.
-            OutcomeUnknown: It may be half done; call it again, that is harmless.
+            OutcomeUnknown: The item may be deleted but still cached. Call again to finish.
         """
         await self._forget_item(self._io, item, remove)
 
     async def forget_user(self, user: Id) -> int:
-        """Take back all likes of a user who leaves, in the cache and in SQL; how many there were.
+        """Remove a user's likes and dead letters from the cache and SQL. Return the likes removed.
 
-        What the database refused of the user (``poison()``) is deleted, too. A like of this user that
-        comes meanwhile stays: stop those first.
+        Block the user's requests first, because a like that arrives during the call may remain.
 
         Raises:
-            Refused: The database refuses to delete some; the message says how many, and all others are gone.
-            Unavailable, OutcomeUnknown, Overloaded: It may be half done; call it again, that is harmless,
-                and counts what was left.
+            Unavailable, Overloaded: Nothing was changed.
+            OutcomeUnknown: Some likes may remain. Call again to remove and count the rest.
+            Refused: The database rejected some deletions. All other likes were removed.
         """
         return await self._forget_user(self._io, user)
+
+    async def poison(self, limit: int = 100) -> list[Poisoned]:
+        """Return up to ``limit`` changes that the database rejected, newest first.
+
+        These dead letters were undone in the cache and are never retried. Fix the cause, repeat the
+        changes, and delete their rows from ``fencepost_like_poison``.
+        """
+        return await self._poison(self._io, limit)
 
     async def audit(
         self, sample: int | None = None, *, progress: Callable[[int], None] | None = None
     ) -> AuditReport:
-        """Compare cache, journal, rows and counts, each item at one moment, while traffic runs.
+        """Report differences between cached likes, rows and counts. This is safe under traffic.
 
         Args:
-            sample: How many items, chosen by chance, and about as many of those that are owed to
-                SQL; None is all.
-            progress: Called after each item with how many were compared.
-
-        Returns:
-            ``AuditReport(items, differences)``; each ``Difference`` says where it comes from, as far
-            as that shows.
+            sample: Check this many random items, and about as many with pending changes. None checks
+                all items.
+            progress: Called with the number of items checked so far.
 
         Raises:
-            Unavailable: The database or the server can't be reached.
-            Overloaded: Flushers kept coming between.
+            Unavailable: The database or the server could not be reached.
+            Overloaded: Every attempt to read an item conflicted with a flush.
         """
         return await self._audit(self._io, sample, False, progress)
 
     async def repair(
         self, sample: int | None = None, *, progress: Callable[[int], None] | None = None
     ) -> AuditReport:
-        """The same, and mend what is found: counts are set to their rows, wrong headers are dropped.
+        """Set wrong counts to their number of rows, and drop wrong cached state.
 
-        Each is mended in the transaction that found it, so no flusher comes between. The report says
-        what was found.
+        This is safe under traffic. The report lists the differences found before the repair.
+
+        Args:
+            sample: Check this many random items, and about as many with pending changes. None checks
+                all items.
+            progress: Called with the number of items checked so far.
+
+        Raises:
+            Unavailable: The database or the server could not be reached.
+            Overloaded: Every attempt to read an item conflicted with a flush.
         """
         return await self._audit(self._io, sample, True, progress)
 
     async def backlog(self) -> Backlog:
-        """How many items wait for their flush, and for how many seconds the oldest does."""
-        return await self._backlog(self._io)
+        """Return the number of unflushed items and changes, and the age of the oldest."""
+        return await read_backlog(self._io, self._shards)
 
-    async def drain(self, within: float = 10.0) -> int:
-        """Flush everything now; how many items are left after ``within`` seconds.
+    async def drain(self, within: Duration = 10.0) -> int:
+        """Flush all pending changes now. Return the number of items left after ``within``.
 
-        A database that hangs is not waited for any longer; by the sync face it is, as long as its
-        driver waits.
+        The time limit holds even if the database hangs.
         """
-        until = self._io.now() + within
+        limit = _time_limit("within", within)
+        deadline = self._io.now() + limit
 
         async def flush(number: int, items: Sequence[str]) -> FlushReport:
             try:
-                async with asyncio.timeout(until - self._io.now()):
+                async with asyncio.timeout(deadline - self._io.now()):
                     return await self._flush(self._io, number, items)
             except TimeoutError:
-                raise Unavailable(f"not flushed within {within:g} s") from None
+                raise Unavailable(f"not flushed within {limit:g} s") from None
 
-        return await drain_all(self._io, self._shards, flush, self._flushing, within)
+        return await drain_all(self._io, self._shards, flush, self._flush_stats, limit)
 
     @contextlib.asynccontextmanager
-    async def flusher(self, *, drain: float = 5.0) -> AsyncIterator[FlushStats[FlushReport]]:
-        """Flush in the background while the block runs; any number of processes may.
+    async def flusher(self, *, drain: Duration = 5.0) -> AsyncIterator[FlushStats[FlushReport]]:
+        """Save changes to SQL in a background task while the ``with`` block runs.
+
+        Any number of processes can run a flusher. Failures are logged and retried.
 
         Args:
-            drain: Seconds that the end of the block may take to flush what is left; what is left
-                then is logged, safe in the journal, and taken by the next flusher.
+            drain: How long to flush when the block exits. Anything left is logged and stays in the
+                journal for the next flusher.
         """
+        limit = _time_limit("drain", drain)
         try:
-            async with in_a_task(self.name, self._work(self._io)):
-                yield self._flushing
+            async with in_a_task(self.name, self._flush_loop(self._io)):
+                yield self._flush_stats
         finally:
-            await log_unflushed(self._shards[0], self.drain(drain))
+            await log_unflushed(self._shards[0], self.drain(limit))
+
+    async def _join_open(self, number: int) -> ShardEpoch | None:
+        return await self._join_with_limit(self._open_groups[number], None)
+
+    async def _join_load(self, requests: Sequence[LoadRequest]) -> Sequence[LoadResult]:
+        group = self._load_groups[self._load_group_index(requests)]
+        return await self._join_with_limit(group, requests)
+
+    async def _join_with_limit(self, group: AsyncGroupCommit[A, R], request: A) -> R:
+        try:
+            return await group.join(request, self.options.load_limit)
+        except TimeoutError as error:
+            raise _load_timeout(self.options.load_limit) from error
+
+    def _join_commit(self, number: int, request: ChangeRequest) -> Awaitable[ChangeResult]:
+        return self._commit_groups[number].join(request, self.options.commit_wait)
+
+    def _on_commit(self, number: int, results: Sequence[ChangeResult | None]) -> None:
+        self._commit_groups[number].answer(results)
+
+    def _on_new_epoch(self, number: int) -> None:
+        task = self._io.spawn(self._report_losses(self._io, number))
+        self._reports.add(task)
+        task.add_done_callback(self._reports.discard)
+
+    async def _check_replication(self, number: int) -> None:
+        key = self._shards[number].keys.barrier
+        await self._client.barrier(self._replication, key).ready(key)
+
+    async def _wait_for_replication(self, number: int, server: str) -> None:
+        key = self._shards[number].keys.barrier
+        await self._client.barrier(self._replication, key).confirm(server, key)
+
+
+def _thread_group(
+    work: Callable[[Sequence[A]], Awaitable[Sequence[R]]], linger: float = 0.0
+) -> GroupCommit[A, R]:
+    return GroupCommit(lambda batch: run_sync(work(batch)), _MAX_GROUP, linger)
 
 
 class Likes(LikesBase):
-    """The sync face of ``AsyncLikes``, for threads. Make it with ``Client.likes``."""
+    """Likes for one kind of item, cached in Redis and saved to SQL. Use ``Client.likes``.
+
+    An instance can be shared between threads.
+
+    Args:
+        client: The client whose server and namespace are used.
+        name: Identifies the like cache in Redis and in the database.
+        store: ``SqlLikes`` or your own ``LikeStore``.
+        options: Sizes, timeouts and limits. The default is ``LikeOptions()``.
+    """
 
     def __init__(
-        self, client: Client, name: str, *, store: LikeStore, options: LikeOptions | None = None
+        self,
+        client: SyncContext,
+        name: str,
+        *,
+        store: LikeStore,
+        options: LikeOptions | None = None,
     ) -> None:
         super().__init__(client, name, store=store, options=options)
         self._io, self._client = client.port, client
+        shards = range(self.options.shards)
         self._commit_groups = [
-            GroupCommit(partial(self._commit_now, number), _GROUP_MAX, _PATIENCE)
-            for number in range(self.options.shards)
+            _thread_group(partial(self._commit_group, self._io, number), _LINGER)
+            for number in shards
         ]
-        self._openings: list[GroupCommit[None, ShardEpoch | None]] = [
-            GroupCommit(partial(self._open_now, number), _GROUP_MAX)
-            for number in range(self.options.shards)
+        self._open_groups = [
+            _thread_group(partial(self._open_group, self._io, number)) for number in shards
         ]
-        self._lookups: GroupCommit[str, bool] = GroupCommit(
-            lambda items: run_sync(self._look_up(self._io, items)), _GROUP_MAX
-        )
-
-    def _open_now(self, number: int, callers: Sequence[None]) -> list[ShardEpoch | None]:
-        return run_sync(self._open_group(self._io, number, callers))
-
-    async def _open_together(self, number: int) -> ShardEpoch | None:
-        return self._openings[number].join(None, _OPEN)
-
-    async def _is_there(self, item: str) -> bool:
-        return self._lookups.join(item, self.options.load_limit)
-
-    def _commit_now(self, number: int, wanted: Sequence[ChangeRequest]) -> Sequence[ChangeResult]:
-        return run_sync(self._commit_group(self._io, number, wanted))
-
-    def _reopened(self, number: int) -> None:
-        self._io.spawn(self._report(self._io, number))
-
-    async def _can_replicate(self, number: int) -> None:
-        key = self._shards[number].keys.barrier
-        self._client.barrier(self._copies, key).ready(key)
-
-    async def _replicated(self, number: int, server: str) -> None:
-        key = self._shards[number].keys.barrier
-        self._client.barrier(self._copies, key).confirm(server, key)
-
-    async def _joined(self, number: int, wanted: ChangeRequest) -> ChangeResult:
-        return self._commit_groups[number].join(wanted, self.options.commit_wait)
+        self._load_groups = [
+            _thread_group(partial(load_for_callers, self._io))
+            for _ in range(self.options.max_loads)
+        ]
 
     def check(self) -> None:
-        """See ``AsyncLikes.check``."""
+        """Connect and verify the setup. Call this when the application starts.
+
+        Creating a like cache does no I/O, so problems would otherwise appear on first use. This
+        also logs a warning if Redis may have lost likes, and discards the cached state if the
+        database was restored from a backup.
+
+        Raises:
+            Refused: The server's eviction policy is unsafe, or it cannot do ``replicated="aof"``.
+            ConfigMismatch: The number of shards, the database or the journal format is wrong.
+            Unavailable: The database or the server could not be reached.
+        """
         run_sync(self._check(self._io))
 
     def set(
-        self,
-        item: Id,
-        user: Id,
-        *,
-        liked: bool,
-        durability: Durability = "behind",
+        self, item: Id, user: Id, *, liked: bool, durability: Durability = "behind"
     ) -> LikeResult:
-        """See ``AsyncLikes.set``."""
+        """Set whether a user likes an item. Repeating the call changes nothing.
+
+        Args:
+            item: The item id, in the type of its column.
+            user: The user id, in the type of its column.
+            liked: True to like the item, False to unlike it.
+            durability: ``"behind"`` returns once Redis has the change, and a flusher saves it
+                later. ``"replicated"`` also waits for replicas or the disk, as set in
+                ``LikeOptions``. ``"committed"`` waits for SQL, sharing a transaction with
+                concurrent callers. A call that changes nothing waits in the same way.
+
+        Returns:
+            The user's state, the new count, and whether the call changed anything.
+
+        Raises:
+            UnknownItem: The item does not exist.
+            Refused: An id has the wrong type, is empty or exceeds 200 bytes. Or the database
+                rejected a ``"committed"`` change, which was then undone in the cache.
+            Unavailable: The server or the database could not be reached. Nothing was applied.
+            Overloaded: The server is full, the backlog is at its limit, or every attempt met a
+                conflict. Nothing was applied.
+            OutcomeUnknown: The reply was lost or the wait timed out. It is safe to call again.
+        """
         return run_sync(self._set(self._io, item, user, liked, durability))
 
     def like(self, item: Id, user: Id, *, durability: Durability = "behind") -> LikeResult:
-        """See ``AsyncLikes.like``."""
+        """Add a user's like to an item, unless it exists. Return the new state and count.
+
+        ``durability`` selects when the call returns: once the change is in Redis (``"behind"``), on
+        its replicas or its disk (``"replicated"``), or in SQL (``"committed"``).
+
+        Raises:
+            UnknownItem: The item does not exist.
+            Refused: An id is invalid, or the database rejected a ``"committed"`` change.
+            Unavailable, Overloaded: Nothing was applied.
+            OutcomeUnknown: The change may have been applied. It is safe to call again.
+        """
         return run_sync(self._set(self._io, item, user, True, durability))
 
     def unlike(self, item: Id, user: Id, *, durability: Durability = "behind") -> LikeResult:
-        """See ``AsyncLikes.unlike``."""
+        """Remove a user's like from an item, if it exists. Return the new state and count.
+
+        ``durability`` selects when the call returns: once the change is in Redis (``"behind"``), on
+        its replicas or its disk (``"replicated"``), or in SQL (``"committed"``).
+
+        Raises:
+            UnknownItem: The item does not exist.
+            Refused: An id is invalid, or the database rejected a ``"committed"`` change.
+            Unavailable, Overloaded: Nothing was applied.
+            OutcomeUnknown: The change may have been applied. It is safe to call again.
+        """
         return run_sync(self._set(self._io, item, user, False, durability))
 
-    def poison(self, limit: int = 100) -> list[Poisoned]:
-        """See ``AsyncLikes.poison``."""
-        return run_sync(self._poison(self._io, limit))
-
     def status(self, item: Id, user: Id | None = None) -> LikeStatus:
-        """See ``AsyncLikes.status``."""
+        """Return an item's like count and whether ``user`` likes it, including pending changes.
+
+        Raises:
+            UnknownItem: The item does not exist.
+            Refused: An id is invalid.
+            Unavailable, OutcomeUnknown, Overloaded: The read failed. No like was changed.
+        """
         return run_sync(self._status(self._io, item, user))
 
     def status_many(
         self, items: Iterable[ItemT], user: Id | None = None
     ) -> dict[ItemT, LikeStatus]:
-        """See ``AsyncLikes.status_many``."""
+        """Return each item's like count and whether ``user`` likes it, in the given order.
+
+        Cached items take one round trip in total, and the others are loaded together. Items that do
+        not exist are omitted.
+        """
         return run_sync(self._status_many(self._io, items, user))
 
     def likers(self, item: Id, limit: int = 50, after: str | None = None) -> Page[Id]:
-        """See ``AsyncLikes.likers``."""
+        """Return a page of the users who like an item, newest first.
+
+        Pending likes are prepended to the first page, which can therefore exceed ``limit``. If the
+        item has more than 2,000 pending changes, only its rows are listed. With ``liked_at=None``
+        the order is by id, and a pending like can appear again on a later page.
+
+        Args:
+            item: The item id.
+            limit: The number of rows, from 1 to 1,000.
+            after: The ``after`` cursor of the previous page, or None for the first page.
+
+        Raises:
+            Refused: The id, the limit or the cursor is invalid.
+            Unavailable: The database or the server could not be reached.
+        """
         return run_sync(self._likers(self._io, item, limit, after))
 
-    def liked_by(self, user: Id, limit: int = 50, after: str | None = None) -> Page[Id]:
-        """See ``AsyncLikes.liked_by``."""
-        return run_sync(self._liked_by(self._io, user, limit, after))
+    def liked_by(
+        self, user: Id, limit: int = 50, after: str | None = None, *, pending: bool = False
+    ) -> Page[Id]:
+        """Return a page of the items that a user likes, newest first.
+
+        Items that the user has unliked are never listed, so a page can be shorter than ``limit``.
+        A new like appears after its flush, unless ``pending`` or ``LikeOptions.hints`` is set.
+
+        Args:
+            user: The user id.
+            limit: The number of rows, from 1 to 1,000.
+            after: The ``after`` cursor of the previous page, or None for the first page.
+            pending: Prepend unflushed likes to the first page, in approximate order. This searches
+                the journals of about 2,000 recently changed items at most.
+
+        Raises:
+            Refused: The id, the limit or the cursor is invalid.
+            Unavailable: The database or the server could not be reached.
+        """
+        return run_sync(self._liked_by(self._io, user, limit, after, pending))
 
     def invalidate(self, item: Id) -> None:
-        """See ``AsyncLikes.invalidate``."""
-        key, number = self._find(item)
-        run_sync(lifecycle.invalidate(self._io, self._shards[number], key))
+        """Drop an item from the cache. Call this after changing its rows directly in SQL.
+
+        Pending changes are kept, and are flushed before the item is loaded again.
+        """
+        run_sync(self._invalidate(self._io, item))
 
     def forget_item(self, item: Id, remove: Callable[[], Any] | None = None) -> None:
-        """See ``AsyncLikes.forget_item``."""
+        """Delete an item with its likes, its pending changes and its dead letters.
+
+        If the database rejects the deletion, its error propagates and all likes are kept.
+
+        Args:
+            item: The item id.
+            remove: A function that deletes the item and its like rows, and commits. It should lock
+                or delete the item's row first, to exclude flushes. By default the store does this.
+
+        Raises:
+            Unavailable, Overloaded: Nothing was applied.
+            OutcomeUnknown: The item may be deleted but still cached. Call again to finish.
+        """
         run_sync(self._forget_item(self._io, item, remove))
 
     def forget_user(self, user: Id) -> int:
-        """See ``AsyncLikes.forget_user``."""
+        """Remove a user's likes and dead letters from the cache and SQL. Return the likes removed.
+
+        Block the user's requests first, because a like that arrives during the call may remain.
+
+        Raises:
+            Unavailable, Overloaded: Nothing was changed.
+            OutcomeUnknown: Some likes may remain. Call again to remove and count the rest.
+            Refused: The database rejected some deletions. All other likes were removed.
+        """
         return run_sync(self._forget_user(self._io, user))
+
+    def poison(self, limit: int = 100) -> list[Poisoned]:
+        """Return up to ``limit`` changes that the database rejected, newest first.
+
+        These dead letters were undone in the cache and are never retried. Fix the cause, repeat the
+        changes, and delete their rows from ``fencepost_like_poison``.
+        """
+        return run_sync(self._poison(self._io, limit))
 
     def audit(
         self, sample: int | None = None, *, progress: Callable[[int], None] | None = None
     ) -> AuditReport:
-        """See ``AsyncLikes.audit``."""
+        """Report differences between cached likes, rows and counts. This is safe under traffic.
+
+        Args:
+            sample: Check this many random items, and about as many with pending changes. None checks
+                all items.
+            progress: Called with the number of items checked so far.
+
+        Raises:
+            Unavailable: The database or the server could not be reached.
+            Overloaded: Every attempt to read an item conflicted with a flush.
+        """
         return run_sync(self._audit(self._io, sample, False, progress))
 
     def repair(
         self, sample: int | None = None, *, progress: Callable[[int], None] | None = None
     ) -> AuditReport:
-        """See ``AsyncLikes.repair``."""
+        """Set wrong counts to their number of rows, and drop wrong cached state.
+
+        This is safe under traffic. The report lists the differences found before the repair.
+
+        Args:
+            sample: Check this many random items, and about as many with pending changes. None checks
+                all items.
+            progress: Called with the number of items checked so far.
+
+        Raises:
+            Unavailable: The database or the server could not be reached.
+            Overloaded: Every attempt to read an item conflicted with a flush.
+        """
         return run_sync(self._audit(self._io, sample, True, progress))
 
     def backlog(self) -> Backlog:
-        """See ``AsyncLikes.backlog``."""
-        return run_sync(self._backlog(self._io))
+        """Return the number of unflushed items and changes, and the age of the oldest."""
+        return run_sync(read_backlog(self._io, self._shards))
 
-    def drain(self, within: float = 10.0) -> int:
-        """See ``AsyncLikes.drain``."""
-        return run_sync(self._drain(within))
+    def drain(self, within: Duration = 10.0) -> int:
+        """Flush all pending changes now. Return the number of items left after ``within``.
+
+        A database call that hangs is not interrupted. Set timeouts in the driver.
+        """
+        return run_sync(self._drain(_time_limit("within", within)))
+
+    @contextlib.contextmanager
+    def flusher(self, *, drain: Duration = 5.0) -> Iterator[FlushStats[FlushReport]]:
+        """Save changes to SQL in a background thread while the ``with`` block runs.
+
+        Any number of processes can run a flusher. Failures are logged and retried.
+
+        Args:
+            drain: How long to flush when the block exits. Anything left is logged and stays in the
+                journal for the next flusher.
+        """
+        limit = _time_limit("drain", drain)
+        try:
+            with in_a_thread(self.name, self._flush_loop(self._io)):
+                yield self._flush_stats
+        finally:
+            run_sync(log_unflushed(self._shards[0], self._drain(limit)))
 
     def _drain(self, within: float) -> Awaitable[int]:
         flush = partial(self._flush, self._io)
-        return drain_all(self._io, self._shards, flush, self._flushing, within)
+        return drain_all(self._io, self._shards, flush, self._flush_stats, within)
 
-    @contextlib.contextmanager
-    def flusher(self, *, drain: float = 5.0) -> Iterator[FlushStats[FlushReport]]:
-        """See ``AsyncLikes.flusher``; here it is a thread."""
-        try:
-            with in_a_thread(self.name, self._work(self._io)):
-                yield self._flushing
-        finally:
-            run_sync(log_unflushed(self._shards[0], self._drain(drain)))
+    async def _join_open(self, number: int) -> ShardEpoch | None:
+        return self._open_groups[number].join(None, _THREAD_WAIT)
+
+    async def _join_load(self, requests: Sequence[LoadRequest]) -> Sequence[LoadResult]:
+        return self._load_groups[self._load_group_index(requests)].join(requests, _THREAD_WAIT)
+
+    async def _join_commit(self, number: int, request: ChangeRequest) -> ChangeResult:
+        return self._commit_groups[number].join(request, self.options.commit_wait)
+
+    def _on_new_epoch(self, number: int) -> None:
+        self._io.spawn(self._report_losses(self._io, number))
+
+    async def _check_replication(self, number: int) -> None:
+        key = self._shards[number].keys.barrier
+        self._client.barrier(self._replication, key).ready(key)
+
+    async def _wait_for_replication(self, number: int, server: str) -> None:
+        key = self._shards[number].keys.barrier
+        self._client.barrier(self._replication, key).confirm(server, key)

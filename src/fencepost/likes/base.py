@@ -1,207 +1,221 @@
-"""What both faces of the like cache share: each call, once, over a port.
-
-Where an item lives, what is known of its shard, and what this process told its users.
-"""
+"""The state and logic that the sync and async like APIs share."""
 
 from __future__ import annotations
 
 import contextlib
-import logging
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar
 from uuid import UUID
 
-from fencepost._core import commands, keys
-from fencepost._core.port import OtherServer, Port
+from fencepost._context import ClientContext
+from fencepost._core import commands, keys, validate
+from fencepost._core.group_commit import copy_error
+from fencepost._core.port import Port
 from fencepost._core.sampling import Sampler
-from fencepost.errors import FencepostError, Overloaded, Refused, UnknownItem
+from fencepost.errors import FencepostError, Overloaded, Refused
 from fencepost.journal.background import Work
-from fencepost.journal.backpressure import Backpressure, Level, read_level, score_of
+from fencepost.journal.backpressure import Backpressure, Level, read_level
 from fencepost.journal.flusher import FlushStats, flush_forever
-from fencepost.journal.protocol import ShardId, all_dirty, open_now
-from fencepost.likes.batching import MAX_CHANGES_PER_CALL, LikeBatcher
+from fencepost.journal.loss import LossLog
+from fencepost.journal.protocol import ShardEpoch, ShardId, ensure_open, open_now, read_record
+from fencepost.journal.throttle import Throttle
+from fencepost.likes.backlog import Backlog
+from fencepost.likes.batching import LikeBatcher
 from fencepost.likes.ledger import EpochTable, Ledger, report_lost
-from fencepost.likes.options import LikeOptions
-from fencepost.likes.protocol import audit, durable, lifecycle, lists
-from fencepost.likes.protocol import state as protocol
-from fencepost.likes.protocol.audit import Difference
+from fencepost.likes.options import MAX_CHANGES_PER_CALL, LikeOptions
+from fencepost.likes.protocol import bulk, durable, lifecycle, lists, state, users
+from fencepost.likes.protocol.audit import AuditReport, audit_all
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult, Outcome
+from fencepost.likes.protocol.flush import FlushReport, flush_items
 from fencepost.likes.protocol.lists import Page
-from fencepost.likes.protocol.shard import RateLimiter
-from fencepost.likes.protocol.state import (
-    FlushReport,
-    LikeResult,
-    LikeStatus,
-    Shard,
-    ShardEpoch,
-    dirty_items,
-)
-from fencepost.likes.scripts import read_version
+from fencepost.likes.protocol.load import LoadRequest, LoadResult
+from fencepost.likes.protocol.shard import RateLimiter, Shard
+from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.stats import LikeCounters
 from fencepost.likes.store import Id, LikeStore, Poisoned
 from fencepost.observe import OnceAMinute
 from fencepost.wire.replication import ReplicationRequirement
 
-if TYPE_CHECKING:
-    from fencepost.client import AsyncClient, Client
+__all__ = ["DURABILITIES", "AuditReport", "Backlog", "Durability", "ItemT", "LikesBase"]
 
-log = logging.getLogger("fencepost.likes")
 ItemT = TypeVar("ItemT", int, str, UUID)
 Durability = Literal["behind", "replicated", "committed"]
-"""When a like is answered; see ``AsyncLikes.set``."""
+"""Where a change must be stored before the call returns. See ``AsyncLikes.set``."""
 DURABILITIES: Final = ("behind", "replicated", "committed")
 
 
-@dataclass(frozen=True, slots=True)
-class Backlog:
-    """What is not in SQL yet.
+class LikesBase(ABC):
+    """Implements each operation once, over a port. Subclasses supply the ways to wait.
 
-    Args:
-        items: How many items wait.
-        oldest: For how many seconds the oldest of them does.
-        changes: How many changes they are, counted over the first thousand items a shard.
+    Attributes:
+        name: The name of the like cache.
+        options: Its options.
     """
 
-    items: int
-    oldest: float
-    changes: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class AuditReport:
-    """How many items were compared, and what was not as it should be (before a repair)."""
-
-    items: int
-    differences: tuple[Difference, ...]
-
-
-class LikesBase(ABC):
-    """What both faces share: where an item lives, and what is known of its shard."""
-
-    _merges = False  # whether likes that come together go together
+    _merges_likes = False
 
     def __init__(
-        self,
-        client: AsyncClient | Client,
-        name: str,
-        *,
-        store: LikeStore,
-        options: LikeOptions | None,
+        self, client: ClientContext, name: str, *, store: LikeStore, options: LikeOptions | None
     ) -> None:
         self.name = name
-        self.options = options or LikeOptions()
+        self.options = options = options or LikeOptions()
         self._namespace = client.namespace
         self._store = store
-        count = self.options.shards
         self._counters = LikeCounters(client.hook)
-        hook = self._counters.hook()
-        # The namespace, too: where two share a database, neither may refuse what the other wrote.
+        count, hook = options.shards, self._counters.hook()
+        # The scope includes the namespace, so that two namespaces can share a database.
         scope = f"likes:{keys.escape(client.namespace)}:{keys.escape(name)}"
-        unknown, telling = RateLimiter(self.options.unknown_rate), OnceAMinute()  # of all shards
+        limiter = RateLimiter(options.unknown_rate)
+        rejection_log, orphan_log = OnceAMinute(), OnceAMinute()
         self._shards = [
             Shard(
                 name,
                 keys.like_shard(client.namespace, name, number),
                 ShardId(scope, number, count),
                 store,
-                self.options,
+                options,
                 hook,
-                unknown=unknown,
-                is_there=self._is_there,
-                telling=telling,
-                together=partial(self._open_together, number),
+                unknown_limiter=limiter,
+                rejection_log=rejection_log,
+                orphan_log=orphan_log,
+                shared_load=partial(self._load_one, number),
+                together=partial(self._join_open, number),
             )
             for number in range(count)
         ]
         self._tap: Sampler | None = client.taps.add(self, f"likes:{keys.escape(name)}")
-        self._joins = [partial(self._joined, number) for number in range(count)]
-        self._known = EpochTable(count, self._reopened)
+        self._commit_joiners = [partial(self._join_commit, number) for number in range(count)]
+        self._known = EpochTable(count, self._on_new_epoch)
         self._ledger = Ledger(count)
-        self._looks_around = False
-        self._reports: set[Any] = set()
-        self._flushing = FlushStats(FlushReport())
+        self._loss_log = LossLog()
+        self._checking_all_shards = False
+        self._flush_stats = FlushStats(FlushReport())
         self._sets = self._changes = self._groups = 0
-        self._together = LikeBatcher(MAX_CHANGES_PER_CALL)
-        self._pressure = Backpressure(self.options, count)
-        self._copies = ReplicationRequirement(
-            self.options.replicas, self.options.replicated, self.options.replicated_wait
+        self._batcher = LikeBatcher(MAX_CHANGES_PER_CALL)
+        self._throttle = Throttle(
+            f"{self._shards[0].keys.tag}:T", options.throttle_after, options.batch_changes
+        )
+        self._pressure = Backpressure(options, count, throttle=self._throttle)
+        self._replication = ReplicationRequirement(
+            options.replicas, options.replicated, options.replicated_wait
         )
 
+    def stats(self) -> dict[str, Any]:
+        """Return this process's counters and its latest view of the backlog.
+
+        * Writes: ``sets`` (calls), ``changes`` (calls that changed a state), ``throttled`` (calls
+          delayed for the flusher), ``merged`` (calls that shared a request), ``merges`` (those
+          requests), ``groups`` (group commits).
+        * Flushes: ``flushes``, ``flush_seconds``, ``flush_buckets`` (a cumulative histogram),
+          ``flush_refused`` (outdated fencing token or epoch), ``passes``, ``failures``,
+          ``last_failure`` and the fields of ``FlushReport``.
+        * Loads: ``cold_loads``, ``dirty_drains`` (items that had to be flushed before a load).
+        * Problems: ``differences`` (found by audits), ``lost`` (acknowledged changes found lost).
+        * Backlog: ``dirty`` (items), ``oldest`` (seconds), ``pressure`` (``calm``, ``eager``,
+          ``join`` or ``refuse``).
+        """
+        flushes = asdict(self._flush_stats)
+        return {
+            "sets": self._sets,
+            "changes": self._changes,
+            "throttled": self._throttle.pauses,
+            "merged": self._batcher.callers,
+            "merges": self._batcher.calls,
+            "groups": self._groups,
+            "lost": self._ledger.lost,
+            **flushes.pop("done"),
+            **flushes,
+            "dirty": self._pressure.dirty,
+            "oldest": self._pressure.oldest,
+            "pressure": self._pressure.level.name.lower(),
+            **self._counters.as_dict(),
+        }
+
+    # Implemented by the sync and async APIs.
+
     @abstractmethod
-    async def _open_together(self, number: int) -> ShardEpoch | None:
-        """Open a shard; all who wait for that share it."""
+    async def _join_open(self, number: int) -> ShardEpoch | None:
+        """Wait for a shared run of ``_open_group``."""
+
+    @abstractmethod
+    async def _join_load(self, requests: Sequence[LoadRequest]) -> Sequence[LoadResult]:
+        """Wait for a shared run of ``bulk.load_for_callers``."""
+
+    @abstractmethod
+    def _join_commit(self, number: int, request: ChangeRequest) -> Awaitable[ChangeResult]:
+        """Wait for a shared run of ``_commit_group``."""
+
+    def _on_commit(self, number: int, results: Sequence[ChangeResult | None]) -> None:  # noqa: B027
+        """Optionally release a group's callers before their changes have left the journal."""
+
+    @abstractmethod
+    def _on_new_epoch(self, number: int) -> None:
+        """Run ``_report_losses`` in the background."""
+
+    @abstractmethod
+    async def _check_replication(self, number: int) -> None:
+        """Raise ``Refused`` if the shard's server cannot meet the replication requirement."""
+
+    @abstractmethod
+    async def _wait_for_replication(self, number: int, server: str) -> None:
+        """Wait until the writes that ``server`` has acknowledged meet the requirement."""
+
+    # Shards
+
+    def _find(self, item: Any) -> tuple[str, int]:
+        """Return an item's key and its shard number."""
+        key = self._store.item_key(item)
+        return key, keys.shard_number(key, len(self._shards))
+
+    async def _open(self, io: Port, number: int) -> ShardEpoch:
+        known = self._known[number] = await ensure_open(io, self._shards[number])
+        return known
 
     async def _open_group(
         self, io: Port, number: int, callers: Sequence[None]
     ) -> list[ShardEpoch | None]:
-        return [await open_now(io, self._shards[number])] * len(callers)
+        return [await open_now(io, self._shards[number], on_incident=self._loss_log)] * len(callers)
 
-    @abstractmethod
-    async def _is_there(self, item: str) -> bool:
-        """Whether an item exists, looked up together with all that others ask for."""
+    async def _check(self, io: Port) -> None:
+        if self.options.replicated == "aof":
+            await self._check_replication(0)
+        pending = await io.all([commands.read("ZCARD", shard.keys.due) for shard in self._shards])
+        for number in range(len(self._shards)):
+            await self._check_format(io, number)
+        # Start with the largest backlog. It rejects a wrong database before anything is changed.
+        for number in sorted(range(len(pending)), key=lambda number: -pending[number]):
+            await self._open(io, number)
 
-    async def _look_up(self, io: Port, items: Sequence[str]) -> Sequence[bool]:
-        ids = {item: self._store.item_id(item) for item in items}
-        there = set(await io.call(self._store.existing, [*ids.values()]))
-        return [ids[item] in there for item in items]
+    async def _check_format(self, io: Port, number: int) -> None:
+        """Reject a newer journal format. Unlike opening the shard, this does not need SQL."""
+        if self._known[number] is None:
+            await read_record(io, self._shards[number])
 
-    @abstractmethod
-    def _reopened(self, number: int) -> None:
-        """A shard was opened at a new epoch: what was told and is lost shall be reported."""
-
-    async def _report(self, io: Port, number: int) -> None:
-        """Report what was lost of a shard; and look at the others, which nobody may ask for a while."""
+    async def _report_losses(self, io: Port, number: int) -> None:
+        """Report a shard's lost changes, and check the other shards, which may be idle."""
         await report_lost(io, self._shards[number], self._ledger)
-        if self._looks_around:
+        if self._checking_all_shards:
             return
-        self._looks_around = True
+        self._checking_all_shards = True
         try:
-            for other, shard in enumerate(self._shards):
-                if self._ledger.told(other):
-                    with contextlib.suppress(FencepostError):  # who asks for it will be told
-                        self._known[other] = await protocol.opened(io, shard)
+            for other in range(len(self._shards)):
+                if self._ledger.has_changes(other):
+                    with contextlib.suppress(FencepostError):  # Its next caller will retry.
+                        await self._open(io, other)
         finally:
-            self._looks_around = False
+            self._checking_all_shards = False
 
     def _heat(self, calls: dict[str, tuple[int, int]]) -> dict[str, str]:
-        """Hot items: their likes go together, as those of all items do."""
-        return {item: "merged" for item, (_, writes) in calls.items() if writes and self._merges}
-
-    def _find(self, item: Any) -> tuple[str, int]:
-        key = self._store.item_key(item)
-        return key, keys.shard_number(key, len(self._shards))
-
-    def stats(self) -> dict[str, Any]:
-        """What this process counted since it began, and what it saw of the backlog last.
-
-        Counters: ``sets`` and ``changes``; ``merged`` (likes of one item that went together) and
-        ``merges`` (in so many calls); ``flushes`` (transactions), ``flush_seconds`` and
-        ``flush_buckets`` (how many took at most so many seconds), ``entries`` and ``changed`` (what
-        they read and the rows that changed), ``orphans``, ``poison``, ``stuck`` (refused, each time,
-        and still in the journal), ``flush_refused`` (an older fence or epoch), ``passes`` and
-        ``failures`` of the flusher, ``groups`` of ``committed``;
-        ``cold_loads``, ``dirty_drains`` (an item without header was flushed by who asked for it),
-        ``differences`` (of audits), ``lost``. Seen: ``dirty`` items, ``oldest`` seconds, ``pressure``.
-        """
-        flat = asdict(self._flushing)
-        mine = {
-            "sets": self._sets,
-            "changes": self._changes,
-            "merged": self._together.callers,
-            "merges": self._together.calls,
-            "groups": self._groups,
-            "lost": self._ledger.lost,
+        """Name the mitigation for each hot item. Merging is always on, so nothing changes."""
+        return {
+            item: "merged" for item, (_, writes) in calls.items() if writes and self._merges_likes
         }
-        pressure = {
-            "dirty": self._pressure.dirty,
-            "oldest": self._pressure.oldest,
-            "pressure": self._pressure.level.name.lower(),
-        }
-        return {**mine, **flat.pop("done"), **flat, **pressure, **self._counters.told()}
+
+    # Writes
 
     async def _set(
         self,
@@ -210,286 +224,195 @@ class LikesBase(ABC):
         user: Any,
         liked: bool,
         durability: Durability,
-        put: protocol.SendChange = protocol.send_change,
+        send: state.SendChange = state.send_change,
     ) -> LikeResult:
         if not isinstance(liked, bool):
-            raise Refused(f"liked is True or False, got {liked!r}")
+            raise Refused(f"liked must be True or False, got {liked!r}")
         key, number = self._find(item)
-        who = self._store.user_key(user)
-        if durability not in DURABILITIES:
-            raise Refused(f"durability is one of {', '.join(DURABILITIES)}, got {durability!r}")
+        user_key = self._store.user_key(user)
+        if durability != "behind":
+            validate.choice("durability", durability, DURABILITIES)
         if self._tap is not None:
             self._tap.see(key, True)
-        shard = self._shards[number]
-        known: ShardEpoch | None = self._known[number] or await self._opened(io, number)
-        if self._pressure.level and self._pressure.level is Level.REFUSE:
-            await self._look(io)
-            if self._pressure.level is Level.REFUSE:
-                raise self._pressure.refusal()
+        if self._throttle.active and durability != "committed":
+            await self._throttle.pause(io)
+        shard, pressure = self._shards[number], self._pressure
+        known: ShardEpoch | None = self._known[number] or await self._open(io, number)
+        # The level is nearly always CALM, which is falsy. That avoids slow enum lookups.
+        if pressure.level and pressure.level is Level.REFUSE:
+            await self._poll_backlog(io)
+            if pressure.level is Level.REFUSE:
+                raise pressure.refusal()
         before = known
         if durability == "behind":
             result = None
-            if self._pressure.level and self._pressure.level >= Level.JOIN:
-                result, known = await self._slow_down(
-                    io, number, known, ChangeRequest(key, who, liked, False)
-                )
+            if pressure.level and pressure.level >= Level.JOIN:
+                request = ChangeRequest(key, user_key, liked, must_commit=False)
+                result, known = await self._set_under_pressure(io, number, known, request)
             if result is None:
-                result, known = await protocol.set_like(io, shard, known, key, who, liked, put)
+                result, known = await state.set_like(io, shard, known, key, user_key, liked, send)
         elif durability == "replicated":
-            await self._can_replicate(number)
-            result, known = await protocol.set_like(io, shard, known, key, who, liked, put)
+            await self._check_replication(number)
+            result, known = await state.set_like(io, shard, known, key, user_key, liked, send)
             self._known[number] = known
-            await self._replicated(number, known.server)
+            await self._wait_for_replication(number, known.server)
         else:
             result, known = await durable.set_committed(
-                io, shard, known, key, who, liked, self._joins[number]
+                io, shard, known, key, user_key, liked, self._commit_joiners[number]
             )
-        if known is not before:  # not what a group has learned meanwhile
+        if known is not before:  # Otherwise keep what a concurrent call may have stored.
             self._known[number] = known
-        if self.options.hints and result.changed and liked:
-            with contextlib.suppress(FencepostError):  # the like is applied, hint or not
-                await io.all(lists.hint(self._hint(who), key, time.time()))
         self._sets += 1
         if result.changed:
             self._changes += 1
-            self._ledger.note(number, key, who, result.version)
-        if io.now() >= self._pressure.next_look:  # asked here, too: a call less
-            await self._look(io)
+            self._ledger.record(number, key, user_key, result.version)
+            if liked and self.options.hints:
+                with contextlib.suppress(FencepostError):  # The like itself has been applied.
+                    await io.all(lists.hint(self._hint(user_key), key, time.time()))
+        if io.now() >= pressure.next_look:  # Checked here too, to avoid creating a coroutine.
+            await self._poll_backlog(io)
         return result
 
-    async def _check(self, io: Port) -> None:
-        if self.options.replicated == "aof":
-            await self._can_replicate(0)
-        waiting = await io.all([commands.read("ZCARD", one.keys.due) for one in self._shards])
-        # The fullest: there another database is refused, if that is what we were given.
-        await self._opened(io, waiting.index(max(waiting)))
-
-    async def _opened(self, io: Port, number: int) -> ShardEpoch:
-        """What is known of a shard, and kept, whatever the call that asks for it ends with."""
-        known = self._known[number]
-        if known is None:
-            known = await protocol.opened(io, self._shards[number])
-            self._known[number] = known
-        return known
-
-    async def _look(self, io: Port) -> None:
-        """See now and then how much waits for SQL."""
+    async def _poll_backlog(self, io: Port) -> None:
         if io.now() >= self._pressure.next_look:
-            with contextlib.suppress(FencepostError):  # what this is beside will tell
+            with contextlib.suppress(FencepostError):  # Only the caller's own request may fail it.
                 await read_level(io, self._shards, self._pressure)
 
-    async def _slow_down(
-        self, io: Port, number: int, known: ShardEpoch | None, wanted: ChangeRequest
+    async def _set_under_pressure(
+        self, io: Port, number: int, known: ShardEpoch | None, request: ChangeRequest
     ) -> tuple[LikeResult | None, ShardEpoch | None]:
-        """Under pressure a caller waits for a commit; None where there is none to be had."""
+        """Apply a change and wait for its commit. Return no result if it must be sent normally."""
         if io.now() < self._pressure.no_join_before:
             return None, known
-        join, shard = self._joins[number], self._shards[number]
+        join, shard = self._commit_joiners[number], self._shards[number]
         try:
-            verdict, known = await durable.set_in_group(io, shard, known, wanted, join)
+            change, known = await durable.set_in_group(io, shard, known, request, join)
         except Overloaded:
-            verdict = ChangeResult(Outcome.UNKNOWN)
-        if verdict.outcome is Outcome.UNKNOWN:
+            change = ChangeResult(Outcome.UNKNOWN)
+        if change.outcome is Outcome.UNKNOWN:  # Commits are failing, so stop waiting for a while.
             self._pressure.no_join_before = io.now() + 1.0
-        return verdict.result, known
-
-    @abstractmethod
-    async def _can_replicate(self, number: int) -> None:
-        """Refuse what can't be replicated as it is asked for, before anything is changed."""
-
-    @abstractmethod
-    async def _replicated(self, number: int, server: str) -> None:
-        """Return when what ``server`` answered for a shard is where it shall be."""
-
-    @abstractmethod
-    def _joined(self, number: int, wanted: ChangeRequest) -> Awaitable[ChangeResult]:
-        """Wait for the group commit of a shard."""
-
-    async def _flush(self, io: Port, number: int, items: Sequence[str]) -> FlushReport:
-        report, self._known[number] = await protocol.flush_items(
-            io, self._shards[number], self._known[number], items
-        )
-        self._flushing.done += report
-        return report
-
-    def _work(self, io: Port) -> Work:
-        """What a flusher does."""
-        flush = partial(self._flush, io)
-        return partial(flush_forever, io, self._shards, flush, self._flushing, self._pressure)
+        return change.result, known
 
     async def _commit_group(
-        self, io: Port, number: int, wanted: Sequence[ChangeRequest]
+        self, io: Port, number: int, requests: Sequence[ChangeRequest]
     ) -> Sequence[ChangeResult]:
-        verdicts, report, self._known[number] = await durable.commit_group(
-            io, self._shards[number], self._known[number], wanted, partial(self._in_sql, number)
+        results, report, self._known[number] = await durable.commit_group(
+            io,
+            self._shards[number],
+            self._known[number],
+            requests,
+            partial(self._on_commit, number),
         )
         self._groups += 1
-        self._flushing.done += report
-        return verdicts
+        self._flush_stats.done += report
+        return results
 
-    def _in_sql(self, number: int, verdicts: Sequence[ChangeResult | None]) -> None:  # noqa: B027
-        """Changes of a group are in SQL; what follows is for the journal, and nobody waits for it."""
+    async def _flush(self, io: Port, number: int, items: Sequence[str]) -> FlushReport:
+        report, self._known[number] = await flush_items(
+            io, self._shards[number], self._known[number], items
+        )
+        self._flush_stats.done += report
+        return report
 
-    async def _poison(self, io: Port, limit: int) -> list[Poisoned]:
-        _positive("limit", limit)
-        return list(await io.call(self._store.poison, self._shards[0].place, limit))
+    def _flush_loop(self, io: Port) -> Work:
+        flush = partial(self._flush, io)
+        return partial(flush_forever, io, self._shards, flush, self._flush_stats, self._pressure)
+
+    # Reads
+
+    def _load_group_index(self, requests: Sequence[LoadRequest]) -> int:
+        """Choose one of ``max_loads`` queues. All callers of an item choose the same one."""
+        return keys.shard_number(requests[0].item, self.options.max_loads)
+
+    async def _load_one(
+        self, number: int, known: ShardEpoch, item: str, user: str | None
+    ) -> ShardEpoch | None:
+        (result,) = await self._join_load([LoadRequest(self._shards[number], known, item, user)])
+        if isinstance(result, Exception):
+            raise copy_error(result)
+        return result
 
     async def _status(self, io: Port, item: Any, user: Any) -> LikeStatus:
         key, number = self._find(item)
-        who = None if user is None else self._store.user_key(user)
+        user_key = None if user is None else self._store.user_key(user)
         if self._tap is not None:
             self._tap.see(key)
-        known = await self._opened(io, number)
-        result, self._known[number] = await protocol.status(
-            io, self._shards[number], known, key, who
-        )
-        return result
+        before = self._known[number] or await self._open(io, number)
+        status, known = await state.status(io, self._shards[number], before, key, user_key)
+        if known is not before:
+            self._known[number] = known
+        return status
 
     async def _status_many(
         self, io: Port, items: Iterable[ItemT], user: Any
     ) -> dict[ItemT, LikeStatus]:
-        who = None if user is None else self._store.user_key(user)
-        wanted = {item: self._find(item) for item in items}
+        user_key = None if user is None else self._store.user_key(user)
+        located = {item: self._find(item) for item in items}
         if self._tap is not None:
-            for key, _ in wanted.values():
+            for key, _ in located.values():
                 self._tap.see(key)
-        open_now = [(item, key, n, await self._opened(io, n)) for item, (key, n) in wanted.items()]
-        found: dict[ItemT, LikeStatus] = {}
-        missing: set[ItemT] = set()
-        try:
-            replies = await io.all(
-                [protocol.peek(self._shards[n], known, key, who) for _, key, n, known in open_now]
-            )
-        except OtherServer:
-            replies = []
-        for (item, key, _, known), fields in zip(open_now, replies, strict=False):
-            try:
-                status = protocol.read_header(fields, known, key)
-            except UnknownItem:
-                missing.add(item)
-                continue
-            if status is not None:
-                found[item] = status
-        for item, (key, n) in wanted.items():
-            if item not in found and item not in missing:
-                with contextlib.suppress(UnknownItem):
-                    found[item], self._known[n] = await protocol.status(
-                        io, self._shards[n], self._known[n], key, who
-                    )
-        return {item: found[item] for item in wanted if item in found}
+        statuses = await bulk.status_many(
+            io, self._shards, self._known, dict(located.values()), user_key, self._join_load
+        )
+        return {item: statuses[key] for item, (key, _) in located.items() if key in statuses}
 
     async def _likers(self, io: Port, item: Any, limit: int, after: str | None) -> Page[Id]:
         key, number = self._find(item)
-        return await lists.likers(
-            io, self._shards[number], key, limit, lists.read_cursor(after, limit)
-        )
-
-    async def _liked_by(self, io: Port, user: Any, limit: int, after: str | None) -> Page[Id]:
         cursor = lists.read_cursor(after, limit)
-        who = self._store.user_key(user)
-        new: list[Id] = []
-        if after is None and self.options.hints:  # before the rows, as in ``lists``
-            new = await self._owed_likes(io, who, limit)
-        mine = self._store.user_id(who)
-        listed = await io.call(self._store.liked_by, mine, limit + 1, cursor, new)
-        found, rows, following = lists.first_new(new, listed, limit)
-        candidates: list[Any] = [*found, *(row.id for row in rows)]
-        statuses = await self._status_many(io, candidates, user)
-        liked = [item for item in candidates if item in statuses and statuses[item].liked]
-        return Page(liked, following)
+        await self._check_format(io, number)
+        return await lists.likers(io, self._shards[number], key, limit, cursor)
 
-    async def _owed_likes(self, io: Port, who: str, limit: int) -> list[Id]:
-        """Items that a user's hint names and whose journal still holds the like, the newest first."""
-        items = [self._store.item_id(key) for key in await lists.hinted(io, self._hint(who), limit)]
-        places = [self._find(item) for item in items]
-        versions = await io.all(
-            [
-                commands.hmget(self._shards[number].keys.journal(key), keys.field_of(who))
-                for key, number in places
-            ]
-        )
-        return [
-            item
-            for item, (version,) in zip(items, versions, strict=True)
-            if version is not None and read_version(version)[0]
-        ]
+    async def _liked_by(
+        self, io: Port, user: Any, limit: int, after: str | None, pending: bool
+    ) -> Page[Id]:
+        cursor, user_key = lists.read_cursor(after, limit), self._store.user_key(user)
+        new: list[Id] = []
+        # The journals are read before the rows, for the reason given in `lists`.
+        if after is None and (pending or self.options.hints):
+            if self.options.hints:
+                recent = await lists.hinted(io, self._hint(user_key), limit)
+            else:
+                recent = await lists.recently_dirty(io, self._shards)
+            for number in {keys.shard_number(key, len(self._shards)) for key in recent}:
+                await self._check_format(io, number)
+            new = await lists.pending_likes(io, self._shards, recent, user_key)
+        user_id = self._store.user_id(user_key)
+        listed = await io.call(self._store.liked_by, user_id, limit + 1, cursor, new)
+        unflushed, rows, next_cursor = lists.split_page(new, listed, limit)
+        candidates: list[Any] = [*unflushed, *(row.id for row in rows)]
+        statuses = await self._status_many(io, candidates, user)  # This hides pending unlikes.
+        return Page([item for item, status in statuses.items() if status.liked], next_cursor)
 
     def _hint(self, user: str) -> str:
         return keys.like_hint(self._namespace, self.name, user)
 
+    # Maintenance
+
+    async def _invalidate(self, io: Port, item: Any) -> None:
+        key, number = self._find(item)
+        await self._check_format(io, number)
+        await lifecycle.invalidate(io, self._shards[number], key)
+
     async def _forget_item(self, io: Port, item: Any, remove: Callable[[], Any] | None) -> None:
         key, number = self._find(item)
+        shard = self._shards[number]
         self._known[number] = await lifecycle.forget_item(
-            io, self._shards[number], self._known[number], key, remove
+            io, shard, self._known[number], key, remove
         )
-        await lifecycle.forget_refused(io, self._shards[number], key)
+        await lifecycle.forget_dead_letters(io, shard, key)
 
     async def _forget_user(self, io: Port, user: Any) -> int:
-        return await lifecycle.forget_user(
-            io, self._shards, self._known, self._store.user_key(user)
-        )
+        return await users.forget_user(io, self._shards, self._known, self._store.user_key(user))
+
+    async def _poison(self, io: Port, limit: int) -> list[Poisoned]:
+        validate.integer("limit", limit, 1)
+        return list(await io.call(self._store.poison, self._shards[0].place, limit))
 
     async def _audit(
-        self,
-        io: Port,
-        sample: int | None,
-        repair: bool,
-        progress: Callable[[int], None] | None,
+        self, io: Port, sample: int | None, repair: bool, progress: Callable[[int], None] | None
     ) -> AuditReport:
         if sample is not None:
-            _positive("sample", sample)
-        seen, found = 0, []
-        owed = dict.fromkeys(await self._owed(io, sample))
-        page: list[Id] = [*owed]
-        after, more = None, True
-        while True:
-            for item in page:
-                key, number = self._find(item)
-                differences, self._known[number] = await audit.audit_item(
-                    io, self._shards[number], self._known[number], key, repair=repair
-                )
-                found += differences
-                self._counters.differences += len(differences)
-                seen += 1
-                if progress is not None:
-                    progress(seen)
-            if not more:
-                return AuditReport(seen, tuple(found))
-            if sample is None:
-                rows = await io.call(self._store.items, 200, after)
-                after, more = rows[-1] if rows else None, len(rows) == 200
-            else:
-                rows, more = await io.call(self._store.sample, sample), False
-            page = [item for item in rows if item not in owed]
-
-    async def _owed(self, io: Port, sample: int | None) -> list[Id]:
-        """Items that wait for SQL: all, or about as many as a sample has."""
-        found: list[Id] = []
-        for shard in self._shards:
-            if sample is None:
-                items = await all_dirty(io, shard)
-            else:
-                items = await dirty_items(io, shard, -(-sample // len(self._shards)))
-            found += map(self._store.item_id, items)
-        return found
-
-    async def _backlog(self, io: Port) -> Backlog:
-        sizes = await io.all([commands.read("ZCARD", one.keys.due) for one in self._shards])
-        firsts = await io.all(
-            [commands.read("ZRANGE", one.keys.since, 0, 0, "WITHSCORES") for one in self._shards]
-        )
-        changes = 0
-        for shard, size in zip(self._shards, sizes, strict=True):
-            if size:
-                items = await dirty_items(io, shard)
-                journals = [commands.read("HLEN", shard.keys.journal(item)) for item in items]
-                changes += sum(await io.all(journals))
-        seconds, micros = await io.run(commands.read("TIME"))
-        now = int(seconds) + int(micros) / 1e6
-        since = [float(score_of(first)) / 1000 for first in firsts if first]
-        return Backlog(sum(sizes), max(0.0, now - min(since)) if since else 0.0, changes)
-
-
-def _positive(name: str, number: Any) -> None:
-    if not isinstance(number, int) or number < 1:
-        raise Refused(f"{name} is a whole number from 1, got {number!r}")
+            validate.integer("sample", sample, 1)
+        report = await audit_all(io, self._shards, self._known, sample, repair, progress)
+        self._counters.differences += len(report.differences)
+        return report

@@ -8,16 +8,13 @@ whom, and ``set_many.lua`` for the order.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from fencepost._core.port import Port
 from fencepost._core.tick_batch import TickBatcher
 from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.protocol.state import Shard, send_change, send_changes
 from fencepost.likes.scripts import SetReply
-
-MAX_CHANGES_PER_CALL: Final = 256
-"""Likes a call: the server does nothing else meanwhile."""
 
 
 class _Like(NamedTuple):

@@ -7,10 +7,16 @@ from typing import Any, Final, TypeAlias
 
 from fencepost._core.script import Script, load_script
 from fencepost.journal import scripts as journal
-from fencepost.journal.scripts import Claimed, Closed, Due, Opened, Other, Seen
+from fencepost.journal.scripts import Claimed, Closed, Due, EpochConflict, EpochRecord, Opened
 
 HEADER_FIELD: Final = "#"
 """The token field of a load of the whole header; every other field is a user."""
+
+# The metadata fields of a header. The scripts also keep "#born", the time of the load.
+EPOCH: Final = "#e"
+COUNT: Final = "#n"
+FULL: Final = "#full"  # Present if the header holds every liker.
+GONE: Final = "#gone"  # Present if the header is a tombstone.
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,8 +154,8 @@ _claim: Final = journal.claim_reader(bytes.decode)
 class Scripts:
     """All scripts of a like cache; tests put others in their place to see a guard matter."""
 
-    look: Script[Seen]
-    open: Script[Opened | Other]
+    look: Script[EpochRecord]
+    open: Script[Opened | EpochConflict]
     set: Script[SetReply]
     set_many: Script[list[SetReply]]
     begin: Script[Closed | Gone | Dirty | Token]

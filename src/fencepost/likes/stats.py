@@ -54,7 +54,7 @@ class LikeCounters:
         if self.client.listener is not None:
             self.client.listener(event)
 
-    def told(self) -> dict[str, Any]:
+    def as_dict(self) -> dict[str, Any]:
         """For ``stats()``; ``flush_buckets`` holds how many flushes took at most so many seconds."""
         below, buckets = 0, {}
         for most in FLUSH_BUCKETS:

@@ -17,11 +17,9 @@ from typing import Any, Self
 
 from sqlalchemy import (
     Column,
-    DateTime,
     Engine,
     Integer,
     MetaData,
-    String,
     Table,
     create_engine,
     event,
@@ -40,6 +38,7 @@ from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.state import FlushReport, LikeStatus, Shard, ShardEpoch
 from fencepost.likes.scripts import SCRIPTS, Scripts
 from fencepost.likes.store import LikeStore, ShardId
+from fencepost.sql.types import TIMESTAMP, exact_string
 from fencepost.testing import Play, PlayError, SimPort
 
 Actor = Callable[[SimPort], Coroutine[Any, Any, Any]]
@@ -57,8 +56,8 @@ likes_table = Table(
     "activities_likes",
     metadata,
     Column("activity_id", Integer, primary_key=True),
-    Column("user_id", String(64), primary_key=True),
-    Column("liked_at", DateTime(timezone=True)),
+    Column("user_id", exact_string(64), primary_key=True),
+    Column("liked_at", TIMESTAMP),
 )
 TABLES: dict[str, Any] = {
     "item": activities.c.id,

@@ -3,7 +3,12 @@
 -- replication history is somebody else. Where an ACL forbids INFO only the greeting counts.
 local function elsewhere(server)
   if server == '?' then return false end
-  local process, replication = redis.pcall('INFO', 'server'), redis.pcall('INFO', 'replication')
-  if type(process) ~= 'string' or type(replication) ~= 'string' then return false end
-  return process:match('run_id:(%x+)') .. ':' .. replication:match('master_replid:(%x+)') ~= server
+  local function differs(expected, section, pattern)
+    local info = redis.pcall('INFO', section)
+    local actual = type(info) == 'string' and info:match(pattern)
+    return actual and expected ~= '' and actual ~= expected
+  end
+  local run_id, replication_id = server:match('^([^:]*):?(.*)$')
+  return differs(run_id, 'server', 'run_id:(%S+)')
+    or differs(replication_id, 'replication', 'master_replid:(%S+)')
 end

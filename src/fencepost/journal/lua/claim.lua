@@ -1,7 +1,7 @@
 -- claim: draw the next fence and read some items' journals, in one step; nothing is removed.
 -- KEYS   opening {shard}:E, due {shard}:Q, journal {shard}:P:{item}…
 -- ARGV   epoch, server, push_ms, limit, item…
--- needs: opened, identity, now
+-- needs: opened, identity, now, allow_oom
 -- flags: allow-oom
 -- resend: harmless, a second claim draws a greater fence
 -- ->     CLOSED epoch
@@ -13,6 +13,7 @@ local epoch, server, push_ms, limit = ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4
 local refusal = closed(opening, epoch)
 if refusal then return refusal end
 if elsewhere(server) then return {'CLOSED', ''} end
+allow_oom(opening)
 
 -- Up to limit entries of all items together. A journal that is longer gives some of them: what is
 -- acked is removed, so the next claim gets others.

@@ -10,5 +10,7 @@ local seen, epoch, server = ARGV[1], ARGV[2], ARGV[3]
 
 local current = redis.call('HGET', opening, 'e') or ''
 if current ~= seen then return {'OTHER', current} end
-redis.call('HSET', opening, 'e', epoch, 'f', 0, 's', 0, 'id', server)
+-- Deleting first also lets the script write on a full Redis 6.2.
+redis.call('HDEL', opening, 'c')
+redis.call('HSET', opening, 'e', epoch, 'f', 0, 's', 0, 'id', server, 'v', 1)
 return {'OPEN'}

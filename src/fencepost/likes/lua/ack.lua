@@ -1,7 +1,7 @@
 -- ack: remove from the journal exactly what was committed, and let a clean header expire again.
 -- KEYS   opening {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
 --        since {shard}:D, tokens {shard}:G:{item}
--- ARGV   epoch, item, gone, claimed_ms, delay_ms, ttl_ms, max_age_ms, gone_ms,
+-- ARGV   epoch, item, gone, claimed_ms, delay_ms, ttl_ms, max_age_ms, gone_ms, fence,
 --        user_and_version…
 -- needs: opened, now
 -- flags: allow-oom
@@ -13,6 +13,7 @@ local opening, header, journal, due, since, tokens = KEYS[1], KEYS[2], KEYS[3], 
 local epoch, item, gone = ARGV[1], ARGV[2], ARGV[3]
 local claimed_ms, delay_ms = ARGV[4], ARGV[5]
 local ttl_ms, max_age_ms, gone_ms = ARGV[6], ARGV[7], ARGV[8]
+local fence = ARGV[9]
 
 local refusal = closed(opening, epoch)
 if refusal then return refusal end
@@ -21,7 +22,10 @@ local known = redis.call('HMGET', header, '#born', '#gone')
 redis.call('HLEN', journal) redis.call('ZSCORE', due, item) redis.call('ZSCORE', since, item)
 -- A load that read SQL before this commit must not fill after it; loads of other users may.
 redis.call('HDEL', tokens, '#')
-for i = 9, #ARGV, 1000 do -- 500 users at once: three commands for all of them; unpack has no room for thousands
+-- If SQL is later found with a lower fencing token, it was restored from a backup.
+local committed = redis.call('HGET', opening, 'c') or 0
+if tonumber(fence) > tonumber(committed) then redis.call('HSET', opening, 'c', fence) end
+for i = 10, #ARGV, 1000 do -- 500 users at once: three commands for all of them; unpack has no room for thousands
   local users, done = {}, {}
   for j = i, math.min(i + 998, #ARGV), 2 do users[#users + 1] = ARGV[j] end
   local stands = redis.call('HMGET', journal, unpack(users))

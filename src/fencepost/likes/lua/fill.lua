@@ -1,6 +1,6 @@
 -- fill: write what a load read, where its token still stands; what is known is never overwritten.
 -- KEYS   opening {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, tokens {shard}:G:{item}
--- ARGV   epoch, token, field, count, full, ttl_ms, gone_ms, user_and_state…
+-- ARGV   epoch, token, field, count, full, ttl_ms, gone_ms, states
 -- needs: opened, now
 -- resend: harmless, a second one finds everything known
 -- ->     CLOSED epoch   epoch is that of the snapshot: an older snapshot fills nothing
@@ -11,6 +11,7 @@
 local opening, header, journal, tokens = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local epoch, token, field = ARGV[1], ARGV[2], ARGV[3]
 local count, full, ttl_ms, gone_ms = ARGV[4], ARGV[5], ARGV[6], ARGV[7]
+local states = cjson.decode(ARGV[8])
 
 local refusal = closed(opening, epoch)
 if refusal then return refusal end
@@ -30,6 +31,6 @@ if not known then
   redis.call('HSET', header, '#e', epoch, '#n', count, '#born', now())
   redis.call('PEXPIRE', header, ttl_ms)
 end
-for i = 8, #ARGV, 2 do redis.call('HSETNX', header, ARGV[i], ARGV[i + 1]) end
+for i = 1, #states, 2 do redis.call('HSETNX', header, states[i], states[i + 1]) end
 if full == '1' then redis.call('HSET', header, '#full', 1) end
 return {'FILLED', redis.call('HLEN', header)}

@@ -1,7 +1,7 @@
 -- inspect: draw the next fence and read all that is known and owed of one item, in one step.
 -- KEYS   opening {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q
 -- ARGV   epoch, item
--- needs: opened, now
+-- needs: opened, now, allow_oom
 -- flags: allow-oom
 -- resend: harmless, a second one draws a greater fence
 -- ->     CLOSED epoch
@@ -12,6 +12,7 @@ local epoch, item = ARGV[1], ARGV[2]
 
 local refusal = closed(opening, epoch)
 if refusal then return refusal end
+allow_oom(opening)
 local listed = redis.call('ZSCORE', due, item) and 1 or 0
 -- In one script: what is read is exactly what is true at this fence.
 local known, owed = redis.call('HGETALL', header), redis.call('HGETALL', journal)

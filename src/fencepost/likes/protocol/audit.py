@@ -1,209 +1,222 @@
-"""Audit and repair: is what is shown what SQL says, plus what is still owed to it?
+"""Audit and repair: checks that the cache equals the SQL rows plus the pending changes.
 
-While traffic runs, two readings of two systems prove nothing, unless they are of one moment. So an
-audit draws a fence where it reads header and journal, then reads SQL in a transaction that raises
-the fence there. A flusher that had read before can't commit any more; one that read after has a
-greater fence, and then the audit is refused and begins again. So SQL's rows, with the journal laid
-over them, are the truth of the moment at which the header was read.
+Under traffic, the two systems must be compared as of one instant. The audit takes a fencing token
+in the script that reads an item's header and journal, and stores it in the transaction that reads
+SQL. A flusher that claimed earlier can then no longer commit. If a flusher that claimed later has
+committed, SQL rejects the audit's token and the audit retries. The rows with the journal applied
+are therefore the true state at the time when the header was read.
+
+A batch uses the lowest token of its items, which makes that argument hold for each of them.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from fencepost._core.keys import field_of, user_of
+from fencepost._core import commands
+from fencepost._core.keys import field_of, shard_number, user_of
 from fencepost._core.port import OtherServer, Port
-from fencepost.journal.scripts import Closed
+from fencepost.journal.protocol import (
+    ShardEpoch,
+    all_dirty,
+    dirty_items,
+    max_items,
+    open_shard,
+    retries_exhausted,
+)
 from fencepost.likes import scripts as s
-from fencepost.likes.protocol.state import Shard, ShardEpoch, gave_up, open_shard
-from fencepost.likes.store import Id, Inspected
+from fencepost.likes.protocol.compare import Difference, ItemState, compare, outdated_entries
+from fencepost.likes.protocol.shard import KnownEpochs, Shard
+from fencepost.likes.store import MAX_DEAD_LETTERS, Inspected, batch_method
 
-_ASIDE: Final = 10_000  # all that a store sets aside
+__all__ = ["AuditReport", "Difference", "audit_all", "audit_item"]
 
-
-@dataclass(frozen=True, slots=True)
-class Difference:
-    """Something that is not as it should be.
-
-    Args:
-        item: Of which item.
-        kind: ``rows`` (like_count is not the number of rows), ``count`` or ``heart`` (the cache shows
-            something else than SQL and the journal say), ``orphan`` (changes of an item that does not
-            exist), ``superseded`` (the journal holds what SQL has gone past), ``stranded`` (changes that
-            were due for no flush).
-        expected: What should be there.
-        found: What is.
-        explanation: Where this comes from, as far as it shows.
-    """
-
-    item: Id
-    kind: str
-    expected: str
-    found: str
-    explanation: str
+_PAGE_SIZE: Final = 1_000
+_FIELDS_PER_BATCH: Final = 5_000  # Bounds the time for which a batch blocks the shard's flushes.
 
 
 @dataclass(frozen=True, slots=True)
-class _Reading:
-    """One moment of one item: the server's side, and SQL's."""
+class AuditReport:
+    """The number of items compared, and the differences found before any repair."""
 
-    epoch: int
-    header: dict[str, str]
-    journal: dict[str, str]
-    sql: Inspected
-    listed: bool  # it was due for a flush
+    items: int
+    differences: tuple[Difference, ...]
+
+
+async def audit_all(
+    io: Port,
+    shards: Sequence[Shard],
+    epochs: KnownEpochs,
+    sample: int | None,
+    repair: bool,
+    progress: Callable[[int], None] | None,
+) -> AuditReport:
+    """Audit all items or a sample. Dirty items come first, because they may not exist in SQL."""
+    store = shards[0].store
+    found: list[Difference] = []
+    compared = 0
+
+    async def audit_page(items: Sequence[str]) -> None:
+        nonlocal compared
+        by_shard: dict[int, list[str]] = {}
+        for item in items:
+            by_shard.setdefault(shard_number(item, len(shards)), []).append(item)
+        results: dict[str, list[Difference]] = {}
+        for number, members in by_shard.items():
+            shard = shards[number]
+            sizes = await io.all([commands.read("HLEN", shard.keys.header(i)) for i in members])
+            for batch in _batches(shard, members, sizes):
+                result, epochs[number] = await audit_items(io, shard, epochs[number], batch, repair)
+                results |= result
+                for _ in batch:
+                    compared += 1
+                    if progress is not None:
+                        progress(compared)
+        found.extend(difference for item in items for difference in results[item])
+
+    dirty: list[str] = []
+    for shard in shards:
+        if sample is None:
+            dirty += await all_dirty(io, shard)
+        else:
+            dirty += await dirty_items(io, shard, -(-sample // len(shards)))
+    for start in range(0, len(dirty), _PAGE_SIZE):
+        await audit_page(dirty[start : start + _PAGE_SIZE])
+    audited, after = set(dirty), None
+    while True:
+        if sample is None:
+            ids = await io.call(store.items, _PAGE_SIZE, after)
+        else:
+            ids = await io.call(store.sample, sample)
+        await audit_page([item for item in map(store.item_key, ids) if item not in audited])
+        if sample is not None or len(ids) < _PAGE_SIZE:
+            return AuditReport(compared, tuple(found))
+        after = ids[-1]
+
+
+def _batches(shard: Shard, items: Sequence[str], sizes: Sequence[int]) -> Iterator[list[str]]:
+    limit = max_items(shard) if batch_method(shard.store, "inspect") else 1
+    batch: list[str] = []
+    fields = 0
+    for item, size in zip(items, sizes, strict=True):
+        if batch and (len(batch) == limit or fields + size > _FIELDS_PER_BATCH):
+            yield batch
+            batch, fields = [], 0
+        batch.append(item)
+        fields += size
+    yield batch
 
 
 async def audit_item(
     io: Port, shard: Shard, known: ShardEpoch | None, item: str, *, repair: bool = False
-) -> tuple[list[Difference], ShardEpoch]:
-    """Compare one item; with ``repair`` also mend it, in the same transaction and under the same fence.
+) -> tuple[list[Difference], ShardEpoch | None]:
+    """Audit one item. Return its differences and the shard's epoch."""
+    differences, known = await audit_items(io, shard, known, [item], repair)
+    return differences[item], known
 
-    Repair sets ``like_count`` to the number of rows, and drops the cached header where it was wrong.
-    What is owed to SQL stays owed, and is due for a flush from then on, repair or not.
+
+async def audit_items(
+    io: Port, shard: Shard, known: ShardEpoch | None, items: Sequence[str], repair: bool
+) -> tuple[dict[str, list[Difference]], ShardEpoch | None]:
+    """Audit items of one shard. Return the differences by item, and the shard's epoch.
+
+    ``repair`` sets each count to the number of rows, in the transaction that read it, and drops
+    wrong headers. In either mode, pending changes are kept and scheduled for a flush.
 
     Raises:
-        Overloaded: Flushers kept coming between.
+        Overloaded: Every attempt lost to a flusher.
     """
-    reading, known = await read_moment(io, shard, known, item, repair)
-    if reading.sql.count is None:
-        # Deleted between the two sides, perhaps. A deletion tells the server first: it knows by now.
-        reading, known = await read_moment(io, shard, known, item, repair)
-    superseded = gone_past(shard, reading)
-    if superseded:
-        superseded -= await refused(io, shard, item, reading)
-    differences = compare(shard, item, reading, superseded)
-    # "rows" too: a load under way may have read the count that was just mended.
-    if repair and any(one.kind in ("rows", "count", "heart") for one in differences):
-        await io.run(shard.scripts.invalidate((shard.keys.header(item), shard.keys.tokens(item))))
-    return differences, known
+    results: dict[str, list[Difference]] = {}
+    while len(results) < len(items):
+        states, known = await _read_states(io, shard, known, items[len(results) :], repair)
+        for item, state in states.items():
+            current = state
+            if state.sql.count is None:  # It may have been deleted after its header was read.
+                again, known = await _read_states(io, shard, known, [item], repair)
+                current = again[item]
+            superseded = outdated_entries(shard.store, current)
+            if superseded:
+                superseded -= await _dead_lettered(io, shard, item, current)
+            results[item] = compare(shard.store, item, current, superseded)
+            # "rows" is included because a load in progress may have read the wrong count.
+            if repair and any(found.kind in ("rows", "count", "heart") for found in results[item]):
+                await io.run(shard.invalidate_call(item))
+    return results, known
 
 
-async def read_moment(
-    io: Port, shard: Shard, known: ShardEpoch | None, item: str, repair: bool
-) -> tuple[_Reading, ShardEpoch]:
-    """Both sides of one item at one moment."""
+async def _read_states(
+    io: Port, shard: Shard, known: ShardEpoch | None, items: Sequence[str], repair: bool
+) -> tuple[dict[str, ItemState], ShardEpoch]:
+    """Read both systems for a prefix of ``items``. The prefix shrinks after each conflict."""
     keys = shard.keys
     for _ in range(shard.options.rounds):
         if known is None:
             known = await open_shard(io, shard)
             continue
+        calls = [
+            shard.scripts.inspect(
+                (keys.opening, keys.header(item), keys.journal(item), keys.due),
+                (known.epoch, item),
+                known.server,
+            )
+            for item in items
+        ]
         try:
-            found = await io.run(
-                shard.scripts.inspect(
-                    (keys.opening, keys.header(item), keys.journal(item), keys.due),
-                    (known.epoch, item),
-                    known.server,
-                )
-            )
+            cached = [reply for reply in await io.all(calls) if isinstance(reply, s.Inspection)]
         except OtherServer:
+            cached = []
+        if len(cached) < len(items):
             known = None
             continue
-        if isinstance(found, Closed):
+        rows = await _inspect_sql(io, shard, int(known.epoch), items, cached, repair)
+        if not rows[0].refused:
+            return {
+                item: ItemState(
+                    known.epoch, dict(reply.header), dict(reply.journal), reply.listed, sql
+                )
+                for item, reply, sql in zip(items, cached, rows, strict=True)
+            }, known
+        if rows[0].refused == "epoch":
             known = None
-            continue
-        header, journal = dict(found.header), dict(found.journal)
-        users = [user_of(one) for one in {*header, *journal} if not one.startswith("#")]
-        sql: Inspected = await io.call(
-            shard.store.inspect,
-            shard.place,
-            int(known.epoch),
-            found.fence,
-            shard.store.item_id(item),
-            [shard.store.user_id(user) for user in users],
-            repair,
-        )
-        if not sql.refused:
-            return _Reading(int(known.epoch), header, journal, sql, found.listed), known
-        if sql.refused == "epoch":
-            known = None
-    raise gave_up(shard, "an audit")
+        items = items[: max(1, len(items) // 4)]
+    raise retries_exhausted(shard, "an audit")
 
 
-def gone_past(shard: Shard, reading: _Reading) -> set[str]:
-    """Whose changes are older than what SQL has, and not what SQL says."""
-    liked = {field_of(shard.store.user_key(user)) for user in reading.sql.liked}
-    changes = {who: s.read_version(version) for who, version in reading.journal.items()}
-    return {
-        who
-        for who, (want, version) in changes.items()
-        # What was committed and is not acknowledged yet is old too, but then the row agrees with it.
-        if version <= reading.sql.version and want != (who in liked)
+async def _inspect_sql(
+    io: Port,
+    shard: Shard,
+    epoch: int,
+    items: Sequence[str],
+    cached: Sequence[s.Inspection],
+    repair: bool,
+) -> Sequence[Inspected]:
+    store, fence = shard.store, min(reply.fence for reply in cached)
+    users = {
+        store.item_id(item): [
+            store.user_id(user_of(field))
+            for field in dict(reply.header + reply.journal)
+            if not field.startswith(s.HEADER_FIELD)
+        ]
+        for item, reply in zip(items, cached, strict=True)
     }
+    if len(items) > 1 and (inspect_many := batch_method(store, "inspect")):
+        return list(await io.call(inspect_many, shard.place, epoch, fence, users, repair))
+    ((item_id, user_ids),) = users.items()
+    return [await io.call(store.inspect, shard.place, epoch, fence, item_id, user_ids, repair)]
 
 
-async def refused(io: Port, shard: Shard, item: str, reading: _Reading) -> set[str]:
-    """Whose changes SQL has just refused: a flusher is about to let the cache forget them."""
-    aside = await io.call(shard.store.poison, shard.place, _ASIDE)
-    mine = [one for one in aside if shard.store.item_key(one.item) == item]
-    found = {field_of(shard.store.user_key(one.user)): one.version for one in mine}
-    return {
-        who
-        for who, version in reading.journal.items()
-        if found.get(who) == s.read_version(version)[1]
+async def _dead_lettered(io: Port, shard: Shard, item: str, state: ItemState) -> set[str]:
+    """Return the journal fields that were just dead-lettered and await their acknowledgement."""
+    store = shard.store
+    versions = {
+        field_of(store.user_key(change.user)): change.version
+        for change in await io.call(store.poison, shard.place, MAX_DEAD_LETTERS)
+        if store.item_key(change.item) == item
     }
-
-
-def compare(shard: Shard, item: str, reading: _Reading, superseded: set[str]) -> list[Difference]:
-    """What is not as it should be in one reading; ``superseded`` says whose changes are of an older time."""
-    header, journal, sql = reading.header, reading.journal, reading.sql
-    found: list[Difference] = []
-    item_id = shard.store.item_id(item)
-
-    def differ(kind: str, expected: object, got: object, explanation: str) -> None:
-        found.append(Difference(item_id, kind, str(expected), str(got), explanation))
-
-    if journal and not reading.listed:
-        differ(
-            "stranded",
-            "due for a flush",
-            f"{len(journal)} changes that were not",
-            "the server lost the list of what is due; from now on they are",
-        )
-    if sql.count is None:
-        if journal:
-            differ(
-                "orphan",
-                "no changes",
-                f"{len(journal)} changes",
-                "the item was deleted past fencepost",
-            )
-        if "#n" in header and header.get("#e") == str(reading.epoch):
-            differ("count", "no such item", header["#n"], "the item was deleted past fencepost")
-        return found
-    if sql.count != sql.rows:
-        differ("rows", sql.rows, sql.count, "rows or like_count were written past fencepost")
-    liked = {field_of(shard.store.user_key(user)) for user in sql.liked}
-    changes = {who: s.read_version(version) for who, version in journal.items()}
-    if superseded:
-        differ(
-            "superseded",
-            "newer changes only",
-            f"{len(superseded)} that SQL has gone past",
-            "the server came back with an older journal; a flush skips them",
-        )
-    if header.get("#e") != str(reading.epoch) or "#n" not in header:
-        return found  # nothing is shown from it: it is loaded anew
-    owed = {who: want for who, (want, _) in changes.items() if who not in superseded}
-    truth = sql.rows + sum(want - (who in liked) for who, want in owed.items())
-    past = "rows were written past fencepost since the item was loaded: call invalidate() after such writes"
-    if reading.listed and not journal:
-        past = "the server lost the item's journal: these changes never came into SQL"
-    if int(header["#n"]) != truth:
-        differ("count", truth, header["#n"], past)
-    for who, state in sorted(header.items()):
-        if who.startswith("#"):
-            continue
-        want = owed.get(who, who in liked)
-        if (state == "1") != want:
-            differ("heart", f"{shard.store.user_id(user_of(who))}: {want}", f"{state == '1'}", past)
-    if (
-        not found
-        and "#full" in header
-        and sum(state == "1" for who, state in header.items() if who[0] != "#") != truth
-    ):
-        differ(
-            "heart", f"{truth} likers", "another number in a header that claims to hold all", past
-        )
-    return found
+    return {
+        field
+        for field, entry in state.journal.items()
+        if versions.get(field) == s.read_version(entry)[1]
+    }

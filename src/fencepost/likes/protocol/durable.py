@@ -26,18 +26,23 @@ from fencepost._core.keys import field_of
 from fencepost._core.port import OtherServer, Port
 from fencepost._core.script import Call
 from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Refused
-from fencepost.journal.protocol import ShardEpoch, gave_up, open_shard, opened
+from fencepost.journal.protocol import (
+    ShardEpoch,
+    ensure_open,
+    max_items,
+    open_shard,
+    retries_exhausted,
+)
 from fencepost.journal.scripts import Claimed, Closed
 from fencepost.likes import scripts as s
-from fencepost.likes.batching import MAX_CHANGES_PER_CALL
+from fencepost.likes.options import MAX_CHANGES_PER_CALL
 from fencepost.likes.protocol.flush import Flush, FlushReport, claim_call, flush_batch
-from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.load import load
+from fencepost.likes.protocol.shard import Shard, unknown_item
 from fencepost.likes.protocol.state import (
     LikeResult,
-    load,
     set_call,
     set_many_call,
-    unknown_item,
 )
 from fencepost.likes.scripts import read_version
 from fencepost.likes.store import Poisoned, Snapshot
@@ -65,7 +70,7 @@ class ChangeRequest:
     item: str
     user: str
     liked: bool
-    sure: bool = True
+    must_commit: bool = True
     told: LikeResult | None = None
 
 
@@ -118,9 +123,9 @@ async def set_in_group(
         if verdict.outcome is not Outcome.COLD:
             return verdict, known
         # Alone: nobody else of the group waits for this reading.
-        known = known or await opened(io, shard)
+        known = known or await ensure_open(io, shard)
         known = await load(io, shard, known, wanted.item, wanted.user)
-    raise gave_up(shard, "a like")
+    raise retries_exhausted(shard, "a like")
 
 
 async def set_committed(
@@ -145,9 +150,7 @@ async def set_committed(
                 raise Refused(f"the database refuses this like, it was set aside: {verdict.why}")
             case Outcome.MISMATCH if result is not None and not result.version:
                 # Somebody wrote past us: the cache said that it was so already, and SQL does not.
-                await io.run(
-                    shard.scripts.invalidate((shard.keys.header(item), shard.keys.tokens(item)))
-                )
+                await io.run(shard.invalidate_call(item))
             case _:
                 break
     applied = "applied in the cache" if verdict.result else "perhaps applied in the cache"
@@ -175,7 +178,7 @@ async def set_all(
         for start in range(0, len(some), MAX_CHANGES_PER_CALL)
     ]
     verdicts = [COLD] * len(wanted)
-    waits, items = any(one.sure for one in wanted), claimable(shard, wanted)
+    waits, items = any(one.must_commit for one in wanted), claimable(shard, wanted)
     claimed: Claimed | None = None
     trouble: FencepostError | None = None
     for _ in range(shard.options.rounds):
@@ -213,13 +216,13 @@ async def set_all(
             return verdicts, claimed, known
         parts, known = closed, None
     for _, some in parts:
-        _fail(verdicts, some, trouble or gave_up(shard, "a like"))
+        _fail(verdicts, some, trouble or retries_exhausted(shard, "a like"))
     return verdicts, claimed, known
 
 
 def claimable(shard: Shard, wanted: Sequence[ChangeRequest]) -> list[str]:
     """The items that callers want something of, as many as a transaction may hold."""
-    return list(dict.fromkeys([one.item for one in wanted]))[: shard.options.batch_items]
+    return list(dict.fromkeys([one.item for one in wanted]))[: max_items(shard)]
 
 
 def _fail(verdicts: list[ChangeResult], some: Sequence[int], error: Exception) -> None:
@@ -263,7 +266,7 @@ async def commit_group(
     applied = {
         n: one.result
         for n, one in enumerate(verdicts)
-        if one.result is not None and (wanted[n].sure or one.result.changed)
+        if one.result is not None and (wanted[n].must_commit or one.result.changed)
     }
     waiting = {n: result for n, result in applied.items() if result.version}
     to_read = {n: result for n, result in applied.items() if not result.version}
@@ -295,7 +298,7 @@ async def commit_group(
             break
         try:
             flush, known = await flush_batch(io, shard, known, items, in_sql, claimed)
-        except FencepostError as error:
+        except Exception as error:
             # Committed or not: nothing left the journal, a later flush finds out.
             why = f"the next flush takes it from the journal, after this error: {error}"
             break
@@ -304,7 +307,7 @@ async def commit_group(
     for n, result in waiting.items():
         verdicts[n] = ChangeResult(Outcome.UNKNOWN, why, result)
     for n, result in sorted(to_read.items()):
-        if not wanted[n].sure:
+        if not wanted[n].must_commit:
             continue
         said = await read_row(io, shard, wanted[n], result.version)
         verdicts[n] = ChangeResult(said.outcome, said.why, result)

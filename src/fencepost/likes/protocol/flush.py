@@ -1,9 +1,9 @@
-"""The flush of likes: claim, commit, acknowledge. Why it is right stands at the head of ``protocol.py``."""
+"""Flushes likes to SQL: claim, commit, acknowledge. The safety argument is in ``state.py``."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
@@ -13,7 +13,9 @@ from fencepost._core import commands
 from fencepost._core.keys import field_of, user_of
 from fencepost._core.port import OtherServer, Port
 from fencepost._core.script import Call
-from fencepost.journal.protocol import ShardEpoch, claiming, gave_up, open_shard, read_due
+from fencepost._core.text import printable
+from fencepost.journal import protocol as journals
+from fencepost.journal.protocol import ShardEpoch, open_shard, read_due, retries_exhausted
 from fencepost.journal.scripts import Claimed, Closed, Journal
 from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
@@ -22,19 +24,19 @@ from fencepost.likes.store import Change, Committed, ItemBatch, LikeStore, Poiso
 from fencepost.observe import Flushed, FlushRefused, SetAside
 
 log = logging.getLogger("fencepost.likes")
-_EVICT_AT_ONCE: Final = 2_000
+_MAX_EVICTIONS: Final = 2_000
 
 
 @dataclass(frozen=True, slots=True)
 class FlushReport:
-    """What a flush did.
+    """The totals of one or more flushes.
 
     Args:
-        entries: Changes that were read.
-        changed: Rows that changed.
-        orphans: Items that do not exist any more.
-        poison: Changes that the database refused by themselves.
-        stuck: Changes that it refused and that stay in the journal: there is no room to set them aside.
+        entries: Changes read from the journal.
+        changed: Rows inserted or deleted.
+        orphans: Items that no longer exist. Their changes were dropped.
+        poison: Changes that the database rejected and that were dead-lettered.
+        stuck: Rejected changes that stay in the journal because the dead-letter table is full.
     """
 
     entries: int = 0
@@ -55,7 +57,7 @@ class FlushReport:
 
 @dataclass(frozen=True)
 class Flush:
-    """One claimed batch that was committed: what each item's journal held, and what SQL said."""
+    """A committed batch: its totals, the entries claimed per item, and the store's result."""
 
     report: FlushReport
     journals: dict[str, Journal]
@@ -63,20 +65,32 @@ class Flush:
 
     @cached_property
     def versions(self) -> dict[str, dict[str, str]]:
-        """Each item's versions by user."""
+        """The claimed entries by item and user field."""
         return {item: dict(journal.entries) for item, journal in self.journals.items()}
 
 
 async def flush_items(
     io: Port, shard: Shard, known: ShardEpoch | None, items: Sequence[str]
 ) -> tuple[FlushReport, ShardEpoch | None]:
-    """Bring some items' journals into SQL, once each: what comes meanwhile is for the next flush.
-
-    Raises:
-        Overloaded: Other flushers and epochs kept coming between.
-    """
+    """Flush one batch of the items' changes. Return its totals and the shard's epoch."""
     flush, known = await flush_batch(io, shard, known, items)
     return flush.report, known
+
+
+async def flush_due(
+    io: Port, shard: Shard, known: ShardEpoch | None
+) -> tuple[FlushReport, float | None, ShardEpoch | None]:
+    """Flush one batch of due items.
+
+    Returns:
+        The totals, the seconds until more is due (None if nothing is pending), and the epoch.
+    """
+    due = await io.run(read_due(shard))
+    wait = None if due.wait_ms < 0 else due.wait_ms / 1000
+    if not due.items:
+        return FlushReport(), wait, known
+    report, known = await flush_items(io, shard, known, due.items)
+    return report, 0.0 if len(due.items) == journals.max_items(shard) else wait, known
 
 
 async def flush_batch(
@@ -84,19 +98,23 @@ async def flush_batch(
     shard: Shard,
     known: ShardEpoch | None,
     items: Sequence[str],
-    committed: Callable[[Flush], None] = lambda _: None,
+    on_commit: Callable[[Flush], None] = lambda _: None,
     claimed: Closed | Claimed | None = None,
 ) -> tuple[Flush, ShardEpoch | None]:
-    """The same, told in full. No more changes are read than a transaction may hold, of all items.
+    """Flush up to ``batch_changes`` changes of the items in one transaction.
 
     Args:
         io: The port.
-        shard: The shard.
-        known: What is known of it.
-        items: Which items.
-        committed: Called when they are in SQL, before they leave the journal.
-        claimed: What ``claim_call`` answered, where it was asked already.
+        shard: The shard that holds the items.
+        known: The shard's last known epoch.
+        items: The items to flush.
+        on_commit: Called after COMMIT, before the changes leave the journal.
+        claimed: The reply to ``claim_call``, if the caller has already sent it.
+
+    Raises:
+        Overloaded: Every attempt lost to another flusher or a new epoch.
     """
+    store, listener = shard.store, shard.hook.listener
     for _ in range(shard.options.rounds):
         if known is None:
             known, claimed = await open_shard(io, shard), None
@@ -111,187 +129,152 @@ async def flush_batch(
         if isinstance(claimed, Closed):
             known = None
             continue
-        batches = [
-            read_batch(shard.store, item, one)
-            for item, one in zip(items, claimed.journals, strict=True)
-        ]
+        by_item = dict(zip(items, claimed.journals, strict=True))
+        entries = sum(len(journal.entries) for journal in claimed.journals)
         done = Committed()
-        if any(batch.changes for batch in batches):
+        if entries:
+            batches = [read_batch(store, item, journal) for item, journal in by_item.items()]
             done = await io.call(
-                shard.store.commit, shard.place, int(known.epoch), claimed.fence, batches
+                store.commit, shard.place, int(known.epoch), claimed.fence, batches
             )
         if done.refused:
-            if shard.hook.listener is not None:
-                shard.hook.listener(FlushRefused(shard.name, shard.place.shard, done.refused))
-            if done.refused == "epoch":
-                known = None
-            claimed = None
+            if listener is not None:
+                listener(FlushRefused(shard.name, shard.place.shard, done.refused))
+            known, claimed = None if done.refused == "epoch" else known, None
             continue
-        orphans = {shard.store.item_key(orphan) for orphan in done.orphans}
-        journals = dict(zip(items, claimed.journals, strict=True))
+        kept = sum(rejected.kept for rejected in done.poison)
         report = FlushReport(
-            sum(len(one.entries) for one in claimed.journals),
-            done.changed,
-            len(orphans),
-            sum(one.kept for one in done.poison),
-            sum(not one.kept for one in done.poison),
+            entries, done.changed, len(done.orphans), kept, len(done.poison) - kept
         )
-        flush = Flush(report, journals, done)
-        committed(flush)
+        flush = Flush(report, by_item, done)
+        on_commit(flush)
         if done.poison:
-            # Before it leaves the journal: if we die between the two, nobody is shown what SQL refused.
+            # Do this before acknowledging. After a crash in between, the next flush repeats it.
             await drop_poisoned(io, shard, done.poison)
-        # Only now, and only the exact versions that were committed, may leave the journal.
-        handled = {
-            item: without_kept_back(shard.store, item, one, done.poison)
-            for item, one in journals.items()
-            if one.whole or one.entries
-        }
         try:
-            acks = await io.all(
-                [
-                    acknowledge(shard, known, item, one, claimed.at_ms, item in orphans)
-                    for item, one in handled.items()
-                ]
-            )
-            for item, ack in zip(handled, acks, strict=True):
-                if isinstance(ack, s.Acked):
-                    await evict_excess(io, shard, item, ack.fields)
+            await _acknowledge(io, shard, known, claimed, flush)
         except OtherServer:
-            known = None  # committed all the same; the next flush finds it done
-        if shard.hook.listener is not None:
-            shard.hook.listener(
-                Flushed(
-                    shard.name,
-                    shard.place.shard,
-                    len(items),
-                    report.entries,
-                    report.changed,
-                    report.orphans,
-                    io.now() - started,
-                )
-            )
+            known = None  # The batch is committed. Flushing it again will change nothing.
+        if listener is not None:
+            totals = (len(items), entries, report.changed, report.orphans)
+            listener(Flushed(shard.name, shard.place.shard, *totals, io.now() - started))
         return flush, known
-    raise gave_up(shard, "a flush")
+    raise retries_exhausted(shard, "a flush")
 
 
 def claim_call(shard: Shard, known: ShardEpoch, items: Sequence[str]) -> Call[Closed | Claimed]:
-    """The call that claims some items."""
-    return claiming(
+    """Return the call that reads the items' journals and postpones other flushes of them."""
+    return journals.claim_call(
         shard,
         known,
         shard.scripts.claim,
         [shard.keys.journal(item) for item in items],
         items,
         milliseconds(shard.options.claim_time),
-        shard.options.batch_changes,
-    )
-
-
-def without_kept_back(
-    store: LikeStore, item: str, journal: Journal, poison: Sequence[Poisoned]
-) -> Journal:
-    """A journal without the changes that SQL refused and had no room to set aside: those stay."""
-    stay = {
-        field_of(store.user_key(one.user))
-        for one in poison
-        if not one.kept and store.item_key(one.item) == item
-    }
-    if not stay:
-        return journal
-    return Journal(journal.whole, tuple(entry for entry in journal.entries if entry[0] not in stay))
-
-
-async def drop_poisoned(io: Port, shard: Shard, poison: Sequence[Poisoned]) -> None:
-    """Let the cache forget items with changes that never came into SQL: it is loaded as it is there."""
-    if shard.hook.listener is not None:
-        for one in poison:
-            shard.hook.listener(SetAside(shard.name, one.item, one.user, one.reason, one.kept))
-    # Where a change stays in the journal, so does what the cache says: it could not be loaded.
-    stay = {one.item for one in poison if not one.kept}
-    if shard.telling.due(io.now()):
-        log.warning(
-            "likes %r: the database refuses changes, %d in this flush, one of item %s: %s. %s",
-            shard.name,
-            len(poison),
-            poison[0].item,
-            poison[0].reason,
-            "There is no room to set all aside, so they wait in the journal: mend the cause, or delete rows of "
-            "fencepost_like_poison"
-            if stay
-            else "They were set aside, and stop nobody: `fencepost likes poison` lists them",
-        )
-    items = sorted({shard.store.item_key(one.item) for one in poison if one.item not in stay})
-    await io.all(
-        [
-            shard.scripts.invalidate((shard.keys.header(item), shard.keys.tokens(item)))
-            for item in items
-        ]
+        journals.max_changes(shard),
     )
 
 
 def read_batch(store: LikeStore, item: str, journal: Journal) -> ItemBatch:
-    """A journal as the store takes it."""
-    user_id, read = store.user_id, s.read_version
-    changes = [Change(user_id(user_of(who)), *read(version)) for who, version in journal.entries]
+    """Convert claimed entries to the form that the store takes."""
+    user_id, parse = store.user_id, s.read_version
+    changes = [Change(user_id(user_of(field)), *parse(entry)) for field, entry in journal.entries]
     return ItemBatch(store.item_id(item), journal.whole, tuple(changes))
 
 
-def acknowledge(
-    shard: Shard, known: ShardEpoch, item: str, journal: Journal, at_ms: int, orphan: bool
-) -> Call[Closed | s.Gone | s.Acked]:
-    """The call that removes what was committed of one item."""
-    keys, options = shard.keys, shard.options
-    return shard.scripts.ack(
-        (
-            keys.opening,
-            keys.header(item),
-            keys.journal(item),
-            keys.due,
-            keys.since,
-            keys.tokens(item),
-        ),
-        (
-            known.epoch,
-            item,
-            "1" if orphan else "0",
-            at_ms if journal.whole else "",
-            milliseconds(options.flush_delay) if journal.whole else 0,  # the rest is late already
-            milliseconds(options.ttl),
-            milliseconds(options.max_age),
-            milliseconds(options.missing_ttl),
-            *chain.from_iterable(journal.entries),
-        ),
-        known.server,
+async def _acknowledge(
+    io: Port, shard: Shard, known: ShardEpoch, claimed: Claimed, flush: Flush
+) -> None:
+    """Remove exactly the committed versions from the journals."""
+    store, options = shard.store, shard.options
+    orphans = {store.item_key(item) for item in flush.done.orphans}
+    _log_orphans(io, shard, [item for item in orphans if flush.journals[item].entries])
+    # An empty claim was not sent to SQL, so its fencing token must not be recorded as committed.
+    fence = claimed.fence if flush.report.entries and hasattr(store, "committed_fence") else 0
+    calls = {
+        item: shard.scripts.ack(
+            shard.item_keys(item),
+            (
+                known.epoch,
+                item,
+                "1" if item in orphans else "0",
+                claimed.at_ms if journal.whole else "",
+                milliseconds(options.flush_delay) if journal.whole else 0,  # The rest is overdue.
+                milliseconds(options.ttl),
+                milliseconds(options.max_age),
+                milliseconds(options.missing_ttl),
+                fence,
+                *chain.from_iterable(_settled_entries(store, item, journal, flush.done.poison)),
+            ),
+            known.server,
+        )
+        for item, journal in flush.journals.items()
+        if journal.whole or journal.entries
+    }
+    for item, reply in zip(calls, await io.all([*calls.values()]), strict=True):
+        if isinstance(reply, s.Acked):
+            await evict_excess(io, shard, item, reply.fields)
+
+
+def _settled_entries(
+    store: LikeStore, item: str, journal: Journal, poison: Sequence[Poisoned]
+) -> Sequence[tuple[str, str]]:
+    """Return the entries that were committed or dead-lettered. The rest stay in the journal."""
+    stuck = {
+        field_of(store.user_key(rejected.user))
+        for rejected in poison
+        if not rejected.kept and store.item_key(rejected.item) == item
+    }
+    return (
+        [entry for entry in journal.entries if entry[0] not in stuck] if stuck else journal.entries
     )
 
 
-async def flush_due(
-    io: Port, shard: Shard, known: ShardEpoch | None
-) -> tuple[FlushReport, float | None, ShardEpoch | None]:
-    """Flush what is due in one shard: a batch at most.
+def _log_orphans(io: Port, shard: Shard, items: Collection[str]) -> None:
+    if items and shard.orphan_log.due(io.now()):
+        log.warning(
+            "likes %r: dropped the pending changes of %d items that are no longer in the database, "
+            "such as %r",
+            shard.name,
+            len(items),
+            min(items),
+        )
 
-    Returns:
-        What was done, seconds until more is due (0: at once; None: nothing waits), and what is known.
-    """
-    due = await io.run(read_due(shard))
-    wait = None if due.wait_ms < 0 else due.wait_ms / 1000
-    if not due.items:
-        return FlushReport(), wait, known
-    report, known = await flush_items(io, shard, known, due.items)
-    return report, 0.0 if len(due.items) == shard.options.batch_items else wait, known
+
+async def drop_poisoned(io: Port, shard: Shard, poison: Sequence[Poisoned]) -> None:
+    """Report rejected changes, and invalidate their items so that the cache matches SQL again."""
+    if shard.hook.listener is not None:
+        for change in poison:
+            event = SetAside(shard.name, change.item, change.user, change.reason, change.kept)
+            shard.hook.listener(event)
+    # An item with a stuck change keeps its header, because it could not be loaded again.
+    stuck = {change.item for change in poison if not change.kept}
+    if shard.rejection_log.due(io.now()):
+        log.warning(
+            "likes %r: the database rejected changes (%d in this flush), such as one to item %r: %s. %s",
+            shard.name,
+            len(poison),
+            poison[0].item,
+            printable(poison[0].reason),
+            "There is no room for more dead letters, so they stay in the journal. Fix the cause, or "
+            "delete rows from fencepost_like_poison"
+            if stuck
+            else "They were dead-lettered; `fencepost likes poison` lists them",
+        )
+    items = {shard.store.item_key(change.item) for change in poison if change.item not in stuck}
+    await io.all([shard.invalidate_call(item) for item in sorted(items)])
 
 
 async def evict_excess(io: Port, shard: Shard, item: str, fields: int) -> None:
-    """Keep an item's memory bounded: drop some clean states if it holds too many."""
+    """Evict random user states if the header has more than ``pairs_max`` fields.
+
+    Tracking recency instead would cost a write per read. The work per call is bounded, and later
+    loads and flushes evict the rest.
+    """
     if fields <= shard.options.pairs_max:
         return
-    # A slice at a time: what is over shrinks with every load and flush, and no call takes long.
-    surplus = min(fields - shard.options.pairs_max, _EVICT_AT_ONCE)
+    surplus = min(fields - shard.options.pairs_max, _MAX_EVICTIONS)
     header = shard.keys.header(item)
-    some = await io.run(commands.read("HRANDFIELD", header, surplus))
-    await io.run(
-        shard.scripts.evict(
-            (header, shard.keys.journal(item)), [one.decode() for one in some or ()]
-        )
-    )
+    victims = await io.run(commands.read("HRANDFIELD", header, surplus)) or ()
+    keys = (header, shard.keys.journal(item))
+    await io.run(shard.scripts.evict(keys, [field.decode() for field in victims]))

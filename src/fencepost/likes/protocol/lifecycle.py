@@ -1,203 +1,111 @@
-"""The life of items and users beside likes: written by others, deleted, forgotten.
+"""Invalidates and deletes items.
 
-``invalidate`` is for writers that go past fencepost: the cache is dropped, the journal is kept.
-``forget_item`` is tombstone, delete, tombstone: the first stops new likes and drops what is owed, so
-that nothing brings rows back; the second is needed since the first may have expired meanwhile and
-a reader may have loaded the item just before it was deleted.
-``forget_user`` takes back what is owed, then what SQL has: one like after the other, as the user would;
-what SQL refused, and keeps beside, goes last.
+A deletion changes SQL first, and drops the cached state and the journal only after SQL has agreed.
+A rejected deletion therefore loses nothing. A like that is acknowledged between the two steps
+counts as happening before the deletion. A flush cannot bring rows back, because it skips items
+that do not exist.
+
+If the process dies between the steps, the item stays cached until its next flush or its TTL.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, MutableSequence, Sequence
-from typing import Any, Final
+import contextlib
+from collections.abc import Callable
+from typing import Any
 
 from fencepost._core import commands
-from fencepost._core.keys import field_of, shard_number
 from fencepost._core.port import OtherServer, Port
-from fencepost.errors import OutcomeUnknown, Overloaded, Refused, Unavailable, UnknownItem
-from fencepost.journal.protocol import all_dirty
-from fencepost.likes import scripts as s
+from fencepost._core.script import Call
+from fencepost.errors import FencepostError, OutcomeUnknown
+from fencepost.journal.protocol import ShardEpoch, open_shard, retries_exhausted
+from fencepost.journal.scripts import Closed
 from fencepost.likes.options import milliseconds
-from fencepost.likes.protocol.state import (
-    Shard,
-    ShardEpoch,
-    flush_batch,
-    gave_up,
-    open_shard,
-    set_like,
-)
-from fencepost.likes.scripts import read_version
-from fencepost.likes.store import Cursor
-
-_ROWS: Final = 100
+from fencepost.likes.protocol.flush import claim_call
+from fencepost.likes.protocol.shard import Shard
 
 
 async def invalidate(io: Port, shard: Shard, item: str) -> None:
-    """Forget what is cached of an item; what is owed to SQL is kept."""
-    await io.run(shard.scripts.invalidate((shard.keys.header(item), shard.keys.tokens(item))))
-
-
-async def write_tombstone(
-    io: Port, shard: Shard, known: ShardEpoch | None, item: str
-) -> ShardEpoch:
-    """Write an item's tombstone, and drop its journal."""
-    keys = shard.keys
-    for _ in range(shard.options.rounds):
-        if known is None:
-            known = await open_shard(io, shard)
-            continue
-        try:
-            answer = await io.run(
-                shard.scripts.forget(
-                    (
-                        keys.opening,
-                        keys.header(item),
-                        keys.journal(item),
-                        keys.due,
-                        keys.since,
-                        keys.tokens(item),
-                    ),
-                    (known.epoch, item, milliseconds(shard.options.forget_ttl)),
-                    known.server,
-                )
-            )
-        except OtherServer:
-            known = None
-            continue
-        if isinstance(answer, s.Gone):
-            return known
-        known = None
-    raise gave_up(shard, "forgetting an item")
+    """Drop an item's cached state. Its pending changes are kept."""
+    await io.run(shard.invalidate_call(item))
 
 
 async def forget_item(
     io: Port, shard: Shard, known: ShardEpoch | None, item: str, remove: Callable[[], Any] | None
 ) -> ShardEpoch:
-    """Delete an item: its rows in SQL, its cache and what was owed to SQL.
+    """Delete an item from SQL, and then drop its cached state and its pending changes.
+
+    An error from the deletion in SQL propagates unchanged.
 
     Raises:
         Unavailable, Overloaded: Nothing was applied.
-        OutcomeUnknown: It is begun.
+        OutcomeUnknown: The item may be deleted but still cached. It is safe to call again.
     """
-    known = await write_tombstone(io, shard, known, item)
+    store, item_id = shard.store, shard.store.item_id(item)
+    # The claim removes nothing. It fails early if the server is down, and it postpones the item's
+    # flush, which could otherwise insert rows between the statements of `remove`.
+    known = await _run_when_open(io, shard, known, lambda epoch: claim_call(shard, epoch, [item]))
     try:
         if remove is None:
-            await io.call(shard.store.remove_item, shard.place, shard.store.item_id(item))
+            await io.call(store.remove_item, shard.place, item_id)
         else:
             await io.call(remove)
+    except Exception:
+        with contextlib.suppress(Exception):  # The caller needs the original error.
+            await _recover_from_failed_delete(io, shard, known, item)
+        raise
+    try:
         return await write_tombstone(io, shard, known, item)
-    except (Unavailable, Overloaded) as error:  # of its own step: the first one is done
+    except FencepostError as error:
         raise OutcomeUnknown(
-            f"item {item!r} is half deleted: its likes that waited for SQL are dropped, its rows may still be there, "
-            f"and then it comes back. Call it again, that is harmless: {error}"
+            f"item {item!r} is deleted, but it may still be cached. It is safe to call "
+            f"forget_item again: {error}"
         ) from error
 
 
-async def forget_refused(io: Port, shard: Shard, item: str) -> None:
-    """Delete what SQL refused of an item that is deleted: behind it, since until then there may be more.
+async def _recover_from_failed_delete(io: Port, shard: Shard, known: ShardEpoch, item: str) -> None:
+    """Let flushes resume. If the deletion was committed despite its error, complete it."""
+    await io.run(commands.raw("ZADD", shard.keys.due, "XX", 0, item))
+    snapshot = await io.call(shard.store.snapshot, shard.place, shard.store.item_id(item), None, 0)
+    if snapshot.count is None:
+        await write_tombstone(io, shard, known, item)
 
-    Raises:
-        OutcomeUnknown: It may still be there.
-    """
+
+async def write_tombstone(
+    io: Port, shard: Shard, known: ShardEpoch | None, item: str
+) -> ShardEpoch:
+    """Replace an item's header with a tombstone, and drop its journal and its load tokens."""
+    keys, ttl_ms = shard.item_keys(item), milliseconds(shard.options.forget_ttl)
+
+    def forget(current: ShardEpoch) -> Call[Any]:
+        return shard.scripts.forget(keys, (current.epoch, item, ttl_ms), current.server)
+
+    return await _run_when_open(io, shard, known, forget)
+
+
+async def forget_dead_letters(io: Port, shard: Shard, item: str) -> None:
+    """Delete an item's dead letters. Call this last, because a flush can add more until then."""
     try:
         await io.call(shard.store.forget_poison, shard.place, shard.store.item_id(item), None)
-    except Unavailable as error:  # of this step: the item is gone
+    except Exception as error:
         raise OutcomeUnknown(
-            f"item {item!r} is deleted, but who liked it may still stand among the changes that the database "
-            f"refused. Call it again, that is harmless: {error}"
+            f"item {item!r} is deleted, but its dead letters may remain. It is safe to call "
+            f"forget_item again: {error}"
         ) from error
 
 
-async def forget_pair(
-    io: Port, shard: Shard, known: ShardEpoch | None, item: str, user: str
-) -> tuple[bool, str, ShardEpoch | None]:
-    """Unlike an item for a user who is leaving, in SQL too, and drop the state.
-
-    Returns:
-        Whether it was liked; why SQL refuses to delete the like, '' if it is gone; what is known.
-    """
-    header, journal = shard.keys.header(item), shard.keys.journal(item)
-    try:
-        result, known = await set_like(io, shard, known, item, user, False)
-        if not result.changed and not result.version:
-            # There was a row or a change: perhaps a row that somebody wrote past us.
-            await invalidate(io, shard, item)
-            result, known = await set_like(io, shard, known, item, user, False)
-    except UnknownItem:
-        return False, "", known
-    while await io.run(commands.read("HEXISTS", journal, field_of(user))):
-        # A flush takes a part of a long journal, which may not be this user's.
-        flush, known = await flush_batch(io, shard, known, (item,))
-        stay = [one for one in flush.done.poison if not one.kept]
-        mine = [one for one in stay if shard.store.user_key(one.user) == user]
-        if mine or (stay and len(stay) == flush.report.entries):  # the next one would read the same
-            return False, (mine or stay)[0].reason, known
-    await io.run(shard.scripts.evict((header, journal), (field_of(user),)))
-    if result.version:
-        # Gone from the journal is not gone from SQL: whoever flushed it may have set it aside.
-        pair = shard.store.item_id(item), shard.store.user_id(user)
-        for one in await io.call(shard.store.poison, shard.place, 1, pair):
-            if not one.liked and one.version >= read_version(result.version)[1]:
-                return False, one.reason, known
-    return result.changed, "", known
-
-
-async def forget_user(
-    io: Port, shards: Sequence[Shard], known: MutableSequence[ShardEpoch | None], user: str
-) -> int:
-    """Take back all likes of a user, in the cache and in SQL; how many there were.
-
-    Args:
-        io: The port.
-        shards: All of the like cache.
-        known: What is known of each; it is kept up to date.
-        user: Who leaves.
-
-    Raises:
-        Refused: SQL refuses to delete some; all others are gone.
-    """
-    store, removed = shards[0].store, 0
-    stay: dict[str, str] = {}
-    after: Cursor | None = None
-
-    async def leave(number: int, item: str) -> None:
-        nonlocal removed
-        gone, why, known[number] = await forget_pair(io, shards[number], known[number], item, user)
-        removed += gone
-        if why:
-            stay[item] = why
-
-    for number, shard in enumerate(shards):
-        # Before the rows are read: what is flushed between the two is then one of them.
-        for item in await pending_items(io, shard, user):
-            await leave(number, item)
-    while True:
-        rows = (await io.call(store.liked_by, store.user_id(user), _ROWS, after)).rows
-        for row in rows:
-            item = store.item_key(row.id)
-            await leave(shard_number(item, len(shards)), item)
-        if len(rows) < _ROWS:
-            break
-        after = rows[-1]
-    if stay:
-        item, why = next(iter(stay.items()))
-        raise Refused(
-            f"{removed} of the user's likes are gone, {len(stay)} stay, since the database refuses changes of their "
-            f"items, of {item} for one: {why}. Mend the cause, then call it again"
-        )
-    await io.call(store.forget_poison, shards[0].place, None, store.user_id(user))
-    return removed
-
-
-async def pending_items(io: Port, shard: Shard, user: str) -> list[str]:
-    """Items of a shard for which the user has a change that is not in SQL yet."""
-    items, found = await all_dirty(io, shard), []
-    for start in range(0, len(items), 1000):
-        some = items[start : start + 1000]
-        owed = await io.all(
-            [commands.read("HEXISTS", shard.keys.journal(item), field_of(user)) for item in some]
-        )
-        found += [item for item, there in zip(some, owed, strict=True) if there]
-    return found
+async def _run_when_open(
+    io: Port, shard: Shard, known: ShardEpoch | None, make_call: Callable[[ShardEpoch], Call[Any]]
+) -> ShardEpoch:
+    """Run a script at the current epoch, opening the shard as needed. Return that epoch."""
+    for _ in range(shard.options.rounds):
+        if known is None:
+            known = await open_shard(io, shard)
+            continue
+        try:
+            if not isinstance(await io.run(make_call(known)), Closed):
+                return known
+        except OtherServer:
+            pass
+        known = None
+    raise retries_exhausted(shard, "deleting an item")

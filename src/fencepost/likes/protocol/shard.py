@@ -1,53 +1,58 @@
-"""One shard of a like cache, as its algorithms take it."""
+"""The context that the like protocols receive for one shard."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, MutableSequence
 from dataclasses import dataclass, field
 
 from fencepost._core.keys import LikeShard
+from fencepost._core.script import Call
+from fencepost.errors import UnknownItem
 from fencepost.journal.protocol import ShardEpoch, ShardId
-from fencepost.likes import scripts as s
 from fencepost.likes.options import LikeOptions
+from fencepost.likes.scripts import SCRIPTS, Invalidated, Scripts
 from fencepost.likes.store import LikeStore
 from fencepost.observe import Hook, OnceAMinute
+
+KnownEpochs = MutableSequence[ShardEpoch | None]
+"""The last known epoch of each shard, by shard number. None means that it must be opened."""
+SharedLoad = Callable[[ShardEpoch, str, str | None], Awaitable[ShardEpoch | None]]
 
 
 @dataclass(slots=True)
 class RateLimiter:
-    """How many of something are allowed a second, a second's worth at once.
+    """Allows ``rate`` events per second, in bursts of up to one second's worth.
 
-    It is the generic cell rate algorithm (ITU-T I.371): one time says how much is taken.
+    This is the generic cell rate algorithm (ITU-T I.371).
     """
 
     rate: float
-    _paid: float = 0.0  # when all that was taken is paid back
+    _refilled_at: float = 0.0
 
-    def take(self, now: float) -> bool:
-        """Take one, if one is left; whether it was."""
-        paid = max(self._paid, now)
-        if paid - now > 1.0:
+    def acquire(self, now: float) -> bool:
+        """Take a permit. Return False if none is left."""
+        refilled_at = max(self._refilled_at, now)
+        if refilled_at - now > 1.0:
             return False
-        self._paid = paid + 1 / self.rate
+        self._refilled_at = refilled_at + 1 / self.rate
         return True
 
-    def give_back(self) -> None:
-        """It was not needed."""
-        self._paid -= 1 / self.rate
-
-
-async def _all_are(item: str) -> bool:
-    return True
+    def refund(self, permits: int) -> None:
+        """Return permits that turned out to be unnecessary."""
+        self._refilled_at -= permits / self.rate
 
 
 @dataclass(frozen=True, slots=True)
 class Shard:
-    """One shard of one like cache: where it is, and how it behaves.
+    """The keys, options and collaborators of one shard of a like cache.
 
-    ``unknown`` says how many items that may not exist are looked up one by one; ``is_there`` looks
-    for one of the others, together with all who ask at the time. ``telling`` says how often the log
-    tells of changes that the database refuses.
+    Attributes:
+        unknown_limiter: Limits loads of items that do not exist. See ``LikeOptions.unknown_rate``.
+        rejection_log: Limits warnings about changes that the database rejects.
+        orphan_log: Limits warnings about changes to items that no longer exist.
+        shared_load: Loads (epoch, item, user) in a batch with concurrent callers. If None, each
+            caller loads separately.
+        together: Opens the shard once for all concurrent callers. If None, each caller opens it.
     """
 
     name: str
@@ -56,13 +61,27 @@ class Shard:
     store: LikeStore
     options: LikeOptions
     hook: Hook = field(default_factory=Hook, compare=False, repr=False)
-    scripts: s.Scripts = field(default=s.SCRIPTS, compare=False, repr=False)
-    unknown: RateLimiter = field(
-        default_factory=lambda: RateLimiter(math.inf), compare=False, repr=False
-    )
-    is_there: Callable[[str], Awaitable[bool]] = field(default=_all_are, compare=False, repr=False)
-    telling: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
+    scripts: Scripts = field(default=SCRIPTS, compare=False, repr=False)
+    unknown_limiter: RateLimiter | None = field(default=None, compare=False, repr=False)
+    rejection_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
+    orphan_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
+    shared_load: SharedLoad | None = field(default=None, compare=False, repr=False)
     together: Callable[[], Awaitable[ShardEpoch | None]] | None = field(
         default=None, compare=False, repr=False
     )
     what: str = field(default="likes", init=False, compare=False, repr=False)
+
+    def item_keys(self, item: str) -> tuple[str, ...]:
+        """Return all keys that hold state of an item, in the order of ack.lua and forget.lua."""
+        keys = self.keys
+        header, journal, tokens = keys.header(item), keys.journal(item), keys.tokens(item)
+        return keys.opening, header, journal, keys.due, keys.since, tokens
+
+    def invalidate_call(self, item: str) -> Call[Invalidated]:
+        """Return the call that drops an item's cached state and keeps its journal."""
+        return self.scripts.invalidate((self.keys.header(item), self.keys.tokens(item)))
+
+
+def unknown_item(item: str) -> UnknownItem:
+    """Return the error for an item that is not in the database."""
+    return UnknownItem(f"there is no item {item!r}; nothing was written")

@@ -1,0 +1,46 @@
+"""Logs the events in which acknowledged changes may have been lost."""
+
+from __future__ import annotations
+
+import logging
+
+from fencepost._core.port import Port
+from fencepost.errors import FencepostError
+from fencepost.journal.protocol import Incident, Shard, ask_server, logger_of
+
+
+class LossLog:
+    """Logs one line per incident, although each shard detects the incident separately.
+
+    Pass an instance to ``open_now`` as ``on_incident``.
+    """
+
+    def __init__(self) -> None:
+        self._reported: dict[Incident, tuple[str, set[int]]] = {}
+
+    async def __call__(self, io: Port, shard: Shard, incident: Incident, server: str) -> None:
+        last_server, numbers = self._reported.get(incident, ("", set()))
+        number = shard.place.shard
+        if server == last_server and number not in numbers:
+            numbers.add(number)
+            return
+        self._reported[incident] = (server, {number})
+        level, message = logging.WARNING, incident.value
+        if incident is Incident.SERVER_CHANGED and await _restarted_without_loss(io, shard):
+            level, message = logging.INFO, "the server restarted from a synced append-only file"
+        logger_of(shard).log(level, "%s %r: %s", shard.what, shard.name, message)
+
+
+async def _restarted_without_loss(io: Port, shard: Shard) -> bool:
+    """Return whether the server syncs every write to disk and is not a promoted replica."""
+    try:
+        reply = await ask_server(io, shard, "CONFIG", "GET", "append*")
+        replication = await ask_server(io, shard, "INFO", "replication")
+    except FencepostError:
+        return False
+    config = reply if isinstance(reply, dict) else dict(zip(reply[::2], reply[1::2], strict=True))
+    return (
+        config.get(b"appendonly") == b"yes"
+        and config.get(b"appendfsync") == b"always"
+        and b"second_repl_offset:-1" in replication
+    )

@@ -1,0 +1,47 @@
+"""Measures the changes that are not yet in SQL."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from fencepost._core import commands
+from fencepost._core.port import Port
+from fencepost.journal.backpressure import score_of
+from fencepost.journal.protocol import dirty_items
+from fencepost.likes.protocol.shard import Shard
+
+
+@dataclass(frozen=True, slots=True)
+class Backlog:
+    """The pending changes of all processes.
+
+    Args:
+        items: The number of items with pending changes.
+        oldest: An upper bound on the age of the oldest change, in seconds.
+        changes: The number of pending changes, counted over at most 1,000 items per shard.
+    """
+
+    items: int
+    oldest: float
+    changes: int = 0
+
+
+async def read_backlog(io: Port, shards: Sequence[Shard]) -> Backlog:
+    """Read the backlog of all shards."""
+    (seconds, micros), *replies = await io.all(
+        [
+            commands.read("TIME"),
+            *(commands.read("ZCARD", shard.keys.due) for shard in shards),
+            *(commands.read("ZRANGE", shard.keys.since, 0, 0, "WITHSCORES") for shard in shards),
+        ]
+    )
+    sizes, oldest = replies[: len(shards)], replies[len(shards) :]
+    changes = 0
+    for shard, size in zip(shards, sizes, strict=True):
+        if size:
+            journals = map(shard.keys.journal, await dirty_items(io, shard))
+            changes += sum(await io.all([commands.read("HLEN", key) for key in journals]))
+    now = int(seconds) + int(micros) / 1e6
+    ages = [now - float(score_of(reply)) / 1000 for reply in oldest if reply]
+    return Backlog(sum(sizes), max([0.0, *ages]), changes)

@@ -1,0 +1,189 @@
+"""Removes all likes of a user.
+
+Each like is removed by an ordinary unlike and a flush, in batches, so counts and cached states stay
+consistent at every step. The shards cannot change atomically. After a failure, the unlikes so far
+remain valid and a second call removes the rest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from fencepost._core import commands
+from fencepost._core.keys import field_of, shard_number
+from fencepost._core.port import OtherServer, Port
+from fencepost.errors import OutcomeUnknown, Overloaded, Refused, Unavailable, UnknownItem
+from fencepost.journal.protocol import all_dirty, ensure_open, max_items, retries_exhausted
+from fencepost.journal.scripts import Closed
+from fencepost.likes import scripts as s
+from fencepost.likes.protocol.flush import flush_batch
+from fencepost.likes.protocol.load import MAX_LOAD_BATCH, LoadRequest, load_many
+from fencepost.likes.protocol.shard import KnownEpochs, Shard
+from fencepost.likes.protocol.state import set_call
+from fencepost.likes.store import MAX_DEAD_LETTERS
+
+_PAGE_SIZE: Final = 5_000
+_PIPELINE_SIZE: Final = 1_000
+
+
+async def forget_user(io: Port, shards: Sequence[Shard], epochs: KnownEpochs, user: str) -> int:
+    """Remove a user's likes and dead letters. Return the number of likes removed.
+
+    Raises:
+        Unavailable, Overloaded: Nothing was changed.
+        OutcomeUnknown: Some likes may have been removed. It is safe to call again.
+        Refused: The database rejected some deletions. All other likes were removed.
+    """
+    store, place = shards[0].store, shards[0].place
+    user_id, removal = store.user_id(user), UserRemoval(shards, epochs, user)
+    # Read the journals before the rows. A like that is flushed in between is then in the rows.
+    items = []
+    for shard in shards:
+        items += await pending_items(io, shard, user)
+    try:
+        cursor = None
+        while True:
+            rows = (await io.call(store.liked_by, user_id, _PAGE_SIZE, cursor)).rows
+            await removal.remove(io, [*items, *(store.item_key(row.id) for row in rows)])
+            if len(rows) < _PAGE_SIZE:
+                break
+            items, cursor = [], rows[-1]
+        removed = await removal.verify(io)
+        await io.call(store.forget_poison, place, None, user_id)
+    except (Unavailable, Overloaded) as error:
+        if not removal.started:
+            raise
+        raise OutcomeUnknown(
+            f"some of the user's likes may remain. It is safe to call forget_user again: {error}"
+        ) from error
+    return removed
+
+
+async def pending_items(io: Port, shard: Shard, user: str) -> list[str]:
+    """Return the items of a shard that have an unflushed change by the user."""
+    return await _still_pending(io, shard, await all_dirty(io, shard), user)
+
+
+async def _still_pending(io: Port, shard: Shard, items: Sequence[str], user: str) -> list[str]:
+    pending = []
+    for start in range(0, len(items), _PIPELINE_SIZE):
+        chunk = items[start : start + _PIPELINE_SIZE]
+        replies = await io.all(
+            [commands.read("HEXISTS", shard.keys.journal(item), field_of(user)) for item in chunk]
+        )
+        pending += [item for item, exists in zip(chunk, replies, strict=True) if exists]
+    return pending
+
+
+@dataclass(slots=True)
+class UserRemoval:
+    """The progress of one ``forget_user`` call.
+
+    Attributes:
+        started: Whether an unlike may have been applied.
+        unliked: The server's reply to the unlike of each item.
+        rejected: The database's error for each like that could not be deleted.
+    """
+
+    shards: Sequence[Shard]
+    epochs: KnownEpochs
+    user: str
+    started: bool = False
+    unliked: dict[str, s.Done | s.Same] = field(default_factory=dict)
+    rejected: dict[str, str] = field(default_factory=dict)
+
+    async def remove(self, io: Port, items: Iterable[str]) -> None:
+        """Unlike and flush the items, and remove the user's id from their headers."""
+        by_shard: dict[int, list[str]] = {}
+        for item in dict.fromkeys(items):
+            by_shard.setdefault(shard_number(item, len(self.shards)), []).append(item)
+        for number, members in by_shard.items():
+            shard = self.shards[number]
+            size, keys = min(max_items(shard), MAX_LOAD_BATCH), shard.keys
+            for start in range(0, len(members), size):
+                batch = members[start : start + size]
+                loaded = await self._unlike(io, shard, batch)
+                await self._flush(io, shard, batch)
+                # A header that was loaded here lacks the other likers and is not worth keeping.
+                cleanup: list[Any] = [
+                    shard.invalidate_call(item)
+                    if item in loaded
+                    else shard.scripts.evict(
+                        (keys.header(item), keys.journal(item)), (field_of(self.user),)
+                    )
+                    for item in batch
+                    if item in self.unliked and item not in self.rejected
+                ]
+                await io.all(cleanup)
+
+    async def _unlike(self, io: Port, shard: Shard, items: Sequence[str]) -> set[str]:
+        """Unlike the items in the cache. Return those that had to be loaded."""
+        number, loaded = shard.place.shard, set[str]()
+        for _ in range(shard.options.rounds):
+            known = self.epochs[number] = self.epochs[number] or await ensure_open(io, shard)
+            calls = [set_call(shard, known, item, field_of(self.user), "0") for item in items]
+            replies: list[Any] = await io.all(calls, return_exceptions=True)
+            self.started |= any(isinstance(reply, s.Done | OutcomeUnknown) for reply in replies)
+            retry, stale = [], []
+            for item, reply in zip(items, replies, strict=True):
+                if isinstance(reply, s.Cold | Closed | OtherServer):
+                    retry.append(item)
+                elif isinstance(reply, Exception):
+                    raise reply
+                elif reply.version or item in loaded:
+                    self.unliked.setdefault(item, reply)
+                else:  # The cache has no such like. The row may have been written directly in SQL.
+                    stale.append(item)
+            if stale:
+                await io.all([shard.invalidate_call(item) for item in stale])
+            requests = [LoadRequest(shard, known, item, self.user) for item in retry + stale]
+            if not requests:
+                return loaded
+            items = []
+            results = await load_many(io, requests, with_likers=False)
+            for request, result in zip(requests, results, strict=True):
+                if isinstance(result, UnknownItem):
+                    continue
+                if isinstance(result, Exception):
+                    raise result
+                items.append(request.item)
+                if result is not None:
+                    loaded.add(request.item)
+                if result != known:
+                    self.epochs[number] = result
+        raise retries_exhausted(shard, "removing a user's likes")
+
+    async def _flush(self, io: Port, shard: Shard, items: Sequence[str]) -> None:
+        """Flush until the user's entries are gone. One flush may take only other users' entries."""
+        store, number = shard.store, shard.place.shard
+        while items := await _still_pending(io, shard, items, self.user):
+            flush, self.epochs[number] = await flush_batch(io, shard, self.epochs[number], items)
+            no_progress = flush.report.stuck == flush.report.entries
+            for change in flush.done.poison:
+                if not change.kept and (no_progress or store.user_key(change.user) == self.user):
+                    self.rejected[store.item_key(change.item)] = change.reason
+            items = [item for item in items if item not in self.rejected]
+
+    async def verify(self, io: Port) -> int:
+        """Return the number of likes removed, or raise ``Refused`` if some remain."""
+        store, place = self.shards[0].store, self.shards[0].place
+        # An unlike also leaves the journal when a flusher dead-letters it.
+        for change in await io.call(store.poison, place, MAX_DEAD_LETTERS):
+            item = store.item_key(change.item)
+            reply = self.unliked.get(item)
+            if reply is None or not reply.version or store.user_key(change.user) != self.user:
+                continue
+            if not change.liked and change.version >= s.read_version(reply.version)[1]:
+                self.rejected[item] = change.reason
+        changed = {item for item, reply in self.unliked.items() if isinstance(reply, s.Done)}
+        removed = len(changed - self.rejected.keys())
+        if self.rejected:
+            item, reason = next(iter(self.rejected.items()))
+            raise Refused(
+                f"{removed} of the user's likes were removed and {len(self.rejected)} remain, because "
+                f"the database rejects changes to their items (item {item}: {reason}). Fix the cause "
+                "and call forget_user again"
+            )
+        return removed

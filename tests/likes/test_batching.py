@@ -1,0 +1,157 @@
+"""Loads, audits and user removal cost a number of SQL statements that follows the batches."""
+
+import asyncio
+import dataclasses
+import threading
+import time
+from datetime import timedelta
+
+import pytest
+from sqlalchemy import event
+
+from fencepost._core.script import Call
+from fencepost.errors import UnknownItem
+from fencepost.likes import LikeOptions, LikeStatus, LikeStore, SqlLikes
+from support.worlds.likes import TABLES, activities, add_item, drifted, likes_table, rows_of
+
+
+class BasicStore:
+    """A custom store that has the required methods and none of the optional ones."""
+
+    def __init__(self, engine):
+        store = SqlLikes(engine, **TABLES)
+        for name in dir(LikeStore):
+            if not name.startswith("_"):
+                setattr(self, name, getattr(store, name))
+
+
+def record_statements(engine):
+    statements = []
+    event.listen(engine, "before_cursor_execute", lambda *args: statements.append(args[2]))
+    return statements
+
+
+def add_items(engine, items):
+    """Add items that ann and bob like."""
+    with engine.begin() as connection:
+        connection.execute(activities.insert(), [{"id": item, "like_count": 2} for item in items])
+        rows = [{"activity_id": item, "user_id": user} for item in items for user in ("ann", "bob")]
+        connection.execute(likes_table.insert(), rows)
+    return items
+
+
+@pytest.mark.parametrize("basic", [False, True], ids=["SqlLikes", "custom store"])
+@pytest.mark.parametrize("method", ["status", "like"])
+async def test_concurrent_callers_share_one_load(open_likes, engine, method, basic):
+    likes = open_likes(BasicStore(engine) if basic else None)
+    await likes.check()
+    statements = record_statements(engine)
+    await asyncio.gather(*(getattr(likes, method)(1, f"u{n}") for n in range(300)))
+    assert statements.count("BEGIN") == 1
+    assert (await likes.status(1)).count == (300 if method == "like" else 0)
+
+
+async def test_control_callers_load_separately_without_sharing(open_likes, engine):
+    both_loading = threading.Barrier(2, timeout=30)
+
+    class Store(SqlLikes):
+        def snapshot(self, *args):
+            both_loading.wait()
+            return super().snapshot(*args)
+
+    likes = open_likes(Store(engine, **TABLES))
+    likes.api._shards[:] = [dataclasses.replace(s, shared_load=None) for s in likes.api._shards]
+    await asyncio.gather(likes.status(1), likes.status(1))
+    assert likes.api.stats()["cold_loads"] == 2
+
+
+@pytest.mark.parametrize("basic", [False, True], ids=["SqlLikes", "custom store"])
+async def test_each_caller_of_a_large_item_gets_its_own_state(open_likes, engine, basic):
+    add_item(engine, 2, *(f"u{n}" for n in range(0, 100, 2)))
+    likes = open_likes(BasicStore(engine) if basic else None, full_max=10)
+    statuses = await asyncio.gather(*(likes.status(2, f"u{n}") for n in range(100)))
+    assert statuses == [LikeStatus(n % 2 == 0, 50) for n in range(100)]
+
+
+async def test_concurrent_loads_are_bounded_and_fail_separately(open_likes, engine):
+    running, concurrency = [], []
+
+    class Store(SqlLikes):  # The inherited snapshot_many must not bypass this override.
+        def snapshot(self, place, item, *args):
+            running.append(item)
+            concurrency.append(len(running))
+            time.sleep(0.002)
+            running.remove(item)
+            if item == 99:
+                raise ZeroDivisionError
+            return super().snapshot(place, item, *args)
+
+    items = add_items(engine, range(2, 40))
+    likes = open_likes(Store(engine, **TABLES), max_loads=2)
+    calls = [likes.status(item, "ann") for item in (*items, 98, 99)]
+    *statuses, missing, broken = await asyncio.gather(*calls, return_exceptions=True)
+    assert statuses == [LikeStatus(True, 2)] * len(items)
+    assert (type(missing), type(broken)) == (UnknownItem, ZeroDivisionError)
+    assert max(concurrency) <= 2
+
+
+@pytest.mark.parametrize("full_max", [0, 100])
+async def test_cold_feed_takes_a_constant_number_of_statements(open_likes, engine, full_max):
+    items = add_items(engine, range(2, 202))
+    likes = open_likes(shards=16, full_max=full_max)
+    await likes.check()
+    statements = record_statements(engine)
+    assert await likes.status_many([*items, 999], "ann") == dict.fromkeys(
+        items, LikeStatus(True, 2)
+    )
+    assert len(statements) <= 6
+
+
+async def test_no_request_exceeds_3999_arguments(open_likes, engine, monkeypatch):
+    sizes, construct = [], Call.__init__
+
+    def measure(call, *args, **kwargs):
+        construct(call, *args, **kwargs)
+        sizes.append(3 + len(call.keys) + len(call.args))
+
+    monkeypatch.setattr(Call, "__init__", measure)
+    users = [f'"\\é\0{n}' for n in range(5000)]
+    add_item(engine, 2, *users)
+    likes = open_likes(batch_changes=10_000)
+    results = await asyncio.gather(*(likes.unlike(2, user) for user in users[:2100]))
+    assert all(result.changed for result in results)
+    assert await likes.drain(60) == 0
+    assert rows_of(engine, 2) == set(users[2100:])
+    assert 1000 < max(sizes) <= 3999
+
+
+@pytest.mark.parametrize("basic", [False, True], ids=["SqlLikes", "custom store"])
+async def test_forget_user_and_repair_work_in_batches(open_likes, engine, basic):
+    items = add_items(engine, range(2, 152))
+    likes = open_likes(BasicStore(engine) if basic else None)
+    await likes.status_many(items[::2])
+    await likes.like(1, "ann")
+    statements = record_statements(engine)
+
+    assert await likes.forget_user("ann") == len(items) + 1
+    assert await likes.status_many(items, "ann") == dict.fromkeys(items, LikeStatus(False, 1))
+    assert drifted(engine) == []
+    with engine.begin() as connection:
+        connection.execute(activities.update().where(activities.c.id > 149).values(like_count=7))
+    report = await likes.repair()
+    assert report.items == len(items) + 1
+    assert [(found.item, found.kind) for found in report.differences] == [
+        (150, "rows"),
+        (151, "rows"),
+    ]
+    assert drifted(engine) == []
+    assert (statements.count("COMMIT") < 30) is not basic
+
+
+async def test_durations_accept_timedelta(open_likes):
+    assert LikeOptions(ttl=timedelta(minutes=1), flush_delay=timedelta()) == LikeOptions(
+        ttl=60, flush_delay=0
+    )
+    likes = open_likes(claim_time=timedelta(seconds=3))
+    await likes.like(1, "ann")
+    assert await likes.drain(timedelta(minutes=1)) == 0

@@ -1,0 +1,161 @@
+"""What a starting process does about lost data, a restored database and a newer format."""
+
+import contextlib
+import dataclasses
+import logging
+import sqlite3
+
+import pytest
+
+from fencepost import Client
+from fencepost.errors import ConfigMismatch, Refused
+from fencepost.journal.protocol import Incident
+from fencepost.likes import LikeStatus, SqlLikes
+from fencepost.likes.scripts import SCRIPTS
+from support.servers.valkey import ServerProcess
+from support.worlds.likes import TABLES, Lab, rows_of
+
+
+def incidents(caplog):
+    warnings = [r.getMessage() for r in caplog.records if r.levelno >= logging.WARNING]
+    return [incident for line in warnings for incident in Incident if incident.value in line]
+
+
+@contextlib.contextmanager
+def restored_afterwards(engine):
+    with (
+        contextlib.closing(sqlite3.connect(engine.url.database)) as live,
+        contextlib.closing(sqlite3.connect(":memory:")) as backup,
+    ):
+        live.backup(backup)
+        yield
+        backup.backup(live)
+
+
+async def test_ordinary_restart_keeps_the_cache_and_logs_nothing(open_likes, caplog):
+    first = open_likes()
+    await first.like(1, "ann", durability="committed")
+    await first.like(1, "ann", durability="committed")  # This claims a token and commits nothing.
+    second = open_likes()
+    await second.check()
+    assert await second.status(1, "ann") == LikeStatus(True, 1)
+    assert (second.api.stats()["cold_loads"], incidents(caplog)) == (0, [])
+
+
+async def test_each_loss_of_the_journal_is_logged_once(open_likes, client, namespace, caplog):
+    await open_likes().check()
+    likes = open_likes()
+    for losses in (1, 2):
+        client.command("DEL", *client.command("KEYS", f"{{{namespace}:*"))
+        await likes.check()
+        assert incidents(caplog) == [Incident.DATA_MISSING] * losses
+
+
+@pytest.mark.parametrize(
+    ("fsync", "expected"), [("always", []), ("everysec", [Incident.SERVER_CHANGED])]
+)
+def test_server_restart_warns_unless_every_write_was_synced(engine, caplog, fsync, expected):
+    def start_application():
+        with Client.from_url(server.url, budget=30) as client:
+            client.likes("posts", store=SqlLikes(engine, **TABLES)).check()
+            # Make sure that the epoch records survive. The restart resets this setting.
+            client.command("CONFIG", "SET", "appendfsync", "always")
+            client.command("SET", "synced", 1)
+
+    with ServerProcess("valkey", aof=fsync) as server:
+        start_application()
+        server.restart()
+        start_application()
+    assert incidents(caplog) == expected
+
+
+async def like_then_restore(likes, engine):
+    await likes.like(1, "ann")
+    await likes.drain()
+    with restored_afterwards(engine):
+        await likes.like(1, "bob")
+        await likes.drain()
+        await likes.like(1, "cy")
+
+
+async def test_restart_after_a_restore_discards_the_cache_and_keeps_the_journal(
+    open_likes, engine, caplog
+):
+    await like_then_restore(open_likes(), engine)
+    likes = open_likes()
+    assert await likes.status(1, "bob") == LikeStatus(False, 2)
+    assert (await likes.like(1, "bob")).changed
+    await likes.drain()
+    assert rows_of(engine, 1) == {"ann", "bob", "cy"}
+    await open_likes().check()
+    assert incidents(caplog) == [Incident.SOURCE_RESTORED]
+
+
+async def test_control_a_restore_goes_unnoticed_without_the_fencing_token(open_likes, engine):
+    await like_then_restore(open_likes(), engine)
+    store = SqlLikes(engine, **TABLES)
+    store.committed_fence = None
+    assert await open_likes(store).status(1, "bob") == LikeStatus(True, 3)
+
+
+async def test_newer_journal_format_is_rejected_and_left_untouched(
+    open_likes, client, engine, namespace
+):
+    def dump():
+        return {
+            key: client.command("DUMP", key) for key in client.command("KEYS", f"{{{namespace}:*")
+        }
+
+    running = open_likes(shards=1)
+    await running.like(1, "ann")
+    shard = running.api._shards[0]
+    client.command("HSET", shard.keys.opening, "v", 2, "e", 2)
+    before, likes = dump(), open_likes(shards=1)
+    for operation in (
+        likes.check,
+        likes.drain,
+        likes.repair,
+        running.drain,
+        lambda: running.like(1, "bob"),
+        lambda: likes.status(1),
+        lambda: likes.likers(1),
+        lambda: likes.liked_by("ann", pending=True),
+        lambda: likes.invalidate(1),
+        lambda: likes.forget_item(1),
+        lambda: likes.forget_user("ann"),
+    ):
+        with pytest.raises(ConfigMismatch, match="format '2'"):
+            await operation()
+    assert (dump(), rows_of(engine, 1), shard.store.epoch(shard.place)) == (before, set(), 1)
+
+
+def test_journal_without_a_format_field_opens_at_the_same_epoch(lab):
+    item, epoch = lab.item(), lab.known
+    lab.like(item, "ann")
+    assert lab.command("HDEL", lab.keys.opening, "v") == 1
+    assert lab.open() == epoch
+    lab.holds(item, {"ann"})
+
+
+def restricted(old, new):
+    """Emulate a managed server by changing what the scripts ask it."""
+    scripts = {name: getattr(SCRIPTS, name) for name in ("look", "begin", "claim")}
+    assert all(old in script.plain for script in scripts.values())
+    changed = {name: s.with_text(s.plain.replace(old, new)) for name, s in scripts.items()}
+    return dataclasses.replace(SCRIPTS, **changed)
+
+
+@pytest.mark.parametrize("missing", ["'INFO'", "'run_id:(%S+)'", "'master_replid:(%S+)'"])
+def test_journal_works_when_scripts_cannot_identify_the_server(make_lab, missing):
+    lab = make_lab(scripts=restricted(missing, "'ABSENT'"))
+    item = lab.item("ann")
+    lab.like(item, "bob")
+    lab.holds(item, {"ann", "bob"})
+
+
+def test_unsafe_eviction_is_rejected_without_info_in_scripts(tmp_path):
+    with (
+        ServerProcess("valkey", "--maxmemory-policy", "allkeys-lru") as server,
+        pytest.raises(Refused, match="allkeys-lru"),
+    ):
+        Lab(server.url, "n", tmp_path, scripts=restricted("'INFO'", "'ABSENT'"))
