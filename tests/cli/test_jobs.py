@@ -1,4 +1,4 @@
-"""``fencepost jobs``: what an operator sees of queues, may do about jobs, and how workers are started."""
+"""The ``fencepost jobs`` commands."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ from support.until import until_sync
 
 @pytest.fixture
 def client(server_url: str) -> Iterator[Client]:
-    # A namespace with signs that mean something in a pattern.
+    # The namespace contains glob characters.
     with Client.from_url(server_url, namespace=f"t[{secrets.token_hex(4)}]*") as client:
         yield client
 
 
 @pytest.fixture
 def run(client: Client, server_url: str) -> Any:
-    def one(*words: str, json: bool = False) -> Result:
+    def launch(*args: str, json: bool = False) -> Result:
         where = ["--url", server_url, "--namespace", client.namespace]
-        return CliRunner().invoke(main, ["jobs", *where, *(["--json"] if json else []), *words])
+        return CliRunner().invoke(main, ["jobs", *where, *(["--json"] if json else []), *args])
 
-    return one
+    return launch
 
 
 class Mail:
@@ -66,19 +66,19 @@ def test_a_stuck_queue_is_seen(run: Any, mail: Mail) -> None:
     assert "STUCK: it is paused" in run("stats", "ma:il").output
     mail.jobs.resume()
     mail.work()
-    told = run("stats", "ma:il").output
-    assert told.startswith("ma:il: 0 ready, 0 due, 0 running\n  worker w1:")
+    result = run("stats", "ma:il").output
+    assert result.startswith("ma:il: 0 ready, 0 due, 0 running\n  worker w1:")
     mail.welcome.after(days=1).send(7)
     [row] = json.loads(run(json=True).output)
     assert (row["due"], row["overdue"], row["stuck"], len(row["workers"])) == (1, 0, "", 1)
 
 
-def test_a_key_that_is_not_ours_hides_no_queue(run: Any, client: Client, mail: Mail) -> None:
+def test_foreign_key_does_not_hide_other_queues(run: Any, client: Client, mail: Mail) -> None:
     client.command("SET", job_keys(client.namespace, "x").head, "theirs")
     mail.welcome.send(7)
-    told = run()
-    assert (told.exit_code, told.stdout.splitlines()[0][:14]) == (0, "ma:il: 1 ready")
-    assert "WRONGTYPE" in told.stderr
+    result = run()
+    assert (result.exit_code, result.stdout.splitlines()[0][:14]) == (0, "ma:il: 1 ready")
+    assert "WRONGTYPE" in result.stderr
 
 
 def test_a_late_queue_can_be_watched(run: Any, client: Client, mail: Mail) -> None:
@@ -99,7 +99,7 @@ def test_jobs_are_listed_and_shown(run: Any, mail: Mail) -> None:
     mail.work()
     ready = mail.welcome.send(2)
     lines = run("list", "ma:il").output.splitlines()
-    ids = [due.id, ready.id, "'the 13th'"]  # as it can be typed behind ``show``
+    ids = [due.id, ready.id, "'the 13th'"]  # The id is quoted for the shell.
     assert [line.partition(" welcome(")[0] for line in lines] == ids
     assert f"{ready.id} welcome(2) ready since 20" in lines[1]
     assert "1 failed: ValueError: no such user" in lines[2]
@@ -107,9 +107,9 @@ def test_jobs_are_listed_and_shown(run: Any, mail: Mail) -> None:
     assert run("list", "ma:il", "--state", "due").output.count("\n") == 1
     rows = json.loads(run("list", "ma:il", json=True).output)
     assert [row["state"] for row in rows] == ["due", "ready", "dead"]
-    told = run("show", "ma:il", "the 13th")
-    assert told.exit_code == 0
-    head, added, failed, *traceback = told.output.splitlines()
+    result = run("show", "ma:il", "the 13th")
+    assert result.exit_code == 0
+    head, added, failed, *traceback = result.output.splitlines()
     assert "in welcome" in "".join(traceback)
     assert head.startswith("the 13th: dead at 20")
     assert " added, due " in added
@@ -122,8 +122,8 @@ def test_jobs_are_listed_and_shown(run: Any, mail: Mail) -> None:
 def test_jobs_are_run_again_moved_and_cancelled(run: Any, mail: Mail) -> None:
     dead, due = mail.welcome.send(13), mail.welcome.after(hours=1).send(1)
     mail.work()
-    told = run("retry", "ma:il", dead.id, due.id)
-    assert (told.exit_code, told.output.count(": ready")) == (0, 2)
+    result = run("retry", "ma:il", dead.id, due.id)
+    assert (result.exit_code, result.output.count(": ready")) == (0, 2)
     assert (dead.status().state, due.status().state) == ("ready", "ready")
     assert run("move", "ma:il", due.id, "--in", "60").exit_code == 0
     assert due.status().state == "due"
@@ -137,7 +137,7 @@ def test_jobs_are_run_again_moved_and_cancelled(run: Any, mail: Mail) -> None:
     assert run("move", "ma:il", due.id, "--in", "1").exit_code == 1
 
 
-def test_the_dead_are_replayed_or_forgotten(run: Any, mail: Mail) -> None:
+def test_dead_jobs_are_replayed_or_discarded(run: Any, mail: Mail) -> None:
     for _ in range(3):
         mail.welcome.send(13)
     mail.work()
@@ -149,19 +149,19 @@ def test_the_dead_are_replayed_or_forgotten(run: Any, mail: Mail) -> None:
     assert run("dead", "ma:il", "--replay", "--discard").exit_code == 2
 
 
-def test_what_does_not_work_is_one_line() -> None:
+def test_usage_errors_are_one_line() -> None:
     invoke = CliRunner().invoke
     assert invoke(main, ["jobs", "--url", "nonsense://"]).output.startswith("Error: ")
-    told = invoke(main, ["jobs"], env={"FENCEPOST_URL": ""})
-    assert (told.exit_code, "--url" in told.output) == (2, True)
+    result = invoke(main, ["jobs"], env={"FENCEPOST_URL": ""})
+    assert (result.exit_code, "--url" in result.output) == (2, True)
     for app, why in (
         ("mail", "package.module:name"),
         ("no_such_module:mail", "there is no module"),
         ("json:nothing", "'nothing'"),
         ("json:dumps", "function"),
     ):
-        told = invoke(main, ["jobs", "work", app])
-        assert (told.exit_code, why in told.output) == (2, True), told.output
+        result = invoke(main, ["jobs", "work", app])
+        assert (result.exit_code, why in result.output) == (2, True), result.output
 
 
 # -- work, as a process
@@ -192,10 +192,10 @@ def start(tmp_path: Path, server_url: str, namespace: str) -> Iterator[Any]:
     (tmp_path / "shopapp.py").write_text(APP)
     begun: list[subprocess.Popen[str]] = []
 
-    def one(*words: str) -> subprocess.Popen[str]:
+    def launch(*args: str) -> subprocess.Popen[str]:
         environment = {**os.environ, "FENCEPOST_URL": server_url, "NAMESPACE": namespace}
         process = subprocess.Popen(
-            [sys.executable, "-m", "fencepost.cli", "jobs", "work", *words],
+            [sys.executable, "-m", "fencepost.cli", "jobs", "work", *args],
             cwd=tmp_path,
             env=environment,
             stdout=subprocess.PIPE,
@@ -205,7 +205,7 @@ def start(tmp_path: Path, server_url: str, namespace: str) -> Iterator[Any]:
         begun.append(process)
         return process
 
-    yield one
+    yield launch
     for process in begun:
         process.kill()
         process.communicate()
@@ -224,7 +224,7 @@ def test_work_runs_the_queues_of_an_application(
         assert "working on mail: welcome\nworking on bills: bill\n" in output
         assert "mail: 5 done, 0 failed" in output
         assert handle.result(wait=0) == 14
-        # Who runs it sees why, where it happened, and not only once it is given up.
+        # Each failed attempt is logged with its traceback.
         assert f"job {fails.id} of bill failed: ZeroDivisionError" in output
         assert "return 100 // order" in output
 
@@ -239,14 +239,12 @@ def test_sigterm_drains_and_hands_back(start: Any, server_url: str, namespace: s
         process.send_signal(signal.SIGTERM)
         output, _ = process.communicate(timeout=120)
         assert process.returncode == 0, output
-        # At once, not when its lease ends, and nothing is counted against it.
+        # The job is ready at once, and the shutdown is not counted against it.
         status = endless.status()
         assert (status.state, status.counts.tries, status.counts.crashes) == ("ready", 0, 0)
 
 
-def test_a_thread_that_cant_be_stopped_keeps_no_process(
-    start: Any, server_url: str, namespace: str
-) -> None:
+def test_hung_thread_does_not_prevent_the_exit(start: Any, server_url: str, namespace: str) -> None:
     with Client.from_url(server_url, namespace=namespace) as client:
         stuck = client.jobs("bills").job(name="bill")(lambda order: None).send(-1)
         process = start("shopapp:bills", "--grace", "0.1")
@@ -254,12 +252,12 @@ def test_a_thread_that_cant_be_stopped_keeps_no_process(
         process.send_signal(signal.SIGTERM)
         output, _ = process.communicate(timeout=120)
         assert (process.returncode, "1 could not be stopped" in output) == (0, True), output
-        # For the end of its lease, and not as a crash: a third stop would give it up.
+        # The job waits out its lease, and the shutdown does not count as a crash.
         status = stuck.status()
         assert (status.state, status.counts.crashes) == ("due", 0)
 
 
-def test_a_worker_that_can_not_work_says_so_in_one_line(
+def test_startup_failure_is_reported_without_a_traceback(
     start: Any, server_url: str, namespace: str
 ) -> None:
     with Client.from_url(server_url, namespace=namespace) as client:

@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING
 import pytest
 
 from fencepost import AsyncClient, Client
-from support.worlds.jobs import Bench
+from support.worlds.jobs import QueueDriver
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
 
 @pytest.fixture
-def bench(client: Client) -> Bench:
-    return Bench(client)
+def driver(client: Client) -> QueueDriver:
+    return QueueDriver(client)
 
 
 @pytest.fixture

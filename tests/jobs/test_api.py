@@ -1,4 +1,4 @@
-"""Queues as applications use them: both faces, real workers."""
+"""The sync and async queue APIs, with real workers."""
 
 from __future__ import annotations
 
@@ -33,23 +33,23 @@ from fencepost.jobs.scripts import Counts
 from fencepost.jobs.worker import attempts
 from support.until import until
 
-LONG = 60.0  # seconds: what never ends within a test
+LONG = 60.0  # A timeout in seconds that no test should reach.
 
 
 @asynccontextmanager
 async def working(mail: AsyncJobs, **options: Any) -> AsyncIterator[Any]:
-    """A worker beside the test; at its end it is stopped, and has drained."""
+    """Run a worker in the background until the block ends."""
     async with mail.worker(**options) as worker:
         yield worker
 
 
 def renew_now(worker: Any) -> None:
-    """Its claims are due, whatever time it is."""
+    """Make the renewal of every claim due."""
     for job in worker._loop.attempts.running.values():
         job.due = 0.0
 
 
-async def test_sent_run_and_asked(aclient: AsyncClient) -> None:
+async def test_send_run_and_get_the_result(aclient: AsyncClient) -> None:
     mail = aclient.jobs("mail")
 
     @mail.job()
@@ -74,8 +74,8 @@ async def test_sent_run_and_asked(aclient: AsyncClient) -> None:
     assert await mail.handle(handle.id).result() == 14
 
 
-async def test_a_worker_beside_an_application(aclient: AsyncClient) -> None:
-    """It drains at the end of its block, begins once, and what ended it is told there."""
+async def test_async_worker_as_a_context_manager(aclient: AsyncClient) -> None:
+    """The block drains on exit, can be entered once, and raises the worker's error."""
     mail, ended = aclient.jobs("mail"), asyncio.Event()
 
     @mail.job()
@@ -102,11 +102,11 @@ async def test_a_worker_beside_an_application(aclient: AsyncClient) -> None:
             await until(lambda: broken._task.done())
             raise KeyError
 
-    with pytest.raises(KeyError):  # the body's own is never masked
+    with pytest.raises(KeyError):  # The block's own exception takes precedence.
         await fails()
 
 
-def test_a_worker_beside_an_application_of_threads(client: Client) -> None:
+def test_sync_worker_as_a_context_manager(client: Client) -> None:
     mail, ended = client.jobs("mail"), threading.Event()
 
     @mail.job()
@@ -125,8 +125,9 @@ def test_a_worker_beside_an_application_of_threads(client: Client) -> None:
         broken._thread.join(LONG)
 
 
-async def test_who_waits_is_told(aclient: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And need not look: here it would do so once in a thousand seconds."""
+async def test_waiters_are_notified_without_polling(
+    aclient: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(protocol, "RESULT_POLL_INTERVAL", 1000.0)
     mail = aclient.jobs("mail")
     go = asyncio.Event()
@@ -140,9 +141,9 @@ async def test_who_waits_is_told(aclient: AsyncClient, monkeypatch: pytest.Monke
 
     async with working(mail):
         ends, fails = await holds.send(False), await holds.send(True)
-        waiting = [asyncio.create_task(one.result(wait=1000)) for one in (ends, fails)]
+        waiting = [asyncio.create_task(item.result(wait=1000)) for item in (ends, fails)]
         key = mail.binding.context.keys.head
-        while not await aclient.command("HEXISTS", key, "waits"):  # noqa: ASYNC110  # they say so
+        while not await aclient.command("HEXISTS", key, "waits"):  # noqa: ASYNC110
             await asyncio.sleep(0)
         go.set()
         done, _ = await asyncio.wait(waiting, timeout=LONG)
@@ -151,7 +152,7 @@ async def test_who_waits_is_told(aclient: AsyncClient, monkeypatch: pytest.Monke
         assert isinstance(waiting[1].exception(), JobFailed)
 
 
-def test_from_threads(client: Client) -> None:
+def test_sync_api(client: Client) -> None:
     mail = client.jobs("mail")
     ran: list[int] = []
 
@@ -167,7 +168,7 @@ def test_from_threads(client: Client) -> None:
     mail.worker(concurrency=2).run(burst=True)
     assert sorted(ran) == [1, 3, 4, 5]
     assert handle.result() == -1
-    assert [one.result(wait=LONG) for one in many] == [-3, -4, -5]
+    assert [item.result(wait=LONG) for item in many] == [-3, -4, -5]
     assert later.move(seconds=0)
     mail.pause()
     mail.worker().run(burst=True)
@@ -181,7 +182,7 @@ def test_from_threads(client: Client) -> None:
         gone.result()
 
 
-def test_a_worker_of_threads_is_stopped_from_another_thread(client: Client) -> None:
+def test_sync_worker_can_be_stopped_from_another_thread(client: Client) -> None:
     mail = client.jobs("mail")
     ran = threading.Event()
 
@@ -200,7 +201,7 @@ def test_a_worker_of_threads_is_stopped_from_another_thread(client: Client) -> N
     assert worker.counts["done"] == 1
 
 
-async def test_a_worker_that_is_stopped_before_it_begins_ends_at_once(
+async def test_worker_stopped_before_it_starts_claims_nothing(
     aclient: AsyncClient, client: Client
 ) -> None:
     note = aclient.jobs("mail").job()(os.getpid)
@@ -215,8 +216,7 @@ async def test_a_worker_that_is_stopped_before_it_begins_ends_at_once(
     assert (await handle.status()).state == "ready"
 
 
-async def test_a_worker_that_is_cancelled_hands_back_what_runs(aclient: AsyncClient) -> None:
-    """The lease is an hour, and a crash would be counted."""
+async def test_cancelled_worker_returns_its_jobs(aclient: AsyncClient) -> None:
     mail = aclient.jobs("mail")
     begun = asyncio.Event()
 
@@ -235,7 +235,7 @@ async def test_a_worker_that_is_cancelled_hands_back_what_runs(aclient: AsyncCli
     assert (status.state, status.counts) == ("ready", Counts())
 
 
-async def test_later_and_at_a_moment(aclient: AsyncClient) -> None:
+async def test_after_and_at(aclient: AsyncClient) -> None:
     mail = aclient.jobs("mail")
 
     @mail.job()
@@ -259,7 +259,7 @@ async def test_later_and_at_a_moment(aclient: AsyncClient) -> None:
 
 @dataclass
 class Parcel:
-    """What a job is about."""
+    """A structured job argument."""
 
     weight: float
     until: datetime
@@ -298,7 +298,7 @@ async def test_models_are_sent_and_returned(aclient: AsyncClient) -> None:
 
     @mail.job()
     async def seat(guests: list[Guest], *, host: Guest) -> Guest:
-        assert [type(one) for one in guests] == [Guest]
+        assert [type(item) for item in guests] == [Guest]
         return host
 
     ann = Guest(name="ann", since=datetime(2030, 1, 1, tzinfo=UTC))
@@ -307,10 +307,10 @@ async def test_models_are_sent_and_returned(aclient: AsyncClient) -> None:
     assert await handle.result() == ann
 
 
-def test_a_worker_calls_itself_what_people_can_read(client: Client) -> None:
+def test_worker_name_is_readable(client: Client) -> None:
     jobs = client.jobs("mail")
     assert jobs.worker().name.startswith(f"{socket.gethostname()}:{os.getpid()}:")
-    assert jobs.worker(name="a b").name.startswith("a%20b:")  # one word
+    assert jobs.worker(name="a b").name.startswith("a%20b:")
 
 
 async def test_many_are_sent_in_calls_of_bounded_size(aclient: AsyncClient) -> None:
@@ -323,8 +323,10 @@ async def test_many_are_sent_in_calls_of_bounded_size(aclient: AsyncClient) -> N
 
     text = "x" * 60_000
     many = [note.message(n, text if n < 40 else "") for n in range(1300)]
-    sizes = [sum(len(one.record) for one in some) for some in _batches([one.new for one in many])]
-    assert sum(sizes) == sum(len(one.new.record) for one in many)
+    sizes = [
+        sum(len(item.record) for item in some) for some in _batches([item.new for item in many])
+    ]
+    assert sum(sizes) == sum(len(item.new.record) for item in many)
     assert max(sizes) <= protocol.MAX_BATCH_BYTES
     assert len(await mail.add_many(many)) == 1300
     assert await mail.add_many([]) == []
@@ -332,7 +334,7 @@ async def test_many_are_sent_in_calls_of_bounded_size(aclient: AsyncClient) -> N
     assert sorted(ran) == list(range(1300))
 
 
-async def test_what_fails_is_tried_again_and_then_given_up(aclient: AsyncClient) -> None:
+async def test_failing_job_is_retried_and_then_dead(aclient: AsyncClient) -> None:
     mail = aclient.jobs("mail")
     seen: list[int] = []
 
@@ -356,7 +358,7 @@ async def test_what_fails_is_tried_again_and_then_given_up(aclient: AsyncClient)
     assert await mail.dead.list() == []
 
 
-async def test_a_job_says_what_becomes_of_it(aclient: AsyncClient) -> None:
+async def test_retry_snooze_and_cancel_exceptions(aclient: AsyncClient) -> None:
     mail = aclient.jobs("mail")
     seen: list[str] = []
 
@@ -388,7 +390,7 @@ async def test_a_job_says_what_becomes_of_it(aclient: AsyncClient) -> None:
         await asks("x")
 
 
-async def test_a_job_that_is_given_up_for_its_lost_workers_is_told_in_the_log(
+async def test_reaching_the_crash_limit_is_logged(
     aclient: AsyncClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     mail, gone = aclient.jobs("mail"), protocol.WorkerIdentity("gone")
@@ -401,7 +403,7 @@ async def test_a_job_that_is_given_up_for_its_lost_workers_is_told_in_the_log(
     await aclient.port.run(protocol.confirm_call(mail.binding.context, gone))
     await aclient.command(
         "ZADD", mail.binding.context.keys.claimed, 1, "a%20b"
-    )  # its lease is over
+    )  # Expire the lease.
     await mail.worker().run(burst=True, signals=False)
     assert "job a b is dead" in caplog.text
     with pytest.raises(JobFailed, match="lost by worker gone"):
@@ -412,7 +414,7 @@ async def test_a_job_that_is_given_up_for_its_lost_workers_is_told_in_the_log(
 async def test_a_worker_stops_with_its_client(
     maker: Any, aclient: AsyncClient, server_url: str
 ) -> None:
-    """What its jobs do with the client would fail, and they would be given up."""
+    """Otherwise every job that uses the client would fail until it is dead."""
     client = maker.from_url(server_url, namespace=aclient.namespace)
     theirs, mine = client.jobs("mail"), aclient.jobs("mail")
 
@@ -434,7 +436,7 @@ async def test_a_worker_stops_with_its_client(
     assert (await left.status()).state == "ready"
 
 
-async def test_unknown_tasks_and_bodies_that_cant_be_read_are_shown_and_the_rest_goes_on(
+async def test_unreadable_jobs_are_dead_lettered_without_blocking_others(
     aclient: AsyncClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     mail, older = aclient.jobs("mail"), aclient.jobs("mail")
@@ -459,11 +461,11 @@ async def test_unknown_tasks_and_bodies_that_cant_be_read_are_shown_and_the_rest
     await note.send(2)
     await mail.worker().run(burst=True, signals=False)
     assert ran == [2]
-    dead = {one.id: one.why for one in await mail.dead.list()}
+    dead = {item.id: item.why for item in await mail.dead.list()}
     assert "no task 'removed'" in dead[unknown.id]
     assert "'number'" in dead[mistyped.id]
     assert "cannot be decoded" in dead[garbled.id]
-    for id, why in dead.items():  # who deploys the sender first sees it where he looks
+    for id, why in dead.items():
         assert any(id in line and why in line for line in caplog.messages)
     await older.dead.replay(unknown.id)
     await older.worker().run(burst=True, signals=False)
@@ -473,7 +475,7 @@ async def test_unknown_tasks_and_bodies_that_cant_be_read_are_shown_and_the_rest
 async def test_a_job_of_the_next_release_is_left_to_its_workers(
     aclient: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While one is rolled out, old workers take what new senders send, and new schedules make."""
+    """During a rolling deployment, old workers claim the jobs of new senders."""
     old, new = aclient.jobs("mail"), aclient.jobs("mail")
 
     @old.job(name="note")
@@ -490,17 +492,17 @@ async def test_a_job_of_the_next_release_is_left_to_its_workers(
     handles = [await note.send(1, "a"), await added.send()]
 
     async def all_are(state: str) -> bool:
-        return all([(await one.status()).state == state for one in handles])
+        return all([(await item.status()).state == state for item in handles])
 
     async with asyncio.timeout(LONG), working(old):
         while not await all_are("due"):
             pass
-    for one in handles:
-        assert await one.move(seconds=0)
+    for item in handles:
+        assert await item.move(seconds=0)
     await new.worker().run(burst=True, signals=False)
-    assert [await one.result() for one in handles] == ["a", "added"]
+    assert [await item.result() for item in handles] == ["a", "added"]
 
-    # Nobody can run it: then people are told.
+    # If no worker can run the job, it is eventually dead-lettered.
     monkeypatch.setattr(attempts, "UNKNOWN_TASK_WAIT", 0.0)
     handles = [await added.send()]
     async with working(old):
@@ -508,7 +510,7 @@ async def test_a_job_of_the_next_release_is_left_to_its_workers(
             await handles[0].result(wait=LONG)
 
 
-async def test_a_job_that_takes_too_long_is_cancelled_and_a_thread_cant_be(
+async def test_time_limit_cancels_a_coroutine(
     aclient: AsyncClient,
 ) -> None:
     mail = aclient.jobs("mail")
@@ -524,7 +526,7 @@ async def test_a_job_that_takes_too_long_is_cancelled_and_a_thread_cant_be(
 
 
 async def test_a_thread_that_raises_stop_iteration_ends_its_job(aclient: AsyncClient) -> None:
-    """No future takes one: the job would run for ever."""
+    """A future cannot hold StopIteration, so the job could hang forever."""
     mail = aclient.jobs("mail")
 
     @mail.job(retries=0)
@@ -558,20 +560,19 @@ async def test_unique_keys_and_their_verdicts(aclient: AsyncClient) -> None:
         assert (refused.verdict, refused.id, refused.created) == ("running", first.id, False)
         go.set()
     assert (await welcome.send(7)).created
-    one = await digest.send(7)
+    item = await digest.send(7)
     again = await digest.send(7)
-    assert (again.verdict, again.id) == ("moved", one.id)
-    assert (await one.status()).state == "due"
+    assert (again.verdict, again.id) == ("moved", item.id)
+    assert (await item.status()).state == "due"
     with pytest.raises(Refused, match="needs a key"):
 
         @mail.job(debounce=1)
         async def keyless() -> None: ...
 
 
-async def test_debounced_what_is_sent_while_a_job_runs_is_not_left_out(
+async def test_debounce_keeps_a_job_sent_while_another_runs(
     aclient: AsyncClient,
 ) -> None:
-    """Its arguments are the latest: nobody else would bring them."""
     mail, go, ran = aclient.jobs("mail"), asyncio.Event(), list[int]()
 
     @mail.job(key=lambda page: "digest", debounce=0.001)
@@ -588,7 +589,7 @@ async def test_debounced_what_is_sent_while_a_job_runs_is_not_left_out(
     assert (latest.verdict, ran) == ("created", [1, 2])
 
 
-async def test_an_id_of_ones_own_is_the_same_job(aclient: AsyncClient) -> None:
+async def test_named_job_is_deduplicated(aclient: AsyncClient) -> None:
     mail = aclient.jobs("mail")
     ran: list[int] = []
 
@@ -607,8 +608,7 @@ async def test_an_id_of_ones_own_is_the_same_job(aclient: AsyncClient) -> None:
         note.named("")
 
 
-async def test_an_id_is_told_as_it_was_given(aclient: AsyncClient) -> None:
-    """Whoever tells it: it finds the job again."""
+async def test_id_with_special_characters_round_trips(aclient: AsyncClient) -> None:
     mail, odd, seen = aclient.jobs("mail"), "order:7 {x} 50%3A", list[str]()
 
     @mail.job(retries=0)
@@ -628,7 +628,7 @@ async def test_an_id_is_told_as_it_was_given(aclient: AsyncClient) -> None:
 
 async def test_a_running_job_that_is_cancelled_is_stopped(aclient: AsyncClient) -> None:
     mail = aclient.jobs("mail")
-    told: list[str] = []
+    observed: list[str] = []
     begun = asyncio.Event()
 
     @mail.job(lease=30)
@@ -637,7 +637,7 @@ async def test_a_running_job_that_is_cancelled_is_stopped(aclient: AsyncClient) 
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
-            told.append(f"lost: {this_job().lost}")
+            observed.append(f"lost: {this_job().lost}")
             raise
 
     handle = await long.send()
@@ -649,8 +649,8 @@ async def test_a_running_job_that_is_cancelled_is_stopped(aclient: AsyncClient) 
         assert stopped
         assert stopped == "stopped"
         renew_now(worker)
-        await until(lambda: bool(told))
-    assert told == ["lost: True"]
+        await until(lambda: bool(observed))
+    assert observed == ["lost: True"]
     with pytest.raises(JobFailed, match="cancelled"):
         await handle.result()
 
@@ -672,15 +672,15 @@ async def test_priorities(aclient: AsyncClient) -> None:
     assert ran == ["first", "plain", "last"]
 
 
-async def test_a_queue_runs_no_more_at_once_than_its_limit(aclient: AsyncClient) -> None:
+async def test_queue_limit_applies_across_workers(aclient: AsyncClient) -> None:
     mail = aclient.jobs("mail", limit=3)
-    inside, most = 0, 0
+    inside, maximum = 0, 0
 
     @mail.job()
     async def counts() -> None:
-        nonlocal inside, most
+        nonlocal inside, maximum
         inside += 1
-        most = max(most, inside)
+        maximum = max(maximum, inside)
         await asyncio.sleep(0)
         inside -= 1
 
@@ -688,7 +688,7 @@ async def test_a_queue_runs_no_more_at_once_than_its_limit(aclient: AsyncClient)
     async with working(mail, concurrency=8), working(mail, concurrency=8):
         while (await mail.count()).ready:  # noqa: ASYNC110  # in the workers
             await asyncio.sleep(0)
-    assert most == 3
+    assert maximum == 3
 
 
 async def test_a_job_knows_its_fence(aclient: AsyncClient) -> None:
@@ -698,7 +698,7 @@ async def test_a_job_knows_its_fence(aclient: AsyncClient) -> None:
     @mail.job()
     async def writes() -> None:
         job = this_job()
-        assert 0 < job.check() <= 0.9 * 20  # a part of the lease is left to other clocks
+        assert 0 < job.check() <= 0.9 * 20  # A tenth of the lease is reserved for clock drift.
         with pytest.raises(LeaseLost, match="at_least"):
             job.check(at_least=math.nan)
         await aclient.fenced_set(f"{aclient.namespace}:doc", "x", job)
@@ -714,7 +714,7 @@ async def test_a_job_knows_its_fence(aclient: AsyncClient) -> None:
     assert await second.result() > 10**15
 
 
-async def test_a_result_that_cant_be_kept_is_told(aclient: AsyncClient) -> None:
+async def test_unstorable_result_is_reported_by_result(aclient: AsyncClient) -> None:
     mail = aclient.jobs("mail", max_result=100)
 
     @mail.job()
@@ -736,7 +736,7 @@ async def test_a_result_that_cant_be_kept_is_told(aclient: AsyncClient) -> None:
 
 
 class Mute(Exception):
-    """It can't even be told."""
+    """An exception whose ``__str__`` fails."""
 
     def __str__(self) -> str:
         raise RuntimeError("no words")
@@ -751,10 +751,10 @@ class Seat:
             raise LookupError(f"no row {self.row}")
 
 
-async def test_whatever_a_function_does_ends_its_job_and_nothing_else(
+async def test_unusual_exceptions_fail_only_their_job(
     aclient: AsyncClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level("CRITICAL", "fencepost.jobs")  # xdist can't pass such letters on
+    caplog.set_level("CRITICAL", "fencepost.jobs")  # xdist cannot transfer lone surrogates.
     mail = aclient.jobs("mail")
     odd = mail.job(retries=0)
     handles = {}
@@ -777,12 +777,12 @@ async def test_whatever_a_function_does_ends_its_job_and_nothing_else(
     handles["seat"] = await aclient.jobs("mail").task("sits").send(seat)
     async with asyncio.timeout(LONG):
         await mail.worker(concurrency=2).run(burst=True, signals=False)
-    said = {}
+    reasons = {}
     for kind, handle in handles.items():
         with pytest.raises(JobFailed) as caught:
             await handle.result()
-        said[kind] = str(caught.value).partition(": ")[2]
-    assert said == {
+        reasons[kind] = str(caught.value).partition(": ")[2]
+    assert reasons == {
         "file": "ValueError: no file \\udcff",
         "gone": "\\udcff",
         "mute": "Mute: <exception str() failed>",
@@ -792,7 +792,7 @@ async def test_whatever_a_function_does_ends_its_job_and_nothing_else(
     }
 
 
-async def test_types_that_msgpack_cant_tell_apart_are_not_checked(aclient: AsyncClient) -> None:
+async def test_ambiguous_annotations_are_not_checked(aclient: AsyncClient) -> None:
     mail = aclient.jobs("mail")
 
     @mail.job()
@@ -804,7 +804,7 @@ async def test_types_that_msgpack_cant_tell_apart_are_not_checked(aclient: Async
     with pytest.raises(Refused, match="days"):
         await later.send("x", "y")
     await mail.worker().run(burst=True, signals=False)
-    assert [await one.result() for one in handles] == [today, "tomorrow"]
+    assert [await item.result() for item in handles] == [today, "tomorrow"]
 
 
 @pytest.mark.parametrize(
@@ -826,14 +826,14 @@ async def test_types_that_msgpack_cant_tell_apart_are_not_checked(aclient: Async
     ],
     ids=str,
 )
-async def test_what_can_not_work_is_refused_at_the_door(
+async def test_invalid_task_options_are_rejected(
     aclient: AsyncClient, options: dict[str, Any]
 ) -> None:
     with pytest.raises(Refused):
         aclient.jobs("mail").job(**options)
 
 
-async def test_more_that_can_not_work(aclient: AsyncClient) -> None:
+async def test_invalid_calls_are_rejected(aclient: AsyncClient) -> None:
     mail = aclient.jobs("mail")
 
     @mail.job()
@@ -873,18 +873,17 @@ async def test_more_that_can_not_work(aclient: AsyncClient) -> None:
         await worker.run()
 
 
-def test_backoff_grows_and_is_spread() -> None:
+def test_backoff_grows_with_jitter() -> None:
     backoff = Backoff(2, factor=3, jitter=0.5, cap=100)
     assert [backoff.delay(n, 1.0) for n in (1, 2, 3, 4, 5, 5000)] == [2, 6, 18, 54, 100, 100]
     assert backoff.delay(1, 0.0) == 1
     assert Backoff(2, jitter=0).delay(1, 0.3) == 2
 
 
-def test_ids_of_one_process_sort_as_they_were_made() -> None:
+def test_ids_sort_in_creation_order() -> None:
     ids = [new_id() for _ in range(1000)]
     assert ids == sorted(set(ids))
 
 
-def test_an_id_can_be_typed_behind_a_command(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that begins with a dash is an option there."""
+def test_ids_do_not_look_like_command_line_options(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not any(IdGenerator().new_id().startswith("-") for _ in range(1000))

@@ -1,8 +1,4 @@
-"""When a cron expression comes due: known outcomes around changes of the clock, and a stepper of minutes.
-
-The stepper is Debian's own algorithm (a virtual clock that catches up minute by minute); the walk under
-test never steps minutes. Each is wrong where the other is not, should either rule be broken.
-"""
+"""Cron expressions, checked against known daylight saving cases and a minute-by-minute model."""
 
 from __future__ import annotations
 
@@ -31,7 +27,7 @@ ST_JOHNS = "America/St_Johns"
 
 
 def times(expression: str, tz: str, first: str, n: int) -> list[str]:
-    """The next n times from a local time on, as the clock there shows them, with their offset."""
+    """Return the next n runs from a local time, formatted with their UTC offset."""
     start = datetime.fromisoformat(first).replace(tzinfo=ZoneInfo(tz)) - timedelta(seconds=1)
     return [f"{at:%d %H:%M %z}" for at in Cron(expression, tz).preview(n, start)]
 
@@ -52,7 +48,7 @@ TABLE = [
         ],
     ),
     ("*/30 * * * *", NEW_YORK, "2026-03-08T01:30", ["08 01:30 -0500", "08 03:00 -0400"]),
-    # All that was jumped over comes in one moment, and what is named for it is no second one.
+    # All skipped times collapse into one run, even if the moment of the change also matches.
     (
         "0,30 2,3 * * *",
         NEW_YORK,
@@ -104,7 +100,7 @@ TABLE = [
         ["28 01:30 +0000", "29 02:00 +0100", "30 01:30 +0100"],
     ),
     ("30 1 * * SUN", "Europe/London", "2026-10-24", ["25 01:30 +0100"]),
-    # A day that never was (30 December 2011) is not made up for; nor is one that comes twice left out.
+    # A skipped day (30 December 2011) has no runs, and a repeated day has its runs twice.
     ("0 12 * * *", "Pacific/Apia", "2011-12-29", ["29 12:00 -1000", "31 12:00 +1400"]),
     ("0 2 * * *", "Asia/Kathmandu", "2026-03-08", ["08 02:00 +0545", "09 02:00 +0545"]),
     ("30 2 * * *", "UTC", "2026-03-08", ["08 02:30 +0000", "09 02:30 +0000"]),
@@ -122,7 +118,7 @@ def test_changes_of_the_clock(expression: str, tz: str, first: str, expected: li
 
 @pytest.mark.parametrize("tz", [NEW_YORK, LORD_HOWE, SAO_PAULO, ST_JOHNS, "Antarctica/Troll"])
 @pytest.mark.parametrize("expression", ["30 0 * * *", "30 1 * * *", "30 2 * * *"])
-def test_a_fixed_time_comes_once_on_every_date(tz: str, expression: str) -> None:
+def test_fixed_time_runs_once_on_every_date(tz: str, expression: str) -> None:
     first, last = date(2005, 1, 1), date(2011, 12, 31)
     found = Cron(expression, tz).between(
         *(datetime(day.year, day.month, day.day, 12, tzinfo=UTC) for day in (first, last))
@@ -131,7 +127,7 @@ def test_a_fixed_time_comes_once_on_every_date(tz: str, expression: str) -> None
     assert dates == [first + n * DAY for n in range(1, (last - first).days + 1)]
 
 
-# -- against a stepper of minutes -------------------------------------------------------------------
+# -- Comparison with a minute-by-minute model
 
 # Windows with a change in the middle: New York's two, half an hour, midnight, two dates at once, two
 # hours (Troll), negative summer time (Dublin), Ramadan (Casablanca), three hours (Casey), a day (Apia).
@@ -159,7 +155,7 @@ def clock(tz: str, middle: date) -> list[tuple[datetime, datetime]]:
 def step(
     matches: Callable[[datetime], bool], fixed: bool, minutes: list[tuple[datetime, datetime]]
 ) -> list[datetime]:
-    """What Debian's cron does, woken once a minute: fixed times follow a virtual clock."""
+    """Model Debian's cron, which wakes once per minute and runs fixed times on a virtual clock."""
     found, virtual = [], minutes[0][1] - MINUTE
     before = virtual
     for at, local in minutes:
@@ -180,7 +176,7 @@ def step(
 
 @dataclass(frozen=True)
 class Sample:
-    """An expression, and what it means, told without reading it."""
+    """An expression with its meaning, generated independently of the parser."""
 
     text: str
     minutes: frozenset[int]
@@ -245,7 +241,7 @@ def found_in(cron: Cron, minutes: list[tuple[datetime, datetime]]) -> list[datet
 
 @given(samples(), st.sampled_from(WINDOWS))
 @settings(deadline=None, max_examples=60)
-def test_agrees_with_a_stepper_of_minutes(sample: Sample, window: tuple[str, date]) -> None:
+def test_agrees_with_the_model(sample: Sample, window: tuple[str, date]) -> None:
     try:
         cron = Cron(sample.text, window[0])
     except Refused as error:
@@ -263,7 +259,7 @@ def test_agrees_with_a_stepper_of_minutes(sample: Sample, window: tuple[str, dat
         ("_change", lambda _self, _begin, end, _old: end),  # the change is noticed a day late
     ],
 )
-def test_stepper_sees_a_walk_without_its_guards(
+def test_model_detects_mutants(
     guard: str, instead: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def wrong() -> bool:
@@ -306,7 +302,7 @@ def test_days(expression: str, expected: list[str]) -> None:
     assert [f"{at:%Y-%m-%d}" for at in Cron(expression).preview(3, start)] == expected
 
 
-def test_a_time_is_later_than_the_moment_and_the_walk_goes_on() -> None:
+def test_runs_are_strictly_after_the_start() -> None:
     cron = Cron("0 * * * *", NEW_YORK)
     at = datetime(2026, 11, 1, 5, tzinfo=UTC)
     assert [one.hour for one in islice(cron.after(at), 3)] == [6, 7, 8]
@@ -319,7 +315,7 @@ def test_a_time_is_later_than_the_moment_and_the_walk_goes_on() -> None:
     assert one_by_one == list(islice(cron.after(at), 200))
 
 
-def test_bounds_in_an_hour_that_comes_twice() -> None:
+def test_bounds_in_a_repeated_hour() -> None:
     cron = Cron("*/30 * * * *", NEW_YORK)
     first, second = (
         datetime(2026, 11, 1, 1, 30, fold=fold, tzinfo=ZoneInfo(NEW_YORK)) for fold in (0, 1)
@@ -337,7 +333,7 @@ def test_bounds_in_an_hour_that_comes_twice() -> None:
     st.datetimes(datetime(1980, 1, 1), datetime(2100, 1, 1), timezones=st.just(UTC)),
 )
 @settings(deadline=None, max_examples=30)
-def test_what_comes_matches_its_own_fields(text: str, start: datetime) -> None:
+def test_every_run_matches_the_expression(text: str, start: datetime) -> None:
     try:
         cron = Cron(text, "Europe/London")
     except Refused:
@@ -350,7 +346,7 @@ def test_what_comes_matches_its_own_fields(text: str, start: datetime) -> None:
         assert fields.matches(at.date())
 
 
-# -- what is refused, and why -----------------------------------------------------------------------
+# -- Invalid input
 
 
 @pytest.mark.parametrize(
@@ -379,7 +375,7 @@ def test_what_comes_matches_its_own_fields(text: str, start: datetime) -> None:
         ("@reboot", "@yearly"),
     ],
 )
-def test_what_cannot_be_read_names_its_field(expression: str, why: str) -> None:
+def test_parse_error_names_the_field(expression: str, why: str) -> None:
     with pytest.raises(Refused) as refused:
         Cron(expression)
     assert why in str(refused.value)
@@ -394,7 +390,7 @@ def test_unknown_zones_are_refused(tz: str) -> None:
         Cron("* * * * *", tz)
 
 
-def test_a_machine_without_zones_is_told_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_tz_database_error_names_the_package(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module.zoneinfo, "available_timezones", set)
     with pytest.raises(Refused, match="pip install tzdata"):
         Cron("* * * * *", "Mars/Olympus")

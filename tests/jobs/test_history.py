@@ -1,4 +1,4 @@
-"""What is kept of a job's life, and what a queue shows to who looks at it from outside."""
+"""The job history, and the read-only queries behind the CLI."""
 
 from __future__ import annotations
 
@@ -12,55 +12,55 @@ from fencepost.errors import Refused
 from fencepost.jobs import Retry
 from fencepost.jobs.inspect import history, list_jobs, queues, schedules, workers
 from fencepost.jobs.protocol import WorkerIdentity
-from support.worlds.jobs import Bench, a_job, done, says
+from support.worlds.jobs import QueueDriver, ack_with, done, make_job
 
 A, B = "a:1", "b:2"
 
 
 @pytest.fixture
-def told(client: Client) -> Bench:
-    """A queue that keeps what happens."""
-    bench = Bench(client)
-    bench.place = dataclasses.replace(bench.place, history=8)
-    return bench
+def recorded(client: Client) -> QueueDriver:
+    """A queue with a history."""
+    driver = QueueDriver(client)
+    driver.queue = dataclasses.replace(driver.queue, history=8)
+    return driver
 
 
-def test_life_of_a_job_whose_worker_was_lost(told: Bench) -> None:
-    told.add(a_job("x"))
-    [first] = told.take(WorkerIdentity(A))
-    told.lapse("x")
+def test_history_of_a_job_whose_worker_died(recorded: QueueDriver) -> None:
+    recorded.add(make_job("x"))
+    [first] = recorded.take(WorkerIdentity(A))
+    recorded.expire_leases("x")
     b = WorkerIdentity(B)
-    [second] = told.take(b)
-    told.turn(b, 0, says(second, "R", 0, "no route"))
-    [third] = told.take(b)
-    told.turn(b, 0, done(third))
-    entries = run_sync(history(told.io, told.place, "x"))
-    assert [(one.what, one.epoch, one.worker) for one in entries] == [
+    [second] = recorded.take(b)
+    recorded.turn(b, 0, ack_with(second, "R", 0, "no route"))
+    [third] = recorded.take(b)
+    recorded.turn(b, 0, done(third))
+    entries = run_sync(history(recorded.io, recorded.queue, "x"))
+    assert [(entry.what, entry.epoch, entry.worker) for entry in entries] == [
         ("added", 0, ""),
         ("lost with its worker", first.epoch, A),
         ("failed, to be tried again", second.epoch, B),
         ("done", third.epoch, B),
     ]
-    assert all(one.due <= one.began <= one.at for one in entries[1:])
-    assert entries == sorted(entries, key=lambda one: one.at)
+    assert all(entry.due <= entry.began <= entry.at for entry in entries[1:])
+    assert entries == sorted(entries, key=lambda entry: entry.at)
     assert entries[0].late == 0
-    assert run_sync(history(told.io, told.place, "y")) == []
+    assert run_sync(history(recorded.io, recorded.queue, "y")) == []
 
 
-def test_what_people_do_to_a_job_is_told(told: Bench, client: Client) -> None:
-    """By whoever does it: a command line does not know that it is kept."""
-    mail = client.jobs(told.place.name)
-    told.add(a_job("x", "+60000"), a_job("y"))
+def test_operator_actions_are_recorded(recorded: QueueDriver, client: Client) -> None:
+    """The CLI does not know the queue's history option."""
+    mail = client.jobs(recorded.queue.name)
+    recorded.add(make_job("x", "+60000"), make_job("y"))
     assert mail.handle("x").move(hours=1)
-    me = WorkerIdentity(A)
-    [y] = told.take(me)
-    told.turn(me, 0, says(y, "X", 0, "no route"))
+    identity = WorkerIdentity(A)
+    [y] = recorded.take(identity)
+    recorded.turn(identity, 0, ack_with(y, "X", 0, "no route"))
     assert mail.dead.replay("y") == 1
-    [y] = told.take(me)
+    [y] = recorded.take(identity)
     assert mail.handle("y").cancel(running=True) == "stopped"
     assert mail.handle("x").cancel() == "cancelled"
-    entries = run_sync(history(told.io, told.place))
-    assert [(one.id, one.what, one.epoch) for one in entries[2:]] == [
+    entries = run_sync(history(recorded.io, recorded.queue))
+    assert [(entry.id, entry.what, entry.epoch) for entry in entries[2:]] == [
         ("x", "moved", 0),
         ("y", "failed, given up", entries[3].epoch),
         ("y", "replayed", 0),
@@ -71,36 +71,37 @@ def test_what_people_do_to_a_job_is_told(told: Bench, client: Client) -> None:
     assert 3599 < moved.due - moved.at < 3601
 
 
-def test_what_is_refused_is_not_told(told: Bench) -> None:
-    """A late acknowledgement changed nothing, so nothing happened."""
-    told.add(a_job("x"))
+def test_stale_acknowledgement_is_not_recorded(recorded: QueueDriver) -> None:
+    recorded.add(make_job("x"))
     late = WorkerIdentity(A)
-    [old] = told.take(late)
-    told.lapse("x")
-    [new] = told.take(WorkerIdentity(B))
-    assert told.turn(late, 0, done(old)).applied == (False,)
-    whats = [one.what for one in run_sync(history(told.io, told.place))]
+    [old] = recorded.take(late)
+    recorded.expire_leases("x")
+    [new] = recorded.take(WorkerIdentity(B))
+    assert recorded.turn(late, 0, done(old)).applied == (False,)
+    whats = [entry.what for entry in run_sync(history(recorded.io, recorded.queue))]
     assert whats == ["added", "lost with its worker"]
     assert new.epoch > old.epoch
 
 
-def test_history_is_bounded_and_off_by_default(told: Bench, bench: Bench, client: Client) -> None:
-    told.add(*[a_job(f"j{n}") for n in range(50)])
-    assert len(run_sync(history(told.io, told.place))) == 8
-    other = Bench(client, name="other")
-    other.add(a_job("x"))
-    me = WorkerIdentity(A)
-    other.turn(me, 0, *[done(one) for one in other.take(me)])
-    assert run_sync(history(other.io, other.place)) == []
+def test_history_is_bounded_and_off_by_default(
+    recorded: QueueDriver, driver: QueueDriver, client: Client
+) -> None:
+    recorded.add(*[make_job(f"j{n}") for n in range(50)])
+    assert len(run_sync(history(recorded.io, recorded.queue))) == 8
+    other = QueueDriver(client, name="other")
+    other.add(make_job("x"))
+    identity = WorkerIdentity(A)
+    other.turn(identity, 0, *[done(entry) for entry in other.take(identity)])
+    assert run_sync(history(other.io, other.queue)) == []
     with pytest.raises(Refused, match="history"):
         client.jobs("x", history=-1)
 
 
-def test_lateness_is_counted(bench: Bench) -> None:
-    bench.add(a_job("x", "+3600000"), a_job("y"))
-    now = bench.look("x").at
-    bench.client.command("ZADD", bench.keys.due, "XX", int(now * 1000) - 3_600_000 - 5000, "x")
-    turned = bench.turn(WorkerIdentity(A))
+def test_lateness_is_counted(driver: QueueDriver) -> None:
+    driver.add(make_job("x", "+3600000"), make_job("y"))
+    now = driver.status("x").at
+    driver.client.command("ZADD", driver.keys.due, "XX", int(now * 1000) - 3_600_000 - 5000, "x")
+    turned = driver.turn(WorkerIdentity(A))
     assert len(turned.claims) == 2
     assert 4.9 <= turned.late < 60
 
@@ -116,19 +117,21 @@ def test_a_worker_counts_how_late_its_jobs_are(client: Client) -> None:
     worker = jobs.worker(name="w")
     worker.run(burst=True, signals=False)
     assert worker.counts["late_ms"] >= 0
-    words = {one.what for one in run_sync(history(client.port, jobs.binding.context))}
-    assert words == {"added", "failed, to be tried again"}
+    args = {entry.what for entry in run_sync(history(client.port, jobs.binding.context))}
+    assert args == {"added", "failed, to be tried again"}
 
 
-def test_what_there_is(bench: Bench) -> None:
-    bench.add(a_job("d", "+60000", priority=2), a_job("r2", priority=7), a_job("r1", priority=1))
-    bench.add(a_job("x", priority=0))
-    me = WorkerIdentity(A)
-    [claim] = bench.take(me, 1)
-    io, place = bench.io, bench.place
+def test_jobs_queues_and_workers_are_list_jobs(driver: QueueDriver) -> None:
+    driver.add(
+        make_job("d", "+60000", priority=2), make_job("r2", priority=7), make_job("r1", priority=1)
+    )
+    driver.add(make_job("x", priority=0))
+    identity = WorkerIdentity(A)
+    [claim] = driver.take(identity, 1)
+    io, queue = driver.io, driver.queue
 
-    def ids(state: str, most: int = 10, first: int = 0) -> list[str]:
-        return [one.id for one in run_sync(list_jobs(io, place, state, most, first))]
+    def ids(state: str, maximum: int = 10, first: int = 0) -> list[str]:
+        return [entry.id for entry in run_sync(list_jobs(io, queue, state, maximum, first))]
 
     assert (ids("due"), ids("ready"), ids("running"), ids("dead")) == (
         ["d"],
@@ -137,21 +140,21 @@ def test_what_there_is(bench: Bench) -> None:
         [],
     )
     assert ids("ready", 1, 1) == ["r2"]
-    [running] = run_sync(list_jobs(io, place, "running", 10))
+    [running] = run_sync(list_jobs(io, queue, "running", 10))
     assert (running.epoch, running.worker, running.task) == (claim.epoch, A, "task")
     assert running.arguments == (1,)
     assert running.lease > running.at > 1e9
-    [due] = run_sync(list_jobs(io, place, "due", 10))
+    [due] = run_sync(list_jobs(io, queue, "due", 10))
     assert 59 < due.at - running.at < 120
-    bench.turn(me, 0, says(claim, "X", 0, "no route"))
-    [dead] = run_sync(list_jobs(io, place, "dead", 10))
+    driver.turn(identity, 0, ack_with(claim, "X", 0, "no route"))
+    [dead] = run_sync(list_jobs(io, queue, "dead", 10))
     assert (dead.id, dead.counts.why) == ("x", "no route")
-    assert bench.place.name in run_sync(queues(io, bench.client.namespace))
-    assert set(run_sync(workers(io, place))) == {A}
-    assert run_sync(schedules(io, place)) == {}
+    assert driver.queue.name in run_sync(queues(io, driver.client.namespace))
+    assert set(run_sync(workers(io, queue))) == {A}
+    assert run_sync(schedules(io, queue)) == {}
 
 
-def test_a_job_that_nobody_can_read_is_list_jobs(bench: Bench) -> None:
-    bench.add(a_job("x")._replace(record=b"\x00"))
-    [one] = run_sync(list_jobs(bench.io, bench.place, "ready", 10))
-    assert (one.id, one.task, one.arguments) == ("x", "", ())
+def test_unreadable_job_is_list_jobs(driver: QueueDriver) -> None:
+    driver.add(make_job("x")._replace(record=b"\x00"))
+    [entry] = run_sync(list_jobs(driver.io, driver.queue, "ready", 10))
+    assert (entry.id, entry.task, entry.arguments) == ("x", "", ())

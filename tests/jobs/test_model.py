@@ -1,7 +1,6 @@
-"""A queue against a model of it, with a clock that the test moves: whatever comes in whatever order.
+"""Compare the real scripts with a model of the queue, under random operations.
 
-The queue is the real one, but for the clock: its scripts read a key where they would ask for TIME, so
-that no pause of this machine passes for time of the model.
+The scripts read their time from a key, so that only the test advances the clock.
 """
 
 from __future__ import annotations
@@ -28,7 +27,8 @@ from fencepost._core.port import run_sync
 from fencepost.jobs import protocol
 from fencepost.jobs.protocol import Ack, WorkerIdentity
 from fencepost.jobs.scripts import SCRIPTS, Claim, PollResult, Scripts
-from support.worlds.jobs import Bench, a_job, altered, keys_of
+from support.explore import mutate
+from support.worlds.jobs import QueueDriver, keys_of, make_job
 
 MINUTE = 60_000
 TIME, KEY = "redis.call('TIME')", "KEYS[1]:match('^.*}') .. ':clock'"  # in the queue's slot
@@ -36,12 +36,12 @@ CLOCKED = Scripts(
     **{
         name: script.with_text(script.plain.replace(TIME, f"{{redis.call('GET', {KEY}), 0}}"))
         for name, script in (
-            (one.name, getattr(SCRIPTS, one.name)) for one in dataclasses.fields(SCRIPTS)
+            (item.name, getattr(SCRIPTS, item.name)) for item in dataclasses.fields(SCRIPTS)
         )
     }
 )
 WINDOWS = st.sampled_from(["-", "r", "p", "p"])
-LEASE = 90.0  # seconds: over after two minutes, not after one
+LEASE = 90.0  # The lease outlasts one minute of model time, but not two.
 JOBS = st.sampled_from(["1", "2", "3", "4"])
 WORKERS = st.sampled_from(["a", "b"])
 CRASHES = 2
@@ -67,14 +67,14 @@ class Job:
 
 @dataclasses.dataclass
 class Worker:
-    me: WorkerIdentity
-    shown: int = 0
+    identity: WorkerIdentity
+    confirmed: int = 0
     claims: list[Claim] = dataclasses.field(default_factory=list)
     last: Any = None
 
 
 class QueueModel(RuleBasedStateMachine):
-    """Rules are what senders, workers, operators and time do."""
+    """Each rule is an action of a sender, a worker, an operator or the clock."""
 
     url = ""
     scripts: Scripts = CLOCKED
@@ -82,9 +82,9 @@ class QueueModel(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.client = Client.from_url(self.url, namespace=f"m{secrets.token_hex(5)}")
-        self.bench = Bench(self.client, self.scripts)
+        self.driver = QueueDriver(self.client, self.scripts)
         self.now = 0
-        self.clock = self.bench.keys.due.rpartition(":")[0] + ":clock"
+        self.clock = self.driver.keys.due.rpartition(":")[0] + ":clock"
         self.client.command("SET", self.clock, 1_800_000_000)
         self.jobs: dict[str, Job] = {}
         self.holders: dict[str, str] = {}
@@ -99,7 +99,7 @@ class QueueModel(RuleBasedStateMachine):
 
     @initialize(windows=st.lists(WINDOWS, min_size=3, max_size=3), first=st.integers(0, 1))
     def begin(self, windows: list[str], first: int) -> None:
-        """With something to do: chance alone adds little before it cancels it."""
+        """Start with some jobs, because random steps alone rarely build up a queue."""
         for n, window in enumerate(windows):
             self.add(str(n + 1), first * n, 5, window)
 
@@ -112,8 +112,8 @@ class QueueModel(RuleBasedStateMachine):
     )
     def add(self, id: str, minutes: int, priority: int, window: str, moves: bool = False) -> None:
         key = "-" if window == "-" else f"k{window}"
-        [(verdict, there)] = self.bench.add(
-            a_job(
+        [(verdict, there)] = self.driver.add(
+            make_job(
                 id,
                 f"+{minutes * MINUTE}",
                 lease=LEASE,
@@ -142,21 +142,21 @@ class QueueModel(RuleBasedStateMachine):
 
     @rule(id=JOBS, running=st.booleans())
     def cancel(self, id: str, running: bool) -> None:
-        answer = run_sync(protocol.cancel(self.bench.io, self.bench.place, id, running)).value
+        reply = run_sync(protocol.cancel(self.driver.io, self.driver.queue, id, running)).value
         job = self.jobs.get(id)
         if job is None:
-            assert answer == "gone"
+            assert reply == "gone"
         elif job.state == "runs":
-            assert answer == ("stopped" if running else "running")
+            assert reply == ("stopped" if running else "running")
             if running:
                 self._gone(id)
         else:
-            assert answer == "cancelled"
+            assert reply == "cancelled"
             self._gone(id)
 
     @rule(id=JOBS, minutes=st.integers(0, 3))
     def move(self, id: str, minutes: int) -> None:
-        call = protocol.move(self.bench.io, self.bench.place, id, f"+{minutes * MINUTE}")
+        call = protocol.move(self.driver.io, self.driver.queue, id, f"+{minutes * MINUTE}")
         moved = isinstance(run_sync(call), protocol.Moved)
         job = self.jobs.get(id)
         assert moved == (job is not None and job.state == "waits")
@@ -165,7 +165,7 @@ class QueueModel(RuleBasedStateMachine):
 
     @rule(id=JOBS)
     def replay(self, id: str) -> None:
-        revived = run_sync(protocol.replay(self.bench.io, self.bench.place, [id]))
+        revived = run_sync(protocol.replay(self.driver.io, self.driver.queue, [id]))
         job = self.jobs.get(id)
         assert revived == (job is not None and job.state == "dead")
         if revived and job is not None:
@@ -191,28 +191,28 @@ class QueueModel(RuleBasedStateMachine):
         "lost": st.booleans(),
     }
 
-    def turn(self, name: str, room: int, says: list[str], minutes: int, lost: bool) -> None:
-        """A worker says what became of some of its claims, late or not, and takes more."""
+    def turn(self, name: str, room: int, verdicts: list[str], minutes: int, lost: bool) -> None:
+        """Acknowledge some of the worker's claims, which may be stale, and claim more jobs."""
         worker = self.workers[name]
         acks = []
-        for verdict, claim in zip(says, worker.claims, strict=False):
+        for verdict, claim in zip(verdicts, worker.claims, strict=False):
             number = minutes * MINUTE if verdict in "RS" else 0
             acks.append(Ack(claim.id, claim.epoch, verdict, number, "no"))
         worker.claims = worker.claims[len(acks) :]
-        call = protocol.poll_call(self.bench.place, worker.me, room, acks)
-        answer = self.bench.run(call)
-        assert isinstance(answer, PollResult)
-        if lost:  # its reply, and it is sent again
-            again = self.bench.run(call)
-            assert (again.applied, again.claims) == (answer.applied, answer.claims)
-        worker.shown = max(worker.shown, worker.me.turn)
-        worker.me.turn += 1
-        for ack, applied in zip(acks, answer.applied, strict=True):
+        call = protocol.poll_call(self.driver.queue, worker.identity, room, acks)
+        reply = self.driver.run(call)
+        assert isinstance(reply, PollResult)
+        if lost:  # The reply was lost, so the poll is sent again.
+            again = self.driver.run(call)
+            assert (again.applied, again.claims) == (reply.applied, reply.claims)
+        worker.confirmed = max(worker.confirmed, worker.identity.turn)
+        worker.identity.turn += 1
+        for ack, applied in zip(acks, reply.applied, strict=True):
             assert applied == self._end(ack, minutes)
         self._reclaim()
-        self._took(worker, room, answer.claims)
+        self._took(worker, room, reply.claims)
 
-    # Rules are drawn alike, and turns are what most depends on.
+    # Rules are equally likely, so repeating this one makes polls more frequent.
     works = rule(**turns)(turn)
     works_more = rule(**turns)(turn)
     works_still_more = rule(**turns)(turn)
@@ -235,10 +235,10 @@ class QueueModel(RuleBasedStateMachine):
         return True
 
     def _reclaim(self) -> None:
-        # The lease that ended first goes first: of two that want one key back, it gets it.
-        for id, job in sorted(self.jobs.items(), key=lambda one: (one[1].ends, one[0])):
+        # The earliest lease is reclaimed first, and wins a contested unique key.
+        for id, job in sorted(self.jobs.items(), key=lambda item: (item[1].ends, item[0])):
             if job.state == "runs" and job.ends <= self.now:
-                if self.workers[job.worker].shown >= job.turn:
+                if self.workers[job.worker].confirmed >= job.turn:
                     job.crashes += 1
                 else:
                     job.unseen += 1
@@ -269,29 +269,29 @@ class QueueModel(RuleBasedStateMachine):
                 job.unseen,
             )
             self.epoch = job.epoch = claim.epoch
-            job.state, job.worker, job.turn = "runs", worker.me.name, worker.me.turn
+            job.state, job.worker, job.turn = "runs", worker.identity.name, worker.identity.turn
             job.ends = self.now + 2
             if job.window == "p" and self.holders.get(job.key) == claim.id:
                 del self.holders[job.key]
             worker.claims.append(claim)
 
     @rule(name=WORKERS)
-    @precondition(lambda self: any(one.claims for one in self.workers.values()))
+    @precondition(lambda self: any(item.claims for item in self.workers.values()))
     def renew(self, name: str) -> None:
         worker = self.workers[name]
         held = [(claim.id, claim.epoch, LEASE) for claim in worker.claims]
         if not held:
             return
-        said = run_sync(protocol.renew(self.bench.io, self.bench.place, worker.me, held))
-        worker.shown = max(worker.shown, worker.me.turn)
-        for claim, letter in zip(worker.claims, said, strict=True):
+        codes = run_sync(protocol.renew(self.driver.io, self.driver.queue, worker.identity, held))
+        worker.confirmed = max(worker.confirmed, worker.identity.turn)
+        for claim, code in zip(worker.claims, codes, strict=True):
             job = self.jobs.get(claim.id)
-            stands = job is not None and job.state == "runs" and job.epoch == claim.epoch
-            assert letter == ("R" if stands else "L")
-            if stands and job is not None:
+            valid = job is not None and job.state == "runs" and job.epoch == claim.epoch
+            assert code == ("R" if valid else "L")
+            if valid and job is not None:
                 job.ends = self.now + 2
 
-    # -- what follows
+    # -- State transitions
 
     def _gone(self, id: str) -> None:
         job = self.jobs.pop(id)
@@ -310,13 +310,13 @@ class QueueModel(RuleBasedStateMachine):
             self.holders.setdefault(job.key, id)
 
     @invariant()
-    def figures(self) -> None:
-        figures = run_sync(protocol.count(self.bench.io, self.bench.place))
+    def stats(self) -> None:
+        stats = run_sync(protocol.count(self.driver.io, self.driver.queue))
         states = [job.state for job in self.jobs.values()]
-        assert figures.ready + figures.due == states.count("waits")
-        assert figures.running == states.count("runs")
-        assert figures.dead == states.count("dead")
-        unique = self.client.command("HGETALL", self.bench.keys.unique)
+        assert stats.ready + stats.due == states.count("waits")
+        assert stats.running == states.count("runs")
+        assert stats.dead == states.count("dead")
+        unique = self.client.command("HGETALL", self.driver.keys.unique)
         assert {key.decode(): id.decode() for key, id in unique.items()} == self.holders
 
 
@@ -343,27 +343,25 @@ def _check(url: str, examples: int, steps: int, derandomize: bool = False) -> No
     )
 
 
-def test_a_queue_does_what_its_model_does(server_url: str) -> None:
+def test_queue_matches_its_model(server_url: str) -> None:
     _check(server_url, 25, 30, derandomize=True)
 
 
 @pytest.mark.explore
 @pytest.mark.timeout(3600)
-def test_a_queue_does_what_its_model_does_for_long(server_url: str) -> None:
+def test_queue_matches_its_model_in_long_runs(server_url: str) -> None:
     _check(server_url, 2000, 60)
 
 
-KEEPS_NO_KEY = altered(
-    "turn", "regain_key(q, id, window, key)\n  if verdict", "if verdict", CLOCKED
-)
-FORGIVES_NOTHING = altered("replay", "redis.call('HDEL', counts, id)\n", "", CLOCKED)
+KEEPS_NO_KEY = mutate(CLOCKED, "turn", "regain_key(q, id, window, key)\n  if verdict", "if verdict")
+FORGIVES_NOTHING = mutate(CLOCKED, "replay", "redis.call('HDEL', counts, id)\n", "")
 
 
 def _failed_and_waits(model: QueueModel) -> None:
     model.begin(windows=["p", "-", "-"], first=0)
     model.turn("b", 1, [], 0, False)
     model.turn("b", 0, ["R"], 0, False)
-    model.figures()
+    model.stats()
 
 
 def _died_and_replayed(model: QueueModel) -> None:
@@ -381,7 +379,7 @@ def _died_and_replayed(model: QueueModel) -> None:
         pytest.param(FORGIVES_NOTHING, _died_and_replayed, id="what was counted against it"),
     ],
 )
-def test_a_queue_that_differs_from_its_model_is_seen(
+def test_model_detects_mutants(
     server_url: str, scripts: Scripts, happens: Callable[[QueueModel], None]
 ) -> None:
     for used in (CLOCKED, scripts):

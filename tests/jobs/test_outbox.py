@@ -1,4 +1,4 @@
-"""The outbox and done-once, on SQLite and on PostgreSQL, with a real queue."""
+"""The outbox and ``once``, on every supported database and a real queue."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def mail(client: Client) -> Mail:
     return Mail(client)
 
 
-# -- with the transaction, or not at all ------------------------------------------------------------
+# -- Sending with the transaction
 
 
 def test_job_is_sent_if_its_transaction_commits(engine: Engine, client: Client, mail: Mail) -> None:
@@ -126,7 +126,7 @@ def test_job_of_a_session(engine: Engine, client: Client, mail: Mail) -> None:
 async def test_job_of_an_async_session(
     engine: Engine, url: str, server_url: str, namespace: str
 ) -> None:
-    there = create_async_engine(async_url(url))
+    async_side = create_async_engine(async_url(url))
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         jobs = client.jobs("mail")
         ran = []
@@ -135,41 +135,40 @@ async def test_job_of_an_async_session(
         async def welcome(user: int) -> None:
             ran.append(user)
 
-        async with AsyncSession(there) as session, session.begin():
+        async with AsyncSession(async_side) as session, session.begin():
             await session.run_sync(add, welcome, 1)
-            with pytest.raises(Refused, match="run_sync"):  # nobody would await its statement
+            with pytest.raises(Refused, match="run_sync"):  # Its statement would never be awaited.
                 add(session, welcome, 2)  # type: ignore[arg-type]
-        assert await AsyncRelay(client, there).once() == 1
+        assert await AsyncRelay(client, async_side).once() == 1
         await jobs.worker().run(burst=True, signals=False)
         assert ran == [1]
-    await there.dispose()
+    await async_side.dispose()
 
 
-def test_who_waits_for_a_job_may_come_before_its_relay(
+def test_result_waits_for_a_job_that_is_still_in_the_outbox(
     engine: Engine, client: Client, mail: Mail
 ) -> None:
-    """As a request does that asks for the outcome of what the one before it committed."""
     looked = threading.Event()
     relay, scripts = Relay(client, engine), mail.jobs.binding.context.scripts
 
-    def look(*words: Any) -> Any:
+    def look(*args: Any) -> Any:
         looked.set()
-        return scripts.status(*words)
+        return scripts.status(*args)
 
     asked = client.jobs("mail")
-    place = replace(asked.binding.context, scripts=replace(scripts, status=look))  # type: ignore[arg-type]
-    asked.binding.context = place
+    queue = replace(asked.binding.context, scripts=replace(scripts, status=look))  # type: ignore[arg-type]
+    asked.binding.context = queue
     with ThreadPoolExecutor(1) as thread:
         with engine.begin() as connection:
             id = add(connection, mail.welcome, 1)
-        answer = thread.submit(lambda: asked.handle(id).result(wait=60))
+        reply = thread.submit(lambda: asked.handle(id).result(wait=60))
         assert looked.wait(60)
         relay.once()
         assert mail.work() == [1]
-        assert answer.result() is None
+        assert reply.result() is None
 
 
-def test_rows_are_carried_over_in_order(engine: Engine, client: Client, mail: Mail) -> None:
+def test_rows_are_delivered_in_order(engine: Engine, client: Client, mail: Mail) -> None:
     for user in range(25):
         with engine.begin() as connection:
             add(connection, mail.welcome, user)
@@ -207,10 +206,9 @@ def test_a_job_that_a_relay_adds_is_in_the_history(engine: Engine, client: Clien
     assert (added.what, added.due) == ("added", jobs.handle(id).status().at)
 
 
-def test_an_id_is_used_again_once_its_job_has_ended(
+def test_id_can_be_reused_unless_it_is_remembered(
     engine: Engine, client: Client, mail: Mail
 ) -> None:
-    """As with ``send``: it is remembered for as long as was asked for, be it not at all."""
     relay = Relay(client, engine)
     for user, remember in ((1, 0), (2, 86_400), (3, 86_400)):
         with engine.begin() as connection:
@@ -234,10 +232,9 @@ def test_rows_go_to_their_queues(engine: Engine, client: Client, mail: Mail) -> 
     assert (mail.jobs.count().ready, other.count().ready) == (3, 3)
 
 
-def test_applications_with_a_namespace_each_share_a_database(
+def test_one_relay_serves_all_namespaces_of_its_server(
     engine: Engine, client: Client, mail: Mail, server_url: str, namespace: str
 ) -> None:
-    """Whichever relay comes first, a job goes to the queue that it was meant for."""
     with Client.from_url(server_url, namespace=f"{namespace}#2") as other:
         theirs = Mail(other)
         with engine.begin() as connection:
@@ -248,7 +245,7 @@ def test_applications_with_a_namespace_each_share_a_database(
         assert (mail.work(), theirs.work()) == ([1], [2])
 
 
-def test_what_is_no_task_is_refused(engine: Engine, client: Client, mail: Mail) -> None:
+def test_invalid_arguments_are_rejected(engine: Engine, client: Client, mail: Mail) -> None:
     with engine.begin() as connection:
         with pytest.raises(Refused, match="takes a task"):
             add(connection, print, 1)  # type: ignore[arg-type]
@@ -259,10 +256,8 @@ def test_what_is_no_task_is_refused(engine: Engine, client: Client, mail: Mail) 
             Relay(client, engine, **bad)
 
 
-def test_without_a_transaction_nothing_is_sent_nor_had(
-    engine: Engine, client: Client, mail: Mail
-) -> None:
-    """It would be there though the caller rolls back."""
+def test_autocommit_is_rejected(engine: Engine, client: Client, mail: Mail) -> None:
+    """The row would survive the caller's rollback."""
     each = engine.execution_options(isolation_level="AUTOCOMMIT")
     job = Job("bills", Claim("7", 1, Counts(), b""), 20.0, 0, 0.0)
     with Session(each) as session:
@@ -274,21 +269,21 @@ def test_without_a_transaction_nothing_is_sent_nor_had(
         assert once(job, session)
 
 
-async def test_an_async_session_that_nobody_would_await_is_refused(
+async def test_async_session_without_run_sync_is_rejected(
     engine: Engine, url: str, client: Client, mail: Mail
 ) -> None:
-    there = create_async_engine(async_url(url))
-    async with AsyncSession(there) as session, session.begin():
+    async_side = create_async_engine(async_url(url))
+    async with AsyncSession(async_side) as session, session.begin():
         with pytest.raises(Refused, match="run_sync"):
             add(session, mail.welcome, 1)  # type: ignore[arg-type]
-    await there.dispose()
+    await async_side.dispose()
 
 
-# -- once, whatever happens -------------------------------------------------------------------------
+# -- Failures of relays
 
 
 class Death(BaseException):
-    """The process is gone."""
+    """Simulates the death of the process."""
 
 
 class Dying:
@@ -322,7 +317,7 @@ class Dying:
 def test_relay_that_dies_between_two_steps(
     step: str, added: int, engine: Engine, client: Client, mail: Mail
 ) -> None:
-    """The job runs to its end before the next relay comes: it must not be added again."""
+    """The job finishes before the next relay runs, and must not be added again."""
     with engine.begin() as connection:
         add(connection, mail.welcome, 1)
     with pytest.raises(Death):
@@ -335,7 +330,7 @@ def test_relay_that_dies_between_two_steps(
 
 def test_lost_replies_add_nothing_twice(engine: Engine, server: Any, namespace: str) -> None:
     with (
-        Proxy(server) as proxy,  # of one server: nodes of a cluster send their clients past it
+        Proxy(server) as proxy,  # Cluster nodes would redirect clients past the proxy.
         Client.from_url(server.url, namespace=namespace) as client,
         Client.from_url(proxy.url, namespace=namespace) as behind,
     ):
@@ -344,12 +339,12 @@ def test_lost_replies_add_nothing_twice(engine: Engine, server: Any, namespace: 
             with engine.begin() as connection:
                 add(connection, mail.welcome, user)
             if not user:
-                until_sync(relay.once)  # from here on the server knows its scripts
+                until_sync(relay.once)  # This loads the scripts.
         proxy.hold("reply", "EVALSHA")
         thread = threading.Thread(target=relay.once)
         thread.start()
         until_sync(lambda: mail.jobs.count().ready > 1 or not thread.is_alive())
-        assert sorted(mail.work()) == [0, 1, 2]  # to their end, and are asked for once more
+        assert sorted(mail.work()) == [0, 1, 2]  # The jobs finish before the request is resent.
         proxy.cut()
         proxy.release("reply")
         thread.join()
@@ -370,19 +365,19 @@ def test_many_relays_at_once(engine: Engine, client: Client, mail: Mail) -> None
             mail.work()
 
     threads = [threading.Thread(target=carry, args=(relay,)) for relay in relays]
-    for one in threads:
-        one.start()
-    for one in threads:
-        one.join()
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
     assert sorted(mail.work()) == list(range(total))
 
 
 async def test_relays_that_run_share_the_work(
     engine: Engine, url: str, server_url: str, namespace: str, client: Client, mail: Mail
 ) -> None:
-    there = create_async_engine(async_url(url))
+    async_side = create_async_engine(async_url(url))
     async with AsyncClient.from_url(server_url, namespace=namespace) as other:
-        theirs, ours = AsyncRelay(other, there, every=0.05), Relay(client, engine, every=0.05)
+        theirs, ours = AsyncRelay(other, async_side, every=0.05), Relay(client, engine, every=0.05)
         task = asyncio.create_task(theirs.run())
         thread = threading.Thread(target=ours.run)
         thread.start()
@@ -391,7 +386,7 @@ async def test_relays_that_run_share_the_work(
                 await asyncio.to_thread(_commit, engine, mail, user)
                 theirs.ring()
                 ours.wake()
-            # Not on the loop: a relay's transaction that it holds up may be what this waits for.
+            # Blocking the loop could deadlock with the async relay's transaction.
             while (await asyncio.to_thread(backlog_of, engine))[0]:
                 pass
         finally:
@@ -400,14 +395,14 @@ async def test_relays_that_run_share_the_work(
             await task
             await asyncio.to_thread(thread.join)
     assert sorted(await asyncio.to_thread(mail.work)) == list(range(20))
-    await there.dispose()
+    await async_side.dispose()
 
 
 @pytest.mark.parametrize("names", ["apart", "alike"])
-def test_two_databases_beside_one_server(
+def test_two_databases_share_one_server(
     names: str, tmp_path: Path, client: Client, mail: Mail
 ) -> None:
-    """As services have that share a server; a URL may name another database on each machine."""
+    """The same URL may refer to a different database on each machine."""
 
     def database(name: str) -> Engine:
         path = f"{tmp_path}/{name}.db"
@@ -439,7 +434,7 @@ def test_two_databases_beside_one_server(
 async def test_a_database_that_asyncpg_cant_reach_is_unavailable(
     gone: dict[str, Any], postgres_url: str, aclient: AsyncClient
 ) -> None:
-    """Its own errors come through SQLAlchemy as they are, and ended relays while PostgreSQL restarted."""
+    """SQLAlchemy does not wrap asyncpg's connection errors."""
     url = make_url(postgres_url).set(drivername="postgresql+asyncpg").set(**gone)
     engine = create_async_engine(url)
     with pytest.raises(Unavailable):
@@ -450,22 +445,22 @@ async def test_a_database_that_asyncpg_cant_reach_is_unavailable(
 async def test_a_relay_ends_with_its_client(
     engine: Engine, server_url: str, namespace: str
 ) -> None:
-    """A thread that went on would keep its process from ending."""
+    """Otherwise its thread would keep the process from exiting."""
     client = Client.from_url(server_url, namespace=namespace)
-    there = AsyncClient.from_url(server_url, namespace=namespace)
-    relays = Relay(client, engine, every=0.01), AsyncRelay(there, engine, every=0.01)
+    async_side = AsyncClient.from_url(server_url, namespace=namespace)
+    relays = Relay(client, engine, every=0.01), AsyncRelay(async_side, engine, every=0.01)
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         group.create_task(asyncio.to_thread(relays[0].run))
         group.create_task(relays[1].run())
-        await there.command("PING")
+        await async_side.command("PING")
         client.close()
-        await there.aclose()
+        await async_side.aclose()
 
 
 async def test_a_relay_that_is_cancelled_leaves_no_transaction_behind(
     engine: Engine, server_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its engine is disposed of next: a connection that a thread still holds would never be closed."""
+    """A connection that a thread still holds would survive ``engine.dispose()``."""
     began, go = threading.Event(), threading.Event()
 
     def read(connection: Connection, *_: Any) -> list[Any]:
@@ -493,10 +488,10 @@ def backlog_of(engine: Engine) -> tuple[int, float]:
         return backlog(connection)
 
 
-# -- one effect ------------------------------------------------------------------------------------
+# -- Side effects that happen once
 
 
-def test_effect_is_had_once_though_the_job_runs_again(engine: Engine, client: Client) -> None:
+def test_once_skips_the_effect_on_a_rerun(engine: Engine, client: Client) -> None:
     jobs, seen = client.jobs("bills"), list[tuple[bool, str | None]]()
 
     @jobs.job(backoff=Backoff(0.0))
@@ -513,7 +508,7 @@ def test_effect_is_had_once_though_the_job_runs_again(engine: Engine, client: Cl
         done = transact(engine, effect, write=True)
         seen.append((done.first, done.result))
         if done.first:
-            raise ConnectionError("the effect was had, and nobody was told")
+            raise ConnectionError("failed after the commit")
 
     charge.send(7)
     while not jobs.count().dead and len(seen) < 2:
@@ -522,10 +517,7 @@ def test_effect_is_had_once_though_the_job_runs_again(engine: Engine, client: Cl
     assert charged(engine) == 1
 
 
-def test_a_job_with_a_long_id_passes_a_gate_and_has_its_effect_once(
-    engine: Engine, client: Client
-) -> None:
-    """As each occurrence of a schedule with a long name has."""
+def test_fencing_and_once_accept_a_long_job_id(engine: Engine, client: Client) -> None:
     jobs = client.jobs("bills" * 20)
 
     @jobs.job(retries=0)
@@ -541,7 +533,7 @@ def test_a_job_with_a_long_id_passes_a_gate_and_has_its_effect_once(
     handle.result()
 
 
-def test_effect_that_was_rolled_back_was_not_had(engine: Engine, client: Client) -> None:
+def test_rolled_back_effect_is_applied_again(engine: Engine, client: Client) -> None:
     jobs, seen = client.jobs("bills"), list[bool]()
 
     @jobs.job(backoff=Backoff(0.0))
@@ -559,7 +551,7 @@ def test_effect_that_was_rolled_back_was_not_had(engine: Engine, client: Client)
     assert charged(engine) == 1
 
 
-def test_if_once_means_what_it_says(engine: Engine, client: Client) -> None:
+def test_once_is_truthy_only_the_first_time(engine: Engine, client: Client) -> None:
     jobs, tries = client.jobs("bills"), list[int]()
 
     @jobs.job(backoff=Backoff(0.0))
@@ -569,7 +561,7 @@ def test_if_once_means_what_it_says(engine: Engine, client: Client) -> None:
                 session.execute(insert(orders).values(id=user, who="charged"))
         tries.append(user)
         if len(tries) < 3:
-            raise ConnectionError("the effect was had, and nobody was told")
+            raise ConnectionError("failed after the commit")
 
     charge.send(7)
     while not jobs.count().dead and len(tries) < 3:

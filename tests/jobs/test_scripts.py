@@ -15,561 +15,585 @@ from fencepost.jobs.protocol import Ack, WorkerIdentity
 from fencepost.jobs.scripts import NO_FAILURES, StalePoll
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
-from support.worlds.jobs import Bench, a_job, done, keys_of, says
+from support.worlds.jobs import QueueDriver, ack_with, done, keys_of, make_job
 
 A, B = "a", "b"
 
 
-def test_added_taken_and_ended(bench: Bench) -> None:
-    assert bench.letters(a_job("1")) == ["created"]
-    assert bench.letters(a_job("1")) == ["kept"]
-    me = WorkerIdentity(A)
-    [claim] = bench.take(me)
+def test_add_claim_and_acknowledge(driver: QueueDriver) -> None:
+    assert driver.verdicts(make_job("1")) == ["created"]
+    assert driver.verdicts(make_job("1")) == ["kept"]
+    identity = WorkerIdentity(A)
+    [claim] = driver.take(identity)
     assert claim.id == "1"
-    assert bench.state("1") == "running"
-    assert bench.take(me) == []
-    answer = bench.turn(me, 10, done(claim))
-    assert answer.applied == (True,)
-    assert bench.left() == set()
+    assert driver.state("1") == "running"
+    assert driver.take(identity) == []
+    reply = driver.turn(identity, 10, done(claim))
+    assert reply.applied == (True,)
+    assert driver.remaining_keys() == set()
 
 
 @pytest.mark.parametrize(("foreign", "when"), [("ready", "+0"), ("due", "+60000")])
-def test_who_meets_a_key_that_is_not_ours_leaves_nothing_half_done(
-    bench: Bench, client: Client, foreign: str, when: str
+def test_wrong_key_type_leaves_no_partial_write(
+    driver: QueueDriver, client: Client, foreign: str, when: str
 ) -> None:
-    """An error in a script undoes nothing that it did before."""
+    """An error does not roll back a script's earlier writes."""
     there = {"ready": "due", "due": "ready"}[foreign]
     other_time = {"+0": "+60000", "+60000": "+0"}[when]
-    bench.add(a_job("old", other_time, window="p", key="k"))
-    assert bench.state("old") == there
-    newer = a_job("new", when, window="p", key="k", moves=True)
-    key = getattr(bench.keys, foreign)
+    driver.add(make_job("old", other_time, window="p", key="k"))
+    assert driver.state("old") == there
+    newer = make_job("new", when, window="p", key="k", moves=True)
+    key = getattr(driver.keys, foreign)
     client.command("SET", key, "not ours")
-    for some in ([a_job("1", when)], [a_job("1", when), a_job("2", when)], [newer]):
+    for some in ([make_job("1", when)], [make_job("1", when), make_job("2", when)], [newer]):
         with pytest.raises(ServerError, match="WRONGTYPE"):
-            bench.add(*some)
+            driver.add(*some)
     with pytest.raises(ServerError, match="WRONGTYPE"):
-        run_sync(protocol.move(bench.io, bench.place, "old", when))
+        run_sync(protocol.move(driver.io, driver.queue, "old", when))
     client.command("DEL", key)
-    assert bench.state("old") == there
-    assert bench.letters(a_job("1", when), a_job("2", when)) == ["created", "created"]
-    assert (bench.state("1"), bench.state("2")) == (foreign, foreign)
+    assert driver.state("old") == there
+    assert driver.verdicts(make_job("1", when), make_job("2", when)) == ["created", "created"]
+    assert (driver.state("1"), driver.state("2")) == (foreign, foreign)
 
 
-def test_every_key_of_a_queue_shares_a_slot(bench: Bench, client: Client) -> None:
-    bench.add(a_job("1", window="1000", key="k"), a_job("2", "+60000", remember=5.0), a_job("3"))
-    me = WorkerIdentity(A)
-    first, second = bench.take(me)
-    bench.turn(me, 0, done(first, keep=1000), says(second, "X", 0, "no"))
+def test_every_key_of_a_queue_shares_a_slot(driver: QueueDriver, client: Client) -> None:
+    driver.add(
+        make_job("1", window="1000", key="k"), make_job("2", "+60000", remember=5.0), make_job("3")
+    )
+    identity = WorkerIdentity(A)
+    first, second = driver.take(identity)
+    driver.turn(identity, 0, done(first, keep=1000), ack_with(second, "X", 0, "no"))
     keys = keys_of(client)
     assert len(keys) >= 9
     assert len({key.partition(b"{")[2].partition(b"}")[0] for key in keys}) == 1
 
 
-def test_nothing_begins_before_its_time(bench: Bench, client: Client) -> None:
-    """Others cut times to whole seconds, and began up to 0.75 s early."""
+def test_nothing_begins_before_its_time(driver: QueueDriver, client: Client) -> None:
     seconds, micros = map(int, client.command("TIME"))
     now_ms = seconds * 1000 + micros // 1000
-    bench.add(a_job("at", str(now_ms + 60_000)), a_job("after", "+60000"))
-    answer = bench.turn(WorkerIdentity(A))
-    assert answer.claims == ()
-    assert answer.wait is not None
-    assert 50 < answer.wait <= 60
-    # To the millisecond: what is due in this one begins, what is due in the next does not.
+    driver.add(make_job("at", str(now_ms + 60_000)), make_job("after", "+60000"))
+    reply = driver.turn(WorkerIdentity(A))
+    assert reply.claims == ()
+    assert reply.wait is not None
+    assert 50 < reply.wait <= 60
+    # A job that is due in this millisecond starts, and a later one does not.
     for name, due_ms in (("now", now_ms), ("next", now_ms + 1_000_000)):
-        bench.add(a_job(name, str(due_ms)))
-    assert [one.id for one in bench.take(WorkerIdentity(B))] == ["now"]
+        driver.add(make_job(name, str(due_ms)))
+    assert [item.id for item in driver.take(WorkerIdentity(B))] == ["now"]
 
 
-def test_ready_by_priority_then_by_time(bench: Bench) -> None:
-    bench.add(a_job("late", priority=7), a_job("first", priority=0), a_job("plain"))
-    bench.add(a_job("due", "+60000", priority=1))
-    bench.come("due")
-    assert [one.id for one in bench.take(WorkerIdentity(A))] == ["first", "due", "plain", "late"]
+def test_ready_by_priority_then_by_time(driver: QueueDriver) -> None:
+    driver.add(make_job("late", priority=7), make_job("first", priority=0), make_job("plain"))
+    driver.add(make_job("due", "+60000", priority=1))
+    driver.make_due("due")
+    assert [item.id for item in driver.take(WorkerIdentity(A))] == ["first", "due", "plain", "late"]
 
 
-def test_those_of_one_priority_run_in_the_order_in_which_they_were_sent(bench: Bench) -> None:
-    jobs = [a_job(f"{n:04}") for n in range(300)]
-    bench.add(*jobs)
-    assert [one.id for one in bench.take(WorkerIdentity(A), 300)] == [job.id for job in jobs]
+def test_jobs_of_one_priority_are_fifo(driver: QueueDriver) -> None:
+    jobs = [make_job(f"{n:04}") for n in range(300)]
+    driver.add(*jobs)
+    assert [item.id for item in driver.take(WorkerIdentity(A), 300)] == [job.id for job in jobs]
 
 
-def test_many_at_once_are_each_added_once_whatever_they_have_in_common(bench: Bench) -> None:
-    """Neighbours that are alike go in together; who is there already, be it since a moment, stays."""
-    bench.add(a_job("2", "+60000"))
-    first, twin = a_job("1"), a_job("1")._replace(record=a_job("1").record + b"\x00")
-    some = (first, a_job("2"), twin, a_job("3"), a_job("4", priority=1), a_job("5", "+60000"))
-    more = (a_job("6", "+60000"), a_job("7", window="p", key="k"), a_job("8", window="p", key="k"))
-    added = bench.add(*some, *more, a_job("9"))
+def test_bulk_add_skips_duplicates_within_and_before_the_batch(driver: QueueDriver) -> None:
+    driver.add(make_job("2", "+60000"))
+    first, twin = make_job("1"), make_job("1")._replace(record=make_job("1").record + b"\x00")
+    some = (
+        first,
+        make_job("2"),
+        twin,
+        make_job("3"),
+        make_job("4", priority=1),
+        make_job("5", "+60000"),
+    )
+    more = (
+        make_job("6", "+60000"),
+        make_job("7", window="p", key="k"),
+        make_job("8", window="p", key="k"),
+    )
+    added = driver.add(*some, *more, make_job("9"))
     assert "".join(verdict[0] for verdict, _ in added) == "ckkcccc" + "ckc"
     assert [id for _, id in added] == ["1", "2", "1", "3", "4", "5", "6", "7", "7", "9"]
-    taken = {claim.id: claim.record for claim in bench.take(WorkerIdentity(A), 20)}
+    taken = {claim.id: claim.record for claim in driver.take(WorkerIdentity(A), 20)}
     assert list(taken) == ["4", "1", "3", "7", "9"]
     assert taken["1"] == first.record
-    assert {bench.state(id) for id in "256"} == {"due"}
+    assert {driver.state(id) for id in "256"} == {"due"}
 
 
-def test_promotion_and_reclaim_are_bounded(bench: Bench) -> None:
-    """Others promoted all that was overdue in one call: 119 to 912 ms for 50,000."""
-    jobs = [a_job(f"{n:04}", "+60000") for n in range(500)]
-    bench.add(*jobs)
+def test_promotion_and_reclaim_are_bounded(driver: QueueDriver) -> None:
+    """A large backlog must not block the server in one call."""
+    jobs = [make_job(f"{n:04}", "+60000") for n in range(500)]
+    driver.add(*jobs)
     for n in range(500):
-        bench.client.command("ZADD", bench.keys.due, 1, f"{n:04}")
-    taken = bench.take(WorkerIdentity(A), 10)
+        driver.client.command("ZADD", driver.keys.due, 1, f"{n:04}")
+    taken = driver.take(WorkerIdentity(A), 10)
     assert len(taken) == 10
-    assert bench.client.command("ZCARD", bench.keys.due) == 500 - protocol.PROMOTE_BATCH
-    assert len(bench.take(WorkerIdentity(B), 490)) == 490  # those that there is room for, at least
+    assert driver.client.command("ZCARD", driver.keys.due) == 500 - protocol.PROMOTE_BATCH
+    # A poll promotes enough to fill its slots.
+    assert len(driver.take(WorkerIdentity(B), 490)) == 490
     lapsed = [f"{n:04}" for n in range(500)]
     for name in lapsed:
-        bench.client.command("ZADD", bench.keys.claimed, "XX", 1, name)
-    assert bench.turn(WorkerIdentity("c"), 0).reclaimed == protocol.PROMOTE_BATCH
+        driver.client.command("ZADD", driver.keys.claimed, "XX", 1, name)
+    assert driver.turn(WorkerIdentity("c"), 0).reclaimed == protocol.PROMOTE_BATCH
 
 
 # -- epochs
 
 
-def test_every_claim_has_an_epoch_of_its_own_and_they_increase(bench: Bench) -> None:
-    bench.add(*[a_job(f"{n}") for n in range(10)])
-    me = WorkerIdentity(A)
-    epochs = [one.epoch for one in bench.take(me, 4)] + [one.epoch for one in bench.take(me, 6)]
+def test_epochs_are_unique_and_increasing(driver: QueueDriver) -> None:
+    driver.add(*[make_job(f"{n}") for n in range(10)])
+    identity = WorkerIdentity(A)
+    epochs = [item.epoch for item in driver.take(identity, 4)] + [
+        item.epoch for item in driver.take(identity, 6)
+    ]
     assert epochs == sorted(set(epochs))
     now = time.time() * 1e6
     assert abs(epochs[0] - now) < 60e6
 
 
-def test_an_id_that_is_used_again_never_draws_an_old_epoch(bench: Bench, client: Client) -> None:
-    """J2: also after all is lost; the clock carries the epoch over that."""
-    me, seen = WorkerIdentity(A), []
+def test_reused_id_never_gets_an_old_epoch(driver: QueueDriver, client: Client) -> None:
+    """The clock keeps epochs increasing even after the queue's keys are lost."""
+    identity, seen = WorkerIdentity(A), []
     for loses in (False, True, False):
-        bench.add(a_job("1"))
-        [claim] = bench.take(me)
+        driver.add(make_job("1"))
+        [claim] = driver.take(identity)
         seen.append(claim)
-        assert bench.turn(me, 0, done(claim)).applied == (True,)
+        assert driver.turn(identity, 0, done(claim)).applied == (True,)
         if loses:
-            client.command("DEL", *bench.keys.turn)
-    assert [one.epoch for one in seen] == sorted({one.epoch for one in seen})
-    bench.add(a_job("1"))
-    bench.take(me)
-    stale = bench.turn(me, 0, *[done(one) for one in seen])
+            client.command("DEL", *driver.keys.turn)
+    assert [item.epoch for item in seen] == sorted({item.epoch for item in seen})
+    driver.add(make_job("1"))
+    driver.take(identity)
+    stale = driver.turn(identity, 0, *[done(item) for item in seen])
     assert stale.applied == (False,) * 3
-    assert bench.state("1") == "running"
+    assert driver.state("1") == "running"
 
 
 @pytest.mark.parametrize("verdict", ["D", "C", "R", "S", "B", "X", "P"])
-def test_j2_whatever_a_late_worker_says_is_refused(bench: Bench, verdict: str) -> None:
-    """Paused beyond its lease; another took over and ended the job, or still runs it."""
-    bench.add(a_job("1"))
+def test_stale_acknowledgement_is_rejected(driver: QueueDriver, verdict: str) -> None:
+    """The first worker pauses beyond its lease, and another worker takes over."""
+    driver.add(make_job("1"))
     late, other = WorkerIdentity(A), WorkerIdentity(B)
-    [old] = bench.take(late)
-    bench.lapse("1")
-    [new] = bench.take(other)
+    [old] = driver.take(late)
+    driver.expire_leases("1")
+    [new] = driver.take(other)
     assert new.epoch > old.epoch
-    assert bench.turn(late, 0, says(old, verdict, 1000)).applied == (False,)
-    assert bench.look("1").epoch == new.epoch
+    assert driver.turn(late, 0, ack_with(old, verdict, 1000)).applied == (False,)
+    assert driver.status("1").epoch == new.epoch
     held = ((old.id, old.epoch, 20.0), (new.id, new.epoch, 20.0))
-    assert run_sync(protocol.renew(bench.io, bench.place, late, held)) == "LR"
-    assert bench.turn(other, 0, done(new, b"\x01", 60_000)).applied == (True,)
-    assert bench.turn(late, 0, says(old, verdict, 1000)).applied == (False,)
-    assert bench.look("1").outcome == b"\x01"
+    assert run_sync(protocol.renew(driver.io, driver.queue, late, held)) == "LR"
+    assert driver.turn(other, 0, done(new, b"\x01", 60_000)).applied == (True,)
+    assert driver.turn(late, 0, ack_with(old, verdict, 1000)).applied == (False,)
+    assert driver.status("1").outcome == b"\x01"
 
 
-# -- turns that are repeated
+# -- Repeated polls
 
 
-def test_j1_a_repeated_turn_is_the_same_turn(bench: Bench) -> None:
-    bench.add(a_job("1"), a_job("2"), a_job("3"))
-    me = WorkerIdentity(A)
-    [first] = bench.take(me, 1)
-    call = protocol.poll_call(bench.place, me, 1, [done(first)])
-    told: Any = bench.run(call)
-    again: Any = bench.run(call)
-    assert (told.applied, told.claims) == (again.applied, again.claims)
-    assert told.applied == (True,)
-    assert [one.id for one in told.claims] == ["2"]
-    assert bench.state("3") == "ready"
-    me.turn += 1
-    assert [one.id for one in bench.take(me, 1)] == ["3"]
-    me.turn -= 1
-    assert bench.run(call) == StalePoll()  # a duplicate that was long on its way
+def test_repeated_poll_gets_the_same_reply(driver: QueueDriver) -> None:
+    driver.add(make_job("1"), make_job("2"), make_job("3"))
+    identity = WorkerIdentity(A)
+    [first] = driver.take(identity, 1)
+    call = protocol.poll_call(driver.queue, identity, 1, [done(first)])
+    result: Any = driver.run(call)
+    again: Any = driver.run(call)
+    assert (result.applied, result.claims) == (again.applied, again.claims)
+    assert result.applied == (True,)
+    assert [item.id for item in result.claims] == ["2"]
+    assert driver.state("3") == "ready"
+    identity.turn += 1
+    assert [item.id for item in driver.take(identity, 1)] == ["3"]
+    identity.turn -= 1
+    assert driver.run(call) == StalePoll()  # This is a delayed duplicate.
 
 
-def test_j1_a_claim_that_its_worker_never_saw_is_no_crash(bench: Bench) -> None:
-    bench.add(a_job("1", crashes=1))
+def test_unconfirmed_claim_is_not_a_crash(driver: QueueDriver) -> None:
+    driver.add(make_job("1", crashes=1))
     for n in range(5):
-        [claim] = bench.take(WorkerIdentity(f"gone{n}"))
-        bench.lapse("1")
+        [claim] = driver.take(WorkerIdentity(f"gone{n}"))
+        driver.expire_leases("1")
     assert (claim.counts.crashes, claim.counts.unseen) == (0, 4)
-    me = WorkerIdentity(A)
-    [claim] = bench.take(me)
-    bench.run(protocol.confirm_call(bench.place, me))
-    bench.lapse("1")
-    assert bench.take(WorkerIdentity(B)) == []
-    assert bench.state("1") == "dead"
-    assert bench.look("1").counts.why == "lost by worker a"
+    identity = WorkerIdentity(A)
+    [claim] = driver.take(identity)
+    driver.run(protocol.confirm_call(driver.queue, identity))
+    driver.expire_leases("1")
+    assert driver.take(WorkerIdentity(B)) == []
+    assert driver.state("1") == "dead"
+    assert driver.status("1").counts.why == "lost by worker a"
 
 
 @pytest.mark.parametrize("shows", ["turn", "renew", "known"])
-def test_j1_a_worker_shows_that_it_knows_by_its_next_word(bench: Bench, shows: str) -> None:
-    bench.add(a_job("1"))
-    me = WorkerIdentity(A)
-    [claim] = bench.take(me)
+def test_any_later_request_confirms_a_claim(driver: QueueDriver, shows: str) -> None:
+    driver.add(make_job("1"))
+    identity = WorkerIdentity(A)
+    [claim] = driver.take(identity)
     match shows:
         case "turn":
-            bench.turn(me, 0)
+            driver.turn(identity, 0)
         case "renew":
             held = [(claim.id, claim.epoch, 20.0)]
-            run_sync(protocol.renew(bench.io, bench.place, me, held))
+            run_sync(protocol.renew(driver.io, driver.queue, identity, held))
         case "known":
-            bench.run(protocol.confirm_call(bench.place, me))
-    bench.lapse("1")
-    [again] = bench.take(WorkerIdentity(B))
+            driver.run(protocol.confirm_call(driver.queue, identity))
+    driver.expire_leases("1")
+    [again] = driver.take(WorkerIdentity(B))
     assert (again.counts.crashes, again.counts.tries) == (1, 0)
 
 
-def test_j1_the_turn_that_takes_a_claim_back_shows_that_its_own_worker_knew(bench: Bench) -> None:
-    """The model found it: a worker that lives and has lost its claim knew of it."""
-    bench.add(a_job("1"))
-    me = WorkerIdentity(A)
-    bench.take(me)
-    bench.lapse("1")
-    assert bench.turn(me, 0).reclaimed == 1
-    [again] = bench.take(WorkerIdentity(B))
+def test_reclaiming_poll_confirms_its_own_workers_claim(driver: QueueDriver) -> None:
+    driver.add(make_job("1"))
+    identity = WorkerIdentity(A)
+    driver.take(identity)
+    driver.expire_leases("1")
+    assert driver.turn(identity, 0).reclaimed == 1
+    [again] = driver.take(WorkerIdentity(B))
     assert (again.counts.crashes, again.counts.unseen) == (1, 0)
 
 
-def test_a_body_that_kills_its_readers_before_they_say_a_word_is_given_up(bench: Bench) -> None:
-    bench.add(a_job("1"))
+def test_job_is_dead_after_ten_unconfirmed_losses(driver: QueueDriver) -> None:
+    driver.add(make_job("1"))
     for n in range(10):
-        assert bench.take(WorkerIdentity(f"gone{n}"))
-        bench.lapse("1")
-    assert bench.take(WorkerIdentity(A)) == []
-    assert bench.state("1") == "dead"
+        assert driver.take(WorkerIdentity(f"gone{n}"))
+        driver.expire_leases("1")
+    assert driver.take(WorkerIdentity(A)) == []
+    assert driver.state("1") == "dead"
 
 
 # -- tokens
 
 
-def test_j3_one_token_however_many_are_added(bench: Bench) -> None:
-    bench.add(a_job("1"))
-    bench.add(a_job("2"), a_job("3"))
-    assert bench.tokens() == 1
-    bench.client.command("DEL", bench.keys.wake)
-    bench.add(a_job("far", "+60000"))
-    assert bench.tokens() == 0  # who sleeps looks sooner than that
-    bench.add(a_job("soon", "+500"))
-    assert bench.tokens() == 1
+def test_at_most_one_wakeup_token_exists(driver: QueueDriver) -> None:
+    driver.add(make_job("1"))
+    driver.add(make_job("2"), make_job("3"))
+    assert driver.tokens() == 1
+    driver.client.command("DEL", driver.keys.wake)
+    driver.add(make_job("far", "+60000"))
+    assert driver.tokens() == 0  # An idle worker polls before this job is due.
+    driver.add(make_job("soon", "+500"))
+    assert driver.tokens() == 1
 
 
-def test_j3_who_leaves_work_calls_the_next(bench: Bench) -> None:
-    bench.add(a_job("1"), a_job("2"))
-    me = WorkerIdentity(A)
-    bench.client.command("DEL", bench.keys.wake)  # the token that woke it
-    [first] = bench.take(me, 1)
-    assert bench.tokens() == 1
-    bench.client.command("DEL", bench.keys.wake)
-    [second] = bench.take(me, 1, done(first))
-    assert bench.tokens() == 0
-    # Nothing is ready, but something is due before others would look, and this one has no room for it.
-    bench.add(a_job("soon", "+500"))
-    bench.client.command("DEL", bench.keys.wake)
-    bench.turn(me, 0)
-    assert bench.tokens() == 1
-    bench.client.command("DEL", bench.keys.wake)
-    bench.turn(me, 1)
-    assert bench.tokens() == 0  # it has: it will come
-    bench.turn(me, 0, done(second))
+def test_worker_that_leaves_jobs_wakes_another(driver: QueueDriver) -> None:
+    driver.add(make_job("1"), make_job("2"))
+    identity = WorkerIdentity(A)
+    driver.client.command("DEL", driver.keys.wake)  # the token that woke it
+    [first] = driver.take(identity, 1)
+    assert driver.tokens() == 1
+    driver.client.command("DEL", driver.keys.wake)
+    [second] = driver.take(identity, 1, done(first))
+    assert driver.tokens() == 0
+    # A job is due before the next regular poll, and this worker has no slot for it.
+    driver.add(make_job("soon", "+500"))
+    driver.client.command("DEL", driver.keys.wake)
+    driver.turn(identity, 0)
+    assert driver.tokens() == 1
+    driver.client.command("DEL", driver.keys.wake)
+    driver.turn(identity, 1)
+    assert driver.tokens() == 0  # This worker has a slot, so it will claim the job itself.
+    driver.turn(identity, 0, done(second))
 
 
-def test_who_may_take_nothing_calls_nobody(bench: Bench) -> None:
-    """Else a full or paused queue would keep its workers awake."""
-    bench.add(a_job("1"), a_job("2"))
-    me = WorkerIdentity(A)
-    bench.client.command("DEL", bench.keys.wake)
-    [first] = bench.take(me, 5, limit=1)
-    answer = bench.turn(me, 5, limit=1)
-    assert (answer.claims, answer.wait, bench.tokens()) == ((), None, 0)
-    [second] = bench.take(me, 5, done(first), limit=1)
+def test_paused_or_saturated_queue_wakes_no_worker(driver: QueueDriver) -> None:
+    driver.add(make_job("1"), make_job("2"))
+    identity = WorkerIdentity(A)
+    driver.client.command("DEL", driver.keys.wake)
+    [first] = driver.take(identity, 5, limit=1)
+    reply = driver.turn(identity, 5, limit=1)
+    assert (reply.claims, reply.wait, driver.tokens()) == ((), None, 0)
+    [second] = driver.take(identity, 5, done(first), limit=1)
     assert second.id == "2"
-    run_sync(protocol.pause(bench.io, bench.place, True))
-    bench.add(a_job("3"))
-    bench.client.command("DEL", bench.keys.wake)
-    answer = bench.turn(me, 5, done(second))
-    assert (answer.claims, answer.wait, bench.tokens()) == ((), None, 0)
-    run_sync(protocol.pause(bench.io, bench.place, False))
-    assert bench.tokens() == 1
-    assert [one.id for one in bench.take(me)] == ["3"]
+    run_sync(protocol.pause(driver.io, driver.queue, True))
+    driver.add(make_job("3"))
+    driver.client.command("DEL", driver.keys.wake)
+    reply = driver.turn(identity, 5, done(second))
+    assert (reply.claims, reply.wait, driver.tokens()) == ((), None, 0)
+    run_sync(protocol.pause(driver.io, driver.queue, False))
+    assert driver.tokens() == 1
+    assert [item.id for item in driver.take(identity)] == ["3"]
 
 
-# -- order in a turn
+# -- The order of steps in a poll
 
 
-def test_j4_an_acknowledgement_in_the_turn_that_would_take_its_job_back_has_won(
-    bench: Bench,
+def test_acknowledgement_wins_over_reclaim_in_the_same_poll(
+    driver: QueueDriver,
 ) -> None:
-    bench.add(a_job("1"))
-    me = WorkerIdentity(A)
-    [claim] = bench.take(me)
-    bench.lapse("1")
-    answer = bench.turn(me, 5, done(claim))
-    assert (answer.applied, answer.reclaimed, answer.claims) == ((True,), 0, ())
-    assert bench.left() == set()
+    driver.add(make_job("1"))
+    identity = WorkerIdentity(A)
+    [claim] = driver.take(identity)
+    driver.expire_leases("1")
+    reply = driver.turn(identity, 5, done(claim))
+    assert (reply.applied, reply.reclaimed, reply.claims) == ((True,), 0, ())
+    assert driver.remaining_keys() == set()
 
 
-def test_j4_what_is_lost_is_taken_in_the_turn_that_takes_it_back(bench: Bench) -> None:
-    bench.add(a_job("1"), a_job("2"))
-    [old] = bench.take(WorkerIdentity(A), 1)
-    bench.lapse("1")
-    first, second = bench.take(WorkerIdentity(B))
-    assert (first.id, second.id) == ("1", "2")  # before those that came later
+def test_reclaimed_job_can_be_claimed_in_the_same_poll(driver: QueueDriver) -> None:
+    driver.add(make_job("1"), make_job("2"))
+    [old] = driver.take(WorkerIdentity(A), 1)
+    driver.expire_leases("1")
+    first, second = driver.take(WorkerIdentity(B))
+    assert (first.id, second.id) == ("1", "2")  # The reclaimed job keeps its position.
     assert first.epoch > old.epoch
 
 
 # -- unique keys
 
 
-def test_unique_while_pending(bench: Bench) -> None:
-    one, two = a_job("1", window="p", key="k"), a_job("2", window="p", key="k")
-    assert bench.add(one)[0][1] == "1"
-    [kept] = bench.add(two)
+def test_unique_while_pending(driver: QueueDriver) -> None:
+    item, two = make_job("1", window="p", key="k"), make_job("2", window="p", key="k")
+    assert driver.add(item)[0][1] == "1"
+    [kept] = driver.add(two)
     assert kept == ("kept", "1")
-    me = WorkerIdentity(A)
-    [claim] = bench.take(me)
-    assert bench.letters(two) == ["created"]
-    bench.turn(me, 0, says(claim, "R", 60_000))
-    assert bench.letters(a_job("3", window="p", key="k")) == ["kept"]
-    assert bench.letters(a_job("4", window="p", key="other")) == ["created"]
+    identity = WorkerIdentity(A)
+    [claim] = driver.take(identity)
+    assert driver.verdicts(two) == ["created"]
+    driver.turn(identity, 0, ack_with(claim, "R", 60_000))
+    assert driver.verdicts(make_job("3", window="p", key="k")) == ["kept"]
+    assert driver.verdicts(make_job("4", window="p", key="other")) == ["created"]
 
 
-def test_unique_while_running(bench: Bench) -> None:
+def test_unique_while_running(driver: QueueDriver) -> None:
     def another(n: int) -> Any:
-        return bench.add(a_job(str(n), window="r", key="k"))[0]
+        return driver.add(make_job(str(n), window="r", key="k"))[0]
 
     another(1)
     assert another(2)[0] == "kept"
-    me = WorkerIdentity(A)
-    [claim] = bench.take(me)
+    identity = WorkerIdentity(A)
+    [claim] = driver.take(identity)
     refused = another(3)
     assert refused == ("running", "1")
-    bench.turn(me, 0, says(claim, "R", 0, "again"))
+    driver.turn(identity, 0, ack_with(claim, "R", 0, "again"))
     assert another(4)[0] == "kept"
-    [claim] = bench.take(me)
-    bench.turn(me, 0, done(claim))
+    [claim] = driver.take(identity)
+    driver.turn(identity, 0, done(claim))
     assert another(5)[0] == "created"
-    assert bench.client.command("HGETALL", bench.keys.unique) == {b"k": b"5"}
+    assert driver.client.command("HGETALL", driver.keys.unique) == {b"k": b"5"}
 
 
-def test_unique_for_a_while_after_the_end(bench: Bench) -> None:
-    bench.add(a_job("1", window="60000", key="k"))
-    me = WorkerIdentity(A)
-    [claim] = bench.take(me)
-    assert bench.letters(a_job("2", window="60000", key="k")) == ["running"]
-    bench.turn(me, 0, done(claim))
-    assert bench.letters(a_job("3", window="60000", key="k")) == ["recent"]
-    bench.client.command("ZADD", bench.keys.remembered, 1, "kk")  # the while is over
-    assert bench.letters(a_job("4", window="60000", key="k")) == ["created"]
-    bench.take(me)
-    assert bench.client.command("ZSCORE", bench.keys.remembered, "kk") is None
+def test_unique_for_a_while_after_the_end(driver: QueueDriver) -> None:
+    driver.add(make_job("1", window="60000", key="k"))
+    identity = WorkerIdentity(A)
+    [claim] = driver.take(identity)
+    assert driver.verdicts(make_job("2", window="60000", key="k")) == ["running"]
+    driver.turn(identity, 0, done(claim))
+    assert driver.verdicts(make_job("3", window="60000", key="k")) == ["recent"]
+    driver.client.command("ZADD", driver.keys.remembered, 1, "kk")  # The window has passed.
+    assert driver.verdicts(make_job("4", window="60000", key="k")) == ["created"]
+    driver.take(identity)
+    assert driver.client.command("ZSCORE", driver.keys.remembered, "kk") is None
 
 
-def test_debounced_the_one_that_waits_is_moved_and_takes_the_newer_arguments(bench: Bench) -> None:
-    bench.add(a_job("1", "+60000", window="p", key="k", priority=3))
-    newer = a_job("2", "+90000", window="p", key="k", moves=True, priority=1)
-    [moved] = bench.add(newer)
+def test_debounce_moves_the_job_and_replaces_its_arguments(driver: QueueDriver) -> None:
+    driver.add(make_job("1", "+60000", window="p", key="k", priority=3))
+    newer = make_job("2", "+90000", window="p", key="k", moves=True, priority=1)
+    [moved] = driver.add(newer)
     assert moved == ("moved", "1")
-    assert bench.client.command("ZCARD", bench.keys.due) == 1
-    assert bench.client.command("HGET", bench.keys.bodies, "1") == newer.record
-    bench.add(a_job("3", "+0", window="p", key="k", moves=True))
-    [claim] = bench.take(WorkerIdentity(A))
+    assert driver.client.command("ZCARD", driver.keys.due) == 1
+    assert driver.client.command("HGET", driver.keys.bodies, "1") == newer.record
+    driver.add(make_job("3", "+0", window="p", key="k", moves=True))
+    [claim] = driver.take(WorkerIdentity(A))
     assert claim.id == "1"
 
 
-def test_newer_arguments_have_all_their_tries(bench: Bench) -> None:
-    bench.add(a_job("1", window="r", key="k"))
-    me = WorkerIdentity(A)
-    [claim] = bench.take(me)
-    bench.turn(me, 0, says(claim, "R", 60_000, "no"))
-    assert bench.look("1").counts.tries == 1
-    assert bench.letters(a_job("2", window="r", key="k", moves=True)) == ["moved"]
-    [claim] = bench.take(me)
+def test_debounce_resets_the_failure_count(driver: QueueDriver) -> None:
+    driver.add(make_job("1", window="r", key="k"))
+    identity = WorkerIdentity(A)
+    [claim] = driver.take(identity)
+    driver.turn(identity, 0, ack_with(claim, "R", 60_000, "no"))
+    assert driver.status("1").counts.tries == 1
+    assert driver.verdicts(make_job("2", window="r", key="k", moves=True)) == ["moved"]
+    [claim] = driver.take(identity)
     assert (claim.id, claim.counts) == ("1", NO_FAILURES)
 
 
-def test_an_id_that_is_remembered_is_not_used_again(bench: Bench) -> None:
-    """What an occurrence of a schedule, or a row of an outbox, rests on."""
-    bench.add(a_job("1", remember=60.0))
-    me = WorkerIdentity(A)
-    [claim] = bench.take(me)
-    bench.turn(me, 0, done(claim))
-    assert bench.letters(a_job("1", remember=60.0)) == ["kept"]
-    assert bench.take(me) == []
-    bench.client.command("ZADD", bench.keys.remembered, 1, "i1")
-    assert bench.letters(a_job("1", remember=60.0)) == ["created"]
+def test_remembered_id_cannot_be_reused(driver: QueueDriver) -> None:
+    driver.add(make_job("1", remember=60.0))
+    identity = WorkerIdentity(A)
+    [claim] = driver.take(identity)
+    driver.turn(identity, 0, done(claim))
+    assert driver.verdicts(make_job("1", remember=60.0)) == ["kept"]
+    assert driver.take(identity) == []
+    driver.client.command("ZADD", driver.keys.remembered, 1, "i1")
+    assert driver.verdicts(make_job("1", remember=60.0)) == ["created"]
 
 
-def test_a_job_that_has_run_is_not_added_again_when_its_first_reply_was_lost(bench: Bench) -> None:
-    bench.add(a_job("1"))
-    me = WorkerIdentity(A)
-    [claim] = bench.take(me)
-    bench.turn(me, 0, done(claim, keep=60_000))
-    assert bench.add(a_job("1"), a_job("2"), again=True)[0][0] == "kept"
-    assert [one.id for one in bench.take(me)] == ["2"]
+def test_resend_skips_a_job_that_already_finished(driver: QueueDriver) -> None:
+    driver.add(make_job("1"))
+    identity = WorkerIdentity(A)
+    [claim] = driver.take(identity)
+    driver.turn(identity, 0, done(claim, keep=60_000))
+    assert driver.add(make_job("1"), make_job("2"), again=True)[0][0] == "kept"
+    assert [item.id for item in driver.take(identity)] == ["2"]
 
 
-# -- what became of a job
+# -- Outcomes
 
 
-def test_failed_tries_are_counted_and_the_last_words_kept(bench: Bench) -> None:
-    bench.add(a_job("1"))
-    me = WorkerIdentity(A)
+def test_failures_are_counted_with_the_last_reason(driver: QueueDriver) -> None:
+    driver.add(make_job("1"))
+    identity = WorkerIdentity(A)
     for n in range(3):
-        [claim] = bench.take(me)
+        [claim] = driver.take(identity)
         assert (claim.counts.tries, claim.counts.crashes) == (n, 0)
-        bench.turn(me, 0, says(claim, "R", 60_000, f"no {n}"))
-        assert bench.state("1") == "due"
-        bench.come("1")
-    [claim] = bench.take(me)
-    bench.turn(me, 0, says(claim, "S", 60_000))
-    bench.come("1")
-    [claim] = bench.take(me)
+        driver.turn(identity, 0, ack_with(claim, "R", 60_000, f"no {n}"))
+        assert driver.state("1") == "due"
+        driver.make_due("1")
+    [claim] = driver.take(identity)
+    driver.turn(identity, 0, ack_with(claim, "S", 60_000))
+    driver.make_due("1")
+    [claim] = driver.take(identity)
     assert claim.counts.tries == 3
     assert claim.counts.why == "no 2"
-    bench.turn(me, 0, says(claim, "X", 0, "for good"))
-    assert bench.state("1") == "dead"
-    [dead] = run_sync(protocol.dead_list(bench.io, bench.place, 0, 10))
+    driver.turn(identity, 0, ack_with(claim, "X", 0, "for good"))
+    assert driver.state("1") == "dead"
+    [dead] = run_sync(protocol.dead_list(driver.io, driver.queue, 0, 10))
     assert (dead.counts.tries, dead.counts.why) == (4, "for good")
 
 
-def test_a_job_that_is_handed_back_is_the_next(bench: Bench) -> None:
-    bench.add(a_job("1"), a_job("2"))
-    me = WorkerIdentity(A)
-    [claim] = bench.take(me, 1)
-    bench.turn(me, 0, says(claim, "B"))
-    again = bench.take(WorkerIdentity(B))
-    assert [one.id for one in again] == ["1", "2"]
-    assert [one.counts.tries + one.counts.crashes + one.counts.unseen for one in again] == [0, 0]
+def test_returned_job_keeps_its_position(driver: QueueDriver) -> None:
+    driver.add(make_job("1"), make_job("2"))
+    identity = WorkerIdentity(A)
+    [claim] = driver.take(identity, 1)
+    driver.turn(identity, 0, ack_with(claim, "B"))
+    again = driver.take(WorkerIdentity(B))
+    assert [item.id for item in again] == ["1", "2"]
+    assert [item.counts.tries + item.counts.crashes + item.counts.unseen for item in again] == [
+        0,
+        0,
+    ]
 
 
-def test_the_dead_are_run_again_or_forgotten(bench: Bench) -> None:
-    bench.add(a_job("1", window="r", key="k"), a_job("2"))
-    me = WorkerIdentity(A)
-    claims = bench.take(me)
-    bench.turn(me, 0, *[says(claim, "X", 0, "no") for claim in claims])
-    assert bench.client.command("EXISTS", bench.keys.unique) == 0
-    assert run_sync(protocol.replay(bench.io, bench.place, ["1", "1", "nobody"])) == 1
-    assert bench.letters(a_job("3", window="r", key="k")) == ["kept"]
-    [claim] = bench.take(me)
+def test_replay_and_discard(driver: QueueDriver) -> None:
+    driver.add(make_job("1", window="r", key="k"), make_job("2"))
+    identity = WorkerIdentity(A)
+    claims = driver.take(identity)
+    driver.turn(identity, 0, *[ack_with(claim, "X", 0, "no") for claim in claims])
+    assert driver.client.command("EXISTS", driver.keys.unique) == 0
+    assert run_sync(protocol.replay(driver.io, driver.queue, ["1", "1", "nobody"])) == 1
+    assert driver.verdicts(make_job("3", window="r", key="k")) == ["kept"]
+    [claim] = driver.take(identity)
     assert (claim.id, claim.counts.tries) == ("1", 0)
-    bench.turn(me, 0, done(claim))
-    assert run_sync(protocol.discard(bench.io, bench.place, ["1", "2"])) == 1
-    assert bench.left() == set()
+    driver.turn(identity, 0, done(claim))
+    assert run_sync(protocol.discard(driver.io, driver.queue, ["1", "2"])) == 1
+    assert driver.remaining_keys() == set()
 
 
-def test_a_record_that_is_none_is_claimed_like_any_other(bench: Bench) -> None:
-    """The worker that can't read it says so; nothing that was with it is held up."""
-    bench.client.command("HSET", bench.keys.bodies, "1", b"\xff\x00garbage")
-    bench.client.command("ZADD", bench.keys.ready, 1, "1")
-    bench.add(a_job("2"))
-    me = WorkerIdentity(A)
-    first, second = bench.take(me)
-    bench.turn(me, 0, says(first, "P", 0, "not to be read"), done(second))
-    assert bench.state("1") == "dead"
-    bench.client.command("ZADD", bench.keys.ready, 1, "no-body")
-    assert bench.take(me) == []
-    bench.client.command("ZADD", bench.keys.claimed, 1, "no-claim")
-    assert bench.turn(me, 1).reclaimed == 1
+def test_corrupt_record_does_not_block_other_jobs(driver: QueueDriver) -> None:
+    driver.client.command("HSET", driver.keys.bodies, "1", b"\xff\x00garbage")
+    driver.client.command("ZADD", driver.keys.ready, 1, "1")
+    driver.add(make_job("2"))
+    identity = WorkerIdentity(A)
+    first, second = driver.take(identity)
+    driver.turn(identity, 0, ack_with(first, "P", 0, "not to be read"), done(second))
+    assert driver.state("1") == "dead"
+    driver.client.command("ZADD", driver.keys.ready, 1, "no-body")
+    assert driver.take(identity) == []
+    driver.client.command("ZADD", driver.keys.claimed, 1, "no-claim")
+    assert driver.turn(identity, 1).reclaimed == 1
 
 
-def test_cancelled_moved_or_neither(bench: Bench) -> None:
+def test_cancel_and_move_in_each_state(driver: QueueDriver) -> None:
     def cancel(job: str, running: bool = False) -> str:
-        return run_sync(protocol.cancel(bench.io, bench.place, job, running)).value
+        return run_sync(protocol.cancel(driver.io, driver.queue, job, running)).value
 
     def move(job: str, when: str) -> Any:
-        return run_sync(protocol.move(bench.io, bench.place, job, when))
+        return run_sync(protocol.move(driver.io, driver.queue, job, when))
 
-    bench.add(a_job("1", window="r", key="k"), a_job("2", "+60000"), a_job("3"))
+    driver.add(make_job("1", window="r", key="k"), make_job("2", "+60000"), make_job("3"))
     assert cancel("1") == "cancelled"
-    assert bench.state("1") == "cancelled"
+    assert driver.state("1") == "cancelled"
     assert cancel("1") == "gone"
-    assert bench.client.command("EXISTS", bench.keys.unique) == 0
+    assert driver.client.command("EXISTS", driver.keys.unique) == 0
     assert move("2", "+0").due_ms
-    assert bench.state("2") == "ready"
+    assert driver.state("2") == "ready"
     assert move("3", "+60000")
-    assert bench.state("3") == "due"
-    me = WorkerIdentity(A)
-    [claim] = bench.take(me)
+    assert driver.state("3") == "due"
+    identity = WorkerIdentity(A)
+    [claim] = driver.take(identity)
     assert claim.id == "2"
     assert move("2", "+1").running
     assert not move("1", "+1").running
     assert cancel("2") == "running"
     assert cancel("2", running=True) == "stopped"
     held = [(claim.id, claim.epoch, 20.0)]
-    assert run_sync(protocol.renew(bench.io, bench.place, me, held)) == "L"
-    assert bench.turn(me, 0, done(claim, b"\x01", 60_000)).applied == (False,)
-    assert bench.state("2") == "cancelled"
+    assert run_sync(protocol.renew(driver.io, driver.queue, identity, held)) == "L"
+    assert driver.turn(identity, 0, done(claim, b"\x01", 60_000)).applied == (False,)
+    assert driver.state("2") == "cancelled"
 
 
-def test_a_renewal_prolongs_and_never_shortens(bench: Bench) -> None:
-    bench.add(a_job("1", lease=60.0))
-    me = WorkerIdentity(A)
-    [claim] = bench.take(me)
+def test_renewal_never_shortens_a_lease(driver: QueueDriver) -> None:
+    driver.add(make_job("1", lease=60.0))
+    identity = WorkerIdentity(A)
+    [claim] = driver.take(identity)
 
     def renew(lease: float) -> float:
         held = [(claim.id, claim.epoch, lease)]
-        assert run_sync(protocol.renew(bench.io, bench.place, me, held)) == "R"
-        return float(bench.client.command("ZSCORE", bench.keys.claimed, "1"))
+        assert run_sync(protocol.renew(driver.io, driver.queue, identity, held)) == "R"
+        return float(driver.client.command("ZSCORE", driver.keys.claimed, "1"))
 
     first = renew(60.0)
     assert renew(0.1) >= first
     assert renew(600.0) > first + 500_000
 
 
-def test_figures(bench: Bench) -> None:
-    bench.add(a_job("1"), a_job("2"), a_job("3"), a_job("4", "+60000"), a_job("5", "+60000"))
-    me = WorkerIdentity(A)
-    first, _ = bench.take(me, 2)
-    bench.turn(me, 0, says(first, "X"))
-    bench.come("4")
-    figures = run_sync(protocol.count(bench.io, bench.place))
-    assert (figures.ready, figures.due, figures.overdue) == (1, 2, 1)
-    assert (figures.running, figures.dead, figures.paused) == (1, 1, False)
-    assert figures.late > 1e9  # ``come`` says 1970
+def test_queue_stats(driver: QueueDriver) -> None:
+    driver.add(
+        make_job("1"),
+        make_job("2"),
+        make_job("3"),
+        make_job("4", "+60000"),
+        make_job("5", "+60000"),
+    )
+    identity = WorkerIdentity(A)
+    first, _ = driver.take(identity, 2)
+    driver.turn(identity, 0, ack_with(first, "X"))
+    driver.make_due("4")
+    stats = run_sync(protocol.count(driver.io, driver.queue))
+    assert (stats.ready, stats.due, stats.overdue) == (1, 2, 1)
+    assert (stats.running, stats.dead, stats.paused) == (1, 1, False)
+    assert stats.late > 1e9  # make_due() sets a time in 1970.
 
 
-def test_workers_that_are_gone_are_forgotten(bench: Bench) -> None:
+def test_departed_workers_are_pruned(driver: QueueDriver) -> None:
     for n in range(3):
-        bench.turn(WorkerIdentity(f"w{n}"), 0)
-        bench.client.command("ZADD", bench.keys.alive, 1, f"w{n}")
-    bench.turn(WorkerIdentity(A), 0)
-    bench.turn(WorkerIdentity(B), 0)
-    assert bench.client.command("ZRANGE", bench.keys.alive, 0, -1) == [b"a", b"b"]
-    assert bench.client.command("HKEYS", bench.keys.workers) == [b"a", b"b"]
+        driver.turn(WorkerIdentity(f"w{n}"), 0)
+        driver.client.command("ZADD", driver.keys.alive, 1, f"w{n}")
+    driver.turn(WorkerIdentity(A), 0)
+    driver.turn(WorkerIdentity(B), 0)
+    assert driver.client.command("ZRANGE", driver.keys.alive, 0, -1) == [b"a", b"b"]
+    assert driver.client.command("HKEYS", driver.keys.workers) == [b"a", b"b"]
 
 
-def test_an_acknowledgement_of_nothing_is_refused(bench: Bench) -> None:
-    assert bench.turn(WorkerIdentity(A), 0, Ack("nobody", 7, "D")).applied == (False,)
+def test_acknowledgement_of_unknown_job_is_rejected(driver: QueueDriver) -> None:
+    assert driver.turn(WorkerIdentity(A), 0, Ack("nobody", 7, "D")).applied == (False,)
 
 
 # -- servers
 
 
 def test_the_scripts_on_redis() -> None:
-    """Its Lua is older, and it forbids undeclared globals, too."""
+    """Redis has an older Lua than Valkey."""
     require("redis", find_binary("redis") is not None)
     with ServerProcess("redis") as server, Client.from_url(server.unix_url) as client:
-        bench = Bench(client)
-        bench.add(a_job("1", window="r", key="k"), a_job("2", "+60000"), a_job("3", priority=0))
-        me = WorkerIdentity(A)
-        third, first = bench.take(me)
+        driver = QueueDriver(client)
+        driver.add(
+            make_job("1", window="r", key="k"), make_job("2", "+60000"), make_job("3", priority=0)
+        )
+        identity = WorkerIdentity(A)
+        third, first = driver.take(identity)
         assert (third.id, first.id) == ("3", "1")
         held = [(first.id, first.epoch, 60.0)]
-        assert run_sync(protocol.renew(bench.io, bench.place, me, held)) == "R"
-        assert bench.turn(me, 0, done(third), says(first, "R", 0, "no")).applied == (True, True)
-        assert run_sync(protocol.move(bench.io, bench.place, "2", "+0"))
-        bench.lapse(*[claim.id for claim in bench.take(WorkerIdentity(B))])
-        again = bench.take(me)
+        assert run_sync(protocol.renew(driver.io, driver.queue, identity, held)) == "R"
+        assert driver.turn(identity, 0, done(third), ack_with(first, "R", 0, "no")).applied == (
+            True,
+            True,
+        )
+        assert run_sync(protocol.move(driver.io, driver.queue, "2", "+0"))
+        driver.expire_leases(*[claim.id for claim in driver.take(WorkerIdentity(B))])
+        again = driver.take(identity)
         assert [(claim.id, claim.counts.tries) for claim in again] == [("1", 1), ("2", 0)]
-        bench.turn(me, 0, says(again[0], "X", 0, "for good"), done(again[1], keep=1000))
-        assert [bench.state(one) for one in "123"] == ["dead", "done", "gone"]
-        assert run_sync(protocol.replay(bench.io, bench.place, ["1"])) == 1
-        assert run_sync(protocol.cancel(bench.io, bench.place, "1", False)).value == "cancelled"
-        assert run_sync(protocol.count(bench.io, bench.place)).ready == 0
+        driver.turn(identity, 0, ack_with(again[0], "X", 0, "for good"), done(again[1], keep=1000))
+        assert [driver.state(item) for item in "123"] == ["dead", "done", "gone"]
+        assert run_sync(protocol.replay(driver.io, driver.queue, ["1"])) == 1
+        assert run_sync(protocol.cancel(driver.io, driver.queue, "1", False)).value == "cancelled"
+        assert run_sync(protocol.count(driver.io, driver.queue)).ready == 0

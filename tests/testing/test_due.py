@@ -1,4 +1,4 @@
-"""A worker for tests runs what is due, and lets time pass for a queue."""
+"""``DueJobs`` runs due jobs and advances a queue's time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fencepost.jobs import Backoff, JobFailed, Retry, this_job
 from fencepost.testing import AsyncDueJobs, DueJobs
 
 
-async def test_what_is_due_runs_at_once_and_time_passes(server_url: str, namespace: str) -> None:
+async def test_run_due_and_advance(server_url: str, namespace: str) -> None:
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         mail = client.jobs("mail")
         ran: list[str] = []
@@ -32,7 +32,7 @@ async def test_what_is_due_runs_at_once_and_time_passes(server_url: str, namespa
         assert await due.advance(days=1000) == 0
 
 
-async def test_what_jobs_send_while_time_passes_comes_at_its_own_time(
+async def test_retries_and_follow_up_jobs_run_in_time_order(
     server_url: str, namespace: str
 ) -> None:
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
@@ -62,7 +62,7 @@ async def test_what_jobs_send_while_time_passes_comes_at_its_own_time(
         assert await due.advance(hours=2) == 2
 
 
-def test_in_threads_and_leases_end_too(server_url: str, namespace: str) -> None:
+def test_sync_advance_expires_uniqueness_windows(server_url: str, namespace: str) -> None:
     with Client.from_url(server_url, namespace=namespace) as client:
         mail = client.jobs("mail")
         ran: list[int] = []

@@ -1,9 +1,9 @@
-"""A worker in a process of its own.
+"""A worker process for tests.
 
     python -m support.programs.jobs_worker URL NAMESPACE LEASE CONCURRENCY GRACE
 
-It says ``ready``, works until SIGTERM, and then says what it counted. Its tasks write what they do to
-lists on the server, so that a test sees it whoever ran them.
+It prints ``ready``, works until SIGTERM, and prints its counters. Its tasks record their progress
+in lists on the server.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from fencepost import AsyncClient, FencepostError
 from fencepost.jobs import AsyncJobs, this_job
 
 
-async def goes(client: AsyncClient) -> bool:
-    """Whether the test says so; who was paused for long may get no answer to what it asked before."""
+async def is_released(client: AsyncClient) -> bool:
+    """Return whether the test has released the jobs. The request may time out after a pause."""
     try:
         return bool(await client.command("EXISTS", f"{client.namespace}:go"))
     except FencepostError:
@@ -28,7 +28,7 @@ async def goes(client: AsyncClient) -> bool:
 
 
 def tasks(client: AsyncClient, lease: float) -> dict[str, Any]:
-    """The queue ``x`` and its tasks; the test that sends has them too."""
+    """Create the queue ``x`` and its tasks, for both the worker and the test."""
     mail: AsyncJobs = client.jobs("x")
     ns = client.namespace
 
@@ -46,13 +46,13 @@ def tasks(client: AsyncClient, lease: float) -> dict[str, Any]:
 
     @mail.job(lease=lease)
     async def holds(number: int) -> int:
-        """Runs until the test says ``go``."""
+        """Run until the test sets the ``go`` key."""
         job = this_job()
         try:
-            # In here: who sees this line may stop us before we have the answer to it.
+            # This is inside the try block, because the test may stop us before the reply arrives.
             await note("begun", number, os.getpid(), job.tries, job.crashes)
-            while not await goes(client):  # noqa: ASYNC110  # another process says so
-                # time itself: others would ask the server as fast as they can
+            # Another process sets the key.
+            while not await is_released(client):  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
         except asyncio.CancelledError:
             await note("told", number, os.getpid(), int(job.lost))

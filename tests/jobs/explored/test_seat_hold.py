@@ -1,4 +1,4 @@
-"""``examples/seat_hold.py`` does what it says: no order releases a paid seat, and two usual ones do."""
+"""The correct design in ``examples/seat_hold.py`` passes, and its two faulty designs fail."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fencepost.testing import Report, ScratchServer, explore
 from support.require import require
 from support.servers.valkey import find_binary
 
-FILE = Path(__file__).parents[2] / "examples" / "seat_hold.py"
+FILE = Path(__file__).parents[3] / "examples" / "seat_hold.py"
 
 
 @pytest.fixture(scope="module")
@@ -25,14 +25,14 @@ def example() -> Any:
     return module
 
 
-def look(scenario: Any) -> Report:
+def run_explorer(scenario: Any) -> Report:
     require("valkey", find_binary("valkey") is not None)
     with ScratchServer(None) as server:
         return explore(scenario, server=server, limit=400_000)
 
 
-def test_no_order_releases_a_paid_seat(example: Any) -> None:
-    report = look(example.seat_that_is_compared_under_its_lock())
+def test_no_interleaving_releases_a_paid_seat(example: Any) -> None:
+    report = run_explorer(example.seat_that_is_compared_under_its_lock())
     report.check()
     assert report.complete
     assert report.states > 1000
@@ -45,7 +45,7 @@ def test_no_order_releases_a_paid_seat(example: Any) -> None:
         ("payment_that_trusts_the_cancel", "bob has paid, and the seat is paid by ann"),
     ],
 )
-def test_the_usual_orders_release_or_sell_a_paid_seat(example: Any, name: str, wrong: str) -> None:
-    report = look(getattr(example, name)())
+def test_faulty_designs_release_or_sell_a_paid_seat(example: Any, name: str, wrong: str) -> None:
+    report = run_explorer(getattr(example, name)())
     assert report.finding is not None
     assert report.finding.message == wrong

@@ -1,4 +1,4 @@
-"""What went wrong in the field with queues, each on a real server."""
+"""Known failure modes of job queues, each reproduced with real workers and a real server."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LONG = PATIENCE * 2
 
 @asynccontextmanager
 async def working(mail: AsyncJobs, **options: Any) -> AsyncIterator[Any]:
-    """A worker beside the test; at its end it is stopped, and has drained."""
+    """Run a worker in the background, from its first poll until the block ends."""
     worker = mail.worker(**options)
     task = asyncio.create_task(worker.run(signals=False))
     await until(lambda: (worker._loop is not None and worker._loop.last_reply > 0) or task.done())
@@ -39,7 +39,7 @@ async def working(mail: AsyncJobs, **options: Any) -> AsyncIterator[Any]:
 
 
 def renew_now(worker: Any) -> None:
-    """Its claims are due, whatever time it is."""
+    """Make the renewal of every claim due."""
     for job in list(worker._loop.attempts.running.values()):
         job.due = 0.0
 
@@ -51,8 +51,8 @@ def proxy(server: ServerProcess) -> Iterator[Proxy]:
 
 
 @pytest.fixture
-def own() -> Iterator[ServerProcess]:
-    """A server of one's own, which keeps what it has answered."""
+def own_server() -> Iterator[ServerProcess]:
+    """A dedicated server that persists every write."""
     require("valkey", find_binary("valkey") is not None)
     with ServerProcess("valkey", aof="always") as server:
         yield server
@@ -61,8 +61,7 @@ def own() -> Iterator[ServerProcess]:
 # -- delays
 
 
-async def test_a_delayed_job_is_claimed_by_nobody_until_it_is_due(aclient: AsyncClient) -> None:
-    """Others took it at once and held it in a worker's memory; after an hour there were many of it."""
+async def test_delayed_job_is_not_claimed_before_it_is_due(aclient: AsyncClient) -> None:
     mail = aclient.jobs("x")
 
     @mail.job()
@@ -73,8 +72,8 @@ async def test_a_delayed_job_is_claimed_by_nobody_until_it_is_due(aclient: Async
         turns = one.counts["turns"] + two.counts["turns"]
         await until(lambda: one.counts["turns"] + two.counts["turns"] >= turns + 2)
         assert (await handle.status()).state == "due"
-        figures = await mail.count()
-        assert (figures.due, figures.ready, figures.running) == (1, 0, 0)
+        stats = await mail.count()
+        assert (stats.due, stats.ready, stats.running) == (1, 0, 0)
         assert one.counts.get("begun", 0) + two.counts.get("begun", 0) == 0
 
 
@@ -94,8 +93,7 @@ async def test_a_short_delay_does_not_wait_for_a_long_one(aclient: AsyncClient) 
     assert order == ["shorter", "short"]
 
 
-async def test_a_delayed_job_needs_no_other_one_to_wake_a_worker(aclient: AsyncClient) -> None:
-    """The token is lost; the worker looks by itself."""
+async def test_worker_polls_when_the_wakeup_token_is_lost(aclient: AsyncClient) -> None:
     mail = aclient.jobs("x")
 
     @mail.job()
@@ -135,8 +133,8 @@ async def test_clocks_of_clients_do_not_matter(
     assert abs((await far.status()).at - sent - 1800) < 60
 
 
-async def test_nothing_of_a_queue_expires_but_what_has_ended(aclient: AsyncClient) -> None:
-    """A counter with a TTL of a day dropped every job that was older."""
+async def test_only_results_have_a_ttl(aclient: AsyncClient) -> None:
+    """A TTL on any other key would drop old jobs."""
     mail = aclient.jobs("x")
 
     @mail.job(retries=0, key=lambda ends: "k", unique=600.0)
@@ -160,8 +158,7 @@ async def test_nothing_of_a_queue_expires_but_what_has_ended(aclient: AsyncClien
 # -- claims
 
 
-async def test_a_loop_that_its_jobs_hold_up_keeps_its_claims(aclient: AsyncClient) -> None:
-    """A thread renews them: others were declared dead while they computed."""
+async def test_blocked_event_loop_keeps_its_claims(aclient: AsyncClient) -> None:
     mail = aclient.jobs("x")
     workers: list[Any] = []
 
@@ -174,7 +171,7 @@ async def test_a_loop_that_its_jobs_hold_up_keeps_its_claims(aclient: AsyncClien
             renew_now(workers[0])
             return bool(renewer.counts["renewed"] >= before + 3)
 
-        until_sync(often)  # and the loop stands still
+        until_sync(often)  # This blocks the event loop.
         this_job().check()
         return int(renewer.counts["lost"])
 
@@ -183,10 +180,9 @@ async def test_a_loop_that_its_jobs_hold_up_keeps_its_claims(aclient: AsyncClien
         assert await (await computes.send()).result(wait=LONG) == 0
 
 
-async def test_a_job_that_runs_for_longer_than_its_lease_is_not_run_twice(
+async def test_job_longer_than_its_lease_runs_once(
     aclient: AsyncClient,
 ) -> None:
-    """Others ran what took long two or three times at once, by its age alone."""
     mail = aclient.jobs("x")
     began: list[int] = []
     go = asyncio.Event()
@@ -201,7 +197,7 @@ async def test_a_job_that_runs_for_longer_than_its_lease_is_not_run_twice(
         await until(lambda: bool(began))
         first = one if one._loop.attempts.running else two
         for _ in range(3):
-            # Its lease has nearly ended; the renewal comes before.
+            # Shorten the lease, and check that the renewal extends it.
             key = mail.binding.context.keys.claimed
             seconds, _ = await aclient.command("TIME")
             await aclient.command("ZADD", key, "XX", (int(seconds) + 60) * 1000, handle.id)
@@ -217,8 +213,7 @@ async def test_a_job_that_runs_for_longer_than_its_lease_is_not_run_twice(
     assert began == [1]
 
 
-async def test_a_thread_is_told_that_its_claim_is_lost(aclient: AsyncClient) -> None:
-    """It can't be cancelled: it asks, and what it says at its end is refused."""
+async def test_thread_sees_that_its_claim_is_lost(aclient: AsyncClient) -> None:
     mail = aclient.jobs("x")
     seen: list[Any] = []
     begun = threading.Event()
@@ -244,8 +239,8 @@ async def test_a_thread_is_told_that_its_claim_is_lost(aclient: AsyncClient) -> 
 
 
 @eager_too
-async def test_a_thread_is_told_that_its_worker_stops(aclient: AsyncClient) -> None:
-    """One that asks can end in time, and its end counts: nobody else has the job yet."""
+async def test_thread_sees_that_its_worker_stops(aclient: AsyncClient) -> None:
+    """A thread that returns in time still holds the claim, so its result counts."""
     mail = aclient.jobs("x")
     begun = threading.Event()
 
@@ -261,7 +256,7 @@ async def test_a_thread_is_told_that_its_worker_stops(aclient: AsyncClient) -> N
     assert await handle.result() == "as far as it came"
 
 
-async def test_a_late_failure_replaces_no_success(aclient: AsyncClient) -> None:
+async def test_late_failure_does_not_replace_a_success(aclient: AsyncClient) -> None:
     mail = aclient.jobs("x")
     go = asyncio.Event()
     ran: list[int] = []
@@ -289,14 +284,13 @@ async def test_a_late_failure_replaces_no_success(aclient: AsyncClient) -> None:
     assert await mail.dead.list() == []
 
 
-# -- what is asked of the server
+# -- Load on the server
 
 
-async def test_an_idle_worker_asks_two_commands_a_look(
-    aclient: AsyncClient, own: ServerProcess
+async def test_idle_worker_sends_two_commands_per_poll(
+    aclient: AsyncClient, own_server: ServerProcess
 ) -> None:
-    """Others cost hundreds a second for heartbeats alone."""
-    async with AsyncClient.from_url(own.unix_url) as client:
+    async with AsyncClient.from_url(own_server.unix_url) as client:
         mail = client.jobs("x")
 
         @mail.job()
@@ -308,9 +302,9 @@ async def test_an_idle_worker_asks_two_commands_a_look(
             turns = worker.counts["turns"]
             before = await _calls(client)
             await until(lambda: worker.counts["turns"] >= turns + 2)
-            asked = await _calls(client) - before
-            looks = worker.counts["turns"] - turns  # last: a machine that stalls had time for more
-    assert asked <= 2 * looks + 2 + 1 + 2  # the looks, one that may be under way, and our own INFO
+            commands = await _calls(client) - before
+            polls = worker.counts["turns"] - turns  # Read this last, in case the machine stalls.
+    assert commands <= 2 * polls + 5  # Allow for a poll in flight, INFO and maintenance.
 
 
 async def _calls(client: AsyncClient) -> int:
@@ -323,8 +317,7 @@ async def _calls(client: AsyncClient) -> int:
     )
 
 
-async def test_what_has_ended_leaves_nothing_behind(aclient: AsyncClient) -> None:
-    """Others kept acknowledged entries: 200 MB in four days."""
+async def test_finished_jobs_leave_no_keys(aclient: AsyncClient) -> None:
     mail = aclient.jobs("x")
 
     @mail.job(result_ttl=0, key=lambda n: str(n))
@@ -333,18 +326,17 @@ async def test_what_has_ended_leaves_nothing_behind(aclient: AsyncClient) -> Non
     await mail.add_many(note.message(n) for n in range(200))
     await mail.worker(concurrency=20).run(burst=True, signals=False)
     keys = await keys_like(aclient.command, f"*{aclient.namespace}:jobs:*")
-    # The epoch, and what is known of the worker.
+    # Only the epoch and the worker's entries remain.
     assert {key.decode().rpartition("}:")[2] for key in keys} <= {"q", "w", "k", "l", "t"}
 
 
-# -- connections and servers that end
+# -- Failures of connections and servers
 
 
 @on_both_loops
-async def test_replies_that_are_lost_lose_and_double_nothing(
+async def test_lost_replies_neither_lose_nor_repeat_jobs(
     server_url: str, namespace: str, proxy: Proxy
 ) -> None:
-    """Cut again and again, in both directions, at a turn, an add, a renewal."""
     async with (
         AsyncClient.from_url(proxy.url, namespace=namespace) as client,
         AsyncClient.from_url(server_url, namespace=namespace) as plain,
@@ -363,11 +355,11 @@ async def test_replies_that_are_lost_lose_and_double_nothing(
             assert [await one.result(wait=LONG) for one in handles] == [1] * 60
         ran = await plain.command("HGETALL", f"{namespace}:ran")
         assert len(ran) == 60
-        figures = await mail.count()
-        assert (figures.ready, figures.due, figures.running, figures.dead) == (0, 0, 0, 0)
+        stats = await mail.count()
+        assert (stats.ready, stats.due, stats.running, stats.dead) == (0, 0, 0, 0)
 
 
-async def test_who_waits_for_a_result_changes_nothing_so_lost_replies_are_no_error(
+async def test_waiting_for_a_result_survives_a_lost_reply(
     aclient: AsyncClient, proxy: Proxy
 ) -> None:
     ended = asyncio.Event()
@@ -388,10 +380,10 @@ async def test_who_waits_for_a_result_changes_nothing_so_lost_replies_are_no_err
             assert await waiting == 7
 
 
-async def test_a_cancel_that_was_lost_is_never_told_as_undone(
+async def test_cancel_with_a_lost_reply_is_outcome_unknown(
     aclient: AsyncClient, proxy: Proxy
 ) -> None:
-    """Its reply is lost, and then the server can't be reached: ``Unavailable`` would say that it waits."""
+    """``Unavailable`` would wrongly imply that the job is still waiting."""
     mail = aclient.jobs("x")
     note = mail.job(result_ttl=0)(lambda: None)
     handles = [await note.after(hours=1).send() for _ in range(3)]
@@ -399,7 +391,7 @@ async def test_a_cancel_that_was_lost_is_never_told_as_undone(
         first, second, third = (client.jobs("x").handle(one.id) for one in handles)
         assert await first.cancel()
         proxy.fault("reply", "EVALSHA", "cut")
-        with pytest.raises(OutcomeUnknown):  # nothing was kept of it that could tell
+        with pytest.raises(OutcomeUnknown):  # No stored result shows what happened.
             await second.cancel()
         proxy.fault("reply", "EVALSHA", "cut")
         for _ in range(1000):
@@ -409,10 +401,9 @@ async def test_a_cancel_that_was_lost_is_never_told_as_undone(
     assert {(await one.status()).state for one in handles} == {"gone"}
 
 
-async def test_an_id_that_is_used_again_is_not_taken_for_its_last_job(
+async def test_old_result_of_a_reused_id_does_not_confirm_a_send(
     aclient: AsyncClient, proxy: Proxy
 ) -> None:
-    """What became of that is still kept, and a request that never arrived is not the reason."""
     async with AsyncClient.from_url(proxy.url, namespace=aclient.namespace) as client:
         mail = client.jobs("x")
         again = mail.job()(lambda: None).named("nightly")
@@ -424,9 +415,8 @@ async def test_an_id_that_is_used_again_is_not_taken_for_its_last_job(
         assert (await again.send()).created
 
 
-async def test_a_server_that_restarts_finds_its_workers_again(own: ServerProcess) -> None:
-    """What runs goes on, and is acknowledged when the server is back; who waits, waits again."""
-    async with AsyncClient.from_url(own.url) as client:
+async def test_worker_survives_a_server_restart(own_server: ServerProcess) -> None:
+    async with AsyncClient.from_url(own_server.url) as client:
         mail = client.jobs("x")
         go = asyncio.Event()
         ran: list[int] = []
@@ -440,19 +430,19 @@ async def test_a_server_that_restarts_finds_its_workers_again(own: ServerProcess
         first = await holds.send(1)
         async with working(mail):
             await until(lambda: ran == [1])
-            own.kill()
+            own_server.kill()
             go.set()
-            own.start()
+            own_server.start()
             assert await first.result(wait=LONG) == 1
             assert await (await holds.send(2)).result(wait=LONG) == 2
         assert ran == [1, 2]
         assert await mail.dead.list() == []
 
 
-async def test_a_server_that_comes_back_empty_refuses_what_it_does_not_know(
-    own: ServerProcess,
+async def test_emptied_server_rejects_old_claims(
+    own_server: ServerProcess,
 ) -> None:
-    async with AsyncClient.from_url(own.url) as client:
+    async with AsyncClient.from_url(own_server.url) as client:
         mail = client.jobs("x")
         go = asyncio.Event()
         fences: list[int] = []
@@ -475,10 +465,9 @@ async def test_a_server_that_comes_back_empty_refuses_what_it_does_not_know(
         assert len(fences) == 2
 
 
-async def test_a_worker_whose_connections_are_cut_consumes_again(
+async def test_worker_resumes_after_its_connections_are_cut(
     server_url: str, namespace: str, proxy: Proxy
 ) -> None:
-    """Others lived on and consumed nothing; a worker's sign of life is its last answer."""
     async with AsyncClient.from_url(proxy.url, namespace=namespace) as client:
         mail = client.jobs("x")
 
@@ -496,15 +485,14 @@ async def test_a_worker_whose_connections_are_cut_consumes_again(
             assert 0 <= worker.silent < math.inf
             proxy.hold("request")
             proxy.cut()
-            await until(lambda: worker.silent > 3)  # it lives, and says that it is of no use
+            await until(lambda: worker.silent > 3)
             proxy.release("request")
             await until(lambda: worker.silent < 1)
 
 
-async def test_a_claim_that_is_answered_after_its_lease_is_not_used(
+async def test_claim_that_arrives_after_its_lease_is_not_run(
     aclient: AsyncClient, proxy: Proxy
 ) -> None:
-    """Its time counts from before the request: others may run the job by then."""
     ran: list[int] = []
     note = aclient.jobs("x").job(name="note", lease=0.2)(lambda: None)
     async with AsyncClient.from_url(proxy.url, namespace=aclient.namespace) as client:
@@ -513,19 +501,17 @@ async def test_a_claim_that_is_answered_after_its_lease_is_not_used(
         async with working(mail):
             proxy.hold("reply", "EVALSHA")
             handle = await note.send()
-            while not (held := (await handle.status()).epoch):  # noqa: ASYNC110  # a server says so
+            while not (held := (await handle.status()).epoch):  # noqa: ASYNC110  # noqa: ASYNC110
                 await asyncio.sleep(0)
             ends = clock() + 0.2
-            await until(lambda: clock() > ends)  # time itself: the lease ends
+            await until(lambda: clock() > ends)  # The lease expires.
             proxy.release("reply")
             await until(lambda: bool(ran))
     assert ran[0] > held
 
 
-async def test_what_is_claimed_while_its_worker_stops_is_handed_back(
-    aclient: AsyncClient, proxy: Proxy
-) -> None:
-    """The answer to its last turn comes when the grace is over, and brings a job."""
+async def test_job_claimed_during_shutdown_is_returned(aclient: AsyncClient, proxy: Proxy) -> None:
+    """The reply to the last poll arrives after the grace period, and contains a job."""
     note = aclient.jobs("x").job(name="note", lease=3600)(lambda: None)
     async with AsyncClient.from_url(proxy.url, namespace=aclient.namespace) as client:
         mail, ran = client.jobs("x"), list[int]()
@@ -535,7 +521,7 @@ async def test_what_is_claimed_while_its_worker_stops_is_handed_back(
         await until(lambda: worker.silent < LONG)
         proxy.hold("reply", "EVALSHA")
         handle = await note.send()
-        while (await handle.status()).state != "running":  # noqa: ASYNC110  # a server says so
+        while (await handle.status()).state != "running":  # noqa: ASYNC110  # noqa: ASYNC110
             await asyncio.sleep(0)
         worker.stop()
         await until(lambda: worker._loop is not None and worker._loop.attempts.interrupted)
@@ -544,14 +530,13 @@ async def test_what_is_claimed_while_its_worker_stops_is_handed_back(
     assert ((await handle.status()).state, ran) == ("ready", [])
 
 
-async def test_a_worker_stops_though_its_server_is_away(
-    own: ServerProcess, monkeypatch: pytest.MonkeyPatch
+async def test_worker_stops_while_its_server_is_down(
+    own_server: ServerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It can't say its last words, and does not wait for ever to say them."""
     monkeypatch.setattr("fencepost.jobs.worker.loop.FINAL_POLL_TIMEOUT", 0.2)
-    async with AsyncClient.from_url(own.url) as client:
+    async with AsyncClient.from_url(own_server.url) as client:
         mail = client.jobs("x")
-        told: list[bool] = []
+        result: list[bool] = []
         begun = asyncio.Event()
 
         @mail.job(lease=600)
@@ -560,24 +545,27 @@ async def test_a_worker_stops_though_its_server_is_away(
             try:
                 await asyncio.Event().wait()
             finally:
-                told.append(this_job().lost)
+                result.append(this_job().lost)
 
         await holds.send()
         async with working(mail, grace=0.0):
             await until(begun.is_set)
-            own.kill()
-        assert told == [True]
+            own_server.kill()
+        assert result == [True]
 
 
-async def test_a_worker_with_nothing_to_say_does_not_wait_for_its_server(
-    own: ServerProcess, monkeypatch: pytest.MonkeyPatch
+async def test_idle_worker_skips_the_grace_period_while_its_server_is_down(
+    own_server: ServerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("fencepost.jobs.worker.loop.FINAL_POLL_TIMEOUT", 0.2)
-    async with AsyncClient.from_url(own.url) as client, working(client.jobs("x"), grace=3600):
-        own.kill()
+    async with (
+        AsyncClient.from_url(own_server.url) as client,
+        working(client.jobs("x"), grace=3600),
+    ):
+        own_server.kill()
 
 
-async def test_a_queue_whose_keys_are_something_else_ends_its_worker_loudly(
+async def test_worker_fails_at_startup_on_a_wrong_key_type(
     aclient: AsyncClient,
 ) -> None:
     mail = aclient.jobs("x")
@@ -587,17 +575,17 @@ async def test_a_queue_whose_keys_are_something_else_ends_its_worker_loudly(
         await worker.run(signals=False)
 
 
-async def test_a_worker_whose_credentials_are_wrong_ends_at_once(own: ServerProcess) -> None:
-    async with AsyncClient.from_url(own.unix_url) as good:
+async def test_worker_fails_at_startup_on_wrong_credentials(own_server: ServerProcess) -> None:
+    async with AsyncClient.from_url(own_server.unix_url) as good:
         await good.command("CONFIG", "SET", "requirepass", "right")
-        url = own.url.replace("redis://", "redis://:wrong@", 1)
+        url = own_server.url.replace("redis://", "redis://:wrong@", 1)
         async with AsyncClient.from_url(url) as client:
             worker = client.jobs("x").worker()
             with pytest.raises(Denied):
                 await worker.run(signals=False)
 
 
-async def test_a_paused_queue_begins_nothing_and_what_runs_goes_on(aclient: AsyncClient) -> None:
+async def test_pause_blocks_new_jobs_but_not_running_ones(aclient: AsyncClient) -> None:
     mail = aclient.jobs("x")
     go = asyncio.Event()
     ran: list[int] = []
@@ -621,7 +609,7 @@ async def test_a_paused_queue_begins_nothing_and_what_runs_goes_on(aclient: Asyn
         await second.result(wait=LONG)
 
 
-def test_a_sender_in_threads_wakes_a_worker_in_a_loop(client: Client, server_url: str) -> None:
+def test_sync_sender_wakes_a_worker(client: Client, server_url: str) -> None:
     mail = client.jobs("x")
     ran = threading.Event()
 
@@ -639,10 +627,10 @@ def test_a_sender_in_threads_wakes_a_worker_in_a_loop(client: Client, server_url
     thread.join()
 
 
-async def test_what_is_claimed_in_the_moment_of_a_cancel_is_handed_back(
+async def test_job_claimed_at_the_moment_of_cancellation_is_returned(
     aclient: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A task that is cancelled before its first step never runs, and would not say a word."""
+    """A task that is cancelled before its first step would never acknowledge its job."""
     mail, ran = aclient.jobs("x"), []
 
     @mail.job()
@@ -659,7 +647,7 @@ async def test_what_is_claimed_in_the_moment_of_a_cancel_is_handed_back(
     def begin_and_stop(*claim: Any) -> Any:
         job = begin(*claim)
         works.stop()
-        works.attempts.interrupt()  # as a cancel of the worker in the same turn of the loop does
+        works.attempts.interrupt()  # This imitates a cancellation in the same loop iteration.
         return job
 
     monkeypatch.setattr(works.attempts, "start", begin_and_stop)

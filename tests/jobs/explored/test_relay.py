@@ -1,13 +1,11 @@
-"""The relay in every order: two relays that may die anywhere, a worker, lost replies, a clock that goes on.
+"""Explore two relays and a worker, with crashes, lost replies and an advancing clock.
 
-What must hold: the job of a row is added once, whoever dies or comes late; and once a relay lives, it is
-added and the row is gone. Each guard is taken out once, and must be missed.
+Each row must be enqueued exactly once. Each guard has a mutant, which the explorer must catch.
 """
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -28,12 +26,11 @@ from fencepost.testing import (
     explore,
     tick,
 )
-from support.require import require
-from support.servers.valkey import find_binary
+from support.explore import mutate
 
-PLACE = QueueContext("mail", job_keys("t", "mail"))
+QUEUE = QueueContext("mail", job_keys("t", "mail"))
 RECORD = b"1 20000 5 3 - - 0\n\x92\xa7welcome\x91\x07"
-# A worker that runs whatever is ready to its end, in one step.
+# A worker that completes one ready job in a single step.
 RUNS = """-- runs: take a job and end it.
 -- KEYS   ready, bodies
 -- ->     n   how many
@@ -46,24 +43,18 @@ return redis.call('HDEL', bodies, popped[1])
 RUN = Script(read_contract(RUNS), RUNS, int)
 
 
-@pytest.fixture(scope="module")
-def scratch() -> Iterator[ScratchServer]:
-    require("valkey", find_binary("valkey") is not None)
-    with ScratchServer(None) as server:
-        yield server
-
-
 class Outbox:
-    """A table as a cell: each call is one transaction."""
+    """A model of the outbox table. Each call is one transaction."""
 
     def __init__(self, rows: int) -> None:
         self.total = rows
         self.rows = Cell(tuple(range(rows)))
         self.added = Cell(())  # the ids that were created, in order
 
-    def read(self, most: int, excluded: Any = ()) -> list[Row]:
+    def read(self, maximum: int, excluded: Any = ()) -> list[Row]:
         return [
-            Row(n, f"id{n}", "t", "mail", "+0", False, RECORD, 0, 0) for n in self.rows.state[:most]
+            Row(n, f"id{n}", "t", "mail", "+0", False, RECORD, 0, 0)
+            for n in self.rows.state[:maximum]
         ]
 
     def delete(self, rows: Sequence[Row]) -> None:
@@ -72,20 +63,20 @@ class Outbox:
 
     def saw(self, actor: str, call: Any, letters: str | None) -> None:
         ids = [call.args[n] for n in range(4, len(call.args), 6)]
-        made = [id for id, letter in zip(ids, letters or "", strict=False) if letter == "C"]
+        made = [id for id, code in zip(ids, letters or "", strict=False) if code == "C"]
         self.added.state = (*self.added.state, *made)
 
-    # -- what must hold
+    # -- Invariants
 
     def once(self, view: View) -> str | None:
         added = self.added.state
         return f"added twice: {added}" if len(set(added)) < len(added) else None
 
     def kept(self, view: View) -> str | None:
-        """After a relay has lived: every job was added, and no row is left."""
+        """Check after recovery that every job was added and that no row remains."""
         if self.rows.state:
             return f"rows are left: {self.rows.state}"
-        body = view.keys.get(PLACE.keys.bodies)
+        body = view.keys.get(QUEUE.keys.bodies)
         there = {*self.added.state, *(body.value if body else ())}
         return None if len(there) == self.total else "a job was lost"
 
@@ -95,7 +86,7 @@ async def relay(io: SimPort, store: Outbox, limit: int, scripts: RelayScripts) -
     return await protocol.deliver(io, store, rows, deadline_ms, scripts)
 
 
-def look(
+def explore_relays(
     scratch: ScratchServer,
     scripts: RelayScripts = SCRIPTS,
     work: Any = relay,
@@ -110,7 +101,7 @@ def look(
 
     async def works(io: SimPort) -> None:
         for _ in range(2):
-            await io.run(RUN((PLACE.keys.ready, PLACE.keys.bodies)))
+            await io.run(RUN((QUEUE.keys.ready, QUEUE.keys.bodies)))
 
     scenario = Scenario(
         actors={"a": relays, "b": relays, "w": works},
@@ -126,27 +117,21 @@ def look(
     return explore(scenario, server=scratch, limit=400_000)
 
 
-def without(verb: str, old: str, new: str) -> RelayScripts:
-    script = getattr(SCRIPTS, verb)
-    assert script.plain.count(old) == 1
-    return dataclasses.replace(SCRIPTS, **{verb: script.with_text(script.plain.replace(old, new))})
-
-
-def test_a_row_is_added_once_whoever_dies(scratch: ScratchServer) -> None:
-    report = look(scratch)
+def test_row_is_added_once_despite_crashes(scratch: ScratchServer) -> None:
+    report = explore_relays(scratch)
     report.check()
     assert report.complete
     assert report.states > 500
 
 
-def test_a_row_is_added_once_whatever_reply_is_lost(scratch: ScratchServer) -> None:
-    report = look(scratch, ticks=1, faults=Faults(times=1))
+def test_row_is_added_once_despite_lost_replies(scratch: ScratchServer) -> None:
+    report = explore_relays(scratch, ticks=1, faults=Faults(times=1))
     report.check()
     assert report.complete
 
 
 def test_two_rows(scratch: ScratchServer) -> None:
-    report = look(scratch, rows=2, ticks=1)
+    report = explore_relays(scratch, rows=2, ticks=1)
     report.check()
     assert report.complete
 
@@ -154,27 +139,27 @@ def test_two_rows(scratch: ScratchServer) -> None:
 @pytest.mark.parametrize(
     ("verb", "old", "new"),
     [
-        # One that read long ago adds what another has added, deleted and let go.
+        # A slow relay sends a row whose deduplication entry has expired.
         ("relay", "if now_ms > until_ms then return {'LATE'} end\n", ""),
-        # One that died before it deleted its row: the next one adds the job again when it has ended.
+        # A relay dies before the deletion, and the next one repeats the finished job.
         ("relay", "digits(now_ms + keep_ms)", "digits(now_ms)"),
-        # It is let go as soon as it is gone, and another one still holds it.
+        # The entry expires at the deletion, while another relay still holds the row.
         ("expire_rows", "digits(now_ms + keep_ms)", "digits(now_ms)"),
     ],
 )
-def test_each_guard_is_missed(scratch: ScratchServer, verb: str, old: str, new: str) -> None:
-    report = look(scratch, without(verb, old, new))
+def test_each_guard_is_necessary(scratch: ScratchServer, verb: str, old: str, new: str) -> None:
+    report = explore_relays(scratch, mutate(SCRIPTS, verb, old, new))
     assert report.finding is not None, "the guard is not missed"
     assert "added twice" in report.finding.message
 
 
-async def deletes_first(io: Any, store: Any, most: int, scripts: Any) -> int:
-    """The usual relay of those who fear to send twice."""
-    rows = await io.call(store.read, most)
+async def deletes_first(io: Any, store: Any, maximum: int, scripts: Any) -> int:
+    """A faulty relay that deletes rows before it enqueues them."""
+    rows = await io.call(store.read, maximum)
     if not rows:
         return 0
     await io.call(store.delete, rows)
-    keys = PLACE.keys
+    keys = QUEUE.keys
     names = (
         keys.bodies,
         keys.due,
@@ -186,19 +171,18 @@ async def deletes_first(io: Any, store: Any, most: int, scripts: Any) -> int:
         keys.history,
         keys.counts,
     )
-    words: list[Any] = [250, 10**15, 0]
+    args: list[Any] = [250, 10**15, 0]
     for row in rows:
-        words += row.script_args
-    await io.run(scripts.relay(names, words))
+        args += row.script_args
+    await io.run(scripts.relay(names, args))
     return len(rows)
 
 
 def test_deleting_first_loses_jobs(scratch: ScratchServer) -> None:
-    report = look(scratch, work=deletes_first, ticks=0)
+    report = explore_relays(scratch, work=deletes_first, ticks=0)
     assert report.finding is not None
     assert "lost" in report.finding.message
 
 
-def test_patience_and_memory_fit_together() -> None:
-    """What a relay holds is refused before its id is let go; while rows stand, ids last far longer."""
+def test_rows_are_remembered_far_longer_than_a_relay_may_hold_them() -> None:
     assert protocol.ROW_TTL > 100 * MAX_READ_AGE

@@ -1,4 +1,4 @@
-"""Real processes: workers that are killed, paused, stopped, and that their jobs kill."""
+"""Worker processes that are killed, paused or stopped."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from support.process import pause
 from support.programs.jobs_worker import tasks
 from support.until import PATIENCE
 
-TESTS = Path(__file__).parent.parent
+TESTS = Path(__file__).parents[2]
 
 
-class Working:
+class WorkerProcess:
     """A worker process."""
 
     def __init__(
         self, url: str, namespace: str, lease: float, concurrency: int, grace: float
     ) -> None:
-        words = (url, namespace, str(lease), str(concurrency), str(grace))
+        args = (url, namespace, str(lease), str(concurrency), str(grace))
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "support.programs.jobs_worker", *words],
+            [sys.executable, "-m", "support.programs.jobs_worker", *args],
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             text=True,
@@ -45,16 +45,16 @@ class Working:
     def signal(self, number: int) -> None:
         os.kill(self.pid, number)
 
-    def ends(self) -> dict[str, int]:
-        """What it counted, after SIGTERM."""
+    def terminate(self) -> dict[str, int]:
+        """Send SIGTERM, and return the worker's counters."""
         self.process.send_signal(signal.SIGTERM)
         return self.ended()
 
     def ended(self) -> dict[str, int]:
-        """What it counted, when it ends."""
-        said, _ = self.process.communicate(timeout=PATIENCE * 2)
+        """Wait for the exit, and return the worker's counters."""
+        output, _ = self.process.communicate(timeout=PATIENCE * 2)
         assert self.process.returncode == 0
-        counts: dict[str, int] = json.loads(said.strip().splitlines()[-1])
+        counts: dict[str, int] = json.loads(output.strip().splitlines()[-1])
         return counts
 
     def close(self) -> None:
@@ -90,22 +90,22 @@ class Queue:
         await self.client.command("SET", f"{self.client.namespace}:go", "1")
 
 
-async def _until(condition: Callable[[], Any], said: Callable[[], Any]) -> None:
-    """``until`` for a condition that asks the server."""
+async def _until(condition: Callable[[], Any], output: Callable[[], Any]) -> None:
+    """Wait for an async condition."""
     limit = time.monotonic() + PATIENCE * 3
     while not await condition():
-        assert time.monotonic() < limit, f"the condition never came true: {said()}"
+        assert time.monotonic() < limit, f"the condition never came true: {output()}"
 
 
 @pytest.fixture
-def start(server_url: str, namespace: str) -> Iterator[Callable[..., Working]]:
-    made: list[Working] = []
+def start(server_url: str, namespace: str) -> Iterator[Callable[..., WorkerProcess]]:
+    made: list[WorkerProcess] = []
 
-    def one(lease: float, concurrency: int = 10, grace: float = 20.0) -> Working:
-        made.append(Working(server_url, namespace, lease, concurrency, grace))
+    def item(lease: float, concurrency: int = 10, grace: float = 20.0) -> WorkerProcess:
+        made.append(WorkerProcess(server_url, namespace, lease, concurrency, grace))
         return made[-1]
 
-    yield one
+    yield item
     for worker in made:
         worker.close()
 
@@ -116,93 +116,90 @@ async def queue(server_url: str, namespace: str) -> AsyncIterator[Callable[[floa
         yield lambda lease: Queue(client, lease)
 
 
-async def test_a_worker_is_killed_with_a_hundred_jobs_and_none_is_lost(
-    queue: Callable[[float], Queue], start: Callable[..., Working]
+async def test_killed_worker_loses_none_of_a_hundred_jobs(
+    queue: Callable[[float], Queue], start: Callable[..., WorkerProcess]
 ) -> None:
-    """Others lost them for ever, or ran them 61 to 330 s later."""
-    mine = queue(4.0)
+    jobs = queue(4.0)
     first = start(4.0, 100)
-    handles = await mine.mail.add_many(mine.holds.message(n) for n in range(100))
-    await mine.wait("begun", 100)
+    handles = await jobs.mail.add_many(jobs.holds.message(n) for n in range(100))
+    await jobs.wait("begun", 100)
     first.signal(signal.SIGKILL)
     second = start(4.0, 100)
-    again = (await mine.wait("begun", 200))[100:]
-    assert {one[1] for one in again} == {second.pid}
-    # No failure of theirs: a crash of their worker's.
-    assert {(one[2], one[3]) for one in again} == {(0, 1)}
-    await mine.go()
-    assert [await one.result(wait=PATIENCE) for one in handles] == [second.pid] * 100
-    ended = await mine.noted("ended")
-    assert sorted(one[0] for one in ended) == list(range(100))
-    assert second.ends()["done"] == 100
+    again = (await jobs.wait("begun", 200))[100:]
+    assert {item[1] for item in again} == {second.pid}
+    # Each job has one crash and no failed attempt.
+    assert {(item[2], item[3]) for item in again} == {(0, 1)}
+    await jobs.go()
+    assert [await item.result(wait=PATIENCE) for item in handles] == [second.pid] * 100
+    ended = await jobs.noted("ended")
+    assert sorted(item[0] for item in ended) == list(range(100))
+    assert second.terminate()["done"] == 100
 
 
-async def test_a_worker_that_was_paused_is_refused_and_its_job_is_told(
-    queue: Callable[[float], Queue], start: Callable[..., Working]
+async def test_paused_worker_is_fenced_and_its_job_is_cancelled(
+    queue: Callable[[float], Queue], start: Callable[..., WorkerProcess]
 ) -> None:
-    """In five libraries of six its late word overwrote what the other had done."""
-    mine = queue(3.0)
+    jobs = queue(3.0)
     first = start(3.0)
-    handle = await mine.holds.send(1)
-    await mine.wait("begun", 1)
+    handle = await jobs.holds.send(1)
+    await jobs.wait("begun", 1)
     pause(first.pid)
     second = start(3.0)
-    await mine.wait("begun", 2)
-    await mine.go()
+    await jobs.wait("begun", 2)
+    await jobs.go()
     assert await handle.result(wait=PATIENCE) == second.pid
-    await mine.client.command("DEL", f"{mine.client.namespace}:go")
+    await jobs.client.command("DEL", f"{jobs.client.namespace}:go")
     first.signal(signal.SIGCONT)
-    [told] = await mine.wait("told", 1)
-    assert told == [1, first.pid, 1]
-    counts = first.ends()
+    [result] = await jobs.wait("told", 1)
+    assert result == [1, first.pid, 1]
+    counts = first.terminate()
     assert (counts["lost"], counts["refused"], counts.get("applied", 0)) == (1, 1, 0)
     assert await handle.result() == second.pid
-    assert [one[1] for one in await mine.noted("ended")] == [second.pid]
+    assert [item[1] for item in await jobs.noted("ended")] == [second.pid]
 
 
-async def test_a_worker_that_is_frozen_while_it_waits_swallows_no_job(
-    queue: Callable[[float], Queue], start: Callable[..., Working]
+async def test_frozen_idle_worker_swallows_no_job(
+    queue: Callable[[float], Queue], start: Callable[..., WorkerProcess]
 ) -> None:
-    """It waits on a token, never on the jobs: others look by themselves."""
-    mine = queue(20.0)
+    jobs = queue(20.0)
     first = start(20.0)
-    await (await mine.plain.send(0)).result(wait=PATIENCE)
+    await (await jobs.plain.send(0)).result(wait=PATIENCE)
     pause(first.pid)
     second = start(20.0)
-    handles = [await mine.plain.send(n) for n in range(1, 20)]
-    assert [await one.result(wait=PATIENCE) for one in handles] == [second.pid] * 19
+    handles = [await jobs.plain.send(n) for n in range(1, 20)]
+    assert [await item.result(wait=PATIENCE) for item in handles] == [second.pid] * 19
 
 
 async def test_a_worker_that_is_stopped_drains_first(
-    queue: Callable[[float], Queue], start: Callable[..., Working]
+    queue: Callable[[float], Queue], start: Callable[..., WorkerProcess]
 ) -> None:
-    mine = queue(60.0)
+    jobs = queue(60.0)
     first = start(60.0, concurrency=1, grace=PATIENCE)
-    running = await mine.holds.send(1)
-    await mine.wait("begun", 1)
-    waiting = await mine.plain.send(2)
+    running = await jobs.holds.send(1)
+    await jobs.wait("begun", 1)
+    waiting = await jobs.plain.send(2)
     first.signal(signal.SIGTERM)
-    await mine.go()
+    await jobs.go()
     counts = first.ended()
-    assert (counts["done"], counts["begun"]) == (1, 1)  # it took no more
+    assert (counts["done"], counts["begun"]) == (1, 1)  # It claimed no further job.
     assert await running.result() == first.pid
     assert (await waiting.status()).state == "ready"
 
 
-async def test_what_does_not_end_in_time_is_handed_back_at_once(
-    queue: Callable[[float], Queue], start: Callable[..., Working]
+async def test_job_is_returned_after_the_grace_period(
+    queue: Callable[[float], Queue], start: Callable[..., WorkerProcess]
 ) -> None:
-    """The lease is an hour: who waited for its end would wait for ever."""
-    mine = queue(3600.0)
+    """The lease is an hour, so the test would time out if the job waited for it."""
+    jobs = queue(3600.0)
     first = start(3600.0, grace=0.1)
-    handle = await mine.holds.send(1)
-    await mine.wait("begun", 1)
+    handle = await jobs.holds.send(1)
+    await jobs.wait("begun", 1)
     second = start(3600.0)
-    counts = first.ends()
+    counts = first.terminate()
     assert counts["applied"] == 1
-    again = (await mine.wait("begun", 2))[1]
+    again = (await jobs.wait("begun", 2))[1]
     assert again[1:] == [second.pid, 0, 0]  # neither a failure nor a crash
-    await mine.go()
+    await jobs.go()
     assert await handle.result(wait=PATIENCE) == second.pid
 
 
@@ -231,32 +228,32 @@ threading.Thread(target=later).start()
 async def test_a_worker_that_outlives_the_main_thread_fails_no_job(
     server_url: str, namespace: str
 ) -> None:
-    """Python runs no plain functions then: its jobs are for others."""
+    """Python may refuse to start threads then, so the job is returned."""
     program = [sys.executable, "-c", ENDS_FIRST, server_url, namespace]
-    said = subprocess.run(program, capture_output=True, text=True, timeout=PATIENCE * 2)
-    assert said.returncode == 0
-    assert "main thread has ended" in said.stderr
-    assert "cannot schedule new futures" not in said.stderr
+    output = subprocess.run(program, capture_output=True, text=True, timeout=PATIENCE * 2)
+    assert output.returncode == 0
+    assert "main thread has ended" in output.stderr
+    assert "cannot schedule new futures" not in output.stderr
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         assert (await client.jobs("x").handle("later").status()).state == "ready"
 
 
-async def test_a_job_that_kills_its_workers_is_given_up_with_its_last_one(
-    queue: Callable[[float], Queue], start: Callable[..., Working]
+async def test_job_that_kills_its_workers_is_dead_lettered(
+    queue: Callable[[float], Queue], start: Callable[..., WorkerProcess]
 ) -> None:
-    """It kills them in its first step; that they knew of it had been said before."""
-    mine = queue(0.5)
-    handle = await mine.kills.send(1)
+    """The job kills each worker in its first step, so the claim must be confirmed before that."""
+    jobs = queue(0.5)
+    handle = await jobs.kills.send(1)
     for n in range(2):
         worker = start(0.5)
         worker.process.wait(PATIENCE)
         assert worker.process.returncode == -signal.SIGKILL, n
     third = start(0.5)
-    other = await mine.plain.send(2)
+    other = await jobs.plain.send(2)
     assert await other.result(wait=PATIENCE) == third.pid
     with pytest.raises(JobFailed, match="lost by worker"):
         await handle.result(wait=PATIENCE)
-    [dead] = await mine.mail.dead.list()
+    [dead] = await jobs.mail.dead.list()
     assert (dead.id, dead.tries, dead.crashes) == (handle.id, 0, 2)
     assert str(worker.pid) in dead.why
-    third.ends()
+    third.terminate()

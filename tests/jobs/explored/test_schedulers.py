@@ -1,18 +1,14 @@
-"""Two schedulers at half past two, in every order, on the night when there is no half past two.
+"""Explore two schedulers of a 02:30 job on the night when daylight saving time skips 02:30.
 
-What must hold: the nightly job of 8 March 2026 comes once, not before the clock says 03:00, whoever
-dies, pauses for days, or loses a reply. Each guard is taken out once, and must be missed; and two
-schedulers that know of no occurrences run it twice.
+The job must run once, at 03:00, despite crashes, long pauses and lost replies. Each guard has a
+mutant, which the explorer must catch.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any
-
-import pytest
 
 from fencepost._core import commands
 from fencepost._core.script import Script, read_contract
@@ -32,18 +28,17 @@ from fencepost.testing import (
     explore,
     tick,
 )
-from support.require import require
-from support.servers.valkey import find_binary
-from support.worlds.jobs import a_record, make_place
+from support.explore import clean, mutate_script
+from support.worlds.jobs import make_queue, make_record
 
-PLACE = make_place("t", "mail")
-NIGHT = datetime(2026, 3, 8, 7, tzinfo=UTC)  # 02:30 is jumped over in New York: it comes at 03:00
+QUEUE = make_queue("t", "mail")
+NIGHT = datetime(2026, 3, 8, 7, tzinfo=UTC)  # 03:00 in New York.
 DUE = int(NIGHT.timestamp() * 1000)
 DAYS = 2 * 86_400_000
 SCHEDULE = Schedule(
-    name="nightly", cron=Cron("30 2 8 3 *", "America/New_York"), record=a_record(result_ttl=0)
+    name="nightly", cron=Cron("30 2 8 3 *", "America/New_York"), record=make_record(result_ttl=0)
 )
-# A worker that runs whatever is ready to its end, in one step.
+# A worker that completes one ready job in a single step.
 RUNS = """-- runs: take a job and end it.
 -- KEYS   ready, bodies, unique
 -- ->     n   how many
@@ -57,21 +52,14 @@ return redis.call('HDEL', bodies, popped[1])
 RUN = Script(read_contract(RUNS), RUNS, int)
 
 
-@pytest.fixture(scope="module")
-def scratch() -> Iterator[ScratchServer]:
-    require("valkey", find_binary("valkey") is not None)
-    with ScratchServer(None) as server:
-        yield server
-
-
 class Night:
-    """What was added, and what must hold of it."""
+    """Records the enqueued runs and checks the invariants."""
 
     def __init__(self) -> None:
         self.added = Cell(())
 
-    def saw(self, actor: str, call: Any, answer: Any) -> None:
-        count = getattr(answer, "codes", "").count("C")
+    def saw(self, actor: str, call: Any, reply: Any) -> None:
+        count = getattr(reply, "codes", "").count("C")
         self.added.state = (*self.added.state, *[actor] * count)
 
     def invariant(self, view: View) -> str | None:
@@ -82,16 +70,16 @@ class Night:
         return None
 
     def came(self, view: View) -> str | None:
-        """After a scheduler has lived to see the time."""
+        """Check that the run was enqueued once a scheduler has survived past its time."""
         return self.invariant(view) or (None if self.there(view) else "it never came")
 
     def there(self, view: View) -> bool:
-        return bool(self.added.state) or PLACE.keys.remembered in view.keys
+        return bool(self.added.state) or QUEUE.keys.remembered in view.keys
 
 
 def run(
     scratch: ScratchServer,
-    occur: Any = SCRIPT,
+    script: Any = SCRIPT,
     schedules: tuple[Schedule, Schedule] = (SCHEDULE, SCHEDULE),
     environment: dict[str, Move] | None = None,
     work: Any = None,
@@ -102,13 +90,13 @@ def run(
 
     def scheduler(schedule: Schedule) -> Any:
         async def keeps(io: SimPort) -> None:
-            # It has been here since the evening; what it does not know it asks.
-            watch = ScheduleState(schedule, mark_ms=DUE - 1000)
+            # This scheduler was already running before the job became due.
+            state = ScheduleState(schedule, mark_ms=DUE - 1000)
             for _ in range(2):
                 try:
-                    await (work or enqueue_due)(io, PLACE, [watch], occur)
+                    await (work or enqueue_due)(io, QUEUE, [state], script)
                 except FencepostError:  # as a worker does
-                    await (work or enqueue_due)(io, PLACE, [watch], occur)
+                    await (work or enqueue_due)(io, QUEUE, [state], script)
 
         return keeps
 
@@ -117,11 +105,11 @@ def run(
         await scheduler(schedules[0])(io)
 
     async def works(io: SimPort) -> None:
-        await io.run(RUN((PLACE.keys.ready, PLACE.keys.bodies, PLACE.keys.unique)))
+        await io.run(RUN((QUEUE.keys.ready, QUEUE.keys.bodies, QUEUE.keys.unique)))
 
     async def heals(io: SimPort) -> None:
-        watch = ScheduleState(schedules[0], mark_ms=DUE - 1000)
-        await enqueue_due(io, PLACE, [watch], occur)
+        state = ScheduleState(schedules[0], mark_ms=DUE - 1000)
+        await enqueue_due(io, QUEUE, [state], script)
 
     scenario = Scenario(
         actors={"a": waits, "b": scheduler(schedules[1]), "w": works},
@@ -142,70 +130,59 @@ def run(
     return explore(scenario, server=scratch, limit=400_000)
 
 
-def without(old: str, new: str) -> Any:
-    assert SCRIPT.plain.count(old) == 1
-    return SCRIPT.with_text(SCRIPT.plain.replace(old, new))
-
-
-def exhausted(report: Report) -> Report:
-    report.check()
-    assert report.complete
-    return report
-
-
 def stepping(*steps: int) -> dict[str, Move]:
-    """The clock goes on to the time, then by these."""
+    """Advance the clock to the due time, and then by each step."""
     return {"x": tick(1000), **{f"y{n}": tick(step) for n, step in enumerate(steps)}}
 
 
 def test_two_schedulers_at_half_past_two(scratch: ScratchServer) -> None:
-    assert exhausted(run(scratch)).states > 50
+    assert clean(run(scratch)).states > 50
 
 
 def test_a_scheduler_that_was_asleep_for_two_days(scratch: ScratchServer) -> None:
-    """By then the id is not remembered any more; the mark is."""
-    exhausted(run(scratch, environment=stepping(DAYS), heal=False))
+    """The run's id has expired by then, so only the watermark prevents a duplicate."""
+    clean(run(scratch, environment=stepping(DAYS), heal=False))
 
 
 def test_lost_replies(scratch: ScratchServer) -> None:
-    exhausted(run(scratch, faults=Faults(times=1), heal=False))
+    clean(run(scratch, faults=Faults(times=1), heal=False))
 
 
 def test_old_and_new_workers_during_a_change(scratch: ScratchServer) -> None:
-    """The expression was changed, and both name this moment: its id is the same."""
+    """Both expressions match this moment, so they produce the same id."""
     other = dataclasses.replace(SCHEDULE, cron=Cron("0 3 8 3 *", "America/New_York"))
     assert other.key != SCHEDULE.key
-    exhausted(run(scratch, schedules=(SCHEDULE, other)))
+    clean(run(scratch, schedules=(SCHEDULE, other)))
 
 
-def test_the_mark_is_missed(scratch: ScratchServer) -> None:
-    marks_nothing = without("if tonumber(at_ms) > seen_ms then", "if true then")
+def test_watermark_is_necessary(scratch: ScratchServer) -> None:
+    marks_nothing = mutate_script(SCRIPT, "if tonumber(at_ms) > seen_ms then", "if true then")
     report = run(scratch, marks_nothing, environment=stepping(DAYS), heal=False)
     assert report.finding is not None
     assert "twice" in report.finding.message
 
 
-def test_the_memory_of_ids_is_missed(scratch: ScratchServer) -> None:
+def test_remembered_ids_are_necessary(scratch: ScratchServer) -> None:
     other = dataclasses.replace(SCHEDULE, cron=Cron("0 3 8 3 *", "America/New_York"))
-    forgets = without("'k', remember_ms, record", "'k', '0', record")
+    forgets = mutate_script(SCRIPT, "'k', remember_ms, record", "'k', '0', record")
     report = run(scratch, forgets, schedules=(SCHEDULE, other), heal=False)
     assert report.finding is not None
     assert "twice" in report.finding.message
 
 
-def test_the_mark_moves_with_the_jobs_only(scratch: ScratchServer) -> None:
-    """The usual order of those who fear to run it twice: note first, add then, and die between."""
+def test_watermark_must_move_together_with_the_jobs(scratch: ScratchServer) -> None:
+    """A faulty scheduler moves the watermark first, and may die before it adds the job."""
 
-    async def notes_first(io: Any, place: Any, watches: list[ScheduleState], occur: Any) -> None:
-        [watch] = watches
-        keys = place.keys
+    async def notes_first(io: Any, queue: Any, states: list[ScheduleState], script: Any) -> None:
+        [state] = states
+        keys = queue.keys
         names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.unique, keys.remembered)
-        head: list[Any] = [watch.schedule.key, watch.mark_ms, DUE, 250, 86_400_000, DAYS, 0]
-        job = [watch.schedule.id(NIGHT), DUE, watch.schedule.record]
-        noted = await io.run(occur((*names, keys.wake, keys.schedules, keys.history), head))
+        head: list[Any] = [state.schedule.key, state.mark_ms, DUE, 250, 86_400_000, DAYS, 0]
+        job = [state.schedule.id(NIGHT), DUE, state.schedule.record]
+        noted = await io.run(script((*names, keys.wake, keys.schedules, keys.history), head))
         if getattr(noted, "seen_ms", DUE) < DUE:
             await io.run(
-                occur(
+                script(
                     (*names, keys.wake, keys.schedules, keys.history),
                     [*head[:1], 1, 1, *head[3:], *job],
                 )
@@ -216,18 +193,17 @@ def test_the_mark_moves_with_the_jobs_only(scratch: ScratchServer) -> None:
     assert "never came" in report.finding.message
 
 
-def test_schedulers_that_know_of_no_occurrences_run_it_twice(scratch: ScratchServer) -> None:
-    """The usual beat: each adds a job of its own when the time has come."""
+def test_schedulers_without_shared_ids_run_the_job_twice(scratch: ScratchServer) -> None:
 
-    async def beats(io: Any, place: Any, watches: list[ScheduleState], occur: Any) -> None:
+    async def beats(io: Any, queue: Any, states: list[ScheduleState], script: Any) -> None:
         seconds, _ = await io.run(commands.read("TIME"))
-        if int(seconds) * 1000 < DUE or watches[0].next_ms:
+        if int(seconds) * 1000 < DUE or states[0].next_ms:
             return
-        watches[0].next_ms = DUE
-        keys = place.keys
+        states[0].next_ms = DUE
+        keys = queue.keys
         names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.unique, keys.remembered)
-        words = [io.name, 1, 1, 250, 0, DAYS, 0, f"job of {io.name}", DUE, a_record(result_ttl=0)]
-        await io.run(occur((*names, keys.wake, keys.schedules, keys.history), words))
+        args = [io.name, 1, 1, 250, 0, DAYS, 0, f"job of {io.name}", DUE, make_record(result_ttl=0)]
+        await io.run(script((*names, keys.wake, keys.schedules, keys.history), args))
 
     report = run(scratch, work=beats, heal=False)
     assert report.finding is not None

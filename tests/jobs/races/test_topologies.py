@@ -1,4 +1,4 @@
-"""Queues whose server is replaced, or whose slot moves: what runs goes on, and what is lost is refused."""
+"""Queues during a failover and during a slot migration."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def pair() -> Iterator[Pair]:
         yield pair
 
 
-async def test_what_runs_ends_at_the_server_that_took_over(pair: Pair) -> None:
-    """Its claims were replicated: each job runs once, and its word counts there."""
+async def test_running_jobs_finish_on_the_new_primary(pair: Pair) -> None:
+    """The claims were replicated, so each job runs once."""
     async with AsyncClient.from_url(pair.url, budget=PATIENCE) as client:
         mail = client.jobs("mail")
         begun: list[int] = []
@@ -50,7 +50,7 @@ async def test_what_runs_ends_at_the_server_that_took_over(pair: Pair) -> None:
             await asyncio.to_thread(pair.caught_up)
             await asyncio.to_thread(pair.fail_over)
             go.set()
-            assert [await one.result(wait=PATIENCE) for one in handles] == list(range(JOBS))
+            assert [await handle.result(wait=PATIENCE) for handle in handles] == list(range(JOBS))
         assert sorted(begun) == list(range(JOBS))
         assert worker.counts["refused"] == 0
 
@@ -58,22 +58,22 @@ async def test_what_runs_ends_at_the_server_that_took_over(pair: Pair) -> None:
 async def test_claims_that_a_failover_lost_are_refused_and_the_jobs_run_again(pair: Pair) -> None:
     async with AsyncClient.from_url(pair.url, budget=PATIENCE) as client:
         mail = client.jobs("mail")
-        # Sets: a machine that stands still for longer than the lease loses claims, too.
-        begun, told, ended = set[int](), set[int](), set[int]()
-        fallen = asyncio.Event()
+        # These are sets, because a stalled machine may lose claims and repeat jobs.
+        begun, cancelled, ended = set[int](), set[int](), set[int]()
+        failed_over = asyncio.Event()
 
         @mail.job(lease=3)
         async def work(number: int) -> None:
-            if fallen.is_set():
+            if failed_over.is_set():
                 ended.add(number)
                 return
             begun.add(number)
             try:
-                await asyncio.Event().wait()  # as long as it may
+                await asyncio.Event().wait()
             except asyncio.CancelledError:
                 with pytest.raises(LeaseLost):
                     this_job().check()
-                told.add(number)
+                cancelled.add(number)
                 raise
 
         await mail.add_many([work.message(number) for number in range(JOBS)])
@@ -81,16 +81,14 @@ async def test_claims_that_a_failover_lost_are_refused_and_the_jobs_run_again(pa
         await asyncio.to_thread(pair.fall_behind)
         async with mail.worker(concurrency=JOBS):
             await until(lambda: len(begun) == JOBS)
-            fallen.set()
+            failed_over.set()
             await asyncio.to_thread(pair.fail_over)
             await until(lambda: len(ended) == JOBS)
-        assert told == ended == set(range(JOBS))
+        assert cancelled == ended == set(range(JOBS))
         assert (await mail.count()).dead == 0
 
 
-async def test_a_queue_goes_on_while_its_slot_moves(
-    cluster: ClusterProcess, namespace: str
-) -> None:
+async def test_queue_works_while_its_slot_moves(cluster: ClusterProcess, namespace: str) -> None:
     async with AsyncClient.from_url(cluster.url, namespace=namespace, budget=PATIENCE) as client:
         mail = client.jobs("mail")
         ran: list[int] = []
@@ -108,6 +106,6 @@ async def test_a_queue_goes_on_while_its_slot_moves(
                 handles = await mail.add_many(sent)
                 later = await work.after(seconds=0.2).send(JOBS)
                 await asyncio.to_thread(cluster.move, slot, to)
-                for number, one in enumerate([*handles, later]):
-                    assert await one.result(wait=PATIENCE) == number
+                for number, handle in enumerate([*handles, later]):
+                    assert await handle.result(wait=PATIENCE) == number
         assert sorted(ran) == sorted([*range(JOBS + 1)] * 2)
