@@ -188,15 +188,23 @@ def unpack_value(packed: bytes, type: Any = Any) -> Any:
     """Decode a job's result as ``type``, or as plain values if it does not match that type.
 
     Raises:
-        Unreadable: The worker could not store the result.
+        Unreadable: The worker could not store the result, or the stored value is corrupt.
     """
+    try:
+        return _decode_result(packed, type)
+    except _CODEC_ERRORS as error:
+        raise Unreadable(f"its result cannot be decoded: {error}") from None
+
+
+def _decode_result(packed: bytes, type: Any) -> Any:
     value = msgspec.msgpack.decode(packed)
     extension = value.code if isinstance(value, Ext) else None
     if extension == _MISSING_RESULT:
         raise Unreadable(bytes(value.data).decode())
+    if extension == _ZONED_RESULT:
+        value = restore_zones(*msgspec.msgpack.decode(value.data, type=tuple[Any, list[Zone]]))
     try:
         if extension == _ZONED_RESULT:
-            value = restore_zones(*msgspec.msgpack.decode(value.data))
             return msgspec.convert(value, type, dec_hook=as_model)
         return msgspec.msgpack.decode(packed, type=type, dec_hook=as_model)
     except (TypeError, msgspec.MsgspecError):
