@@ -59,6 +59,7 @@ class Attempts:
         running: The jobs that occupy a slot, by epoch.
         acks: Acknowledgements that the server has not answered yet.
         interrupted: Whether the shutdown grace period is over.
+        forced: Whether all jobs must be returned at once. Any thread may set this.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class Attempts:
         self.running: dict[int, Job] = {}
         self.acks: list[Ack] = []
         self.interrupted = False
+        self.forced = False
         self._abandoned: set[Job] = set()
         self._unreadable_since: dict[str, float] = {}
 

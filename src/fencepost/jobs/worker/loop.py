@@ -106,6 +106,7 @@ class WorkerLoop:
             self.wake()
 
         self.stop_requested = True
+        self.attempts.forced |= force
         with contextlib.suppress(RuntimeError):  # The event loop is closed.
             self._loop.call_soon_threadsafe(request)
 

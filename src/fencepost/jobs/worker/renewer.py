@@ -17,7 +17,7 @@ from fencepost.errors import FencepostError
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.job import Job
 from fencepost.jobs.log import log
-from fencepost.jobs.protocol import MAX_BATCH, WorkerIdentity, renew
+from fencepost.jobs.protocol import MAX_BATCH, Ack, WorkerIdentity, poll_call, renew
 from fencepost.jobs.worker.attempts import Attempts
 from fencepost.wire.factory import open_sync
 
@@ -55,6 +55,9 @@ class Renewer:
         self._transport.close()
 
     def _step(self) -> float:
+        if self._attempts.forced:
+            self._return_claims()
+            return self._interval
         now, due = clock(), []
         for job in list(self._attempts.running.values()):
             if job.ended:
@@ -69,6 +72,17 @@ class Renewer:
         except FencepostError as error:  # Do not back off, because the leases are running out.
             self._failures.failed(error)
         return self._interval
+
+    def _return_claims(self) -> None:
+        """Carry out a forced stop, in case a handler is blocking the event loop."""
+        jobs = [job for job in list(self._attempts.running.values()) if not job.loss_reason]
+        for job in jobs:
+            job.lose("its worker was forced to stop")
+        for start in range(0, len(jobs), MAX_BATCH):
+            acks = [Ack(job.stored, job.fence, "B") for job in jobs[start : start + MAX_BATCH]]
+            # The event loop owns the worker's poll numbers, so this poll needs its own identity.
+            identity = WorkerIdentity(f"{self._worker.name}:{acks[0].epoch}")
+            self._transport.run(poll_call(self._queue, identity, 0, acks))
 
     def _renew(self, jobs: list[Job]) -> None:
         sent = clock()
