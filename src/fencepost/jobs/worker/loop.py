@@ -261,6 +261,7 @@ class WorkerLoop:
             task = new_task(self._confirm(protocol.confirm_call(queue, self._identity)))
             self._confirmations.add(task)
             task.add_done_callback(self._confirmations.discard)
+            await asyncio.sleep(0)  # The transport then writes before the first job starts.
         for claim in reply.claims:
             self._renewer.watch(attempts.start(claim, sent))
         return reply
