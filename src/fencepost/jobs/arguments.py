@@ -56,7 +56,9 @@ class ArgumentConverter:
         Raises:
             Refused: The call does not match the function's signature.
         """
-        shape = (*map(type, args), *kwargs, *map(type, kwargs.values()))
+        shape: tuple[Any, ...] = tuple(map(type, args))
+        if kwargs:
+            shape += (*kwargs, *map(type, kwargs.values()))
         if shape in self._plain_calls:
             return True
         try:

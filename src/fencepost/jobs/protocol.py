@@ -155,6 +155,8 @@ async def server_time_ms(io: Port) -> int:
 
 def batch_length(sizes: Sequence[int]) -> int:
     """Return how many of the leading items fit in one request, given their sizes in bytes."""
+    if len(sizes) <= MAX_BATCH and sum(sizes) <= MAX_BATCH_BYTES:
+        return len(sizes)
     total = 0
     for count, size in enumerate(sizes):
         total += size
@@ -444,5 +446,3 @@ async def count(io: Port, queue: QueueContext) -> QueueStats:
 Place = QueueContext
 Me = WorkerIdentity
 New = NewJob
-look = status
-knowing = confirm_call

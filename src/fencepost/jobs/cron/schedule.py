@@ -211,7 +211,3 @@ async def _advance(
     state.synced_ms = reply.now_ms
     state.added += reply.codes.count("C")
     state.skipped += reply.codes.count("K") + reply.codes.count("R")
-
-
-Watch = ScheduleState
-look = enqueue_due

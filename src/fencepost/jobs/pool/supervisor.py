@@ -60,7 +60,7 @@ class ProcessPool:
                 "fencepost-jobs-pool",
                 functools.partial(self._keep_filled, slot),
                 failure_log=FailureLog("starting a child process", log),
-                backoff=Backoff(0.5, 30.0),
+                backoff=Backoff(0.5, 5.0),
             )
             for slot in range(size)
         ]
