@@ -244,6 +244,7 @@ def test_sigterm_drains_and_hands_back(start: Any, server_url: str, namespace: s
         assert (status.state, status.counts.tries, status.counts.crashes) == ("ready", 0, 0)
 
 
+@pytest.mark.extended
 def test_hung_thread_does_not_prevent_the_exit(start: Any, server_url: str, namespace: str) -> None:
     with Client.from_url(server_url, namespace=namespace) as client:
         stuck = client.jobs("bills").job(name="bill")(lambda order: None).send(-1)
@@ -268,3 +269,37 @@ def test_startup_failure_is_reported_without_a_traceback(
         assert "\nError: " in output
         assert "WRONGTYPE" in output
         assert "Traceback" not in output
+
+
+def test_pause_resume_and_health(run: Any, mail: Mail) -> None:
+    assert [run(command, "typo").exit_code for command in ("pause", "resume", "health")] == [1] * 3
+    mail.work()
+    for command, paused in (("pause", True), ("resume", False)):
+        assert json.loads(run(command, "ma:il", json=True).output)["paused"] is paused
+        assert mail.jobs.count().paused is paused
+    probe = ("health", "ma:il", "--max-silence", "10m")
+    assert [run(*probe, *name).exit_code for name in ((), ("--name", "w"), ("--name", "w1"))] == [
+        1,
+        1,
+        0,
+    ]
+    mail.jobs.worker().run(burst=True)
+    assert run(*probe).exit_code == 0
+    until_sync(lambda: run("health", "ma:il", "--max-silence", "0").exit_code == 1)
+
+
+def test_output_has_no_control_characters_and_json_has_real_values(run: Any, mail: Mail) -> None:
+    text = "a=\x1b[2J\rb"
+
+    @mail.jobs.job(name=text, retries=0)
+    def fails(argument):
+        raise ValueError(text)
+
+    fails.named(text).send(text)
+    done = mail.jobs.job()(lambda: {"total": 3}).send()
+    mail.work()
+    for command in (("list", "ma:il"), ("dead", "ma:il"), ("show", "ma:il", text)):
+        output = run(*command).output
+        assert "[2J" in output
+        assert output.replace("\n", "").isprintable()
+    assert json.loads(run("show", "ma:il", done.id, json=True).output)["outcome"] == {"total": 3}

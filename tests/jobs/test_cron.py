@@ -241,6 +241,7 @@ def found_in(cron: Cron, minutes: list[tuple[datetime, datetime]]) -> list[datet
 
 @given(samples(), st.sampled_from(WINDOWS))
 @settings(deadline=None, max_examples=60)
+@pytest.mark.extended
 def test_agrees_with_the_model(sample: Sample, window: tuple[str, date]) -> None:
     try:
         cron = Cron(sample.text, window[0])
@@ -399,3 +400,9 @@ def test_missing_tz_database_error_names_the_package(monkeypatch: pytest.MonkeyP
 def test_naive_moments_are_refused() -> None:
     with pytest.raises(Refused, match="has no time zone"):
         Cron("* * * * *").after(datetime(2026, 1, 1))  # that is the point
+
+
+def test_step_from_a_single_value_runs_to_the_end_of_the_field() -> None:
+    fields = parse_fields("5/15 20/2 * NOV/1 MON/2")
+    assert (fields.minutes, fields.hours) == ((5, 20, 35, 50), (20, 22))
+    assert (fields.months, fields.weekdays) == ({11, 12}, {1, 3, 5})

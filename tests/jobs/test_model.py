@@ -186,7 +186,7 @@ class QueueModel(RuleBasedStateMachine):
     turns: ClassVar[dict[str, Any]] = {
         "name": WORKERS,
         "room": st.sampled_from([0, 1, 2, 3, 3]),
-        "says": st.lists(st.sampled_from("DRRSBX"), max_size=3),
+        "verdicts": st.lists(st.sampled_from("DRRSBX"), max_size=3),
         "minutes": st.integers(0, 2),
         "lost": st.booleans(),
     }

@@ -33,17 +33,20 @@ from sqlalchemy.orm import Session
 
 from fencepost import AsyncClient, Client
 from fencepost._core.port import run_sync
-from fencepost.errors import Refused, Unavailable
+from fencepost.errors import Refused, ServerError, Unavailable
 from fencepost.jobs import Backoff, this_job
 from fencepost.jobs import outbox as module
 from fencepost.jobs.inspect import history
 from fencepost.jobs.job import Job
 from fencepost.jobs.outbox import AsyncRelay, Relay, add, backlog, create_tables, keep_result, once
+from fencepost.jobs.outbox.revisions import r0001_baseline
 from fencepost.jobs.scripts import Claim, Counts
 from fencepost.sql.guards import Once, pass_gate
+from fencepost.sql.migrations import upgrade_sql
 from fencepost.sql.transactions import transact
 from support.servers.databases import async_url
 from support.servers.proxy import Proxy
+from support.servers.valkey import ServerProcess
 from support.until import until, until_sync
 
 orders = Table(
@@ -352,6 +355,7 @@ def test_lost_replies_add_nothing_twice(engine: Engine, server: Any, namespace: 
         assert sorted(mail.work()) == [0, 1, 2]
 
 
+@pytest.mark.extended
 def test_many_relays_at_once(engine: Engine, client: Client, mail: Mail) -> None:
     total = 60
     for user in range(total):
@@ -372,6 +376,7 @@ def test_many_relays_at_once(engine: Engine, client: Client, mail: Mail) -> None
     assert sorted(mail.work()) == list(range(total))
 
 
+@pytest.mark.extended
 async def test_relays_that_run_share_the_work(
     engine: Engine, url: str, server_url: str, namespace: str, client: Client, mail: Mail
 ) -> None:
@@ -399,6 +404,7 @@ async def test_relays_that_run_share_the_work(
 
 
 @pytest.mark.parametrize("names", ["apart", "alike"])
+@pytest.mark.extended
 def test_two_databases_share_one_server(
     names: str, tmp_path: Path, client: Client, mail: Mail
 ) -> None:
@@ -572,3 +578,159 @@ def test_once_is_truthy_only_the_first_time(engine: Engine, client: Client) -> N
 def charged(engine: Engine) -> int:
     with engine.connect() as connection:
         return connection.execute(select(func.count()).select_from(orders)).scalar_one()
+
+
+# -- Concurrent relays, destinations and cancellation
+
+
+def interleave(relay: Relay, step: str, action: Callable[[], Any]) -> Relay:
+    """Make the relay run ``action`` after it has read its rows, or before it deletes them."""
+    original = getattr(relay._store, step)
+
+    def read(*args):
+        rows = original(*args)
+        action()
+        return rows
+
+    def delete(rows):
+        action()
+        original(rows)
+
+    setattr(relay._store, step, {"read": read, "delete": delete}[step])
+    return relay
+
+
+@pytest.mark.parametrize("step", ["read", "delete"])
+def test_slow_relay_does_not_delete_a_newer_row(engine, client, mail, step) -> None:
+    def overtake():
+        Relay(client, engine).once()
+        _commit(engine, mail, 2)
+
+    _commit(engine, mail, 1)
+    interleave(Relay(client, engine), step, overtake).once()
+    assert Relay(client, engine).once() == 1
+    assert sorted(mail.work()) == [1, 2]
+
+
+def test_rows_wait_for_their_own_server_without_blocking_others(
+    engine, client, mail, caplog
+) -> None:
+    with (
+        ServerProcess() as server,
+        Client.from_url(server.url, namespace=client.namespace) as other,
+    ):
+        theirs = Mail(other)
+        for user in range(3):
+            _commit(engine, theirs, user)
+        _commit(engine, mail, 7)
+        assert Relay(client, engine, batch=1).once() == 1
+        with Client.from_url(server.unix_url) as alias:  # Another address of the same server.
+            until_sync(Relay(alias, engine, batch=2).once)
+        assert (mail.work(), sorted(theirs.work())) == ([7], [0, 1])
+    with engine.begin() as connection:
+        connection.execute(update(module.outbox).values(at_ms=0))
+        destination = connection.scalar(select(module.outbox.c.destination))
+    assert Relay(client, engine).once() == 0
+    assert destination in caplog.text
+    assert Relay(client, engine, adopt=[destination]).once() == 1
+
+
+def test_add_works_while_the_server_is_down(sqlite_url) -> None:
+    engine = create_engine(sqlite_url)
+    create_tables(engine)
+    with ServerProcess() as server, Client.from_url(server.url) as client:
+        server.kill()
+        mail = Mail(client)
+        _commit(engine, mail, 1)
+        server.start()
+        assert (Relay(client, engine).once(), mail.work()) == (1, [1])
+    engine.dispose()
+
+
+def test_broken_queue_does_not_block_the_outbox(engine, client, mail) -> None:
+    broken = client.jobs("MAIL")  # MySQL must not confuse this queue with "mail".
+    client.command("SET", broken.binding.context.keys.ready, "wrong type")
+    with engine.begin() as connection:
+        add(connection, broken.task("large"), bytes(65_520))
+    _commit(engine, mail, 1)
+    relay = Relay(client, engine, batch=1)
+    assert (relay.once(), mail.work()) == (1, [1])
+    with pytest.raises(ServerError):
+        relay.once()
+    client.command("DEL", broken.binding.context.keys.ready)
+    assert relay.once() == 1
+
+
+def test_cancel_stops_a_row_that_a_relay_has_read_and_spares_a_later_one(
+    engine, client, mail
+) -> None:
+    relay = Relay(client, engine)
+
+    def commit(user):
+        with engine.begin() as connection:
+            add(connection, mail.welcome.named("reminder"), user)
+
+    def replace_job():
+        assert mail.jobs.handle("reminder").cancel() == "unknown"
+        until_sync(lambda: client.jobs("mail").handle("reminder").cancel() == "unknown")
+        assert relay.cancel(mail.jobs, "reminder") == "cancelled"
+        commit(2)
+
+    commit(1)
+    interleave(Relay(client, engine), "read", replace_job).once()
+    assert (mail.work(), relay.once()) == ([], 1)
+    assert mail.work() == [2]
+    assert relay.cancel(mail.jobs, "reminder") == "gone"
+
+
+def test_cancel_of_a_finished_job_whose_row_remains_is_gone(engine, client, mail) -> None:
+    with engine.begin() as connection:
+        id = add(connection, mail.welcome, 1)
+    with pytest.raises(Death):
+        Relay(Dying(client, "delete"), engine).once()
+    assert mail.work() == [1]
+    assert mail.jobs.handle(id).cancel() == Relay(client, engine).cancel(mail.jobs, id) == "gone"
+
+
+async def test_relay_logs_a_missing_table_and_resumes(url, aclient, mail, caplog) -> None:
+    caplog.set_level("INFO", "fencepost.jobs")
+    engine = create_engine(url)
+    relay = AsyncRelay(aclient, engine, every=0.05)
+    task = asyncio.create_task(relay.run())
+    await until(lambda: "relay failed" in caplog.text)
+    await asyncio.to_thread(create_tables, engine)
+    id = await asyncio.to_thread(transact, engine, lambda db: add(db, mail.welcome, 1), write=True)
+    await until(lambda: relay.carried and "relay recovered" in caplog.text)
+    assert await relay.cancel(aclient.jobs("mail"), id) == "cancelled"
+    relay.stop()
+    await task
+    engine.dispose()
+
+
+def test_rows_of_the_previous_release_survive_the_upgrade(url, client, mail) -> None:
+    engine = create_engine(url)
+    old = Table("fencepost_outbox", MetaData(), *r0001_baseline.columns())
+
+    def old_add(user, namespace=client.namespace):
+        job = mail.welcome.message(user).new
+        row = {
+            "namespace": namespace,
+            "queue": "mail",
+            "task": "welcome",
+            "due": "+0",
+            "moves": False,
+        }
+        with engine.begin() as connection:
+            statement = insert(old).values(id=job.id, record=job.record, at_ms=0, **row)
+            return connection.execute(statement).inserted_primary_key[0]
+
+    old.create(engine)
+    old_add(0, "application-on-another-server")
+    number = old_add(1)
+    assert "destination" in upgrade_sql(engine, module.SCHEMA)
+    create_tables(engine)
+    assert Relay(client, engine).once() == 1
+    assert old_add(2) > number  # An old process can still insert, and numbers are not reused.
+    assert Relay(client, engine).once() == 1
+    assert (sorted(mail.work()), backlog_of(engine)[0]) == ([1, 2], 1)
+    engine.dispose()

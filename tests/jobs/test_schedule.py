@@ -12,6 +12,7 @@ import pytest
 from fencepost import AsyncClient, Client
 from fencepost._core.port import run_sync
 from fencepost.errors import Refused, ServerError, Unavailable
+from fencepost.jobs import this_job
 from fencepost.jobs.cron.expression import Cron
 from fencepost.jobs.cron.schedule import (
     MAX_CATCH_UP,
@@ -24,7 +25,8 @@ from fencepost.jobs.cron.schedule import (
     enqueue_due,
 )
 from fencepost.jobs.worker import scheduler
-from support.until import until
+from support.explore import mutate_script
+from support.until import until, until_sync
 from support.worlds.jobs import QueueDriver, make_record
 
 HOUR = 3_600_000
@@ -303,3 +305,51 @@ def test_a_function_that_needs_arguments_is_refused(client: Client) -> None:
 def test_replies_are_parsed() -> None:
     assert SCRIPT.parse([b"EARLY", 7]) == TooEarly(7)
     assert SCRIPT.parse([b"SEEN", 7, 8, b"CH"]) == ScheduleResult(7, 8, "CH")
+
+
+def test_rollback_does_not_repeat_the_runs_of_the_other_expression(driver: QueueDriver) -> None:
+    unguarded = mutate_script(SCRIPT, "if since_ms == 0 then", "if false then")
+    now = now_of(driver)
+    old = dataclasses.replace(nightly(), cron=Cron(f"0 {(now // HOUR + 12) % 24} * * *"))
+    replacement = dataclasses.replace(old, cron=Cron("1 1 * * *"))
+    unrelated = dataclasses.replace(replacement, name="nightly2")
+    for script, other, added in (
+        (SCRIPT, replacement, 0),
+        (unguarded, replacement, 1),
+        (SCRIPT, unrelated, 1),
+    ):
+        driver.client.command("DEL", driver.keys.schedules, *driver.keys.turn)
+        driver.client.command(
+            "ZADD", driver.keys.schedules, now - 72 * HOUR, old.key, now, other.key
+        )
+        state = ScheduleState(old)
+        run_sync(enqueue_due(driver.io, driver.queue, [state], script))
+        assert state.added == added
+
+
+def test_stacked_interval_schedules_with_arguments(client: Client) -> None:
+    jobs, ran = client.jobs("mail"), set()
+
+    @jobs.every(1, name="eu", args=["eu"])
+    @jobs.every(timedelta(seconds=1), name="us", kwargs={"region": "us"})
+    async def sync(region: str) -> None:
+        ran.add((region, this_job().id.partition("@")[0]))
+
+    start = datetime(2030, 1, 1, tzinfo=UTC)
+    assert [at.second for at in sync.preview(3, start)] == [1, 2, 3]
+    assert sync.schedule.due_runs(0, 24 * HOUR + 1) == ([24 * HOUR], 24 * HOUR, 86_400)
+    with jobs.worker():
+        until_sync(lambda: ran == {("eu", "eu"), ("us", "us")})
+    with pytest.raises(Refused, match="interval"):
+        jobs.every(0.5)
+
+
+def test_skipped_and_missed_runs_are_logged(client: Client, caplog) -> None:
+    jobs = client.jobs("mail")
+    jobs.cron("0 * * * *", name="tidy")(lambda: None).after(days=1).send()
+    simulate_outage(client, jobs, 5)
+    worker = jobs.worker()
+    worker.run(burst=True)
+    assert worker.counts["skipped"] == 1
+    assert worker.counts["missed"] in (4, 5)  # An hour may begin during the test.
+    assert caplog.text.count("schedule tidy skipped") == 2

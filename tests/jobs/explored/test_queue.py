@@ -140,6 +140,7 @@ def test_lost_replies_are_harmless(run: Run) -> None:
     clean(run(world, TWO, actors, faults=faults, limit=600_000))
 
 
+@pytest.mark.extended
 def test_lost_replies_while_leases_expire(run: Run) -> None:
     world = JobsWorld()
     actors = {"a": world.worker(confirms=True), "b": world.worker(confirms=True)}
@@ -206,14 +207,14 @@ LEAVES_CLAIM = mutate(SCRIPTS, "cancel", "redis.call('HDEL', claims, id)\n", "")
 
 
 @pytest.mark.parametrize(
-    ("scripts", "running", "words"),
+    ("scripts", "running", "phrases"),
     [
         pytest.param(LEAVES_CLAIM, True, ("claims of", "counted", "ended twice"), id="the claim"),
         pytest.param(LEAVES_READY, False, ("left in ready",), id="the place"),
     ],
 )
 def test_cancel_must_remove_every_entry(
-    run: Run, scripts: Scripts, running: bool, args: Any
+    run: Run, scripts: Scripts, running: bool, phrases: Any
 ) -> None:
     world = JobsWorld(scripts)
 
@@ -222,7 +223,7 @@ def test_cancel_must_remove_every_entry(
         return world.invariant(view) or (f"{extra} left in ready" if extra else None)
 
     actors = {"c": world.canceller("1", running), "a": world.worker()}
-    found(run(world, ONE, actors, invariant=check), *args)
+    found(run(world, ONE, actors, invariant=check), *phrases)
 
 
 def test_cancel_needs_the_claim_check(run: Run) -> None:
@@ -371,6 +372,7 @@ def test_only_the_holder_releases_a_key(run: Run) -> None:
 # -- retries and crashes
 
 
+@pytest.mark.extended
 def test_failures_and_crashes_are_counted_separately(run: Run) -> None:
     world = JobsWorld()
     actors = {"a": world.worker(2, verdict="R", confirms=True), "b": world.worker(verdict="R")}

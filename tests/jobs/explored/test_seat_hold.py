@@ -45,6 +45,7 @@ def test_no_interleaving_releases_a_paid_seat(example: Any) -> None:
         ("payment_that_trusts_the_cancel", "bob has paid, and the seat is paid by ann"),
     ],
 )
+@pytest.mark.extended
 def test_faulty_designs_release_or_sell_a_paid_seat(example: Any, name: str, wrong: str) -> None:
     report = run_explorer(getattr(example, name)())
     assert report.finding is not None

@@ -61,6 +61,7 @@ def own_server() -> Iterator[ServerProcess]:
 # -- delays
 
 
+@pytest.mark.extended
 async def test_delayed_job_is_not_claimed_before_it_is_due(aclient: AsyncClient) -> None:
     mail = aclient.jobs("x")
 
@@ -180,6 +181,7 @@ async def test_blocked_event_loop_keeps_its_claims(aclient: AsyncClient) -> None
         assert await (await computes.send()).result(wait=LONG) == 0
 
 
+@pytest.mark.extended
 async def test_job_longer_than_its_lease_runs_once(
     aclient: AsyncClient,
 ) -> None:
@@ -287,6 +289,7 @@ async def test_late_failure_does_not_replace_a_success(aclient: AsyncClient) -> 
 # -- Load on the server
 
 
+@pytest.mark.extended
 async def test_idle_worker_sends_two_commands_per_poll(
     aclient: AsyncClient, own_server: ServerProcess
 ) -> None:
@@ -465,6 +468,7 @@ async def test_emptied_server_rejects_old_claims(
         assert len(fences) == 2
 
 
+@pytest.mark.extended
 async def test_worker_resumes_after_its_connections_are_cut(
     server_url: str, namespace: str, proxy: Proxy
 ) -> None:

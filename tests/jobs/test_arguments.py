@@ -1,0 +1,185 @@
+"""Arguments and results arrive as they were sent, or the call fails at once."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta, timezone
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, Literal
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pydantic
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from fencepost import Refused
+from fencepost.jobs import Backoff, JobFailed, Retry, Snooze, TaskOptions, record
+
+if TYPE_CHECKING:
+    from numbers import Number
+
+SECOND_HALF_PAST_ONE = datetime(2026, 11, 1, 1, 30, fold=1, tzinfo=ZoneInfo("America/New_York"))
+INDIA = datetime(2027, 1, 1, 2, tzinfo=timezone(timedelta(hours=5, minutes=30)))
+
+
+@dataclass
+class Booking:
+    at: datetime
+
+
+@dataclass
+class GroupBooking(Booking):
+    size: int
+
+
+class Patch(pydantic.BaseModel):
+    at: datetime | None = None
+    name: str = ""
+    internal: int = pydantic.Field(0, exclude=True)
+
+
+def echo_task(client, annotation, received):
+    def echo(value):
+        received.append(value)
+        return value
+
+    echo.__annotations__ = {"value": annotation, "return": annotation}
+    return client.jobs("q").job()(echo)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (datetime, SECOND_HALF_PAST_ONE),
+        (datetime, datetime(2027, 1, 1)),
+        (Any, {"times": [INDIA, datetime(2027, 1, 1, tzinfo=UTC), SECOND_HALF_PAST_ONE]}),
+        (dict[datetime, set[datetime]], {INDIA: {SECOND_HALF_PAST_ONE}}),
+        (
+            tuple[date, Decimal, UUID, timedelta],
+            (date.max, Decimal("1.50"), UUID(int=7), timedelta(1)),
+        ),
+        (Booking, Booking(INDIA)),
+        (list[Patch], [Patch(at=SECOND_HALF_PAST_ONE)]),
+    ],
+)
+def test_arguments_and_results_keep_value_type_and_zone(client, annotation, value):
+    received = []
+    task = echo_task(client, annotation, received)
+    handle, _ = task.send(value), task.send(value=value)
+    task.queue.worker().run(burst=True)
+    assert repr([*received, handle.result()]) == repr([value] * 3)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"), [(Booking, GroupBooking(INDIA, 3)), (Patch, Patch(internal=7))]
+)
+def test_subclasses_and_excluded_or_unset_fields_arrive_unchanged(client, annotation, value):
+    received = []
+    task = echo_task(client, annotation, received)
+    task.send(value)
+    task.queue.worker().run(burst=True)
+    assert received == [value]
+    assert getattr(received[0], "model_fields_set", None) == getattr(
+        value, "model_fields_set", None
+    )
+
+
+OFFSETS = st.integers(-720, 840).map(lambda minutes: timezone(timedelta(minutes=minutes)))
+MOMENTS = st.datetimes(datetime(1900, 1, 1), datetime(2200, 1, 1), timezones=OFFSETS)
+
+
+@settings(max_examples=50, derandomize=True, deadline=None, database=None)
+@given(
+    st.recursive(
+        MOMENTS.map(lambda moment: moment.replace(fold=0)) | st.binary() | st.none(),
+        lambda inner: st.lists(inner) | st.dictionaries(st.sampled_from("abc"), inner),
+        max_leaves=8,
+    )
+)
+def test_offsets_survive_any_nesting_and_old_workers_get_the_same_instants(value):
+    body = record.pack("task", (value,), {}, 100_000)
+    assert repr(record.unpack(b"1 \n" + body).args) == repr([value])
+    assert repr(record.unpack_value(record.pack_value(value, "it"))) == repr(value)
+    assert msgspec.msgpack.decode(body)[:2] == ["task", [value]]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (int, "7"),
+        (int, None),
+        (str, 7),
+        (list[int], ["x"]),
+        (Literal["a"], "b"),
+        (Booking, {}),
+        (Patch, 3),
+    ],
+)
+def test_wrong_type_is_rejected_by_every_way_of_sending(client, annotation, value):
+    task = echo_task(client, annotation, [])
+    for send in (task.send, task.message, task.after(60).send, task.queue.task("echo").send):
+        with pytest.raises(Refused, match="'value'"):
+            send(value)
+    with pytest.raises(Refused, match="'value'"):
+        task.queue.every(60, kwargs={"value": value}, name="scheduled")(task)
+    assert (task.queue.count().ready, task.queue.count().due) == (0, 0)
+
+
+def test_unannotated_value_that_changes_type_warns_once(client, caplog):
+    task = echo_task(client, Any, [])
+    task.send([1, "a"])
+    assert not caplog.records
+    task.send([UUID(int=1)])
+    task.send([UUID(int=2)])
+    assert caplog.text.count("UUID") == 1
+
+
+def test_unresolvable_annotation_does_not_disable_the_others(client):
+    queue = client.jobs("q")
+
+    @queue.job()
+    def types(id: UUID, amount: Number, **dates: date):
+        return [type(value).__name__ for value in (id, amount, *dates.values())]
+
+    handle = types.send(UUID(int=1), 2, start=date.min)
+    queue.worker().run(burst=True)
+    assert handle.result() == ["UUID", "int", "date"]
+
+
+class BrokenModel:
+    def model_dump(self, **options):
+        raise LookupError("detached from its session")
+
+
+@pytest.mark.parametrize("value", [object(), BrokenModel(), 2**70, "x" * 70_000], ids=type)
+def test_job_with_an_unstorable_result_is_done(client, value):
+    queue = client.jobs("q")
+    handle = queue.job()(lambda: value).send()
+    queue.worker().run(burst=True)
+    with pytest.raises(JobFailed) as caught:
+        handle.result()
+    assert (caught.value.state, handle.status().state, queue.dead.list()) == ("done", "done", [])
+
+
+def test_timedeltas_and_non_string_ids(client):
+    minute = timedelta(minutes=1)
+    durations = ("lease", "time_limit", "expires", "unique", "debounce", "result_ttl")
+    assert TaskOptions(**dict.fromkeys(durations, minute)) == TaskOptions(
+        **dict.fromkeys(durations, 60)
+    )
+    assert (
+        Backoff(minute, cap=minute).delay(3, 1)
+        == Retry(after=minute).after
+        == Snooze(minute).after
+        == 60
+    )
+    queue = client.jobs("q", dead_ttl=minute)
+    task = queue.job(key=lambda user: user)(lambda user: user)
+    assert task.named(UUID(int=1), remember=minute).after(minute).send(7).created
+    assert task.send(7).verdict == "kept"
+    assert queue.handle(UUID(int=1)).move(seconds=timedelta())
+    queue.worker(grace=minute).run(burst=True)
+    assert queue.handle(UUID(int=1)).result(wait=minute) == 7

@@ -1,0 +1,102 @@
+"""An application with healthy and misbehaving tasks, for ``fencepost jobs work``.
+
+Hooks and tasks record their progress as empty files in the working directory.
+"""
+
+import multiprocessing
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from fencepost import Client
+from fencepost.jobs import Backoff, this_job
+
+client = Client.from_url(os.environ["FENCEPOST_URL"], namespace=os.environ["NAMESPACE"])
+queue = client.jobs("q")
+leaked = []
+
+
+def mark(name, pid=None):
+    Path(f"{name}-{pid or os.getpid()}").touch()
+
+
+@queue.on_startup
+def start():
+    if Path("broken").exists():
+        mark("failed")
+        raise RuntimeError("cannot start")
+    mark("started")
+
+
+queue.on_shutdown(lambda: mark("stopped"))
+
+
+@queue.job(retries=0)
+def healthy(seconds: float = 0):
+    time.sleep(seconds)
+    return os.getpid()
+
+
+@queue.job(retries=0)
+def leaks():
+    leaked.append(b"x" * 150_000_000)
+    return os.getpid()
+
+
+@queue.job(backoff=Backoff(0))
+def crashes(code: int):
+    os.kill(os.getpid(), signal.SIGKILL) if code < 0 else os._exit(code)
+
+
+@queue.job(time_limit=0.2, retries=0)
+def hangs():
+    time.sleep(3600)
+
+
+@queue.job(time_limit=0.2, retries=0)
+async def holds_the_gil():
+    re.match("(a+)+$", "a" * 100 + "b")
+
+
+@queue.job()
+def waits(with_child: bool = False):
+    mark("waiting", subprocess.Popen(["sleep", "600"]).pid if with_child else None)
+    while not Path("go").exists():
+        time.sleep(0.01)
+
+
+@queue.job()
+async def blocks_the_loop():
+    waits()
+
+
+@queue.job()
+def sees_a_renewal():
+    job = this_job()
+    first = job.ends
+    while job.ends == first:
+        time.sleep(0.01)
+    return job.fence > 0, dict(job.headers)
+
+
+@queue.job(retries=0)
+async def forks():
+    child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(600,))
+    child.start()
+    child.terminate()
+    child.join()
+    if (pid := os.fork()) == 0:
+        sys.exit(5)
+    return child.exitcode, os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+
+if Path("outbox.db").exists():
+    from sqlalchemy import create_engine
+
+    from fencepost.jobs.outbox import Relay
+
+    relay = Relay(client, create_engine("sqlite:///outbox.db"), every=0.05)
