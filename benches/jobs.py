@@ -1,4 +1,4 @@
-"""Jobs: sent, run, late by how much, woken how soon, and what a delayed one takes; beside seven others."""
+"""Job benchmarks: throughput, lateness, wake-up time and memory, compared with other queues."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from benches import peers
 from benches.runner import Case, Row, Scale, Spent, compare, duel, say, server
 from fencepost import AsyncClient
 
-ENQUEUE_AIM = 6_000  # a second, one by one
-BATCH_AIM = 100_000  # a second, in hundreds
-RUN_AIM = 8.0  # times the best peer, 50 at once
-LATE_AIM = (2.0, 5.0)  # ms, median and 99 %
-BYTES_AIM = 150  # a delayed job, over what its id and its body take
-CALL_AIM = 5.0  # ms, the longest call of the server while very many are overdue
+ENQUEUE_TARGET = 6_000  # Single sends per second.
+BATCH_TARGET = 100_000  # Batched sends per second.
+RUN_TARGET = 8.0  # Ratio to the best peer at a concurrency of 50.
+LATE_TARGET = (2.0, 5.0)  # Median and 99th percentile in milliseconds.
+BYTES_TARGET = 150  # Overhead of a delayed job beyond its id and record.
+CALL_TARGET = 5.0  # Longest script call in milliseconds, with a large backlog.
 
 
 class _Queue(peers.Piped):
-    """A contestant in another process; see ``jobs_worker.py``.
+    """A queue library in another process; see ``jobs_worker.py``.
 
     Attributes:
         left: Bytes that the last round left on the server.
@@ -43,43 +43,43 @@ class _Queue(peers.Piped):
     def ask(self, number: int) -> list[str]:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        words: list[str] = []
+        args: list[str] = []
         with contextlib.suppress(BrokenPipeError):
             self._process.stdin.write(f"{self._op} {number}\n")
-            words = self._process.stdout.readline().split()
-        if not words or words[0] == "no":
-            raise peers.NotHere(f"{self._group}: {' '.join(words[1:]) or 'it ended, see above'}")
-        return words
+            args = self._process.stdout.readline().split()
+        if not args or args[0] == "no":
+            raise peers.NotHere(f"{self._group}: {' '.join(args[1:]) or 'it ended, see above'}")
+        return args
 
     def round(self, calls: int) -> Spent:
-        before = _used(self._path)
+        before = _used_memory(self._path)
         spent = super().round(calls)
-        self.left = _used(self._path) - before
-        if not self._op.startswith("run:"):  # what was sent and not run is in nobody's way later
-            _ask(self._path, "EVAL", _EMPTY, "0")
+        self.left = _used_memory(self._path) - before
+        if not self._op.startswith("run:"):  # Unprocessed jobs must not affect the next round.
+            _command(self._path, "EVAL", _EMPTY, "0")
         return spent
 
     def fills(self, scale: Scale) -> int:
-        """How many calls fill a round; some peers do two a second, so it begins with few."""
+        """Return the number of calls per round. Start small, because some peers are very slow."""
         calls = least = max(10, 4 * int(self._op.partition(":")[2] or 1))
         while (spent := self.round(calls)).wall < scale.seconds / 4:
             calls *= 4
         return max(int(spent.per_second * scale.seconds), least)
 
 
-def _ask(path: str, *words: str) -> bytes:
+def _command(path: str, *args: str) -> bytes:
     with socket.socket(socket.AF_UNIX) as sock:
         sock.connect(path)
-        sock.sendall(hiredis.pack_command(words))
+        sock.sendall(hiredis.pack_command(args))
         return sock.recv(65536)
 
 
-def _used(path: str) -> int:
-    """Bytes that a server's data takes."""
-    return int(_ask(path, "INFO", "memory").partition(b"used_memory:")[2].split()[0])
+def _used_memory(path: str) -> int:
+    """Return the server's memory use in bytes."""
+    return int(_command(path, "INFO", "memory").partition(b"used_memory:")[2].split()[0])
 
 
-# Groups of streams are there for good: only what jobs left goes.
+# Delete the jobs, but keep the consumer groups of streams.
 _EMPTY = """
 for _, key in ipairs(redis.call('KEYS', '*')) do
   if redis.call('TYPE', key).ok == 'stream' then redis.call('XTRIM', key, 'MAXLEN', 0)
@@ -88,10 +88,10 @@ end
 """
 
 
-def _beside(
+def _compare_with_peers(
     op: str, compared: Callable[[str, _Queue, _Queue, Scale], list[Row]], scale: Scale
 ) -> list[Row]:
-    """Ours beside each peer that can do this, on a server each."""
+    """Compare fencepost with each peer that supports ``op``, on separate servers."""
     rows: list[Row] = []
     for group in peers.groups("jobs"):
         try:
@@ -107,51 +107,51 @@ def _beside(
     return rows
 
 
-def _faster(op: str, what: str, aim: float | None, scale: Scale) -> list[Row]:
+def _throughput(op: str, label: str, target: float | None, scale: Scale) -> list[Row]:
     def compared(group: str, ours: _Queue, peer: _Queue, scale: Scale) -> list[Row]:
         result = duel(ours, peer, scale, _Queue.fills)
-        return [result.rate(what, group, aim), result.cpu(what, group)]
+        return [result.rate(label, group, target), result.cpu(label, group)]
 
-    return _beside(op, compared, scale)
+    return _compare_with_peers(op, compared, scale)
 
 
-def _sooner(scale: Scale) -> list[Row]:
-    whats = ("a delayed job begins late, median", "a delayed job begins late, 99 %")
+def _peer_lateness(scale: Scale) -> list[Row]:
+    labels = ("a delayed job begins late, median", "a delayed job begins late, 99 %")
 
     def compared(group: str, ours: _Queue, peer: _Queue, scale: Scale) -> list[Row]:
-        figures = [map(float, one.ask(20 * scale.rounds)) for one in (ours, peer)]
-        named = zip((*whats, "a job begins after it is sent"), *figures, strict=True)
-        return [compare(what, "ms", [mine], group, [theirs]) for what, mine, theirs in named]
+        values = [map(float, item.ask(20 * scale.rounds)) for item in (ours, peer)]
+        named = zip((*labels, "a job begins after it is sent"), *values, strict=True)
+        return [compare(label, "ms", [mine], group, [theirs]) for label, mine, theirs in named]
 
-    return _beside("late", compared, scale)
+    return _compare_with_peers("late", compared, scale)
 
 
-def _smaller(scale: Scale) -> list[Row]:
+def _peer_memory(scale: Scale) -> list[Row]:
     def compared(group: str, ours: _Queue, peer: _Queue, scale: Scale) -> list[Row]:
         sizes = []
-        for one in (ours, peer):
-            one.round(100)
-            one.round(2_000)
-            sizes.append(one.left / 2_000)
+        for item in (ours, peer):
+            item.round(100)
+            item.round(2_000)
+            sizes.append(item.left / 2_000)
         return [compare("a delayed job, all in all", "bytes", sizes[:1], group, sizes[1:])]
 
-    return _beside("later", compared, scale)
+    return _compare_with_peers("later", compared, scale)
 
 
-def _sent(op: str, what: str, aim: float, scale: Scale) -> list[Row]:
+def _sent(op: str, label: str, target: float, scale: Scale) -> list[Row]:
     rates, pings = [], []
     with server() as path, _Queue("ours", path, op) as ours:
         ours.round(1000)
         for _ in range(scale.rounds):
             rates.append(ours.round(4000).per_second)
-            if op == "one":  # what no client that waits for each answer goes below
-                pings.append(asyncio.run(_pinged(path, 4000)))
+            if op == "one":  # Sequential PINGs are the upper bound for sequential sends.
+                pings.append(asyncio.run(_ping_rate(path, 4000)))
     rate = statistics.median(rates)
-    rows = [Row(what, "calls/s", rate, "the aim", aim, rate / aim, 1.0)]
-    return [*rows, compare(what, "calls/s", rates, "PINGs", pings)] if pings else rows
+    rows = [Row(label, "calls/s", rate, "the aim", target, rate / target, 1.0)]
+    return [*rows, compare(label, "calls/s", rates, "PINGs", pings)] if pings else rows
 
 
-async def _pinged(path: str, calls: int) -> float:
+async def _ping_rate(path: str, calls: int) -> float:
     async with AsyncClient.from_url(f"unix://{path}") as client:
         await client.command("PING")
         began = time.perf_counter()
@@ -172,7 +172,7 @@ def _late(scale: Scale) -> list[Row]:
             mail = client.jobs("late")
 
             async def ask(at: float) -> None:
-                """What no queue goes below on this machine: a timer of the loop, and one answer."""
+                """Measure the baseline: one event-loop timer and one round trip."""
                 await asyncio.sleep(at - time.time())
                 await client.command("PING")
                 least.append((time.time() - at) * 1000)
@@ -198,7 +198,7 @@ def _late(scale: Scale) -> list[Row]:
             while len(late) < count:
                 await asyncio.sleep(0.01)
             for _ in range(10 * scale.rounds):
-                await asyncio.sleep(0.02)  # it sleeps by now
+                await asyncio.sleep(0.02)  # Let the worker become idle.
                 await now.send(time.perf_counter())
             while len(woken) < 10 * scale.rounds:
                 await asyncio.sleep(0.01)
@@ -211,10 +211,10 @@ def _late(scale: Scale) -> list[Row]:
     late.sort()
     least.sort()
     rows = []
-    for name, at, aim in (("median", 0.5, LATE_AIM[0]), ("99 %", 0.99, LATE_AIM[1])):
-        what, which = f"a delayed job begins late, {name}", int(len(late) * at)
-        rows.append(compare(what, "ms", [late[which]], "the aim", [aim], 1.0))
-        rows.append(compare(what, "ms", [late[which]], "timer + PING", [least[which]]))
+    for name, at, target in (("median", 0.5, LATE_TARGET[0]), ("99 %", 0.99, LATE_TARGET[1])):
+        label, which = f"a delayed job begins late, {name}", int(len(late) * at)
+        rows.append(compare(label, "ms", [late[which]], "the aim", [target], 1.0))
+        rows.append(compare(label, "ms", [late[which]], "timer + PING", [least[which]]))
     wake = statistics.median(woken)
     rows.append(Row("an idle worker wakes up", "ms", wake, "the aim", 2.0, 2.0 / wake, 1.0))
     return rows
@@ -223,7 +223,7 @@ def _late(scale: Scale) -> list[Row]:
 def _idle(scale: Scale) -> list[Row]:
     async def calls(client: AsyncClient) -> int:
         stats = (await client.command("INFO", "stats")).decode()
-        line = next(one for one in stats.splitlines() if one.startswith("total_commands"))
+        line = next(item for item in stats.splitlines() if item.startswith("total_commands"))
         return int(line.partition(":")[2])
 
     async def measure(path: str) -> float:
@@ -246,7 +246,7 @@ def _idle(scale: Scale) -> list[Row]:
     return [Row("an idle worker asks, scripts' own commands included", "commands/s idle", rate)]
 
 
-# -- size, and very many
+# -- Memory and large backlogs
 
 
 def _size(scale: Scale) -> list[Row]:
@@ -259,7 +259,7 @@ def _size(scale: Scale) -> list[Row]:
 
             async def used() -> int:
                 info = (await client.command("INFO", "memory")).decode()
-                line = next(one for one in info.splitlines() if one.startswith("used_memory:"))
+                line = next(item for item in info.splitlines() if item.startswith("used_memory:"))
                 return int(line.partition(":")[2])
 
             await mail.add_many([later.after(days=1).message(1)])
@@ -277,8 +277,8 @@ def _size(scale: Scale) -> list[Row]:
             "bytes",
             size,
             "the aim",
-            BYTES_AIM,
-            BYTES_AIM / size,
+            BYTES_TARGET,
+            BYTES_TARGET / size,
             1.0,
         )
     ]
@@ -286,7 +286,7 @@ def _size(scale: Scale) -> list[Row]:
 
 def _overdue(count: int, scale: Scale) -> list[Row]:
     async def measure(path: str) -> tuple[float, float]:
-        # The script that makes them late takes its time.
+        # The setup script needs a long timeout.
         async with AsyncClient.from_url(f"unix://{path}", budget=60.0) as client:
             mail = client.jobs("overdue")
             ran = 0
@@ -299,7 +299,7 @@ def _overdue(count: int, scale: Scale) -> list[Row]:
             keys = mail.binding.context.keys
             for _ in range(count // 500):
                 await mail.add_many([later.after(days=1).message(1) for _ in range(500)])
-            # Their time has come: as if nobody had worked for a day.
+            # Make every job overdue, as after a long outage.
             await client.command(
                 "EVAL",
                 "local all = redis.call('ZRANGE', KEYS[1], 0, -1) redis.call('DEL', KEYS[1])"
@@ -319,12 +319,18 @@ def _overdue(count: int, scale: Scale) -> list[Row]:
 
     with server() as path:
         longest, rate = asyncio.run(measure(path))
-    what = f"{count:,} overdue at start"
+    label = f"{count:,} overdue at start"
     return [
         Row(
-            f"{what}: the longest call", "ms", longest, "the aim", CALL_AIM, CALL_AIM / longest, 1.0
+            f"{label}: the longest call",
+            "ms",
+            longest,
+            "the aim",
+            CALL_TARGET,
+            CALL_TARGET / longest,
+            1.0,
         ),
-        Row(f"{what}: run", "calls/s", rate),
+        Row(f"{label}: run", "calls/s", rate),
     ]
 
 
@@ -347,7 +353,7 @@ asyncio.run(main())
 
 
 def _killed(scale: Scale) -> list[Row]:
-    """A worker with a hundred jobs is killed; until another one has begun them all."""
+    """Measure the time from killing a worker until another has started its 100 jobs."""
 
     async def measure(url: str) -> float:
         async with AsyncClient.from_url(url) as client:
@@ -359,8 +365,8 @@ def _killed(scale: Scale) -> list[Row]:
                 begun += 1
 
             await mail.add_many([job.message(1) for _ in range(100)])
-            words = (sys.executable, "-c", _HOLDS, url)
-            holder = await asyncio.create_subprocess_exec(*words, stdout=asyncio.subprocess.PIPE)
+            args = (sys.executable, "-c", _HOLDS, url)
+            holder = await asyncio.create_subprocess_exec(*args, stdout=asyncio.subprocess.PIPE)
             assert holder.stdout is not None
             assert await holder.stdout.readline() == b"all\n"
             async with mail.worker(concurrency=100):
@@ -373,18 +379,18 @@ def _killed(scale: Scale) -> list[Row]:
 
     with server() as path:
         took = [asyncio.run(measure(f"unix://{path}")) for _ in range(scale.rounds)]
-    what = "a worker is killed, until its hundred jobs run again"
-    # Another may have them when the lease is over, and wakes up then: that takes some of the last hundredth.
-    return [compare(what, "s", took, "the lease", [2.0] * len(took), 0.99)]
+    label = "a worker is killed, until its hundred jobs run again"
+    # The 1% margin allows the second worker to wake up after the lease expires.
+    return [compare(label, "s", took, "the lease", [2.0] * len(took), 0.99)]
 
 
 def _far(count: int, scale: Scale) -> list[Row]:
-    """What it would gain to keep far jobs in a set of their own: they are put there and back between rounds."""
+    """Measure whether a separate sorted set for far-future jobs would save server CPU."""
 
     async def cpu(client: AsyncClient) -> float:
-        told = (await client.command("INFO", "cpu")).decode().splitlines()
-        words = ("used_cpu_user:", "used_cpu_sys:")
-        return sum(float(line.partition(":")[2]) for line in told if line.startswith(words))
+        lines = (await client.command("INFO", "cpu")).decode().splitlines()
+        args = ("used_cpu_user:", "used_cpu_sys:")
+        return sum(float(line.partition(":")[2]) for line in lines if line.startswith(args))
 
     async def measure(path: str) -> tuple[list[float], list[float]]:
         async with AsyncClient.from_url(f"unix://{path}", budget=60.0) as client:
@@ -414,32 +420,32 @@ def _far(count: int, scale: Scale) -> list[Row]:
 
     with server() as path:
         together, apart = asyncio.run(measure(path))
-    what = f"a job beside {count:,} for later: the server's part"
-    return [compare(what, "µs CPU", together, "a set apart", apart)]
+    label = f"a job beside {count:,} for later: the server's part"
+    return [compare(label, "µs CPU", together, "a set apart", apart)]
 
 
 def cases() -> list[Case]:
     sent, many = "a job is sent, one by one", "jobs are sent in hundreds"
     return [
-        Case("jobs sent", partial(_sent, "one", sent, ENQUEUE_AIM)),
-        Case("jobs sent in hundreds", partial(_sent, "many", many, BATCH_AIM)),
-        Case("jobs sent, peers", partial(_faster, "one", sent, None), full=True),
-        Case("jobs sent in hundreds, peers", partial(_faster, "many", many, None), full=True),
+        Case("jobs sent", partial(_sent, "one", sent, ENQUEUE_TARGET)),
+        Case("jobs sent in hundreds", partial(_sent, "many", many, BATCH_TARGET)),
+        Case("jobs sent, peers", partial(_throughput, "one", sent, None), full=True),
+        Case("jobs sent in hundreds, peers", partial(_throughput, "many", many, None), full=True),
         *(
             Case(
                 f"jobs run, {width} at once",
                 partial(
-                    _faster,
+                    _throughput,
                     f"run:{width}",
                     f"jobs run, {width} at once",
-                    RUN_AIM if width == 50 else None,
+                    RUN_TARGET if width == 50 else None,
                 ),
                 full=True,
             )
             for width in (1, 10, 50, 500)
         ),
-        Case("jobs late, peers", _sooner, full=True),
-        Case("jobs size, peers", _smaller, full=True),
+        Case("jobs late, peers", _peer_lateness, full=True),
+        Case("jobs size, peers", _peer_memory, full=True),
         Case("jobs of a killed worker", _killed),
         Case("jobs late", _late),
         Case("jobs idle", _idle),
