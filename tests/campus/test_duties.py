@@ -85,12 +85,8 @@ async def test_a_digest_tells_what_happened_in_its_period(settings: Settings) ->
         assert await campus.likes.drain(60) == 0
         now = datetime.now(UTC)
         with campus.activities.table.engine.connect() as connection:
-            made = duties.digest(
-                connection, now - timedelta(hours=1), now + timedelta(hours=1), None
-            )
-            past = duties.digest(
-                connection, now - timedelta(hours=2), now - timedelta(hours=1), None
-            )
+            made = duties.digest(connection, now - timedelta(hours=1), now + timedelta(hours=1))
+            past = duties.digest(connection, now - timedelta(hours=2), now - timedelta(hours=1))
     most = [{"id": 2, "likes": 3}, {"id": 1, "likes": 2}]
     assert made == {"likes": 5, "activities": 12, "most_liked": most}
     assert past == {"likes": 0, "activities": 0, "most_liked": []}

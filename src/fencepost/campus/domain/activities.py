@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Engine
 
 ID_MAX = 2**63 - 1
-_COLUMNS = [column for column in activities.c if column.name != "like_count"]
+_COLUMNS = [column for column in activities.c if column.name not in ("like_count", "remind_at")]
 
 
 @dataclass(frozen=True)

@@ -16,9 +16,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import Connection, Engine, func, insert, select
@@ -30,6 +32,7 @@ from fencepost.campus.logs import log
 from fencepost.campus.settings import YEAR
 from fencepost.errors import FencepostError, FenceRefused, LeaseLost
 from fencepost.sql.guards import forget_done, once, pass_gate
+from fencepost.sql.transactions import transact
 
 if TYPE_CHECKING:
     from fencepost import AsyncClient
@@ -51,14 +54,12 @@ class Duty:
     Args:
         name: In the table, and in the figures.
         every: Seconds of a period.
-        make: Makes the result, in the transaction that keeps it.
-        prepare: What must be known for that and takes long; before the transaction.
+        compute: Returns the result for a period, given its start and end.
     """
 
     name: str
     every: float
-    make: Callable[[Connection, datetime, datetime, Any], Result]
-    prepare: Callable[[], Awaitable[Any]] | None = None
+    compute: Callable[[datetime, datetime], Awaitable[Result]]
 
     def last(self, now: datetime) -> datetime:
         """When the last period that has ended began."""
@@ -70,25 +71,21 @@ class Duty:
         return self.every - now.timestamp() % self.every
 
 
-def digest(connection: Connection, start: datetime, end: datetime, _: Any) -> Result:
+def digest(connection: Connection, start: datetime, end: datetime) -> Result:
     """What happened in a period: likes that still stand, new activities, and what was liked most."""
-    liked = activities_likes.c.liked_at
-    given = (liked >= start, liked < end)
-    made = activities.c.created_at
-    count = func.count()
-    most = connection.execute(
-        select(activities_likes.c.activity_id, count)
-        .where(*given)
-        .group_by(activities_likes.c.activity_id)
-        .order_by(count.desc(), activities_likes.c.activity_id)
-        .limit(3)
+    likes, created = activities_likes.c, activities.c.created_at
+    # One index range per activity, so that likes of other periods are never read.
+    in_period = select(func.count()).where(
+        likes.activity_id == activities.c.id, likes.liked_at >= start, likes.liked_at < end
+    )
+    rows = connection.execute(
+        select(activities.c.id, in_period.scalar_subquery(), created).order_by(activities.c.id)
     ).all()
+    counts = Counter({activity_id: count for activity_id, count, _ in rows if count})
     return {
-        "likes": connection.scalar(select(count).select_from(activities_likes).where(*given)),
-        "activities": connection.scalar(
-            select(count).select_from(activities).where(made >= start, made < end)
-        ),
-        "most_liked": [{"id": item, "likes": likes} for item, likes in most],
+        "likes": counts.total(),
+        "activities": sum(start <= row.created_at < end for row in rows),
+        "most_liked": [{"id": item, "likes": count} for item, count in counts.most_common(3)],
     }
 
 
@@ -118,8 +115,8 @@ class Duties:
             ELECTION, ttl=ttl, renew_deadline=ttl * 2 / 3, retry=ttl * 2 / 15, drain=self._drain
         )
         self.duties = (
-            Duty("digest", settings.digest_every, digest),
-            Duty("audit", settings.audit_every, _audited, self._audit),
+            Duty("digest", settings.digest_every, self._digest),
+            Duty("audit", settings.audit_every, self._audit),
         )
         self._leader: Leader | None = None
         self._leads = False
@@ -188,8 +185,12 @@ class Duties:
 
         def never() -> list[Duty]:
             with self._engine.connect() as connection:
-                known = set(connection.scalars(select(runs.c.duty).distinct()))
-            return [duty for duty in self.duties if duty.name not in known]
+                query = select(runs.c.duty).limit(1)
+                return [
+                    duty
+                    for duty in self.duties
+                    if connection.scalar(query.where(runs.c.duty == duty.name)) is None
+                ]
 
         try:
             return {
@@ -210,9 +211,9 @@ class Duties:
         verdict = "failed"
         self._metrics.task_running.labels(duty.name).set(1)
         try:
-            prepared = await duty.prepare() if duty.prepare is not None else None
+            result = await duty.compute(period, period + timedelta(seconds=duty.every))
             # No check here could make it safe: what comes too late is refused in the transaction.
-            verdict = await run_to_completion(self._keep, term, duty, period, prepared)
+            verdict = await run_to_completion(self._keep, term, duty, period, result)
         except FenceRefused:
             verdict = "refused"
             raise
@@ -225,7 +226,7 @@ class Duties:
             self._metrics.task_runs.labels(duty.name, verdict).inc()
         return verdict != "failed"
 
-    def _keep(self, term: AsyncTerm, duty: Duty, period: datetime, prepared: Any) -> str:
+    def _keep(self, term: AsyncTerm, duty: Duty, period: datetime, result: Result) -> str:
         """Gate, key, result: one transaction."""
         with self._engine.begin() as connection:
             pass_gate(connection, GATE, term)
@@ -233,7 +234,6 @@ class Duties:
                 return "skipped"
             # A year is the longest period: nobody asks for an older key, be it a duty's or a request's.
             forget_done(connection, period - timedelta(seconds=YEAR))
-            result = duty.make(connection, period, period + timedelta(seconds=duty.every), prepared)
             connection.execute(
                 insert(runs).values(
                     duty=duty.name,
@@ -246,13 +246,13 @@ class Duties:
             )
         return "done"
 
-    async def _audit(self) -> Result:
+    async def _digest(self, start: datetime, end: datetime) -> Result:
+        query = partial(digest, start=start, end=end)
+        return await run_to_completion(partial(transact, self._engine, query, write=False))
+
+    async def _audit(self, _start: datetime, _end: datetime) -> Result:
         report = await self._likes.audit(self._sample)
         found = [f"{one.item} {one.kind}: {one.explanation}" for one in report.differences]
         for line in found:
             log.warning("the audit found: activity %s", line)
         return {"items": report.items, "differences": len(found), "found": found[:20]}
-
-
-def _audited(_connection: Connection, _start: datetime, _end: datetime, result: Any) -> Result:
-    return dict(result)

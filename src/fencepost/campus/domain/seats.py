@@ -14,13 +14,13 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import and_, delete, func, or_, select, update
+from sqlalchemy import and_, delete, func, select, union, update
 
 from fencepost.campus.domain.tables import activities, notices, reminders, seats
 from fencepost.campus.problems import Problem, invalid
 from fencepost.errors import UnknownItem
 from fencepost.jobs.cron.expression import zone_of
-from fencepost.sql.fence import insert_ignoring, upsert
+from fencepost.sql.dialects import insert_ignoring, upsert
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
@@ -179,6 +179,10 @@ def seats_of(connection: Connection, user: str) -> list[Any]:
     the reminder; None where there is none.
     """
     table = activities.c
+    reserved = union(
+        select(seats.c.activity_id).where(seats.c.user_id == user),
+        select(reminders.c.activity_id).where(reminders.c.user_id == user),
+    ).subquery()
     query = (
         select(table.id, table.title, table.place, table.starts_at, table.capacity)
         .add_columns(seats.c.state, seats.c.until, reminders.c.zone, reminders.c.days)
@@ -187,7 +191,7 @@ def seats_of(connection: Connection, user: str) -> list[Any]:
         .outerjoin(
             reminders, and_(reminders.c.activity_id == table.id, reminders.c.user_id == user)
         )
-        .where(or_(seats.c.user_id.is_not(None), reminders.c.user_id.is_not(None)))
+        .where(table.id.in_(select(reserved)))
         .where(table.starts_at > datetime.now(UTC) - _LATELY)
         .order_by(table.starts_at, table.id)
         .limit(_MOST)

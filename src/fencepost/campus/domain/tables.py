@@ -6,14 +6,15 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import (
     BigInteger,
     Column,
-    DateTime,
     Engine,
     ForeignKey,
+    Index,
     Integer,
     MetaData,
     String,
@@ -28,7 +29,8 @@ from sqlalchemy.exc import ArgumentError
 from sqlalchemy.types import TypeDecorator
 
 from fencepost.errors import Refused
-from fencepost.sql import transactions
+from fencepost.sql import migrations
+from fencepost.sql.types import MYSQL, TIMESTAMP, exact_string
 
 if TYPE_CHECKING:
     from sqlalchemy.engine.interfaces import Dialect
@@ -42,7 +44,7 @@ TEXT_MAX = 200
 class UtcDateTime(TypeDecorator[datetime]):
     """An instant: aware in Python, UTC in the database, also where that has no zones (SQLite)."""
 
-    impl = DateTime(timezone=True)
+    impl = TIMESTAMP
     cache_ok = True
 
     def process_bind_param(self, value: datetime | None, dialect: Dialect) -> datetime | None:
@@ -68,6 +70,8 @@ activities = Table(
     Column("capacity", Integer, nullable=False),
     Column("created_at", UtcDateTime, nullable=False),
     Column("like_count", Integer, nullable=False, server_default="0"),
+    Column("remind_at", UtcDateTime, index=True),  # When the next reminder is due.
+    Index("ix_activities_by_start", "starts_at", "id"),
     # an id is never used again: the journal may still hold likes of one that was deleted
     sqlite_autoincrement=True,
 )
@@ -76,15 +80,17 @@ activities_likes = Table(
     "activities_likes",
     metadata,
     Column("activity_id", ForeignKey(activities.c.id, ondelete="CASCADE"), primary_key=True),
-    Column("user_id", String(USER_MAX), primary_key=True, index=True),
+    Column("user_id", exact_string(USER_MAX), primary_key=True),
     Column("liked_at", UtcDateTime, nullable=False, server_default=func.now()),
+    Index("ix_activities_likes_by_activity", "activity_id", "liked_at", "user_id"),
+    Index("ix_activities_likes_by_user", "user_id", "liked_at", "activity_id"),
 )
 
 # What the leader has done, once for each period; written in the transaction that passes its gate.
 runs = Table(
     "campus_runs",
     metadata,
-    Column("duty", String(40), primary_key=True),
+    Column("duty", exact_string(40), primary_key=True),
     Column("period", UtcDateTime, primary_key=True),  # when it began
     Column("fence", BigInteger, nullable=False),
     Column("leader", String(200), nullable=False),
@@ -97,10 +103,10 @@ seats = Table(
     "campus_seats",
     metadata,
     Column("activity_id", ForeignKey(activities.c.id, ondelete="CASCADE"), primary_key=True),
-    Column("user_id", String(USER_MAX), primary_key=True),
+    Column("user_id", exact_string(USER_MAX), primary_key=True, index=True),
     Column("state", String(8), nullable=False),
-    Column("hold", String(16), nullable=False),  # which hold: what its job compares
-    Column("until", UtcDateTime),
+    Column("hold", exact_string(16), nullable=False),  # which hold: what its job compares
+    Column("until", UtcDateTime, index=True),
 )
 
 # When a user is reminded: days before, at a time of the clock in a zone.
@@ -108,7 +114,7 @@ reminders = Table(
     "campus_user_reminders",
     metadata,
     Column("activity_id", ForeignKey(activities.c.id, ondelete="CASCADE"), primary_key=True),
-    Column("user_id", String(USER_MAX), primary_key=True, index=True),
+    Column("user_id", exact_string(USER_MAX), primary_key=True, index=True),
     Column("zone", String(64), nullable=False),
     Column("days", Integer, nullable=False),
     Column("at", String(5), nullable=False),
@@ -119,13 +125,16 @@ notices = Table(
     "campus_notices",
     metadata,
     Column("activity_id", ForeignKey(activities.c.id, ondelete="CASCADE"), primary_key=True),
-    Column("user_id", String(USER_MAX), primary_key=True, index=True),
+    Column("user_id", exact_string(USER_MAX), primary_key=True),
     Column("starts_at", UtcDateTime, primary_key=True),
     Column("sent_at", UtcDateTime, nullable=False),
+    Index("ix_campus_notices_by_user", "user_id", "sent_at", "activity_id"),
 )
 
 # What happened once in the life of this database, whatever the number of processes.
-once = Table("campus_once", metadata, Column("name", String(40), primary_key=True))
+once = Table("campus_once", metadata, Column("name", exact_string(40), primary_key=True))
+
+SCHEMA = migrations.Schema("campus", metadata.sorted_tables, Path(__file__).parent / "revisions")
 
 
 def open_engine(settings: Settings) -> Engine:
@@ -142,16 +151,23 @@ def open_engine(settings: Settings) -> Engine:
         parsed = make_url(url)
         if parsed.get_backend_name() == "sqlite" and parsed.database in (None, "", ":memory:"):
             raise Refused("a database in memory forgets everything: name a file")
-        if parsed.get_backend_name() == "postgresql" and "connect_timeout" not in parsed.query:
+        if parsed.get_backend_name() != "sqlite" and "connect_timeout" not in parsed.query:
             parsed = parsed.update_query_dict({"connect_timeout": "5"})
         engine = create_engine(
             parsed, pool_size=8, max_overflow=8, pool_timeout=5, pool_pre_ping=True
         )
-    except (ArgumentError, ImportError) as error:
+    except (ArgumentError, ImportError, ValueError) as error:
         raise Refused(f"the database URL does not work: {error}") from error
     if engine.dialect.name == "sqlite":
         event.listen(engine, "connect", _prepare_sqlite)
+    elif engine.dialect.name in MYSQL:
+        event.listen(engine, "connect", _prepare_mysql)
     return engine
+
+
+def _prepare_mysql(connection: Any, _record: object) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("SET time_zone = '+00:00'")  # Column defaults use the session's zone.
 
 
 def _prepare_sqlite(connection: Any, _record: object) -> None:
@@ -166,4 +182,4 @@ def _prepare_sqlite(connection: Any, _record: object) -> None:
 
 def create_tables(engine: Engine) -> None:
     """Create what is missing, also when several processes do so at the same time."""
-    transactions.create_tables(engine, metadata)
+    migrations.upgrade(engine, SCHEMA)
