@@ -150,7 +150,7 @@ def not_durable(durability: str, error: FencepostError) -> Problem:
     if isinstance(error, Refused):
         who = "database" if durability == "committed" else "like server"
         return invalid({"durability": f"{durability} is refused by the {who}; the log says why"})
-    return _later(
+    return retry_later(
         "outcome-unknown",
         f"It may well be applied, and is not known to be {durability}; repeating is safe.",
     )
@@ -159,13 +159,14 @@ def not_durable(durability: str, error: FencepostError) -> Problem:
 def unchanged(error: FencepostError) -> Problem:
     """A change to an activity that was not made, since those who show it could not be told."""
     log.warning("an activity was not changed: %s", error)
-    return _later("unavailable", "Activities can be read, but not changed right now.")
+    return retry_later("unavailable", "Activities can be read, but not changed right now.")
 
 
-def database_away(error: FencepostError) -> Problem:
-    """A database that did nothing."""
-    log.warning("the database failed: %s", error)
-    return _later("database-unavailable", "Seats can't be read or changed right now.")
+def from_database(error: BaseException | None) -> bool:
+    """Return whether an error originates in SQL. The library wraps such errors in its own types."""
+    while error is not None and not isinstance(error, SQLAlchemyError):
+        error = error.__cause__
+    return error is not None
 
 
 def to_problem(error: BaseException) -> Problem:
@@ -177,21 +178,23 @@ def to_problem(error: BaseException) -> Problem:
             return _from_http(error)
         case UnknownItem():
             return Problem("not-found", "There is no such activity.")
+        case OutcomeUnknown():
+            return retry_later(
+                "outcome-unknown", "The reply was lost on its way; repeating is safe."
+            )
+        case _ if from_database(error):
+            log.warning("the database failed: %r", _first_line(error))
+            return retry_later("database-unavailable", "The request could not be completed.")
         case Refused():
             return Problem("invalid-input", f"{error}.")
-        case OutcomeUnknown():
-            return _later("outcome-unknown", "The reply was lost on its way; repeating is safe.")
         case Overloaded():
-            return _later("overloaded", "A limit is reached.", error.retry_after)
+            return retry_later("overloaded", "A limit is reached.", error.retry_after)
         case WaitTimeout():
-            return _later("overloaded", "The database takes its time.")
+            return retry_later("overloaded", "The database takes its time.")
         case FencepostError():
             # its words may name addresses: they are for the log
             log.warning("the like server failed: %s", error)
-            return _later("unavailable", "Likes can't be read or changed right now.")
-        case SQLAlchemyError():
-            log.warning("the database failed: %s", _first_line(error))
-            return _later("database-unavailable", "Activities can't be read or changed right now.")
+            return retry_later("unavailable", "Likes can't be read or changed right now.")
         case _:
             ticket = secrets.token_hex(4)
             log.error("unexpected error %s", ticket, exc_info=error)
@@ -213,7 +216,7 @@ def _from_http(error: HTTPException) -> Problem:
     return Problem(slug, detail, headers=headers)
 
 
-def _later(slug: str, detail: str, seconds: float = 1.0) -> Problem:
+def retry_later(slug: str, detail: str, seconds: float = 1.0) -> Problem:
     after = max(1, math.ceil(seconds))
     return Problem(slug, detail, headers={"Retry-After": str(after)}, extra={"retry_after": after})
 

@@ -7,19 +7,22 @@ again when they run, and change nothing that is not theirs any more.
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from sqlalchemy.exc import SQLAlchemyError
 from starlette.concurrency import run_in_threadpool
 
+from fencepost._core.aio import run_to_completion
+from fencepost._core.background import BackgroundTask, FailureLog
 from fencepost.campus.domain import seats
 from fencepost.campus.domain.seats import Room, Rule, Seat
-from fencepost.campus.problems import Problem, database_away
-from fencepost.errors import FencepostError, Unavailable
+from fencepost.campus.logs import log
+from fencepost.campus.problems import Problem
+from fencepost.errors import FencepostError
 from fencepost.jobs import Backoff, Cancel, Snooze, outbox
 from fencepost.sql.transactions import transact
 
@@ -32,6 +35,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 HOLD: Final = 600.0
 _WAIT: Final = 2.0
+SWEEP_INTERVAL: Final = 3.0
+_SWEEP_BATCH: Final = 200
+# A job gets this long before the sweep steps in. It also covers the rounding of `until`.
+_SWEEP_GRACE: Final = timedelta(seconds=2)
 _FAR: Final = timedelta(days=3650)  # activities may be later than a queue can count
 
 
@@ -47,6 +54,7 @@ class Desk:
     def __init__(self, client: AsyncClient, engine: Engine, hold: float = HOLD) -> None:
         self._engine = engine
         self.holds = hold
+        self._unchecked: list[int] | None = None
         self.queue = client.jobs("desk", history=10_000)
         self.relay = outbox.AsyncRelay(client, engine, every=_WAIT)
         self.worker: AsyncWorker = self.queue.worker(concurrency=8, grace=1.0)
@@ -73,10 +81,7 @@ class Desk:
         return transact(self._engine, work, write=True)
 
     async def _ask(self, work: Callable[[Connection], T], *, write: bool = True) -> T:
-        try:
-            return await run_in_threadpool(transact, self._engine, work, write=write)
-        except Unavailable as error:
-            raise database_away(error) from error
+        return await run_in_threadpool(transact, self._engine, work, write=write)
 
     # -- seats
 
@@ -154,13 +159,13 @@ class Desk:
 
     def changed(self, connection: Connection, activity_id: int) -> None:
         """In the transaction that changes an activity or its reminders: the job that reminds moves along."""
-        due = seats.due(connection, activity_id)
+        due = seats.update_next_due(connection, activity_id)
         if due is not None:
             outbox.add(connection, self.remind.at(_soon(due)), activity_id)
 
     def removed(self, connection: Connection, activity_id: int) -> None:
         """In the transaction that deletes an activity, before it does."""
-        if seats.due(connection, activity_id) is not None:
+        if seats.update_next_due(connection, activity_id) is not None:
             # It runs at once, finds nothing, and ends as cancelled.
             outbox.add(connection, self.remind.after(seconds=0), activity_id)
 
@@ -172,22 +177,48 @@ class Desk:
             raise Cancel("the activity is gone, or nobody is to be reminded")
         return count
 
-    # -- its life
+    def sweep(self) -> float:
+        """Do the overdue work of lost jobs, and return the seconds until the next sweep.
+
+        The first sweeps also reschedule all upcoming reminders. That covers a database that was
+        upgraded or edited while campus was stopped.
+        """
+        before = datetime.now(UTC) - _SWEEP_GRACE
+        with self._engine.connect() as connection:
+            if self._unchecked is None:
+                self._unchecked = seats.upcoming(connection)
+            holds = seats.expired_holds(connection, before, _SWEEP_BATCH)
+            overdue = seats.overdue(connection, before, _SWEEP_BATCH)
+
+        def catch_up(activity_id: int, connection: Connection) -> None:
+            seats.remind(connection, activity_id)
+            self.changed(connection, activity_id)
+
+        if holds:
+            self._do(lambda connection: [seats.release(connection, *hold) for hold in holds])
+        for activity_id in {*overdue, *self._unchecked[:_SWEEP_BATCH]}:
+            self._do(partial(catch_up, activity_id))
+        del self._unchecked[:_SWEEP_BATCH]
+        return 0.1 if holds or overdue or self._unchecked else SWEEP_INTERVAL
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[None]:
-        """Release and remind while the block runs; what runs at its end ends, or is handed back."""
-        work = asyncio.create_task(self.worker.run(signals=False), name="campus-desk-work")
-        carry = asyncio.create_task(self.relay.run(), name="campus-desk-carry")
-        try:
-            yield
-        finally:
-            carry.cancel()  # wherever it is: the next one goes on from there
-            self.worker.stop()
-            await asyncio.wait((work,), timeout=_WAIT)
-            work.cancel()
-            with contextlib.suppress(FencepostError):
-                await asyncio.gather(work, carry, return_exceptions=True)
+        """Run the job worker, the outbox relay and the sweep while the block runs."""
+        worker = _background("worker", partial(self.worker.run, signals=False))
+        relay = _background("relay", self.relay.run)
+        sweep = _background("sweep", partial(run_to_completion, self.sweep))
+        async with relay, sweep:  # Both resume from SQL, so they can be cancelled at any point.
+            worker.start()
+            try:
+                yield
+            finally:
+                self.worker.stop()
+                await worker.stop(grace=_WAIT)
+
+
+def _background(name: str, step: Callable[[], Awaitable[float | None]]) -> BackgroundTask:
+    failures = FailureLog(f"reservation {name}", log, expected=(FencepostError, SQLAlchemyError))
+    return BackgroundTask(f"campus-{name}", step, failure_log=failures)
 
 
 def _soon(due: datetime) -> datetime:

@@ -172,6 +172,12 @@ def release(connection: Connection, activity_id: int, user: str, name: str) -> b
     return connection.execute(delete(seats).where(mine)).rowcount == 1
 
 
+def expired_holds(connection: Connection, before: datetime, limit: int) -> list[Any]:
+    """Return the activity id, user and hold id of holds that ended before a given time."""
+    query = select(seats.c.activity_id, seats.c.user_id, seats.c.hold).where(seats.c.until < before)
+    return list(connection.execute(query.order_by(seats.c.until).limit(limit)))
+
+
 def seats_of(connection: Connection, user: str) -> list[Any]:
     """What a user has a seat or a reminder for and has not begun long ago, the next first.
 
@@ -258,9 +264,28 @@ def _waiting(connection: Connection, activity_id: int) -> list[tuple[datetime, s
     return [(Rule(*rule).due(starts_at), user, starts_at) for user, *rule in rows]
 
 
-def due(connection: Connection, activity_id: int) -> datetime | None:
-    """When the next one is to be reminded of an activity; None if nobody is, or it is gone."""
-    return min((when for when, *_ in _waiting(connection, activity_id)), default=None)
+def update_next_due(connection: Connection, activity_id: int) -> datetime | None:
+    """Store and return the time of an activity's next reminder, or None if it has none."""
+    due = min((when for when, *_ in _waiting(connection, activity_id)), default=None)
+    connection.execute(
+        update(activities).where(activities.c.id == activity_id).values(remind_at=due)
+    )
+    return due
+
+
+def overdue(connection: Connection, before: datetime, limit: int) -> list[int]:
+    """Return the activities whose next reminder was due before a given time."""
+    query = select(activities.c.id).where(activities.c.remind_at < before)
+    return list(connection.scalars(query.order_by(activities.c.remind_at).limit(limit)))
+
+
+def upcoming(connection: Connection) -> list[int]:
+    """Return the activities that have reminders and did not start more than a day ago."""
+    query = select(activities.c.id).where(
+        activities.c.starts_at > datetime.now(UTC) - timedelta(days=1),
+        select(reminders).where(reminders.c.activity_id == activities.c.id).exists(),
+    )
+    return list(connection.scalars(query))
 
 
 def remind(connection: Connection, activity_id: int) -> tuple[int, datetime | None]:
@@ -279,7 +304,7 @@ def remind(connection: Connection, activity_id: int) -> tuple[int, datetime | No
     ]
     if rows:
         connection.execute(insert_ignoring(connection, notices), rows)
-    return len(rows), min((when for when, *_ in waiting if when > now), default=None)
+    return len(rows), update_next_due(connection, activity_id)
 
 
 def notices_of(connection: Connection, user: str, most: int) -> list[Any]:
