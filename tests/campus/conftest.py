@@ -28,12 +28,10 @@ def settings(tmp_path: Path, server_url: str, namespace: str) -> Settings:
     )
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
-def each_database(settings: Settings, request: pytest.FixtureRequest) -> Settings:
-    """The same on SQLite, and on PostgreSQL."""
-    if request.param == "postgres":
-        return replace(settings, database=request.getfixturevalue("postgres_url"))
-    return settings
+@pytest.fixture
+def each_database(settings: Settings, database_url: str) -> Settings:
+    """The settings once each for SQLite, PostgreSQL and MariaDB."""
+    return replace(settings, database=database_url)
 
 
 @pytest.fixture

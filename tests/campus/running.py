@@ -12,7 +12,7 @@ import sys
 import time
 from contextlib import asynccontextmanager, closing
 from html.parser import HTMLParser
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import httpx
 
@@ -41,6 +41,11 @@ async def open_app(settings: Settings) -> AsyncIterator[httpx.AsyncClient]:
     ):
         client.app = app  # type: ignore[attr-defined]
         yield client
+
+
+def campus(api: httpx.AsyncClient) -> Any:
+    """Return the service behind a client from ``open_app``."""
+    return api.app.state.campus
 
 
 async def eventually(check: Callable[[], Awaitable[bool]]) -> None:

@@ -15,7 +15,7 @@ import pytest
 from sqlalchemy import create_engine, select, update
 from sqlalchemy.exc import OperationalError
 
-from campus.running import BASE, eventually, in_sql, open_app
+from campus.running import BASE, campus, eventually, in_sql, open_app
 from fencepost.campus.domain.tables import activities, activities_likes
 from fencepost.campus.settings import Settings
 from fencepost.campus.web.middleware import BODY_MAX
@@ -44,10 +44,6 @@ class Broken:
             raise self._error
 
         return fail
-
-
-def campus(api: httpx.AsyncClient) -> Any:
-    return api.app.state.campus  # type: ignore[attr-defined]
 
 
 def check_problem(answer: httpx.Response, status: int, slug: str) -> dict[str, Any]:
@@ -621,10 +617,10 @@ async def test_two_services_on_one_server_and_database_behave_as_one(
         assert len((await api.get("/api/activities?limit=100")).json()["items"]) == 13
 
 
-async def test_several_services_start_at_once_on_postgresql(
-    settings: Settings, postgres_url: str
+async def test_several_services_start_at_once_on_each_database(
+    settings: Settings, database_url: str
 ) -> None:
-    settings = replace(settings, database=postgres_url)
+    settings = replace(settings, database=database_url)
     async with AsyncExitStack() as stack:
         opening = [stack.enter_async_context(open_app(settings)) for _ in range(4)]
         one, two, *_ = await asyncio.gather(*opening)
@@ -639,7 +635,7 @@ async def test_several_services_start_at_once_on_postgresql(
         assert (shown["liked"], shown["like_count"]) == (False, 1)
         assert shown["starts_at"] == "2026-03-01T17:30:00Z"
         check_problem(await two.put("/api/activities/4711/likes/ada"), 404, "not-found")
-    engine = create_engine(postgres_url)
+    engine = create_engine(database_url)
     with engine.connect() as connection:
         rows = connection.execute(select(activities_likes.c.user_id)).scalars().all()
         counts = select(activities.c.like_count).where(activities.c.id == item)
@@ -698,7 +694,9 @@ async def test_a_like_that_fails_says_what_is_safe(
 
 
 async def test_a_database_that_is_gone_is_503(api: httpx.AsyncClient) -> None:
-    campus(api).activities.table = Broken(OperationalError("SELECT secret", {}, Exception("gone")))
+    campus(api).engine = campus(api).activities.table = Broken(
+        OperationalError("SELECT secret", {}, Exception("gone"))
+    )
     for answer in (await api.get("/api/activities"), await api.get("/healthz")):
         check_problem(answer, 503, "database-unavailable")
         assert "secret" not in answer.text

@@ -15,7 +15,7 @@ import pytest
 import uvicorn
 from sqlalchemy import event, update
 
-from campus.running import BASE, Forms, eventually, open_app
+from campus.running import BASE, Forms, campus, eventually, open_app
 from fencepost.campus.app import create_app
 from fencepost.campus.domain.catalogue import Catalogue
 from fencepost.campus.domain.tables import activities
@@ -37,10 +37,6 @@ WHOLE = {
 }
 BROWSERS = 50
 SOON = 60.0
-
-
-def campus(api: httpx.AsyncClient) -> Any:
-    return api.app.state.campus  # type: ignore[attr-defined]
 
 
 def patient(catalogue: Catalogue) -> None:

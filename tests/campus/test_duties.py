@@ -16,6 +16,7 @@ import pytest
 from sqlalchemy import insert, select
 
 from campus.running import Serve, eventually, open_app
+from campus.running import campus as campus_of
 from fencepost._core.aio import run_to_completion
 from fencepost.campus.domain import periodic as duties
 from fencepost.campus.domain.periodic import Duty
@@ -28,8 +29,6 @@ from support.until import until
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
-
-    import httpx
 
     from fencepost.campus.service import Campus
     from fencepost.campus.settings import Settings
@@ -46,13 +45,8 @@ def figures(text: str, name: str) -> dict[str, float]:
 
 
 def rows(campus: Campus) -> list[Any]:
-    with campus.activities.table.engine.connect() as connection:
+    with campus.engine.connect() as connection:
         return list(connection.execute(select(runs).order_by(runs.c.period)).mappings())
-
-
-def campus_of(api: httpx.AsyncClient) -> Campus:
-    found: Campus = api.app.state.campus  # type: ignore[attr-defined]
-    return found
 
 
 class Term:
@@ -84,7 +78,7 @@ async def test_a_digest_tells_what_happened_in_its_period(settings: Settings) ->
         await api.delete("/api/activities/3/likes/eve")
         assert await campus.likes.drain(60) == 0
         now = datetime.now(UTC)
-        with campus.activities.table.engine.connect() as connection:
+        with campus.engine.connect() as connection:
             made = duties.digest(connection, now - timedelta(hours=1), now + timedelta(hours=1))
             past = duties.digest(connection, now - timedelta(hours=2), now - timedelta(hours=1))
     most = [{"id": 2, "likes": 3}, {"id": 1, "likes": 2}]
@@ -121,12 +115,12 @@ async def test_what_was_done_long_ago_is_forgotten(settings: Settings) -> None:
         campus = campus_of(api)
         work, duty = campus.duties, campus.duties.duties[0]
         now = datetime.now(UTC)
-        with campus.activities.table.engine.begin() as connection:
+        with campus.engine.begin() as connection:
             for days in (300, 800):
                 aged = {"key": f"{days} days", "at": now - timedelta(days=days)}
                 connection.execute(insert(guards.done).values(aged))
         assert await work._run(Term(1, "a"), duty, duty.last(now))  # type: ignore[arg-type]
-        with campus.activities.table.engine.connect() as connection:
+        with campus.engine.connect() as connection:
             keys = set(connection.scalars(select(guards.done.c.key)))
     assert "300 days" in keys
     assert "800 days" not in keys
@@ -152,14 +146,11 @@ async def test_a_run_that_fails_is_told_and_tried_again(
     async with open_app(settings) as api:
         campus = campus_of(api)
         work, duty = campus.duties, campus.duties.duties[0]
-        period, keep = duty.last(datetime.now(UTC)), work._keep
+        period = duty.last(datetime.now(UTC))
         with closing(sqlite3.connect(settings.sqlite_path, isolation_level=None)) as other:
-            other.execute("DROP TABLE fencepost_gate")
+            other.execute("ALTER TABLE fencepost_gate RENAME TO hidden")
             assert not await work._run(Term(5, "me"), duty, period)  # type: ignore[arg-type]
-        from fencepost.sql import guards
-
-        await asyncio.to_thread(guards.create_tables, campus.activities.table.engine)
-        assert work._keep == keep
+            other.execute("ALTER TABLE hidden RENAME TO fencepost_gate")
         assert await work._run(Term(5, "me"), duty, period)  # type: ignore[arg-type]
         assert len(rows(campus)) == 1
         counted = figures((await api.get("/metrics")).text, "campus_duty_runs_total")

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 import httpx
 import pytest
 
-from campus.running import BASE, Forms, heart, open_app
-from campus.test_api import Broken, campus, flushed
+from campus.running import BASE, Forms, campus, heart, open_app
+from campus.test_api import Broken, flushed
 from fencepost.campus.web import render as html
 from fencepost.campus.web.render import STATIC
 from fencepost.errors import OutcomeUnknown, Unavailable

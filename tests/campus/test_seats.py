@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from sqlalchemy import func, select
 
-from campus.running import Forms, eventually, open_app
+from campus.running import Forms, campus, eventually, open_app
 from fencepost.campus.domain import seats as module
 from fencepost.campus.domain.seats import Rule
 from fencepost.campus.domain.tables import notices, seats
@@ -28,10 +28,6 @@ TOMORROW = datetime.now(UTC).replace(microsecond=0) + timedelta(days=1)
 _MARCH = datetime(TOMORROW.year + 1, 3, 8, 18, tzinfo=UTC)
 SPRING = _MARCH + timedelta(days=6 - _MARCH.weekday())
 """Next year's second Sunday of March, on which New York's clock changes."""
-
-
-def campus(api: httpx.AsyncClient) -> Any:
-    return api.app.state.campus  # type: ignore[attr-defined]
 
 
 def rows(api: httpx.AsyncClient, table: Any) -> list[Any]:

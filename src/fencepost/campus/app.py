@@ -11,7 +11,7 @@ from starlette.staticfiles import StaticFiles
 
 from fencepost.campus.api.activities import OPERATIONS
 from fencepost.campus.pages import board as pages
-from fencepost.campus.service import open_campus
+from fencepost.campus.startup import open_campus
 from fencepost.campus.web.middleware import RequestMiddleware
 from fencepost.campus.web.operations import routes
 from fencepost.campus.web.render import STATIC

@@ -6,8 +6,8 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
+from fencepost.campus.connections import open_client, open_likes, open_store
 from fencepost.campus.domain.tables import open_engine
-from fencepost.campus.service import open_client, open_likes, open_store
 from fencepost.errors import Refused
 
 if TYPE_CHECKING:

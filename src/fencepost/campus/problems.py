@@ -62,6 +62,7 @@ KINDS: Final = {
     "invalid-input": Kind(
         422, "Some input does not fit", "Mend the fields that are named; nothing was changed."
     ),
+    "too-many-attempts": Kind(429, "Too many failed attempts", "Wait a minute, then try again."),
     "internal": Kind(
         500, "Something went wrong on our side", "Try again later; the log has more under the id."
     ),

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 from itsdangerous import BadData, URLSafeTimedSerializer
 
 from fencepost.campus.problems import Problem
+from fencepost.campus.throttle import Throttle
 from fencepost.errors import Refused
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from starlette.datastructures import Headers
     from starlette.requests import HTTPConnection
     from starlette.responses import Response
 
@@ -54,6 +54,8 @@ class Sessions:
     def __init__(self, secret: str, token: str | None = None) -> None:
         self._secret = secret.encode()
         self._token = token
+        self._sign_ins = Throttle("sign-in")
+        self._api_calls = Throttle("API authentication")
         self._signer = URLSafeTimedSerializer(secret, salt="campus.session")
 
     def read(self, request: HTTPConnection) -> Session:
@@ -94,22 +96,29 @@ class Sessions:
                 "forbidden", "The form is too old, or it was not made here. Nothing was changed."
             )
 
-    def proof(self, token: str) -> str | None:
+    def proof(self, request: HTTPConnection, token: str) -> str | None:
         """What a session keeps of the right access token; None for a wrong one."""
         if self._token is None:
             return ""
-        return self._mac("token", self._token) if same(token, self._token) else None
+        self._sign_ins.check(request)
+        if same(token, self._token):
+            return self._mac("token", self._token)
+        self._sign_ins.record_failure(request)
+        return None
 
     def trusted(self, session: Session) -> bool:
         """Whether the visitor may see pages; a changed access token ends old sessions."""
         return self._token is None or same(session.proof, self._mac("token", self._token))
 
-    def check_bearer(self, headers: Headers) -> None:
+    def check_bearer(self, request: HTTPConnection) -> None:
         """Raises Problem (401) unless the request carries the access token."""
         if self._token is None:
             return
-        scheme, _, given = headers.get("authorization", "").partition(" ")
+        self._api_calls.check(request)
+        scheme, _, given = request.headers.get("authorization", "").partition(" ")
         if scheme.lower() != "bearer" or not same(given.strip(), self._token):
+            if given:
+                self._api_calls.record_failure(request, given)
             raise Problem(
                 "unauthorized",
                 "The access token is missing or wrong.",

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from starlette.responses import Response
 
+from fencepost.campus import health
 from fencepost.campus.api import seats as seating
 from fencepost.campus.problems import Problem
 from fencepost.campus.web import hot
@@ -145,7 +146,7 @@ async def list_liked(request: Request) -> Response:
 
 
 async def healthz(request: Request) -> Response:
-    checks = await _campus(request).health()
+    checks = await health.check(_campus(request))
     if all(state == "ok" for state in checks.values()):
         return JsonResponse({"status": "ok", **checks, **_campus(request).duties.shown()})
     slug = "unavailable" if checks["database"] == "ok" else "database-unavailable"
@@ -154,7 +155,8 @@ async def healthz(request: Request) -> Response:
 
 
 async def prometheus(request: Request) -> Response:
-    text = await _campus(request).measure()
+    await health.update_gauges(_campus(request))
+    text = _campus(request).metrics.text()
     return Response(text, headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
 
 

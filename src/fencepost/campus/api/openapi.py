@@ -195,6 +195,7 @@ _ALWAYS: Final = (
     "forbidden",
     "method-not-allowed",
     "body-too-large",
+    "too-many-attempts",
     "internal",
 )
 

@@ -6,12 +6,13 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import delete, insert, select, text, update
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy import delete, insert, select, update
 
 from fencepost.campus.domain import seats
 from fencepost.campus.domain.tables import activities, once
 from fencepost.sql import guards
+from fencepost.sql.dialects import insert_if_absent
+from fencepost.sql.transactions import transact
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -54,11 +55,6 @@ class Activities:
         self.removed: Callable[[Connection, int], None] = lambda connection, activity_id: None
         """Called in the transaction that deletes an activity, before it does."""
 
-    @property
-    def engine(self) -> Engine:
-        """Where the table is, for what shares its transactions."""
-        return self._engine
-
     def add(self, new: NewActivity, request: str = "") -> Activity:
         """Insert one; returns it with its id.
 
@@ -68,7 +64,8 @@ class Activities:
                 while that is there.
         """
         created, key = datetime.now(UTC).replace(microsecond=0), f"campus:activity:{request}"
-        with self._engine.begin() as connection:
+
+        def work(connection: Connection) -> Activity:
             if request and not (made := guards.once(connection, key)):
                 mine = select(*_COLUMNS).where(activities.c.id == int(made.result or 0))
                 if (row := connection.execute(mine).mappings().one_or_none()) is not None:
@@ -81,7 +78,9 @@ class Activities:
                 raise LookupError("the database gave no id for the new activity")
             if request:
                 guards.keep_result(connection, key, str(new_id))
-        return Activity(**vars(new), id=int(new_id), created_at=created)
+            return Activity(**vars(new), id=int(new_id), created_at=created)
+
+        return transact(self._engine, work, write=True)
 
     def get(self, activity_id: int) -> Activity | None:
         """One activity, or None."""
@@ -113,27 +112,28 @@ class Activities:
             Problem: More people have a seat than would fit (422).
         """
         mine = activities.c.id == activity_id
-        with self._engine.begin() as connection:
+
+        def work(connection: Connection) -> Activity | None:
             # the change first: it locks the row, so what is read is what is committed
             connection.execute(update(activities).where(mine).values(**changes))
             if "capacity" in changes:
                 seats.fit(connection, activity_id)
             self.changed(connection, activity_id)
             row = connection.execute(select(*_COLUMNS).where(mine)).mappings().one_or_none()
-        return None if row is None else Activity(**row)
+            return None if row is None else Activity(**row)
+
+        return transact(self._engine, work, write=True)
 
     def remove(self, activity_id: int) -> bool:
         """Delete one; whether it was there. Its likes go with it, by the foreign key."""
-        with self._engine.begin() as connection:
+
+        def work(connection: Connection) -> bool:
             # the activity first, as a flusher locks them: the other way round the two could deadlock
             self.removed(connection, activity_id)
             query = delete(activities).where(activities.c.id == activity_id)
             return connection.execute(query).rowcount > 0
 
-    def ping(self) -> None:
-        """Raise if the database does not answer."""
-        with self._engine.connect() as connection:
-            connection.execute(text("SELECT 1"))
+        return transact(self._engine, work, write=True)
 
     def add_once(self, name: str, new: Iterable[NewActivity]) -> bool:
         """Insert these, once in the life of the database; returns whether this call did it.
@@ -143,10 +143,14 @@ class Activities:
         """
         created = datetime.now(UTC).replace(microsecond=0)
         rows = [{**vars(each), "created_at": created} for each in new]
-        try:
-            with self._engine.begin() as connection:
-                connection.execute(insert(once).values(name=name))
+        with self._engine.connect() as connection:  # Most starts need no write lock.
+            if connection.scalar(select(once).where(once.c.name == name)):
+                return False
+
+        def work(connection: Connection) -> bool:
+            first = insert_if_absent(connection, once, {"name": name})
+            if first:
                 connection.execute(insert(activities), rows)
-        except IntegrityError:
-            return False
-        return True
+            return first
+
+        return transact(self._engine, work, write=True)

@@ -15,7 +15,7 @@ from starlette.concurrency import run_in_threadpool
 from fencepost.cache import Loaded
 from fencepost.campus.domain.activities import Activity
 from fencepost.campus.logs import log
-from fencepost.errors import UnknownItem
+from fencepost.errors import FencepostError, OutcomeUnknown, UnknownItem
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -98,7 +98,17 @@ class Catalogue:
 
     async def add(self, new: NewActivity, request: str = "") -> Activity:
         """Insert one, as ``Activities.add`` does; ``announce`` it then."""
-        return await run_in_threadpool(self.table.add, new, request)
+        try:
+            return await run_in_threadpool(self.table.add, new, request)
+        except OutcomeUnknown:
+            await self._invalidate_board()
+            raise
+
+    async def _invalidate_board(self) -> None:
+        try:
+            await self.board.invalidate_tags(_BOARD)
+        except FencepostError as error:
+            log.warning("the board may be stale for %g s: %s", BOARD_TTL, error)
 
     async def announce(self, activity_id: int) -> None:
         """Make it known that an activity exists now.
@@ -136,9 +146,5 @@ class Catalogue:
         Raises:
             FencepostError: It may be half done; calling again is harmless.
         """
-
-        async def save() -> None:
-            await remove()
-
-        await self.details.write_around(str(activity_id), save)
-        await self.board.invalidate_tags(_BOARD)
+        await self.details.write_around(str(activity_id), remove)
+        await self._invalidate_board()

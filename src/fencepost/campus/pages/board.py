@@ -32,6 +32,7 @@ from fencepost.campus.web.request import (
     see,
 )
 from fencepost.errors import FencepostError
+from fencepost.likes import LikeStatus
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -147,14 +148,14 @@ async def like(request: Request) -> Response:
     if form.get("liked") not in ("0", "1"):
         raise Problem("invalid-input", "liked: must be 0 or 1.")
     try:
-        await visit.campus.like(activity_id, visit.name, liked=form["liked"] == "1")
+        result = await visit.campus.like(activity_id, visit.name, liked=form["liked"] == "1")
     except FencepostError as error:
         if not html.is_htmx(request):
             raise
         return await _failed_like(visit, activity_id, to_problem(error))
     if not html.is_htmx(request):
         return see(request, spot=spot, anchor=f"activity-{activity_id}")
-    status = (await visit.campus.statuses([activity_id], visit.name)).get(activity_id)
+    status = LikeStatus(result.liked, result.count)
     activity = await visit.campus.activities.get(activity_id)
     if activity is None:
         raise Problem("not-found", "There is no such activity.")
@@ -198,7 +199,7 @@ async def sign_in(request: Request) -> Response:
     spot = Spot.read(form)
     proof: str | None = visit.session.proof
     if not sessions.trusted(visit.session):
-        proof = sessions.proof(form.get("token", ""))
+        proof = sessions.proof(request, form.get("token", ""))
     wanted = unicodedata.normalize("NFC", " ".join(form.get("name", "").split()))
     errors: dict[str, str] = {}
     if proof is None:

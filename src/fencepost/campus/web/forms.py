@@ -13,7 +13,7 @@ import msgspec
 from fencepost._core.keys import bounded
 from fencepost.campus.domain.activities import ID_MAX, NewActivity
 from fencepost.campus.domain.tables import TEXT_MAX, USER_MAX
-from fencepost.campus.problems import Problem, invalid
+from fencepost.campus.problems import Problem, from_database, invalid
 from fencepost.errors import Refused
 from fencepost.likes import DURABILITIES, Durability
 
@@ -30,7 +30,7 @@ _FIRST, _LAST = datetime(2000, 1, 1, tzinfo=UTC), datetime(2200, 1, 1, tzinfo=UT
 FIELDS = ("title", "place", "starts_at", "capacity")
 _DIGITS = re.compile(r"[0-9]{1,19}")
 _PLAIN_NAME = re.compile(rf"\w[\w.@+-]{{0,{USER_MAX - 1}}}", re.ASCII)  # Passes every other check.
-_HIDDEN = {"Cc", "Cs", "Zl", "Zp", "Cn", "Co"}
+_HIDDEN = {"Cc", "Cs", "Zl", "Zp"}  # Unassigned code points are allowed: new emoji look like that.
 _OVERRIDES = frozenset("\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069")
 
 
@@ -206,6 +206,8 @@ async def at_cursor(page: Awaitable[T]) -> T:
     try:
         return await page
     except Refused as error:
+        if from_database(error):
+            raise
         raise invalid({"after": "must be the next that the page before gave"}) from error
 
 
@@ -214,7 +216,8 @@ def _hidden(value: str) -> str:
     if value.isprintable():
         return ""
     for char in value:
-        if char in _OVERRIDES or unicodedata.category(char) in _HIDDEN:
+        noncharacter = ord(char) & 0xFFFE == 0xFFFE or "\ufdd0" <= char <= "\ufdef"
+        if noncharacter or char in _OVERRIDES or unicodedata.category(char) in _HIDDEN:
             return f"U+{ord(char):04X}"
     return ""
 

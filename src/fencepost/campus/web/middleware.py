@@ -71,7 +71,7 @@ class RequestMiddleware:
             if scope["method"] not in _SAFE_METHODS:
                 _check_origin(headers)
             if campus.settings.token and scope["path"].startswith(_PROTECTED_PATHS):
-                campus.sessions.check_bearer(Request(scope).headers)
+                campus.sessions.check_bearer(Request(scope))
             await self._app(scope, _limit_body(headers, receive), send_with_headers)
         except ClientDisconnect:
             pass

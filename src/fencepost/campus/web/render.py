@@ -88,7 +88,7 @@ def is_htmx(request: Request) -> bool:
 
 def answer(request: Request, problem: Problem) -> Response:
     """A problem as its reader wants it: JSON, a page, or a notice in the page that is open."""
-    path = request.url.path
+    path = request.scope["path"]
     wants_page = "text/html" in request.headers.get("accept", "")
     if path.startswith(_DATA_PATHS) or not (wants_page or is_htmx(request)):
         return problem.response()

@@ -1,0 +1,41 @@
+"""Opens the client and the like cache in the same way for the service and for CLI commands."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from fencepost import AsyncClient
+from fencepost.campus.domain.catalogue import MISSING_TTL
+from fencepost.campus.domain.tables import activities, activities_likes
+from fencepost.likes import AsyncLikes, LikeOptions, SqlLikes
+
+if TYPE_CHECKING:
+    from sqlalchemy import Engine
+
+    from fencepost.campus.settings import Settings
+
+_FSYNC_TIMEOUT: Final = 4.0
+
+
+def open_client(settings: Settings) -> AsyncClient:
+    """Return a Redis client, which connects on first use."""
+    namespace, budget = settings.namespace, settings.budget
+    if settings.url is None:
+        return AsyncClient.embedded(settings.server_dir, namespace=namespace, budget=budget)
+    return AsyncClient.from_url(settings.url, namespace=namespace, budget=budget)
+
+
+def open_store(engine: Engine) -> SqlLikes:
+    """Return the SQL store for likes of activities."""
+    return SqlLikes(
+        engine, item=activities.c.id, count=activities.c.like_count, likes=activities_likes
+    )
+
+
+def open_likes(client: AsyncClient, store: SqlLikes, *, embedded: bool = False) -> AsyncLikes:
+    """Return the like cache of activities. All processes must use the same options."""
+    options = LikeOptions(missing_ttl=MISSING_TTL, hints=True)
+    if embedded:  # This server has no replicas, so "replicated" means synced to its disk.
+        options = replace(options, replicas=0, replicated="aof", replicated_wait=_FSYNC_TIMEOUT)
+    return client.likes("activities", store=store, options=options)

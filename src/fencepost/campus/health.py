@@ -1,0 +1,86 @@
+"""The probes behind ``/healthz`` and ``/metrics``. Each gives up after ``PROBE_TIMEOUT``."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+import anyio.to_thread
+from sqlalchemy import false, select
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+
+from fencepost.campus.domain import tables
+from fencepost.campus.logs import log
+from fencepost.errors import FencepostError
+from fencepost.sql import fence, guards
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
+    from sqlalchemy import Engine
+
+    from fencepost.campus.service import Campus
+
+PROBE_TIMEOUT: Final = 1.0
+SCHEMAS: Final = (tables.SCHEMA, fence.SCHEMA, guards.SCHEMA)
+
+
+async def check(campus: Campus) -> dict[str, str]:
+    """Return ``ok`` or a description of the failure, for ``database`` and for ``likes``."""
+    # A thread that hangs is abandoned, so that the response still arrives in time.
+    schema = anyio.to_thread.run_sync(_check_schema, campus.engine, abandon_on_cancel=True)
+    database, redis = await asyncio.gather(
+        _probe("database", schema), _probe("Redis", _ping(campus))
+    )
+    campus.metrics.redis_up.set(redis == "ok")
+    return {"database": database, "likes": redis}
+
+
+async def _probe(name: str, result: Awaitable[str]) -> str:
+    try:
+        async with asyncio.timeout(PROBE_TIMEOUT):
+            return await result
+    except TimeoutError:
+        return f"no response within {PROBE_TIMEOUT:g} s"
+    except (FencepostError, SQLAlchemyError) as error:
+        log.warning("the %s health check failed: %s", name, error)
+        return "unreachable"
+
+
+async def _ping(campus: Campus) -> str:
+    await campus.client.command("PING")
+    campus.redis_responded()
+    return "ok"
+
+
+def _check_schema(engine: Engine) -> str:
+    with engine.connect() as connection:
+        try:
+            for schema in SCHEMAS:
+                if connection.scalar(select(schema.version_table)) != schema.revisions[-1]:
+                    return f"the {schema.name} tables belong to another version of fencepost"
+                for table in schema.tables:  # This names every column and reads no rows.
+                    connection.execute(select(table).where(false())).all()
+        except DBAPIError as error:
+            log.warning("the database schema is unusable: %s", error.orig)
+            return "the schema is unusable"
+    return "ok"
+
+
+async def update_gauges(campus: Campus) -> None:
+    """Read the journal's backlog and the job queue into their gauges, if Redis responds."""
+    metrics = campus.metrics
+    try:
+        async with asyncio.timeout(PROBE_TIMEOUT):
+            backlog = await campus.likes.backlog()
+            jobs = await campus.desk.queue.count()
+    except (FencepostError, TimeoutError):
+        metrics.redis_up.set(0)
+        return
+    metrics.redis_up.set(1)
+    metrics.backlog_items.set(backlog.items)
+    metrics.backlog_changes.set(backlog.changes)
+    metrics.backlog_seconds.set(backlog.oldest)
+    metrics.queue_late.set(jobs.late)
+    for state in ("ready", "due", "overdue", "running", "dead"):
+        metrics.queue.labels(state).set(getattr(jobs, state))
