@@ -157,7 +157,7 @@ async def test_an_activity_is_changed_with_forms_alone(page: httpx.AsyncClient) 
     for _ in range(2):  # twice is as good as once
         done = await page.post("/activities/12/edit", data=form | {"place": "<Roof> & sky"})
         assert (done.status_code, done.url.path, done.url.fragment) == (200, "/", "activity-12")
-        assert "The activity is as you put it." in done.text
+        assert "Your changes were saved." in done.text
         assert "&lt;Roof&gt; &amp; sky" in done.text
     after = (await page.get("/api/activities/12")).json()
     # what the form does not show (seconds) stays as it was
@@ -200,12 +200,11 @@ async def test_nobody_else_changes_it_for_you(page: httpx.AsyncClient) -> None:
     before = (await page.get("/api/activities/12")).json()
     nobody = await page.get("/activities/12/edit")
     assert nobody.url.fragment == "sign-in"
-    assert "change what has to be otherwise" in nobody.text
+    assert "Sign in to edit" in nobody.text
     csrf = Forms(nobody.text).forms["/sign-in"]["csrf"]
     typed = {"title": "x", "place": "y", "starts_at": "2026-03-02T20:15", "capacity": "3"}
     assert (
-        "Choose a name first"
-        in (await page.post("/activities/12/edit", data=typed | {"csrf": csrf})).text
+        "Sign in to" in (await page.post("/activities/12/edit", data=typed | {"csrf": csrf})).text
     )
     await sign_in(page)
     form = Forms((await page.get("/activities/12/edit")).text).forms["/activities/12/edit"] | typed
@@ -464,7 +463,7 @@ async def test_without_its_server_all_is_shown_and_nothing_is_changed(tmp_path: 
             assert answer.json()["type"] == "/problems/unavailable"
             assert "not changed right now" in answer.json()["detail"]
             board = (await api.get("/", headers={"Accept": "text/html"})).text
-            assert "Hearts and counts can’t be shown right now" in board
+            assert "Likes can’t be shown right now" in board
             assert "Dumplings from scratch" in board
             server.restart()
 

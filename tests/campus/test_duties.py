@@ -18,8 +18,8 @@ from sqlalchemy import insert, select
 from campus.running import Serve, eventually, open_app
 from campus.running import campus as campus_of
 from fencepost._core.aio import run_to_completion
-from fencepost.campus.domain import periodic as duties
-from fencepost.campus.domain.periodic import Duty
+from fencepost.campus.domain import periodic
+from fencepost.campus.domain.periodic import PeriodicTask
 from fencepost.campus.domain.tables import runs
 from fencepost.errors import FenceRefused
 from fencepost.sql import guards
@@ -64,10 +64,14 @@ class Term:
 
 
 def test_periods_end_at_multiples_of_their_length() -> None:
-    day = Duty("d", 86_400, duties.digest)
+    day = PeriodicTask("d", 86_400, periodic.digest)
     night = datetime(2026, 3, 29, tzinfo=UTC)
-    assert day.last(night) == day.last(night + timedelta(hours=23)) == night - timedelta(days=1)
-    assert day.pause(night + timedelta(hours=23)) == 3600
+    assert (
+        day.last_period(night)
+        == day.last_period(night + timedelta(hours=23))
+        == night - timedelta(days=1)
+    )
+    assert day.remaining(night + timedelta(hours=23)) == 3600
 
 
 async def test_a_digest_tells_what_happened_in_its_period(settings: Settings) -> None:
@@ -79,8 +83,8 @@ async def test_a_digest_tells_what_happened_in_its_period(settings: Settings) ->
         assert await campus.likes.drain(60) == 0
         now = datetime.now(UTC)
         with campus.engine.connect() as connection:
-            made = duties.digest(connection, now - timedelta(hours=1), now + timedelta(hours=1))
-            past = duties.digest(connection, now - timedelta(hours=2), now - timedelta(hours=1))
+            made = periodic.digest(connection, now - timedelta(hours=1), now + timedelta(hours=1))
+            past = periodic.digest(connection, now - timedelta(hours=2), now - timedelta(hours=1))
     most = [{"id": 2, "likes": 3}, {"id": 1, "likes": 2}]
     assert made == {"likes": 5, "activities": 12, "most_liked": most}
     assert past == {"likes": 0, "activities": 0, "most_liked": []}
@@ -90,8 +94,8 @@ async def test_each_period_is_done_once_and_who_comes_late_is_refused(settings: 
     """The gate, and the key of the period, in one transaction."""
     async with open_app(settings) as api:
         campus = campus_of(api)
-        work, duty = campus.duties, campus.duties.duties[0]
-        first, second = (duty.last(datetime.now(UTC)) + timedelta(seconds=n) for n in (0, 1))
+        work, duty = campus.periodic, campus.periodic.tasks[0]
+        first, second = (duty.last_period(datetime.now(UTC)) + timedelta(seconds=n) for n in (0, 1))
         old, newer = Term(5, "old"), Term(6, "newer")
         assert await work._run(old, duty, first)  # type: ignore[arg-type]
         assert await work._run(newer, duty, first)  # type: ignore[arg-type]  # done before
@@ -113,13 +117,13 @@ async def test_what_was_done_long_ago_is_forgotten(settings: Settings) -> None:
     """Keys of idempotency, one a run and one an activity that was made: they do not pile up for ever."""
     async with open_app(settings) as api:
         campus = campus_of(api)
-        work, duty = campus.duties, campus.duties.duties[0]
+        work, duty = campus.periodic, campus.periodic.tasks[0]
         now = datetime.now(UTC)
         with campus.engine.begin() as connection:
             for days in (300, 800):
                 aged = {"key": f"{days} days", "at": now - timedelta(days=days)}
                 connection.execute(insert(guards.done).values(aged))
-        assert await work._run(Term(1, "a"), duty, duty.last(now))  # type: ignore[arg-type]
+        assert await work._run(Term(1, "a"), duty, duty.last_period(now))  # type: ignore[arg-type]
         with campus.engine.connect() as connection:
             keys = set(connection.scalars(select(guards.done.c.key)))
     assert "300 days" in keys
@@ -130,11 +134,11 @@ async def test_without_the_gate_who_comes_late_writes(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The control."""
-    monkeypatch.setattr(duties, "pass_gate", lambda *args: None)
+    monkeypatch.setattr(periodic, "pass_gate", lambda *args: None)
     async with open_app(settings) as api:
         campus = campus_of(api)
-        work, duty = campus.duties, campus.duties.duties[0]
-        first, second = (duty.last(datetime.now(UTC)) + timedelta(seconds=n) for n in (0, 1))
+        work, duty = campus.periodic, campus.periodic.tasks[0]
+        first, second = (duty.last_period(datetime.now(UTC)) + timedelta(seconds=n) for n in (0, 1))
         assert await work._run(Term(6, "newer"), duty, first)  # type: ignore[arg-type]
         assert await work._run(Term(5, "old"), duty, second)  # type: ignore[arg-type]
         assert [row["fence"] for row in rows(campus)] == [6, 5]
@@ -145,8 +149,8 @@ async def test_a_run_that_fails_is_told_and_tried_again(
 ) -> None:
     async with open_app(settings) as api:
         campus = campus_of(api)
-        work, duty = campus.duties, campus.duties.duties[0]
-        period = duty.last(datetime.now(UTC))
+        work, duty = campus.periodic, campus.periodic.tasks[0]
+        period = duty.last_period(datetime.now(UTC))
         with closing(sqlite3.connect(settings.sqlite_path, isolation_level=None)) as other:
             other.execute("ALTER TABLE fencepost_gate RENAME TO hidden")
             assert not await work._run(Term(5, "me"), duty, period)  # type: ignore[arg-type]

@@ -95,7 +95,7 @@ async def test_a_viral_activity_is_told_within_two_merges_and_stays_right(
                 assert first["writes"] > 0 < first["reads"]
                 page = (await client.get("/hot")).text
                 assert f"Likes of {listed[0]['title']}" in page
-                assert "likes go together" in page
+                assert "likes are batched" in page
                 figures = (await client.get("/metrics")).text
                 name = f'key="likes:activities:{items[0]}"'
                 assert f'fencepost_hot_calls{{{name},kind="write"}}' in figures

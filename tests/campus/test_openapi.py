@@ -48,12 +48,16 @@ NAMES = {
 }
 
 
-def misfits(value: Any, schema: dict[str, Any], where: str = "it") -> Iterator[str]:
+def violations(value: Any, schema: dict[str, Any], where: str = "it") -> Iterator[str]:
     """What of a value does not fit a schema; knows the words that our schemas use."""
     if "$ref" in schema:
         name = schema["$ref"].removeprefix("#/components/schemas/")
         schema = document()["components"]["schemas"][name]
-    types = schema["type"] if isinstance(schema["type"], list) else [schema["type"]]
+    if "anyOf" in schema:
+        if all(list(violations(value, variant)) for variant in schema["anyOf"]):
+            yield f"{where} is {value!r}"
+        return
+    types = [schema.get("type", "string")]  # Enums have no type, and all of ours are strings.
     if type(value) not in [NAMES[name] for name in types]:
         yield f"{where} is {value!r}, not {types}"
         return
@@ -63,12 +67,12 @@ def misfits(value: Any, schema: dict[str, Any], where: str = "it") -> Iterator[s
             yield from (f"{where} lacks {name}" for name in schema["required"] if name not in value)
             for name, inner in value.items():
                 if name in known:
-                    yield from misfits(inner, known[name], f"{where}.{name}")
+                    yield from violations(inner, known[name], f"{where}.{name}")
                 elif not schema.get("additionalProperties", True):
                     yield f"{where} has {name}"
         case list():
             for number, inner in enumerate(value):
-                yield from misfits(inner, schema["items"], f"{where}[{number}]")
+                yield from violations(inner, schema["items"], f"{where}[{number}]")
         case bool() | None:
             pass
         case int():
@@ -141,17 +145,17 @@ def test_examples_fit_their_schemas() -> None:
     found = list(examples())
     assert len(found) == 20
     for where, example, schema in found:
-        assert list(misfits(example, schema, where)) == []
+        assert list(violations(example, schema, where)) == []
 
 
 @pytest.mark.parametrize(
-    "harm",
+    "change",
     [{"id": "12"}, {"id": 0}, {"liked": "yes"}, {"title": ""}, {"more": 1}, {"capacity": None}],
 )
-def test_the_check_of_examples_objects(harm: dict[str, Any]) -> None:
+def test_the_check_of_examples_objects(change: dict[str, Any]) -> None:
     good = next(each for _, each, schema in examples() if schema["$ref"].endswith("/Activity"))
-    bad = copy.deepcopy(good) | harm
-    assert list(misfits(bad, {"$ref": "#/components/schemas/Activity"}))
+    bad = copy.deepcopy(good) | change
+    assert list(violations(bad, {"$ref": "#/components/schemas/Activity"}))
 
 
 async def test_real_answers_fit_the_document(api: httpx.AsyncClient) -> None:
@@ -185,7 +189,7 @@ async def test_real_answers_fit_the_document(api: httpx.AsyncClient) -> None:
     for name, each in answers.items():
         for answer in each:
             schema = {"$ref": f"#/components/schemas/{name}"}
-            assert list(misfits(answer.json(), schema, str(answer.url))) == []
+            assert list(violations(answer.json(), schema, str(answer.url))) == []
     assert (await api.get("/openapi.json")).json() == document()
 
 

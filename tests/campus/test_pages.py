@@ -14,7 +14,7 @@ import pytest
 
 from campus.running import BASE, Forms, campus, heart, open_app
 from campus.test_api import Broken, flushed
-from fencepost.campus.web import render as html
+from fencepost.campus.web import render
 from fencepost.campus.web.render import STATIC
 from fencepost.errors import OutcomeUnknown, Unavailable
 from support.servers.valkey import ServerProcess
@@ -100,7 +100,7 @@ async def test_signing_out_empties_the_hearts_and_signing_in_fills_them(
 async def test_a_like_without_a_name_leads_to_the_sign_in_form(page: httpx.AsyncClient) -> None:
     answer = await submit(page, "/activities/12/like")
     assert answer.url.fragment == "sign-in"
-    assert "Choose a name first" in answer.text
+    assert "Sign in to" in answer.text
     assert await likes_of(page, 12) == 0
 
 
@@ -139,17 +139,17 @@ async def test_an_activity_is_made_with_the_form(page: httpx.AsyncClient) -> Non
 
 def test_a_machine_in_utc_says_utc(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TZ", "Etc/UTC")
-    html.zone.cache_clear()
-    assert str(html.zone()) == "UTC"
-    html.zone.cache_clear()
+    render.zone.cache_clear()
+    assert str(render.zone()) == "UTC"
+    render.zone.cache_clear()
 
 
 @pytest.fixture
 def in_berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setenv("TZ", "Europe/Berlin")
-    html.zone.cache_clear()
+    render.zone.cache_clear()
     yield
-    html.zone.cache_clear()
+    render.zone.cache_clear()
 
 
 @pytest.mark.usefixtures("in_berlin")
@@ -222,7 +222,7 @@ async def test_my_likes_lists_what_the_visitor_likes_and_nobody_else(
     assert form["from"] == "likes"
     empty = await page.post("/sign-in", data=form | {"name": "ada"})
     assert empty.url.path == "/likes"  # back where the visitor was
-    assert "No hearts yet" in empty.text
+    assert "No likes yet" in empty.text
     for item in (3, 12, 7):
         await submit(page, f"/activities/{item}/like")
         await flushed(page)  # rows are told apart by the time of their flush
@@ -276,7 +276,7 @@ async def test_an_activity_is_deleted_after_a_question_with_forms_alone(
     assert "/activities/12/delete" in Forms((await page.get("/")).text).links
     asked = await page.get("/activities/12/delete")
     assert "Metropolis" in asked.text
-    assert "does its one like" in asked.text
+    assert "its 1 like " in asked.text
     assert "/#activity-12" in Forms(asked.text).links
     assert await likes_of(page, 12) == 1  # asking did nothing
     form = Forms(asked.text).forms["/activities/12/delete"]
@@ -286,7 +286,7 @@ async def test_an_activity_is_deleted_after_a_question_with_forms_alone(
         gone = await page.post("/activities/12/delete", data=form)
         assert gone.status_code == 200
         assert gone.url.path == "/"
-        assert "The activity is gone" in gone.text
+        assert "The activity was deleted" in gone.text
         assert 'id="activity-12"' not in gone.text
     assert (await page.get("/activities/12/delete")).status_code == 404
     assert (await page.get("/api/activities/12")).status_code == 404
@@ -314,7 +314,7 @@ async def test_a_visitor_without_a_name_deletes_nothing(page: httpx.AsyncClient)
     assert shown.url.fragment == "sign-in"
     csrf = Forms(shown.text).forms["/sign-in"]["csrf"]
     answer = await page.post("/activities/12/delete", data={"csrf": csrf})
-    assert "Choose a name first" in answer.text
+    assert "Sign in to" in answer.text
     assert 'id="activity-12"' in answer.text
 
 
@@ -562,7 +562,7 @@ async def test_what_is_unknown_is_shown_as_unknown(tmp_path: Path, settings: Set
             failed = await page.post("/activities/12/like", data=form | {"liked": "0"})
             assert failed.status_code == 503
             assert failed.headers["content-type"].startswith("text/html")
-            assert "does not answer" in failed.text
+            assert "unavailable" in failed.text
             pulse = await page.get("/pulse", params={"seen": "12.1.1"}, headers=HTMX)
             assert heart(pulse.text, 12) == (None, None)
 

@@ -20,7 +20,7 @@ def execute(api, statement):
 
 async def test_sweep_does_only_the_overdue_work_of_lost_jobs(each_database):
     async with open_app(replace(each_database, desk=False)) as api:
-        campus(api).desk.sweep()  # The loss happens after start-up.
+        campus(api).reservations.sweep()  # The loss happens after start-up.
         url = f"/api/activities/{await make(api, capacity=3)}"
         for path in ("expired", "held", "taken", "taken/confirmation"):
             (await api.put(f"{url}/seats/{path}")).raise_for_status()
@@ -32,7 +32,7 @@ async def test_sweep_does_only_the_overdue_work_of_lost_jobs(each_database):
         # Negative control: no job runs, so nothing happens without the sweep.
         assert (len(rows(api, seats)), rows(api, notices)) == (3, [])
         for _ in range(2):
-            campus(api).desk.sweep()
+            campus(api).reservations.sweep()
             assert {row.user_id for row in rows(api, seats)} == {"held", "taken"}
             assert [row.user_id for row in rows(api, notices)] == ["ada"]
 

@@ -86,7 +86,7 @@ async def record_statements(api):
         (await api.put(f"{url}/{path}", json=RULE)).raise_for_status()
     (await api.get("/seats")).raise_for_status()
     await api.patch(url, json={"capacity": 7})
-    campus(api).desk.sweep()
+    campus(api).reservations.sweep()
     with campus(api).engine.connect() as connection:
         periodic.digest(connection, datetime.now(UTC) - timedelta(days=1), datetime.now(UTC))
     for path in ("/seats/ada", "/reminders/ada", ""):

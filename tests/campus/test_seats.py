@@ -12,7 +12,7 @@ from sqlalchemy import func, select
 
 from campus.running import Forms, campus, eventually, open_app
 from fencepost.campus.domain import seats as module
-from fencepost.campus.domain.seats import Rule
+from fencepost.campus.domain.seats import ReminderRule
 from fencepost.campus.domain.tables import notices, seats
 from fencepost.jobs import outbox
 from fencepost.jobs.inspect import listed
@@ -31,7 +31,7 @@ SPRING = _MARCH + timedelta(days=6 - _MARCH.weekday())
 
 
 def rows(api: httpx.AsyncClient, table: Any) -> list[Any]:
-    with campus(api).desk._engine.connect() as connection:
+    with campus(api).reservations._engine.connect() as connection:
         return list(connection.execute(select(table)))
 
 
@@ -43,12 +43,12 @@ async def make(api: httpx.AsyncClient, **fields: Any) -> int:
 
 async def settled(api: httpx.AsyncClient) -> None:
     """What was to happen by now has happened."""
-    desk = campus(api).desk
+    reservations = campus(api).reservations
 
     async def done() -> bool:
-        with desk._engine.connect() as connection:
+        with reservations._engine.connect() as connection:
             waits = outbox.backlog(connection)[0]
-        figures = await desk.queue.count()
+        figures = await reservations.queue.count()
         return waits == 0 and not figures.ready and not figures.running and not figures.overdue
 
     await eventually(done)
@@ -101,7 +101,7 @@ async def test_a_hold_that_nobody_confirms_comes_free(settings: Settings) -> Non
 async def test_the_job_of_an_old_hold_releases_no_other(settings: Settings) -> None:
     """Confirmed meanwhile, or given back and held again: its job runs, and changes nothing."""
     async with open_app(replace(settings, hold=600.0)) as api:
-        desk = campus(api).desk
+        reservations = campus(api).reservations
         item = await make(api)
         url = f"/api/activities/{item}/seats"
         for user in ("ada", "bob"):
@@ -111,12 +111,12 @@ async def test_the_job_of_an_old_hold_releases_no_other(settings: Settings) -> N
         await api.delete(f"{url}/bob")
         await api.put(f"{url}/bob")
         for user, name in old.items():
-            await desk.release.send(item, user, name)
+            await reservations.release.send(item, user, name)
         await settled(api)
         assert (await api.get(url)).json() == {"capacity": 2, "held": 1, "taken": 1, "free": 0}
         # And the one it was made for does.
         current = {row.user_id: row.hold for row in rows(api, seats)}
-        await desk.release.send(item, "bob", current["bob"])
+        await reservations.release.send(item, "bob", current["bob"])
         await settled(api)
         assert (await api.get(url)).json()["free"] == 1
 
@@ -197,7 +197,7 @@ async def test_counting_without_the_lock_oversells(
         query = select(table.c.capacity, table.c.starts_at).where(table.c.id == activity_id)
         return connection.execute(query).one()
 
-    monkeypatch.setattr(module, "_locked", unlocked)
+    monkeypatch.setattr(module, "_lock_activity", unlocked)
     async with open_app(replace(settings, database=postgres_url)) as api:
         for _ in range(50):
             item = await make(api, capacity=1)
@@ -214,20 +214,23 @@ async def test_counting_without_the_lock_oversells(
 def test_a_reminder_is_due_by_the_activitys_own_clock() -> None:
     starts = datetime(2026, 3, 8, 23, 0, tzinfo=UTC)  # 19:00 in New York, the day that has 23 hours
     for rule, due in (
-        (Rule("America/New_York", 1, "18:00"), "2026-03-07 23:00"),
-        (Rule("America/New_York", 0, "09:00"), "2026-03-08 13:00"),
-        (Rule("America/New_York", 0, "02:30"), "2026-03-08 07:30"),  # jumped over: 03:30 there
-        (Rule("Asia/Tokyo", 1, "18:00"), "2026-03-08 09:00"),  # there it begins on the 9th
-        (Rule("UTC", 30, "00:00"), "2026-02-06 00:00"),
+        (ReminderRule("America/New_York", 1, "18:00"), "2026-03-07 23:00"),
+        (ReminderRule("America/New_York", 0, "09:00"), "2026-03-08 13:00"),
+        (
+            ReminderRule("America/New_York", 0, "02:30"),
+            "2026-03-08 07:30",
+        ),  # jumped over: 03:30 there
+        (ReminderRule("Asia/Tokyo", 1, "18:00"), "2026-03-08 09:00"),  # there it begins on the 9th
+        (ReminderRule("UTC", 30, "00:00"), "2026-02-06 00:00"),
     ):
         assert f"{rule.due(starts):%Y-%m-%d %H:%M}" == due
 
 
 async def reminders_of(api: httpx.AsyncClient) -> list[float]:
     """When the reminders are due that wait."""
-    desk = campus(api).desk
+    reservations = campus(api).reservations
     await settled(api)
-    found = await listed(campus(api).client.port, desk.queue._place, "due", 100)
+    found = await listed(campus(api).client.port, reservations.queue._place, "due", 100)
     return [one.at for one in found if one.task == "remind"]
 
 
@@ -251,7 +254,7 @@ async def test_a_reminder_moves_and_ends_with_its_activity(api: httpx.AsyncClien
     assert await reminders_of(api) == [at(1, 23).timestamp()]
     await api.delete(url)
     assert await reminders_of(api) == []
-    assert (await campus(api).desk.queue.count()).dead == 0
+    assert (await campus(api).reservations.queue.count()).dead == 0
 
 
 async def test_who_asked_is_reminded_once_for_each_time(api: httpx.AsyncClient) -> None:
@@ -335,7 +338,7 @@ async def test_the_page_of_seats(api: httpx.AsyncClient) -> None:
     board = Forms((await api.get("/")).text)
     csrf = board.forms["/sign-in"]
     page = await api.get(f"/activities/{item}/seat", follow_redirects=True)
-    assert "Choose a name first, then hold a seat." in page.text
+    assert "Sign in to reserve a seat." in page.text
     await api.post("/sign-in", data={**csrf, "name": "ada"})
     board = Forms((await api.get("/")).text)
     [link] = [one for one in board.links if one == f"/activities/{item}/seat"]
@@ -353,7 +356,7 @@ async def test_the_page_of_seats(api: httpx.AsyncClient) -> None:
     assert "The seat is yours." in text
     assert "You have a seat." in text
     assert "The seat is free again." in await press("give-back")
-    assert "was not held any more" in await press("confirm")
+    assert "hold has expired" in await press("confirm")
     await api.put(f"/api/activities/{item}/seats/bob")
     assert "All seats are taken or held." in await press("hold")
     assert 'value="hold" disabled' in (await api.get(link)).text
@@ -401,7 +404,7 @@ async def test_a_campus_without_a_desk_holds_seats_and_leaves_the_rest_to_others
     async with open_app(replace(settings, desk=False, hold=0.05)) as api:
         url = f"/api/activities/{await make(api)}/seats"
         await api.put(f"{url}/ada")
-        with campus(api).desk._engine.connect() as connection:
+        with campus(api).reservations._engine.connect() as connection:
             assert connection.execute(select(func.count()).select_from(outbox.outbox)).scalar() == 1
         async with open_app(replace(settings, hold=0.05)) as other:
 

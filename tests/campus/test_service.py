@@ -27,7 +27,7 @@ from fencepost.campus.connections import open_likes, open_store
 from fencepost.campus.domain.tables import create_tables, open_engine
 from fencepost.campus.security import load_secret
 from fencepost.campus.settings import Settings
-from fencepost.campus.startup import check_patiently
+from fencepost.campus.startup import check_with_retries
 from fencepost.cli import main
 from support.process import TESTS, bytecode
 from support.servers.valkey import ServerProcess
@@ -146,8 +146,8 @@ async def test_a_start_waits_for_a_database_that_another_starter_holds(
 
             other.execute("BEGIN EXCLUSIVE")
             with pytest.raises(Unavailable, match="locked"):
-                await check_patiently(likes, tries=1)
-            await check_patiently(cast("Any", Starting()))
+                await check_with_retries(likes, tries=1)
+            await check_with_retries(cast("Any", Starting()))
     engine.dispose()
     assert tries == 2
 

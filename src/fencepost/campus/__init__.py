@@ -1,4 +1,4 @@
-"""campus: a notice board with hearts, built from the parts of fencepost.
+"""campus: an activity board with likes, seat reservations and reminders, built on fencepost.
 
-Applications do not import this package; ``fencepost serve`` runs it.
+``fencepost serve`` runs it. Applications do not import this package.
 """

@@ -1,4 +1,4 @@
-"""The application: routes, the front door, and a lifespan that opens and closes the service."""
+"""The ASGI application."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from starlette.applications import Starlette
-from starlette.routing import Mount
+from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
-from fencepost.campus.api.activities import OPERATIONS
-from fencepost.campus.pages import board as pages
+from fencepost.campus.api.openapi import OPERATIONS
+from fencepost.campus.api.operations import routes
+from fencepost.campus.pages import board, edit, hot, seats, sign_in
 from fencepost.campus.startup import open_campus
 from fencepost.campus.web.middleware import RequestMiddleware
-from fencepost.campus.web.operations import routes
 from fencepost.campus.web.render import STATIC
 
 if TYPE_CHECKING:
@@ -23,6 +23,24 @@ if TYPE_CHECKING:
 
     from fencepost.campus.settings import Settings
 
+PAGES = [
+    Route("/", board.home),
+    Route("/more", board.more),
+    Route("/likes", board.home),
+    Route("/likes/more", board.more),
+    Route("/pulse", board.pulse),
+    Route("/activities", board.create, methods=["POST"]),
+    Route("/activities/{id}/like", board.like, methods=["POST"]),
+    Route("/activities/{id}/edit", edit.edit, methods=["GET", "POST"]),
+    Route("/activities/{id}/delete", edit.delete, methods=["GET", "POST"]),
+    Route("/hot", hot.hot),
+    Route("/activities/{id}/seat", seats.seat, methods=["GET", "POST"]),
+    Route("/seats", seats.seats),
+    Route("/sign-in", sign_in.sign_in, methods=["POST"]),
+    Route("/sign-out", sign_in.sign_out, methods=["POST"]),
+    Route("/problems/{slug}", board.explain),
+]
+
 
 class _Application(Starlette):
     def build_middleware_stack(self) -> ASGIApp:
@@ -31,7 +49,7 @@ class _Application(Starlette):
 
 
 def create_app(settings: Settings) -> Starlette:
-    """The ASGI application; everything is opened in its lifespan, as ``app.state.campus``."""
+    """Create the application. Its lifespan opens the service as ``app.state.campus``."""
 
     @asynccontextmanager
     async def lifespan(app: Starlette) -> AsyncIterator[None]:
@@ -42,7 +60,7 @@ def create_app(settings: Settings) -> Starlette:
     return _Application(
         routes=[
             *routes(OPERATIONS),
-            *pages.ROUTES,
+            *PAGES,
             Mount("/static", StaticFiles(directory=STATIC), name="static"),
         ],
         lifespan=lifespan,

@@ -1,4 +1,4 @@
-"""The likes of a campus without serving it: for flusher processes, audits and repairs."""
+"""Opens an installation's likes without serving HTTP, for the ``fencepost likes`` commands."""
 
 from __future__ import annotations
 
@@ -17,21 +17,20 @@ if TYPE_CHECKING:
 
 @contextlib.asynccontextmanager
 async def likes_of(settings: Settings) -> AsyncIterator[AsyncLikes]:
-    """Open the likes of a campus that is there; the database is asked by who needs it.
+    """Open the likes of an existing installation. Connections are made on first use.
 
     Raises:
-        Refused: There is none where the settings say.
-        FencepostError: The like server or the database does not answer.
+        Refused: The data directory holds no installation.
     """
-    # Never made here: in a new database, likes that wait for another one would be lost.
-    for part, path in (
+    # Never create one here: likes that belong to another database would be lost in a new one.
+    for url, path in (
         (settings.url, settings.server_dir),
         (settings.database, settings.sqlite_path),
     ):
-        if part is None and not path.exists():
+        if url is None and not path.exists():
             raise Refused(
-                f"there is no campus in {settings.data}: {path.name} is missing. For likes of your own "
-                "give --app package.module:name"
+                f"there is no campus in {settings.data}: {path.name} is missing. For your own likes, "
+                "pass --app package.module:name"
             )
     engine = open_engine(settings)
     try:

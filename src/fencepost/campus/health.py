@@ -73,7 +73,7 @@ async def update_gauges(campus: Campus) -> None:
     try:
         async with asyncio.timeout(PROBE_TIMEOUT):
             backlog = await campus.likes.backlog()
-            jobs = await campus.desk.queue.count()
+            jobs = await campus.reservations.queue.count()
     except (FencepostError, TimeoutError):
         metrics.redis_up.set(0)
         return

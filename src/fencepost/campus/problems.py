@@ -1,8 +1,7 @@
-"""Errors that a person understands: ``application/problem+json``, or a page for browsers.
+"""Error responses in the ``application/problem+json`` format of RFC 9457.
 
-Every way a request can fail is one entry of ``KINDS``; its slug is the last part of the problem's
-``type``, which is also the address of a page that explains it. No answer carries a stack trace:
-what is unexpected goes to the log under an id, and the answer names that id.
+``KINDS`` lists every problem type, and ``/problems/<slug>`` explains each one. No response contains
+a stack trace: an unexpected error is logged under an id, which the response includes.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Kind:
-    """One way to fail: its status, its title, and what a caller can do."""
+    """A problem type: its HTTP status, its title, and advice for the client."""
 
     status: int
     title: str
@@ -40,45 +39,39 @@ class Kind:
 
 
 KINDS: Final = {
-    "bad-request": Kind(400, "The request can't be read", "Mend the request; nothing was changed."),
+    "bad-request": Kind(400, "Malformed request", "Nothing was changed. Correct the request."),
     "host-refused": Kind(
-        400, "This address is not served here", "Use a name that the service was started with."
+        400, "Unknown host name", "Use a host name that campus is set up to serve."
     ),
-    "unauthorized": Kind(401, "A token is needed", "Send Authorization: Bearer with the token."),
-    "forbidden": Kind(403, "Refused", "Go back, reload the page and try again from there."),
-    "not-found": Kind(404, "Not found", "Look at the address; what it names may be gone."),
-    "method-not-allowed": Kind(405, "That can't be done here", "Use a method that Allow names."),
-    "begun": Kind(
-        409, "The activity has begun", "Nothing was changed; choose one that is still to come."
+    "unauthorized": Kind(
+        401, "Authentication required", "Sign in, or send the token as Authorization: Bearer."
     ),
-    "full": Kind(
-        409, "No seat is free", "Try again later: a held seat that nobody confirms comes free."
-    ),
-    "hold-over": Kind(409, "The seat is not held any more", "Hold one again, if one is free."),
-    "body-too-large": Kind(413, "The request is too large", "Send less; nothing was changed."),
+    "forbidden": Kind(403, "Forbidden", "Reload the page and check how you are signed in."),
+    "not-found": Kind(404, "Not found", "Check the address. The item may have been deleted."),
+    "method-not-allowed": Kind(405, "Method not allowed", "Use a method from the Allow header."),
+    "begun": Kind(409, "The activity has started", "Nothing was changed. Choose an upcoming one."),
+    "full": Kind(409, "No seat is free", "Try again later. Unconfirmed seats are released."),
+    "hold-over": Kind(409, "The hold has expired", "Hold another seat if one is free."),
+    "body-too-large": Kind(413, "Request too large", "Nothing was changed. Send a smaller body."),
     "unsupported-media-type": Kind(
-        415, "The body has the wrong type", "Send the type that the answer names."
+        415, "Unsupported content type", "Send the content type named in the response."
     ),
-    "invalid-input": Kind(
-        422, "Some input does not fit", "Mend the fields that are named; nothing was changed."
-    ),
+    "invalid-input": Kind(422, "Invalid input", "Nothing was changed. Correct the listed fields."),
     "too-many-attempts": Kind(429, "Too many failed attempts", "Wait a minute, then try again."),
-    "internal": Kind(
-        500, "Something went wrong on our side", "Try again later; the log has more under the id."
-    ),
+    "internal": Kind(500, "Internal error", "Try again later. The server log has the details."),
     "unavailable": Kind(
-        503, "The like server does not answer", "Nothing was changed; try again in a moment."
+        503, "The cache server is unavailable", "Nothing was changed. Try again in a moment."
     ),
     "outcome-unknown": Kind(
         503,
-        "The like may or may not have been saved",
-        "The answer of the like server was lost. Repeating the same request is safe: it states"
-        " how things shall be, so doing it twice changes nothing.",
+        "The change may or may not have been saved",
+        "It is safe to repeat the request, except that creating an activity through the API again"
+        " may add a duplicate.",
     ),
     "overloaded": Kind(
-        503, "Too busy at the moment", "Nothing was changed; try again after Retry-After seconds."
+        503, "Too busy", "Nothing was changed. Try again after Retry-After seconds."
     ),
-    "database-unavailable": Kind(503, "The database does not answer", "Try again in a moment."),
+    "database-unavailable": Kind(503, "The database is unavailable", "Try again in a moment."),
 }
 _BY_STATUS: Final = {
     400: "bad-request",
@@ -94,13 +87,13 @@ _BY_STATUS: Final = {
 
 @dataclass
 class Problem(Exception):
-    """A request that fails in a known way.
+    """An expected failure of a request.
 
     Args:
         slug: A key of ``KINDS``.
-        detail: What happened, one sentence for a person.
-        headers: Further headers of the answer.
-        extra: Further members of the JSON, such as ``errors``.
+        detail: A human-readable description of this occurrence.
+        headers: Additional response headers.
+        extra: Additional JSON members, such as ``errors``.
     """
 
     slug: str
@@ -136,7 +129,7 @@ class Problem(Exception):
 
 
 def invalid(errors: Mapping[str, str]) -> Problem:
-    """Input that does not fit, told by field."""
+    """Return a 422 problem with one message per invalid field."""
     return Problem(
         "invalid-input",
         " ".join(f"{name}: {message}." for name, message in errors.items()),
@@ -145,20 +138,22 @@ def invalid(errors: Mapping[str, str]) -> Problem:
 
 
 def not_durable(durability: str, error: FencepostError) -> Problem:
-    """A like that can't be as durable as was asked, or is not known to be."""
-    # its words may name addresses and tables: they are for the log
+    """Return the problem for a like whose durability is unsupported or unconfirmed."""
+    # The error may name addresses and tables, so only the log gets it.
     log.warning("a like is not %s: %s", durability, error)
     if isinstance(error, Refused):
-        who = "database" if durability == "committed" else "like server"
-        return invalid({"durability": f"{durability} is refused by the {who}; the log says why"})
+        backend = "database" if durability == "committed" else "cache server"
+        return invalid(
+            {"durability": f"{durability} was rejected by the {backend}; see the server log"}
+        )
     return retry_later(
         "outcome-unknown",
-        f"It may well be applied, and is not known to be {durability}; repeating is safe.",
+        f"The change may have been applied, but is not known to be {durability}.",
     )
 
 
 def unchanged(error: FencepostError) -> Problem:
-    """A change to an activity that was not made, since those who show it could not be told."""
+    """Return the problem for an edit that was not made because the cache is unreachable."""
     log.warning("an activity was not changed: %s", error)
     return retry_later("unavailable", "Activities can be read, but not changed right now.")
 
@@ -171,7 +166,7 @@ def from_database(error: BaseException | None) -> bool:
 
 
 def to_problem(error: BaseException) -> Problem:
-    """The problem that an error is told as; logs those that nobody expected."""
+    """Convert any error to a problem, and log those that the client did not cause."""
     match error:
         case Problem():
             return error
@@ -181,7 +176,7 @@ def to_problem(error: BaseException) -> Problem:
             return Problem("not-found", "There is no such activity.")
         case OutcomeUnknown():
             return retry_later(
-                "outcome-unknown", "The reply was lost on its way; repeating is safe."
+                "outcome-unknown", "A reply from the cache server or the database was lost."
             )
         case _ if from_database(error):
             log.warning("the database failed: %r", _first_line(error))
@@ -189,18 +184,20 @@ def to_problem(error: BaseException) -> Problem:
         case Refused():
             return Problem("invalid-input", f"{error}.")
         case Overloaded():
-            return retry_later("overloaded", "A limit is reached.", error.retry_after)
+            return retry_later("overloaded", "A capacity limit was reached.", error.retry_after)
         case WaitTimeout():
-            return retry_later("overloaded", "The database takes its time.")
+            return retry_later("overloaded", "The database is responding slowly.")
         case FencepostError():
-            # its words may name addresses: they are for the log
-            log.warning("the like server failed: %s", error)
+            # The error may name addresses, so only the log gets it.
+            log.warning("Redis failed: %s", error)
             return retry_later("unavailable", "Likes can't be read or changed right now.")
         case _:
-            ticket = secrets.token_hex(4)
-            log.error("unexpected error %s", ticket, exc_info=error)
+            error_id = secrets.token_hex(4)
+            log.error("unexpected error %s", error_id, exc_info=error)
             return Problem(
-                "internal", f"An unexpected error, in the log as {ticket}.", extra={"id": ticket}
+                "internal",
+                f"An unexpected error, in the log as {error_id}.",
+                extra={"id": error_id},
             )
 
 
@@ -211,13 +208,14 @@ def _from_http(error: HTTPException) -> Problem:
         case "not-found":
             detail = "There is nothing at this address."
         case "method-not-allowed":
-            detail = f"This address knows {headers.get('Allow', 'other methods')}."
+            detail = f"This address accepts {headers.get('Allow', 'other methods')}."
         case _:
             detail = error.detail
     return Problem(slug, detail, headers=headers)
 
 
 def retry_later(slug: str, detail: str, seconds: float = 1.0) -> Problem:
+    """Return a problem with a ``Retry-After`` header."""
     after = max(1, math.ceil(seconds))
     return Problem(slug, detail, headers={"Retry-After": str(after)}, extra={"retry_after": after})
 

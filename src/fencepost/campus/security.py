@@ -1,4 +1,4 @@
-"""Who is asking: signed sessions, CSRF tokens, the access token, and where a request comes from."""
+"""Signed sessions, CSRF tokens and the access token."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ SESSION_LIFE = 30 * 86_400
 
 @dataclass(frozen=True)
 class Session:
-    """A visitor.
+    """A visitor's session.
 
     Args:
-        key: Random, new at each sign-in; the CSRF token is made from it.
-        name: The chosen name; None before sign-in.
-        proof: What shows that the access token was given once; '' if it was not.
-        fresh: Whether the visitor's browser does not have it yet.
+        key: A random value that changes at each sign-in. The CSRF token is derived from it.
+        name: The user id, or None before sign-in.
+        proof: A MAC which shows that the visitor has authenticated, or an empty string.
+        fresh: Whether the browser has yet to receive the cookie.
     """
 
     key: str
@@ -44,11 +44,11 @@ class Session:
 
 
 class Sessions:
-    """Sessions live in a signed cookie, so that any process of this campus can read them.
+    """Stores sessions in a signed cookie, so that every campus process can read them.
 
     Args:
         secret: The signing key.
-        token: The access token that sessions must have seen, or None.
+        token: The access token that visitors and API clients must present, if any.
     """
 
     def __init__(self, secret: str, token: str | None = None) -> None:
@@ -59,19 +59,19 @@ class Sessions:
         self._signer = URLSafeTimedSerializer(secret, salt="campus.session")
 
     def read(self, request: HTTPConnection) -> Session:
-        """The visitor's session; a fresh one if there is none that we signed."""
+        """Return the request's session, or a fresh one if the cookie is missing or invalid."""
         try:
-            held = self._signer.loads(request.cookies.get(COOKIE, ""), max_age=SESSION_LIFE)
-            return Session(key=str(held["k"]), name=held["n"], proof=str(held["p"]))
+            payload = self._signer.loads(request.cookies.get(COOKIE, ""), max_age=SESSION_LIFE)
+            return Session(key=str(payload["k"]), name=payload["n"], proof=str(payload["p"]))
         except (BadData, KeyError, TypeError):
             return Session(key=secrets.token_urlsafe(16), fresh=True)
 
     def write(self, request: HTTPConnection, response: Response, session: Session) -> None:
-        """Give the browser its cookie; over HTTPS it will travel over HTTPS only."""
-        held = {"k": session.key, "n": session.name, "p": session.proof}
+        """Set the session cookie. It is marked Secure if the request used HTTPS."""
+        payload = {"k": session.key, "n": session.name, "p": session.proof}
         response.set_cookie(
             COOKIE,
-            self._signer.dumps(held),
+            self._signer.dumps(payload),
             max_age=SESSION_LIFE,
             httponly=True,
             samesite="lax",
@@ -79,44 +79,44 @@ class Sessions:
         )
 
     def signed_in(self, name: str, proof: str = "") -> Session:
-        """A new session, so that nobody who knew the old one shares it."""
+        """Return a session with a new key, which prevents session fixation."""
         return Session(key=secrets.token_urlsafe(16), name=name, proof=proof)
 
     def signed_out(self, session: Session) -> Session:
         return replace(session, key=secrets.token_urlsafe(16), name=None)
 
     def csrf(self, session: Session) -> str:
-        """The token that forms of this session carry."""
+        """Return the CSRF token for this session's forms."""
         return self._mac("csrf", session.key)
 
     def check_csrf(self, session: Session, token: str) -> None:
-        """Raises Problem (403) unless the token is the session's."""
-        if session.fresh or not same(token, self.csrf(session)):
+        """Raise a 403 problem unless the CSRF token belongs to the session."""
+        if session.fresh or not _equal(token, self.csrf(session)):
             raise Problem(
-                "forbidden", "The form is too old, or it was not made here. Nothing was changed."
+                "forbidden", "The form has expired or came from another site. Nothing was changed."
             )
 
     def proof(self, request: HTTPConnection, token: str) -> str | None:
-        """What a session keeps of the right access token; None for a wrong one."""
+        """Return the session proof for a correct access token, or None for a wrong one."""
         if self._token is None:
             return ""
         self._sign_ins.check(request)
-        if same(token, self._token):
+        if _equal(token, self._token):
             return self._mac("token", self._token)
         self._sign_ins.record_failure(request)
         return None
 
     def trusted(self, session: Session) -> bool:
-        """Whether the visitor may see pages; a changed access token ends old sessions."""
-        return self._token is None or same(session.proof, self._mac("token", self._token))
+        """Return whether the visitor may see pages. Changing the access token ends all sessions."""
+        return self._token is None or _equal(session.proof, self._mac("token", self._token))
 
     def check_bearer(self, request: HTTPConnection) -> None:
-        """Raises Problem (401) unless the request carries the access token."""
+        """Raise a 401 or 429 problem unless the request carries the access token."""
         if self._token is None:
             return
         self._api_calls.check(request)
         scheme, _, given = request.headers.get("authorization", "").partition(" ")
-        if scheme.lower() != "bearer" or not same(given.strip(), self._token):
+        if scheme.lower() != "bearer" or not _equal(given.strip(), self._token):
             if given:
                 self._api_calls.record_failure(request, given)
             raise Problem(
@@ -129,26 +129,26 @@ class Sessions:
         return hmac.new(self._secret, f"{purpose}:{text}".encode(), hashlib.sha256).hexdigest()
 
 
-def same(given: str, right: str) -> bool:
-    """Whether two texts are equal, in a time that does not tell where they differ."""
-    return hmac.compare_digest(given.encode(), right.encode())
+def _equal(given: str, expected: str) -> bool:
+    """Compare two strings in constant time."""
+    return hmac.compare_digest(given.encode(), expected.encode())
 
 
 def load_secret(path: Path) -> str:
-    """The signing key kept at ``path``, mode 0600; made once, whoever of several is first."""
+    """Read the signing key, creating it with mode 0600 if needed. Processes may race to do so."""
     with contextlib.suppress(FileNotFoundError):
         return _read_secret(path)
-    mine = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
-    with open(os.open(mine, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
+    with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
         file.write(secrets.token_urlsafe(32))
         file.flush()
         os.fsync(file.fileno())
     try:
-        # link, not rename: it refuses where another process has put its own
+        # Unlike rename(), link() fails if another process created the key first.
         with contextlib.suppress(FileExistsError):
-            os.link(mine, path)
+            os.link(temporary, path)
     finally:
-        mine.unlink()
+        temporary.unlink()
     return _read_secret(path)
 
 
@@ -156,9 +156,9 @@ def _read_secret(path: Path) -> str:
     with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW)) as file:
         if os.fstat(file.fileno()).st_mode & 0o077:
             raise Refused(
-                f"{path} can be read by others: chmod 600 it, or delete it (signs all out)"
+                f"{path} is readable by other users; chmod 600 it, or delete it to sign everyone out"
             )
         secret = file.read().strip()
     if len(secret) < 32:
-        raise Refused(f"{path} is damaged: delete it (signs everybody out)")
+        raise Refused(f"{path} is damaged; delete it, which signs everyone out")
     return secret

@@ -1,4 +1,4 @@
-"""The running service: what every request works with, opened and closed in one place."""
+"""The operations that combine activities and likes, shared by the API and the pages."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from fencepost.cache.engine.breaker import Breaker
 from fencepost.campus.connections import open_client, open_likes, open_store  # noqa: F401
 from fencepost.campus.domain.activities import Activity, NewActivity
 from fencepost.campus.domain.catalogue import Catalogue
-from fencepost.campus.domain.periodic import Duties
-from fencepost.campus.domain.reservations import Desk
+from fencepost.campus.domain.periodic import PeriodicTasks
+from fencepost.campus.domain.reservations import Reservations
 from fencepost.campus.logs import log
 from fencepost.campus.metrics.registry import Metrics
 from fencepost.campus.problems import from_database, not_durable, unchanged
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Card:
-    """An activity and how it is liked; ``status`` is None where that is not known now."""
+    """An activity and its likes. ``status`` is None if the likes are unavailable."""
 
     activity: Activity
     status: LikeStatus | None
@@ -51,7 +51,7 @@ class Card:
 
 @dataclass(frozen=True)
 class Page:
-    """Some cards, where the list goes on, and what kept the likes from being known."""
+    """A page of cards, the next page's cursor, and any error that made likes unavailable."""
 
     cards: list[Card]
     next: int | str | None
@@ -60,7 +60,7 @@ class Page:
 
 @dataclass(kw_only=True)
 class Campus:
-    """Everything a request needs."""
+    """The running service, which ``startup.open_campus`` creates."""
 
     settings: Settings
     engine: Engine
@@ -68,28 +68,32 @@ class Campus:
     client: AsyncClient
     likes: AsyncLikes
     sessions: Sessions
-    desk: Desk
+    reservations: Reservations
     metrics: Metrics = field(default_factory=Metrics)
-    duties: Duties = field(init=False)
+    periodic: PeriodicTasks = field(init=False)
     unflushed: int | None = None
-    """Once closed: of how many activities likes were still in the journal; None if unknown."""
+    """The number of activities with unflushed likes after shutdown, or None if unknown."""
     _breaker: Breaker = field(default_factory=lambda: Breaker(failures=1))
 
     def __post_init__(self) -> None:
-        self.duties = Duties(self.settings, self.engine, self.client, self.likes, self.metrics)
+        self.periodic = PeriodicTasks(
+            self.settings, self.engine, self.client, self.likes, self.metrics
+        )
 
     async def page(self, user: str | None, after: int | None, limit: int) -> Page:
-        """A page of cards; activities come even when the like server does not answer."""
+        """Return a page of cards. If Redis is down, the activities come from SQL without likes."""
         outage = await self.outage()
         if outage is not None:
-            found, more = await run_in_threadpool(self.activities.table.page, after, limit)
-            return Page([Card(each, None) for each in found], more, outage)
-        found, more = await self.activities.page(after, limit)
+            activities, cursor = await run_in_threadpool(self.activities.table.page, after, limit)
+            return Page([Card(activity, None) for activity in activities], cursor, outage)
+        activities, cursor = await self.activities.page(after, limit)
         try:
-            known = await self.statuses((activity.id for activity in found), user)
+            statuses = await self.statuses((activity.id for activity in activities), user)
         except FencepostError as error:
-            known, outage = {}, error
-        return Page([Card(each, known.get(each.id)) for each in found], more, outage)
+            statuses, outage = {}, error
+        return Page(
+            [Card(activity, statuses.get(activity.id)) for activity in activities], cursor, outage
+        )
 
     async def card(self, activity_id: int, user: str | None) -> Card:
         """Return one activity with its likes.
@@ -105,26 +109,31 @@ class Campus:
             raise UnknownItem(f"there is no activity {activity_id}")
         return Card(activity, status)
 
-    async def create(self, new: NewActivity, request: str = "") -> Activity:
-        """Make an activity, which can be liked at once, also by who asked for its id before.
+    async def create(self, new: NewActivity, request_id: str = "") -> Activity:
+        """Create an activity. It can be liked immediately, even if its id was cached as missing.
 
-        A ``request`` that is given again gets the activity that it has made.
+        Repeating a ``request_id`` returns the activity that the first call created.
         """
-        activity = await self.activities.add(new, request)
+        activity = await self.activities.add(new, request_id)
         try:
             await self.activities.announce(activity.id)
             await self.likes.invalidate(activity.id)
         except FencepostError as error:
-            # it is made all the same; what was known before is forgotten after seconds
-            log.warning("activity %d could not be made known: %s", activity.id, error)
+            # The activity exists regardless, and the stale entries expire within seconds.
+            log.warning(
+                "activity %d was created, but its cache entries were not invalidated: %s",
+                activity.id,
+                error,
+            )
         return activity
 
     async def change(self, activity_id: int, changes: Mapping[str, Any]) -> Activity:
-        """Change some fields of an activity; whoever asks from then on sees it, in every process.
+        """Update an activity. Every process shows the new values once this returns.
 
         Raises:
-            UnknownItem: There is none.
-            Problem: The change could not be announced, so nothing was changed (503).
+            UnknownItem: The activity does not exist.
+            Problem: Redis is unreachable, so nothing was changed (503).
+            FencepostError: The database failed.
         """
         try:
             return await self.activities.change(activity_id, changes)
@@ -136,11 +145,12 @@ class Campus:
             raise unchanged(error) from error
 
     async def delete(self, activity_id: int) -> None:
-        """Delete an activity with its likes, those too that wait in the journal.
+        """Delete an activity with its likes, including unflushed ones.
 
         Raises:
-            UnknownItem: There is none.
-            FencepostError: It may be half done; calling again is harmless.
+            UnknownItem: The activity does not exist.
+            Unavailable: Nothing was changed.
+            OutcomeUnknown: It may have been deleted. Calling again finishes the deletion.
         """
         table, removed = self.activities.table, False
 
@@ -152,7 +162,8 @@ class Campus:
             if await run_in_threadpool(table.get, activity_id) is not None:
                 await self.likes.forget_item(activity_id, remove_row)
             else:
-                # whatever a deletion that was cut off has left; ids are never used again
+                # Clean up after an interrupted deletion. This is safe because ids are never
+                # reused.
                 await self.likes.invalidate(activity_id)
 
         try:
@@ -168,15 +179,13 @@ class Campus:
             raise UnknownItem(f"there is no activity {activity_id}")
 
     async def outage(self) -> FencepostError | None:
-        """What keeps the like server from answering; None if it does.
+        """Return the error that makes Redis unavailable, or None if it responds.
 
-        Asked before a page that has several questions: of a silent server each would wait its budget.
-        While it is silent somebody asks it now and then, and all others are told at once.
+        Check this before making several calls, each of which would otherwise wait for its own
+        timeout. During an outage, a circuit breaker lets only an occasional request probe Redis.
         """
         if not self._breaker.admits(monotonic()):
-            return Unavailable(
-                "the like server did not answer a moment ago; it is asked again soon"
-            )
+            return Unavailable("Redis failed recently, so the circuit breaker is open")
         try:
             await self.client.command("PING")
         except FencepostError as error:
@@ -187,19 +196,19 @@ class Campus:
         return None
 
     async def statuses(self, ids: Iterable[int], user: str | None) -> dict[int, LikeStatus]:
-        """How these are liked; what is not known is absent.
+        """Return the like status of each of these activities that exists.
 
         Raises:
-            FencepostError: The like server can't say.
+            FencepostError: The likes are unavailable.
         """
         wanted = list(ids)
         try:
-            known = await self.likes.status_many(wanted, user) if wanted else {}
+            statuses = await self.likes.status_many(wanted, user) if wanted else {}
         except FencepostError:
             self.metrics.redis_up.set(0)
             raise
         self.redis_responded()
-        return known
+        return statuses
 
     def redis_responded(self) -> None:
         """Record that Redis is up, which closes the circuit breaker."""
@@ -209,11 +218,11 @@ class Campus:
     async def like(
         self, activity_id: int, user: str, *, liked: bool, durability: Durability = "behind"
     ) -> LikeResult:
-        """Set one user's like, and count it.
+        """Set or remove a user's like.
 
         Raises:
-            FencepostError: As ``AsyncLikes.set``.
-            Problem: It can't be as durable as was asked (422), or is not known to be (503).
+            FencepostError: See ``AsyncLikes.set``.
+            Problem: The durability is unsupported (422) or was not confirmed in time (503).
         """
         try:
             result = await self.likes.set(activity_id, user, liked=liked, durability=durability)
@@ -225,26 +234,22 @@ class Campus:
         return result
 
     async def likers(self, activity_id: int, after: str | None, limit: int) -> Likers[Id]:
-        """Who likes an activity, the newest first.
-
-        Raises:
-            FencepostError: As ``AsyncLikes.likers``.
-        """
+        """Return a page of the users who like an activity, newest first."""
         found = await self.likes.likers(activity_id, limit, after)
         if await self.activities.get(activity_id) is None:
             raise UnknownItem(f"there is no activity {activity_id}")
         return found
 
     async def liked(self, user: str, after: str | None, limit: int) -> Page:
-        """What a user likes, the newest first; each card's heart is full.
-
-        Raises:
-            FencepostError: As ``AsyncLikes.liked_by``.
-        """
+        """Return a page of the activities that a user likes, newest first."""
         found = await self.likes.liked_by(user, limit, after)
-        ids = [int(each) for each in found.items]
-        known = await self.statuses(ids, user)
-        there = await self.activities.some(ids) if ids else {}
-        cards = [Card(there[each], known[each]) for each in ids if each in there and each in known]
-        # what was taken back since it was found is left out
+        ids = [int(item) for item in found.items]
+        statuses = await self.statuses(ids, user)
+        activities = await self.activities.get_many(ids) if ids else {}
+        cards = [
+            Card(activities[item], statuses[item])
+            for item in ids
+            if item in activities and item in statuses
+        ]
+        # Omit activities that were unliked between the two reads.
         return Page([card for card in cards if card.status and card.status.liked], found.after)

@@ -13,7 +13,7 @@ from starlette.concurrency import run_in_threadpool
 from fencepost.campus.connections import open_client, open_likes, open_store
 from fencepost.campus.domain.activities import Activities
 from fencepost.campus.domain.catalogue import Catalogue
-from fencepost.campus.domain.reservations import Desk
+from fencepost.campus.domain.reservations import Reservations
 from fencepost.campus.domain.samples import samples
 from fencepost.campus.domain.tables import create_tables, open_engine
 from fencepost.campus.health import PROBE_TIMEOUT
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 
 def open_data(settings: Settings) -> str:
-    """Make the data directory, for its owner alone; the key that signs sessions, which is kept there."""
+    """Create the private data directory and return the key that signs sessions."""
     try:
         settings.data.mkdir(mode=0o700, parents=True, exist_ok=True)
         return settings.secret or load_secret(settings.data / "secret")
@@ -48,11 +48,11 @@ def open_data(settings: Settings) -> str:
 
 @asynccontextmanager
 async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
-    """Open everything in order, and close it in the other order, the flusher first.
+    """Upgrade the database, connect to Redis, and run background work while the block runs.
 
     Raises:
-        FencepostError: The like server does not answer, or a setting does not fit.
-        SQLAlchemyError: The database does not answer.
+        FencepostError: Redis is unreachable, or the configuration or stored data is unusable.
+        SQLAlchemyError: The database is unreachable.
     """
     secret = open_data(settings)
     async with AsyncExitStack() as stack:
@@ -66,30 +66,30 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         if settings.samples:
             await run_in_threadpool(table.add_once, "samples", samples(datetime.now(UTC)))
         if settings.url is None:
-            # held from here on: its data may take longer to load than a call may take
+            # Start the server explicitly, because loading its data can exceed the call timeout.
             stack.callback((await run_in_threadpool(start, settings.server_dir)).close)
         client = open_client(settings)
         stack.push_async_callback(client.aclose)
-        await client.command("PING")  # an address that does not answer is told now
-        desk = Desk(client, engine, settings.hold)
-        table.changed, table.removed = desk.changed, desk.removed
+        await client.command("PING")  # Report a wrong address at start-up.
+        reservations = Reservations(client, engine, settings.hold)
+        table.changed, table.removed = reservations.changed, reservations.removed
         campus = Campus(
             engine=engine,
-            desk=desk,
+            reservations=reservations,
             settings=settings,
             activities=Catalogue(table, client),
             client=client,
             likes=open_likes(client, store, embedded=settings.url is None),
             sessions=Sessions(secret, settings.token),
         )
-        await check_patiently(campus.likes)
+        await check_with_retries(campus.likes)
         # Counting every call is affordable, because it costs little next to an HTTP request.
         await client.hotkeys.start(
             HotKeysOptions(every=1, enter=settings.hot, leave=settings.hot / 2)
         )
         _register_collectors(campus)
         await stack.enter_async_context(_flushing(campus))
-        await stack.enter_async_context(_working(campus))
+        await stack.enter_async_context(_background_work(campus))
         yield campus
 
 
@@ -98,45 +98,45 @@ def _register_collectors(campus: Campus) -> None:
     register = campus.metrics.registry.register
     register(collectors.LikeCollector(campus.likes.stats))
     register(collectors.CacheCollector({cache.name: cache.stats for cache in caches}))
-    register(collectors.JobCollector(lambda: campus.desk.worker.counts))
+    register(collectors.JobCollector(lambda: campus.reservations.worker.counts))
     register(collectors.HotKeyCollector(campus.client.hotkeys.hot))
     campus.metrics.redis_up.set(1)
 
 
-async def check_patiently(likes: AsyncLikes, tries: int = 6) -> None:
-    """``likes.check()``, where others may hold the database: services that start at once share it.
+async def check_with_retries(likes: AsyncLikes, tries: int = 6) -> None:
+    """Run ``likes.check()``, retrying while another starting process locks the database.
 
     Raises:
-        Unavailable: It was held all the time, or the server does not answer.
-        Refused: It can't work.
+        Unavailable: The database stayed locked, or Redis is unreachable.
+        Refused: The configuration cannot work.
     """
-    for left in reversed(range(tries)):
+    for remaining in reversed(range(tries)):
         try:
             await likes.check()
-        except Unavailable as error:  # of the database it comes late: SQLite has waited already
-            if not left or not isinstance(error.__cause__, SQLAlchemyError):
+        except Unavailable as error:  # No delay is needed, because SQLite has already waited.
+            if not remaining or not isinstance(error.__cause__, SQLAlchemyError):
                 raise
         else:
             return
 
 
 @asynccontextmanager
-async def _working(campus: Campus) -> AsyncIterator[None]:
-    """Duties and the desk; they end together, since a silent server keeps each of them waiting."""
-    duties, desk = AsyncExitStack(), AsyncExitStack()
+async def _background_work(campus: Campus) -> AsyncIterator[None]:
+    """Run periodic tasks and reservations. They stop concurrently, so timeouts overlap."""
+    periodic, reservations = AsyncExitStack(), AsyncExitStack()
     try:
         if campus.settings.duties:
-            await duties.enter_async_context(campus.duties.on_duty())
+            await periodic.enter_async_context(campus.periodic.open())
         if campus.settings.desk:
-            await desk.enter_async_context(campus.desk.open())
+            await reservations.enter_async_context(campus.reservations.open())
         yield
     finally:
-        await asyncio.gather(duties.aclose(), desk.aclose())
+        await asyncio.gather(periodic.aclose(), reservations.aclose())
 
 
 @asynccontextmanager
 async def _flushing(campus: Campus) -> AsyncIterator[None]:
-    """Flush while the block runs, drain at its end, and note what is left."""
+    """Flush likes while the block runs, then drain the journal and record what remains."""
     settings = campus.settings
     async with campus.likes.flusher(drain=settings.drain) if settings.flusher else nullcontext():
         yield
@@ -144,5 +144,5 @@ async def _flushing(campus: Campus) -> AsyncIterator[None]:
         async with asyncio.timeout(PROBE_TIMEOUT):
             campus.unflushed = (await campus.likes.backlog()).items
     except (FencepostError, TimeoutError) as error:
-        # nothing is lost: what was acknowledged is in the journal
-        log.warning("the like server did not answer at the end: %s", error)
+        # Acknowledged likes remain in the journal.
+        log.warning("cannot read the backlog at shutdown: %s", error)

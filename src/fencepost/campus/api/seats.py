@@ -1,187 +1,121 @@
-"""The JSON API of seats and reminders."""
+"""The API for seats and reminders."""
 
 from __future__ import annotations
 
-import re
-from typing import TYPE_CHECKING, Any, Final
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Final
 
-from starlette.responses import JSONResponse, Response
+from starlette.responses import Response
 
-from fencepost.campus.domain.seats import Rule
-from fencepost.campus.problems import invalid
-from fencepost.campus.web.forms import LIMIT_DEFAULT, LIMIT_MAX, number, read_json, user_name
-from fencepost.campus.web.operations import Answer, Operation
-from fencepost.errors import Refused
-from fencepost.jobs.cron.expression import zone_of
+from fencepost.campus.api import schemas
+from fencepost.campus.api.operations import BAD_BODY, JsonResponse, Operation, Success
+from fencepost.campus.web.forms import page_limit, path_id, path_user, read_json, reminder_rule
+from fencepost.campus.web.request import campus_of
 
 if TYPE_CHECKING:
-    from datetime import datetime
-
     from starlette.requests import Request
-
-    from fencepost.campus.domain.reservations import Desk
-    from fencepost.campus.domain.seats import Room, Seat
-
-DAYS_MAX: Final = 30
-_TIME: Final = re.compile(r"(?:[01][0-9]|2[0-3]):[0-5][0-9]")
-
-
-def _desk(request: Request) -> Desk:
-    desk: Desk = request.app.state.campus.desk
-    return desk
-
-
-def _place(request: Request) -> tuple[int, str]:
-    return number(request.path_params["id"], "id"), user_name(request.path_params["user"])
-
-
-def _instant(moment: datetime) -> str:
-    return f"{moment:%Y-%m-%dT%H:%M:%S}Z"
-
-
-def _seat(seat: Seat) -> dict[str, Any]:
-    return {"state": seat.state, "until": None if seat.until is None else _instant(seat.until)}
-
-
-def _room(room: Room) -> dict[str, Any]:
-    return {**vars(room), "free": room.free}
 
 
 async def list_seats(request: Request) -> Response:
-    room = await _desk(request).room(number(request.path_params["id"], "id"))
-    return JSONResponse(_room(room))
+    counts = await campus_of(request).reservations.occupancy(path_id(request))
+    return JsonResponse(schemas.Room(counts.capacity, counts.held, counts.taken, counts.free))
 
 
 async def hold_seat(request: Request) -> Response:
-    return JSONResponse(_seat(await _desk(request).hold(*_place(request))))
+    seat = await campus_of(request).reservations.hold(path_id(request), path_user(request))
+    return JsonResponse(schemas.Seat(seat.state, seat.until))
 
 
 async def confirm_seat(request: Request) -> Response:
-    return JSONResponse(_seat(await _desk(request).confirm(*_place(request))))
+    seat = await campus_of(request).reservations.confirm(path_id(request), path_user(request))
+    return JsonResponse(schemas.Seat(seat.state, seat.until))
 
 
 async def give_seat_back(request: Request) -> Response:
-    await _desk(request).give_back(*_place(request))
+    await campus_of(request).reservations.cancel(path_id(request), path_user(request))
     return Response(status_code=204)
 
 
-def rule_in(body: dict[str, Any]) -> Rule:
-    """When people are to be reminded, from a JSON object; all that is wrong is told at once.
-
-    Raises:
-        Problem: Some fields do not fit (422).
-    """
-    wrong: dict[str, str] = {name: "is not known" for name in body if name not in _RULE}
-    zone, days, at = (body.get(name) for name in _RULE)
-    try:
-        zone_of(zone)  # type: ignore[arg-type]  # whatever it is, it is a zone or refused
-    except Refused:
-        wrong["zone"] = "must be a name of the tz database, such as Europe/Berlin"
-    if type(days) is not int or not 0 <= days <= DAYS_MAX:
-        wrong["days"] = f"must be a whole number from 0 to {DAYS_MAX}"
-    if not isinstance(at, str) or not _TIME.fullmatch(at):
-        wrong["at"] = "must be a time of day, such as 18:00"
-    if wrong:
-        raise invalid(wrong)
-    assert isinstance(days, int)  # noqa: S101  # told to the type checker
-    return Rule(str(zone), days, str(at))
-
-
 async def remind_user(request: Request) -> Response:
-    place = _place(request)
-    rule = rule_in(await read_json(request))
-    due = await _desk(request).set_rule(*place, rule)
-    return JSONResponse({**vars(rule), "due": _instant(due)})
+    activity_id, user = path_id(request), path_user(request)
+    rule = reminder_rule(await read_json(request))
+    due = await campus_of(request).reservations.set_rule(activity_id, user, rule)
+    return JsonResponse(schemas.Reminder(rule.zone, rule.days, rule.at, due))
 
 
 async def remind_no_more(request: Request) -> Response:
-    await _desk(request).drop_rule(*_place(request))
+    await campus_of(request).reservations.drop_rule(path_id(request), path_user(request))
     return Response(status_code=204)
 
 
 async def list_notices(request: Request) -> Response:
-    limit = number(request.query_params.get("limit", str(LIMIT_DEFAULT)), "limit", LIMIT_MAX)
-    found = await _desk(request).notices(user_name(request.path_params["user"]), limit)
-    items = [
-        {
-            "activity": row.activity_id,
-            "title": row.title,
-            "starts_at": _instant(row.starts_at),
-            "sent_at": _instant(row.sent_at),
-        }
-        for row in found
-    ]
-    return JSONResponse({"items": items})
+    rows = await campus_of(request).reservations.notices(path_user(request), page_limit(request))
+    return JsonResponse(schemas.Notices([schemas.Notice(*row) for row in rows]))
 
 
-_RULE: Final = {"zone": "Europe/Berlin", "days": 1, "at": "18:00"}
 _SEAT: Final = "/api/activities/{id}/seats/{user}"
 _REMINDER: Final = "/api/activities/{id}/reminders/{user}"
-_HELD: Final = {"state": "held", "until": "2026-03-01T17:40:00Z"}
 _FAILS: Final = ("invalid-input", "outcome-unknown", "database-unavailable")
-_NOTICE: Final = {
-    "activity": 12,
-    "title": "Chess evening, all strengths",
-    "starts_at": "2026-03-01T17:30:00Z",
-    "sent_at": "2026-02-28T17:00:00Z",
-}
+_RULE: Final = ("Europe/Berlin", 1, "18:00")
+_DUE: Final = datetime(2026, 2, 28, 17, tzinfo=UTC)
+_NOTICE: Final = schemas.Notice(12, "Chess evening", datetime(2026, 3, 1, 17, 30, tzinfo=UTC), _DUE)
 
 OPERATIONS: Final = [
     Operation(
         "GET",
         "/api/activities/{id}/seats",
         list_seats,
-        "How many seats are free, held and taken",
-        Answer(200, "As it is now.", "Room", {"capacity": 32, "held": 3, "taken": 20, "free": 9}),
+        "Count free, held and confirmed seats",
+        Success(200, "The current counts.", schemas.Room(capacity=32, held=3, taken=20, free=9)),
         fails=("not-found", *_FAILS),
     ),
     Operation(
         "PUT",
         _SEAT,
         hold_seat,
-        "Hold a seat for ten minutes; repeating it is safe, and prolongs nothing",
-        Answer(200, "The seat that this user has.", "Seat", _HELD),
+        "Hold a seat (idempotent; a repeat does not extend the hold)",
+        Success(200, "The user's seat.", schemas.Seat("held", _DUE)),
         fails=("not-found", "begun", "full", *_FAILS),
     ),
     Operation(
         "DELETE",
         _SEAT,
         give_seat_back,
-        "Give a seat back, held or taken; repeating it is safe",
-        Answer(204, "This user has no seat.", media=""),
+        "Cancel a held or confirmed seat (idempotent)",
+        Success(204, "The user has no seat.", media=""),
         fails=_FAILS,
     ),
     Operation(
         "PUT",
         _SEAT + "/confirmation",
         confirm_seat,
-        "Take the held seat for good; repeating it is safe",
-        Answer(200, "It is taken.", "Seat", {"state": "taken", "until": None}),
+        "Confirm a held seat (idempotent)",
+        Success(200, "The confirmed seat.", schemas.Seat("taken", None)),
         fails=("hold-over", *_FAILS),
     ),
     Operation(
         "PUT",
         _REMINDER,
         remind_user,
-        "Remind a user, at a time of the activity's own clock; the reminder moves and ends with it",
-        Answer(200, "When that will be.", "Reminder", {**_RULE, "due": "2026-02-28T17:00:00Z"}),
-        body=("NewReminder", _RULE),
-        fails=("bad-request", "not-found", "begun", "unsupported-media-type", *_FAILS),
+        "Set a reminder, which follows the activity if it is rescheduled (idempotent)",
+        Success(200, "The reminder and its due time.", schemas.Reminder(*_RULE, _DUE)),
+        body=schemas.NewReminder(*_RULE),
+        fails=(*BAD_BODY, "not-found", "begun", *_FAILS),
     ),
     Operation(
         "DELETE",
         _REMINDER,
         remind_no_more,
-        "Remind a user no more; repeating it is safe",
-        Answer(204, "This user is not reminded.", media=""),
+        "Cancel a reminder (idempotent)",
+        Success(204, "The user has no reminder.", media=""),
         fails=_FAILS,
     ),
     Operation(
         "GET",
         "/api/users/{user}/notices",
         list_notices,
-        "What a user was reminded of, newest first",
-        Answer(200, "The last ones.", "Notices", {"items": [_NOTICE]}),
+        "List the reminders delivered to a user, newest first",
+        Success(200, "The latest reminders.", schemas.Notices([_NOTICE])),
         query=("limit",),
         fails=_FAILS,
     ),

@@ -1,4 +1,4 @@
-"""Activities in SQL: plain, synchronous, called from worker threads."""
+"""Synchronous SQL access to activities. Call it from a worker thread."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _COLUMNS = [column for column in activities.c if column.name not in ("like_count
 
 @dataclass(frozen=True)
 class NewActivity:
-    """What a caller gives; checked by ``fencepost.campus.web.forms``."""
+    """The editable fields of an activity, as validated by ``web.forms``."""
 
     title: str
     place: str
@@ -35,40 +35,36 @@ class NewActivity:
 
 @dataclass(frozen=True)
 class Activity(NewActivity):
-    """A row, without its like_count: that figure lags, and is asked of the likes instead."""
+    """A stored activity. It omits ``like_count``, which lags behind the like cache."""
 
     id: int
     created_at: datetime
 
 
 class Activities:
-    """The table of activities.
-
-    Args:
-        engine: A synchronous engine; each call takes one connection of it.
-    """
+    """The activities table. Each call uses one connection and one transaction."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self.changed: Callable[[Connection, int], None] = lambda connection, activity_id: None
-        """Called in the transaction that changes an activity, when it has."""
+        """Runs after an update, in the same transaction."""
         self.removed: Callable[[Connection, int], None] = lambda connection, activity_id: None
-        """Called in the transaction that deletes an activity, before it does."""
+        """Runs before a deletion, in the same transaction."""
 
-    def add(self, new: NewActivity, request: str = "") -> Activity:
-        """Insert one; returns it with its id.
+    def add(self, new: NewActivity, request_id: str = "") -> Activity:
+        """Insert an activity and return it.
 
         Args:
-            new: What.
-            request: What tells this request from others; when it comes again it makes nothing new
-                while that is there.
+            new: The activity's fields.
+            request_id: An idempotency key. Repeating it returns the first activity, if that still
+                exists.
         """
-        created, key = datetime.now(UTC).replace(microsecond=0), f"campus:activity:{request}"
+        created, key = datetime.now(UTC).replace(microsecond=0), f"campus:activity:{request_id}"
 
         def work(connection: Connection) -> Activity:
-            if request and not (made := guards.once(connection, key)):
-                mine = select(*_COLUMNS).where(activities.c.id == int(made.result or 0))
-                if (row := connection.execute(mine).mappings().one_or_none()) is not None:
+            if request_id and not (attempt := guards.once(connection, key)):
+                query = select(*_COLUMNS).where(activities.c.id == int(attempt.result or 0))
+                if (row := connection.execute(query).mappings().one_or_none()) is not None:
                     return Activity(**row)
             result = connection.execute(
                 insert(activities).values(**vars(new), created_at=created, like_count=0)
@@ -76,28 +72,28 @@ class Activities:
             (new_id,) = result.inserted_primary_key or (None,)
             if new_id is None:
                 raise LookupError("the database gave no id for the new activity")
-            if request:
+            if request_id:
                 guards.keep_result(connection, key, str(new_id))
             return Activity(**vars(new), id=int(new_id), created_at=created)
 
         return transact(self._engine, work, write=True)
 
     def get(self, activity_id: int) -> Activity | None:
-        """One activity, or None."""
+        """Return an activity, or None if it does not exist."""
         with self._engine.connect() as connection:
             query = select(*_COLUMNS).where(activities.c.id == activity_id)
             row = connection.execute(query).mappings().one_or_none()
         return None if row is None else Activity(**row)
 
-    def some(self, ids: Iterable[int]) -> dict[int, Activity]:
-        """Those of these activities that exist."""
+    def get_many(self, ids: Iterable[int]) -> dict[int, Activity]:
+        """Return each of these activities that exists, by id."""
         query = select(*_COLUMNS).where(activities.c.id.in_(list(ids)))
         with self._engine.connect() as connection:
             rows = connection.execute(query).mappings()
             return {row["id"]: Activity(**row) for row in rows}
 
     def page(self, after: int | None, limit: int) -> tuple[list[Activity], int | None]:
-        """Newest first: up to ``limit`` activities below id ``after``, and where to go on."""
+        """Return activities with an id below ``after``, newest first, and the next cursor."""
         query = select(*_COLUMNS).order_by(activities.c.id.desc()).limit(limit + 1)
         if after is not None:
             query = query.where(activities.c.id < after)
@@ -106,29 +102,29 @@ class Activities:
         return rows[:limit], rows[limit - 1].id if len(rows) > limit else None
 
     def change(self, activity_id: int, changes: Mapping[str, Any]) -> Activity | None:
-        """Change some fields of one, and read it back in the same transaction; None if it is not there.
+        """Update an activity and return the result, or None if it does not exist.
 
         Raises:
-            Problem: More people have a seat than would fit (422).
+            Problem: The new capacity is below the number of reserved seats (422).
         """
-        mine = activities.c.id == activity_id
+        by_id = activities.c.id == activity_id
 
         def work(connection: Connection) -> Activity | None:
-            # the change first: it locks the row, so what is read is what is committed
-            connection.execute(update(activities).where(mine).values(**changes))
+            # The update locks the row, so the values read below are the ones that get committed.
+            connection.execute(update(activities).where(by_id).values(**changes))
             if "capacity" in changes:
-                seats.fit(connection, activity_id)
+                seats.check_capacity(connection, activity_id)
             self.changed(connection, activity_id)
-            row = connection.execute(select(*_COLUMNS).where(mine)).mappings().one_or_none()
+            row = connection.execute(select(*_COLUMNS).where(by_id)).mappings().one_or_none()
             return None if row is None else Activity(**row)
 
         return transact(self._engine, work, write=True)
 
     def remove(self, activity_id: int) -> bool:
-        """Delete one; whether it was there. Its likes go with it, by the foreign key."""
+        """Delete an activity and return whether it existed. Foreign keys delete related rows."""
 
         def work(connection: Connection) -> bool:
-            # the activity first, as a flusher locks them: the other way round the two could deadlock
+            # Lock the activity before its likes, as the flusher does, to avoid a deadlock.
             self.removed(connection, activity_id)
             query = delete(activities).where(activities.c.id == activity_id)
             return connection.execute(query).rowcount > 0
@@ -136,13 +132,13 @@ class Activities:
         return transact(self._engine, work, write=True)
 
     def add_once(self, name: str, new: Iterable[NewActivity]) -> bool:
-        """Insert these, once in the life of the database; returns whether this call did it.
+        """Insert a named batch at most once per database, and return whether this call did.
 
-        Any number of processes may call this at the same time: the mark and the activities are
-        one transaction, and the mark's key lets one of them through.
+        Concurrent calls are safe, because one transaction inserts both the batch and a marker row
+        whose primary key is the name.
         """
         created = datetime.now(UTC).replace(microsecond=0)
-        rows = [{**vars(each), "created_at": created} for each in new]
+        rows = [{**vars(activity), "created_at": created} for activity in new]
         with self._engine.connect() as connection:  # Most starts need no write lock.
             if connection.scalar(select(once).where(once.c.name == name)):
                 return False

@@ -1,8 +1,8 @@
-"""Activities as campus shows them: read through a cache, and changed through it.
+"""Cached access to activities.
 
-What is cached is what people wrote (title, place, time, capacity) and which activities a page of
-the board holds; likes are asked of the likes, each time. A change is announced to the cache before
-it goes to SQL, so no process, however slow, shows what was there before once it is answered.
+One cache holds each activity's fields, and another the ids on each page of the board. A write is
+registered with the cache before it reaches SQL, so a slow reader cannot cache the old value after
+the write has returned.
 """
 
 from __future__ import annotations
@@ -26,80 +26,74 @@ if TYPE_CHECKING:
 
 TTL: Final = 60.0
 BOARD_TTL: Final = 10.0
-"""For so long a page of the board may miss what somebody wrote to SQL past campus, and what was
-made while the server of the cache was away."""
+"""How long a page can miss an activity inserted directly in SQL or while Redis was down."""
 MISSING_TTL: Final = 0.5
 _BOARD: Final = "board"
 _LIMITS: Final[dict[str, Any]] = {
     "negative_ttl": MISSING_TTL,
     "jitter": 0.1,
-    "lease": 2.0,  # so long a process that was stopped in the middle of a load holds up the others
+    "lease": 2.0,  # The longest that a process paused during a load can block the others.
     "load_limit": 10.0,
     "wait": 5.0,
-    "max_loads": 8,  # the connections that the engine keeps
+    "max_loads": 8,  # The size of the engine's connection pool.
 }
 
 
 @dataclass(frozen=True)
-class Listed:
-    """Which activities a page of the board holds, and where the list goes on."""
+class PageIds:
+    """The activity ids on one page, and the cursor of the next page."""
 
     ids: list[int]
     next: int | None
 
 
 class Catalogue:
-    """The activities of a campus.
-
-    Args:
-        table: Where they are.
-        client: Of the server that caches them.
-    """
+    """Reads and writes the activities in ``table`` through caches on ``client``."""
 
     def __init__(self, table: Activities, client: AsyncClient) -> None:
         self.table = table
         self.details: AsyncCache[Activity] = client.cache(
             "activities", type=Activity, ttl=TTL, **_LIMITS
         )
-        self.board: AsyncCache[Listed] = client.cache(
-            "board", type=Listed, ttl=BOARD_TTL, **_LIMITS
+        self.board: AsyncCache[PageIds] = client.cache(
+            "board", type=PageIds, ttl=BOARD_TTL, **_LIMITS
         )
 
     async def get(self, activity_id: int) -> Activity | None:
-        """One activity, or None."""
+        """Return an activity, or None if it does not exist."""
         return await self.details.get(str(activity_id), lambda: self.table.get(activity_id))
 
-    async def some(self, ids: Iterable[int]) -> dict[int, Activity]:
-        """Those of these activities that exist."""
+    async def get_many(self, ids: Iterable[int]) -> dict[int, Activity]:
+        """Return each of these activities that exists, by id."""
 
         def load(keys: list[str]) -> dict[str, Activity]:
-            found = self.table.some(map(int, keys))
-            return {str(number): activity for number, activity in found.items()}
+            found = self.table.get_many(map(int, keys))
+            return {str(activity_id): activity for activity_id, activity in found.items()}
 
         found = await self.details.get_many(map(str, ids), load)
         return {int(key): activity for key, activity in found.items()}
 
-    async def stored(self, ids: Iterable[int]) -> dict[int, Activity]:
-        """The same from the database alone: where the cache's server is known to be silent."""
-        return await run_in_threadpool(self.table.some, list(ids))
+    async def get_uncached(self, ids: Iterable[int]) -> dict[int, Activity]:
+        """Read activities directly from SQL, for example while Redis is down."""
+        return await run_in_threadpool(self.table.get_many, list(ids))
 
     async def page(self, after: int | None, limit: int) -> tuple[list[Activity], int | None]:
-        """Newest first: up to ``limit`` activities below id ``after``, and where to go on."""
+        """Return activities with an id below ``after``, newest first, and the next cursor."""
 
-        def load() -> Listed:
-            rows, more = self.table.page(after, limit)
-            return Listed([row.id for row in rows], more)
+        def load() -> PageIds:
+            rows, cursor = self.table.page(after, limit)
+            return PageIds([row.id for row in rows], cursor)
 
-        listed = await self.board.get(f"{after or ''}.{limit}", load, tags=(_BOARD,))
-        if listed is None:
+        page = await self.board.get(f"{after or ''}.{limit}", load, tags=(_BOARD,))
+        if page is None:
             return [], None
-        there = await self.some(listed.ids)
-        return [there[each] for each in listed.ids if each in there], listed.next
+        activities = await self.get_many(page.ids)
+        return [activities[item] for item in page.ids if item in activities], page.next
 
-    async def add(self, new: NewActivity, request: str = "") -> Activity:
-        """Insert one, as ``Activities.add`` does; ``announce`` it then."""
+    async def add(self, new: NewActivity, request_id: str = "") -> Activity:
+        """Insert an activity. Call ``announce`` afterwards."""
         try:
-            return await run_in_threadpool(self.table.add, new, request)
+            return await run_in_threadpool(self.table.add, new, request_id)
         except OutcomeUnknown:
             await self._invalidate_board()
             raise
@@ -111,20 +105,20 @@ class Catalogue:
             log.warning("the board may be stale for %g s: %s", BOARD_TTL, error)
 
     async def announce(self, activity_id: int) -> None:
-        """Make it known that an activity exists now.
+        """Invalidate the entries that were cached before a new activity existed.
 
         Raises:
-            FencepostError: The server can't be told; it is known after ``BOARD_TTL`` all the same.
+            FencepostError: Redis is unreachable. The entries expire within ``BOARD_TTL``.
         """
         await self.details.invalidate(str(activity_id))
         await self.board.invalidate_tags(_BOARD)
 
     async def change(self, activity_id: int, changes: Mapping[str, Any]) -> Activity:
-        """Change some fields of an activity.
+        """Update an activity in SQL and in the cache.
 
         Raises:
-            UnknownItem: There is none.
-            FencepostError: The change could not be announced; nothing was changed.
+            UnknownItem: The activity does not exist.
+            FencepostError: SQL failed, or Redis failed before anything was changed.
         """
 
         def save(_: object) -> Loaded[Activity]:
@@ -135,16 +129,12 @@ class Catalogue:
 
         written = await self.details.write_through(str(activity_id), None, save)
         if written.reason == "unreachable":
-            # what was there before ends with the announcement, after seconds
-            log.warning("activity %d was changed, not told", activity_id)
+            # Registering the write shortened the old entry's TTL to a few seconds.
+            log.warning("activity %d was updated, but its cache entry was not", activity_id)
         changed: Activity = written.saved.value
         return changed
 
     async def remove(self, activity_id: int, remove: Callable[[], Awaitable[None]]) -> None:
-        """Have an activity removed, and forget it.
-
-        Raises:
-            FencepostError: It may be half done; calling again is harmless.
-        """
+        """Run ``remove``, which deletes an activity, and invalidate the cached entries."""
         await self.details.write_around(str(activity_id), remove)
         await self._invalidate_board()

@@ -1,19 +1,18 @@
-"""What one service does for all: the audit of the likes, and a digest of each period.
+"""Periodic tasks that only the elected leader runs: an audit of the likes, and a digest.
 
-Whoever is elected does it, and each run is of a period that has ended. Its result is a row, written in
-the transaction that passes the gate of the leader's term, and whose key is claimed once. So:
+Each run covers a period that has ended. One transaction checks the leader's fencing token, claims
+the period's idempotency key and stores the result. Therefore:
 
-- a leader that was paused, however late it goes on, is refused by the database: a newer one has been there;
-- no period has two runs, whatever leaders die, are paused or lose replies;
-- a run that fails is tried again by whoever leads, as long as its period is the last one.
+- The database rejects a paused leader once a newer leader has written.
+- No period gets two results, even if leaders die, pause or lose replies.
+- The current leader retries a failed run until the next period ends.
 
-Of periods that ended while nobody served, only the last one is made up for; the first period of all is
-the one in which somebody leads for the first time.
+After downtime, only the latest missed period is run. A new installation starts with the period in
+which its first leader is elected.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 from collections import Counter
@@ -27,6 +26,7 @@ from sqlalchemy import Connection, Engine, func, insert, select
 from sqlalchemy.exc import SQLAlchemyError
 
 from fencepost._core.aio import run_to_completion
+from fencepost._core.background import BackgroundTask, FailureLog
 from fencepost.campus.domain.tables import activities, activities_likes, runs
 from fencepost.campus.logs import log
 from fencepost.campus.settings import YEAR
@@ -43,17 +43,17 @@ if TYPE_CHECKING:
 
 ELECTION: Final = "campus"
 GATE: Final = "campus:duties"
-AGAIN: Final = 5.0  # seconds until what failed is tried again
+RETRY_DELAY: Final = 5.0
 Result = dict[str, Any]
 
 
 @dataclass(frozen=True)
-class Duty:
-    """Something to be done for each period.
+class PeriodicTask:
+    """A task that runs once per period.
 
     Args:
-        name: In the table, and in the figures.
-        every: Seconds of a period.
+        name: Identifies the task in ``campus_runs`` and in metrics.
+        every: Length of a period, in seconds.
         compute: Returns the result for a period, given its start and end.
     """
 
@@ -61,18 +61,18 @@ class Duty:
     every: float
     compute: Callable[[datetime, datetime], Awaitable[Result]]
 
-    def last(self, now: datetime) -> datetime:
-        """When the last period that has ended began."""
+    def last_period(self, now: datetime) -> datetime:
+        """Return the start of the latest complete period."""
         ended = now.timestamp() // self.every * self.every
         return datetime.fromtimestamp(ended - self.every, UTC)
 
-    def pause(self, now: datetime) -> float:
-        """Seconds until the period that runs now has ended."""
+    def remaining(self, now: datetime) -> float:
+        """Return the seconds until the current period ends."""
         return self.every - now.timestamp() % self.every
 
 
 def digest(connection: Connection, start: datetime, end: datetime) -> Result:
-    """What happened in a period: likes that still stand, new activities, and what was liked most."""
+    """Count a period's new activities and remaining likes, and find the three most liked."""
     likes, created = activities_likes.c, activities.c.created_at
     # One index range per activity, so that likes of other periods are never read.
     in_period = select(func.count()).where(
@@ -89,16 +89,8 @@ def digest(connection: Connection, start: datetime, end: datetime) -> Result:
     }
 
 
-class Duties:
-    """The duties of a campus, and whether this process has them.
-
-    Args:
-        settings: Periods, and how long a leader is waited for.
-        engine: Where results are kept.
-        client: Of the election.
-        likes: What is audited.
-        metrics: Where runs are counted.
-    """
+class PeriodicTasks:
+    """Takes part in the election, and runs the periodic tasks while this process leads."""
 
     def __init__(
         self,
@@ -114,129 +106,125 @@ class Duties:
         self.election = client.election(
             ELECTION, ttl=ttl, renew_deadline=ttl * 2 / 3, retry=ttl * 2 / 15, drain=self._drain
         )
-        self.duties = (
-            Duty("digest", settings.digest_every, self._digest),
-            Duty("audit", settings.audit_every, self._audit),
+        self.tasks = (
+            PeriodicTask("digest", settings.digest_every, self._digest),
+            PeriodicTask("audit", settings.audit_every, self._audit),
         )
         self._leader: Leader | None = None
         self._leads = False
 
-    def shown(self) -> dict[str, Any]:
-        """For people who ask whether all is well."""
+    def status(self) -> dict[str, Any]:
+        """Return the leader's identity and whether it is this process, for ``/healthz``."""
         return {"leader": self._leader.identity if self._leader else "", "leads": self._leads}
 
     @contextlib.asynccontextmanager
-    async def on_duty(self) -> AsyncIterator[None]:
-        """Stand for election while the block runs; at its end drain, stop and resign."""
-        task = asyncio.create_task(self._campaign(), name="campus-duties")
+    async def open(self) -> AsyncIterator[None]:
+        """Take part in the election while the block runs, then finish any run and resign."""
+        failures = FailureLog("leader election", log, expected=(FencepostError, SQLAlchemyError))
+        campaign = BackgroundTask("campus-periodic", self._campaign, failure_log=failures)
+        campaign.start()
         try:
             yield
         finally:
             self.election.stop()
-            await asyncio.wait([task], timeout=self._drain)
-            task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await task
+            await campaign.stop(grace=self._drain)
 
-    async def _campaign(self) -> None:
-        while not self.election.stopping:
-            try:
-                await self.election.run(
-                    self.work, started=self._begin, stopped=self._end, new_leader=self._see
-                )
-            except Exception as error:
-                # Whatever it is, it must not end the duties: this process or another one leads again.
-                log.warning("the election of who audits goes on after: %s", error)
-                await asyncio.sleep(self.election.options.retry)
+    async def _campaign(self) -> float | None:
+        await self.election.run(
+            self.work,
+            started=self._on_elected,
+            stopped=self._on_term_ended,
+            new_leader=self._on_new_leader,
+        )
+        return None if self.election.stopping else 0.0
 
-    def _begin(self, term: AsyncTerm) -> None:
+    def _on_elected(self, term: AsyncTerm) -> None:
         self._leads = True
         self._metrics.is_leader.set(1)
 
-    def _end(self, term: AsyncTerm) -> None:
+    def _on_term_ended(self, term: AsyncTerm) -> None:
         self._leads = False
         self._metrics.is_leader.set(0)
 
-    def _see(self, leader: Leader) -> None:
+    def _on_new_leader(self, leader: Leader) -> None:
         self._leader = leader
 
-    # -- the work of a leader
-
     async def work(self, term: AsyncTerm) -> None:
-        """Do what is due, until the term ends."""
-        done = await self._beginning()
+        """Run due tasks until the term ends."""
+        done = await self._initial_periods()
         while True:
-            pause = min(duty.pause(datetime.now(UTC)) for duty in self.duties)
-            for duty in self.duties:
-                period = duty.last(datetime.now(UTC))
-                if done.get(duty.name) == period:
+            pause = min(task.remaining(datetime.now(UTC)) for task in self.tasks)
+            for task in self.tasks:
+                period = task.last_period(datetime.now(UTC))
+                if done.get(task.name) == period:
                     continue
-                if await self._run(term, duty, period):
-                    done[duty.name] = period
+                if await self._run(term, task, period):
+                    done[task.name] = period
                 else:
-                    pause = min(pause, AGAIN)
+                    pause = min(pause, RETRY_DELAY)
                 if term.stopping:
                     return
             if not await term.sleep(pause):
                 return
 
-    async def _beginning(self) -> dict[str, datetime]:
-        """The duties that have never been done: their first period is the one that runs now."""
+    async def _initial_periods(self) -> dict[str, datetime]:
+        """Return the period to skip for each task that never ran, as it predates the installation."""
 
-        def never() -> list[Duty]:
+        def never_run() -> list[PeriodicTask]:
             with self._engine.connect() as connection:
                 query = select(runs.c.duty).limit(1)
                 return [
-                    duty
-                    for duty in self.duties
-                    if connection.scalar(query.where(runs.c.duty == duty.name)) is None
+                    task
+                    for task in self.tasks
+                    if connection.scalar(query.where(runs.c.duty == task.name)) is None
                 ]
 
         try:
             return {
-                duty.name: duty.last(datetime.now(UTC)) for duty in await run_to_completion(never)
+                task.name: task.last_period(datetime.now(UTC))
+                for task in await run_to_completion(never_run)
             }
         except SQLAlchemyError as error:
-            log.warning("what the leaders before have done can't be read: %s", error)
+            log.warning("cannot read earlier runs of periodic tasks: %s", error)
             return {}
 
-    async def _run(self, term: AsyncTerm, duty: Duty, period: datetime) -> bool:
-        """One run; whether the period needs no other.
+    async def _run(self, term: AsyncTerm, task: PeriodicTask, period: datetime) -> bool:
+        """Run a task for one period, and return False if it must be retried.
 
         Raises:
-            FenceRefused: A newer leader has been at the gate; nothing was changed.
-            LeaseLost: The term is over; nothing was begun.
+            FenceRefused: A newer leader has written. Nothing was changed.
+            LeaseLost: The term has ended. The task was not started.
         """
         term.check()
-        verdict = "failed"
-        self._metrics.task_running.labels(duty.name).set(1)
+        outcome = "failed"
+        self._metrics.task_running.labels(task.name).set(1)
         try:
-            result = await duty.compute(period, period + timedelta(seconds=duty.every))
-            # No check here could make it safe: what comes too late is refused in the transaction.
-            verdict = await run_to_completion(self._keep, term, duty, period, result)
+            result = await task.compute(period, period + timedelta(seconds=task.every))
+            # Checking the term here would not be safe. The transaction rejects a late write.
+            outcome = await run_to_completion(self._store, term, task, period, result)
         except FenceRefused:
-            verdict = "refused"
+            outcome = "refused"
             raise
         except LeaseLost:
             raise
         except (FencepostError, SQLAlchemyError) as error:
-            log.warning("the %s of %s failed and is tried again: %s", duty.name, period, error)
+            log.warning("the %s of %s failed and will be retried: %s", task.name, period, error)
         finally:
-            self._metrics.task_running.labels(duty.name).set(0)
-            self._metrics.task_runs.labels(duty.name, verdict).inc()
-        return verdict != "failed"
+            self._metrics.task_running.labels(task.name).set(0)
+            self._metrics.task_runs.labels(task.name, outcome).inc()
+        return outcome != "failed"
 
-    def _keep(self, term: AsyncTerm, duty: Duty, period: datetime, result: Result) -> str:
-        """Gate, key, result: one transaction."""
+    def _store(self, term: AsyncTerm, task: PeriodicTask, period: datetime, result: Result) -> str:
+        """Check the fencing token, claim the period and store the result in one transaction."""
         with self._engine.begin() as connection:
             pass_gate(connection, GATE, term)
-            if not once(connection, f"campus:{duty.name}:{period.isoformat()}").first:
+            if not once(connection, f"campus:{task.name}:{period.isoformat()}").first:
                 return "skipped"
-            # A year is the longest period: nobody asks for an older key, be it a duty's or a request's.
+            # No period exceeds a year, so older idempotency keys are no longer needed.
             forget_done(connection, period - timedelta(seconds=YEAR))
             connection.execute(
                 insert(runs).values(
-                    duty=duty.name,
+                    duty=task.name,
                     period=period,
                     fence=term.fence,
                     leader=term.identity,
@@ -250,9 +238,12 @@ class Duties:
         query = partial(digest, start=start, end=end)
         return await run_to_completion(partial(transact, self._engine, query, write=False))
 
-    async def _audit(self, _start: datetime, _end: datetime) -> Result:
+    async def _audit(self, _start: datetime, _on_term_ended: datetime) -> Result:
         report = await self._likes.audit(self._sample)
-        found = [f"{one.item} {one.kind}: {one.explanation}" for one in report.differences]
+        found = [
+            f"{difference.item} {difference.kind}: {difference.explanation}"
+            for difference in report.differences
+        ]
         for line in found:
             log.warning("the audit found: activity %s", line)
         return {"items": report.items, "differences": len(found), "found": found[:20]}

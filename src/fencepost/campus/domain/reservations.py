@@ -1,8 +1,9 @@
-"""The desk: seats that are held and released, reminders that come in time; jobs do the later part.
+"""Seat holds and reminders, whose delayed work runs as jobs.
 
-Whatever is to happen later is written with what it is about, in one transaction (an outbox), so there
-is no held seat without its release and no moved activity with its old reminder. Jobs look at the rows
-again when they run, and change nothing that is not theirs any more.
+Each job is written to the outbox in the transaction that makes it necessary, so every hold has a
+release job and a rescheduled activity never keeps its old reminder. Jobs re-read their rows, which
+makes an outdated job harmless. If Redis loses a job, a periodic sweep finds the overdue work in
+SQL.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from starlette.concurrency import run_in_threadpool
 from fencepost._core.aio import run_to_completion
 from fencepost._core.background import BackgroundTask, FailureLog
 from fencepost.campus.domain import seats
-from fencepost.campus.domain.seats import Room, Rule, Seat
+from fencepost.campus.domain.seats import Occupancy, ReminderRule, Seat
 from fencepost.campus.logs import log
 from fencepost.campus.problems import Problem
 from fencepost.errors import FencepostError
@@ -39,142 +40,155 @@ SWEEP_INTERVAL: Final = 3.0
 _SWEEP_BATCH: Final = 200
 # A job gets this long before the sweep steps in. It also covers the rounding of `until`.
 _SWEEP_GRACE: Final = timedelta(seconds=2)
-_FAR: Final = timedelta(days=3650)  # activities may be later than a queue can count
+# An activity can be further ahead than the queue can schedule.
+_MAX_DELAY: Final = timedelta(days=3650)
 
 
-class Desk:
-    """Seats and reminders of a campus.
+class Reservations:
+    """The seats and reminders of all activities.
 
     Args:
-        client: Of the server that the jobs wait on.
-        engine: Of the database.
-        hold: Seconds for which a seat is held.
+        client: Client of the server that holds the job queue.
+        engine: The database.
+        hold: Seconds until an unconfirmed seat is released.
     """
 
     def __init__(self, client: AsyncClient, engine: Engine, hold: float = HOLD) -> None:
         self._engine = engine
-        self.holds = hold
+        self.hold_seconds = hold
         self._unchecked: list[int] | None = None
         self.queue = client.jobs("desk", history=10_000)
         self.relay = outbox.AsyncRelay(client, engine, every=_WAIT)
         self.worker: AsyncWorker = self.queue.worker(concurrency=8, grace=1.0)
-        again: dict[str, Any] = {
+        options: dict[str, Any] = {
             "lease": 5.0,
             "retries": 50,
             "backoff": Backoff(1.0, cap=600.0),
             "result_ttl": 0,
         }
 
-        @self.queue.job(**again)
-        def release(activity_id: int, user: str, name: str) -> bool:
-            return self._do(lambda one: seats.release(one, activity_id, user, name))
+        @self.queue.job(**options)
+        def release(activity_id: int, user: str, hold_id: str) -> bool:
+            return self._write(
+                lambda connection: seats.release(connection, activity_id, user, hold_id)
+            )
 
-        # One an activity: a second one moves the first. Its key is free once it runs, so a change
-        # that comes just then is not taken for known.
-        @self.queue.job(key=str, unique="pending", debounce=0.001, **again)
+        # Each activity has one pending job, and sending another reschedules it. The unique key is
+        # freed when the job starts, so a change made during a run gets a job of its own.
+        @self.queue.job(key=str, unique="pending", debounce=0.001, **options)
         def remind(activity_id: int) -> int:
             return self._remind(activity_id)
 
         self.release, self.remind = release, remind
 
-    def _do(self, work: Callable[[Connection], T]) -> T:
+    def _write(self, work: Callable[[Connection], T]) -> T:
         return transact(self._engine, work, write=True)
 
-    async def _ask(self, work: Callable[[Connection], T], *, write: bool = True) -> T:
+    async def _transact(self, work: Callable[[Connection], T], *, write: bool = True) -> T:
         return await run_in_threadpool(transact, self._engine, work, write=write)
 
-    # -- seats
-
     async def hold(self, activity_id: int, user: str) -> Seat:
-        """Hold a seat for ten minutes; the one that the user has, if there is one.
+        """Hold a seat, or return the seat that the user already has.
 
         Raises:
-            UnknownItem: There is no such activity.
-            Problem: The activity has begun, or no seat is free (409).
+            UnknownItem: The activity does not exist.
+            Problem: The activity has started or is full (409).
         """
 
         def work(connection: Connection) -> Seat:
-            seat, name = seats.hold(connection, activity_id, user, self.holds)
-            if name:  # in the same transaction: no hold without its end
-                later = self.release.after(seconds=self.holds)
-                outbox.add(connection, later, activity_id, user, name)
+            seat, hold_id = seats.hold(connection, activity_id, user, self.hold_seconds)
+            if hold_id:
+                later = self.release.after(seconds=self.hold_seconds)
+                outbox.add(connection, later, activity_id, user, hold_id)
             return seat
 
-        seat = await self._ask(work)
+        seat = await self._transact(work)
         self.relay.ring()
         return seat
 
     async def confirm(self, activity_id: int, user: str) -> Seat:
-        """Take the held seat for good.
+        """Confirm a held seat.
 
         Raises:
-            Problem: None is held (409).
+            Problem: The user has no seat (409).
         """
-        if not await self._ask(lambda one: seats.confirm(one, activity_id, user)):
-            raise Problem("hold-over", "No seat is held for this user, or not any more.")
+        if not await self._transact(
+            lambda connection: seats.confirm(connection, activity_id, user)
+        ):
+            raise Problem("hold-over", "The user has no held seat.")
         return Seat(seats.TAKEN, None)
 
-    async def give_back(self, activity_id: int, user: str) -> bool:
-        """Let a seat go, held or taken; whether there was one."""
-        return await self._ask(lambda one: seats.give_back(one, activity_id, user))
+    async def cancel(self, activity_id: int, user: str) -> bool:
+        """Cancel a held or confirmed seat, and return whether there was one."""
+        return await self._transact(lambda connection: seats.cancel(connection, activity_id, user))
 
     async def seat(self, activity_id: int, user: str) -> Seat | None:
-        """A user's seat."""
-        return await self._ask(lambda one: seats.find(one, activity_id, user), write=False)
+        """Return the user's seat, if any."""
+        return await self._transact(
+            lambda connection: seats.find(connection, activity_id, user), write=False
+        )
 
-    async def room(self, activity_id: int) -> Room:
-        """How many seats there are; ``UnknownItem`` if there is no such activity."""
-        return await self._ask(lambda one: seats.room(one, activity_id), write=False)
+    async def occupancy(self, activity_id: int) -> Occupancy:
+        """Return an activity's seat counts, or raise ``UnknownItem``."""
+        return await self._transact(
+            lambda connection: seats.occupancy(connection, activity_id), write=False
+        )
 
-    # -- reminders
-
-    async def set_rule(self, activity_id: int, user: str, rule: Rule) -> datetime:
-        """Have a user reminded of an activity; when that will be. Raises as ``seats.set_rule`` does."""
+    async def set_rule(self, activity_id: int, user: str, rule: ReminderRule) -> datetime:
+        """Set a user's reminder and return when it is due. See ``seats.set_rule`` for errors."""
 
         def work(connection: Connection) -> datetime:
             when = seats.set_rule(connection, activity_id, user, rule)
             self.changed(connection, activity_id)
             return when
 
-        when = await self._ask(work)
+        when = await self._transact(work)
         self.relay.ring()
         return when
 
     async def drop_rule(self, activity_id: int, user: str) -> bool:
-        """Remind a user no more; whether that was asked for."""
-        # The job comes all the same, and finds who is left.
-        return await self._ask(lambda one: seats.drop_rule(one, activity_id, user))
+        """Cancel a user's reminder, and return whether there was one."""
+        # The job stays scheduled and reminds any remaining users.
+        return await self._transact(
+            lambda connection: seats.drop_rule(connection, activity_id, user)
+        )
 
-    async def rule(self, activity_id: int, user: str) -> Rule | None:
-        """When a user is reminded of an activity."""
-        return await self._ask(lambda one: seats.rule_of(one, activity_id, user), write=False)
+    async def rule(self, activity_id: int, user: str) -> ReminderRule | None:
+        """Return the user's reminder for an activity, if any."""
+        return await self._transact(
+            lambda connection: seats.rule_of(connection, activity_id, user), write=False
+        )
 
-    async def notices(self, user: str, most: int) -> list[Any]:
-        """What a user was reminded of, the newest first."""
-        return await self._ask(lambda one: seats.notices_of(one, user, most), write=False)
+    async def notices(self, user: str, limit: int) -> list[Any]:
+        """Return the reminders delivered to a user, newest first."""
+        return await self._transact(
+            lambda connection: seats.notices_of(connection, user, limit), write=False
+        )
 
     async def seats_of(self, user: str) -> list[Any]:
-        """What a user has a seat or a reminder for."""
-        return await self._ask(lambda one: seats.seats_of(one, user), write=False)
+        """Return the activities for which a user has a seat or a reminder."""
+        return await self._transact(
+            lambda connection: seats.seats_of(connection, user), write=False
+        )
 
     def changed(self, connection: Connection, activity_id: int) -> None:
-        """In the transaction that changes an activity or its reminders: the job that reminds moves along."""
+        """Reschedule the reminder job, in the transaction that changes an activity or reminder."""
         due = seats.update_next_due(connection, activity_id)
         if due is not None:
-            outbox.add(connection, self.remind.at(_soon(due)), activity_id)
+            outbox.add(connection, self.remind.at(_schedulable(due)), activity_id)
 
     def removed(self, connection: Connection, activity_id: int) -> None:
-        """In the transaction that deletes an activity, before it does."""
+        """End the reminder job, in the transaction that is about to delete its activity."""
         if seats.update_next_due(connection, activity_id) is not None:
-            # It runs at once, finds nothing, and ends as cancelled.
+            # The job runs immediately, finds no activity and cancels itself.
             outbox.add(connection, self.remind.after(seconds=0), activity_id)
 
     def _remind(self, activity_id: int) -> int:
-        count, later = self._do(lambda one: seats.remind(one, activity_id))
-        if later is not None:  # others are still to come, or it was moved meanwhile
-            raise Snooze(max((_soon(later) - datetime.now(UTC)).total_seconds(), 0.0))
+        count, later = self._write(lambda connection: seats.remind(connection, activity_id))
+        if later is not None:  # Other reminders are pending, or the activity was rescheduled.
+            raise Snooze(max((_schedulable(later) - datetime.now(UTC)).total_seconds(), 0.0))
         if not count:
-            raise Cancel("the activity is gone, or nobody is to be reminded")
+            raise Cancel("the activity was deleted or has no pending reminders")
         return count
 
     def sweep(self) -> float:
@@ -195,9 +209,9 @@ class Desk:
             self.changed(connection, activity_id)
 
         if holds:
-            self._do(lambda connection: [seats.release(connection, *hold) for hold in holds])
+            self._write(lambda connection: [seats.release(connection, *hold) for hold in holds])
         for activity_id in {*overdue, *self._unchecked[:_SWEEP_BATCH]}:
-            self._do(partial(catch_up, activity_id))
+            self._write(partial(catch_up, activity_id))
         del self._unchecked[:_SWEEP_BATCH]
         return 0.1 if holds or overdue or self._unchecked else SWEEP_INTERVAL
 
@@ -221,7 +235,7 @@ def _background(name: str, step: Callable[[], Awaitable[float | None]]) -> Backg
     return BackgroundTask(f"campus-{name}", step, failure_log=failures)
 
 
-def _soon(due: datetime) -> datetime:
-    """When a job is to look; it may look early, and puts itself off."""
+def _schedulable(due: datetime) -> datetime:
+    """Clamp a time to the range that the queue accepts. A job that runs early snoozes."""
     now = datetime.now(UTC)
-    return min(max(due, now), now + _FAR)
+    return min(max(due, now), now + _MAX_DELAY)

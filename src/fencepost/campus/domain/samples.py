@@ -1,4 +1,4 @@
-"""A dozen activities, so that a first look is not an empty page."""
+"""Sample activities for a new installation."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 
 from fencepost.campus.domain.activities import NewActivity
 
-# title, place, days from now, (hour, minute) in local time, capacity; shown last to first
+# Title, place, days from now, local (hour, minute), capacity.
 _SAMPLES = [
     ("Bicycle repair, bring your own wheel", "Workshop behind the library", 20, (15, 0), 12),
     ("Debate night: should lectures start at ten?", "Assembly Hall", 18, (19, 30), 180),
@@ -24,7 +24,7 @@ _SAMPLES = [
 
 
 def samples(now: datetime) -> list[NewActivity]:
-    """The sample activities, all of them in the days after ``now``."""
+    """Return the sample activities, scheduled for the weeks after ``now``."""
 
     def at(days: int, hour: int, minute: int) -> datetime:
         day = (now.astimezone() + timedelta(days=days)).replace(tzinfo=None)

@@ -1,10 +1,11 @@
-"""Seats and reminders in SQL: plain, synchronous, each function within a transaction that the caller has.
+"""SQL for seats and reminders. Each function runs in the caller's transaction.
 
-A seat is held for ten minutes, then confirmed or free again. Every row counts against the capacity,
-whatever its age, and rows are added and counted under the lock of the activity's row: so there are
-never more than fit, and no clock has a say in it. What releases a hold is a job, which compares the
-hold it was made for in the same statement that deletes it: a seat that was confirmed, or given back and
-held again, is not its seat any more.
+A seat is first held, and then confirmed or released. Every row counts against the capacity
+regardless of its age, and rows are counted and inserted while the activity's row is locked. An
+activity therefore cannot be overbooked, whatever the clocks show.
+
+A release compares the hold id in its DELETE statement. It cannot remove a seat that has since been
+confirmed, or cancelled and held again.
 """
 
 from __future__ import annotations
@@ -26,21 +27,21 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection
 
 HELD, TAKEN = "held", "taken"
-_LATELY: Final = timedelta(hours=12)
-_MOST: Final = 100
+_LISTED_AFTER_START: Final = timedelta(hours=12)
+_LIST_LIMIT: Final = 100
 
 
 @dataclass(frozen=True)
 class Seat:
-    """A user's seat: ``held`` until about then, or ``taken`` for good."""
+    """A seat that is ``held`` until a given time, or ``taken`` once confirmed."""
 
     state: str
     until: datetime | None
 
 
 @dataclass(frozen=True)
-class Room:
-    """How many seats an activity has, and what has become of them."""
+class Occupancy:
+    """An activity's capacity and its numbers of held and confirmed seats."""
 
     capacity: int
     held: int
@@ -52,33 +53,33 @@ class Room:
 
 
 @dataclass(frozen=True)
-class Rule:
-    """When somebody is reminded: at a time of the clock in a zone, some days before."""
+class ReminderRule:
+    """A reminder ``days`` before an activity, ``at`` a wall-clock time in ``zone``."""
 
     zone: str
     days: int
     at: str
 
     def due(self, starts_at: datetime) -> datetime:
-        """When that is: at the start at the latest, be it that the activity was moved."""
-        return min(self.meant(starts_at), starts_at)
+        """Return when the reminder is due, which is never after the activity starts."""
+        return min(self.requested(starts_at), starts_at)
 
-    def meant(self, starts_at: datetime) -> datetime:
-        """What the clock says; a time that it jumps over comes as much later as it jumps."""
+    def requested(self, starts_at: datetime) -> datetime:
+        """Return the requested instant. A time in a DST gap moves later by the gap's length."""
         zone = zone_of(self.zone)
         day = starts_at.astimezone(zone).date() - timedelta(days=self.days)
         return datetime.combine(day, time.fromisoformat(self.at), zone).astimezone(UTC)
 
 
-def _mine(activity_id: int, user: str) -> Any:
+def _seat_key(activity_id: int, user: str) -> Any:
     return and_(seats.c.activity_id == activity_id, seats.c.user_id == user)
 
 
-def _locked(connection: Connection, activity_id: int) -> Any:
-    """An activity's capacity and start; nobody else adds to it or changes it until the commit.
+def _lock_activity(connection: Connection, activity_id: int) -> Any:
+    """Lock an activity's row until commit, and return its capacity and start time.
 
     Raises:
-        UnknownItem: There is none.
+        UnknownItem: The activity does not exist.
     """
     query = select(activities.c.capacity, activities.c.starts_at)
     row = connection.execute(query.where(activities.c.id == activity_id).with_for_update()).first()
@@ -87,24 +88,20 @@ def _locked(connection: Connection, activity_id: int) -> Any:
     return row
 
 
-def _to_come(starts_at: datetime) -> None:
+def _require_upcoming(starts_at: datetime) -> None:
     if starts_at <= datetime.now(UTC):
-        raise Problem("begun", "The activity has begun.")
+        raise Problem("begun", "The activity has started.")
 
 
 def find(connection: Connection, activity_id: int, user: str) -> Seat | None:
-    """A user's seat."""
-    query = select(seats.c.state, seats.c.until).where(_mine(activity_id, user))
+    """Return the user's seat, if any."""
+    query = select(seats.c.state, seats.c.until).where(_seat_key(activity_id, user))
     row = connection.execute(query).first()
     return None if row is None else Seat(*row)
 
 
-def room(connection: Connection, activity_id: int) -> Room:
-    """How many seats there are.
-
-    Raises:
-        UnknownItem: There is no such activity.
-    """
+def occupancy(connection: Connection, activity_id: int) -> Occupancy:
+    """Return an activity's seat counts, or raise ``UnknownItem``."""
     capacity = connection.execute(
         select(activities.c.capacity).where(activities.c.id == activity_id)
     ).scalar()
@@ -113,63 +110,61 @@ def room(connection: Connection, activity_id: int) -> Room:
     query = select(seats.c.state, func.count()).where(seats.c.activity_id == activity_id)
     rows = connection.execute(query.group_by(seats.c.state))
     counts = {row[0]: row[1] for row in rows}
-    return Room(capacity, counts.get(HELD, 0), counts.get(TAKEN, 0))
+    return Occupancy(capacity, counts.get(HELD, 0), counts.get(TAKEN, 0))
 
 
 def hold(connection: Connection, activity_id: int, user: str, seconds: float) -> tuple[Seat, str]:
-    """Hold a seat; the one that the user has, if there is one.
+    """Hold a seat unless the user already has one.
 
     Returns:
-        The seat; and what names this hold, empty if none was made.
+        The seat, and the new hold's id. The id is empty if the seat already existed.
 
     Raises:
-        UnknownItem: There is no such activity.
-        Problem: It has begun, or no seat is free (409).
+        UnknownItem: The activity does not exist.
+        Problem: The activity has started or is full (409).
     """
-    _, starts_at = _locked(connection, activity_id)
-    if mine := find(connection, activity_id, user):
-        return mine, ""
-    _to_come(starts_at)
-    # Counted under the lock: two that counted before either inserted would both fit.
-    if not room(connection, activity_id).free:
+    _, starts_at = _lock_activity(connection, activity_id)
+    if existing := find(connection, activity_id, user):
+        return existing, ""
+    _require_upcoming(starts_at)
+    # Without the lock, two requests could both count before either inserts.
+    if not occupancy(connection, activity_id).free:
         raise Problem("full", "All seats are taken or held.")
-    name = secrets.token_hex(8)
+    hold_id = secrets.token_hex(8)
     until = (datetime.now(UTC) + timedelta(seconds=seconds)).replace(microsecond=0)
-    row = {"activity_id": activity_id, "user_id": user, "state": HELD, "hold": name}
+    row = {"activity_id": activity_id, "user_id": user, "state": HELD, "hold": hold_id}
     connection.execute(seats.insert().values(**row, until=until))
-    return Seat(HELD, until), name
+    return Seat(HELD, until), hold_id
 
 
-def fit(connection: Connection, activity_id: int) -> None:
-    """Refuse a capacity that is too small for the seats that people have; called under the lock of its row.
-
-    Raises:
-        Problem: There are more held and taken than would fit (422).
-    """
-    now = room(connection, activity_id)
-    if now.held + now.taken > now.capacity:
+def check_capacity(connection: Connection, activity_id: int) -> None:
+    """Raise a 422 problem if reserved seats exceed the capacity. Lock the activity first."""
+    counts = occupancy(connection, activity_id)
+    if counts.held + counts.taken > counts.capacity:
         raise invalid(
-            {"capacity": f"must be at least {now.held + now.taken}: people have so many seats"}
+            {
+                "capacity": f"must be at least {counts.held + counts.taken}, the number of reserved seats"
+            }
         )
 
 
 def confirm(connection: Connection, activity_id: int, user: str) -> bool:
-    """Take the seat that is held for good; again is harmless. False if none is held."""
-    done = connection.execute(
-        update(seats).where(_mine(activity_id, user)).values(state=TAKEN, until=None)
+    """Confirm the user's seat, and return False if there is none. Repeating this is safe."""
+    result = connection.execute(
+        update(seats).where(_seat_key(activity_id, user)).values(state=TAKEN, until=None)
     )
-    return done.rowcount == 1
+    return result.rowcount == 1
 
 
-def give_back(connection: Connection, activity_id: int, user: str) -> bool:
-    """Let a seat go, held or taken; whether there was one."""
-    return connection.execute(delete(seats).where(_mine(activity_id, user))).rowcount == 1
+def cancel(connection: Connection, activity_id: int, user: str) -> bool:
+    """Cancel a held or confirmed seat, and return whether there was one."""
+    return connection.execute(delete(seats).where(_seat_key(activity_id, user))).rowcount == 1
 
 
-def release(connection: Connection, activity_id: int, user: str, name: str) -> bool:
-    """Let a hold go whose time is over, if it is still that hold."""
-    mine = and_(_mine(activity_id, user), seats.c.state == HELD, seats.c.hold == name)
-    return connection.execute(delete(seats).where(mine)).rowcount == 1
+def release(connection: Connection, activity_id: int, user: str, hold_id: str) -> bool:
+    """Release a seat if it is still unconfirmed and belongs to this hold."""
+    condition = and_(_seat_key(activity_id, user), seats.c.state == HELD, seats.c.hold == hold_id)
+    return connection.execute(delete(seats).where(condition)).rowcount == 1
 
 
 def expired_holds(connection: Connection, before: datetime, limit: int) -> list[Any]:
@@ -179,10 +174,10 @@ def expired_holds(connection: Connection, before: datetime, limit: int) -> list[
 
 
 def seats_of(connection: Connection, user: str) -> list[Any]:
-    """What a user has a seat or a reminder for and has not begun long ago, the next first.
+    """Return the current activities for which a user has a seat or reminder, soonest first.
 
-    Of each: the activity's columns, ``state`` and ``until`` of the seat, ``zone``, ``days`` and ``at`` of
-    the reminder; None where there is none.
+    Each row has the activity's columns, the seat's ``state`` and ``until``, and the reminder's
+    ``zone``, ``days`` and ``at``. The columns of a missing seat or reminder are None.
     """
     table = activities.c
     reserved = union(
@@ -198,75 +193,74 @@ def seats_of(connection: Connection, user: str) -> list[Any]:
             reminders, and_(reminders.c.activity_id == table.id, reminders.c.user_id == user)
         )
         .where(table.id.in_(select(reserved)))
-        .where(table.starts_at > datetime.now(UTC) - _LATELY)
+        .where(table.starts_at > datetime.now(UTC) - _LISTED_AFTER_START)
         .order_by(table.starts_at, table.id)
-        .limit(_MOST)
+        .limit(_LIST_LIMIT)
     )
     return list(connection.execute(query))
 
 
-# -- reminders
-
-
-def _asked(activity_id: int, user: str) -> Any:
+def _reminder_key(activity_id: int, user: str) -> Any:
     return and_(reminders.c.activity_id == activity_id, reminders.c.user_id == user)
 
 
-def rule_of(connection: Connection, activity_id: int, user: str) -> Rule | None:
-    """When a user is reminded of an activity; None if that was not asked for."""
+def rule_of(connection: Connection, activity_id: int, user: str) -> ReminderRule | None:
+    """Return the user's reminder for an activity, if any."""
     query = select(reminders.c.zone, reminders.c.days, reminders.c.at)
-    row = connection.execute(query.where(_asked(activity_id, user))).first()
-    return None if row is None else Rule(*row)
+    row = connection.execute(query.where(_reminder_key(activity_id, user))).first()
+    return None if row is None else ReminderRule(*row)
 
 
-def set_rule(connection: Connection, activity_id: int, user: str, rule: Rule) -> datetime:
-    """Remind a user; when that will be. Who was reminded and asks for a later time is reminded again.
+def set_rule(connection: Connection, activity_id: int, user: str, rule: ReminderRule) -> datetime:
+    """Set a reminder and return when it is due. A future time re-arms a delivered reminder.
 
     Raises:
-        UnknownItem: There is no such activity.
-        Problem: It has begun (409), or will have by then (422).
+        UnknownItem: The activity does not exist.
+        Problem: The activity has started (409), or starts before the requested time (422).
     """
-    _, starts_at = _locked(connection, activity_id)
-    _to_come(starts_at)
-    if rule.meant(starts_at) > starts_at:
-        raise invalid({"at": "the activity has begun by then; choose an earlier one"})
+    _, starts_at = _lock_activity(connection, activity_id)
+    _require_upcoming(starts_at)
+    if rule.requested(starts_at) > starts_at:
+        raise invalid({"at": "the activity starts before then; choose an earlier time"})
     values = {"activity_id": activity_id, "user_id": user, **vars(rule)}
     key = ["activity_id", "user_id"]
     connection.execute(upsert(connection, reminders, key, ["zone", "days", "at"]), values)
     when = rule.due(starts_at)
-    if when > datetime.now(UTC):  # else the same request, sent again, would remind again
-        had = and_(notices.c.activity_id == activity_id, notices.c.user_id == user)
-        connection.execute(delete(notices).where(had, notices.c.starts_at == starts_at))
+    if when > datetime.now(UTC):  # Otherwise a repeated request would deliver the reminder twice.
+        delivered = and_(notices.c.activity_id == activity_id, notices.c.user_id == user)
+        connection.execute(delete(notices).where(delivered, notices.c.starts_at == starts_at))
     return when
 
 
 def drop_rule(connection: Connection, activity_id: int, user: str) -> bool:
-    """Remind a user no more; whether that was asked for."""
-    return connection.execute(delete(reminders).where(_asked(activity_id, user))).rowcount == 1
+    """Cancel a user's reminder, and return whether there was one."""
+    return (
+        connection.execute(delete(reminders).where(_reminder_key(activity_id, user))).rowcount == 1
+    )
 
 
-def _waiting(connection: Connection, activity_id: int) -> list[tuple[datetime, str, datetime]]:
-    """Who is still to be reminded of an activity's present time: when, whom, and that time."""
+def _pending(connection: Connection, activity_id: int) -> list[tuple[datetime, str, datetime]]:
+    """Lock an activity and return its undelivered reminders as (due, user, start time)."""
     query = select(activities.c.starts_at).where(activities.c.id == activity_id)
     starts_at = connection.execute(query.with_for_update()).scalar()
     if starts_at is None:
         return []
-    had = and_(
+    delivered = and_(
         notices.c.activity_id == reminders.c.activity_id,
         notices.c.user_id == reminders.c.user_id,
         notices.c.starts_at == starts_at,
     )
     rows = connection.execute(
         select(reminders.c.user_id, reminders.c.zone, reminders.c.days, reminders.c.at)
-        .outerjoin(notices, had)
+        .outerjoin(notices, delivered)
         .where(reminders.c.activity_id == activity_id, notices.c.user_id.is_(None))
     )
-    return [(Rule(*rule).due(starts_at), user, starts_at) for user, *rule in rows]
+    return [(ReminderRule(*rule).due(starts_at), user, starts_at) for user, *rule in rows]
 
 
 def update_next_due(connection: Connection, activity_id: int) -> datetime | None:
     """Store and return the time of an activity's next reminder, or None if it has none."""
-    due = min((when for when, *_ in _waiting(connection, activity_id)), default=None)
+    due = min((when for when, *_ in _pending(connection, activity_id)), default=None)
     connection.execute(
         update(activities).where(activities.c.id == activity_id).values(remind_at=due)
     )
@@ -289,17 +283,17 @@ def upcoming(connection: Connection) -> list[int]:
 
 
 def remind(connection: Connection, activity_id: int) -> tuple[int, datetime | None]:
-    """Leave a notice for everybody whose time has come, once for each time that the activity starts at.
+    """Insert a notice for each due reminder, at most once per user and start time.
 
     Returns:
-        How many; and when the next one is to be reminded, None if nobody is.
+        The number of notices, and when the next reminder is due, if there is one.
     """
     now = datetime.now(UTC)
-    waiting = _waiting(connection, activity_id)
+    pending = _pending(connection, activity_id)
     sent = now.replace(microsecond=0)
     rows = [
         {"activity_id": activity_id, "user_id": user, "starts_at": starts_at, "sent_at": sent}
-        for when, user, starts_at in waiting
+        for when, user, starts_at in pending
         if when <= now
     ]
     if rows:
@@ -307,13 +301,13 @@ def remind(connection: Connection, activity_id: int) -> tuple[int, datetime | No
     return len(rows), update_next_due(connection, activity_id)
 
 
-def notices_of(connection: Connection, user: str, most: int) -> list[Any]:
-    """What a user was reminded of, the newest first: activity, title, its start, when."""
+def notices_of(connection: Connection, user: str, limit: int) -> list[Any]:
+    """Return the reminders delivered to a user, newest first."""
     query = (
         select(notices.c.activity_id, activities.c.title, notices.c.starts_at, notices.c.sent_at)
         .join(activities, activities.c.id == notices.c.activity_id)
         .where(notices.c.user_id == user)
         .order_by(notices.c.sent_at.desc(), notices.c.activity_id.desc())
-        .limit(most)
+        .limit(limit)
     )
     return list(connection.execute(query))

@@ -1,6 +1,6 @@
-"""The tables of the application, and the engine they live in.
+"""The campus tables and their engine. A change to a table needs a file in ``revisions/``.
 
-``like_count`` is kept by the flusher of the likes; nothing here reads it for display.
+The flusher maintains ``like_count``. Pages never display it, because it lags behind the cache.
 """
 
 from __future__ import annotations
@@ -39,10 +39,11 @@ if TYPE_CHECKING:
 
 USER_MAX = 64
 TEXT_MAX = 200
+ZONE_MAX = 64
 
 
 class UtcDateTime(TypeDecorator[datetime]):
-    """An instant: aware in Python, UTC in the database, also where that has no zones (SQLite)."""
+    """A datetime that is aware in Python and stored as UTC, even without time zone support."""
 
     impl = TIMESTAMP
     cache_ok = True
@@ -56,7 +57,7 @@ class UtcDateTime(TypeDecorator[datetime]):
         return value.replace(tzinfo=UTC) if value.tzinfo is None else value.astimezone(UTC)
 
 
-_Id = BigInteger().with_variant(Integer, "sqlite")  # SQLite counts up INTEGER keys only
+_Id = BigInteger().with_variant(Integer, "sqlite")  # SQLite auto-increments only INTEGER keys.
 
 metadata = MetaData()
 
@@ -72,7 +73,7 @@ activities = Table(
     Column("like_count", Integer, nullable=False, server_default="0"),
     Column("remind_at", UtcDateTime, index=True),  # When the next reminder is due.
     Index("ix_activities_by_start", "starts_at", "id"),
-    # an id is never used again: the journal may still hold likes of one that was deleted
+    # Ids must never be reused, because the journal can still hold likes of a deleted activity.
     sqlite_autoincrement=True,
 )
 
@@ -86,41 +87,41 @@ activities_likes = Table(
     Index("ix_activities_likes_by_user", "user_id", "liked_at", "activity_id"),
 )
 
-# What the leader has done, once for each period; written in the transaction that passes its gate.
+# The result of each periodic task, with one row per period.
 runs = Table(
     "campus_runs",
     metadata,
     Column("duty", exact_string(40), primary_key=True),
-    Column("period", UtcDateTime, primary_key=True),  # when it began
+    Column("period", UtcDateTime, primary_key=True),  # The start of the period.
     Column("fence", BigInteger, nullable=False),
     Column("leader", String(200), nullable=False),
     Column("made_at", UtcDateTime, nullable=False),
     Column("result", Text, nullable=False),  # JSON
 )
 
-# A row counts against the capacity as long as it is there.
+# Every row counts against its activity's capacity.
 seats = Table(
     "campus_seats",
     metadata,
     Column("activity_id", ForeignKey(activities.c.id, ondelete="CASCADE"), primary_key=True),
     Column("user_id", exact_string(USER_MAX), primary_key=True, index=True),
     Column("state", String(8), nullable=False),
-    Column("hold", exact_string(16), nullable=False),  # which hold: what its job compares
+    Column("hold", exact_string(16), nullable=False),  # The id that the release job compares.
     Column("until", UtcDateTime, index=True),
 )
 
-# When a user is reminded: days before, at a time of the clock in a zone.
+# Requested reminders: a number of days ahead, at a wall-clock time in a zone.
 reminders = Table(
     "campus_user_reminders",
     metadata,
     Column("activity_id", ForeignKey(activities.c.id, ondelete="CASCADE"), primary_key=True),
     Column("user_id", exact_string(USER_MAX), primary_key=True, index=True),
-    Column("zone", String(64), nullable=False),
+    Column("zone", String(ZONE_MAX), nullable=False),
     Column("days", Integer, nullable=False),
     Column("at", String(5), nullable=False),
 )
 
-# Who was reminded: once for each time that the activity starts at.
+# Delivered reminders. An activity that is rescheduled gets a new one.
 notices = Table(
     "campus_notices",
     metadata,
@@ -131,33 +132,33 @@ notices = Table(
     Index("ix_campus_notices_by_user", "user_id", "sent_at", "activity_id"),
 )
 
-# What happened once in the life of this database, whatever the number of processes.
+# Markers of one-time initialisation, such as inserting the samples.
 once = Table("campus_once", metadata, Column("name", exact_string(40), primary_key=True))
 
 SCHEMA = migrations.Schema("campus", metadata.sorted_tables, Path(__file__).parent / "revisions")
 
 
 def open_engine(settings: Settings) -> Engine:
-    """The engine for these settings; connects lazily.
+    """Create the engine, which connects on first use.
 
-    A caller that finds every connection busy waits 5 s, then gets an error, and so does one whose
-    connection is not taken: a slow database must not pile up threads.
+    Waiting for the pool and connecting both time out after 5 seconds, so that a slow database does
+    not accumulate threads.
 
     Raises:
-        Refused: The URL is none, keeps nothing, or its driver is not installed.
+        Refused: The URL is invalid, names an in-memory database, or needs a missing driver.
     """
     url = settings.database or f"sqlite:///{settings.sqlite_path.absolute()}"
     try:
         parsed = make_url(url)
         if parsed.get_backend_name() == "sqlite" and parsed.database in (None, "", ":memory:"):
-            raise Refused("a database in memory forgets everything: name a file")
+            raise Refused("an in-memory database would lose all data; use a file")
         if parsed.get_backend_name() != "sqlite" and "connect_timeout" not in parsed.query:
             parsed = parsed.update_query_dict({"connect_timeout": "5"})
         engine = create_engine(
             parsed, pool_size=8, max_overflow=8, pool_timeout=5, pool_pre_ping=True
         )
     except (ArgumentError, ImportError, ValueError) as error:
-        raise Refused(f"the database URL does not work: {error}") from error
+        raise Refused(f"cannot use the database URL: {error}") from error
     if engine.dialect.name == "sqlite":
         event.listen(engine, "connect", _prepare_sqlite)
     elif engine.dialect.name in MYSQL:
@@ -174,12 +175,12 @@ def _prepare_sqlite(connection: Any, _record: object) -> None:
     cursor = connection.cursor()
     cursor.execute("PRAGMA busy_timeout = 5000")
     cursor.execute("PRAGMA journal_mode = WAL")
-    # FULL: once COMMIT returns, the journal forgets the like; a power cut must not undo it
+    # A like leaves the journal once COMMIT returns, so the commit must survive a power cut.
     cursor.execute("PRAGMA synchronous = FULL")
     cursor.execute("PRAGMA foreign_keys = ON")
     cursor.close()
 
 
 def create_tables(engine: Engine) -> None:
-    """Create what is missing, also when several processes do so at the same time."""
+    """Create or upgrade the campus tables. Concurrent calls are safe."""
     migrations.upgrade(engine, SCHEMA)

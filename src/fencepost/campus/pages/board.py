@@ -1,35 +1,30 @@
-"""The page: complete as plain forms and links; with its script, the same forms answer in place.
+"""The board. It works with plain forms and links, and htmx submits the same forms in place.
 
-A like form states how things shall be (``liked=1`` or ``0``), never "the other way round", so a
-second click, a repeated request and a stale page do no harm.
+A like form sends the desired state (``liked=1`` or ``0``) and never a toggle, so a double click, a
+retry or a stale page does no harm.
 """
 
 from __future__ import annotations
 
 import hashlib
 import secrets
-import unicodedata
 from typing import TYPE_CHECKING, Final
 
 from starlette.responses import Response
-from starlette.routing import Route
 
-from fencepost.campus.pages import edit as changes
-from fencepost.campus.pages import seats as seat_page
 from fencepost.campus.problems import KINDS, Problem, to_problem
 from fencepost.campus.service import Card, Page
-from fencepost.campus.web import hot
-from fencepost.campus.web import render as html
-from fencepost.campus.web.forms import at_cursor, new_activity, number, user_name
+from fencepost.campus.web import render
+from fencepost.campus.web.forms import at_cursor, new_activity, number, path_id
 from fencepost.campus.web.request import (
     BOARD,
-    Spot,
+    ListPosition,
     Visit,
     by_field,
-    drafted,
-    enter,
-    enter_trusted,
-    see,
+    load_visit,
+    read_activity_form,
+    redirect_to_list,
+    require_access,
 )
 from fencepost.errors import FencepostError
 from fencepost.likes import LikeStatus
@@ -44,43 +39,43 @@ PAGE_SIZE: Final = 10
 PULSE_MAX: Final = 200
 NOTICES: Final = {
     "created": "Your activity is on the board.",
-    "changed": "The activity is as you put it.",
-    "deleted": "The activity is gone, and its likes with it.",
-    "signed-in": "Welcome! The hearts are yours to click.",
+    "changed": "Your changes were saved.",
+    "deleted": "The activity was deleted.",
+    "signed-in": "You are signed in.",
     "signed-out": "Signed out.",
-    "name-first": "Choose a name first, then like what you like.",
-    "name-to-edit": "Choose a name first, then change what has to be otherwise.",
-    "name-for-seat": "Choose a name first, then hold a seat.",
-    "name-to-delete": "Choose a name first, then delete what has to go.",
+    "name-first": "Sign in to like an activity.",
+    "name-to-edit": "Sign in to edit an activity.",
+    "name-for-seat": "Sign in to reserve a seat.",
+    "name-to-delete": "Sign in to delete an activity.",
 }
 
 
-async def _feed(visit: Visit, spot: Spot) -> Page:
-    """The cards of a page: of the board, or of what the visitor likes."""
-    if spot.path == "/":
-        return await visit.campus.page(visit.name, int(spot.after or 0) or None, PAGE_SIZE)
+async def _feed(visit: Visit, position: ListPosition) -> Page:
+    """Return one page of the board or of the visitor's likes."""
+    if position.path == "/":
+        return await visit.campus.page(visit.name, int(position.after or 0) or None, PAGE_SIZE)
     if visit.name is None:
         return Page([], None)
-    return await at_cursor(visit.campus.liked(visit.name, spot.after or None, PAGE_SIZE))
+    return await at_cursor(visit.campus.liked(visit.name, position.after or None, PAGE_SIZE))
 
 
-async def _board(
+async def render_board(
     visit: Visit,
     *,
     status: int = 200,
-    spot: Spot = BOARD,
+    position: ListPosition = BOARD,
     notice: str = "",
     draft: Mapping[str, str] | None = None,
     errors: Mapping[str, str] | None = None,
 ) -> Response:
-    """The whole page; ``draft`` and ``errors`` are a form that did not fit."""
+    """Render a whole page. ``draft`` and ``errors`` redisplay a rejected form."""
     trusted = visit.campus.sessions.trusted(visit.session)
-    feed = await _feed(visit, spot) if trusted else Page([], None)
+    feed = await _feed(visit, position) if trusted else Page([], None)
     return visit.reply(
-        "board.html" if spot.path == "/" else "likes.html",
+        "board.html" if position.path == "/" else "likes.html",
         status=status,
         feed=feed,
-        spot=spot,
+        position=position,
         notice=NOTICES.get(notice, ""),
         draft=draft or {},
         errors=errors or {},
@@ -89,84 +84,90 @@ async def _board(
 
 
 async def home(request: Request) -> Response:
-    """The board, or what the visitor likes."""
+    """Show the board or the visitor's likes."""
     query = request.query_params
-    spot = Spot.read(query, request.url.path)
-    return await _board(enter(request), spot=spot, notice=query.get("notice", ""))
+    position = ListPosition.read(query, request.url.path)
+    return await render_board(
+        load_visit(request), position=position, notice=query.get("notice", "")
+    )
 
 
 async def more(request: Request) -> Response:
-    """The next cards of either, for "Load more" in place."""
-    visit = enter_trusted(request)
-    spot = Spot.read(request.query_params, request.url.path.removesuffix("more").rstrip("/") or "/")
-    return visit.reply("_cards.html", feed=await _feed(visit, spot), spot=spot)
+    """Return the next cards as a fragment, for the "Load more" button."""
+    visit = require_access(request)
+    position = ListPosition.read(
+        request.query_params, request.url.path.removesuffix("more").rstrip("/") or "/"
+    )
+    return visit.reply("_cards.html", feed=await _feed(visit, position), position=position)
 
 
 async def pulse(request: Request) -> Response:
-    """What is not as the page shows it, hearts and cards: each card says what it has ``seen``.
+    """Answer a page's poll with changed like buttons and deleted cards.
 
-    A page of another session, from before somebody signed in or out in another tab, is made anew: it
-    shows the wrong name, and none of its forms works any more.
+    Each card sends its displayed state in ``seen``. A page from before a sign-in or sign-out in
+    another tab is reloaded, because it shows the wrong name and its forms no longer work.
     """
-    visit = enter_trusted(request)
-    made_for = request.headers.get("x-csrf")
-    # Not where the browser keeps no session: it would never end.
+    visit = require_access(request)
+    page_token = request.headers.get("x-csrf")
+    # A browser that rejects cookies would otherwise reload for ever.
     if (
-        made_for
+        page_token
         and not visit.session.fresh
-        and made_for != visit.campus.sessions.csrf(visit.session)
+        and page_token != visit.campus.sessions.csrf(visit.session)
     ):
         return Response(status_code=204, headers={"HX-Refresh": "true"})
     seen: dict[int, str] = {}
     for text in request.query_params.getlist("seen")[:PULSE_MAX]:
         seen[number(text.partition(".")[0], "seen")] = text
     activities = visit.campus.activities
-    look = activities.some
+    load = activities.get_many
     try:
-        known = await visit.campus.statuses(seen, visit.name)
+        statuses = await visit.campus.statuses(seen, visit.name)
     except FencepostError as error:
         to_problem(error)
-        known, look = {}, activities.stored
-    news = [each for each, word in seen.items() if word != html.seen(each, known.get(each))]
-    # whose likes are not known may be gone, also when its heart was shown as unknown before
-    doubtful = [*news, *(each for each in seen if each not in known)]
-    there = await look(doubtful) if doubtful else {}
-    cards = [Card(there[each], known.get(each)) for each in news if each in there]
-    gone = [each for each in dict.fromkeys(doubtful) if each not in there]
+        statuses, load = {}, activities.get_uncached
+    changed = [
+        item for item, state in seen.items() if state != render.seen(item, statuses.get(item))
+    ]
+    # An activity without a status may be deleted, even if it was already shown as unknown.
+    to_check = [*changed, *(item for item in seen if item not in statuses)]
+    existing = await load(to_check) if to_check else {}
+    cards = [Card(existing[item], statuses.get(item)) for item in changed if item in existing]
+    gone = [item for item in dict.fromkeys(to_check) if item not in existing]
     if not cards and not gone:
         return Response(status_code=204)
-    return visit.reply("_hearts.html", cards=cards, gone=gone)
+    return visit.reply("_updates.html", cards=cards, gone=gone)
 
 
 async def like(request: Request) -> Response:
-    visit = enter_trusted(request)
+    visit = require_access(request)
     form = await visit.form()
-    activity_id = number(request.path_params["id"], "id")
-    spot = Spot.read(form)
+    activity_id = path_id(request)
+    position = ListPosition.read(form)
     if visit.name is None:
-        return see(request, "name-first", spot=spot, anchor="sign-in")
+        return redirect_to_list(request, "name-first", position=position, anchor="sign-in")
     if form.get("liked") not in ("0", "1"):
         raise Problem("invalid-input", "liked: must be 0 or 1.")
     try:
         result = await visit.campus.like(activity_id, visit.name, liked=form["liked"] == "1")
     except FencepostError as error:
-        if not html.is_htmx(request):
+        if not render.is_htmx(request):
             raise
         return await _failed_like(visit, activity_id, to_problem(error))
-    if not html.is_htmx(request):
-        return see(request, spot=spot, anchor=f"activity-{activity_id}")
+    if not render.is_htmx(request):
+        return redirect_to_list(request, position=position, anchor=f"activity-{activity_id}")
     status = LikeStatus(result.liked, result.count)
     activity = await visit.campus.activities.get(activity_id)
     if activity is None:
         raise Problem("not-found", "There is no such activity.")
     card = Card(activity, status)
-    return visit.reply("_liked.html", card=card, spot=spot, popped=form["liked"] == "1")
+    return visit.reply("_liked.html", card=card, position=position, popped=form["liked"] == "1")
 
 
 async def _failed_like(visit: Visit, activity_id: int, problem: Problem) -> Response:
-    """A notice, and the heart as unknown until the next pulse says better; no card if it is gone."""
-    there = await visit.campus.activities.stored([activity_id])
-    cards = [Card(each, None) for each in there.values()]
+    """Show a notice and mark the button unknown until the next poll, or remove a deleted card."""
+    existing = await visit.campus.activities.get_uncached([activity_id])
+    cards = [Card(item, None) for item in existing.values()]
     response = visit.reply(
         "_failed.html",
         status=problem.status,
@@ -180,74 +181,24 @@ async def _failed_like(visit: Visit, activity_id: int, problem: Problem) -> Resp
 
 
 async def create(request: Request) -> Response:
-    visit = enter_trusted(request)
+    visit = require_access(request)
     form = await visit.form()
-    draft, body = drafted(form)
-    # the whole form: who goes back to it and writes something else means another activity
+    draft, body = read_activity_form(form)
+    # Hash the whole form: going back and submitting different values creates another activity.
     request_id = hashlib.sha256(repr(sorted(form.items())).encode()).hexdigest()
     try:
         activity = await visit.campus.create(new_activity(body), request_id)
     except Problem as problem:
-        return await _board(visit, status=problem.status, draft=draft, errors=by_field(problem))
-    return see(request, "created", anchor=f"activity-{activity.id}")
-
-
-async def sign_in(request: Request) -> Response:
-    visit = enter(request)
-    form = await visit.form()
-    sessions = visit.campus.sessions
-    spot = Spot.read(form)
-    proof: str | None = visit.session.proof
-    if not sessions.trusted(visit.session):
-        proof = sessions.proof(request, form.get("token", ""))
-    wanted = unicodedata.normalize("NFC", " ".join(form.get("name", "").split()))
-    errors: dict[str, str] = {}
-    if proof is None:
-        errors |= {"token": "this is not the right token"}
-    try:
-        user_name(wanted, "name")
-    except Problem as problem:
-        errors |= by_field(problem)
-    if errors or proof is None:
-        status = 422 if proof is not None else 403
-        draft = {"name": wanted}
-        return await _board(visit, status=status, spot=spot, draft=draft, errors=errors)
-    response = see(request, "signed-in", spot=spot)
-    sessions.write(request, response, sessions.signed_in(wanted, proof))
-    return response
-
-
-async def sign_out(request: Request) -> Response:
-    visit = enter(request)
-    await visit.form()
-    response = see(request, "signed-out")
-    visit.campus.sessions.write(request, response, visit.campus.sessions.signed_out(visit.session))
-    return response
+        return await render_board(
+            visit, status=problem.status, draft=draft, errors=by_field(problem)
+        )
+    return redirect_to_list(request, "created", anchor=f"activity-{activity.id}")
 
 
 async def explain(request: Request) -> Response:
-    """What a problem's ``type`` means."""
+    """Show the description of a problem type."""
     slug = request.path_params["slug"]
     if slug not in KINDS:
         raise Problem("not-found", "There is no such problem.")
     kind = KINDS[slug]
-    return html.page("explain.html", slug=slug, kind=kind)
-
-
-ROUTES = [
-    Route("/", home),
-    Route("/more", more),
-    Route("/likes", home),
-    Route("/likes/more", more),
-    Route("/pulse", pulse),
-    Route("/activities", create, methods=["POST"]),
-    Route("/activities/{id}/like", like, methods=["POST"]),
-    Route("/activities/{id}/edit", changes.edit, methods=["GET", "POST"]),
-    Route("/activities/{id}/delete", changes.delete, methods=["GET", "POST"]),
-    Route("/hot", hot.page),
-    Route("/activities/{id}/seat", seat_page.seat, methods=["GET", "POST"]),
-    Route("/seats", seat_page.seats),
-    Route("/sign-in", sign_in, methods=["POST"]),
-    Route("/sign-out", sign_out, methods=["POST"]),
-    Route("/problems/{slug}", explain),
-]
+    return render.page("explain.html", slug=slug, kind=kind)

@@ -1,4 +1,4 @@
-"""The pages that change an activity: the form that edits it, and the question before it is deleted."""
+"""The pages that edit and delete an activity."""
 
 from __future__ import annotations
 
@@ -7,9 +7,16 @@ from typing import TYPE_CHECKING
 
 from fencepost.campus.problems import Problem
 from fencepost.campus.service import Card
-from fencepost.campus.web import render as html
-from fencepost.campus.web.forms import new_activity, number
-from fencepost.campus.web.request import Spot, Visit, by_field, drafted, enter_trusted, see
+from fencepost.campus.web import render
+from fencepost.campus.web.forms import new_activity, path_id
+from fencepost.campus.web.request import (
+    ListPosition,
+    Visit,
+    by_field,
+    read_activity_form,
+    redirect_to_list,
+    require_access,
+)
 from fencepost.errors import UnknownItem
 
 if TYPE_CHECKING:
@@ -20,19 +27,26 @@ if TYPE_CHECKING:
 
 
 async def edit(request: Request) -> Response:
-    """Show an activity in a form (GET), and change it (POST)."""
-    visit = enter_trusted(request)
-    activity_id = number(request.path_params["id"], "id")
+    """Show the edit form (GET) or save it (POST)."""
+    visit = require_access(request)
+    activity_id = path_id(request)
     form = await visit.form() if request.method == "POST" else request.query_params
-    spot = Spot.read(form)
+    position = ListPosition.read(form)
     if visit.name is None:
-        return see(request, "name-to-edit", spot=spot, anchor="sign-in")
+        return redirect_to_list(request, "name-to-edit", position=position, anchor="sign-in")
     activity = await _activity(visit, activity_id)
     if request.method != "POST":
-        return visit.reply("edit.html", it=activity, spot=spot, draft=_shown(activity), errors={})
-    draft, body = drafted(form)
-    if draft["starts_at"] == _shown(activity)["starts_at"]:
-        body["starts_at"] = activity.starts_at.isoformat()  # a form knows no seconds
+        return visit.reply(
+            "edit.html",
+            activity=activity,
+            position=position,
+            draft=_form_values(activity),
+            errors={},
+        )
+    draft, body = read_activity_form(form)
+    if draft["starts_at"] == _form_values(activity)["starts_at"]:
+        # Keep the seconds, which the form omits.
+        body["starts_at"] = activity.starts_at.isoformat()
     try:
         await visit.campus.change(activity_id, vars(new_activity(body)))
     except Problem as problem:
@@ -40,41 +54,46 @@ async def edit(request: Request) -> Response:
         if not errors:
             raise
         return visit.reply(
-            "edit.html", status=problem.status, it=activity, spot=spot, draft=draft, errors=errors
+            "edit.html",
+            status=problem.status,
+            activity=activity,
+            position=position,
+            draft=draft,
+            errors=errors,
         )
-    return see(request, "changed", spot=spot, anchor=f"activity-{activity_id}")
+    return redirect_to_list(request, "changed", position=position, anchor=f"activity-{activity_id}")
 
 
-def _shown(activity: Activity) -> dict[str, str]:
-    """An activity as its form shows it."""
+def _form_values(activity: Activity) -> dict[str, str]:
+    """Return an activity's fields as form values."""
     return {
         "title": activity.title,
         "place": activity.place,
-        "starts_at": html.without_zone(activity.starts_at),
+        "starts_at": render.without_zone(activity.starts_at),
         "capacity": str(activity.capacity),
     }
 
 
 async def delete(request: Request) -> Response:
-    """Ask whether an activity shall be deleted (GET), and delete it (POST)."""
-    visit = enter_trusted(request)
-    activity_id = number(request.path_params["id"], "id")
+    """Ask for confirmation (GET) or delete the activity (POST)."""
+    visit = require_access(request)
+    activity_id = path_id(request)
     form = await visit.form() if request.method == "POST" else request.query_params
-    spot = Spot.read(form)
+    position = ListPosition.read(form)
     if visit.name is None:
-        return see(request, "name-to-delete", spot=spot, anchor="sign-in")
+        return redirect_to_list(request, "name-to-delete", position=position, anchor="sign-in")
     if request.method != "POST":
         status = (await visit.campus.statuses([activity_id], visit.name)).get(activity_id)
         activity = await _activity(visit, activity_id)
-        return visit.reply("delete.html", card=Card(activity, status), spot=spot)
-    with contextlib.suppress(UnknownItem):  # a form sent twice; it is as it shall be
+        return visit.reply("delete.html", card=Card(activity, status), position=position)
+    with contextlib.suppress(UnknownItem):  # The form was submitted twice.
         await visit.campus.delete(activity_id)
-    return see(request, "deleted", spot=spot)
+    return redirect_to_list(request, "deleted", position=position)
 
 
 async def _activity(visit: Visit, activity_id: int) -> Activity:
-    """As the database has it: that is what will be changed, and nobody waits for the cache."""
-    found = await visit.campus.activities.stored([activity_id])
+    """Read the activity from SQL, which is current and does not depend on Redis."""
+    found = await visit.campus.activities.get_uncached([activity_id])
     if activity_id not in found:
         raise Problem("not-found", "There is no such activity.")
     return found[activity_id]

@@ -1,16 +1,16 @@
-// What the page does better with a script, besides what htmx does from its attributes.
+// Progressive enhancements that htmx attributes cannot express.
 "use strict";
 
 const offline = () => document.getElementById("offline");
 
-// A notice is said once: a reload must not say it again.
+// Remove the notice from the URL, so that a reload does not show it again.
 const here = new URL(location.href);
 if (here.searchParams.has("notice")) {
   here.searchParams.delete("notice");
   history.replaceState(null, "", here);
 }
 
-// A held seat says how long it is held, by the server's count: this clock may be wrong, but not its pace.
+// Count down from the server's remaining seconds, because the browser's clock may be wrong.
 const left = document.querySelector("[data-left]");
 if (left) {
   const end = Date.now() + left.dataset.left * 1000;
@@ -24,35 +24,36 @@ if (left) {
   tick();
 }
 
-// A hidden page asks for nothing; it catches up at its next pulse.
+// A hidden page does not poll. It catches up once it is visible again.
 document.addEventListener("htmx:beforeRequest", (event) => {
   if (document.hidden && event.detail.pathInfo.requestPath.startsWith("/pulse")) event.preventDefault();
 });
 
-// No answer came. For a click that means: it may have been applied or not, so the heart shows
-// neither, until the next pulse knows.
-function noAnswer(event) {
+// Without a response, a click may or may not have been applied. Show the button as unknown
+// until the next poll.
+function onNoResponse(event) {
   offline().hidden = false;
-  const heart = event.detail.elt.querySelector?.(".heart");
-  if (!heart) return;
-  heart.disabled = true;
-  heart.removeAttribute("aria-pressed");
-  heart.dataset.state = "unknown";
-  heart.querySelector(".count").textContent = "?";
+  const button = event.detail.elt.querySelector?.(".heart");
+  if (!button) return;
+  button.disabled = true;
+  button.removeAttribute("aria-pressed");
+  button.dataset.state = "unknown";
+  button.querySelector(".count").textContent = "?";
   const seen = event.detail.elt.querySelector("[name=seen]");
   seen.value = seen.value.split(".")[0] + ".x";
 }
-// Whoever clicks by keyboard keeps the heart under the fingers, whatever was swapped meanwhile.
-let held = "";
-document.addEventListener("focusin", (event) => { held = event.target.id ?? ""; });
+
+// Restore keyboard focus to a like button after htmx replaces it.
+let focusedId = "";
+document.addEventListener("focusin", (event) => { focusedId = event.target.id ?? ""; });
 document.addEventListener("htmx:afterSettle", () => {
-  if (held.startsWith("heart-") && document.activeElement === document.body) {
-    document.getElementById(held)?.focus({ preventScroll: true });
+  if (focusedId.startsWith("heart-") && document.activeElement === document.body) {
+    document.getElementById(focusedId)?.focus({ preventScroll: true });
   }
 });
 
-document.addEventListener("htmx:sendError", noAnswer);
-document.addEventListener("htmx:timeout", noAnswer);
+document.addEventListener("htmx:sendError", onNoResponse);
+document.addEventListener("htmx:timeout", onNoResponse);
 document.addEventListener("htmx:afterOnLoad", () => {
   offline().hidden = true;
   if (!document.querySelector("[data-state=unknown]")) document.getElementById("outage")?.remove();

@@ -1,4 +1,4 @@
-"""What callers send, checked: each message names its field and says what would fit."""
+"""Input validation. Invalid input raises a 422 problem that names every invalid field."""
 
 from __future__ import annotations
 
@@ -12,9 +12,11 @@ import msgspec
 
 from fencepost._core.keys import bounded
 from fencepost.campus.domain.activities import ID_MAX, NewActivity
-from fencepost.campus.domain.tables import TEXT_MAX, USER_MAX
+from fencepost.campus.domain.seats import ReminderRule
+from fencepost.campus.domain.tables import TEXT_MAX, USER_MAX, ZONE_MAX
 from fencepost.campus.problems import Problem, from_database, invalid
 from fencepost.errors import Refused
+from fencepost.jobs.cron.expression import zone_of
 from fencepost.likes import DURABILITIES, Durability
 
 if TYPE_CHECKING:
@@ -24,18 +26,37 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 CAPACITY_MAX = 100_000
+DAYS_MAX = 30
 LIMIT_MAX = 100
 LIMIT_DEFAULT = 20
 _FIRST, _LAST = datetime(2000, 1, 1, tzinfo=UTC), datetime(2200, 1, 1, tzinfo=UTC)
 FIELDS = ("title", "place", "starts_at", "capacity")
+_TIME_OF_DAY = re.compile(r"(?:[01][0-9]|2[0-3]):[0-5][0-9]")
 _DIGITS = re.compile(r"[0-9]{1,19}")
 _PLAIN_NAME = re.compile(rf"\w[\w.@+-]{{0,{USER_MAX - 1}}}", re.ASCII)  # Passes every other check.
-_HIDDEN = {"Cc", "Cs", "Zl", "Zp"}  # Unassigned code points are allowed: new emoji look like that.
+# Unassigned code points are allowed, because emoji newer than Python's tables count as such.
+_FORBIDDEN_CATEGORIES = {"Cc", "Cs", "Zl", "Zp"}
 _OVERRIDES = frozenset("\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069")
 
 
-class Misfit(ValueError):
-    """A field's value that does not fit; the message says what would."""
+class InvalidValue(ValueError):
+    """An invalid field value. The message states the requirement."""
+
+
+def path_id(request: Request) -> int:
+    """Return the activity id in the request's path."""
+    return number(request.path_params["id"], "id")
+
+
+def path_user(request: Request) -> str:
+    """Return the user name in the request's path."""
+    return user_name(request.path_params["user"])
+
+
+def page_limit(request: Request) -> int:
+    """Return the requested page size."""
+    limit = query_value(request, "limit")
+    return LIMIT_DEFAULT if limit is None else number(limit, "limit", LIMIT_MAX)
 
 
 def query_value(request: Request, name: str) -> str | None:
@@ -47,17 +68,17 @@ def query_value(request: Request, name: str) -> str | None:
 
 
 async def read_json(request: Request) -> dict[str, Any]:
-    """The body of a request as a JSON object.
+    """Return the request's body as a JSON object.
 
     Raises:
-        Problem: It is not JSON (400), of another type (415), or not an object (422).
+        Problem: The body is not JSON (400), has another content type (415) or is no object (422).
     """
     kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if kind != "application/json":
         accept = "Accept-Patch" if request.method == "PATCH" else "Accept-Post"
         raise Problem(
             "unsupported-media-type",
-            f"The body is {kind or 'of no stated type'}; send application/json.",
+            f"The content type is {kind[:100] or 'missing'}; send application/json.",
             headers={accept: "application/json"},
         )
     try:
@@ -65,159 +86,160 @@ async def read_json(request: Request) -> dict[str, Any]:
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Problem("bad-request", f"The body is not JSON: {error}.") from error
     if not isinstance(body, dict):
-        raise invalid({"body": "must be a JSON object with title, place, starts_at and capacity"})
+        raise invalid({"body": "must be a JSON object"})
     return body
 
 
 def new_activity(body: Mapping[str, Any]) -> NewActivity:
-    """A whole activity from a JSON object; all that is wrong is told at once.
-
-    Raises:
-        Problem: Some fields do not fit (422).
-    """
+    """Validate all fields of an activity."""
     missing = {name: "is missing" for name in FIELDS if name not in body}
-    return NewActivity(**_checked(body, missing))
+    return NewActivity(**_validate(body, missing))
 
 
 def changes(body: Mapping[str, Any]) -> dict[str, Any]:
-    """Some fields of an activity from a JSON object.
-
-    Raises:
-        Problem: There is none, or some do not fit (422).
-    """
-    nothing = {} if body else {"body": f"must change something: {', '.join(FIELDS)}"}
-    return _checked(body, nothing)
+    """Validate a partial update, which must contain at least one field."""
+    errors = {} if body else {"body": f"must contain at least one of {', '.join(FIELDS)}"}
+    return _validate(body, errors)
 
 
-def _checked(body: Mapping[str, Any], errors: dict[str, str]) -> dict[str, Any]:
+def _validate(body: Mapping[str, Any], errors: dict[str, str]) -> dict[str, Any]:
     checks = {"title": text, "place": text, "starts_at": instant, "capacity": capacity}
     values: dict[str, Any] = {}
     for name, value in body.items():
         if name not in checks:
-            errors[_shown(name)] = f"is not known; known are {', '.join(FIELDS)}"
+            errors[_printable_name(name)] = f"is not a known field; use {', '.join(FIELDS)}"
             continue
         if isinstance(value, str) and not value.strip():
             errors[name] = "must not be empty"
             continue
         try:
             values[name] = checks[name](value)
-        except Misfit as misfit:
-            errors[name] = str(misfit)
+        except InvalidValue as error:
+            errors[name] = str(error)
     if errors:
         raise invalid(errors)
     return values
 
 
+def reminder_rule(body: Mapping[str, Any]) -> ReminderRule:
+    """Validate the fields of a reminder."""
+    errors = {
+        _printable_name(name): "is not a known field"
+        for name in body
+        if name not in ("zone", "days", "at")
+    }
+    zone, days, at = body.get("zone", ""), body.get("days", ""), body.get("at", "")
+    try:
+        zone_of(zone if isinstance(zone, str) and len(zone) <= ZONE_MAX else "")
+    except Refused:
+        errors["zone"] = "must be a name from the tz database, such as Europe/Berlin"
+    if type(days) is not int or not 0 <= days <= DAYS_MAX:
+        errors["days"] = f"must be an integer from 0 to {DAYS_MAX}"
+    if not isinstance(at, str) or not _TIME_OF_DAY.fullmatch(at):
+        errors["at"] = "must be a time of day, such as 18:00"
+    if errors:
+        raise invalid(errors)
+    return ReminderRule(zone, days, at)
+
+
 def text(value: object) -> str:
-    """A line of text: 1 to 200 characters, without control characters, blanks trimmed."""
+    """Validate and trim one line of visible text."""
     if not isinstance(value, str):
-        raise Misfit("must be text")
+        raise InvalidValue("must be a string")
     line = value.strip()
     if len(line) > TEXT_MAX:
-        raise Misfit(f"must have {TEXT_MAX} characters at most, has {len(line)}")
-    if hidden := _hidden(line):
-        raise Misfit(f"must not contain the character {hidden}")
+        raise InvalidValue(f"must have at most {TEXT_MAX} characters, got {len(line)}")
+    if forbidden := _forbidden(line):
+        raise InvalidValue(f"must not contain the character {forbidden}")
     if not _visible(line):
-        raise Misfit("must have a character that can be seen")
+        raise InvalidValue("must contain a visible character")
     return line
 
 
 def instant(value: object) -> datetime:
-    """An ISO 8601 time with its offset from UTC."""
+    """Parse an ISO 8601 time that includes its UTC offset."""
     example = "such as 2026-03-01T18:30:00+01:00"
     if not isinstance(value, str):
-        raise Misfit(f"must be an ISO 8601 time, {example}")
+        raise InvalidValue(f"must be an ISO 8601 time, {example}")
     try:
         moment = datetime.fromisoformat(value)
     except ValueError as error:
-        raise Misfit(f"must be an ISO 8601 time, {example}") from error
+        raise InvalidValue(f"must be an ISO 8601 time, {example}") from error
     if moment.tzinfo is None:
-        raise Misfit(f"must say its offset from UTC, {example}")
+        raise InvalidValue(f"must include a UTC offset, {example}")
     if not _FIRST <= moment < _LAST:
-        raise Misfit(f"must be in the years {_FIRST.year} to {_LAST.year - 1}, in UTC")
+        raise InvalidValue(f"must be in the years {_FIRST.year} to {_LAST.year - 1}, in UTC")
     return moment.astimezone(UTC).replace(microsecond=0)
 
 
 def capacity(value: object) -> int:
-    """How many people fit: 1 to 100,000."""
+    """Validate a number of seats."""
     if not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= CAPACITY_MAX:
-        raise Misfit(f"must be a whole number from 1 to {CAPACITY_MAX}")
+        raise InvalidValue(f"must be an integer from 1 to {CAPACITY_MAX}")
     return value
 
 
-def number(value: str, name: str, top: int = ID_MAX) -> int:
-    """A whole number from 1 to ``top``, as it stands in an address.
-
-    Raises:
-        Problem: It is none (422).
-    """
-    if not _DIGITS.fullmatch(value) or not 1 <= int(value) <= top:
-        raise invalid({name: f"must be a whole number from 1 to {top}"})
+def number(value: str, name: str, maximum: int = ID_MAX) -> int:
+    """Parse an integer from 1 to ``maximum`` in a URL."""
+    if not _DIGITS.fullmatch(value) or not 1 <= int(value) <= maximum:
+        raise invalid({name: f"must be an integer from 1 to {maximum}"})
     return int(value)
 
 
 def user_name(value: object, name: str = "user") -> str:
-    """A user's name: 1 to 64 visible characters, in one of the several ways to write them.
-
-    Raises:
-        Problem: It does not fit (422).
-    """
+    """Validate a user name. It must be visible, in NFC, and usable as a URL path segment."""
     if isinstance(value, str) and _PLAIN_NAME.fullmatch(value):
         return value
     if not isinstance(value, str) or not 1 <= len(value) <= USER_MAX:
         raise invalid({name: f"must have 1 to {USER_MAX} characters"})
     if value != value.strip():
-        raise invalid({name: "must not begin or end with a blank"})
-    if (hidden := _hidden(value)) or "\ufffd" in value:
-        raise invalid({name: f"must not contain the character {hidden or 'U+FFFD'}"})
+        raise invalid({name: "must not begin or end with a space"})
+    if (forbidden := _forbidden(value)) or "\ufffd" in value:
+        raise invalid({name: f"must not contain the character {forbidden or 'U+FFFD'}"})
     if "/" in value or value in (".", ".."):
-        raise invalid({name: "must fit into an address: no slash, and not only dots"})
+        raise invalid({name: "must not contain a slash, or be '.' or '..'"})
     if not _visible(value):
-        raise invalid({name: "must have a character that can be seen"})
+        raise invalid({name: "must contain a visible character"})
     if not unicodedata.is_normalized("NFC", value):
         raise invalid({name: "must be in Unicode's composed form (NFC)"})
     try:
         bounded(value)
     except Refused as error:
-        raise invalid({name: "is too long once it is written as UTF-8"}) from error
+        raise invalid({name: "is too long when encoded as UTF-8"}) from error
     return value
 
 
 def durability(value: str | None) -> Durability:
-    """When a like is to be answered.
-
-    Raises:
-        Problem: It is none of the three (422).
-    """
+    """Validate the ``durability`` parameter of a like."""
     if value is None:
         return "behind"
-    for one in DURABILITIES:
-        if value == one:
-            return one
+    for level in DURABILITIES:
+        if value == level:
+            return level
     raise invalid({"durability": f"must be one of {', '.join(DURABILITIES)}"})
 
 
 async def at_cursor(page: Awaitable[T]) -> T:
-    """A page of likes, whose cursor is the one thing that its caller did not check.
-
-    Raises:
-        Problem: The cursor is none of that list's (422).
-    """
+    """Await a page of likes, and report a rejected cursor as an invalid ``after`` field."""
     try:
         return await page
     except Refused as error:
         if from_database(error):
             raise
-        raise invalid({"after": "must be the next that the page before gave"}) from error
+        raise invalid({"after": "must be the 'next' value of the previous page"}) from error
 
 
-def _hidden(value: str) -> str:
-    """The first character that can't be seen or turns text around, as U+XXXX."""
+def _forbidden(value: str) -> str:
+    """Return the first control, bidirectional override or noncharacter as U+XXXX, if any."""
     if value.isprintable():
         return ""
     for char in value:
         noncharacter = ord(char) & 0xFFFE == 0xFFFE or "\ufdd0" <= char <= "\ufdef"
-        if noncharacter or char in _OVERRIDES or unicodedata.category(char) in _HIDDEN:
+        if (
+            noncharacter
+            or char in _OVERRIDES
+            or unicodedata.category(char) in _FORBIDDEN_CATEGORIES
+        ):
             return f"U+{ord(char):04X}"
     return ""
 
@@ -226,5 +248,5 @@ def _visible(value: str) -> bool:
     return any(unicodedata.category(char) not in ("Cf", "Zs", "Mn", "Me") for char in value)
 
 
-def _shown(name: str) -> str:
-    return "".join(char if not _hidden(char) else "\ufffd" for char in name[:40]) or "(no name)"
+def _printable_name(name: str) -> str:
+    return "".join(char if not _forbidden(char) else "\ufffd" for char in name[:40]) or "(no name)"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from starlette.requests import ClientDisconnect, Request
 
 from fencepost.campus.problems import Problem, to_problem
-from fencepost.campus.web.render import answer
+from fencepost.campus.web.render import problem_response
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
@@ -79,7 +79,7 @@ class RequestMiddleware:
             if status:
                 raise  # The response has started, so only closing the connection reports the error.
             problem = to_problem(error)
-            await answer(Request(scope), problem)(scope, receive, send_with_headers)
+            await problem_response(Request(scope), problem)(scope, receive, send_with_headers)
             campus.metrics.problems.labels(problem.slug).inc()
         finally:
             route = getattr(scope.get("route"), "path", None)

@@ -1,4 +1,4 @@
-"""Templates, and answers that are pages: autoescaped, never cached, static files by their hash."""
+"""Renders autoescaped templates, and formats times in the campus's time zone."""
 
 from __future__ import annotations
 
@@ -26,25 +26,25 @@ if TYPE_CHECKING:
     from fencepost.campus.service import Card
     from fencepost.likes import LikeStatus
 
-HERE = Path(__file__).parents[1]
-STATIC = HERE / "static"
+_PACKAGE = Path(__file__).parents[1]
+STATIC = _PACKAGE / "static"
 _DATA_PATHS = ("/api/", "/healthz", "/metrics", "/openapi.json")
 
 
 @cache
 def static_url(name: str) -> str:
-    """The address of a static file; it changes with the content, so browsers may keep it."""
+    """Return a static file's URL. It includes a content hash, so browsers can cache it."""
     digest = hashlib.sha256((STATIC / name).read_bytes()).hexdigest()[:12]
     return f"/static/{name}?v={digest}"
 
 
 @cache
 def zone() -> ZoneInfo:
-    """The campus's own time: the machine's zone, by its name in the tz database; UTC if it does not say."""
-    for place in (os.environ.get("TZ", ""), os.path.realpath("/etc/localtime")):
-        name = place.removeprefix(":").rpartition("zoneinfo/")[2]
+    """Return the machine's time zone, or UTC if it has no name in the tz database."""
+    for source in (os.environ.get("TZ", ""), os.path.realpath("/etc/localtime")):
+        name = source.removeprefix(":").rpartition("zoneinfo/")[2]
         with contextlib.suppress(Refused):
-            return zone_of("UTC" if name == "Etc/UTC" else name)  # as people know it
+            return zone_of("UTC" if name == "Etc/UTC" else name)
     return zone_of("UTC")
 
 
@@ -52,20 +52,20 @@ def _local(moment: datetime) -> datetime:
     return moment.astimezone(zone())
 
 
-def _far(moment: datetime) -> bool:
-    """Whether a day and a month alone would be taken for those of another year."""
+def _needs_year(moment: datetime) -> bool:
+    """Return whether a date is so distant that it is ambiguous without its year."""
     return abs(moment - datetime.now(UTC)) > timedelta(days=300)
 
 
 _templates = jinja2.Environment(
-    loader=jinja2.FileSystemLoader(HERE / "templates"),
+    loader=jinja2.FileSystemLoader(_PACKAGE / "templates"),
     autoescape=True,
     undefined=jinja2.StrictUndefined,
     trim_blocks=True,
     lstrip_blocks=True,
 )
 _templates.filters["local"] = _local
-_templates.filters["far"] = _far
+_templates.filters["needs_year"] = _needs_year
 _templates.globals["static"] = static_url
 _templates.globals["zone"] = zone
 
@@ -77,17 +77,17 @@ def render(name: str, **context: Any) -> str:
 def page(
     name: str, *, status: int = 200, headers: Mapping[str, str] | None = None, **context: Any
 ) -> Response:
-    """An HTML answer from a template."""
+    """Render a template as an HTML response."""
     return HTMLResponse(render(name, **context), status, headers=dict(headers or {}))
 
 
 def is_htmx(request: Request) -> bool:
-    """Whether the page's script asks, and wants a fragment."""
+    """Return whether htmx sent the request and expects a fragment."""
     return request.headers.get("hx-request") == "true"
 
 
-def answer(request: Request, problem: Problem) -> Response:
-    """A problem as its reader wants it: JSON, a page, or a notice in the page that is open."""
+def problem_response(request: Request, problem: Problem) -> Response:
+    """Render a problem as JSON, as a page, or as a notice inside the open page."""
     path = request.scope["path"]
     wants_page = "text/html" in request.headers.get("accept", "")
     if path.startswith(_DATA_PATHS) or not (wants_page or is_htmx(request)):
@@ -99,7 +99,7 @@ def answer(request: Request, problem: Problem) -> Response:
 
 
 def seen(activity_id: int, status: LikeStatus | None) -> str:
-    """What a card shows of its likes, in a word that the page can send back."""
+    """Encode the state of a like button, which the page sends back when it polls."""
     if status is None:
         return f"{activity_id}.x"
     return f"{activity_id}.{int(status.liked)}.{status.count}"
@@ -110,7 +110,7 @@ def _seen(card: Card) -> str:
 
 
 def with_zone(local: str) -> str:
-    """A ``datetime-local`` field's value, with the offset of the campus's own time if it has none."""
+    """Add the campus's UTC offset to a ``datetime-local`` value that has none."""
     with contextlib.suppress(ValueError):
         moment = datetime.fromisoformat(local)
         if moment.tzinfo is None:
@@ -119,7 +119,7 @@ def with_zone(local: str) -> str:
 
 
 def without_zone(moment: datetime) -> str:
-    """An instant as a ``datetime-local`` field takes it, in the campus's own time."""
+    """Format an instant for a ``datetime-local`` field, in the campus's time zone."""
     return f"{_local(moment):%Y-%m-%dT%H:%M}"
 
 

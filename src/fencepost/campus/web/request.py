@@ -1,4 +1,4 @@
-"""A visit to the page: who asks, where they are, and the form that they sent."""
+"""The context of a page request: the session, the position in a list, and the posted form."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from urllib.parse import parse_qsl, urlencode
 from starlette.responses import RedirectResponse, Response
 
 from fencepost.campus.problems import Problem
-from fencepost.campus.web import render as html
+from fencepost.campus.web import render
 from fencepost.campus.web.forms import CAPACITY_MAX, FIELDS, number
 
 if TYPE_CHECKING:
@@ -22,73 +22,73 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Spot:
-    """Where in which list a visitor is, so that every form and link leads back there.
+class ListPosition:
+    """A position in a list. Forms and links carry it so that they can return there.
 
     Args:
-        path: The list: the board, what the visitor likes, or has a seat for.
-        after: The cursor of the page; '' is its first.
+        path: The list's path: ``/``, ``/likes`` or ``/seats``.
+        after: The page's cursor, or an empty string for the first page.
     """
 
     path: str = "/"
     after: str = ""
 
     @classmethod
-    def read(cls, given: Mapping[str, str], path: str = "") -> Spot:
-        """From a form, or from an address whose path says which list it is.
+    def read(cls, fields: Mapping[str, str], path: str = "") -> ListPosition:
+        """Read a position from form or query fields. ``path`` overrides the ``from`` field.
 
         Raises:
-            Problem: The cursor can't be one of the board's (422).
+            Problem: The board's cursor is invalid (422).
         """
-        after = given.get("after", "")
-        begun = given.get("from", "")
-        path = path or (f"/{begun}" if begun in ("likes", "seats") else "/")
+        after = fields.get("after", "")
+        origin = fields.get("from", "")
+        path = path or (f"/{origin}" if origin in ("likes", "seats") else "/")
         if path == "/" and after:
             number(after, "after")
         return cls(path, after)
 
     @property
     def fields(self) -> dict[str, str]:
-        """What brings a visitor back here, as a form carries it."""
+        """This position as hidden form fields."""
         fields = {"from": self.path[1:], "after": self.after}
         return {name: value for name, value in fields.items() if value}
 
     def url(self, notice: str = "", anchor: str = "") -> str:
-        given = {"after": self.after, "notice": notice}
-        return _address(self.path, given) + (f"#{anchor}" if anchor else "")
+        fields = {"after": self.after, "notice": notice}
+        return _url(self.path, fields) + (f"#{anchor}" if anchor else "")
 
     def next(self, after: int | str) -> str:
-        """The address of the page that begins below ``after``."""
-        return _address(self.path, {"after": str(after)})
+        """Return the URL of the page at a cursor."""
+        return _url(self.path, {"after": str(after)})
 
     def more(self, after: int | str) -> str:
-        """The same page's cards alone."""
-        return _address(self.path.rstrip("/") + "/more", {"after": str(after)})
+        """Return the URL of a fragment with only the cards at a cursor."""
+        return _url(self.path.rstrip("/") + "/more", {"after": str(after)})
 
     def edit(self, activity_id: int) -> str:
-        """The page that changes an activity."""
-        return _address(f"/activities/{activity_id}/edit", self.fields)
+        """Return the URL of an activity's edit form."""
+        return _url(f"/activities/{activity_id}/edit", self.fields)
 
     def seat(self, activity_id: int, notice: str = "") -> str:
-        """The page of an activity's seats."""
-        return _address(f"/activities/{activity_id}/seat", {**self.fields, "notice": notice})
+        """Return the URL of an activity's seats page."""
+        return _url(f"/activities/{activity_id}/seat", {**self.fields, "notice": notice})
 
     def delete(self, activity_id: int) -> str:
-        """The page that asks whether an activity shall be deleted."""
-        return _address(f"/activities/{activity_id}/delete", self.fields)
+        """Return the URL of an activity's delete confirmation."""
+        return _url(f"/activities/{activity_id}/delete", self.fields)
 
 
-def _address(path: str, given: Mapping[str, str]) -> str:
-    query = urlencode({name: value for name, value in given.items() if value})
+def _url(path: str, fields: Mapping[str, str]) -> str:
+    query = urlencode({name: value for name, value in fields.items() if value})
     return f"{path}?{query}" if query else path
 
 
-BOARD: Final = Spot()
+BOARD: Final = ListPosition()
 
 
 @dataclass(frozen=True)
 class Visit:
-    """One request to the page: the service, who asks, and the form that was sent."""
+    """A page request together with the service and the visitor's session."""
 
     request: Request
     campus: Campus
@@ -99,10 +99,10 @@ class Visit:
         return self.session.name
 
     def context(self) -> dict[str, Any]:
-        """What every template knows."""
+        """Return the variables that every template receives."""
         sessions = self.campus.sessions
         return {
-            "spot": BOARD,
+            "position": BOARD,
             "visitor": self.name,
             "csrf": sessions.csrf(self.session),
             "needs_token": not sessions.trusted(self.session),
@@ -110,16 +110,16 @@ class Visit:
         }
 
     def reply(self, template: str, *, status: int = 200, **context: Any) -> Response:
-        response = html.page(template, status=status, **self.context() | context)
+        response = render.page(template, status=status, **self.context() | context)
         if self.session.fresh:
             self.campus.sessions.write(self.request, response, self.session)
         return response
 
     async def form(self) -> dict[str, str]:
-        """The posted form, once its CSRF token is checked.
+        """Return the posted form after checking its CSRF token.
 
         Raises:
-            Problem: It is no form (415), or it was not made for this session (403).
+            Problem: The body is not a form (415), or the token belongs to another session (403).
         """
         kind = self.request.headers.get("content-type", "").partition(";")[0].strip().lower()
         if kind != "application/x-www-form-urlencoded":
@@ -133,41 +133,45 @@ class Visit:
         return fields
 
 
-def enter(request: Request) -> Visit:
-    """What a request is, to the page."""
-    campus: Campus = request.app.state.campus
+def campus_of(request: Request) -> Campus:
+    """Return the running service, which the middleware adds to each request."""
+    campus: Campus = request.scope["campus"]
+    return campus
+
+
+def load_visit(request: Request) -> Visit:
+    """Load the request's session."""
+    campus = campus_of(request)
     return Visit(request, campus, campus.sessions.read(request))
 
 
-def enter_trusted(request: Request) -> Visit:
-    """Likewise, for who may see it.
-
-    Raises:
-        Problem: The access token was never given (401).
-    """
-    seen = enter(request)
-    if not seen.campus.sessions.trusted(seen.session):
-        raise Problem("unauthorized", "Sign in with the access token first, on the first page.")
-    return seen
+def require_access(request: Request) -> Visit:
+    """Load the request's session, and raise a 401 problem unless the visitor may see pages."""
+    visit = load_visit(request)
+    if not visit.campus.sessions.trusted(visit.session):
+        raise Problem("unauthorized", "Sign in on the home page first.")
+    return visit
 
 
-def see(request: Request, notice: str = "", *, spot: Spot = BOARD, anchor: str = "") -> Response:
-    """Go back to a list, so that a reload repeats nothing."""
-    url = spot.url(notice, anchor)
-    if html.is_htmx(request):
+def redirect_to_list(
+    request: Request, notice: str = "", *, position: ListPosition = BOARD, anchor: str = ""
+) -> Response:
+    """Redirect to a list, so that reloading the page does not resubmit a form."""
+    url = position.url(notice, anchor)
+    if render.is_htmx(request):
         return Response(status_code=204, headers={"HX-Redirect": url})
     return RedirectResponse(url, 303)
 
 
-def drafted(form: Mapping[str, str]) -> tuple[dict[str, str], dict[str, Any]]:
-    """What was typed into the fields of an activity: as it was, and as ``new_activity`` takes it."""
+def read_activity_form(form: Mapping[str, str]) -> tuple[dict[str, str], dict[str, Any]]:
+    """Return an activity form's fields as typed, and converted for ``new_activity``."""
     draft = {name: form.get(name, "") for name in FIELDS}
-    body: dict[str, Any] = {**draft, "starts_at": html.with_zone(draft["starts_at"])}
+    body: dict[str, Any] = {**draft, "starts_at": render.with_zone(draft["starts_at"])}
     if draft["capacity"].isascii() and draft["capacity"].isdecimal():
         body["capacity"] = int(draft["capacity"][:9])
     return draft, body
 
 
 def by_field(problem: Problem) -> dict[str, str]:
-    """What does not fit, as templates show it beside its field."""
-    return {each["field"]: each["message"] for each in problem.extra.get("errors", ())}
+    """Return a validation problem's messages by field name."""
+    return {error["field"]: error["message"] for error in problem.extra.get("errors", ())}

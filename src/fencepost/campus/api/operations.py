@@ -1,4 +1,4 @@
-"""The API as a table: the router and the OpenAPI document are both made of it."""
+"""Declares API operations once, for both the router and the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -17,16 +17,17 @@ if TYPE_CHECKING:
     from starlette.types import Receive, Scope, Send
 
 Handler = Callable[[Request], Awaitable[Response]]
+OUTAGES = ("unavailable", "outcome-unknown", "overloaded", "database-unavailable")
+BAD_BODY = ("bad-request", "unsupported-media-type")
 
 
 @dataclass(frozen=True)
-class Answer:
-    """One way an operation answers when it succeeds; without a ``media`` it has no body."""
+class Success:
+    """A successful response. The example's type is its schema. An empty ``media`` means no body."""
 
     status: int
-    says: str
-    schema: str | None = None
-    example: Any = None
+    description: str
+    example: msgspec.Struct | None = None
     media: str = "application/json"
     headers: tuple[str, ...] = ()
 
@@ -37,28 +38,27 @@ class Operation:
 
     Args:
         method: The HTTP method.
-        path: The route's template.
-        handler: What serves it.
-        summary: One line.
-        answer: How it answers on success.
-        query: Query parameters, explained in ``openapi.PARAMETERS``; what follows a colon tells
-            those apart that share a name.
-        body: The name of the body's schema, and an example of it.
-        fails: Slugs of the problems it may answer with, besides those that any may.
+        path: The path template.
+        handler: Serves the request. Its name is the published ``operationId``, so keep it stable.
+        summary: A one-line description.
+        success: The successful response.
+        query: Keys of ``openapi.PARAMETERS``. A suffix after a colon selects a variant.
+        body: An example of the request body, whose type is the schema.
+        fails: Possible problem types, in addition to those of every operation.
     """
 
     method: str
     path: str
     handler: Handler
     summary: str
-    answer: Answer
+    success: Success
     query: tuple[str, ...] = ()
-    body: tuple[str, Any] | None = None
+    body: msgspec.Struct | None = None
     fails: tuple[str, ...] = ()
 
 
 def routes(operations: Iterable[Operation]) -> list[Route]:
-    """One route a path, so that a wrong method is answered with all the right ones."""
+    """Build one route per path, so that a 405 response lists all of the path's methods."""
     by_path: dict[str, dict[str, Handler]] = {}
     for operation in operations:
         by_path.setdefault(operation.path, {})[operation.method] = operation.handler

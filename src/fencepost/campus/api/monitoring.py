@@ -1,0 +1,104 @@
+"""The API for operators: health, metrics and hot keys."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Final
+
+from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
+from starlette.responses import Response
+
+from fencepost.campus import health
+from fencepost.campus.api import schemas
+from fencepost.campus.api.operations import JsonResponse, Operation, Success
+from fencepost.campus.problems import Problem
+from fencepost.campus.web.forms import page_limit
+from fencepost.campus.web.request import campus_of
+
+if TYPE_CHECKING:
+    from starlette.requests import Request
+
+    from fencepost.campus.service import Campus
+
+
+async def hot_report(campus: Campus, limit: int) -> schemas.Hot:
+    """Return the most requested keys across all processes, busiest first.
+
+    Campus batches concurrent likes of an activity. It does not keep hot details in a near cache,
+    because that could show the old text for a few milliseconds after an edit has returned.
+    """
+    hotkeys, items = campus.client.hotkeys, []
+    reactions = hotkeys.reactions()
+    for key in await hotkeys.top(limit):
+        feature, cache, item = key.name.split(":", 2)
+        activity = int(item) if cache == "activities" and item.isdecimal() else None
+        items.append(
+            schemas.HotItem(
+                what="likes" if feature == "likes" else "texts" if activity else "board",
+                activity=activity,
+                reads=key.reads,
+                writes=key.writes,
+                hot_since=None
+                if key.since is None
+                else datetime.fromtimestamp(int(key.since), UTC),
+                done=reactions.get(key.name, ""),
+            )
+        )
+    tracker, likes = hotkeys.stats(), campus.likes.stats()
+    return schemas.Hot(
+        items, tracker["processes"], tracker["merges"], likes["merged"], likes["merges"]
+    )
+
+
+async def list_hot(request: Request) -> Response:
+    return JsonResponse(await hot_report(campus_of(request), page_limit(request)))
+
+
+async def healthz(request: Request) -> Response:
+    campus = campus_of(request)
+    checks = await health.check(campus)
+    if all(state == "ok" for state in checks.values()):
+        return JsonResponse(schemas.Health("ok", "ok", "ok", **campus.periodic.status()))
+    slug = "unavailable" if checks["database"] == "ok" else "database-unavailable"
+    detail = "; ".join(f"{name}: {state}" for name, state in checks.items())
+    raise Problem(slug, f"{detail}.", headers={"Retry-After": "1"}, extra={"checks": checks})
+
+
+async def prometheus(request: Request) -> Response:
+    campus = campus_of(request)
+    await health.update_gauges(campus)
+    return Response(campus.metrics.text(), headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
+
+
+_HOT_ITEM: Final = schemas.HotItem(
+    "likes", 12, 310, 1290, datetime(2026, 3, 1, tzinfo=UTC), "merged"
+)
+
+OPERATIONS: Final = [
+    Operation(
+        "GET",
+        "/api/hot",
+        list_hot,
+        "List the most requested keys across all processes",
+        Success(200, "Rates as of a second ago.", schemas.Hot([_HOT_ITEM], 2, 70, 5120, 160)),
+        query=("limit",),
+        fails=("invalid-input", "unavailable", "outcome-unknown", "overloaded"),
+    ),
+    Operation(
+        "GET",
+        "/healthz",
+        healthz,
+        "Check Redis, the database and its schema",
+        Success(
+            200, "All are usable.", schemas.Health("ok", "ok", "ok", "web-1:4711", leads=False)
+        ),
+        fails=("unavailable", "database-unavailable"),
+    ),
+    Operation(
+        "GET",
+        "/metrics",
+        prometheus,
+        "Get Prometheus metrics",
+        Success(200, "The metrics.", media="text/plain"),
+    ),
+]
