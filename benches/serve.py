@@ -1,5 +1,4 @@
-"""From ``fencepost serve`` to the first page: what somebody waits who has just typed it. And how soon the service
-tells that an activity goes viral."""
+"""Time from ``fencepost serve`` to the first page, and until a viral activity is reported as hot."""
 
 from __future__ import annotations
 
@@ -27,17 +26,17 @@ from benches.runner import Case, Row, Scale
 _MAIN: Final = "from fencepost.cli import main; main()"
 _LIMIT: Final = 60.0
 CALLERS: Final = 8
-HOT: Final = "20"  # calls a second: these callers have no more on a busy machine
+HOT: Final = "20"  # Calls per second. The callers reach this even on a busy machine.
 HOT_AIM: Final = 2.0  # seconds
 
 
 @contextlib.contextmanager
-def _serving(data: Path, *words: str) -> Iterator[tuple[float, str]]:
-    """Seconds from the start of the process to the first page, and where it is."""
+def _serving(data: Path, *options: str) -> Iterator[tuple[float, str]]:
+    """Start campus, and yield the seconds until it served a page and its URL."""
     env = {key: value for key, value in os.environ.items() if not key.startswith("FENCEPOST_")}
     start = time.perf_counter()
     process = subprocess.Popen(
-        [sys.executable, "-c", _MAIN, "serve", "--port", "0", "--data", str(data), *words],
+        [sys.executable, "-c", _MAIN, "serve", "--port", "0", "--data", str(data), *options],
         stdout=subprocess.PIPE,
         text=True,
         env={**env, "PYTHONUNBUFFERED": "1"},
@@ -49,7 +48,7 @@ def _serving(data: Path, *words: str) -> Iterator[tuple[float, str]]:
         line = process.stdout.readline() if ready else ""
         found = re.search(r"http://\S+", line)
         if found is None:
-            raise RuntimeError(f"fencepost serve said {line!r} and no address")
+            raise RuntimeError(f"fencepost serve printed {line!r} instead of its URL")
         while True:
             with contextlib.suppress(OSError), urllib.request.urlopen(found[0], timeout=5) as page:
                 page.read()
@@ -78,17 +77,17 @@ def _page(scale: Scale) -> list[Row]:
                 again.append(seconds)
     return [
         Row("serve: first page, new data", "s", statistics.median(first)),
-        Row("serve: first page, data from before", "s", statistics.median(again)),
+        Row("serve: first page, existing data", "s", statistics.median(again)),
     ]
 
 
-def _ask(url: str, verb: str = "GET") -> Any:
-    with urllib.request.urlopen(urllib.request.Request(url, method=verb), timeout=30) as answer:
-        return json.load(answer)
+def _request(url: str, method: str = "GET") -> Any:
+    with urllib.request.urlopen(urllib.request.Request(url, method=method), timeout=30) as response:
+        return json.load(response)
 
 
 def _viral(scale: Scale) -> list[Row]:
-    """Nine in ten requests go to one activity, from one moment on: until ``/api/hot`` shows it, with what is done."""
+    """Send 90% of all likes to one activity, and time how soon ``/api/hot`` reports it."""
     took = []
     for _ in range(scale.rounds // 2):
         with (
@@ -96,7 +95,7 @@ def _viral(scale: Scale) -> list[Row]:
             _serving(Path(home) / "data", "--hot", HOT) as (_, url),
             ThreadPoolExecutor(CALLERS) as pool,
         ):
-            items = [one["id"] for one in _ask(f"{url}/api/activities")["items"]]
+            items = [entry["id"] for entry in _request(f"{url}/api/activities")["items"]]
             stopping = threading.Event()
 
             def call(
@@ -106,21 +105,21 @@ def _viral(scale: Scale) -> list[Row]:
                     if stopping.is_set():
                         return
                     item = items[0] if number % 10 else items[1 + number // 10 % (len(items) - 1)]
-                    _ask(f"{url}/api/activities/{item}/likes/u{worker}-{number}", "PUT")
+                    _request(f"{url}/api/activities/{item}/likes/u{worker}-{number}", "PUT")
 
             began = time.perf_counter()
             callers = [pool.submit(call, worker) for worker in range(CALLERS)]
             try:
                 while not any(
-                    one["activity"] == items[0] and one["hot_since"] and one["done"]
-                    for one in _ask(f"{url}/api/hot")["items"]
+                    entry["activity"] == items[0] and entry["hot_since"] and entry["done"]
+                    for entry in _request(f"{url}/api/hot")["items"]
                 ):
                     time.sleep(0.02)
                 took.append(time.perf_counter() - began)
             finally:
                 stopping.set()
-            for one in callers:
-                one.result()
+            for caller in callers:
+                caller.result()
     worst = max(took)
     what = "campus: a viral activity is shown as hot, at worst"
     return [Row(what, "s", worst, "aim", HOT_AIM, HOT_AIM / worst, 1.0)]

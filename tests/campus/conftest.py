@@ -1,4 +1,4 @@
-"""campus for tests: in this process on the shared server, or as processes of its own."""
+"""Fixtures that run campus in this process or as subprocesses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def settings(tmp_path: Path, server_url: str, namespace: str) -> Settings:
-    """A campus of this test alone, on the shared server."""
+    """Settings for a private installation on the shared test server."""
     return Settings(
         data=tmp_path / "data", url=server_url, namespace=namespace, drain=5.0, duties=False
     )
@@ -43,7 +43,7 @@ async def api(settings: Settings) -> AsyncIterator[httpx.AsyncClient]:
 
 @pytest.fixture
 def serve(tmp_path: Path) -> Iterator[Callable[..., Serve]]:
-    """Start ``fencepost serve`` with an embedded server; what still runs is killed at the end."""
+    """Start ``fencepost serve`` processes, and kill any that outlive the test."""
     require("valkey", find_binary("valkey") is not None)
     with ExitStack() as stack:
 

@@ -1,4 +1,4 @@
-"""Running campus: as an app in this process, and as ``fencepost serve``."""
+"""Helpers that run campus in this process or as ``fencepost serve``."""
 
 from __future__ import annotations
 
@@ -53,12 +53,11 @@ async def eventually(check: Callable[[], Awaitable[bool]]) -> None:
     deadline = time.monotonic() + SOON
     while not await check():
         assert time.monotonic() < deadline, f"never came true: {check}"
-        # time itself: a process starts or comes back when the machine lets it
         await asyncio.sleep(0.01)
 
 
 class Forms(HTMLParser):
-    """The forms of a page by their action: their fields, their buttons' attributes; and its links."""
+    """Parses a page's links, and its forms' fields and buttons by form action."""
 
     def __init__(self, page: str) -> None:
         super().__init__()
@@ -82,7 +81,7 @@ class Forms(HTMLParser):
 
 
 def heart(page: str, activity: int) -> tuple[str | None, int | None]:
-    """What a page shows of an activity: ``aria-pressed`` and the count; None is unknown."""
+    """Return a like button's ``aria-pressed`` and count, or None for an unknown value."""
     found = re.search(rf'<form class="like" id="like-{activity}".*?</form>', page, re.S)
     assert found, f"no heart of {activity} in {page}"
     pressed = re.search(r'aria-pressed="(\w+)"', found[0])
@@ -108,7 +107,7 @@ class Serve:
         )
         ends_with_us(self._process)
         self._url: str | None = None
-        self.said = ""
+        self.output = ""
 
     @property
     def pid(self) -> int:
@@ -116,47 +115,47 @@ class Serve:
 
     @property
     def url(self) -> str:
-        """Where it answers; waits for the line that says so."""
+        """The service's URL. The first access waits for start-up."""
         if self._url is None:
             assert self._process.stdout is not None
             line = self._process.stdout.readline()
-            self.said += line
+            self.output += line
             found = re.search(r"http://\S+", line)
             if not found:
-                code, said, complained = self.wait()
-                raise AssertionError(f"it did not start ({code}): {line}{said}{complained}")
+                code, output, errors = self.wait()
+                raise AssertionError(f"it did not start ({code}): {line}{output}{errors}")
             self._url = found[0]
         return self._url
 
     def client(self) -> httpx.Client:
         return httpx.Client(base_url=self.url, timeout=30)
 
-    def tell(self, number: signal.Signals) -> None:
+    def send_signal(self, number: signal.Signals) -> None:
         self._process.send_signal(number)
 
     def wait(self) -> tuple[int, str, str]:
-        """Wait for its end: exit code, standard output, standard error."""
-        said, complained = self._process.communicate(timeout=SOON)
+        """Wait for the process and return its exit code, stdout and stderr."""
+        output, errors = self._process.communicate(timeout=SOON)
         ended(self._process)
-        self.said += said
-        return self._process.returncode, self.said, complained
+        self.output += output
+        return self._process.returncode, self.output, errors
 
     def stop(self) -> tuple[int, str, str]:
-        self.tell(signal.SIGTERM)
+        self.send_signal(signal.SIGTERM)
         return self.wait()
 
     def kill(self) -> str:
-        """Kill it if it runs; what it wrote on standard error since."""
+        """Kill the process if it is running, and return its stderr."""
         if self._process.poll() is not None:
             return ""
         self._process.kill()
-        complained = self._process.communicate()[1]
+        errors = self._process.communicate()[1]
         ended(self._process)
-        return complained
+        return errors
 
 
 def in_sql(data: Path) -> dict[int, tuple[int, int]]:
-    """Of each activity that is liked by the database: its rows, and its like_count."""
+    """Return the number of like rows and the ``like_count`` of each liked activity."""
     query = """
         SELECT a.id, COUNT(l.user_id), a.like_count FROM activities a
         LEFT JOIN activities_likes l ON l.activity_id = a.id

@@ -1,4 +1,4 @@
-"""The JSON API: what it says when it can, and what it says when it can't."""
+"""The JSON API for activities and likes, including its error responses."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ NEW = {
 
 
 class Broken:
-    """Stands in for a part whose every method fails."""
+    """A replacement for a component, whose every method raises."""
 
     def __init__(self, error: Exception) -> None:
         self._error = error
@@ -46,35 +46,35 @@ class Broken:
         return fail
 
 
-def check_problem(answer: httpx.Response, status: int, slug: str) -> dict[str, Any]:
-    assert answer.status_code == status, answer.text
-    assert answer.headers["content-type"] == "application/problem+json"
-    problem: dict[str, Any] = answer.json()
+def check_problem(response: httpx.Response, status: int, slug: str) -> dict[str, Any]:
+    assert response.status_code == status, response.text
+    assert response.headers["content-type"] == "application/problem+json"
+    problem: dict[str, Any] = response.json()
     assert problem["type"] == f"/problems/{slug}"
     assert problem["status"] == status
     assert problem["title"]
     assert problem["detail"]
-    assert "Traceback" not in answer.text
+    assert "Traceback" not in response.text
     return problem
 
 
 async def make(api: httpx.AsyncClient, **fields: Any) -> int:
-    answer = await api.post("/api/activities", json=NEW | fields)
-    assert answer.status_code == 201, answer.text
-    return int(answer.json()["id"])
+    response = await api.post("/api/activities", json=NEW | fields)
+    assert response.status_code == 201, response.text
+    return int(response.json()["id"])
 
 
 # -- activities
 
 
-async def test_an_activity_is_made_and_found_where_location_says(api: httpx.AsyncClient) -> None:
-    answer = await api.post("/api/activities", json=NEW)
-    assert answer.status_code == 201
-    made = answer.json()
+async def test_created_activity_is_at_its_location(api: httpx.AsyncClient) -> None:
+    response = await api.post("/api/activities", json=NEW)
+    assert response.status_code == 201
+    made = response.json()
     assert made["starts_at"] == "2026-03-01T17:30:00Z"
     assert (made["title"], made["place"], made["capacity"]) == ("Chess evening", "Café Turing", 32)
     assert made["like_count"] == 0
-    found = await api.get(answer.headers["location"])
+    found = await api.get(response.headers["location"])
     assert found.json() == made
 
 
@@ -103,18 +103,18 @@ async def test_an_activity_is_made_and_found_where_location_says(api: httpx.Asyn
         ("colour", "red"),
     ],
 )
-async def test_a_field_that_does_not_fit_is_named(
+async def test_invalid_field_is_named_and_nothing_is_created(
     api: httpx.AsyncClient, field: str, value: object
 ) -> None:
     before = (await api.get("/api/activities")).json()
-    answer = await api.post("/api/activities", json=NEW | {field: value})
-    problem = check_problem(answer, 422, "invalid-input")
+    response = await api.post("/api/activities", json=NEW | {field: value})
+    problem = check_problem(response, 422, "invalid-input")
     assert [each["field"] for each in problem["errors"]] == [field]
     assert field in problem["detail"]
     assert (await api.get("/api/activities")).json() == before
 
 
-async def test_all_that_is_wrong_is_told_at_once(api: httpx.AsyncClient) -> None:
+async def test_all_invalid_fields_are_reported_together(api: httpx.AsyncClient) -> None:
     problem = check_problem(await api.post("/api/activities", json={}), 422, "invalid-input")
     named = {each["field"] for each in problem["errors"]}
     assert named == {"title", "place", "starts_at", "capacity"}
@@ -123,43 +123,43 @@ async def test_all_that_is_wrong_is_told_at_once(api: httpx.AsyncClient) -> None
 @pytest.mark.parametrize(
     "body", [b"", b"{", b'{"title": NaN}', b"\xff\xfe", b"[" * 10_000, b'{"title": "\\ud800"}']
 )
-async def test_a_body_that_is_not_json_is_400(api: httpx.AsyncClient, body: bytes) -> None:
-    answer = await api.post(
+async def test_malformed_json_is_400(api: httpx.AsyncClient, body: bytes) -> None:
+    response = await api.post(
         "/api/activities", content=body, headers={"Content-Type": "application/json"}
     )
-    check_problem(answer, 400, "bad-request")
+    check_problem(response, 400, "bad-request")
 
 
-async def test_json_that_is_no_object_is_422(api: httpx.AsyncClient) -> None:
+async def test_json_array_is_422(api: httpx.AsyncClient) -> None:
     check_problem(await api.post("/api/activities", json=[NEW]), 422, "invalid-input")
 
 
-async def test_another_content_type_is_415(api: httpx.AsyncClient) -> None:
-    answer = await api.post(
+async def test_wrong_content_type_is_415(api: httpx.AsyncClient) -> None:
+    response = await api.post(
         "/api/activities", content=b"{}", headers={"Content-Type": "text/plain"}
     )
-    check_problem(answer, 415, "unsupported-media-type")
+    check_problem(response, 415, "unsupported-media-type")
 
 
-async def test_a_large_body_is_413_whether_or_not_its_length_is_said(
+async def test_large_body_is_413_with_or_without_content_length(
     api: httpx.AsyncClient,
 ) -> None:
     before = (await api.get("/api/activities")).json()
-    said = await api.post("/api/activities", json=NEW | {"title": "x" * BODY_MAX})
-    check_problem(said, 413, "body-too-large")
+    declared = await api.post("/api/activities", json=NEW | {"title": "x" * BODY_MAX})
+    check_problem(declared, 413, "body-too-large")
 
     async def chunks() -> Any:
         for _ in range(20):
             yield b" " * (BODY_MAX // 16)
 
-    unsaid = await api.post(
+    chunked = await api.post(
         "/api/activities", content=chunks(), headers={"Content-Type": "application/json"}
     )
-    check_problem(unsaid, 413, "body-too-large")
+    check_problem(chunked, 413, "body-too-large")
     assert (await api.get("/api/activities")).json() == before
 
 
-async def test_pages_of_the_list_hold_each_activity_once_newest_first(
+async def test_pagination_lists_each_activity_once_newest_first(
     api: httpx.AsyncClient,
 ) -> None:
     for number in range(5):
@@ -203,14 +203,12 @@ async def test_pages_of_the_list_hold_each_activity_once_newest_first(
         ("/api/users/ada/likes?limit=many", "limit"),
     ],
 )
-async def test_what_an_address_says_is_checked(
-    api: httpx.AsyncClient, url: str, field: str
-) -> None:
+async def test_invalid_url_parameter_is_422(api: httpx.AsyncClient, url: str, field: str) -> None:
     problem = check_problem(await api.get(url), 422, "invalid-input")
     assert [each["field"] for each in problem["errors"]] == [field]
 
 
-async def test_what_is_not_there_is_404_and_a_wrong_method_names_the_right_ones(
+async def test_unknown_path_is_404_and_wrong_method_lists_allowed_ones(
     api: httpx.AsyncClient,
 ) -> None:
     check_problem(await api.get("/api/activities/4711"), 404, "not-found")
@@ -220,7 +218,7 @@ async def test_what_is_not_there_is_404_and_a_wrong_method_names_the_right_ones(
     assert set(wrong.headers["allow"].split(", ")) == {"GET", "HEAD", "POST"}
 
 
-async def test_a_deleted_activity_is_gone_everywhere_with_its_likes(
+async def test_delete_removes_activity_and_likes_everywhere(
     api: httpx.AsyncClient, settings: Settings
 ) -> None:
     item = await make(api)
@@ -229,8 +227,8 @@ async def test_a_deleted_activity_is_gone_everywhere_with_its_likes(
         await api.put(like + user)
     await flushed(api)
     await api.put(like + "eve")  # may still wait in the journal
-    answer = await api.delete(f"/api/activities/{item}")
-    assert (answer.status_code, answer.content) == (204, b"")
+    response = await api.delete(f"/api/activities/{item}")
+    assert (response.status_code, response.content) == (204, b"")
     check_problem(await api.get(f"/api/activities/{item}"), 404, "not-found")
     check_problem(await api.put(like + "ada"), 404, "not-found")
     check_problem(await api.delete(like + "ada"), 404, "not-found")
@@ -244,7 +242,7 @@ async def test_a_deleted_activity_is_gone_everywhere_with_its_likes(
     assert await make(api) == item + 1
 
 
-async def test_what_waits_in_the_journal_is_dropped_with_its_activity(settings: Settings) -> None:
+async def test_delete_drops_unflushed_likes(settings: Settings) -> None:
     async with open_app(replace(settings, flusher=False)) as api:
         for user in ("ada", "bob"):
             await api.put(f"/api/activities/5/likes/{user}")
@@ -259,7 +257,7 @@ async def test_what_waits_in_the_journal_is_dropped_with_its_activity(settings: 
     assert in_sql(settings.data) == {6: (1, 1)}
 
 
-async def test_likes_that_come_while_an_activity_is_deleted_are_404_from_then_on(
+async def test_likes_racing_a_delete_stay_404_afterwards(
     each_database: Settings,
 ) -> None:
     async with open_app(each_database) as one, open_app(each_database) as two:
@@ -272,11 +270,11 @@ async def test_likes_that_come_while_an_activity_is_deleted_are_404_from_then_on
                 gone = False
                 while not gone:
                     for send in (api.put, api.delete):
-                        answer = await send(f"/api/activities/{item}/likes/{user}")
-                        assert answer.status_code == 404 if gone else True, answer.text
-                        gone = answer.status_code == 404
-                        assert gone or answer.status_code == 200, answer.text
-                        n[answer.status_code] = n.get(answer.status_code, 0) + 1
+                        response = await send(f"/api/activities/{item}/likes/{user}")
+                        assert response.status_code == 404 if gone else True, response.text
+                        gone = response.status_code == 404
+                        assert gone or response.status_code == 200, response.text
+                        n[response.status_code] = n.get(response.status_code, 0) + 1
 
             clicks = [
                 asyncio.create_task(click(api, f"u{number}", item, counts))
@@ -284,11 +282,11 @@ async def test_likes_that_come_while_an_activity_is_deleted_are_404_from_then_on
             ]
             while counts.get(200, 0) < 40:
                 await one.get("/healthz")
-            answers = await asyncio.gather(
+            responses = await asyncio.gather(
                 *(api.delete(f"/api/activities/{item}") for api in (one, two))
             )
-            assert {answer.status_code for answer in answers} <= {204, 404}
-            assert 204 in [answer.status_code for answer in answers]
+            assert {response.status_code for response in responses} <= {204, 404}
+            assert 204 in [response.status_code for response in responses]
             await asyncio.gather(*clicks)
             check_problem(await two.get(f"/api/activities/{item}"), 404, "not-found")
         await flushed(one)
@@ -299,13 +297,13 @@ async def test_likes_that_come_while_an_activity_is_deleted_are_404_from_then_on
         assert {each["like_count"] for each in found} == {0}
 
 
-async def test_a_deletion_that_was_cut_off_is_finished_by_the_next(
+async def test_repeating_an_interrupted_delete_finishes_it(
     api: httpx.AsyncClient, settings: Settings
 ) -> None:
     await api.put("/api/activities/5/likes/ada")
     await flushed(api)
     real = campus(api).likes
-    removed = campus(api).activities.table.remove(5)  # all that was done of the first
+    removed = campus(api).activities.table.remove(5)  # The first delete stopped after this step.
     assert removed
     assert (await api.put("/api/activities/5/likes/bob")).status_code == 200  # from the cache
     check_problem(await api.delete("/api/activities/5"), 404, "not-found")
@@ -318,21 +316,21 @@ async def test_a_deletion_that_was_cut_off_is_finished_by_the_next(
     assert (await api.delete("/api/activities/6")).status_code == 204
 
 
-async def test_only_an_activity_that_exists_can_be_deleted(api: httpx.AsyncClient) -> None:
-    coming = await make(api) + 1
-    check_problem(await api.delete(f"/api/activities/{coming}"), 404, "not-found")
+async def test_rejected_delete_has_no_effect(api: httpx.AsyncClient) -> None:
+    next_id = await make(api) + 1
+    check_problem(await api.delete(f"/api/activities/{next_id}"), 404, "not-found")
     check_problem(await api.delete("/api/activities/none"), 422, "invalid-input")
     cross = {"Sec-Fetch-Site": "cross-site"}
     check_problem(await api.delete("/api/activities/1", headers=cross), 403, "forbidden")
     assert (await api.get("/api/activities/1")).status_code == 200
-    assert await make(api) == coming
-    assert (await api.put(f"/api/activities/{coming}/likes/ada")).status_code == 200
+    assert await make(api) == next_id
+    assert (await api.put(f"/api/activities/{next_id}/likes/ada")).status_code == 200
 
 
 # -- likes
 
 
-async def test_a_like_is_set_once_however_often_it_is_sent(api: httpx.AsyncClient) -> None:
+async def test_like_and_unlike_are_idempotent(api: httpx.AsyncClient) -> None:
     item = await make(api)
     like = f"/api/activities/{item}/likes/ada"
     assert (await api.put(like)).json() == {"liked": True, "like_count": 1, "changed": True}
@@ -346,7 +344,7 @@ async def test_a_like_is_set_once_however_often_it_is_sent(api: httpx.AsyncClien
     assert {each["liked"] for each in feed} == {False}
 
 
-async def test_without_a_user_liked_is_null_not_no(api: httpx.AsyncClient) -> None:
+async def test_liked_is_null_without_a_user(api: httpx.AsyncClient) -> None:
     item = await make(api)
     await api.put(f"/api/activities/{item}/likes/ada")
     shown = (await api.get(f"/api/activities/{item}")).json()
@@ -354,7 +352,7 @@ async def test_without_a_user_liked_is_null_not_no(api: httpx.AsyncClient) -> No
 
 
 @pytest.mark.parametrize("user", ["Ada Lovelace", "#n", "{x}:%", "名前", "🌻", "a" * 64])
-async def test_users_may_be_called_anything_visible(api: httpx.AsyncClient, user: str) -> None:
+async def test_user_names_may_contain_any_visible_text(api: httpx.AsyncClient, user: str) -> None:
     item = await make(api)
     quoted = httpx.QueryParams({"u": user})
     path = f"/api/activities/{item}/likes/{str(quoted).removeprefix('u=').replace('+', '%20')}"
@@ -363,30 +361,30 @@ async def test_users_may_be_called_anything_visible(api: httpx.AsyncClient, user
     assert shown["liked"] is True
 
 
-async def test_a_like_of_nothing_is_404(api: httpx.AsyncClient) -> None:
+async def test_liking_a_missing_activity_is_404(api: httpx.AsyncClient) -> None:
     check_problem(await api.put("/api/activities/4711/likes/ada"), 404, "not-found")
     check_problem(await api.delete("/api/activities/4711/likes/ada"), 404, "not-found")
     check_problem(await api.put("/api/activities/1/likes/%07"), 422, "invalid-input")
 
 
-async def test_an_id_that_was_asked_for_too_early_can_be_liked_once_it_exists(
+async def test_create_clears_negative_entries_for_its_id(
     api: httpx.AsyncClient,
 ) -> None:
-    coming = await make(api)
+    next_id = await make(api)
     for _ in range(10):
-        coming += 1
-        like = f"/api/activities/{coming}/likes/ada"
+        next_id += 1
+        like = f"/api/activities/{next_id}/likes/ada"
         check_problem(await api.put(like), 404, "not-found")
-        check_problem(await api.get(f"/api/activities/{coming}"), 404, "not-found")
-        assert await make(api) == coming
+        check_problem(await api.get(f"/api/activities/{next_id}"), 404, "not-found")
+        assert await make(api) == next_id
         assert (await api.put(like)).json() == {"liked": True, "like_count": 1, "changed": True}
 
 
-async def test_an_id_that_is_asked_for_all_the_time_can_be_liked_once_it_exists(
+async def test_create_clears_negative_entries_under_concurrent_likes(
     api: httpx.AsyncClient,
 ) -> None:
-    coming = await make(api) + 1
-    like = f"/api/activities/{coming}/likes/"
+    next_id = await make(api) + 1
+    like = f"/api/activities/{next_id}/likes/"
     made = asyncio.Event()
 
     async def ask(user: str) -> None:
@@ -397,13 +395,13 @@ async def test_an_id_that_is_asked_for_all_the_time_can_be_liked_once_it_exists(
     asking = [asyncio.create_task(ask(user)) for user in ("ada", "bob", "eve")]
     for _ in range(5):
         check_problem(await api.put(like + "dan"), 404, "not-found")
-    assert await make(api) == coming
+    assert await make(api) == next_id
     made.set()
     await asyncio.gather(*asking)
-    assert (await api.get(f"/api/activities/{coming}")).json()["like_count"] == 3
+    assert (await api.get(f"/api/activities/{next_id}")).json()["like_count"] == 3
 
 
-async def test_an_activity_is_made_also_while_the_like_server_is_gone(tmp_path: Path) -> None:
+async def test_create_works_while_redis_is_down(tmp_path: Path) -> None:
     with ServerProcess("valkey", aof="always") as server:
         settings = Settings(data=tmp_path / "data", url=server.url, drain=5.0)
         async with open_app(settings) as api:
@@ -417,27 +415,27 @@ async def test_an_activity_is_made_also_while_the_like_server_is_gone(tmp_path: 
             await eventually(back)
 
 
-# -- how durable a like is
+# -- durability
 
 
-async def test_a_committed_like_is_in_the_database_when_it_is_answered(
+async def test_committed_like_is_in_sql_before_the_response(
     api: httpx.AsyncClient, settings: Settings
 ) -> None:
     for number, (send, rows) in enumerate(
         ((api.put, 1), (api.put, 1), (api.delete, 0), (api.delete, 0))
     ):
-        answer = await send("/api/activities/1/likes/ada?durability=committed")
-        assert answer.status_code == 200, answer.text
-        assert answer.json()["changed"] is (number % 2 == 0)
+        response = await send("/api/activities/1/likes/ada?durability=committed")
+        assert response.status_code == 200, response.text
+        assert response.json()["changed"] is (number % 2 == 0)
         assert in_sql(settings.data) == ({1: (1, 1)} if rows else {})
     many = [api.put(f"/api/activities/2/likes/u{n}?durability=committed") for n in range(20)]
-    assert {answer.status_code for answer in await asyncio.gather(*many)} == {200}
+    assert {response.status_code for response in await asyncio.gather(*many)} == {200}
     assert in_sql(settings.data) == {2: (20, 20)}
-    answer = await api.put("/api/activities/4711/likes/ada?durability=committed")
-    check_problem(answer, 404, "not-found")
+    response = await api.put("/api/activities/4711/likes/ada?durability=committed")
+    check_problem(response, 404, "not-found")
 
 
-async def test_a_like_that_is_not_known_to_be_replicated_says_so_and_is_applied(
+async def test_unconfirmed_replication_is_outcome_unknown_and_applied(
     api: httpx.AsyncClient,
 ) -> None:
     like = "/api/activities/1/likes/ada"
@@ -451,43 +449,43 @@ async def test_a_like_that_is_not_known_to_be_replicated_says_so_and_is_applied(
     assert (await api.get("/api/activities/1?user=ada")).json()["liked"] is False
 
 
-async def test_a_like_that_can_not_be_as_durable_as_was_asked_is_422(
+async def test_unsupported_durability_is_422(
     api: httpx.AsyncClient,
 ) -> None:
     for value in ("", "Committed", "fsync", "behind,committed"):
         for send in (api.put, api.delete):
-            answer = await send("/api/activities/1/likes/ada", params={"durability": value})
-            problem = check_problem(answer, 422, "invalid-input")
+            response = await send("/api/activities/1/likes/ada", params={"durability": value})
+            problem = check_problem(response, 422, "invalid-input")
             assert [each["field"] for each in problem["errors"]] == ["durability"]
             for name in ("behind", "replicated", "committed"):
                 assert name in problem["detail"]
     campus(api).likes = Broken(Refused("no WAITAOF at 10.0.0.1"))
-    answer = await api.put("/api/activities/1/likes/ada?durability=replicated")
-    problem = check_problem(answer, 422, "invalid-input")
+    response = await api.put("/api/activities/1/likes/ada?durability=replicated")
+    problem = check_problem(response, 422, "invalid-input")
     assert [each["field"] for each in problem["errors"]] == ["durability"]
-    assert "10.0.0.1" not in answer.text
+    assert "10.0.0.1" not in response.text
 
 
-# -- who likes what
+# -- lists
 
 
 async def pages(api: httpx.AsyncClient, url: str, **params: Any) -> list[list[Any]]:
-    """The items of each page of a list, to its end."""
+    """Follow a list's cursors and return the items of each page."""
     found = []
     while True:
-        answer = await api.get(url, params=params)
-        assert answer.status_code == 200, answer.text
-        found.append(answer.json()["items"])
-        if answer.json()["next"] is None:
+        response = await api.get(url, params=params)
+        assert response.status_code == 200, response.text
+        found.append(response.json()["items"])
+        if response.json()["next"] is None:
             return found
-        params["after"] = answer.json()["next"]
+        params["after"] = response.json()["next"]
 
 
 async def flushed(api: httpx.AsyncClient) -> None:
     assert await campus(api).likes.drain(60) == 0
 
 
-async def test_likers_are_listed_newest_first_each_once(api: httpx.AsyncClient) -> None:
+async def test_likers_are_listed_once_newest_first(api: httpx.AsyncClient) -> None:
     users = [f"user {number}" for number in range(7)]
     for user in users:
         await api.put(f"/api/activities/1/likes/{user}")
@@ -500,7 +498,7 @@ async def test_likers_are_listed_newest_first_each_once(api: httpx.AsyncClient) 
     assert listed == [user for user in reversed(users) if user != "user 3"]
 
 
-async def test_what_a_user_likes_is_listed_newest_first_each_once(api: httpx.AsyncClient) -> None:
+async def test_liked_activities_are_listed_once_newest_first(api: httpx.AsyncClient) -> None:
     for item in (4, 9, 2, 7, 5):
         await api.put(f"/api/activities/{item}/likes/ada")
         await api.put(f"/api/activities/{item}/likes/bob")
@@ -513,7 +511,7 @@ async def test_what_a_user_likes_is_listed_newest_first_each_once(api: httpx.Asy
     assert (await api.get("/api/activities/5?user=ada")).json() == found[0]
 
 
-async def test_lists_of_likes_know_what_is_not_in_the_database_yet(settings: Settings) -> None:
+async def test_like_lists_include_unflushed_changes(settings: Settings) -> None:
     async with open_app(replace(settings, flusher=False)) as api:
         for user in ("ada", "bob", "eve"):
             await api.put(f"/api/activities/1/likes/{user}")
@@ -526,7 +524,7 @@ async def test_lists_of_likes_know_what_is_not_in_the_database_yet(settings: Set
         assert (await api.get("/api/users/bob/likes")).json() == {"items": [], "next": None}
 
 
-async def test_likes_that_come_meanwhile_move_nothing_below_the_cursor(
+async def test_new_likes_do_not_shift_later_pages(
     api: httpx.AsyncClient,
 ) -> None:
     for item in (1, 2, 3, 4):
@@ -547,7 +545,7 @@ async def test_likes_that_come_meanwhile_move_nothing_below_the_cursor(
         assert below["next"] is None
 
 
-async def test_a_page_ends_where_it_says_also_when_all_of_it_was_taken_back(
+async def test_fully_unliked_page_is_empty_but_has_a_cursor(
     settings: Settings,
 ) -> None:
     async with open_app(settings) as api:
@@ -565,7 +563,7 @@ def forged(*what: object) -> str:
     return base64.urlsafe_b64encode(json.dumps(what).encode()).rstrip(b"=").decode()
 
 
-async def test_a_cursor_that_no_page_gave_is_refused(each_database: Settings) -> None:
+async def test_forged_cursor_is_422(each_database: Settings) -> None:
     async with open_app(each_database) as api:
         for cursor in (
             *("", "x", "é", "!!!!", "a" * 5_000, "12", forged(1), forged(1, 2, 3), forged("1", 2)),
@@ -573,28 +571,26 @@ async def test_a_cursor_that_no_page_gave_is_refused(each_database: Settings) ->
             *(forged(1, 1.5), forged(1, 2**70), forged(1, True), forged(1, ["ada"])),
         ):
             for url in ("/api/activities/1/likes", "/api/users/ada/likes"):
-                answer = await api.get(url, params={"after": cursor})
-                problem = check_problem(answer, 422, "invalid-input")
+                response = await api.get(url, params={"after": cursor})
+                problem = check_problem(response, 422, "invalid-input")
                 assert [each["field"] for each in problem["errors"]] == ["after"], cursor
-        # each list's cursors are its own
+        # One list does not accept the other's cursors.
         for url, other in (("/api/activities/1/likes", 7), ("/api/users/ada/likes", "ada")):
-            answer = await api.get(url, params={"after": forged(1, other)})
-            check_problem(answer, 422, "invalid-input")
+            response = await api.get(url, params={"after": forged(1, other)})
+            check_problem(response, 422, "invalid-input")
         for other in ("", "u" * 65, "\0"):
-            answer = await api.get("/api/users/ada/likes", params={"after": forged(1, other)})
-            check_problem(answer, 422, "invalid-input")
+            response = await api.get("/api/users/ada/likes", params={"after": forged(1, other)})
+            check_problem(response, 422, "invalid-input")
 
 
-async def test_who_likes_nothing_or_does_not_exist_is_told_apart(api: httpx.AsyncClient) -> None:
+async def test_empty_like_list_differs_from_missing_activity(api: httpx.AsyncClient) -> None:
     nobody = {"items": [], "next": None}
     assert (await api.get("/api/activities/3/likes")).json() == nobody
     assert (await api.get("/api/users/nobody/likes")).json() == nobody
     check_problem(await api.get("/api/activities/4711/likes"), 404, "not-found")
 
 
-async def test_counts_come_from_the_likes_not_from_sql(
-    api: httpx.AsyncClient, settings: Settings
-) -> None:
+async def test_counts_come_from_the_like_cache(api: httpx.AsyncClient, settings: Settings) -> None:
     item = await make(api)
     await api.put(f"/api/activities/{item}/likes/ada")
     engine = create_engine(f"sqlite:///{settings.sqlite_path}")
@@ -604,9 +600,7 @@ async def test_counts_come_from_the_likes_not_from_sql(
     assert (await api.get(f"/api/activities/{item}")).json()["like_count"] == 1
 
 
-async def test_two_services_on_one_server_and_database_behave_as_one(
-    api: httpx.AsyncClient, settings: Settings
-) -> None:
+async def test_two_services_share_state(api: httpx.AsyncClient, settings: Settings) -> None:
     async with open_app(settings) as other:
         item = await make(other)
         assert (await api.put(f"/api/activities/{item}/likes/ada")).json()["changed"]
@@ -617,9 +611,7 @@ async def test_two_services_on_one_server_and_database_behave_as_one(
         assert len((await api.get("/api/activities?limit=100")).json()["items"]) == 13
 
 
-async def test_several_services_start_at_once_on_each_database(
-    settings: Settings, database_url: str
-) -> None:
+async def test_several_services_start_concurrently(settings: Settings, database_url: str) -> None:
     settings = replace(settings, database=database_url)
     async with AsyncExitStack() as stack:
         opening = [stack.enter_async_context(open_app(settings)) for _ in range(4)]
@@ -643,25 +635,25 @@ async def test_several_services_start_at_once_on_each_database(
     engine.dispose()
 
 
-# -- when parts fail
+# -- outages
 
 
-async def test_a_like_server_that_is_gone_is_503_and_comes_back(tmp_path: Path) -> None:
+async def test_redis_outage_is_503_until_redis_returns(tmp_path: Path) -> None:
     with ServerProcess("valkey", aof="always") as server:
         settings = Settings(data=tmp_path / "data", url=server.url, drain=5.0)
         async with open_app(settings) as api:
             assert (await api.put("/api/activities/1/likes/ada")).status_code == 200
             server.kill()
-            for answer in (
+            for response in (
                 await api.get("/api/activities"),
                 await api.get("/api/activities/1"),
                 await api.put("/api/activities/1/likes/bob"),
                 await api.get("/healthz"),
             ):
-                assert answer.status_code == 503
-                assert int(answer.headers["retry-after"]) >= 1
-                assert answer.json()["type"].startswith("/problems/")
-                assert str(server.socket) not in answer.text
+                assert response.status_code == 503
+                assert int(response.headers["retry-after"]) >= 1
+                assert response.json()["type"].startswith("/problems/")
+                assert str(server.socket) not in response.text
             assert "campus_like_server_up 0.0" in (await api.get("/metrics")).text
             server.restart()
 
@@ -682,48 +674,48 @@ async def test_a_like_server_that_is_gone_is_503_and_comes_back(tmp_path: Path) 
         (Unavailable("10.0.0.1:6379 does not answer"), "unavailable", "1"),
     ],
 )
-async def test_a_like_that_fails_says_what_is_safe(
+async def test_failed_like_reports_whether_retrying_is_safe(
     api: httpx.AsyncClient, error: Exception, slug: str, after: str
 ) -> None:
     campus(api).likes = Broken(error)
-    answer = await api.put("/api/activities/1/likes/ada")
-    problem = check_problem(answer, 503, slug)
-    assert answer.headers["retry-after"] == after
+    response = await api.put("/api/activities/1/likes/ada")
+    problem = check_problem(response, 503, slug)
+    assert response.headers["retry-after"] == after
     assert ("safe" in problem["remedy"]) == (slug == "outcome-unknown")
-    assert "10.0.0.1" not in answer.text
+    assert "10.0.0.1" not in response.text
 
 
-async def test_a_database_that_is_gone_is_503(api: httpx.AsyncClient) -> None:
+async def test_database_outage_is_503(api: httpx.AsyncClient) -> None:
     campus(api).engine = campus(api).activities.table = Broken(
         OperationalError("SELECT secret", {}, Exception("gone"))
     )
-    for answer in (await api.get("/api/activities"), await api.get("/healthz")):
-        check_problem(answer, 503, "database-unavailable")
-        assert "secret" not in answer.text
+    for response in (await api.get("/api/activities"), await api.get("/healthz")):
+        check_problem(response, 503, "database-unavailable")
+        assert "secret" not in response.text
 
 
-async def test_an_unexpected_error_is_a_number_that_the_log_explains(
+async def test_unexpected_error_returns_an_id_found_in_the_log(
     api: httpx.AsyncClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     campus(api).activities.table = Broken(RuntimeError("a secret detail"))
     with caplog.at_level(logging.ERROR, "fencepost.campus"):
-        answer = await api.get("/api/activities")
-    problem = check_problem(answer, 500, "internal")
-    assert "secret" not in answer.text
+        response = await api.get("/api/activities")
+    problem = check_problem(response, 500, "internal")
+    assert "secret" not in response.text
     assert problem["id"] in caplog.text
     assert "a secret detail" in caplog.text
 
 
-# -- who may ask
+# -- access control
 
 
-async def test_a_token_is_asked_for_everywhere_but_at_the_health_check(settings: Settings) -> None:
+async def test_token_is_required_except_for_the_health_check(settings: Settings) -> None:
     async with open_app(replace(settings, token="open sesame")) as api:
         for given in ({}, {"Authorization": "Bearer open"}, {"Authorization": "Basic b3Blbg=="}):
             for path in ("/api/activities", "/metrics", "/openapi.json"):
-                answer = await api.get(path, headers=given)
-                check_problem(answer, 401, "unauthorized")
-                assert answer.headers["www-authenticate"].startswith("Bearer")
+                response = await api.get(path, headers=given)
+                check_problem(response, 401, "unauthorized")
+                assert response.headers["www-authenticate"].startswith("Bearer")
             put = await api.put("/api/activities/1/likes/ada", headers=given)
             check_problem(put, 401, "unauthorized")
         assert (await api.get("/healthz")).status_code == 200
@@ -741,11 +733,11 @@ async def test_a_token_is_asked_for_everywhere_but_at_the_health_check(settings:
         {"Origin": "null"},
     ],
 )
-async def test_another_site_can_not_change_anything(
+async def test_cross_site_write_is_rejected(
     api: httpx.AsyncClient, headers: dict[str, str]
 ) -> None:
-    answer = await api.put("/api/activities/1/likes/ada", headers=headers)
-    check_problem(answer, 403, "forbidden")
+    response = await api.put("/api/activities/1/likes/ada", headers=headers)
+    check_problem(response, 403, "forbidden")
     assert (await api.get("/api/activities/1")).json()["like_count"] == 0
     own = {"Origin": BASE, "Sec-Fetch-Site": "same-origin"}
     assert (await api.put("/api/activities/1/likes/ada", headers=own)).status_code == 200
@@ -754,9 +746,9 @@ async def test_another_site_can_not_change_anything(
 @pytest.mark.parametrize(
     "host", ["evil.example", "localhost.evil.example", "", "127.0.0.1:x", "::1"]
 )
-async def test_a_host_that_is_not_ours_is_refused(api: httpx.AsyncClient, host: str) -> None:
-    answer = await api.get("/api/activities", headers={"Host": host})
-    check_problem(answer, 400, "host-refused")
+async def test_unknown_host_is_rejected(api: httpx.AsyncClient, host: str) -> None:
+    response = await api.get("/api/activities", headers={"Host": host})
+    check_problem(response, 400, "host-refused")
 
 
 @pytest.mark.parametrize("host", ["localhost", "LOCALHOST:8000", "127.0.0.1:1", "[::1]:80"])
@@ -764,16 +756,16 @@ async def test_loopback_names_are_served(api: httpx.AsyncClient, host: str) -> N
     assert (await api.get("/api/activities", headers={"Host": host})).status_code == 200
 
 
-async def test_a_further_host_is_served_when_allowed(settings: Settings) -> None:
+async def test_allow_host_adds_a_name(settings: Settings) -> None:
     async with open_app(replace(settings, allow_hosts=("campus.example",))) as api:
         headers = {"Host": "campus.example"}
         assert (await api.get("/api/activities", headers=headers)).status_code == 200
 
 
-# -- figures
+# -- metrics
 
 
-async def test_metrics_count_requests_by_route_and_likes_by_what_they_did(
+async def test_metrics_count_requests_and_likes(
     api: httpx.AsyncClient,
 ) -> None:
     await api.put("/api/activities/1/likes/ada")
@@ -793,7 +785,7 @@ async def test_metrics_count_requests_by_route_and_likes_by_what_they_did(
     assert "fencepost_likes_sets_total 2.0" in text
 
 
-async def test_metrics_show_the_journal_its_flushes_and_what_an_audit_found(
+async def test_metrics_include_backlog_flushes_and_audits(
     settings: Settings,
 ) -> None:
     async with open_app(replace(settings, flusher=False)) as api:

@@ -1,4 +1,4 @@
-"""The page in a real browser: the heart that was emptied stays empty, with a script and without."""
+"""The pages in Chromium, with and without JavaScript."""
 
 from __future__ import annotations
 
@@ -57,17 +57,17 @@ def browser() -> Iterator[Browser]:
 def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Serve]:
     require("valkey", find_binary("valkey") is not None)
     process = Serve("--data", str(tmp_path_factory.mktemp("campus") / "data"))
-    complained = ""
+    errors = ""
     try:
         yield process
     finally:
-        complained = process.kill()
-    assert "unexpected error" not in complained, complained
+        errors = process.kill()
+    assert "unexpected error" not in errors, errors
 
 
 @dataclass
 class Visitor:
-    """Somebody at the page, and everything that went wrong in their browser."""
+    """A browser page and the errors that it has reported."""
 
     page: Page
     service: Serve
@@ -78,11 +78,11 @@ class Visitor:
         self.page.get_by_label("Your name").fill(name)
         self.page.get_by_role("button", name="Sign in").click()
         expect(self.page.get_by_role("button", name="Sign out")).to_be_visible()
-        # Before its script runs, a form goes the way of a page without one: a new page.
+        # Until the script has loaded, submitting a form navigates.
         self.page.wait_for_load_state("load")
 
     def later(self) -> None:
-        """Let the page's own clock pass to its next pulse."""
+        """Advance the page's clock to its next poll."""
         self.page.clock.fast_forward(PULSE_MS)
 
     def heart(self, item: int) -> Locator:
@@ -111,20 +111,24 @@ def visit(browser: Browser, service: Serve) -> Callable[..., Any]:
     """
 
     @contextmanager
-    def visit(*, forgive: bool = False, clock: bool = False, **options: Any) -> Iterator[Visitor]:
+    def visit(
+        *, allow_errors: bool = False, clock: bool = False, **options: Any
+    ) -> Iterator[Visitor]:
         context = browser.new_context(**options)
         if clock:
-            context.clock.install()  # runs as clocks do, until a test moves it on
+            context.clock.install()  # It runs normally until a test advances it.
         context.add_init_script(REPORT_CSP)
         visitor = Visitor(context.new_page(), service)
         visitor.page.on(
             "console",
-            lambda said: visitor.faults.append(said.text) if said.type == "error" else None,
+            lambda message: (
+                visitor.faults.append(message.text) if message.type == "error" else None
+            ),
         )
         visitor.page.on("pageerror", lambda error: visitor.faults.append(str(error)))
         try:
             yield visitor
-            assert forgive or visitor.faults == []
+            assert allow_errors or visitor.faults == []
         finally:
             context.close()
 
@@ -154,7 +158,7 @@ def in_api(service: Serve, item: int, user: str) -> tuple[bool, int]:
     [(True, ROUNDS), (False, ROUNDS_WITHOUT_SCRIPT)],
     ids=["script", "no-script"],
 )
-def test_the_last_like_taken_back_stays_taken_back_over_reloads(
+def test_last_unlike_survives_reloads(
     visit: Callable[..., Any], item: int, service: Serve, script: bool, rounds: int
 ) -> None:
     with visit(java_script_enabled=script) as visitor:
@@ -173,7 +177,7 @@ def test_the_last_like_taken_back_stays_taken_back_over_reloads(
         assert in_api(service, item, f"ada {script}") == (False, 0)
 
 
-def test_a_like_from_elsewhere_arrives_without_a_reload(
+def test_like_from_elsewhere_appears_without_a_reload(
     visit: Callable[..., Any], item: int, service: Serve
 ) -> None:
     with visit(clock=True) as visitor, service.client() as client:
@@ -190,7 +194,7 @@ def test_a_like_from_elsewhere_arrives_without_a_reload(
         visitor.sees(item, False, "1")
 
 
-def test_who_signs_out_is_signed_out_in_every_tab(visit: Callable[..., Any], item: int) -> None:
+def test_sign_out_reaches_every_tab(visit: Callable[..., Any], item: int) -> None:
     with visit(clock=True) as visitor:
         visitor.sign_in("ada")
         visitor.heart(item).click()
@@ -204,9 +208,7 @@ def test_who_signs_out_is_signed_out_in_every_tab(visit: Callable[..., Any], ite
         visitor.sees(item, False, "1")
 
 
-def test_however_wild_the_clicks_the_heart_ends_as_the_server_has_it(
-    visit: Callable[..., Any], item: int
-) -> None:
+def test_rapid_clicks_converge_on_the_server_state(visit: Callable[..., Any], item: int) -> None:
     with visit() as visitor:
         visitor.sign_in("ada")
         for _ in range(3):
@@ -217,10 +219,10 @@ def test_however_wild_the_clicks_the_heart_ends_as_the_server_has_it(
             agree(visitor, item, "ada")
 
 
-def test_a_reload_in_the_middle_of_a_click_ends_as_the_server_has_it(
+def test_reload_during_a_click_converges_on_the_server_state(
     visit: Callable[..., Any], item: int
 ) -> None:
-    with visit(forgive=True) as visitor:
+    with visit(allow_errors=True) as visitor:
         visitor.sign_in("ada")
         for _ in range(5):
             visitor.heart(item).evaluate("heart => heart.click()")
@@ -241,7 +243,7 @@ def agree(visitor: Visitor, item: int, user: str) -> None:
         assert time.monotonic() < deadline, f"{pressed} {count} in the page, {liked} {likes} there"
 
 
-def test_a_heart_works_by_keyboard_and_keeps_the_focus(
+def test_like_button_works_by_keyboard_and_keeps_focus(
     visit: Callable[..., Any], item: int
 ) -> None:
     with visit() as visitor:
@@ -265,11 +267,10 @@ PRESS_AT_ONCE = """async item => {
 
 
 @pytest.mark.parametrize("settles", [None, 20])
-def test_a_heart_that_was_just_swapped_in_is_clicked_without_a_new_page(
+def test_click_right_after_a_swap_does_not_navigate(
     visit: Callable[..., Any], item: int, settles: int | None
 ) -> None:
-    """What was swapped in is bound at once; with the time that htmx takes by default, a click that comes
-    before goes the way of a page without script, and the focus is lost."""
+    """Negative control: with htmx's default settle delay, an early click navigates."""
     with visit() as visitor:
         visitor.sign_in("ada")
         if settles is not None:
@@ -280,10 +281,8 @@ def test_a_heart_that_was_just_swapped_in_is_clicked_without_a_new_page(
         assert visitor.page.evaluate("window.mark ?? ''") == ("" if settles else "this page")
 
 
-def test_without_an_answer_the_heart_is_unknown_until_there_is_one(
-    visit: Callable[..., Any], item: int
-) -> None:
-    with visit(forgive=True) as visitor:
+def test_like_state_is_unknown_while_offline(visit: Callable[..., Any], item: int) -> None:
+    with visit(allow_errors=True) as visitor:
         visitor.sign_in("ada")
         visitor.sees(item, False, "0")
         visitor.page.context.set_offline(True)
@@ -295,12 +294,10 @@ def test_without_an_answer_the_heart_is_unknown_until_there_is_one(
         expect(visitor.page.locator("#offline")).to_be_hidden()
 
 
-def test_what_went_wrong_is_seen_at_the_end_of_the_page_too(
-    visit: Callable[..., Any], service: Serve
-) -> None:
+def test_error_notice_is_visible_after_scrolling(visit: Callable[..., Any], service: Serve) -> None:
     for number in range(10):
         make(service, f"Walk {number}")
-    with visit(forgive=True) as visitor:
+    with visit(allow_errors=True) as visitor:
         visitor.sign_in("ada")
         visitor.page.context.clear_cookies()
         visitor.page.locator(".heart").last.click()
@@ -309,7 +306,7 @@ def test_what_went_wrong_is_seen_at_the_end_of_the_page_too(
         expect(visitor.page.locator("h1")).not_to_be_in_viewport()
 
 
-def test_the_notice_of_an_outage_ends_with_it(visit: Callable[..., Any], tmp_path: Path) -> None:
+def test_outage_notice_disappears_after_recovery(visit: Callable[..., Any], tmp_path: Path) -> None:
     with ServerProcess() as server:
         service = Serve("--data", str(tmp_path / "data"), env={"FENCEPOST_URL": server.url})
         try:
@@ -328,7 +325,9 @@ def test_the_notice_of_an_outage_ends_with_it(visit: Callable[..., Any], tmp_pat
             service.kill()
 
 
-def test_load_more_adds_cards_whose_hearts_work(visit: Callable[..., Any], service: Serve) -> None:
+def test_load_more_adds_cards_with_working_buttons(
+    visit: Callable[..., Any], service: Serve
+) -> None:
     with visit(clock=True) as visitor:
         visitor.sign_in("ada")
         expect(visitor.heart(1)).to_have_count(0)
@@ -347,7 +346,7 @@ def test_load_more_adds_cards_whose_hearts_work(visit: Callable[..., Any], servi
         assert len(ids) == len(set(ids))
 
 
-def test_an_activity_can_be_added_in_the_browser(visit: Callable[..., Any]) -> None:
+def test_activity_can_be_added(visit: Callable[..., Any]) -> None:
     with visit() as visitor:
         visitor.sign_in("ada")
         page = visitor.page
@@ -364,7 +363,7 @@ def test_an_activity_can_be_added_in_the_browser(visit: Callable[..., Any]) -> N
 
 
 @pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
-def test_an_activity_is_deleted_after_a_question_and_leaves_every_open_page(
+def test_deleted_activity_leaves_every_open_page(
     visit: Callable[..., Any], item: int, service: Serve, script: bool
 ) -> None:
     with (
@@ -391,7 +390,7 @@ def test_an_activity_is_deleted_after_a_question_and_leaves_every_open_page(
 
 
 @pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
-def test_an_activity_is_changed_in_the_browser_and_keeps_its_likes(
+def test_edited_activity_keeps_its_likes(
     visit: Callable[..., Any], item: int, service: Serve, script: bool
 ) -> None:
     with visit(java_script_enabled=script) as visitor, service.client() as client:
@@ -424,9 +423,7 @@ def test_an_activity_is_changed_in_the_browser_and_keeps_its_likes(
         assert client.get(f"/api/activities/{item}").json()["place"] == "<b>Cellar</b>"
 
 
-def test_my_likes_shows_what_was_liked_and_more_of_it(
-    visit: Callable[..., Any], service: Serve
-) -> None:
+def test_my_likes_lists_and_paginates(visit: Callable[..., Any], service: Serve) -> None:
     with visit() as visitor, service.client() as client:
         items = [make(service, f"Walk {number}") for number in range(13)]
         for item in items:
@@ -441,14 +438,14 @@ def test_my_likes_shows_what_was_liked_and_more_of_it(
         shown = page.locator(".card").evaluate_all("all => all.map(each => each.id)")
         assert shown == [f"activity-{item}" for item in reversed(items)]
         visitor.heart(items[0]).click()
-        visitor.sees(items[0], False, "0")  # it stays, for who clicked by mistake
+        visitor.sees(items[0], False, "0")  # The card stays, so a mistake can be undone.
         page.reload()
         expect(visitor.heart(items[-1])).to_have_attribute("aria-pressed", "true")
         page.get_by_text("Load more").click()
         expect(page.locator(".card")).to_have_count(12)
 
 
-def coming(service: Serve, capacity: int = 9) -> int:
+def make_upcoming(service: Serve, capacity: int = 9) -> int:
     """An activity that has not begun."""
     new = {"title": "Tea on the roof", "place": "Roof", "starts_at": "2199-05-01T16:00Z"}
     with service.client() as client:
@@ -457,18 +454,18 @@ def coming(service: Serve, capacity: int = 9) -> int:
 
 
 @pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
-def test_a_seat_and_a_reminder_by_keyboard(
+def test_seat_and_reminder_work_by_keyboard(
     visit: Callable[..., Any], service: Serve, script: bool
 ) -> None:
-    item = coming(service)
+    item = make_upcoming(service)
     with visit(java_script_enabled=script) as visitor, service.client() as client:
         visitor.sign_in(f"joan {script}")
         page = visitor.page
 
-        def press(name: str, said: str) -> None:
+        def press(name: str, message: str) -> None:
             page.get_by_role("button", name=name, exact=True).focus()
             page.keyboard.press("Enter")
-            expect(page.get_by_role("status")).to_have_text(said)
+            expect(page.get_by_role("status")).to_have_text(message)
 
         page.locator(f"#activity-{item}").get_by_role("link", name="Seats").click()
         press("Hold a seat", "The seat is held for you. Confirm it before the hold expires.")
@@ -491,10 +488,10 @@ def test_a_seat_and_a_reminder_by_keyboard(
         assert client.get(f"/api/activities/{item}/seats").json()["free"] == 9
 
 
-def test_a_reminder_that_can_not_come_is_refused_beside_its_field(
+def test_impossible_reminder_is_reported_at_its_field(
     visit: Callable[..., Any], service: Serve
 ) -> None:
-    item = coming(service)
+    item = make_upcoming(service)
     with visit() as visitor:
         visitor.sign_in("joan")
         page = visitor.page
@@ -509,12 +506,10 @@ def test_a_reminder_that_can_not_come_is_refused_beside_its_field(
         visitor.faults.clear()  # the browser itself notes that the answer was 422
 
 
-def test_a_page_tells_by_itself_when_the_seat_was_let_go(
-    visit: Callable[..., Any], tmp_path: Path
-) -> None:
+def test_page_reports_an_expired_hold(visit: Callable[..., Any], tmp_path: Path) -> None:
     service = Serve("--data", str(tmp_path / "data"), "--hold", "2")
     try:
-        item = coming(service, capacity=1)
+        item = make_upcoming(service, capacity=1)
         with visit() as visitor:
             visitor.service = service
             visitor.sign_in("joan")
@@ -527,10 +522,8 @@ def test_a_page_tells_by_itself_when_the_seat_was_let_go(
         service.kill()
 
 
-def test_the_time_that_is_left_moves_nothing_on_the_page(
-    visit: Callable[..., Any], service: Serve
-) -> None:
-    item = coming(service)
+def test_countdown_does_not_shift_the_layout(visit: Callable[..., Any], service: Serve) -> None:
+    item = make_upcoming(service)
     with visit(clock=True) as visitor:
         visitor.sign_in("joan")
         page = visitor.page
@@ -542,7 +535,7 @@ def test_the_time_that_is_left_moves_nothing_on_the_page(
         page.clock.fast_forward(95_000)
         expect(left).not_to_have_text(seen)
         assert page.locator("main *").evaluate_all(boxes) == before
-        # This clock ran ahead of the server's: the seat is held, and nothing else is said.
+        # The browser's clock is ahead of the server's, so the page must not report an expiry.
         page.clock.fast_forward(600_000)
         expect(left).to_have_text(re.compile("0[89]:"))
         expect(page.get_by_role("status")).to_have_text("")
@@ -550,7 +543,7 @@ def test_the_time_that_is_left_moves_nothing_on_the_page(
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_a_phone_shows_it_all_without_scrolling_sideways(
+def test_phone_layout_needs_no_horizontal_scrolling(
     visit: Callable[..., Any], service: Serve, scheme: str
 ) -> None:
     item = make(service, "W" * 200)
@@ -561,7 +554,7 @@ def test_a_phone_shows_it_all_without_scrolling_sideways(
         visitor.sign_in("W" * 64)
         visitor.heart(item).click()
         visitor.sees(item, True, "1")
-        seat = f"/activities/{coming(service)}/seat"
+        seat = f"/activities/{make_upcoming(service)}/seat"
         visitor.page.goto(visitor.service.url + seat)
         visitor.page.get_by_role("button", name="Hold a seat").click()
         forms = (f"/activities/{item}/edit", f"/activities/{item}/delete")
@@ -579,8 +572,8 @@ def overflow(page: Page) -> int:
     return int(page.evaluate("document.documentElement.scrollWidth - window.innerWidth"))
 
 
-def test_the_listeners_for_faults_hear_them(visit: Callable[..., Any]) -> None:
-    with visit(forgive=True) as visitor:
+def test_fixture_detects_page_errors_and_overflow(visit: Callable[..., Any]) -> None:
+    with visit(allow_errors=True) as visitor:
         visitor.page.goto(visitor.service.url)
         assert visitor.faults == []
         visitor.page.evaluate("document.body.setAttribute('style', 'color: red')")
@@ -593,7 +586,7 @@ def test_the_listeners_for_faults_hear_them(visit: Callable[..., Any]) -> None:
         assert overflow(visitor.page) > 0
 
 
-def test_what_is_hot_is_shown_and_asked_for_again(visit: Callable[..., Any]) -> None:
+def test_hot_page_refreshes_itself(visit: Callable[..., Any]) -> None:
     with visit() as visitor:
         page = visitor.page
         page.goto(f"{visitor.service.url}/hot")

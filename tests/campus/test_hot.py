@@ -1,4 +1,4 @@
-"""One activity gets nine in ten of all requests: the dashboard tells it in time, and nothing goes wrong."""
+"""An activity that gets 90% of all requests is reported as hot, and its likes stay correct."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ if TYPE_CHECKING:
     from campus.running import Serve
 
 CALLERS = 24
-LIMITS = httpx.Limits(max_keepalive_connections=0)  # the services close idle ones when they like
-BUSY = 30  # answers between two merges: fewer, and the machine had no time for a burst
-MERGES = 2  # within so many of each service a burst is told
+LIMITS = httpx.Limits(max_keepalive_connections=0)  # A server can close an idle connection.
+BUSY = 30  # Responses between two merges that count as a burst.
+MERGES = 2  # Merges per service within which the burst must be reported.
 
 
-async def ask(client: httpx.AsyncClient, verb: str, path: str) -> tuple[dict[str, Any], int]:
-    """The answer, and after how many times that a starved machine had none in time; all verbs are absolute."""
+async def send(client: httpx.AsyncClient, method: str, path: str) -> tuple[dict[str, Any], int]:
+    """Send an idempotent request, retrying on 503. Return the body and the number of retries."""
     for refused in range(100):
-        answer = await client.request(verb, path)
-        if answer.status_code != 503:
-            assert answer.status_code == 200, answer.text
-            return answer.json(), refused
-    raise AssertionError(answer.text)
+        response = await client.request(method, path)
+        if response.status_code != 503:
+            assert response.status_code == 200, response.text
+            return response.json(), refused
+    raise AssertionError(response.text)
 
 
 async def hot(client: httpx.AsyncClient) -> dict[str, Any]:
-    return (await ask(client, "GET", "/api/hot"))[0]
+    return (await send(client, "GET", "/api/hot"))[0]
 
 
-async def test_a_viral_activity_is_told_within_two_merges_and_stays_right(
+async def test_viral_activity_is_reported_within_two_merges_and_stays_consistent(
     serve: Any, tmp_path: Path
 ) -> None:
     data = tmp_path / "data"
@@ -45,50 +45,50 @@ async def test_a_viral_activity_is_told_within_two_merges_and_stays_right(
     stopping, answered = False, 0
 
     async def caller(number: int, clients: list[httpx.AsyncClient], items: list[int]) -> None:
-        """Likes, takes back and reads; it alone speaks for its users, so what it was told is the truth."""
+        """Like, unlike and read. No other caller has these users, so their state is known."""
         nonlocal answered
-        dice = random.Random(number)
+        rng = random.Random(number)
         while not stopping:
             answered += 1
-            client = dice.choice(clients)
-            item = items[0] if dice.random() < 0.9 else dice.choice(items[1:])
-            user, want = f"u{number}-{dice.randrange(20)}", dice.random() < 0.7
-            if dice.random() < 0.3:
-                await ask(client, "GET", f"/api/activities/{item}")
+            client = rng.choice(clients)
+            item = items[0] if rng.random() < 0.9 else rng.choice(items[1:])
+            user, want = f"u{number}-{rng.randrange(20)}", rng.random() < 0.7
+            if rng.random() < 0.3:
+                await send(client, "GET", f"/api/activities/{item}")
                 continue
-            verb = "PUT" if want else "DELETE"
-            answer, refused = await ask(client, verb, f"/api/activities/{item}/likes/{user}")
-            there = liked.setdefault(item, set())
-            assert refused or answer["changed"] == (want != (user in there))
-            (there.add if want else there.discard)(user)
+            method = "PUT" if want else "DELETE"
+            response, refused = await send(client, method, f"/api/activities/{item}/likes/{user}")
+            likers = liked.setdefault(item, set())
+            assert refused or response["changed"] == (want != (user in likers))
+            (likers.add if want else likers.discard)(user)
 
     async with (
         httpx.AsyncClient(base_url=urls[0], timeout=60, limits=LIMITS) as one,
         httpx.AsyncClient(base_url=urls[1], timeout=60, limits=LIMITS) as other,
     ):
         clients = [one, other]
-        listed = (await ask(one, "GET", "/api/activities"))[0]["items"]
+        listed = (await send(one, "GET", "/api/activities"))[0]["items"]
         items = [item["id"] for item in listed]
         before = [await hot(client) for client in clients]
-        assert not any(item["hot_since"] for said in before for item in said["items"])
+        assert not any(item["hot_since"] for report in before for item in report["items"])
         async with asyncio.TaskGroup() as callers:
             for number in range(CALLERS):
                 callers.create_task(caller(number, clients, items))
 
-            merges, since, busy = [said["merges"] for said in before], [0, 0], [0, 0]
+            merges, since, busy = [report["merges"] for report in before], [0, 0], [0, 0]
 
             async def merged() -> bool:
                 for n, client in enumerate(clients):
-                    said = await hot(client)
-                    if said["merges"] > merges[n]:
+                    report = await hot(client)
+                    if report["merges"] > merges[n]:
                         busy[n] = busy[n] + 1 if answered - since[n] >= BUSY else 0
-                        merges[n], since[n] = said["merges"], answered
+                        merges[n], since[n] = report["merges"], answered
                 return min(busy) >= MERGES
 
             await eventually(merged)
-            for client in clients:  # at the first look after that
-                said = await hot(client)
-                first = said["items"][0]
+            for client in clients:  # The very next report must show it.
+                report = await hot(client)
+                first = report["items"][0]
                 assert (first["what"], first["activity"]) == ("likes", items[0])
                 assert first["hot_since"] is not None
                 assert first["done"] == "merged"
@@ -96,19 +96,19 @@ async def test_a_viral_activity_is_told_within_two_merges_and_stays_right(
                 page = (await client.get("/hot")).text
                 assert f"Likes of {listed[0]['title']}" in page
                 assert "likes are batched" in page
-                figures = (await client.get("/metrics")).text
+                metrics = (await client.get("/metrics")).text
                 name = f'key="likes:activities:{items[0]}"'
-                assert f'fencepost_hot_calls{{{name},kind="write"}}' in figures
+                assert f'fencepost_hot_calls{{{name},kind="write"}}' in metrics
 
-            async def together() -> bool:
-                told = [await hot(client) for client in clients]
-                return all(one["likes_together"] and one["services"] == 2 for one in told)
+            async def batched() -> bool:
+                reports = [await hot(client) for client in clients]
+                return all(one["likes_together"] and one["services"] == 2 for one in reports)
 
-            await eventually(together)
+            await eventually(batched)
             stopping = True
         for client in clients:
             for item in items:
-                shown, _ = await ask(client, "GET", f"/api/activities/{item}")
+                shown, _ = await send(client, "GET", f"/api/activities/{item}")
                 assert shown["like_count"] == len(liked.get(item, ()))
     for service in services:
         assert (await asyncio.to_thread(service.stop))[0] == 0

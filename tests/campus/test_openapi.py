@@ -1,4 +1,4 @@
-"""The OpenAPI document: it lists what the router serves, and its examples and real answers fit it."""
+"""The OpenAPI document agrees with the router, its own examples and real responses."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ NAMES = {
 
 
 def violations(value: Any, schema: dict[str, Any], where: str = "it") -> Iterator[str]:
-    """What of a value does not fit a schema; knows the words that our schemas use."""
+    """Yield a value's schema violations. Only keywords that the document uses are supported."""
     if "$ref" in schema:
         name = schema["$ref"].removeprefix("#/components/schemas/")
         schema = document()["components"]["schemas"][name]
@@ -91,7 +91,7 @@ def described() -> set[tuple[str, str]]:
     return {(method.upper(), path) for path, each in document()["paths"].items() for method in each}
 
 
-def test_the_document_and_the_router_list_the_same() -> None:
+def test_document_matches_the_router() -> None:
     served = {
         (method, route.path)
         for route in create_app(Settings()).routes
@@ -101,7 +101,7 @@ def test_the_document_and_the_router_list_the_same() -> None:
     assert served >= PAGES
 
 
-def test_every_operation_is_whole() -> None:
+def test_every_operation_is_fully_described() -> None:
     names = []
     for path, methods in document()["paths"].items():
         for operation in methods.values():
@@ -125,7 +125,7 @@ def references(node: Any) -> Iterator[str]:
             yield from references(inner)
 
 
-def test_every_reference_leads_somewhere() -> None:
+def test_references_and_schemas_match() -> None:
     schemas = document()["components"]["schemas"]
     found = {each.removeprefix("#/components/schemas/") for each in references(document())}
     assert found == set(schemas)
@@ -141,7 +141,7 @@ def examples() -> Iterator[tuple[str, Any, dict[str, Any]]]:
                         yield f"{method} {path}", content["example"], content["schema"]
 
 
-def test_examples_fit_their_schemas() -> None:
+def test_examples_match_their_schemas() -> None:
     found = list(examples())
     assert len(found) == 20
     for where, example, schema in found:
@@ -152,13 +152,13 @@ def test_examples_fit_their_schemas() -> None:
     "change",
     [{"id": "12"}, {"id": 0}, {"liked": "yes"}, {"title": ""}, {"more": 1}, {"capacity": None}],
 )
-def test_the_check_of_examples_objects(change: dict[str, Any]) -> None:
+def test_schema_check_rejects_invalid_values(change: dict[str, Any]) -> None:
     good = next(each for _, each, schema in examples() if schema["$ref"].endswith("/Activity"))
     bad = copy.deepcopy(good) | change
     assert list(violations(bad, {"$ref": "#/components/schemas/Activity"}))
 
 
-async def test_real_answers_fit_the_document(api: httpx.AsyncClient) -> None:
+async def test_real_responses_match_the_document(api: httpx.AsyncClient) -> None:
     new = document()["paths"]["/api/activities"]["post"]["requestBody"]["content"]
     example = new["application/json"]["example"]
     made = await api.post("/api/activities", json=example)
@@ -167,7 +167,7 @@ async def test_real_answers_fit_the_document(api: httpx.AsyncClient) -> None:
         for item in (1, 2):
             await api.put(f"/api/activities/{item}/likes/{user}")
     assert await api.app.state.campus.likes.drain(60) == 0  # type: ignore[attr-defined]
-    answers = {
+    responses = {
         "Activity": [made, await api.get(made.headers["location"] + "?user=ada")],
         "Like": [await api.put(like), await api.put(like), await api.delete(like)],
         "ActivityPage": [
@@ -186,14 +186,14 @@ async def test_real_answers_fit_the_document(api: httpx.AsyncClient) -> None:
             await api.post("/healthz"),
         ],
     }
-    for name, each in answers.items():
-        for answer in each:
+    for name, each in responses.items():
+        for response in each:
             schema = {"$ref": f"#/components/schemas/{name}"}
-            assert list(violations(answer.json(), schema, str(answer.url))) == []
+            assert list(violations(response.json(), schema, str(response.url))) == []
     assert (await api.get("/openapi.json")).json() == document()
 
 
-async def test_the_type_of_each_problem_is_a_page_that_explains_it(api: httpx.AsyncClient) -> None:
+async def test_every_problem_type_has_an_explanation_page(api: httpx.AsyncClient) -> None:
     for url in document()["components"]["schemas"]["Problem"]["properties"]["type"]["enum"]:
         page = await api.get(url, headers={"Accept": "text/html"})
         assert page.status_code == 200

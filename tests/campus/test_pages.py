@@ -1,4 +1,4 @@
-"""The page without a script: links and forms do everything, and refuse what they must."""
+"""The HTML pages, driven through their links and forms without a browser."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ HTMX = {"HX-Request": "true"}
 
 @pytest.fixture
 async def page(api: httpx.AsyncClient) -> httpx.AsyncClient:
-    """A browser of a sort: it follows redirects and prefers pages."""
+    """A client that follows redirects and accepts HTML."""
     return as_browser(api)
 
 
@@ -60,10 +60,10 @@ async def likes_of(page: httpx.AsyncClient, item: int) -> int:
     return int(shown.json()["like_count"])
 
 
-# -- what it does
+# -- the board
 
 
-async def test_sign_in_like_reload_and_unlike_with_forms_alone(page: httpx.AsyncClient) -> None:
+async def test_sign_in_like_reload_and_unlike_without_javascript(page: httpx.AsyncClient) -> None:
     assert heart((await page.get("/")).text, 12) == ("false", 0)
     welcome = await sign_in(page, "Ada  Lovelace ")
     assert "Ada Lovelace" in welcome.text
@@ -76,7 +76,7 @@ async def test_sign_in_like_reload_and_unlike_with_forms_alone(page: httpx.Async
     assert heart((await page.get("/")).text, 12) == ("false", 0)
 
 
-async def test_a_form_states_how_things_shall_be_so_sending_it_twice_changes_nothing(
+async def test_like_form_is_idempotent(
     page: httpx.AsyncClient,
 ) -> None:
     await sign_in(page)
@@ -86,7 +86,7 @@ async def test_a_form_states_how_things_shall_be_so_sending_it_twice_changes_not
         assert heart(shown.text, 12) == ("true", 1)
 
 
-async def test_signing_out_empties_the_hearts_and_signing_in_fills_them(
+async def test_like_buttons_follow_the_signed_in_user(
     page: httpx.AsyncClient,
 ) -> None:
     await sign_in(page)
@@ -97,24 +97,22 @@ async def test_signing_out_empties_the_hearts_and_signing_in_fills_them(
     assert heart((await sign_in(page)).text, 12) == ("true", 1)
 
 
-async def test_a_like_without_a_name_leads_to_the_sign_in_form(page: httpx.AsyncClient) -> None:
-    answer = await submit(page, "/activities/12/like")
-    assert answer.url.fragment == "sign-in"
-    assert "Sign in to" in answer.text
+async def test_anonymous_like_redirects_to_sign_in(page: httpx.AsyncClient) -> None:
+    response = await submit(page, "/activities/12/like")
+    assert response.url.fragment == "sign-in"
+    assert "Sign in to" in response.text
     assert await likes_of(page, 12) == 0
 
 
 @pytest.mark.parametrize("name", ["", "   ", "x" * 65, "a\x07b"])
-async def test_a_name_that_does_not_fit_is_told_beside_its_field(
-    page: httpx.AsyncClient, name: str
-) -> None:
-    answer = await sign_in(page, name)
-    assert answer.status_code == 422
-    assert 'aria-describedby="h-name"' in answer.text
-    assert "/sign-in" in Forms(answer.text).forms
+async def test_invalid_name_is_reported_at_its_field(page: httpx.AsyncClient, name: str) -> None:
+    response = await sign_in(page, name)
+    assert response.status_code == 422
+    assert 'aria-describedby="h-name"' in response.text
+    assert "/sign-in" in Forms(response.text).forms
 
 
-async def test_load_more_leads_through_all_activities(page: httpx.AsyncClient) -> None:
+async def test_load_more_reaches_every_activity(page: httpx.AsyncClient) -> None:
     first = (await page.get("/")).text
     found = re.search(r'href="(/\?after=\d+)"', first)
     assert found
@@ -128,7 +126,7 @@ async def test_load_more_leads_through_all_activities(page: httpx.AsyncClient) -
     assert heart(liked.text, 1) == ("true", 1)  # back on the page that was left
 
 
-async def test_an_activity_is_made_with_the_form(page: httpx.AsyncClient) -> None:
+async def test_form_creates_an_activity(page: httpx.AsyncClient) -> None:
     new = {"title": "Tea", "place": "Roof", "starts_at": "2026-05-01T16:00", "capacity": "9"}
     shown = await submit(page, "/activities", new)
     assert "on the board" in shown.text
@@ -137,7 +135,7 @@ async def test_an_activity_is_made_with_the_form(page: httpx.AsyncClient) -> Non
     assert heart(shown.text, 13) == ("false", 0)
 
 
-def test_a_machine_in_utc_says_utc(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_etc_utc_is_shown_as_utc(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TZ", "Etc/UTC")
     render.zone.cache_clear()
     assert str(render.zone()) == "UTC"
@@ -153,7 +151,7 @@ def in_berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("in_berlin")
-async def test_times_are_those_of_the_campus_in_summer_and_in_winter(
+async def test_forms_use_campus_time_in_summer_and_winter(
     page: httpx.AsyncClient,
 ) -> None:
     await sign_in(page)
@@ -167,14 +165,14 @@ async def test_times_are_those_of_the_campus_in_summer_and_in_winter(
         assert f'value="{typed}"' in (await page.get(f"/activities/{item}/edit")).text
     await submit(page, "/activities", {**new, "starts_at": "2026-12-01T16:00-05:00"})
     made = (await page.get("/api/activities/15")).json()
-    assert made["starts_at"] == "2026-12-01T21:00:00Z"  # who types an offset means it
+    assert made["starts_at"] == "2026-12-01T21:00:00Z"  # An explicit offset is kept.
 
 
-async def test_a_form_that_is_clicked_twice_makes_one_activity(page: httpx.AsyncClient) -> None:
+async def test_double_submit_creates_one_activity(page: httpx.AsyncClient) -> None:
     new = {"title": "Tea", "place": "Roof", "starts_at": "2026-05-01T16:00", "capacity": "9"}
     form = Forms((await page.get("/")).text).forms["/activities"] | new
-    answers = await asyncio.gather(*(page.post("/activities", data=form) for _ in range(5)))
-    assert {answer.url.fragment for answer in answers} == {"activity-13"}
+    responses = await asyncio.gather(*(page.post("/activities", data=form) for _ in range(5)))
+    assert {response.url.fragment for response in responses} == {"activity-13"}
     other = await page.post("/activities", data=form | {"title": "Coffee"})
     assert other.url.fragment == "activity-14"
     again = await submit(page, "/activities", new)
@@ -185,7 +183,7 @@ async def test_a_form_that_is_clicked_twice_makes_one_activity(page: httpx.Async
     assert heart(back.text, 16) == ("false", 0)
 
 
-async def test_a_form_that_does_not_fit_comes_back_with_what_was_typed(
+async def test_invalid_form_keeps_its_values(
     page: httpx.AsyncClient,
 ) -> None:
     wrong = {"title": "", "place": "Roof", "starts_at": "soon", "capacity": "many"}
@@ -197,7 +195,7 @@ async def test_a_form_that_does_not_fit_comes_back_with_what_was_typed(
     assert len((await page.get("/api/activities")).json()["items"]) == 12
 
 
-async def test_text_from_people_is_text(page: httpx.AsyncClient) -> None:
+async def test_user_text_is_escaped(page: httpx.AsyncClient) -> None:
     evil = """<script>alert(1)</script>"' onclick=x {{ 7*7 }}"""
     await sign_in(page, "<b>eve</b>")
     new = {"title": evil, "place": evil, "starts_at": "2026-05-01T16:00", "capacity": "9"}
@@ -210,10 +208,10 @@ async def test_text_from_people_is_text(page: httpx.AsyncClient) -> None:
     assert "<img" not in again
 
 
-# -- what I like
+# -- my likes
 
 
-async def test_my_likes_lists_what_the_visitor_likes_and_nobody_else(
+async def test_my_likes_lists_only_the_visitors_likes(
     page: httpx.AsyncClient,
 ) -> None:
     out = (await page.get("/likes")).text
@@ -225,21 +223,21 @@ async def test_my_likes_lists_what_the_visitor_likes_and_nobody_else(
     assert "No likes yet" in empty.text
     for item in (3, 12, 7):
         await submit(page, f"/activities/{item}/like")
-        await flushed(page)  # rows are told apart by the time of their flush
+        await flushed(page)  # Rows are ordered by the time of their flush.
     await page.put("/api/activities/5/likes/bob")
     await flushed(page)
     assert "/likes" in Forms((await page.get("/")).text).links
-    mine = (await page.get("/likes")).text
-    assert re.findall(r'id="activity-(\d+)"', mine) == ["7", "12", "3"]
-    assert heart(mine, 7) == ("true", 1)
-    form = Forms(mine).forms["/activities/12/like"]
+    my_likes = (await page.get("/likes")).text
+    assert re.findall(r'id="activity-(\d+)"', my_likes) == ["7", "12", "3"]
+    assert heart(my_likes, 7) == ("true", 1)
+    form = Forms(my_likes).forms["/activities/12/like"]
     assert (form["liked"], form["from"]) == ("0", "likes")
     less = await page.post("/activities/12/like", data=form)
     assert less.url.path == "/likes"
     assert re.findall(r'id="activity-(\d+)"', less.text) == ["7", "3"]
 
 
-async def test_load_more_leads_through_all_that_the_visitor_likes(page: httpx.AsyncClient) -> None:
+async def test_load_more_reaches_every_liked_activity(page: httpx.AsyncClient) -> None:
     await sign_in(page, "ada")
     for item in range(12, 0, -1):
         await page.put(f"/api/activities/{item}/likes/ada")
@@ -267,7 +265,7 @@ async def test_load_more_leads_through_all_that_the_visitor_likes(page: httpx.As
 # -- deleting
 
 
-async def test_an_activity_is_deleted_after_a_question_with_forms_alone(
+async def test_delete_asks_for_confirmation(
     page: httpx.AsyncClient,
 ) -> None:
     await page.put("/api/activities/12/likes/bob")
@@ -282,7 +280,7 @@ async def test_an_activity_is_deleted_after_a_question_with_forms_alone(
     form = Forms(asked.text).forms["/activities/12/delete"]
     assert (await page.post("/activities/12/delete", data=form | {"csrf": "x"})).status_code == 403
     assert await likes_of(page, 12) == 1
-    for _ in range(2):  # twice is as good as once
+    for _ in range(2):  # A repeat has no further effect.
         gone = await page.post("/activities/12/delete", data=form)
         assert gone.status_code == 200
         assert gone.url.path == "/"
@@ -292,7 +290,7 @@ async def test_an_activity_is_deleted_after_a_question_with_forms_alone(
     assert (await page.get("/api/activities/12")).status_code == 404
 
 
-async def test_deleting_leads_back_to_the_list_where_it_began(page: httpx.AsyncClient) -> None:
+async def test_delete_returns_to_the_original_list(page: httpx.AsyncClient) -> None:
     await sign_in(page)
     for item in (5, 12):
         await page.put(f"/api/activities/{item}/likes/ada")
@@ -309,26 +307,26 @@ async def test_deleting_leads_back_to_the_list_where_it_began(page: httpx.AsyncC
     assert "/?after=3#activity-1" in Forms(below).links
 
 
-async def test_a_visitor_without_a_name_deletes_nothing(page: httpx.AsyncClient) -> None:
+async def test_anonymous_visitor_cannot_delete(page: httpx.AsyncClient) -> None:
     shown = await page.get("/activities/12/delete")
     assert shown.url.fragment == "sign-in"
     csrf = Forms(shown.text).forms["/sign-in"]["csrf"]
-    answer = await page.post("/activities/12/delete", data={"csrf": csrf})
-    assert "Sign in to" in answer.text
-    assert 'id="activity-12"' in answer.text
+    response = await page.post("/activities/12/delete", data={"csrf": csrf})
+    assert "Sign in to" in response.text
+    assert 'id="activity-12"' in response.text
 
 
-# -- in place, as the script asks
+# -- htmx requests
 
 
-async def test_a_like_in_place_is_answered_with_that_heart_alone(page: httpx.AsyncClient) -> None:
+async def test_htmx_like_returns_only_its_button(page: httpx.AsyncClient) -> None:
     await sign_in(page)
-    answer = await submit(page, "/activities/12/like", headers=HTMX)
-    assert heart(answer.text, 12) == ("true", 1)
-    assert "<html" not in answer.text
+    response = await submit(page, "/activities/12/like", headers=HTMX)
+    assert heart(response.text, 12) == ("true", 1)
+    assert "<html" not in response.text
 
 
-async def test_the_pulse_brings_only_hearts_that_have_changed(page: httpx.AsyncClient) -> None:
+async def test_poll_returns_only_changed_buttons(page: httpx.AsyncClient) -> None:
     await sign_in(page)
     seen = [f"{item}.0.0" for item in (12, 11, 10)]
     assert (await page.get("/pulse", params={"seen": seen}, headers=HTMX)).status_code == 204
@@ -342,8 +340,8 @@ async def test_the_pulse_brings_only_hearts_that_have_changed(page: httpx.AsyncC
     assert (await page.get("/pulse", params={"seen": seen}, headers=HTMX)).status_code == 204
 
 
-async def test_a_page_of_another_session_is_made_anew(page: httpx.AsyncClient) -> None:
-    """What another tab shows, after somebody has signed in or out in this one."""
+async def test_poll_reloads_a_page_from_another_session(page: httpx.AsyncClient) -> None:
+    """The stale page is in another tab, opened before a sign-in or sign-out."""
 
     async def pulse(shown: str) -> httpx.Response:
         headers = {**HTMX, "X-CSRF": Forms(shown).forms["/activities/12/like"]["csrf"]}
@@ -356,11 +354,11 @@ async def test_a_page_of_another_session_is_made_anew(page: httpx.AsyncClient) -
     signed_in = (await page.get("/")).text
     await submit(page, "/sign-out")
     assert (await pulse(signed_in)).headers["hx-refresh"] == "true"
-    page.cookies.clear()  # a browser that keeps none would load the page for ever
+    page.cookies.clear()  # Without cookies, a reload would repeat for ever.
     assert "hx-refresh" not in (await pulse(signed_in)).headers
 
 
-async def test_cards_of_deleted_activities_leave_open_pages(page: httpx.AsyncClient) -> None:
+async def test_poll_removes_deleted_activities(page: httpx.AsyncClient) -> None:
     await sign_in(page)
     form = Forms((await page.get("/")).text).forms["/activities/11/like"]
     for item in (11, 10):
@@ -375,27 +373,27 @@ async def test_cards_of_deleted_activities_leave_open_pages(page: httpx.AsyncCli
 
 
 @pytest.mark.parametrize("seen", ["", "x", "1e3.0.0", "-1.0.0", "9" * 30])
-async def test_the_pulse_refuses_nonsense(page: httpx.AsyncClient, seen: str) -> None:
+async def test_poll_rejects_invalid_state(page: httpx.AsyncClient, seen: str) -> None:
     assert (await page.get("/pulse", params={"seen": seen}, headers=HTMX)).status_code == 422
 
 
-async def test_a_like_in_place_that_fails_leaves_an_unknown_heart_and_a_notice(
+async def test_failed_htmx_like_shows_unknown_state_and_a_notice(
     page: httpx.AsyncClient,
 ) -> None:
     await sign_in(page)
     form = Forms((await page.get("/")).text).forms["/activities/12/like"]
     campus(page).likes = Broken(OutcomeUnknown("lost"))
-    answer = await page.post("/activities/12/like", data=form, headers=HTMX)
-    assert answer.status_code == 503
-    assert answer.headers["hx-retarget"] == "#notice"
-    assert "may or may not have been saved" in answer.text
-    assert heart(answer.text, 12) == (None, None)
+    response = await page.post("/activities/12/like", data=form, headers=HTMX)
+    assert response.status_code == 503
+    assert response.headers["hx-retarget"] == "#notice"
+    assert "may or may not have been saved" in response.text
+    assert heart(response.text, 12) == (None, None)
 
 
-# -- what it refuses
+# -- security
 
 
-async def test_a_form_without_the_token_of_its_session_changes_nothing(
+async def test_form_needs_its_sessions_csrf_token(
     page: httpx.AsyncClient,
 ) -> None:
     await sign_in(page)
@@ -403,9 +401,9 @@ async def test_a_form_without_the_token_of_its_session_changes_nothing(
     other = httpx.AsyncClient(transport=page._transport, base_url=BASE)
     foreign = Forms((await other.get("/")).text).forms["/activities/12/like"]["csrf"]
     for csrf in ("", "x", foreign):
-        answer = await page.post("/activities/12/like", data=form | {"csrf": csrf})
-        assert answer.status_code == 403
-        assert "Nothing was changed" in answer.text
+        response = await page.post("/activities/12/like", data=form | {"csrf": csrf})
+        assert response.status_code == 403
+        assert "Nothing was changed" in response.text
     assert await likes_of(page, 12) == 0
     for action in ("/activities", "/sign-out", "/sign-in"):
         assert (await page.post(action, data={"name": "eve"})).status_code == 403
@@ -413,7 +411,7 @@ async def test_a_form_without_the_token_of_its_session_changes_nothing(
     assert await likes_of(page, 12) == 1
 
 
-async def test_a_token_from_before_sign_in_is_worth_nothing_after_it(
+async def test_sign_in_invalidates_the_csrf_token(
     page: httpx.AsyncClient,
 ) -> None:
     form = Forms((await page.get("/")).text).forms["/activities/12/like"]
@@ -433,28 +431,28 @@ async def test_a_token_from_before_sign_in_is_worth_nothing_after_it(
         {"Sec-Fetch-Site": "same-site"},
     ],
 )
-async def test_a_form_sent_by_another_site_changes_nothing(
+async def test_cross_site_form_is_rejected(
     page: httpx.AsyncClient, headers: dict[str, str]
 ) -> None:
     await sign_in(page)
-    answer = await submit(page, "/activities/12/like", headers=headers)
-    assert answer.status_code == 403
+    response = await submit(page, "/activities/12/like", headers=headers)
+    assert response.status_code == 403
     assert await likes_of(page, 12) == 0
     own = {"Origin": BASE, "Sec-Fetch-Site": "same-origin"}
     assert (await submit(page, "/activities/12/like", headers=own)).status_code == 200
     assert await likes_of(page, 12) == 1
 
 
-async def test_forms_of_another_type_or_size_are_refused(page: httpx.AsyncClient) -> None:
+async def test_form_of_wrong_type_or_size_is_rejected(page: httpx.AsyncClient) -> None:
     await sign_in(page)
-    answer = await page.post("/activities/12/like", json={"liked": "1"})
-    assert answer.status_code == 415
+    response = await page.post("/activities/12/like", json={"liked": "1"})
+    assert response.status_code == 415
     assert (await submit(page, "/activities", {"title": "x" * 20_000})).status_code == 413
     many = {f"f{number}": "" for number in range(50)}
     assert (await submit(page, "/activities", many)).status_code == 400
 
 
-async def test_a_forged_or_foreign_cookie_is_nobody(page: httpx.AsyncClient) -> None:
+async def test_forged_cookie_is_anonymous(page: httpx.AsyncClient) -> None:
     await sign_in(page)
     cookie = page.cookies["campus"]
     page.cookies.clear()
@@ -468,7 +466,7 @@ async def test_a_forged_or_foreign_cookie_is_nobody(page: httpx.AsyncClient) -> 
     assert "/sign-out" in Forms(shown.text).forms
 
 
-async def test_the_session_cookie_is_out_of_reach(page: httpx.AsyncClient) -> None:
+async def test_session_cookie_has_protective_flags(page: httpx.AsyncClient) -> None:
     cookie = (await page.get("/")).headers["set-cookie"]
     assert "HttpOnly" in cookie
     assert "SameSite=lax" in cookie
@@ -478,14 +476,14 @@ async def test_the_session_cookie_is_out_of_reach(page: httpx.AsyncClient) -> No
     assert "Secure" in over_tls.headers["set-cookie"]
 
 
-async def test_the_signing_key_is_for_its_owner_alone(
+async def test_signing_key_and_data_directory_are_private(
     page: httpx.AsyncClient, settings: Settings
 ) -> None:
     assert (settings.data / "secret").stat().st_mode & 0o777 == 0o600
     assert settings.data.stat().st_mode & 0o777 == 0o700
 
 
-async def test_with_a_token_the_page_shows_nothing_before_it_was_given(settings: Settings) -> None:
+async def test_access_token_protects_every_page(settings: Settings) -> None:
     async with open_app(replace(settings, token="open sesame")) as client:
         page = as_browser(client)
         closed = (await page.get("/")).text
@@ -512,7 +510,7 @@ async def test_with_a_token_the_page_shows_nothing_before_it_was_given(settings:
         assert "Metropolis" not in shown.text
 
 
-async def test_every_answer_carries_the_security_headers(page: httpx.AsyncClient) -> None:
+async def test_every_response_has_security_headers(page: httpx.AsyncClient) -> None:
     for path in ("/", "/nowhere", "/static/campus.css", "/api/activities", "/pulse?seen=x"):
         headers = (await page.get(path)).headers
         policy = headers["content-security-policy"]
@@ -525,7 +523,7 @@ async def test_every_answer_carries_the_security_headers(page: httpx.AsyncClient
     assert (await page.get("/")).headers["cache-control"] == "no-store"
 
 
-async def test_the_page_needs_nothing_that_its_policy_forbids(page: httpx.AsyncClient) -> None:
+async def test_pages_comply_with_the_content_security_policy(page: httpx.AsyncClient) -> None:
     await sign_in(page)
     for path in ("/", "/likes", "/activities/12/delete"):
         shown = (await page.get(path)).text
@@ -536,17 +534,19 @@ async def test_the_page_needs_nothing_that_its_policy_forbids(page: httpx.AsyncC
         assert not re.search(r"""(?:src|href|action)="(?!/|#)""", shown)
 
 
-async def test_a_host_that_is_not_ours_gets_no_page(page: httpx.AsyncClient) -> None:
-    answer = await page.get("/", headers={"Host": "evil.example"})
-    assert answer.status_code == 400
-    assert "Metropolis" not in answer.text
-    assert "set-cookie" not in answer.headers
+async def test_unknown_host_gets_no_page(page: httpx.AsyncClient) -> None:
+    response = await page.get("/", headers={"Host": "evil.example"})
+    assert response.status_code == 400
+    assert "Metropolis" not in response.text
+    assert "set-cookie" not in response.headers
 
 
-# -- when parts fail
+# -- outages
 
 
-async def test_what_is_unknown_is_shown_as_unknown(tmp_path: Path, settings: Settings) -> None:
+async def test_likes_are_shown_as_unknown_while_redis_is_down(
+    tmp_path: Path, settings: Settings
+) -> None:
     with ServerProcess("valkey", aof="always") as server:
         async with open_app(replace(settings, url=server.url)) as client:
             page = as_browser(client)
@@ -567,10 +567,10 @@ async def test_what_is_unknown_is_shown_as_unknown(tmp_path: Path, settings: Set
             assert heart(pulse.text, 12) == (None, None)
 
 
-async def test_a_silent_server_is_waited_for_once_a_page(
+async def test_request_makes_at_most_one_failing_redis_call(
     tmp_path: Path, settings: Settings
 ) -> None:
-    """Who was told by one question that it is away asks no other: each would wait its budget."""
+    """Every further call would wait for its own timeout."""
     with ServerProcess("valkey") as server:
         async with open_app(replace(settings, url=server.url)) as client:
             page = as_browser(client)
@@ -588,8 +588,8 @@ async def test_a_silent_server_is_waited_for_once_a_page(
                 "/api/activities/12/likes": 503,
             }
             for path, status in shown.items():
-                answer = await page.get(path)
-                assert answer.status_code == status, path
+                response = await page.get(path)
+                assert response.status_code == status, path
                 assert not any(each.stats().get("server_failures") for each in caches), path
 
 
@@ -599,8 +599,8 @@ async def fail_in(settings: Settings, error: Exception, before: Callable[[], Non
         raise error
 
 
-async def test_what_happens_while_it_runs_is_not_hidden_by_its_end(settings: Settings) -> None:
-    """Or a test above could not fail, and a start that fails late would say nothing."""
+async def test_shutdown_does_not_hide_the_original_exception(settings: Settings) -> None:
+    """Otherwise failed assertions and late start-up errors would be swallowed."""
     with ServerProcess("valkey") as server:
         ours = replace(settings, url=server.url)
         with pytest.raises(Unavailable, match="mine"):
@@ -609,7 +609,7 @@ async def test_what_happens_while_it_runs_is_not_hidden_by_its_end(settings: Set
             await fail_in(ours, ZeroDivisionError(), server.kill)
 
 
-async def test_errors_are_pages_for_people_and_json_for_programs(page: httpx.AsyncClient) -> None:
+async def test_errors_are_html_for_browsers_and_json_otherwise(page: httpx.AsyncClient) -> None:
     lost = await page.get("/nowhere")
     assert lost.status_code == 404
     assert "<h1>Not found</h1>" in lost.text
@@ -622,47 +622,47 @@ async def test_errors_are_pages_for_people_and_json_for_programs(page: httpx.Asy
     assert "in the log as" in broken.text
 
 
-async def test_a_like_that_fails_is_a_page_that_says_what_is_safe(page: httpx.AsyncClient) -> None:
+async def test_failed_like_page_reports_that_nothing_changed(page: httpx.AsyncClient) -> None:
     await sign_in(page)
     form = Forms((await page.get("/")).text).forms["/activities/12/like"]
     campus(page).likes = Broken(Unavailable("gone"))
-    answer = await page.post("/activities/12/like", data=form)
-    assert answer.status_code == 503
-    assert "Nothing was changed" in answer.text
-    assert answer.headers["retry-after"] == "1"
+    response = await page.post("/activities/12/like", data=form)
+    assert response.status_code == 503
+    assert "Nothing was changed" in response.text
+    assert response.headers["retry-after"] == "1"
 
 
 # -- static files
 
 
-def test_vendored_files_are_what_they_are_said_to_be() -> None:
+def test_vendored_files_match_their_manifest() -> None:
     vendored: dict[str, dict[str, Any]] = json.loads((STATIC / "vendored.json").read_text())
     ours = {"campus.css", "campus.js", "icon.svg", "vendored.json"}
     assert {path.name for path in STATIC.iterdir()} == ours | vendored.keys()
-    for name, said in vendored.items():
-        assert hashlib.sha256((STATIC / name).read_bytes()).hexdigest() == said["sha256"], name
-        assert said["name"]
-        assert said["version"]
-        assert said["licence"]
-        assert said.get("licence_file", name) in vendored
+    for name, entry in vendored.items():
+        assert hashlib.sha256((STATIC / name).read_bytes()).hexdigest() == entry["sha256"], name
+        assert entry["name"]
+        assert entry["version"]
+        assert entry["licence"]
+        assert entry.get("licence_file", name) in vendored
 
 
-async def test_static_files_may_be_kept_since_their_address_changes_with_them(
+async def test_only_versioned_static_urls_are_immutable(
     page: httpx.AsyncClient,
 ) -> None:
     shown = (await page.get("/")).text
     links = re.findall(r'"(/static/[^"]+)"', shown)
     assert len(links) == 4
     for link in links:
-        answer = await page.get(link)
-        assert answer.status_code == 200
-        assert "immutable" in answer.headers["cache-control"]
+        response = await page.get(link)
+        assert response.status_code == 200
+        assert "immutable" in response.headers["cache-control"]
     assert "immutable" not in (await page.get("/static/campus.css")).headers["cache-control"]
     for path in ("/static/../app.py", "/static/..%2fapp.py", "/static/%2e%2e/app.py"):
         assert (await page.get(path)).status_code == 404
 
 
-async def test_sign_in_leads_to_the_form_from_every_page(api: httpx.AsyncClient) -> None:
+async def test_sign_in_link_reaches_the_form_from_every_page(api: httpx.AsyncClient) -> None:
     for path in ("/", "/hot"):
         [link] = [one for one in Forms((await api.get(path)).text).links if "#sign-in" in one]
         assert 'id="sign-in"' in (await api.get(link)).text

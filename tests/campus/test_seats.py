@@ -1,4 +1,4 @@
-"""Seats are held for a while, never more than there are; reminders come in the activity's own time."""
+"""Seat holds and reminders."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ async def make(api: httpx.AsyncClient, **fields: Any) -> int:
 
 
 async def settled(api: httpx.AsyncClient) -> None:
-    """What was to happen by now has happened."""
+    """Wait until the outbox is empty and no job is ready or running."""
     reservations = campus(api).reservations
 
     async def done() -> bool:
         with reservations._engine.connect() as connection:
-            waits = outbox.backlog(connection)[0]
-        figures = await reservations.queue.count()
-        return waits == 0 and not figures.ready and not figures.running and not figures.overdue
+            pending = outbox.backlog(connection)[0]
+        counts = await reservations.queue.count()
+        return pending == 0 and not counts.ready and not counts.running and not counts.overdue
 
     await eventually(done)
 
@@ -57,14 +57,14 @@ async def settled(api: httpx.AsyncClient) -> None:
 # -- seats
 
 
-async def test_a_seat_is_held_confirmed_and_given_back(api: httpx.AsyncClient) -> None:
+async def test_seat_is_held_confirmed_and_cancelled(api: httpx.AsyncClient) -> None:
     item = await make(api)
     url = f"/api/activities/{item}/seats"
     held = await api.put(f"{url}/ada")
     assert (held.status_code, held.json()["state"]) == (200, "held")
     left = datetime.fromisoformat(held.json()["until"]) - datetime.now(UTC)
     assert timedelta(minutes=8) < left <= timedelta(minutes=10)
-    assert (await api.put(f"{url}/ada")).json() == held.json()  # once more prolongs nothing
+    assert (await api.put(f"{url}/ada")).json() == held.json()  # The hold is not extended.
     assert (await api.get(url)).json() == {"capacity": 2, "held": 1, "taken": 0, "free": 1}
     for _ in range(2):
         taken = await api.put(f"{url}/ada/confirmation")
@@ -80,13 +80,13 @@ async def test_a_seat_is_held_confirmed_and_given_back(api: httpx.AsyncClient) -
     over = await api.put(f"{url}/ada/confirmation")
     assert (over.status_code, over.json()["type"]) == (409, "/problems/hold-over")
     for method, path in (("PUT", "4711/seats/ada"), ("GET", "4711/seats"), ("PUT", "x/seats/ada")):
-        answer = await api.request(method, f"/api/activities/{path}")
-        assert answer.status_code == (422 if "x/" in path else 404)
+        response = await api.request(method, f"/api/activities/{path}")
+        assert response.status_code == (422 if "x/" in path else 404)
     await api.delete(f"/api/activities/{item}")
     assert [row for row in rows(api, seats) if row.activity_id == item] == []
 
 
-async def test_a_hold_that_nobody_confirms_comes_free(settings: Settings) -> None:
+async def test_unconfirmed_hold_is_released(settings: Settings) -> None:
     async with open_app(replace(settings, hold=0.05)) as api:
         url = f"/api/activities/{await make(api, capacity=1)}/seats"
         await api.put(f"{url}/ada")
@@ -98,8 +98,8 @@ async def test_a_hold_that_nobody_confirms_comes_free(settings: Settings) -> Non
         assert (await api.put(f"{url}/ada/confirmation")).status_code == 409
 
 
-async def test_the_job_of_an_old_hold_releases_no_other(settings: Settings) -> None:
-    """Confirmed meanwhile, or given back and held again: its job runs, and changes nothing."""
+async def test_outdated_release_job_keeps_the_seat(settings: Settings) -> None:
+    """The seat was confirmed, or cancelled and held again, before the job ran."""
     async with open_app(replace(settings, hold=600.0)) as api:
         reservations = campus(api).reservations
         item = await make(api)
@@ -114,29 +114,29 @@ async def test_the_job_of_an_old_hold_releases_no_other(settings: Settings) -> N
             await reservations.release.send(item, user, name)
         await settled(api)
         assert (await api.get(url)).json() == {"capacity": 2, "held": 1, "taken": 1, "free": 0}
-        # And the one it was made for does.
+        # The job of the current hold does release the seat.
         current = {row.user_id: row.hold for row in rows(api, seats)}
         await reservations.release.send(item, "bob", current["bob"])
         await settled(api)
         assert (await api.get(url)).json()["free"] == 1
 
 
-async def test_what_has_begun_takes_nobody_more(api: httpx.AsyncClient) -> None:
+async def test_started_activity_accepts_no_new_reservations(api: httpx.AsyncClient) -> None:
     item = await make(api)
     url = f"/api/activities/{item}"
     held = (await api.put(f"{url}/seats/ada")).json()
     begun = datetime.now(UTC) - timedelta(seconds=1)
     await api.patch(url, json={"starts_at": begun.isoformat()})
     for path, body in (("seats/bob", None), ("reminders/bob", RULE)):
-        answer = await api.put(f"{url}/{path}", json=body)
-        assert (answer.status_code, answer.json()["type"]) == (409, "/problems/begun")
-    # Who had a seat has it, and the same request again is no other one.
+        response = await api.put(f"{url}/{path}", json=body)
+        assert (response.status_code, response.json()["type"]) == (409, "/problems/begun")
+    # An existing hold can still be repeated and confirmed.
     assert (await api.put(f"{url}/seats/ada")).json() == held
     assert (await api.put(f"{url}/seats/ada/confirmation")).status_code == 200
     assert len(rows(api, seats)) == 1
 
 
-async def test_capacity_is_not_lowered_below_the_seats_that_people_have(
+async def test_capacity_cannot_drop_below_reserved_seats(
     api: httpx.AsyncClient,
 ) -> None:
     item = await make(api, capacity=3)
@@ -146,7 +146,7 @@ async def test_capacity_is_not_lowered_below_the_seats_that_people_have(
     await api.put(f"{url}/seats/ada/confirmation")
     refused = await api.patch(url, json={"capacity": 1, "title": "Go"})
     assert refused.status_code == 422
-    assert [one["field"] for one in refused.json()["errors"]] == ["capacity"]
+    assert [entry["field"] for entry in refused.json()["errors"]] == ["capacity"]
     kept = (await api.get(url)).json()
     assert (kept["title"], kept["capacity"]) == ("Chess", 3)  # nothing of it was changed
     assert (await api.patch(url, json={"capacity": 2})).json()["capacity"] == 2
@@ -154,7 +154,7 @@ async def test_capacity_is_not_lowered_below_the_seats_that_people_have(
     assert (await api.patch(url, json={"capacity": 1})).json()["capacity"] == 1
 
 
-async def test_a_crowd_and_a_capacity_that_is_lowered_meanwhile_fit(
+async def test_lowering_capacity_during_concurrent_holds_never_overbooks(
     each_database: Settings,
 ) -> None:
     async with open_app(each_database) as api:
@@ -167,41 +167,41 @@ async def test_a_crowd_and_a_capacity_that_is_lowered_meanwhile_fit(
                 for capacity in (7, 6, 5, 4, 3, 2, 1):
                     await api.patch(url, json={"capacity": capacity})
 
-            await asyncio.gather(crowd(api, item, 12), lower())
+            await asyncio.gather(hold_concurrently(api, item, 12), lower())
             room = (await api.get(f"{url}/seats")).json()
             assert 1 <= room["held"] <= room["capacity"]
 
 
-async def crowd(api: httpx.AsyncClient, item: int, users: int) -> dict[int, int]:
-    """Many ask at once; how often each status was answered."""
+async def hold_concurrently(api: httpx.AsyncClient, item: int, users: int) -> dict[int, int]:
+    """Request seats concurrently, and count the responses by status."""
     url = f"/api/activities/{item}/seats"
-    answers = await asyncio.gather(*[api.put(f"{url}/u{n}") for n in range(users)])
-    codes = [one.status_code for one in answers]
+    responses = await asyncio.gather(*[api.put(f"{url}/u{n}") for n in range(users)])
+    codes = [entry.status_code for entry in responses]
     return {code: codes.count(code) for code in set(codes)}
 
 
-async def test_a_crowd_gets_as_many_seats_as_there_are(each_database: Settings) -> None:
+async def test_concurrent_holds_fill_exactly_the_capacity(each_database: Settings) -> None:
     async with open_app(each_database) as api:
         item = await make(api, capacity=5)
-        assert await crowd(api, item, 24) == {200: 5, 409: 19}
+        assert await hold_concurrently(api, item, 24) == {200: 5, 409: 19}
         assert len(rows(api, seats)) == 5
 
 
-async def test_counting_without_the_lock_oversells(
+async def test_counting_without_the_lock_overbooks(
     settings: Settings, postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The control: two that counted before either inserted both fit."""
+    """Negative control: two requests both count before either inserts."""
 
     def unlocked(connection: Any, activity_id: int) -> Any:
         table = module.activities
         query = select(table.c.capacity, table.c.starts_at).where(table.c.id == activity_id)
-        return connection.execute(query).one()
+        return connection.execute(query).entry()
 
     monkeypatch.setattr(module, "_lock_activity", unlocked)
     async with open_app(replace(settings, database=postgres_url)) as api:
         for _ in range(50):
             item = await make(api, capacity=1)
-            codes = await crowd(api, item, 8)
+            codes = await hold_concurrently(api, item, 8)
             if codes[200] > 1:
                 await settled(api)
                 return
@@ -211,7 +211,7 @@ async def test_counting_without_the_lock_oversells(
 # -- reminders
 
 
-def test_a_reminder_is_due_by_the_activitys_own_clock() -> None:
+def test_reminder_uses_wall_clock_time_across_dst() -> None:
     starts = datetime(2026, 3, 8, 23, 0, tzinfo=UTC)  # 19:00 in New York, the day that has 23 hours
     for rule, due in (
         (ReminderRule("America/New_York", 1, "18:00"), "2026-03-07 23:00"),
@@ -227,25 +227,25 @@ def test_a_reminder_is_due_by_the_activitys_own_clock() -> None:
 
 
 async def reminders_of(api: httpx.AsyncClient) -> list[float]:
-    """When the reminders are due that wait."""
+    """Return the due times of the scheduled reminder jobs."""
     reservations = campus(api).reservations
     await settled(api)
     found = await listed(campus(api).client.port, reservations.queue._place, "due", 100)
-    return [one.at for one in found if one.task == "remind"]
+    return [entry.at for entry in found if entry.task == "remind"]
 
 
 RULE = {"zone": "America/New_York", "days": 1, "at": "18:00"}
 
 
-async def test_a_reminder_moves_and_ends_with_its_activity(api: httpx.AsyncClient) -> None:
+async def test_reminder_follows_rescheduling_and_deletion(api: httpx.AsyncClient) -> None:
     item = await make(api, starts_at=SPRING.isoformat())
 
     def at(days: int, hour: int) -> datetime:
         return SPRING.replace(hour=hour) + timedelta(days=days)
 
     url = f"/api/activities/{item}"
-    answer = await api.put(f"{url}/reminders/ada", json=RULE)
-    assert answer.json() == {**RULE, "due": f"{at(-1, 23):%Y-%m-%dT%H:%M:%SZ}"}
+    response = await api.put(f"{url}/reminders/ada", json=RULE)
+    assert response.json() == {**RULE, "due": f"{at(-1, 23):%Y-%m-%dT%H:%M:%SZ}"}
     assert await reminders_of(api) == [at(-1, 23).timestamp()]
     # A day later New York's clock has changed.
     await api.patch(url, json={"starts_at": at(2, 18).isoformat()})
@@ -257,7 +257,7 @@ async def test_a_reminder_moves_and_ends_with_its_activity(api: httpx.AsyncClien
     assert (await campus(api).reservations.queue.count()).dead == 0
 
 
-async def test_who_asked_is_reminded_once_for_each_time(api: httpx.AsyncClient) -> None:
+async def test_reminder_is_delivered_once_per_start_time(api: httpx.AsyncClient) -> None:
     item = await make(api, capacity=10)
     url = f"/api/activities/{item}"
     past = {"zone": "UTC", "days": 30, "at": "00:00"}  # so it comes at once
@@ -275,13 +275,13 @@ async def test_who_asked_is_reminded_once_for_each_time(api: httpx.AsyncClient) 
     await api.patch(url, json={"starts_at": moved.isoformat()})
     await settled(api)
     items = (await api.get("/api/users/ada/notices")).json()["items"]
-    starts = {datetime.fromisoformat(one["starts_at"]) for one in items}
+    starts = {datetime.fromisoformat(entry["starts_at"]) for entry in items}
     assert starts == {TOMORROW, moved}
-    assert all((one["activity"], one["title"]) == (item, "Chess") for one in items)
+    assert all((entry["activity"], entry["title"]) == (item, "Chess") for entry in items)
     assert (await api.get("/api/users/max/notices")).json() == {"items": []}
 
 
-async def test_who_was_reminded_and_asks_for_a_later_time_is_reminded_again(
+async def test_later_reminder_time_rearms_a_delivered_reminder(
     api: httpx.AsyncClient,
 ) -> None:
     item = await make(api)
@@ -290,8 +290,8 @@ async def test_who_was_reminded_and_asks_for_a_later_time_is_reminded_again(
     await api.put(url, json=past)
     await settled(api)
     assert [row.user_id for row in rows(api, notices)] == ["ada"]
-    answer = await api.put(url, json={"zone": "UTC", "days": 0, "at": f"{TOMORROW:%H:%M}"})
-    due = datetime.fromisoformat(answer.json()["due"]).timestamp()
+    response = await api.put(url, json={"zone": "UTC", "days": 0, "at": f"{TOMORROW:%H:%M}"})
+    due = datetime.fromisoformat(response.json()["due"]).timestamp()
     assert await reminders_of(api) == [due]
 
 
@@ -307,24 +307,24 @@ async def test_who_was_reminded_and_asks_for_a_later_time_is_reminded_again(
         ({"why": "so"}, "why"),
     ],
 )
-async def test_a_reminder_that_does_not_fit_is_told_by_field(
+async def test_invalid_reminder_names_the_field(
     api: httpx.AsyncClient, change: dict[str, Any], field: str
 ) -> None:
-    answer = await api.put("/api/activities/1/reminders/ada", json=RULE | change)
-    assert answer.status_code == 422
-    assert [one["field"] for one in answer.json()["errors"]] == [field]
+    response = await api.put("/api/activities/1/reminders/ada", json=RULE | change)
+    assert response.status_code == 422
+    assert [entry["field"] for entry in response.json()["errors"]] == [field]
     assert (await api.put("/api/activities/4711/reminders/ada", json=RULE)).status_code == 404
 
 
-async def test_nobody_is_reminded_of_what_has_begun_by_then(api: httpx.AsyncClient) -> None:
+async def test_reminder_is_never_due_after_the_start(api: httpx.AsyncClient) -> None:
     url = f"/api/activities/{await make(api, starts_at=SPRING.isoformat())}"
     after = {"zone": "UTC", "days": 0, "at": "18:01"}
     refused = await api.put(f"{url}/reminders/ada", json=after)
     assert refused.status_code == 422
-    assert [one["field"] for one in refused.json()["errors"]] == ["at"]
+    assert [entry["field"] for entry in refused.json()["errors"]] == ["at"]
     assert await reminders_of(api) == []
     assert (await api.put(f"{url}/reminders/ada", json=after | {"at": "18:00"})).status_code == 200
-    # It is moved to before the time that was asked for: then as it begins.
+    # If the activity moves to before the reminder, the reminder is due at the start.
     earlier = SPRING - timedelta(hours=2)
     await api.patch(url, json={"starts_at": earlier.isoformat()})
     assert await reminders_of(api) == [earlier.timestamp()]
@@ -333,7 +333,7 @@ async def test_nobody_is_reminded_of_what_has_begun_by_then(api: httpx.AsyncClie
 # -- the page
 
 
-async def test_the_page_of_seats(api: httpx.AsyncClient) -> None:
+async def test_seats_page_holds_confirms_and_cancels(api: httpx.AsyncClient) -> None:
     item = await make(api, capacity=1)
     board = Forms((await api.get("/")).text)
     csrf = board.forms["/sign-in"]
@@ -341,15 +341,15 @@ async def test_the_page_of_seats(api: httpx.AsyncClient) -> None:
     assert "Sign in to reserve a seat." in page.text
     await api.post("/sign-in", data={**csrf, "name": "ada"})
     board = Forms((await api.get("/")).text)
-    [link] = [one for one in board.links if one == f"/activities/{item}/seat"]
+    [link] = [entry for entry in board.links if entry == f"/activities/{item}/seat"]
     page = await api.get(link)
     assert "1 of 1 is free." in page.text
 
     async def press(act: str) -> str:
         form = Forms((await api.get(link)).text).forms[link]
-        answer = await api.post(link, data={**form, "act": act}, follow_redirects=True)
-        assert answer.status_code == 200
-        return answer.text
+        response = await api.post(link, data={**form, "act": act}, follow_redirects=True)
+        assert response.status_code == 200
+        return response.text
 
     assert "The seat is held for you." in await press("hold")
     text = await press("confirm")
@@ -367,7 +367,7 @@ async def test_the_page_of_seats(api: httpx.AsyncClient) -> None:
     ).status_code == 403  # without the page's token
 
 
-async def test_a_notice_of_a_time_that_an_activity_was_moved_from_is_not_shown(
+async def test_notice_about_a_previous_start_time_is_hidden(
     api: httpx.AsyncClient,
 ) -> None:
     item = await make(api)
@@ -382,23 +382,23 @@ async def test_a_notice_of_a_time_that_an_activity_was_moved_from_is_not_shown(
     assert (await api.get("/seats")).text.count("You asked to be reminded.") == 0
 
 
-async def test_metrics_tell_of_the_desk(settings: Settings) -> None:
+async def test_metrics_include_reservation_jobs(settings: Settings) -> None:
     async with open_app(replace(settings, hold=0.05)) as api:
         await api.put(f"/api/activities/{await make(api)}/seats/ada")
         await settled(api)
 
-        async def told() -> bool:
+        async def counted() -> bool:
             text = (await api.get("/metrics")).text
             return "fencepost_jobs_done_total 1.0" in text
 
-        await eventually(told)
+        await eventually(counted)
         text = (await api.get("/metrics")).text
         assert 'fencepost_jobs_queue{state="due"} 0.0' in text
         assert "fencepost_jobs_late_seconds 0.0" in text
         assert "fencepost_jobs_refused_total 0.0" in text
 
 
-async def test_a_campus_without_a_desk_holds_seats_and_leaves_the_rest_to_others(
+async def test_no_desk_leaves_releases_to_another_service(
     settings: Settings, tmp_path: Path
 ) -> None:
     async with open_app(replace(settings, desk=False, hold=0.05)) as api:

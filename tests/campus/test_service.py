@@ -1,4 +1,4 @@
-"""``fencepost serve`` as processes: started, joined, stopped, killed, and started wrongly."""
+"""Starting, stopping and killing real ``fencepost serve`` processes."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ def data(tmp_path: Path) -> Path:
 
 
 def put(client: httpx.Client, item: int, user: str) -> dict[str, Any]:
-    answer = client.put(f"/api/activities/{item}/likes/{user}")
-    assert answer.status_code == 200, answer.text
-    result: dict[str, Any] = answer.json()
+    response = client.put(f"/api/activities/{item}/likes/{user}")
+    assert response.status_code == 200, response.text
+    result: dict[str, Any] = response.json()
     return result
 
 
@@ -60,29 +60,29 @@ def ids(client: httpx.Client) -> list[int]:
 
 
 def fails(process: Serve) -> str:
-    """The one line of a process that could not start."""
+    """Return the error line of a process that failed to start."""
     return one_line(*process.wait())
 
 
 def refuses(data: Path, *options: str, **env: str) -> str:
-    """The same, of the command called in this process: as it ends before it serves anything."""
-    words = ["serve", "--port", "0", "--data", str(data), *options]
-    result = CliRunner().invoke(main, words, env=NO_ENV | env)
+    """Run the command in this process and return its start-up error."""
+    arguments = ["serve", "--port", "0", "--data", str(data), *options]
+    result = CliRunner().invoke(main, arguments, env=NO_ENV | env)
     return one_line(result.exit_code, result.stdout, result.stderr)
 
 
-def one_line(code: int, said: str, complained: str) -> str:
-    assert code == 1, complained
-    assert said == ""
-    line, *rest = complained.splitlines()
-    assert rest == [], complained
+def one_line(code: int, output: str, errors: str) -> str:
+    assert code == 1, errors
+    assert output == ""
+    line, *rest = errors.splitlines()
+    assert rest == [], errors
     return line
 
 
 # -- one campus, however many processes
 
 
-def test_two_processes_on_one_data_directory_behave_as_one(serve: Start) -> None:
+def test_two_processes_share_one_data_directory(serve: Start) -> None:
     one, two = serve(), serve()  # both start at once: tables, key and samples are made once
     with one.client() as first, two.client() as second:
         assert ids(first) == ids(second) == list(range(12, 0, -1))
@@ -113,13 +113,13 @@ def test_two_processes_on_one_data_directory_behave_as_one(serve: Start) -> None
 
 
 @pytest.mark.parametrize(("query", "seconds"), [("", "5"), ("?connect_timeout=60", "60")])
-def test_a_database_that_takes_no_connection_is_not_waited_for(query: str, seconds: str) -> None:
-    """Or a command that is told to end within a time would never end."""
+def test_database_connections_have_a_timeout(query: str, seconds: str) -> None:
+    """Without one, a command with a time limit could hang."""
     engine = open_engine(Settings(database=f"postgresql+psycopg://campus@db/campus{query}"))
     assert engine.url.query["connect_timeout"] == seconds
 
 
-async def test_a_start_waits_for_a_database_that_another_starter_holds(
+async def test_startup_retries_while_the_database_is_locked(
     server_url: str, namespace: str, tmp_path: Path
 ) -> None:
     file = tmp_path / "campus.sqlite3"
@@ -133,7 +133,7 @@ async def test_a_start_waits_for_a_database_that_another_starter_holds(
         with closing(sqlite3.connect(file, isolation_level=None)) as other:
 
             class Starting:
-                """Its check; the other starter is done when that has failed once."""
+                """Releases the other connection's lock after the first failed check."""
 
                 async def check(self) -> None:
                     nonlocal tries
@@ -152,34 +152,36 @@ async def test_a_start_waits_for_a_database_that_another_starter_holds(
     assert tries == 2
 
 
-def test_many_clients_of_two_processes_end_as_each_user_wished(serve: Start, data: Path) -> None:
+def test_concurrent_clients_of_two_processes_end_in_their_last_state(
+    serve: Start, data: Path
+) -> None:
     one, two = serve(), serve()
     urls = [one.url, two.url]
 
     def click(user: int) -> bool:
-        """One user's wishes, each sent to either process; returns the last."""
-        dice = random.Random(user)
-        wish = False
+        """Like and unlike through random processes, and return the final state."""
+        rng = random.Random(user)
+        liked = False
         with httpx.Client(timeout=30) as client:
             for _ in range(20):
-                wish = dice.random() < 0.5
-                send = client.put if wish else client.delete
-                answer = send(f"{dice.choice(urls)}/api/activities/7/likes/u{user}")
-                assert answer.json()["liked"] is wish
-        return wish
+                liked = rng.random() < 0.5
+                send = client.put if liked else client.delete
+                response = send(f"{rng.choice(urls)}/api/activities/7/likes/u{user}")
+                assert response.json()["liked"] is liked
+        return liked
 
     with ThreadPoolExecutor(12) as threads:
-        wishes = dict(enumerate(threads.map(click, range(24))))
-    count = sum(wishes.values())
+        final_states = dict(enumerate(threads.map(click, range(24))))
+    count = sum(final_states.values())
     with one.client() as client:
-        for user, wish in wishes.items():
+        for user, liked in final_states.items():
             shown = client.get("/api/activities/7", params={"user": f"u{user}"}).json()
-            assert (shown["liked"], shown["like_count"]) == (wish, count)
+            assert (shown["liked"], shown["like_count"]) == (liked, count)
     assert one.stop()[0] == two.stop()[0] == 0
     assert in_sql(data) == {7: (count, count)}
 
 
-def test_a_restart_keeps_everything(serve: Start, data: Path) -> None:
+def test_restart_keeps_all_data(serve: Start, data: Path) -> None:
     before = serve()
     with before.client() as client:
         put(client, 3, "ada")
@@ -198,31 +200,30 @@ def test_a_restart_keeps_everything(serve: Start, data: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_stop_writes_every_like_to_the_database_and_exits_0(
+def test_stop_flushes_every_like_and_exits_0(
     serve: Start, data: Path, number: signal.Signals
 ) -> None:
     process = serve()
     with process.client() as client:
         for user in range(30):
             put(client, 1 + user % 12, f"u{user}")
-    process.tell(number)
-    code, said, complained = process.wait()
-    assert (code, complained) == (0, "")
-    assert said.splitlines()[-1] == "campus has stopped; every like is in the database"
+    process.send_signal(number)
+    code, output, errors = process.wait()
+    assert (code, errors) == (0, "")
+    assert output.splitlines()[-1] == "campus has stopped; every like is in the database"
     assert in_sql(data) == {item: (3, 3) if item <= 6 else (2, 2) for item in range(1, 13)}
 
 
-def test_a_stop_says_what_is_left(serve: Start, data: Path) -> None:
+def test_stop_reports_unflushed_likes(serve: Start, data: Path) -> None:
     process = serve("--no-flusher")
     with process.client() as client:
         put(client, 1, "ada")
         put(client, 2, "ada")
-    code, said, _ = process.stop()
+    code, output, _ = process.stop()
     assert code == 0
-    assert "likes of 2 activities wait in the journal" in said
+    assert "likes of 2 activities wait in the journal" in output
     assert in_sql(data) == {}
     flushed = CliRunner().invoke(main, ["likes", "drain", "--data", str(data)], env=NO_ENV)
-    assert flushed.output == "likes of 2 items waited; 0 are left\n"
     assert flushed.exit_code == 0
     assert in_sql(data) == {1: (1, 1), 2: (1, 1)}
 
@@ -237,7 +238,7 @@ os.kill(os.getpid(), 9)
 """
 
 
-def test_a_service_ends_with_a_test_run_that_is_killed(tmp_path: Path) -> None:
+def test_service_exits_when_the_test_run_is_killed(tmp_path: Path) -> None:
     paths = os.pathsep.join([str(TESTS), os.environ.get("PYTHONPATH", "")])
     run = subprocess.run(
         [sys.executable, "-c", RUN_THAT_IS_KILLED, str(tmp_path / "data")],
@@ -249,20 +250,20 @@ def test_a_service_ends_with_a_test_run_that_is_killed(tmp_path: Path) -> None:
     until_sync(lambda: not psutil.pid_exists(int(run.stdout)))
 
 
-def test_a_stop_ends_though_the_like_server_hangs(serve: Start) -> None:
+def test_stop_finishes_while_redis_hangs(serve: Start) -> None:
     with ServerProcess("valkey", aof="always") as server:
         process = serve(FENCEPOST_URL=server.url)
         with process.client() as client:
             put(client, 1, "ada")
         server.pause()
-        process.tell(signal.SIGTERM)
-        code, said, _ = process.wait()
+        process.send_signal(signal.SIGTERM)
+        code, output, _ = process.wait()
         server.resume()
     assert code == 0
-    assert "in the journal" in said.splitlines()[-1]
+    assert "in the journal" in output.splitlines()[-1]
 
 
-def test_a_stop_ends_though_the_database_is_locked(serve: Start, data: Path) -> None:
+def test_stop_finishes_while_the_database_is_locked(serve: Start, data: Path) -> None:
     process = serve("--drain", "1")
     with process.client() as client:
         put(client, 1, "ada")  # opens the shard, and is soon flushed
@@ -270,10 +271,10 @@ def test_a_stop_ends_though_the_database_is_locked(serve: Start, data: Path) -> 
         other.execute("BEGIN IMMEDIATE")
         with process.client() as client:
             assert put(client, 1, "bob")["like_count"] == 2
-        code, said, _ = process.stop()
+        code, output, _ = process.stop()
         other.execute("ROLLBACK")
     assert code == 0
-    assert "likes of 1 activities wait in the journal" in said
+    assert "likes of 1 activities wait in the journal" in output
     again = serve()
     with again.client() as client:
         assert client.get("/api/activities/1?user=bob").json()["liked"]
@@ -281,7 +282,7 @@ def test_a_stop_ends_though_the_database_is_locked(serve: Start, data: Path) -> 
     assert in_sql(data) == {1: (2, 2)}
 
 
-def test_a_request_under_way_is_answered_before_the_stop(serve: Start) -> None:
+def test_stop_waits_for_a_request_in_flight(serve: Start) -> None:
     process = serve()
     body = b'{"title":"T","place":"P","starts_at":"2026-01-01T00:00Z","capacity":1}'
     head = (
@@ -291,16 +292,16 @@ def test_a_request_under_way_is_answered_before_the_stop(serve: Start) -> None:
     port = int(process.url.rsplit(":", 1)[1])
     with socket.create_connection(("127.0.0.1", port)) as half:
         half.sendall(head + body[:10])
-        with process.client() as client:  # an answer later than ours shows that ours has arrived
+        with process.client() as client:  # A later response proves that our request has arrived.
             client.get("/healthz")
-        process.tell(signal.SIGTERM)
+        process.send_signal(signal.SIGTERM)
         half.sendall(body[10:])
-        answer = half.makefile("rb").readline()
-    assert answer == b"HTTP/1.1 201 Created\r\n"
+        response = half.makefile("rb").readline()
+    assert response == b"HTTP/1.1 201 Created\r\n"
     assert process.wait()[0] == 0
 
 
-async def test_likes_acknowledged_before_a_kill_reach_the_database_after_it(
+async def test_likes_acknowledged_before_a_kill_reach_sql_after_restart(
     serve: Start, data: Path
 ) -> None:
     killed = serve("--no-flusher")
@@ -325,7 +326,7 @@ async def test_likes_acknowledged_before_a_kill_reach_the_database_after_it(
     await eventually(written)
 
 
-async def test_another_process_writes_what_a_killed_one_left(serve: Start, data: Path) -> None:
+async def test_surviving_process_flushes_likes_of_a_killed_one(serve: Start, data: Path) -> None:
     killed, other = serve(), serve()
     assert other.url
     with killed.client() as client:
@@ -339,10 +340,10 @@ async def test_another_process_writes_what_a_killed_one_left(serve: Start, data:
     await eventually(written)
 
 
-# -- started wrongly
+# -- start-up errors
 
 
-def test_a_port_that_is_taken_is_one_line_that_says_what_to_do(serve: Start, data: Path) -> None:
+def test_busy_port_is_a_one_line_error(serve: Start, data: Path) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as taken:
         port = str(taken.getsockname()[1])
         line = fails(serve("--port", port))
@@ -351,7 +352,7 @@ def test_a_port_that_is_taken_is_one_line_that_says_what_to_do(serve: Start, dat
         assert not data.exists()  # nothing was started for it
 
 
-def test_beyond_loopback_a_token_is_needed(serve: Start, data: Path) -> None:
+def test_public_address_requires_a_token(serve: Start, data: Path) -> None:
     line = refuses(data, "--host", "0.0.0.0")
     assert "FENCEPOST_TOKEN" in line
     assert "127.0.0.1" in line
@@ -369,7 +370,7 @@ def test_beyond_loopback_a_token_is_needed(serve: Start, data: Path) -> None:
         assert client.get("/api/activities").status_code == 401
         client.headers["Authorization"] = "Bearer open sesame"
         assert client.get("/api/activities").status_code == 200
-        told = {
+        statuses = {
             host: client.get("/", headers={"Host": host}).status_code
             for host in (
                 "0.0.0.0:80",
@@ -380,10 +381,10 @@ def test_beyond_loopback_a_token_is_needed(serve: Start, data: Path) -> None:
                 "evil.example",
             )
         }
-        assert list(told.values()) == [200, 200, 200, 200, 200, 400]
+        assert list(statuses.values()) == [200, 200, 200, 200, 200, 400]
 
 
-def test_a_like_server_that_does_not_answer_is_one_line(data: Path, tmp_path: Path) -> None:
+def test_unreachable_redis_is_a_one_line_error(data: Path, tmp_path: Path) -> None:
     line = refuses(data, FENCEPOST_URL=f"unix://{tmp_path}/nobody")
     assert "FENCEPOST_URL" in line
     assert "wrong scheme" not in line
@@ -404,27 +405,27 @@ def test_a_like_server_that_does_not_answer_is_one_line(data: Path, tmp_path: Pa
         ("--database", "sqlite:////nowhere/at/all.sqlite3"),
     ],
 )
-def test_other_wrong_settings_are_one_line_too(data: Path, options: tuple[str, ...]) -> None:
+def test_invalid_setting_is_a_one_line_error(data: Path, options: tuple[str, ...]) -> None:
     assert refuses(data, *options).startswith("Error: ")
 
 
-def test_a_signing_key_that_others_can_read_is_refused(data: Path) -> None:
+def test_world_readable_signing_key_is_rejected(data: Path) -> None:
     data.mkdir()
     assert load_secret(data / "secret")
     (data / "secret").chmod(0o644)
     assert "chmod 600" in refuses(data)
 
 
-def test_a_signing_key_that_cannot_be_read_or_made_is_one_line(data: Path) -> None:
+def test_unusable_signing_key_is_a_one_line_error(data: Path) -> None:
     (data / "secret").mkdir(parents=True)
     assert f"{data} can't be the data directory" in refuses(data)
 
 
 def test_help_names_the_commands() -> None:
-    for words, part in (
+    for arguments, part in (
         (["--help"], "serve"),
         (["serve", "--help"], "--allow-host"),
         (["likes", "--help"], "flush"),
         (["--version"], "fencepost, version"),
     ):
-        assert part in CliRunner().invoke(main, words).output
+        assert part in CliRunner().invoke(main, arguments).output

@@ -1,4 +1,4 @@
-"""What people wrote is read through a cache: who changes it is seen at once, everywhere, and cheaply."""
+"""Editing activities, and the consistency and stampede protection of their caches."""
 
 from __future__ import annotations
 
@@ -39,29 +39,29 @@ BROWSERS = 50
 SOON = 60.0
 
 
-def patient(catalogue: Catalogue) -> None:
-    """How slow the machine is, is not what is tested."""
+def relax_timeouts(catalogue: Catalogue) -> None:
+    """Raise the caches' timeouts, so that a slow machine cannot fail a test."""
     for cache in (catalogue.details, catalogue.board):
         for limit in ("wait", "lease", "load_limit"):
             object.__setattr__(cache.options, limit, SOON)
-        # a load that was held up for seconds would rightly be refreshed early, by chance
+        # A load delayed for seconds would trigger random early refreshes.
         object.__setattr__(cache.options, "beta", 0.0)
 
 
 @pytest.fixture
 def settings(settings: Settings) -> Settings:
-    """With time enough for a machine that has other things to do."""
+    """The settings with a call timeout that suits a busy machine."""
     return replace(settings, budget=30.0)
 
 
-def past_campus(api: httpx.AsyncClient, item: int, **values: Any) -> None:
-    """Write to SQL as somebody who does not know of the cache."""
+def update_sql_directly(api: httpx.AsyncClient, item: int, **values: Any) -> None:
+    """Update SQL directly, bypassing the cache."""
     with campus(api).activities.table._engine.begin() as connection:
         connection.execute(update(activities).where(activities.c.id == item).values(**values))
 
 
 async def shown(api: httpx.AsyncClient, item: int) -> dict[str, Any]:
-    """An activity as the API shows it; the board has to show the same."""
+    """Return an activity from the API, after checking that the list agrees."""
     found: dict[str, Any] = (await api.get(f"/api/activities/{item}")).json()
     board = (await api.get("/api/activities?limit=100")).json()["items"]
     assert found in board
@@ -71,22 +71,22 @@ async def shown(api: httpx.AsyncClient, item: int) -> dict[str, Any]:
 # -- the API
 
 
-async def test_an_activity_is_changed_as_a_whole_or_in_part_and_keeps_its_likes(
+async def test_put_and_patch_update_an_activity_and_keep_its_likes(
     api: httpx.AsyncClient,
 ) -> None:
     await api.put("/api/activities/5/likes/ada")
     before = await shown(api, 5)
-    for _ in range(2):  # it states how things shall be
-        answer = await api.put("/api/activities/5", json=WHOLE)
-        assert answer.status_code == 200, answer.text
+    for _ in range(2):  # PUT is idempotent.
+        response = await api.put("/api/activities/5", json=WHOLE)
+        assert response.status_code == 200, response.text
         after = await shown(api, 5)
-        assert after == answer.json()
+        assert after == response.json()
         assert after == before | WHOLE | {"starts_at": "2026-03-02T18:00:30Z"}
         assert after["like_count"] == 1
     for change in ({"capacity": 17}, {"title": "Chess", "place": "Roof"}):
-        answer = await api.patch("/api/activities/5", json=change)
-        assert answer.json() == await shown(api, 5) == after | change
-        after = answer.json()
+        response = await api.patch("/api/activities/5", json=change)
+        assert response.json() == await shown(api, 5) == after | change
+        after = response.json()
 
 
 @pytest.mark.parametrize(
@@ -102,17 +102,17 @@ async def test_an_activity_is_changed_as_a_whole_or_in_part_and_keeps_its_likes(
         ("PATCH", {"title": None}, ["title"]),
     ],
 )
-async def test_a_change_that_does_not_fit_changes_nothing(
+async def test_invalid_update_changes_nothing(
     api: httpx.AsyncClient, method: str, body: dict[str, Any], fields: list[str]
 ) -> None:
     before = await shown(api, 5)
-    answer = await api.request(method, "/api/activities/5", json=body)
-    assert answer.status_code == 422
-    assert sorted(each["field"] for each in answer.json()["errors"]) == sorted(fields)
+    response = await api.request(method, "/api/activities/5", json=body)
+    assert response.status_code == 422
+    assert sorted(each["field"] for each in response.json()["errors"]) == sorted(fields)
     assert await shown(api, 5) == before
 
 
-async def test_a_change_is_refused_where_it_does_not_belong(api: httpx.AsyncClient) -> None:
+async def test_misdirected_or_cross_site_update_is_rejected(api: httpx.AsyncClient) -> None:
     before = await shown(api, 5)
     assert (await api.patch("/api/activities/4711", json={"title": "x"})).status_code == 404
     assert (await api.get("/api/activities/4711")).status_code == 404
@@ -120,8 +120,8 @@ async def test_a_change_is_refused_where_it_does_not_belong(api: httpx.AsyncClie
     assert (wrong.status_code, wrong.headers["accept-patch"]) == (415, "application/json")
     for headers in ({"Sec-Fetch-Site": "cross-site"}, {"Origin": "https://evil.example"}):
         for method in ("PUT", "PATCH"):
-            answer = await api.request(method, "/api/activities/5", json=WHOLE, headers=headers)
-            assert answer.status_code == 403
+            response = await api.request(method, "/api/activities/5", json=WHOLE, headers=headers)
+            assert response.status_code == 403
     assert await shown(api, 5) == before
 
 
@@ -141,7 +141,7 @@ async def page(api: httpx.AsyncClient) -> httpx.AsyncClient:
     return api
 
 
-async def test_an_activity_is_changed_with_forms_alone(page: httpx.AsyncClient) -> None:
+async def test_edit_form_updates_an_activity(page: httpx.AsyncClient) -> None:
     await page.put("/api/activities/12", json=WHOLE)
     assert not [link for link in Forms((await page.get("/")).text).links if "edit" in link]
     await sign_in(page)
@@ -154,20 +154,20 @@ async def test_an_activity_is_changed_with_forms_alone(page: httpx.AsyncClient) 
         "16",
     )
     assert "/#activity-12" in Forms(asked.text).links
-    for _ in range(2):  # twice is as good as once
+    for _ in range(2):  # A repeat has no further effect.
         done = await page.post("/activities/12/edit", data=form | {"place": "<Roof> & sky"})
         assert (done.status_code, done.url.path, done.url.fragment) == (200, "/", "activity-12")
         assert "Your changes were saved." in done.text
         assert "&lt;Roof&gt; &amp; sky" in done.text
     after = (await page.get("/api/activities/12")).json()
-    # what the form does not show (seconds) stays as it was
+    # The form omits seconds, and they are preserved.
     assert (after["place"], after["starts_at"]) == ("<Roof> & sky", "2026-03-02T18:00:30Z")
     moved = form | {"starts_at": "2026-03-02T20:15"}
     await page.post("/activities/12/edit", data=moved)
     assert (await page.get("/api/activities/12")).json()["starts_at"].endswith(":15:00Z")
 
 
-async def test_changing_leads_back_to_the_list_where_it_began(page: httpx.AsyncClient) -> None:
+async def test_edit_returns_to_the_original_list(page: httpx.AsyncClient) -> None:
     await sign_in(page)
     await page.put("/api/activities/5/likes/ada")
     found = [each for each in Forms((await page.get("/likes")).text).links if "edit" in each]
@@ -179,24 +179,24 @@ async def test_changing_leads_back_to_the_list_where_it_began(page: httpx.AsyncC
     assert "Other" in done.text
 
 
-async def test_a_change_that_does_not_fit_comes_back_as_it_was_typed(
+async def test_invalid_edit_form_keeps_its_values(
     page: httpx.AsyncClient,
 ) -> None:
     await sign_in(page)
     before = (await page.get("/api/activities/12")).json()
     form = Forms((await page.get("/activities/12/edit?after=13")).text).forms["/activities/12/edit"]
     typed = form | {"title": " ", "capacity": "many", "place": '"><script>'}
-    answer = await page.post("/activities/12/edit", data=typed)
-    assert answer.status_code == 422
-    again = Forms(answer.text)
+    response = await page.post("/activities/12/edit", data=typed)
+    assert response.status_code == 422
+    again = Forms(response.text)
     assert again.forms["/activities/12/edit"] == typed
     assert "/?after=13#activity-12" in again.links
-    assert answer.text.count('class="wrong"') == 2
-    assert "<script>" not in answer.text.replace("<script src", "")
+    assert response.text.count('class="wrong"') == 2
+    assert "<script>" not in response.text.replace("<script src", "")
     assert (await page.get("/api/activities/12")).json() == before
 
 
-async def test_nobody_else_changes_it_for_you(page: httpx.AsyncClient) -> None:
+async def test_edit_needs_sign_in_and_csrf_token(page: httpx.AsyncClient) -> None:
     before = (await page.get("/api/activities/12")).json()
     nobody = await page.get("/activities/12/edit")
     assert nobody.url.fragment == "sign-in"
@@ -208,9 +208,9 @@ async def test_nobody_else_changes_it_for_you(page: httpx.AsyncClient) -> None:
     )
     await sign_in(page)
     form = Forms((await page.get("/activities/12/edit")).text).forms["/activities/12/edit"] | typed
-    for token in ("", "x", csrf):  # the last is that of before the sign-in
-        answer = await page.post("/activities/12/edit", data=form | {"csrf": token})
-        assert answer.status_code == 403
+    for token in ("", "x", csrf):  # The last token predates the sign-in.
+        response = await page.post("/activities/12/edit", data=form | {"csrf": token})
+        assert response.status_code == 403
     for headers in (
         {"Origin": "http://evil.example"},
         {"Origin": "null"},
@@ -230,18 +230,18 @@ async def test_nobody_else_changes_it_for_you(page: httpx.AsyncClient) -> None:
 # -- several services
 
 
-async def test_what_one_service_changes_every_other_shows_at_once(
+async def test_update_is_immediately_visible_in_other_services(
     api: httpx.AsyncClient, settings: Settings
 ) -> None:
     async with open_app(settings) as other:
         for each in (api, other):
-            patient(campus(each).activities)
-            await shown(each, 5)  # in the cache from now on, of both
-        past_campus(other, 5, title="Nobody was told")
-        assert (await shown(api, 5))["title"] != "Nobody was told"  # so it is a cache that answers
-        assert (await shown(other, 5))["title"] != "Nobody was told"
+            relax_timeouts(campus(each).activities)
+            await shown(each, 5)  # This caches the activity.
+        update_sql_directly(other, 5, title="Uncached")
+        assert (await shown(api, 5))["title"] != "Uncached"  # This is a cache hit.
+        assert (await shown(other, 5))["title"] != "Uncached"
         for number, (one, two) in enumerate(((api, other), (other, api)) * 5):
-            title = f"Told {number}"
+            title = f"Title {number}"
             await one.patch("/api/activities/5", json={"title": title})
             assert (await shown(two, 5))["title"] == title
             assert (await shown(one, 5))["title"] == title
@@ -255,7 +255,7 @@ async def test_what_one_service_changes_every_other_shows_at_once(
 
 
 class Statements:
-    """What the engines of some services execute; each statement waits until ``go`` holds."""
+    """Records the services' SQL statements, and blocks each one until ``go`` returns True."""
 
     def __init__(self, *services: Any, go: Callable[[int], bool] = lambda count: True) -> None:
         self.seen: list[str] = []
@@ -263,7 +263,7 @@ class Statements:
         self._engines = [each.activities.table._engine for each in services]
 
     def arrived(self) -> None:
-        """Look again whether statements may go on."""
+        """Make blocked statements check ``go`` again."""
         with self._changed:
             self._changed.notify_all()
 
@@ -283,14 +283,14 @@ class Statements:
             event.remove(engine, "before_cursor_execute", self._execute)
 
 
-async def test_who_reads_while_another_changes_does_not_bring_the_old_back(
+async def test_paused_reader_cannot_cache_the_old_value(
     api: httpx.AsyncClient, settings: Settings
 ) -> None:
-    """A reader is stopped between its SELECT and its publication, in another process than the change."""
-    for told in (True, False):
+    """A reader pauses between its SELECT and its cache write while another service edits."""
+    for through_cache in (True, False):
         async with open_app(settings) as other:
             for each in (api, other):
-                patient(campus(each).activities)
+                relax_timeouts(campus(each).activities)
             await api.patch("/api/activities/5", json={"title": "Old"})
             await campus(api).activities.details.invalidate("5")
             read, go = threading.Event(), threading.Event()
@@ -305,27 +305,27 @@ async def test_who_reads_while_another_changes_does_not_bring_the_old_back(
             table.get = slow
             reading = asyncio.create_task(other.get("/api/activities/5"))
             await asyncio.to_thread(read.wait, SOON)
-            if told:
+            if through_cache:
                 await api.patch("/api/activities/5", json={"title": "New"})
-            else:  # the usual: SQL, and nothing that stops who has read before
-                past_campus(api, 5, title="New")
+            else:  # Negative control: a plain SQL update does not fence the reader.
+                update_sql_directly(api, 5, title="New")
             go.set()
             del table.get
             assert (await reading).status_code == 200
             after = (await api.get("/api/activities/5")).json()["title"]
-            assert after == ("New" if told else "Old")
+            assert after == ("New" if through_cache else "Old")
 
 
 @asynccontextmanager
 async def listening(
-    settings: Settings, heard: Callable[[], None]
+    settings: Settings, requests: Callable[[], None]
 ) -> AsyncIterator[tuple[Any, str]]:
     """A campus that serves HTTP on a port of its own, from this process."""
     app = create_app(settings)
 
     async def counting(scope: Scope, receive: Receive, send: Send) -> None:
         scope["app"] = app
-        heard()
+        requests()
         await app(scope, receive, send)
 
     wrapped: ASGIApp = counting
@@ -349,30 +349,24 @@ async def listening(
 
 @dataclass
 class Cost:
-    """What fifty reloads cost of SQL.
+    """The expected range of SQL statements, and how many of them must overlap."""
 
-    Args:
-        least: Statements.
-        most: Likewise.
-        together: How many of them run at the same time, so that the others must wait for them.
-    """
-
-    least: int
-    most: int
-    together: int = 1
+    minimum: int
+    maximum: int
+    concurrent: int = 1
 
 
-def as_it_is(catalogue: Catalogue, path: str) -> Cost:
-    """The cache: one load for all. The board is two reads: which activities, and what they are."""
+def with_cache(catalogue: Catalogue, path: str) -> Cost:
+    """The real cache loads once. The board needs two reads: the ids, then the details."""
     del catalogue
     return Cost(2, 2) if path == "/" else Cost(1, 1)
 
 
 def without_coalescing(catalogue: Catalogue, path: str) -> Cost:
-    """A cache whose misses load alone, as most do."""
+    """Negative control: concurrent misses do not share a load."""
     del path
     object.__setattr__(catalogue.details.options, "coalesce", "none")
-    return Cost(2, BROWSERS, together=2)
+    return Cost(2, BROWSERS, concurrent=2)
 
 
 def without_cache(catalogue: Catalogue, path: str) -> Cost:
@@ -389,21 +383,21 @@ def without_cache(catalogue: Catalogue, path: str) -> Cost:
 @pytest.mark.parametrize(
     ("path", "design"),
     [
-        ("/api/activities/5", as_it_is),
-        ("/", as_it_is),
+        ("/api/activities/5", with_cache),
+        ("/", with_cache),
         ("/api/activities/5", without_coalescing),
         ("/api/activities/5", without_cache),
     ],
 )
-async def test_fifty_browsers_that_reload_what_has_expired_cost_one_read(
+async def test_fifty_concurrent_reloads_of_an_expired_entry_cost_one_read(
     settings: Settings, path: str, design: Callable[[Catalogue, str], Cost]
 ) -> None:
-    heard = 0
+    requests = 0
     statements: Statements | None = None
 
-    def hear() -> None:
-        nonlocal heard
-        heard += 1
+    def count_request() -> None:
+        nonlocal requests
+        requests += 1
         if statements is not None:
             statements.arrived()
 
@@ -411,11 +405,13 @@ async def test_fifty_browsers_that_reload_what_has_expired_cost_one_read(
         settings, flusher=False, desk=False
     )  # their statements would be counted, too
     async with AsyncExitStack() as stack:
-        services = [await stack.enter_async_context(listening(settings, hear)) for _ in range(2)]
+        services = [
+            await stack.enter_async_context(listening(settings, count_request)) for _ in range(2)
+        ]
         for service, _ in services:
-            patient(service.activities)
+            relax_timeouts(service.activities)
             cost = design(service.activities, path)
-        # verify: no TLS here, and to read the certificates of the world takes longer than all else
+        # These clients use no TLS, and loading CA certificates fifty times is slow.
         browsers = [
             await stack.enter_async_context(
                 httpx.AsyncClient(base_url=services[number % 2][1], timeout=SOON, verify=False)
@@ -425,19 +421,19 @@ async def test_fifty_browsers_that_reload_what_has_expired_cost_one_read(
         for browser in browsers:  # connected, and the likes are warm
             assert (await browser.get(path)).status_code == 200
         await expire(services[0][0])
-        heard = 0
+        requests = 0
         with Statements(
             *(service for service, _ in services),
-            # nobody's read ends before all have asked (and, without coalescing, another one reads)
-            go=lambda count: heard >= BROWSERS and count >= cost.together,
+            # Block reads until every request has arrived and enough reads overlap.
+            go=lambda count: requests >= BROWSERS and count >= cost.concurrent,
         ) as statements:
-            answers = await asyncio.gather(*(browser.get(path) for browser in browsers))
-        assert [answer.status_code for answer in answers] == [200] * BROWSERS
-        assert cost.least <= len(statements.seen) <= cost.most, statements.seen
+            responses = await asyncio.gather(*(browser.get(path) for browser in browsers))
+        assert [response.status_code for response in responses] == [200] * BROWSERS
+        assert cost.minimum <= len(statements.seen) <= cost.maximum, statements.seen
 
 
 async def expire(service: Any) -> None:
-    """Let every entry of the caches end, as their TTL does."""
+    """Make every cache entry expire."""
     client = service.client
     keys = await client.command("KEYS", f"*{client.namespace}:cache:*:v")
     for key in keys:
@@ -449,19 +445,19 @@ async def expire(service: Any) -> None:
     await eventually(gone)
 
 
-# -- when the server of the cache is away
+# -- outages
 
 
-async def test_without_its_server_all_is_shown_and_nothing_is_changed(tmp_path: Path) -> None:
+async def test_redis_outage_allows_reading_but_not_editing(tmp_path: Path) -> None:
     with ServerProcess("valkey", aof="always") as server:
         settings = Settings(data=tmp_path / "data", url=server.url, drain=5.0)
         async with open_app(settings) as api:
             before = await shown(api, 5)
             server.kill()
-            answer = await api.patch("/api/activities/5", json={"title": "Not now"})
-            assert answer.status_code == 503
-            assert answer.json()["type"] == "/problems/unavailable"
-            assert "not changed right now" in answer.json()["detail"]
+            response = await api.patch("/api/activities/5", json={"title": "Not now"})
+            assert response.status_code == 503
+            assert response.json()["type"] == "/problems/unavailable"
+            assert "not changed right now" in response.json()["detail"]
             board = (await api.get("/", headers={"Accept": "text/html"})).text
             assert "Likes can’t be shown right now" in board
             assert "Dumplings from scratch" in board
@@ -474,14 +470,14 @@ async def test_without_its_server_all_is_shown_and_nothing_is_changed(tmp_path: 
             assert (await shown(api, 5))["title"] == before["title"]
 
             async def changed() -> bool:
-                answer = await api.patch("/api/activities/5", json={"title": "Now"})
-                return answer.status_code == 200
+                response = await api.patch("/api/activities/5", json={"title": "Now"})
+                return response.status_code == 200
 
             await eventually(changed)
             assert (await shown(api, 5))["title"] == "Now"
 
 
-# -- figures
+# -- metrics
 
 
 def series(text: str, name: str) -> Iterator[tuple[str, float]]:
@@ -489,15 +485,15 @@ def series(text: str, name: str) -> Iterator[tuple[str, float]]:
         yield cache, float(value)
 
 
-async def test_metrics_show_each_cache(api: httpx.AsyncClient) -> None:
-    patient(campus(api).activities)
+async def test_metrics_have_a_series_per_cache(api: httpx.AsyncClient) -> None:
+    relax_timeouts(campus(api).activities)
     for _ in range(3):
         await api.get("/api/activities/5")
         await api.get("/api/activities")
     text = (await api.get("/metrics")).text
     hits = dict(series(text, "fencepost_cache_hits_total"))
     loads = dict(series(text, "fencepost_cache_loads_total"))
-    # 5 is on the first page of the board, too: it was known when that was asked for
+    # Activity 5 is on the first page too, and was already cached.
     assert (loads["activities"], loads["board"]) == (2, 1)
     assert (hits["activities"], hits["board"]) == (2 + 1 + 2 * 12, 2)
     assert dict(series(text, "fencepost_cache_bypassed")) == {"activities": 0, "board": 0}

@@ -1,4 +1,4 @@
-"""What one service does for all: elected, done once a period, and refused at the database when late."""
+"""Periodic tasks: election, one run per period, and fencing of old leaders."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ QUICK = ("--leader-ttl", "3", "--digest-every", "0.3", "--audit-every", "0.5")
 Row = tuple[str, str, int, str]
 
 
-def figures(text: str, name: str) -> dict[str, float]:
-    """The series of a figure, by their labels."""
+def series(text: str, name: str) -> dict[str, float]:
+    """Return a metric's values by label set."""
     found = re.findall(rf"^{name}(\{{[^}}]*\}})? (\S+)$", text, re.M)
     return {labels: float(value) for labels, value in found}
 
@@ -50,7 +50,7 @@ def rows(campus: Campus) -> list[Any]:
 
 
 class Term:
-    """A leader of the table's gate."""
+    """A fake leadership term with a chosen fencing token."""
 
     def __init__(self, fence: int, identity: str) -> None:
         self.fence, self.identity, self.token = fence, identity, identity
@@ -74,7 +74,7 @@ def test_periods_end_at_multiples_of_their_length() -> None:
     assert day.remaining(night + timedelta(hours=23)) == 3600
 
 
-async def test_a_digest_tells_what_happened_in_its_period(settings: Settings) -> None:
+async def test_digest_counts_only_its_period(settings: Settings) -> None:
     async with open_app(settings) as api:
         campus = campus_of(api)
         for user, item in (("ada", 1), ("bob", 1), ("ada", 2), ("eve", 2), ("eve", 3), ("bob", 2)):
@@ -90,22 +90,21 @@ async def test_a_digest_tells_what_happened_in_its_period(settings: Settings) ->
     assert past == {"likes": 0, "activities": 0, "most_liked": []}
 
 
-async def test_each_period_is_done_once_and_who_comes_late_is_refused(settings: Settings) -> None:
-    """The gate, and the key of the period, in one transaction."""
+async def test_period_runs_once_and_old_leader_is_rejected(settings: Settings) -> None:
     async with open_app(settings) as api:
         campus = campus_of(api)
-        work, duty = campus.periodic, campus.periodic.tasks[0]
-        first, second = (duty.last_period(datetime.now(UTC)) + timedelta(seconds=n) for n in (0, 1))
+        work, task = campus.periodic, campus.periodic.tasks[0]
+        first, second = (task.last_period(datetime.now(UTC)) + timedelta(seconds=n) for n in (0, 1))
         old, newer = Term(5, "old"), Term(6, "newer")
-        assert await work._run(old, duty, first)  # type: ignore[arg-type]
-        assert await work._run(newer, duty, first)  # type: ignore[arg-type]  # done before
+        assert await work._run(old, task, first)  # type: ignore[arg-type]
+        assert await work._run(newer, task, first)  # type: ignore[arg-type]  # done before
         with pytest.raises(FenceRefused):
-            await work._run(old, duty, second)  # type: ignore[arg-type]
-        assert await work._run(newer, duty, second)  # type: ignore[arg-type]
+            await work._run(old, task, second)  # type: ignore[arg-type]
+        assert await work._run(newer, task, second)  # type: ignore[arg-type]
         shown = [(row["period"], row["fence"], row["leader"]) for row in rows(campus)]
         assert shown == [(first, 5, "old"), (second, 6, "newer")]
         text = (await api.get("/metrics")).text
-    counted = figures(text, "campus_duty_runs_total")
+    counted = series(text, "campus_duty_runs_total")
     assert counted == {
         '{duty="digest",verdict="done"}': 2,
         '{duty="digest",verdict="skipped"}': 1,
@@ -113,62 +112,62 @@ async def test_each_period_is_done_once_and_who_comes_late_is_refused(settings: 
     }
 
 
-async def test_what_was_done_long_ago_is_forgotten(settings: Settings) -> None:
-    """Keys of idempotency, one a run and one an activity that was made: they do not pile up for ever."""
+async def test_old_idempotency_keys_are_deleted(settings: Settings) -> None:
+    """Each run and each created activity adds a key, so they need a retention limit."""
     async with open_app(settings) as api:
         campus = campus_of(api)
-        work, duty = campus.periodic, campus.periodic.tasks[0]
+        work, task = campus.periodic, campus.periodic.tasks[0]
         now = datetime.now(UTC)
         with campus.engine.begin() as connection:
             for days in (300, 800):
                 aged = {"key": f"{days} days", "at": now - timedelta(days=days)}
                 connection.execute(insert(guards.done).values(aged))
-        assert await work._run(Term(1, "a"), duty, duty.last_period(now))  # type: ignore[arg-type]
+        assert await work._run(Term(1, "a"), task, task.last_period(now))  # type: ignore[arg-type]
         with campus.engine.connect() as connection:
             keys = set(connection.scalars(select(guards.done.c.key)))
     assert "300 days" in keys
     assert "800 days" not in keys
 
 
-async def test_without_the_gate_who_comes_late_writes(
+async def test_old_leader_writes_without_the_fencing_check(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The control."""
+    """Negative control."""
     monkeypatch.setattr(periodic, "pass_gate", lambda *args: None)
     async with open_app(settings) as api:
         campus = campus_of(api)
-        work, duty = campus.periodic, campus.periodic.tasks[0]
-        first, second = (duty.last_period(datetime.now(UTC)) + timedelta(seconds=n) for n in (0, 1))
-        assert await work._run(Term(6, "newer"), duty, first)  # type: ignore[arg-type]
-        assert await work._run(Term(5, "old"), duty, second)  # type: ignore[arg-type]
+        work, task = campus.periodic, campus.periodic.tasks[0]
+        first, second = (task.last_period(datetime.now(UTC)) + timedelta(seconds=n) for n in (0, 1))
+        assert await work._run(Term(6, "newer"), task, first)  # type: ignore[arg-type]
+        assert await work._run(Term(5, "old"), task, second)  # type: ignore[arg-type]
         assert [row["fence"] for row in rows(campus)] == [6, 5]
 
 
-async def test_a_run_that_fails_is_told_and_tried_again(
+async def test_failed_run_is_counted_and_retried(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_app(settings) as api:
         campus = campus_of(api)
-        work, duty = campus.periodic, campus.periodic.tasks[0]
-        period = duty.last_period(datetime.now(UTC))
+        work, task = campus.periodic, campus.periodic.tasks[0]
+        period = task.last_period(datetime.now(UTC))
         with closing(sqlite3.connect(settings.sqlite_path, isolation_level=None)) as other:
             other.execute("ALTER TABLE fencepost_gate RENAME TO hidden")
-            assert not await work._run(Term(5, "me"), duty, period)  # type: ignore[arg-type]
+            assert not await work._run(Term(5, "me"), task, period)  # type: ignore[arg-type]
             other.execute("ALTER TABLE hidden RENAME TO fencepost_gate")
-        assert await work._run(Term(5, "me"), duty, period)  # type: ignore[arg-type]
+        assert await work._run(Term(5, "me"), task, period)  # type: ignore[arg-type]
         assert len(rows(campus)) == 1
-        counted = figures((await api.get("/metrics")).text, "campus_duty_runs_total")
+        counted = series((await api.get("/metrics")).text, "campus_duty_runs_total")
         assert counted['{duty="digest",verdict="failed"}'] == 1
 
 
-async def test_of_two_services_one_leads_and_both_say_who(settings: Settings) -> None:
+async def test_exactly_one_of_two_services_leads(settings: Settings) -> None:
     quick = replace(settings, duties=True, digest_every=0.2, audit_every=0.2, audit_sample=5)
     async with open_app(quick) as one, open_app(quick) as two:
-        faces = {"one": one, "two": two}
+        clients = {"one": one, "two": two}
 
         async def leaders() -> list[str]:
             return [
-                name for name, api in faces.items() if (await api.get("/healthz")).json()["leads"]
+                name for name, api in clients.items() if (await api.get("/healthz")).json()["leads"]
             ]
 
         async def one_leads() -> bool:
@@ -180,10 +179,10 @@ async def test_of_two_services_one_leads_and_both_say_who(settings: Settings) ->
         await eventually(one_leads)
         await eventually(done)
         [name] = await leaders()
-        assert (await faces[name].get("/healthz")).json()["leader"]
+        assert (await clients[name].get("/healthz")).json()["leader"]
         gauge = {
-            each: figures((await api.get("/metrics")).text, "campus_leader")[""]
-            for each, api in faces.items()
+            each: series((await api.get("/metrics")).text, "campus_leader")[""]
+            for each, api in clients.items()
         }
         assert gauge == {"one": float(name == "one"), "two": float(name == "two")}
         terms = {row["fence"] for row in rows(campus_of(one))}
@@ -193,13 +192,13 @@ async def test_of_two_services_one_leads_and_both_say_who(settings: Settings) ->
     assert any('"differences": 0' in result for result in results)
 
 
-async def test_what_runs_in_a_thread_is_waited_for_though_it_is_cancelled() -> None:
-    """Who resigns must have stopped; a thread can't be cancelled."""
-    go, words = threading.Event(), []
+async def test_cancellation_waits_for_work_in_a_thread() -> None:
+    """A leader may resign only after its work has stopped, and threads cannot be cancelled."""
+    go, events = threading.Event(), []
 
     def work() -> None:
         go.wait()
-        words.append("ended")
+        events.append("ended")
 
     task = asyncio.create_task(run_to_completion(work))
     for _ in range(3):
@@ -209,7 +208,7 @@ async def test_what_runs_in_a_thread_is_waited_for_though_it_is_cancelled() -> N
     go.set()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert words == ["ended"]
+    assert events == ["ended"]
     await until(task.done)
 
 
@@ -224,18 +223,18 @@ def health(process: Serve) -> dict[str, Any]:
 
 def metric(process: Serve, name: str) -> dict[str, float]:
     with process.client() as client:
-        return figures(client.get("/metrics").text, name)
+        return series(client.get("/metrics").text, name)
 
 
 def written(data: Path) -> list[Row]:
-    """What the leaders have done, in order of its writing."""
+    """Return the stored runs in insertion order."""
     query = "SELECT duty, period, fence, leader FROM campus_runs ORDER BY rowid"
     with closing(sqlite3.connect(data / "campus.sqlite3", timeout=30)) as connection:
         return list(connection.execute(query))
 
 
 async def led_by(services: list[Serve], data: Path, beyond: int = 0) -> Serve:
-    """The service that leads and has written a row with a fence beyond this one."""
+    """Wait for a leader that has written with a fencing token above ``beyond``."""
     found: list[Serve] = []
 
     async def leads() -> bool:
@@ -248,8 +247,8 @@ async def led_by(services: list[Serve], data: Path, beyond: int = 0) -> Serve:
 
 
 def in_order(done: list[Row]) -> None:
-    """No period twice, and no older leader after a newer one."""
-    assert len({(duty, period) for duty, period, _, _ in done}) == len(done)
+    """Check that no period ran twice and that fencing tokens never decrease."""
+    assert len({(task, period) for task, period, _, _ in done}) == len(done)
     assert [fence for _, _, fence, _ in done] == sorted(fence for _, _, fence, _ in done)
 
 
@@ -266,9 +265,7 @@ async def three(serve: Callable[..., Serve]) -> list[Serve]:
     return services
 
 
-async def test_the_leader_is_killed_and_another_one_takes_over(
-    three: list[Serve], data: Path
-) -> None:
+async def test_killed_leader_is_replaced(three: list[Serve], data: Path) -> None:
     for _ in range(2):
         leader = await led_by(three, data)
         before = max(row[2] for row in written(data))
@@ -277,13 +274,13 @@ async def test_the_leader_is_killed_and_another_one_takes_over(
         await led_by(three, data, beyond=before)
     done = written(data)
     in_order(done)
-    assert done[-1][3] == health(three[0])["leader"]  # who is left
+    assert done[-1][3] == health(three[0])["leader"]  # The only survivor.
     assert len({row[3] for row in done}) >= 2
     assert len({row[2] for row in done}) >= 3
     assert three[0].stop()[0] == 0
 
 
-async def test_the_leader_is_told_to_stop_and_another_one_leads_long_before_its_lease_would_end(
+async def test_stopped_leader_is_replaced_before_its_lease_ends(
     serve: Callable[..., Serve], data: Path
 ) -> None:
     long = ("--leader-ttl", "3600", "--digest-every", "0.3", "--audit-every", "0.5")
@@ -291,17 +288,17 @@ async def test_the_leader_is_told_to_stop_and_another_one_leads_long_before_its_
     leader = await led_by(services, data)
     before = max(row[2] for row in written(data))
     services.remove(leader)
-    code, said, complained = await asyncio.to_thread(leader.stop)
-    assert (code, complained) == (0, "")
-    assert "has stopped" in said
+    code, output, errors = await asyncio.to_thread(leader.stop)
+    assert (code, errors) == (0, "")
+    assert "has stopped" in output
     await led_by(services, data, beyond=before)
     in_order(written(data))
 
 
-async def test_a_leader_that_is_paused_in_a_run_is_refused_at_the_database(
+async def test_leader_paused_during_a_run_is_rejected_by_the_database(
     three: list[Serve], data: Path
 ) -> None:
-    """Its run waits for the database when it is stopped; when it goes on, a newer one has been there."""
+    """The leader is paused while it waits for SQL, and resumes after a successor has written."""
     refused = 0
     while not refused:  # it may have been stopped between two runs
         leader = await led_by(three, data)
@@ -320,17 +317,17 @@ async def test_a_leader_that_is_paused_in_a_run_is_refused_at_the_database(
         before = max(row[2] for row in written(data))
         successor = await led_by(others, data, beyond=before)
         assert successor is not leader
-        leader.tell(signal.SIGCONT)
+        leader.send_signal(signal.SIGCONT)
 
-        async def leads_no_more(leader: Serve = leader) -> bool:
+        async def has_stepped_down(leader: Serve = leader) -> bool:
             shown = await asyncio.to_thread(health, leader)
             return not shown["leads"]
 
-        await eventually(leads_no_more)
+        await eventually(has_stepped_down)
         counted = await asyncio.to_thread(metric, leader, "campus_duty_runs_total")
         refused = int(sum(n for labels, n in counted.items() if 'verdict="refused"' in labels))
     in_order(written(data))
     assert len({row[2] for row in written(data)}) >= 2
     for each in three:
-        each.tell(signal.SIGTERM)
+        each.send_signal(signal.SIGTERM)
     assert [(await asyncio.to_thread(each.wait))[0] for each in three] == [0, 0, 0]
