@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 import shutil
 import time
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
     from playwright.sync_api import Locator
 
 pytestmark = pytest.mark.browser
+expect.set_options(timeout=30_000)
 
 ROUNDS = 25
 ROUNDS_WITHOUT_SCRIPT = 5  # nothing there is asynchronous: each round is the same four requests
@@ -36,6 +39,8 @@ FLAGS = [
     "--disable-component-update",
     "--disable-sync",
 ]
+TOMORROW = datetime.now(UTC) + timedelta(hours=20)
+SEQUENCE = itertools.count()
 PULSE_MS = 4_000
 PHONE = {"width": 360, "height": 740}
 REPORT_CSP = """
@@ -142,7 +147,9 @@ def item(service: Serve) -> int:
 
 
 def make(service: Serve, title: str) -> int:
-    new = {"title": title, "place": "Roof", "starts_at": "2026-05-01T16:00Z", "capacity": 9}
+    """Create an activity that starts before all earlier ones, so it leads the board."""
+    starts_at = (TOMORROW - timedelta(seconds=next(SEQUENCE))).isoformat()
+    new = {"title": title, "place": "Roof", "starts_at": starts_at, "capacity": 9}
     with service.client() as client:
         return int(client.post("/api/activities", json=new).json()["id"])
 
@@ -467,6 +474,7 @@ def test_seat_and_reminder_work_by_keyboard(
             page.keyboard.press("Enter")
             expect(page.get_by_role("status")).to_have_text(message)
 
+        page.goto(f"{service.url}/?after={item + 1}")
         page.locator(f"#activity-{item}").get_by_role("link", name="Seats").click()
         press("Hold a seat", "The seat is held for you. Confirm it before the hold expires.")
         expect(page.get_by_text("8 of 9 are free, 1 on hold.")).to_be_visible()

@@ -142,10 +142,10 @@ async def page(api: httpx.AsyncClient) -> httpx.AsyncClient:
 
 
 async def test_edit_form_updates_an_activity(page: httpx.AsyncClient) -> None:
-    await page.put("/api/activities/12", json=WHOLE)
     assert not [link for link in Forms((await page.get("/")).text).links if "edit" in link]
     await sign_in(page)
     assert "/activities/12/edit" in Forms((await page.get("/")).text).links
+    await page.put("/api/activities/12", json=WHOLE)
     asked = await page.get("/activities/12/edit")
     form = Forms(asked.text).forms["/activities/12/edit"]
     assert (form["title"], form["place"], form["capacity"]) == (

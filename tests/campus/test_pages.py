@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 from campus.running import BASE, Forms, campus, heart, open_app
-from campus.test_api import Broken, flushed
+from campus.test_api import Broken, flushed, make
 from fencepost.campus.web import render
 from fencepost.campus.web.render import STATIC
 from fencepost.errors import OutcomeUnknown, Unavailable
@@ -114,7 +114,7 @@ async def test_invalid_name_is_reported_at_its_field(page: httpx.AsyncClient, na
 
 async def test_load_more_reaches_every_activity(page: httpx.AsyncClient) -> None:
     first = (await page.get("/")).text
-    found = re.search(r'href="(/\?after=\d+)"', first)
+    found = re.search(r'href="(/\?after=\w+)"', first)
     assert found
     second = (await page.get(found[1])).text
     ids = [int(each) for each in re.findall(r'id="activity-(\d+)"', first + second)]
@@ -124,6 +124,28 @@ async def test_load_more_reaches_every_activity(page: httpx.AsyncClient) -> None
     form = Forms((await page.get(found[1])).text).forms["/activities/1/like"]
     liked = await page.post("/activities/1/like", data=form)
     assert heart(liked.text, 1) == ("true", 1)  # back on the page that was left
+
+
+async def test_board_lists_upcoming_activities_first(each_database: Settings) -> None:
+    async def board(page: httpx.AsyncClient) -> list[int]:
+        ids, links = [], ["/"]
+        while links:
+            text = (await page.get(links[0])).text
+            ids += map(int, re.findall(r'id="activity-(\d+)"', text))
+            links = [link for link in Forms(text).links if re.fullmatch(r"/\?after=\w+", link)]
+        return ids
+
+    async with open_app(replace(each_database, samples=False)) as api:
+        for year in (2151, 2002, 2150, 2001) * 6:  # Pages end within groups of equal times.
+            await make(api, starts_at=f"{year}-01-01T00:00Z")
+        expected = [*range(3, 25, 4), *range(1, 25, 4), *range(22, 0, -4), *range(24, 0, -4)]
+        assert await board(api) == expected
+        await api.patch("/api/activities/4", json={"starts_at": "2149-01-01T00:00Z"})
+        assert await board(api) == [4, *expected[:-1]]
+        listed = (await api.get("/api/activities?limit=100")).json()["items"]
+        assert [item["id"] for item in listed] == list(range(24, 0, -1))
+        old_link = (await api.get("/?after=3")).text
+        assert re.findall(r'id="activity-(\d+)"', old_link) == ["2", "1"]
 
 
 async def test_form_creates_an_activity(page: httpx.AsyncClient) -> None:

@@ -13,7 +13,7 @@ from starlette.concurrency import run_in_threadpool
 from fencepost import AsyncClient
 from fencepost.cache.engine.breaker import Breaker
 from fencepost.campus.connections import open_client, open_likes, open_store  # noqa: F401
-from fencepost.campus.domain.activities import Activity, NewActivity
+from fencepost.campus.domain.activities import Activity, Cursor, NewActivity
 from fencepost.campus.domain.catalogue import Catalogue
 from fencepost.campus.domain.periodic import PeriodicTasks
 from fencepost.campus.domain.reservations import Reservations
@@ -54,7 +54,7 @@ class Page:
     """A page of cards, the next page's cursor, and any error that made likes unavailable."""
 
     cards: list[Card]
-    next: int | str | None
+    next: str | None
     outage: FencepostError | None = None
 
 
@@ -80,19 +80,25 @@ class Campus:
             self.settings, self.engine, self.client, self.likes, self.metrics
         )
 
-    async def page(self, user: str | None, after: int | None, limit: int) -> Page:
+    async def page(self, user: str | None, after: Cursor, limit: int) -> Page:
         """Return a page of cards. If Redis is down, the activities come from SQL without likes."""
         outage = await self.outage()
         if outage is not None:
             activities, cursor = await run_in_threadpool(self.activities.table.page, after, limit)
-            return Page([Card(activity, None) for activity in activities], cursor, outage)
+            return Page(
+                [Card(activity, None) for activity in activities],
+                str(cursor) if cursor else None,
+                outage,
+            )
         activities, cursor = await self.activities.page(after, limit)
         try:
             statuses = await self.statuses((activity.id for activity in activities), user)
         except FencepostError as error:
             statuses, outage = {}, error
         return Page(
-            [Card(activity, statuses.get(activity.id)) for activity in activities], cursor, outage
+            [Card(activity, statuses.get(activity.id)) for activity in activities],
+            str(cursor) if cursor else None,
+            outage,
         )
 
     async def card(self, activity_id: int, user: str | None) -> Card:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import delete, insert, select, update
 
 from fencepost.campus.domain import seats
+from fencepost.campus.domain.schedule import ScheduleCursor
 from fencepost.campus.domain.tables import activities, once
 from fencepost.sql import guards
 from fencepost.sql.dialects import insert_if_absent
@@ -18,6 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from sqlalchemy import Connection, Engine
+
+Cursor = ScheduleCursor | int | None
+"""A position on the board, or in the newest-first list: below an id, or None for the top."""
 
 ID_MAX = 2**63 - 1
 _COLUMNS = [column for column in activities.c if column.name not in ("like_count", "remind_at")]
@@ -92,8 +96,25 @@ class Activities:
             rows = connection.execute(query).mappings()
             return {row["id"]: Activity(**row) for row in rows}
 
-    def page(self, after: int | None, limit: int) -> tuple[list[Activity], int | None]:
-        """Return activities with an id below ``after``, newest first, and the next cursor."""
+    def page(self, after: Cursor, limit: int) -> tuple[list[Activity], int | str | None]:
+        """Return a page of activities, and the next page's cursor if there is one."""
+        if isinstance(after, ScheduleCursor):
+            return self._upcoming_first(after, limit)
+        return self._newest_first(after, limit)
+
+    def _upcoming_first(
+        self, cursor: ScheduleCursor, limit: int
+    ) -> tuple[list[Activity], str | None]:
+        rows: list[Activity] = []
+        with self._engine.connect() as connection:
+            for query in cursor.ranges(select(*_COLUMNS).limit(limit + 1)):
+                rows += [Activity(**row) for row in connection.execute(query).mappings()]
+                if len(rows) > limit:
+                    following = ScheduleCursor(cursor.now, (rows[limit].starts_at, rows[limit].id))
+                    return rows[:limit], str(following)
+        return rows, None
+
+    def _newest_first(self, after: int | None, limit: int) -> tuple[list[Activity], int | None]:
         query = select(*_COLUMNS).order_by(activities.c.id.desc()).limit(limit + 1)
         if after is not None:
             query = query.where(activities.c.id < after)

@@ -14,6 +14,7 @@ from starlette.concurrency import run_in_threadpool
 
 from fencepost.cache import Loaded
 from fencepost.campus.domain.activities import Activity
+from fencepost.campus.domain.schedule import ScheduleCursor
 from fencepost.campus.logs import log
 from fencepost.errors import FencepostError, OutcomeUnknown, UnknownItem
 
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
     from fencepost import AsyncClient
     from fencepost.cache import AsyncCache
-    from fencepost.campus.domain.activities import Activities, NewActivity
+    from fencepost.campus.domain.activities import Activities, Cursor, NewActivity
 
 TTL: Final = 60.0
 BOARD_TTL: Final = 10.0
@@ -44,7 +45,7 @@ class PageIds:
     """The activity ids on one page, and the cursor of the next page."""
 
     ids: list[int]
-    next: int | None
+    next: int | str | None
 
 
 class Catalogue:
@@ -77,14 +78,15 @@ class Catalogue:
         """Read activities directly from SQL, for example while Redis is down."""
         return await run_in_threadpool(self.table.get_many, list(ids))
 
-    async def page(self, after: int | None, limit: int) -> tuple[list[Activity], int | None]:
-        """Return activities with an id below ``after``, newest first, and the next cursor."""
+    async def page(self, after: Cursor, limit: int) -> tuple[list[Activity], int | str | None]:
+        """Return a page of activities, and the next page's cursor if there is one."""
+        start = f"upcoming.{after}" if isinstance(after, ScheduleCursor) else after or ""
 
         def load() -> PageIds:
             rows, cursor = self.table.page(after, limit)
             return PageIds([row.id for row in rows], cursor)
 
-        page = await self.board.get(f"{after or ''}.{limit}", load, tags=(_BOARD,))
+        page = await self.board.get(f"{start}.{limit}", load, tags=(_BOARD,))
         if page is None:
             return [], None
         activities = await self.get_many(page.ids)
@@ -127,10 +129,16 @@ class Catalogue:
                 raise UnknownItem(f"there is no activity {activity_id}")
             return Loaded(changed)
 
-        written = await self.details.write_through(str(activity_id), None, save)
+        try:
+            written = await self.details.write_through(str(activity_id), None, save)
+        except OutcomeUnknown:
+            await self._invalidate_board()
+            raise
         if written.reason == "unreachable":
             # Registering the write shortened the old entry's TTL to a few seconds.
             log.warning("activity %d was updated, but its cache entry was not", activity_id)
+        elif "starts_at" in changes:
+            await self._invalidate_board()
         changed: Activity = written.saved.value
         return changed
 

@@ -236,7 +236,10 @@ class PeriodicTasks:
 
     async def _digest(self, start: datetime, end: datetime) -> Result:
         query = partial(digest, start=start, end=end)
-        return await run_to_completion(partial(transact, self._engine, query, write=False))
+        result: Result = await run_to_completion(
+            partial(transact, self._engine, query, write=False)
+        )
+        return result
 
     async def _audit(self, _start: datetime, _on_term_ended: datetime) -> Result:
         report = await self._likes.audit(self._sample)

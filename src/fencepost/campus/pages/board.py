@@ -8,10 +8,16 @@ from __future__ import annotations
 
 import hashlib
 import secrets
+from contextlib import suppress
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
+from sqlalchemy.exc import SQLAlchemyError
+from starlette.concurrency import run_in_threadpool
 from starlette.responses import Response
 
+from fencepost.campus.domain.activities import Activity
+from fencepost.campus.domain.schedule import ScheduleCursor
 from fencepost.campus.problems import KINDS, Problem, to_problem
 from fencepost.campus.service import Card, Page
 from fencepost.campus.web import render
@@ -53,7 +59,7 @@ NOTICES: Final = {
 async def _feed(visit: Visit, position: ListPosition) -> Page:
     """Return one page of the board or of the visitor's likes."""
     if position.path == "/":
-        return await visit.campus.page(visit.name, int(position.after or 0) or None, PAGE_SIZE)
+        return await visit.campus.page(visit.name, position.board_cursor(), PAGE_SIZE)
     if visit.name is None:
         return Page([], None)
     return await at_cursor(visit.campus.liked(visit.name, position.after or None, PAGE_SIZE))
@@ -192,7 +198,24 @@ async def create(request: Request) -> Response:
         return await render_board(
             visit, status=problem.status, draft=draft, errors=by_field(problem)
         )
-    return redirect_to_list(request, "created", anchor=f"activity-{activity.id}")
+    return await redirect_to_activity(visit, activity, "created")
+
+
+async def redirect_to_activity(
+    visit: Visit, activity: Activity, notice: str, position: ListPosition = BOARD
+) -> Response:
+    """Redirect to ``position``, or to a later page of the board if the activity is not on it."""
+    if position.path == "/":
+        listed: list[Activity] = []
+        with suppress(SQLAlchemyError):  # The activity is saved, so the request must not fail.
+            table = visit.campus.activities.table
+            listed, _ = await run_in_threadpool(table.page, position.board_cursor(), PAGE_SIZE)
+        if all(other.id != activity.id for other in listed):
+            cursor = ScheduleCursor(datetime.now(UTC), (activity.starts_at, activity.id))
+            position = ListPosition("/", str(cursor))
+    return redirect_to_list(
+        visit.request, notice, position=position, anchor=f"activity-{activity.id}"
+    )
 
 
 async def explain(request: Request) -> Response:

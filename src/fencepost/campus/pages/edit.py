@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING
 
+from fencepost.campus.pages.board import redirect_to_activity
 from fencepost.campus.problems import Problem
 from fencepost.campus.service import Card
 from fencepost.campus.web import render
@@ -48,7 +49,7 @@ async def edit(request: Request) -> Response:
         # Keep the seconds, which the form omits.
         body["starts_at"] = activity.starts_at.isoformat()
     try:
-        await visit.campus.change(activity_id, vars(new_activity(body)))
+        activity = await visit.campus.change(activity_id, vars(new_activity(body)))
     except Problem as problem:
         errors = by_field(problem)
         if not errors:
@@ -61,7 +62,7 @@ async def edit(request: Request) -> Response:
             draft=draft,
             errors=errors,
         )
-    return redirect_to_list(request, "changed", position=position, anchor=f"activity-{activity_id}")
+    return await redirect_to_activity(visit, activity, "changed", position)
 
 
 def _form_values(activity: Activity) -> dict[str, str]:

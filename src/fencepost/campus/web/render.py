@@ -66,6 +66,7 @@ _templates = jinja2.Environment(
 )
 _templates.filters["local"] = _local
 _templates.filters["needs_year"] = _needs_year
+_templates.filters["is_past"] = lambda moment: moment < datetime.now(UTC)
 _templates.globals["static"] = static_url
 _templates.globals["zone"] = zone
 

@@ -8,6 +8,7 @@ from urllib.parse import parse_qsl, urlencode
 
 from starlette.responses import RedirectResponse, Response
 
+from fencepost.campus.domain.schedule import ScheduleCursor
 from fencepost.campus.problems import Problem
 from fencepost.campus.web import render
 from fencepost.campus.web.forms import CAPACITY_MAX, FIELDS, number
@@ -43,9 +44,16 @@ class ListPosition:
         after = fields.get("after", "")
         origin = fields.get("from", "")
         path = path or (f"/{origin}" if origin in ("likes", "seats") else "/")
-        if path == "/" and after:
-            number(after, "after")
-        return cls(path, after)
+        position = cls(path, after)
+        if path == "/":
+            position.board_cursor()
+        return position
+
+    def board_cursor(self) -> ScheduleCursor | int:
+        """Decode ``after``. A plain id, as in links of earlier versions, lists newest first."""
+        if self.after.isdecimal():
+            return number(self.after, "after")
+        return ScheduleCursor.parse(self.after)
 
     @property
     def fields(self) -> dict[str, str]:
@@ -57,13 +65,13 @@ class ListPosition:
         fields = {"after": self.after, "notice": notice}
         return _url(self.path, fields) + (f"#{anchor}" if anchor else "")
 
-    def next(self, after: int | str) -> str:
+    def next(self, after: str) -> str:
         """Return the URL of the page at a cursor."""
-        return _url(self.path, {"after": str(after)})
+        return _url(self.path, {"after": after})
 
-    def more(self, after: int | str) -> str:
+    def more(self, after: str) -> str:
         """Return the URL of a fragment with only the cards at a cursor."""
-        return _url(self.path.rstrip("/") + "/more", {"after": str(after)})
+        return _url(self.path.rstrip("/") + "/more", {"after": after})
 
     def edit(self, activity_id: int) -> str:
         """Return the URL of an activity's edit form."""
