@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
 
+from campus.provider import Provider
 from campus.running import Serve, open_app
 from fencepost.campus.settings import Settings
 from support.require import require
@@ -53,3 +55,13 @@ def serve(tmp_path: Path) -> Iterator[Callable[..., Serve]]:
             return process
 
         yield start
+
+
+@pytest.fixture
+def provider(monkeypatch: pytest.MonkeyPatch) -> Iterator[Provider]:
+    """An OpenID Connect provider on loopback."""
+    monkeypatch.setenv("no_proxy", "127.0.0.1,localhost")
+    with Provider() as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server
+        server.shutdown()

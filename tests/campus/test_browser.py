@@ -602,3 +602,29 @@ def test_hot_page_refreshes_itself(visit: Callable[..., Any]) -> None:
         page.evaluate("document.getElementById('hot').dataset.old = 'yes'")
         expect(page.locator("#hot[data-old]")).to_have_count(0)
         expect(page.locator("#hot")).to_have_count(1)
+
+
+def test_openid_connect_sign_in_shows_only_own_edit_links(visit, serve, provider) -> None:
+    service = serve(
+        *("--oidc-issuer", provider.url, "--oidc-client-id", provider.client_id),
+        FENCEPOST_OIDC_CLIENT_SECRET=provider.client_secret,
+    )
+    provider.claims = {"sub": "1", "name": "<b>Ada</b>"}
+    with visit() as visitor:
+        page = visitor.page
+        page.goto(service.url.replace("127.0.0.1", "localhost"))  # The provider is another site.
+        page.get_by_role("link", name="Sign in").click()
+        expect(page.get_by_text("<b>Ada</b>")).to_be_visible()
+        expect(page.get_by_role("link", name="Edit")).to_have_count(0)
+        fields = {
+            "What": "Tea",
+            "Where": "Roof",
+            "When": "2150-06-01T18:00",
+            "Seats available": "3",
+        }
+        for label, value in fields.items():
+            page.get_by_label(label).fill(value)
+        page.get_by_role("button", name="Add activity").click()
+        expect(page.get_by_role("link", name="Edit Tea")).to_be_visible()
+        page.get_by_role("button", name="Sign out").click()
+        expect(page.locator(".card")).to_have_count(0)

@@ -35,6 +35,8 @@ PAGES = {
     ("POST", "/activities/{id}/like"),
     ("POST", "/sign-in"),
     ("POST", "/sign-out"),
+    ("GET", "/auth/start"),
+    ("GET", "/auth/callback"),
     ("GET", "/problems/{slug}"),
     ("", "/static"),
 }

@@ -12,7 +12,8 @@ from campus.running import BASE, Forms, open_app
 from campus.test_api import NEW, check_problem, forged
 from campus.test_pages import as_browser, sign_in
 from campus.test_seats import RULE
-from fencepost.campus import logs, throttle
+from fencepost.campus import logs
+from fencepost.campus.auth import throttle
 from fencepost.campus.web.connection import HEAD_MAX
 
 TOKEN = "open sesame"

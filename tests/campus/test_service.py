@@ -23,9 +23,9 @@ from sqlalchemy import create_engine
 
 from campus.running import Forms, Serve, eventually, heart, in_sql
 from fencepost import AsyncClient, Unavailable
+from fencepost.campus.auth.secret import load_secret
 from fencepost.campus.connections import open_likes, open_store
 from fencepost.campus.domain.tables import create_tables, open_engine
-from fencepost.campus.security import load_secret
 from fencepost.campus.settings import Settings
 from fencepost.campus.startup import check_with_retries
 from fencepost.cli import main

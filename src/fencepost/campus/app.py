@@ -37,6 +37,8 @@ PAGES = [
     Route("/activities/{id}/seat", seats.seat, methods=["GET", "POST"]),
     Route("/seats", seats.seats),
     Route("/sign-in", sign_in.sign_in, methods=["POST"]),
+    Route("/auth/start", sign_in.oidc_start),
+    Route("/auth/callback", sign_in.oidc_callback),
     Route("/sign-out", sign_in.sign_out, methods=["POST"]),
     Route("/problems/{slug}", board.explain),
 ]

@@ -71,6 +71,7 @@ KINDS: Final = {
     "overloaded": Kind(
         503, "Too busy", "Nothing was changed. Try again after Retry-After seconds."
     ),
+    "provider-unavailable": Kind(503, "The sign-in provider is unavailable", "Try again later."),
     "database-unavailable": Kind(503, "The database is unavailable", "Try again in a moment."),
 }
 _BY_STATUS: Final = {

@@ -12,6 +12,7 @@ from starlette.concurrency import run_in_threadpool
 
 from fencepost import AsyncClient
 from fencepost.cache.engine.breaker import Breaker
+from fencepost.campus.auth.sessions import Sessions
 from fencepost.campus.connections import open_client, open_likes, open_store  # noqa: F401
 from fencepost.campus.domain.activities import Activity, Cursor, NewActivity
 from fencepost.campus.domain.catalogue import Catalogue
@@ -20,7 +21,6 @@ from fencepost.campus.domain.reservations import Reservations
 from fencepost.campus.logs import log
 from fencepost.campus.metrics.registry import Metrics
 from fencepost.campus.problems import from_database, not_durable, unchanged
-from fencepost.campus.security import Sessions
 from fencepost.errors import (
     FencepostError,
     OutcomeUnknown,
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Engine
 
+    from fencepost.campus.auth.oidc import Provider
     from fencepost.campus.settings import Settings
     from fencepost.likes import AsyncLikes, Durability, LikeResult, LikeStatus
     from fencepost.likes import Page as Likers
@@ -68,6 +69,7 @@ class Campus:
     client: AsyncClient
     likes: AsyncLikes
     sessions: Sessions
+    provider: Provider | None
     reservations: Reservations
     metrics: Metrics = field(default_factory=Metrics)
     periodic: PeriodicTasks = field(init=False)
@@ -115,12 +117,14 @@ class Campus:
             raise UnknownItem(f"there is no activity {activity_id}")
         return Card(activity, status)
 
-    async def create(self, new: NewActivity, request_id: str = "") -> Activity:
+    async def create(
+        self, new: NewActivity, request_id: str = "", organiser: str | None = None
+    ) -> Activity:
         """Create an activity. It can be liked immediately, even if its id was cached as missing.
 
         Repeating a ``request_id`` returns the activity that the first call created.
         """
-        activity = await self.activities.add(new, request_id)
+        activity = await self.activities.add(new, request_id, organiser)
         try:
             await self.activities.announce(activity.id)
             await self.likes.invalidate(activity.id)

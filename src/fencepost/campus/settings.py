@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Final
+from urllib.parse import urlsplit
 
 from fencepost._core import validate
 from fencepost.errors import Refused
@@ -34,6 +35,10 @@ class Settings:
         secret: Key that signs sessions. None stores one in ``data``. Machines that serve the same
             address need the same key.
         allow_hosts: Accepted ``Host`` names, in addition to loopback and ``host``.
+        oidc_issuer: URL of an OpenID Connect provider. Setting it replaces name-only sign-in.
+        oidc_client_id: The client id registered with the provider.
+        oidc_client_secret: The client secret, or None for a public client.
+        admins: Administrators, each a verified email address or ``sub:`` and a subject.
         flusher: Whether this process writes likes from the journal to SQL.
         desk: Whether this process releases expired seat holds and sends reminders.
         hold: How long an unconfirmed seat is held.
@@ -61,6 +66,10 @@ class Settings:
     token: str | None = field(default=None, repr=False)
     secret: str | None = field(default=None, repr=False)
     allow_hosts: tuple[str, ...] = ()
+    oidc_issuer: str | None = None
+    oidc_client_id: str | None = None
+    oidc_client_secret: str | None = field(default=None, repr=False)
+    admins: tuple[str, ...] = ()
     flusher: bool = True
     desk: bool = True
     hold: float = 600.0
@@ -88,17 +97,33 @@ class Settings:
         if not self.authenticates and not is_loopback(self.host):
             raise Refused(
                 f"{self.host} is reachable from other machines; set FENCEPOST_TOKEN"
-                " (or --token) to a secret of your choice, or listen on 127.0.0.1"
+                " (or --token) to a secret of your choice, use --oidc-issuer, or listen on 127.0.0.1"
             )
         if self.token is not None and len(self.token) < TOKEN_MIN:
             raise Refused(f"token is too short; use at least {TOKEN_MIN} characters")
         if self.secret is not None and len(self.secret) < SECRET_MIN:
             raise Refused(f"secret is too short; use at least {SECRET_MIN} characters")
+        self._check_oidc()
+
+    def _check_oidc(self) -> None:
+        if self.oidc_issuer is None:
+            if self.oidc_client_id or self.oidc_client_secret or self.admins:
+                raise Refused(
+                    "--oidc-client-id, --oidc-client-secret and --admin need --oidc-issuer"
+                )
+            return
+        if not _is_secure_url(self.oidc_issuer):
+            raise Refused("--oidc-issuer must be an https URL; http is allowed only on loopback")
+        if not self.oidc_client_id:
+            raise Refused("--oidc-issuer needs --oidc-client-id")
+        for admin in self.admins:
+            if "@" not in admin and not admin.startswith("sub:"):
+                raise Refused(f"--admin must be an email address or sub:SUBJECT, got {admin!r}")
 
     @property
     def authenticates(self) -> bool:
         """Whether requests need credentials."""
-        return self.token is not None
+        return self.token is not None or self.oidc_issuer is not None
 
     @cached_property
     def hosts(self) -> frozenset[str]:
@@ -135,6 +160,17 @@ def is_loopback(host: str) -> bool:
     """Return whether a name or address is reachable from this machine only."""
     address = _address(host)
     return host == "localhost" if address is None else address.is_loopback
+
+
+def _is_secure_url(url: str) -> bool:
+    try:
+        parts = urlsplit(url)
+    except ValueError:
+        return False
+    host = parts.hostname or ""
+    return bool(host) and (
+        parts.scheme == "https" or (parts.scheme == "http" and is_loopback(host))
+    )
 
 
 def _address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:

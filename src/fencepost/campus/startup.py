@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING
 from sqlalchemy.exc import SQLAlchemyError
 from starlette.concurrency import run_in_threadpool
 
+from fencepost.campus.auth.secret import load_secret
+from fencepost.campus.auth.sessions import Sessions
 from fencepost.campus.connections import open_client, open_likes, open_store
 from fencepost.campus.domain.activities import Activities
 from fencepost.campus.domain.catalogue import Catalogue
@@ -19,7 +21,6 @@ from fencepost.campus.domain.tables import create_tables, open_engine
 from fencepost.campus.health import PROBE_TIMEOUT
 from fencepost.campus.logs import log
 from fencepost.campus.metrics import collectors
-from fencepost.campus.security import Sessions, load_secret
 from fencepost.campus.service import Campus
 from fencepost.errors import (
     FencepostError,
@@ -33,6 +34,7 @@ from fencepost.server import start
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+    from fencepost.campus.auth.oidc import Provider
     from fencepost.campus.settings import Settings
     from fencepost.likes import AsyncLikes
 
@@ -55,6 +57,7 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         SQLAlchemyError: The database is unreachable.
     """
     secret = open_data(settings)
+    provider = _open_provider(settings, secret)
     async with AsyncExitStack() as stack:
         engine = open_engine(settings)
         stack.callback(engine.dispose)
@@ -80,7 +83,8 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
             activities=Catalogue(table, client),
             client=client,
             likes=open_likes(client, store, embedded=settings.url is None),
-            sessions=Sessions(secret, settings.token),
+            sessions=Sessions(secret, settings),
+            provider=provider,
         )
         await check_with_retries(campus.likes)
         # Counting every call is affordable, because it costs little next to an HTTP request.
@@ -91,6 +95,16 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         await stack.enter_async_context(_flushing(campus))
         await stack.enter_async_context(_background_work(campus))
         yield campus
+
+
+def _open_provider(settings: Settings, secret: str) -> Provider | None:
+    if settings.oidc_issuer is None:
+        return None
+    try:
+        from fencepost.campus.auth.oidc import Provider
+    except ImportError as error:
+        raise Refused(f"--oidc-issuer needs fencepost's oidc extra: {error}") from error
+    return Provider(settings, secret)
 
 
 def _register_collectors(campus: Campus) -> None:

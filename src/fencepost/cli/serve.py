@@ -40,6 +40,32 @@ from fencepost.cli.params import DURATION
     help="Additional host name to serve. Repeat the option, or separate names with spaces in the"
     " environment variable.",
 )
+@click.option(
+    "--oidc-issuer",
+    envvar="FENCEPOST_OIDC_ISSUER",
+    show_envvar=True,
+    help="URL of an OpenID Connect provider. Replaces name-only sign-in.",
+)
+@click.option(
+    "--oidc-client-id",
+    envvar="FENCEPOST_OIDC_CLIENT_ID",
+    show_envvar=True,
+    help="Client id registered with the provider. The redirect path is /auth/callback.",
+)
+@click.option(
+    "--oidc-client-secret",
+    envvar="FENCEPOST_OIDC_CLIENT_SECRET",
+    show_envvar=True,
+    help="Client secret. Omit it for a public client.",
+)
+@click.option(
+    "--admin",
+    "admins",
+    multiple=True,
+    envvar="FENCEPOST_ADMIN",
+    show_envvar=True,
+    help="An administrator's verified email address, or sub:SUBJECT. Can be repeated.",
+)
 @click.option("--flusher/--no-flusher", default=True, help="Write likes from the journal to SQL.")
 @click.option("--desk/--no-desk", default=True, help="Release expired holds and send reminders.")
 @click.option("--hold", type=DURATION, default=600.0, help="How long an unconfirmed seat is held.")
@@ -82,7 +108,7 @@ def serve(**options: Any) -> None:
     if settings.allow_hosts and not settings.authenticates:
         log.warning(
             "--allow-host is set without authentication, so anyone who can reach this service can"
-            " edit and delete activities; set FENCEPOST_TOKEN"
+            " edit and delete activities; set FENCEPOST_TOKEN or --oidc-issuer"
         )
     try:
         if settings.workers == 1:

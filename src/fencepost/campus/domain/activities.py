@@ -43,6 +43,7 @@ class Activity(NewActivity):
 
     id: int
     created_at: datetime
+    organiser: str | None = None
 
 
 class Activities:
@@ -55,13 +56,14 @@ class Activities:
         self.removed: Callable[[Connection, int], None] = lambda connection, activity_id: None
         """Runs before a deletion, in the same transaction."""
 
-    def add(self, new: NewActivity, request_id: str = "") -> Activity:
+    def add(self, new: NewActivity, request_id: str = "", organiser: str | None = None) -> Activity:
         """Insert an activity and return it.
 
         Args:
             new: The activity's fields.
             request_id: An idempotency key. Repeating it returns the first activity, if that still
                 exists.
+            organiser: The verified user who may edit the activity, if any.
         """
         created, key = datetime.now(UTC).replace(microsecond=0), f"campus:activity:{request_id}"
 
@@ -71,14 +73,14 @@ class Activities:
                 if (row := connection.execute(query).mappings().one_or_none()) is not None:
                     return Activity(**row)
             result = connection.execute(
-                insert(activities).values(**vars(new), created_at=created, like_count=0)
+                insert(activities).values(**vars(new), created_at=created, organiser=organiser)
             )
             (new_id,) = result.inserted_primary_key or (None,)
             if new_id is None:
                 raise LookupError("the database gave no id for the new activity")
             if request_id:
                 guards.keep_result(connection, key, str(new_id))
-            return Activity(**vars(new), id=int(new_id), created_at=created)
+            return Activity(**vars(new), id=int(new_id), created_at=created, organiser=organiser)
 
         return transact(self._engine, work, write=True)
 

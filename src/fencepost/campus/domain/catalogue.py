@@ -92,10 +92,12 @@ class Catalogue:
         activities = await self.get_many(page.ids)
         return [activities[item] for item in page.ids if item in activities], page.next
 
-    async def add(self, new: NewActivity, request_id: str = "") -> Activity:
+    async def add(
+        self, new: NewActivity, request_id: str = "", organiser: str | None = None
+    ) -> Activity:
         """Insert an activity. Call ``announce`` afterwards."""
         try:
-            return await run_in_threadpool(self.table.add, new, request_id)
+            return await run_in_threadpool(self.table.add, new, request_id, organiser)
         except OutcomeUnknown:
             await self._invalidate_board()
             raise

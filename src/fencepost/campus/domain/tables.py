@@ -72,6 +72,7 @@ activities = Table(
     Column("created_at", UtcDateTime, nullable=False),
     Column("like_count", Integer, nullable=False, server_default="0"),
     Column("remind_at", UtcDateTime, index=True),  # When the next reminder is due.
+    Column("organiser", exact_string(USER_MAX)),  # Set only for a verified identity.
     Index("ix_activities_by_start", "starts_at", "id"),
     # Ids must never be reused, because the journal can still hold likes of a deleted activity.
     sqlite_autoincrement=True,

@@ -192,8 +192,9 @@ async def create(request: Request) -> Response:
     draft, body = read_activity_form(form)
     # Hash the whole form: going back and submitting different values creates another activity.
     request_id = hashlib.sha256(repr(sorted(form.items())).encode()).hexdigest()
+    organiser = visit.name if visit.session.identity else None
     try:
-        activity = await visit.campus.create(new_activity(body), request_id)
+        activity = await visit.campus.create(new_activity(body), request_id, organiser)
     except Problem as problem:
         return await render_board(
             visit, status=problem.status, draft=draft, errors=by_field(problem)

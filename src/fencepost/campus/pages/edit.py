@@ -35,7 +35,7 @@ async def edit(request: Request) -> Response:
     position = ListPosition.read(form)
     if visit.name is None:
         return redirect_to_list(request, "name-to-edit", position=position, anchor="sign-in")
-    activity = await _activity(visit, activity_id)
+    activity = await _editable(visit, activity_id)
     if request.method != "POST":
         return visit.reply(
             "edit.html",
@@ -85,16 +85,22 @@ async def delete(request: Request) -> Response:
         return redirect_to_list(request, "name-to-delete", position=position, anchor="sign-in")
     if request.method != "POST":
         status = (await visit.campus.statuses([activity_id], visit.name)).get(activity_id)
-        activity = await _activity(visit, activity_id)
+        activity = await _editable(visit, activity_id)
         return visit.reply("delete.html", card=Card(activity, status), position=position)
     with contextlib.suppress(UnknownItem):  # The form was submitted twice.
+        if not visit.is_admin:
+            await _editable(visit, activity_id)
         await visit.campus.delete(activity_id)
     return redirect_to_list(request, "deleted", position=position)
 
 
-async def _activity(visit: Visit, activity_id: int) -> Activity:
-    """Read the activity from SQL, which is current and does not depend on Redis."""
-    found = await visit.campus.activities.get_uncached([activity_id])
-    if activity_id not in found:
-        raise Problem("not-found", "There is no such activity.")
-    return found[activity_id]
+async def _editable(visit: Visit, activity_id: int) -> Activity:
+    """Return an activity that the visitor may edit. It is read from SQL, never from the cache."""
+    activity = (await visit.campus.activities.get_uncached([activity_id])).get(activity_id)
+    if activity is None:
+        raise UnknownItem(f"there is no activity {activity_id}")
+    if not visit.may_edit(activity):
+        raise Problem(
+            "forbidden", "Only the organiser or an administrator can change this activity."
+        )
+    return activity

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 import unicodedata
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from starlette.responses import Response
@@ -13,6 +15,7 @@ from fencepost.campus.web.forms import user_name
 from fencepost.campus.web.request import (
     ListPosition,
     by_field,
+    campus_of,
     load_visit,
     redirect_to_list,
 )
@@ -20,9 +23,14 @@ from fencepost.campus.web.request import (
 if TYPE_CHECKING:
     from starlette.requests import Request
 
+    from fencepost.campus.auth.oidc import Provider
+
 
 async def sign_in(request: Request) -> Response:
+    """Sign in under a chosen name, with the access token if one is configured."""
     visit = load_visit(request)
+    if visit.campus.provider is not None:
+        raise Problem("forbidden", "This campus accepts only sign-in through its provider.")
     form = await visit.form()
     sessions = visit.campus.sessions
     position = ListPosition.read(form)
@@ -46,6 +54,36 @@ async def sign_in(request: Request) -> Response:
     response = redirect_to_list(request, "signed-in", position=position)
     sessions.write(request, response, sessions.signed_in(name, proof))
     return response
+
+
+async def oidc_start(request: Request) -> Response:
+    """Send the visitor to the OpenID Connect provider."""
+    return await _provider(request).start(request)
+
+
+async def oidc_callback(request: Request) -> Response:
+    """Sign in a visitor who returns from the provider."""
+    identity = await _provider(request).finish(request)
+    sessions, response = campus_of(request).sessions, redirect_to_list(request, "signed-in")
+    sessions.write(
+        request, response, sessions.signed_in(user_id(identity.subject), identity=identity)
+    )
+    return response
+
+
+def user_id(subject: str) -> str:
+    """Return the subject itself if it is a valid user name, and otherwise a hash of it."""
+    if not subject.startswith("sha224-"):  # No subject may collide with another one's hash.
+        with suppress(Problem):
+            return user_name(subject)
+    return f"sha224-{hashlib.sha224(subject.encode(errors='surrogatepass')).hexdigest()}"
+
+
+def _provider(request: Request) -> Provider:
+    provider = campus_of(request).provider
+    if provider is None:
+        raise Problem("not-found", "OpenID Connect is not configured.")
+    return provider
 
 
 async def sign_out(request: Request) -> Response:

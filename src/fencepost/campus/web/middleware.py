@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 BODY_MAX: Final = 16 * 1024
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 _PROTECTED_PATHS: Final = ("/api/", "/metrics", "/openapi.json")
+_OPERATOR_PATHS: Final = ("/api/hot", "/metrics", "/openapi.json")
 _SECURITY_HEADERS: Final = (
     (
         b"content-security-policy",
@@ -70,8 +71,8 @@ class RequestMiddleware:
             _check_host(headers, campus.settings)
             if scope["method"] not in _SAFE_METHODS:
                 _check_origin(headers)
-            if campus.settings.token and scope["path"].startswith(_PROTECTED_PATHS):
-                campus.sessions.check_bearer(Request(scope))
+            if campus.settings.authenticates and scope["path"].startswith(_PROTECTED_PATHS):
+                _check_credentials(Request(scope), campus)
             await self._app(scope, _limit_body(headers, receive), send_with_headers)
         except ClientDisconnect:
             pass
@@ -84,6 +85,17 @@ class RequestMiddleware:
         finally:
             route = getattr(scope.get("route"), "path", None)
             campus.metrics.record_request(scope["method"], route, status, perf_counter() - started)
+
+
+def _check_credentials(request: Request, campus: Campus) -> None:
+    """Require the access token. A signed-in administrator may read the operator endpoints too.
+
+    A session never opens the rest of the API, whose callers can act as any user.
+    """
+    sessions = campus.sessions
+    for_operators = campus.provider is not None and request.scope["path"] in _OPERATOR_PATHS
+    if not (for_operators and sessions.is_admin(sessions.read(request))):
+        sessions.check_bearer(request)
 
 
 def _check_host(headers: dict[bytes, bytes], settings: Settings) -> None:

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
     from starlette.requests import Request
 
-    from fencepost.campus.security import Session
+    from fencepost.campus.auth.sessions import Session
+    from fencepost.campus.domain.activities import Activity
     from fencepost.campus.service import Campus
 
 
@@ -106,14 +107,25 @@ class Visit:
     def name(self) -> str | None:
         return self.session.name
 
+    @property
+    def is_admin(self) -> bool:
+        return self.campus.sessions.is_admin(self.session)
+
+    def may_edit(self, activity: Activity) -> bool:
+        """Return whether the visitor is the activity's organiser or an administrator."""
+        return self.name is not None and (activity.organiser == self.name or self.is_admin)
+
     def context(self) -> dict[str, Any]:
         """Return the variables that every template receives."""
-        sessions = self.campus.sessions
+        sessions, identity = self.campus.sessions, self.session.identity
         return {
             "position": BOARD,
-            "visitor": self.name,
+            "visitor": identity.display_name if identity else self.name,
+            "uses_oidc": self.campus.provider is not None,
+            "is_admin": self.is_admin,
+            "may_edit": self.may_edit,
             "csrf": sessions.csrf(self.session),
-            "needs_token": not sessions.trusted(self.session),
+            "locked": not sessions.trusted(self.session),
             "capacity_max": CAPACITY_MAX,
         }
 

@@ -2,28 +2,34 @@
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import hmac
-import os
 import secrets
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 from typing import TYPE_CHECKING
 
 from itsdangerous import BadData, URLSafeTimedSerializer
 
+from fencepost.campus.auth.throttle import Throttle
 from fencepost.campus.problems import Problem
-from fencepost.campus.throttle import Throttle
-from fencepost.errors import Refused
+from fencepost.campus.settings import Settings
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from starlette.requests import HTTPConnection
     from starlette.responses import Response
 
 COOKIE = "campus"
-SESSION_LIFE = 30 * 86_400
+NAME_SESSION_TTL = 30 * 86_400
+OIDC_SESSION_TTL = 12 * 3600  # Also how long access outlasts an account's removal at the provider.
+
+
+@dataclass(frozen=True)
+class Identity:
+    """Claims from a verified ID token. ``email`` is empty unless the provider has verified it."""
+
+    subject: str
+    display_name: str
+    email: str
 
 
 @dataclass(frozen=True)
@@ -33,14 +39,16 @@ class Session:
     Args:
         key: A random value that changes at each sign-in. The CSRF token is derived from it.
         name: The user id, or None before sign-in.
-        proof: A MAC which shows that the visitor has authenticated, or an empty string.
+        proof: A MAC which shows that the visitor gave the access token, or an empty string.
         fresh: Whether the browser has yet to receive the cookie.
+        identity: The visitor's OpenID Connect identity, if any.
     """
 
     key: str
     name: str | None = None
     proof: str = ""
     fresh: bool = False
+    identity: Identity | None = None
 
 
 class Sessions:
@@ -48,42 +56,53 @@ class Sessions:
 
     Args:
         secret: The signing key.
-        token: The access token that visitors and API clients must present, if any.
+        settings: Select the sign-in mode, the access token and the administrators.
     """
 
-    def __init__(self, secret: str, token: str | None = None) -> None:
+    def __init__(self, secret: str, settings: Settings) -> None:
         self._secret = secret.encode()
-        self._token = token
+        self._token = settings.token
+        self._admins = {
+            name if name.startswith("sub:") else name.lower() for name in settings.admins
+        }
+        self._uses_oidc = settings.oidc_issuer is not None
+        self._ttl = OIDC_SESSION_TTL if self._uses_oidc else NAME_SESSION_TTL
         self._sign_ins = Throttle("sign-in")
         self._api_calls = Throttle("API authentication")
-        self._signer = URLSafeTimedSerializer(secret, salt="campus.session")
+        # The salt makes cookies from another sign-in mode, provider or client invalid.
+        salt = "campus.session"
+        if self._uses_oidc:
+            salt += f" {settings.oidc_issuer} {settings.oidc_client_id}"
+        self._signer = URLSafeTimedSerializer(secret, salt=salt)
 
     def read(self, request: HTTPConnection) -> Session:
         """Return the request's session, or a fresh one if the cookie is missing or invalid."""
         try:
-            payload = self._signer.loads(request.cookies.get(COOKIE, ""), max_age=SESSION_LIFE)
-            return Session(key=str(payload["k"]), name=payload["n"], proof=str(payload["p"]))
+            payload = self._signer.loads(request.cookies.get(COOKIE, ""), max_age=self._ttl)
+            identity = Identity(*payload["i"]) if payload.get("i") else None
+            return Session(str(payload["k"]), payload["n"], str(payload["p"]), identity=identity)
         except (BadData, KeyError, TypeError):
             return Session(key=secrets.token_urlsafe(16), fresh=True)
 
     def write(self, request: HTTPConnection, response: Response, session: Session) -> None:
         """Set the session cookie. It is marked Secure if the request used HTTPS."""
-        payload = {"k": session.key, "n": session.name, "p": session.proof}
+        identity = astuple(session.identity) if session.identity else None
+        payload = {"k": session.key, "n": session.name, "p": session.proof, "i": identity}
         response.set_cookie(
             COOKIE,
             self._signer.dumps(payload),
-            max_age=SESSION_LIFE,
+            max_age=self._ttl,
             httponly=True,
             samesite="lax",
             secure=request.url.scheme == "https",
         )
 
-    def signed_in(self, name: str, proof: str = "") -> Session:
+    def signed_in(self, name: str, proof: str = "", identity: Identity | None = None) -> Session:
         """Return a session with a new key, which prevents session fixation."""
-        return Session(key=secrets.token_urlsafe(16), name=name, proof=proof)
+        return Session(key=secrets.token_urlsafe(16), name=name, proof=proof, identity=identity)
 
     def signed_out(self, session: Session) -> Session:
-        return replace(session, key=secrets.token_urlsafe(16), name=None)
+        return replace(session, key=secrets.token_urlsafe(16), name=None, identity=None)
 
     def csrf(self, session: Session) -> str:
         """Return the CSRF token for this session's forms."""
@@ -108,22 +127,33 @@ class Sessions:
 
     def trusted(self, session: Session) -> bool:
         """Return whether the visitor may see pages. Changing the access token ends all sessions."""
+        if self._uses_oidc:
+            return session.identity is not None
         return self._token is None or _equal(session.proof, self._mac("token", self._token))
 
+    def is_admin(self, session: Session) -> bool:
+        """Return whether the visitor is an administrator, as everyone is in name-only mode."""
+        if not self._uses_oidc:
+            return self.trusted(session)
+        identity = session.identity
+        if identity is None:
+            return False
+        by_email = identity.email in self._admins and not identity.email.startswith("sub:")
+        return by_email or f"sub:{identity.subject}" in self._admins
+
     def check_bearer(self, request: HTTPConnection) -> None:
-        """Raise a 401 or 429 problem unless the request carries the access token."""
-        if self._token is None:
-            return
+        """Raise a 401 or 429 problem unless a token is configured and the request carries it."""
         self._api_calls.check(request)
         scheme, _, given = request.headers.get("authorization", "").partition(" ")
-        if scheme.lower() != "bearer" or not _equal(given.strip(), self._token):
-            if given:
-                self._api_calls.record_failure(request, given)
-            raise Problem(
-                "unauthorized",
-                "The access token is missing or wrong.",
-                headers={"WWW-Authenticate": 'Bearer realm="campus"'},
-            )
+        if self._token and scheme.lower() == "bearer" and _equal(given.strip(), self._token):
+            return
+        if given:
+            self._api_calls.record_failure(request, given)
+        raise Problem(
+            "unauthorized",
+            "The access token is missing or wrong.",
+            headers={"WWW-Authenticate": 'Bearer realm="campus"'},
+        )
 
     def _mac(self, purpose: str, text: str) -> str:
         return hmac.new(self._secret, f"{purpose}:{text}".encode(), hashlib.sha256).hexdigest()
@@ -132,33 +162,3 @@ class Sessions:
 def _equal(given: str, expected: str) -> bool:
     """Compare two strings in constant time."""
     return hmac.compare_digest(given.encode(), expected.encode())
-
-
-def load_secret(path: Path) -> str:
-    """Read the signing key, creating it with mode 0600 if needed. Processes may race to do so."""
-    with contextlib.suppress(FileNotFoundError):
-        return _read_secret(path)
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
-    with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-        file.write(secrets.token_urlsafe(32))
-        file.flush()
-        os.fsync(file.fileno())
-    try:
-        # Unlike rename(), link() fails if another process created the key first.
-        with contextlib.suppress(FileExistsError):
-            os.link(temporary, path)
-    finally:
-        temporary.unlink()
-    return _read_secret(path)
-
-
-def _read_secret(path: Path) -> str:
-    with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW)) as file:
-        if os.fstat(file.fileno()).st_mode & 0o077:
-            raise Refused(
-                f"{path} is readable by other users; chmod 600 it, or delete it to sign everyone out"
-            )
-        secret = file.read().strip()
-    if len(secret) < 32:
-        raise Refused(f"{path} is damaged; delete it, which signs everyone out")
-    return secret

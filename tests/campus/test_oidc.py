@@ -1,0 +1,183 @@
+"""OpenID Connect sign-in, ownership of activities, and administrators."""
+
+import time
+from dataclasses import replace
+
+import httpx
+import pytest
+
+from campus import test_pages
+from campus.provider import new_key
+from campus.running import Forms, open_app
+from fencepost.campus.auth import sessions
+from fencepost.campus.pages.sign_in import user_id
+from fencepost.campus.settings import Settings
+from fencepost.campus.web.forms import user_name
+from fencepost.errors import Refused
+
+SERVICE = {"Authorization": "Bearer service-token"}
+NEW = {"title": "Tea", "place": "Roof", "starts_at": "2150-05-01T16:00", "capacity": "9"}
+
+
+@pytest.fixture
+def settings(settings, provider):
+    return replace(
+        settings,
+        oidc_issuer=provider.url,
+        oidc_client_id=provider.client_id,
+        oidc_client_secret=provider.client_secret,
+        admins=("Admin@example.org", "sub:root"),
+        token="service-token",
+    )
+
+
+async def callback_url(api):
+    redirect = await api.get("/auth/start")
+    async with httpx.AsyncClient(verify=False) as browser:  # Plain HTTP needs no CA certificates.
+        return (await browser.get(redirect.headers["location"])).headers["location"]
+
+
+async def sign_in(api, provider, **claims):
+    api.cookies.clear()
+    provider.claims = {"sub": "ada", **claims}
+    return (await api.get(await callback_url(api))).status_code
+
+
+async def signed_in(api):
+    return (await api.get("/seats")).status_code == 200
+
+
+async def post(api, path, **fields):
+    csrf = Forms((await api.get("/")).text).forms["/sign-out"]
+    return (await api.post(path, data=csrf | fields)).status_code
+
+
+async def test_people_act_only_as_themselves(api, provider):
+    assert "Metropolis" not in (await api.get("/")).text
+    assert await sign_in(api, provider, name="bob") == 303
+    assert await post(api, "/activities/12/like", liked="1", user="bob") == 303
+    assert await post(api, "/sign-in", name="bob", token="service-token") == 403
+    assert (await api.put("/api/activities/12/likes/bob")).status_code == 401
+    likers = await api.get("/api/activities/12/likes", headers=SERVICE)
+    assert likers.json()["items"] == [{"user": "ada"}]
+    assert await post(api, "/sign-out") == 303
+    assert not await signed_in(api)
+    assert (await api.put("/api/activities/12/likes/bob", headers=SERVICE)).status_code == 200
+
+
+async def test_only_organiser_administrator_or_service_changes_an_activity(api, provider):
+    await sign_in(api, provider)
+    for title in ("13", "14", "15"):
+        assert await post(api, "/activities", **NEW | {"title": title}) == 303
+    await sign_in(api, provider, sub="bob", name="ada")
+    for path in ("13/edit", "13/delete", "1/edit", "1/delete"):  # Sample 1 has no organiser.
+        assert (await api.get(f"/activities/{path}")).status_code == 403
+        assert await post(api, f"/activities/{path}", **NEW) == 403
+    assert (await api.get("/api/activities/13", headers=SERVICE)).json()["title"] == "13"
+    for subject, item in (("ada", 13), ("root", 14)):
+        await sign_in(api, provider, sub=subject)
+        await post(api, f"/activities/{item}/edit", **NEW)
+        assert (await api.get(f"/api/activities/{item}", headers=SERVICE)).json()["title"] == "Tea"
+        await post(api, f"/activities/{item}/delete")
+        assert (await api.get(f"/api/activities/{item}", headers=SERVICE)).status_code == 404
+    assert (await api.delete("/api/activities/15", headers=SERVICE)).status_code == 204
+
+
+async def test_operator_pages_need_an_administrator(api, provider):
+    for claims, allowed in (
+        ({"sub": "root"}, True),
+        ({"email": "admin@EXAMPLE.org", "email_verified": True}, True),
+        ({"email": "admin@example.org", "email_verified": "false"}, False),
+        ({"email": "admin@example.org"}, False),
+        ({"sub": "admin@example.org", "name": "root"}, False),
+        ({"email": "sub:root", "email_verified": True}, False),
+    ):
+        assert await sign_in(api, provider, **claims) == 303
+        for path in ("/hot", "/api/hot", "/metrics"):
+            assert (await api.get(path)).is_success == allowed, (claims, path)
+        assert (await api.put("/api/activities/1/likes/bob")).status_code == 401
+
+
+async def test_invalid_id_token_is_rejected(api, provider):
+    for claims in (
+        {"iss": f"{provider.url}/other"},
+        {"aud": "other"},
+        {"aud": "other", "azp": provider.client_id},
+        {"exp": 1},
+        {"nonce": "other"},
+        {"sub": ""},
+    ):
+        assert await sign_in(api, provider, **claims) == 403, claims
+        assert not await signed_in(api)
+    assert await sign_in(api, provider) == 303
+    provider.signing_key = new_key()
+    assert await sign_in(api, provider) == 403
+
+
+async def test_callback_works_once_and_only_in_the_browser_that_started_it(api, provider):
+    provider.claims = {"sub": "ada"}
+    url = await callback_url(api)
+    cookies, api.cookies = api.cookies, None
+    assert (await api.get(url)).status_code == 403
+    api.cookies = cookies
+    for wrong in (
+        f"{url}x",
+        "/auth/callback",
+        "/auth/callback?error=denied&error_description=%00é",
+    ):
+        assert (await api.get(wrong)).status_code == 403
+    assert [(await api.get(url)).status_code for _ in range(2)] == [303, 403]
+
+
+async def test_provider_outage_affects_only_new_sign_ins(api, provider):
+    provider.down = True
+    assert (await api.get("/auth/start")).status_code == 503
+    provider.down = False
+    await sign_in(api, provider)
+    url = await callback_url(api)
+    provider.down = True
+    assert (await api.get(url)).status_code == 503
+    assert await signed_in(api)
+
+
+async def test_discovery_must_name_the_configured_issuer(api, provider):
+    provider.issuer += "/other"
+    assert (await api.get("/auth/start")).status_code == 503
+
+
+async def test_name_only_session_and_tokenless_api_are_rejected(settings):
+    name_only = Settings(data=settings.data, url=settings.url, namespace=settings.namespace)
+    async with open_app(name_only) as before, open_app(replace(settings, token=None)) as api:
+        await test_pages.sign_in(before, "root")
+        api.cookies = before.cookies
+        assert await signed_in(before)
+        assert not await signed_in(api)
+        for headers in ({}, {"Authorization": "Bearer "}, {"Authorization": "Bearer None"}):
+            assert (await api.get("/api/activities", headers=headers)).status_code == 401
+
+
+async def test_session_expires(api, provider, monkeypatch):
+    await sign_in(api, provider)
+    assert await signed_in(api)
+    later = int(time.time()) + sessions.OIDC_SESSION_TTL + 1
+    monkeypatch.setattr("itsdangerous.TimestampSigner.get_timestamp", lambda _: later)
+    assert not await signed_in(api)
+
+
+def test_every_subject_gets_its_own_valid_user_id():
+    subjects = ["ada", "auth|7", "a/b", "x" * 255, "x" * 254, user_id("a/b")]
+    assert len({user_name(user_id(subject)) for subject in subjects}) == len(subjects)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"oidc_issuer": "http://id.example"},
+        {"oidc_issuer": None},
+        {"oidc_client_id": None},
+        {"admins": ("ada",)},
+    ],
+)
+def test_incomplete_or_insecure_settings_are_rejected(settings, change):
+    with pytest.raises(Refused):
+        replace(settings, **change)
