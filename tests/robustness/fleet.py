@@ -25,8 +25,8 @@ import redis
 import trustme
 from sqlalchemy import make_url, text
 
+from fencepost.campus.connections import open_client, open_likes, open_store
 from fencepost.campus.domain.tables import open_engine
-from fencepost.campus.service import open_client, open_likes, open_store
 from fencepost.campus.settings import Settings
 from fencepost.errors import FencepostError
 from robustness.machine import Clock, small_disk

@@ -13,8 +13,8 @@ import signal
 import sys
 from pathlib import Path
 
+from fencepost.campus.connections import open_client, open_likes, open_store
 from fencepost.campus.domain.tables import open_engine
-from fencepost.campus.service import open_client, open_likes, open_store
 from fencepost.campus.settings import Settings
 from support.worlds.likes import without
 

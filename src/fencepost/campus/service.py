@@ -13,7 +13,6 @@ from starlette.concurrency import run_in_threadpool
 from fencepost import AsyncClient
 from fencepost.cache.engine.breaker import Breaker
 from fencepost.campus.auth.sessions import Sessions
-from fencepost.campus.connections import open_client, open_likes, open_store  # noqa: F401
 from fencepost.campus.domain.activities import Activity, Cursor, NewActivity
 from fencepost.campus.domain.catalogue import Catalogue
 from fencepost.campus.domain.periodic import PeriodicTasks
