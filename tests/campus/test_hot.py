@@ -7,6 +7,7 @@ import random
 from typing import TYPE_CHECKING, Any
 
 import httpx
+import pytest
 
 from campus.running import eventually, in_sql
 
@@ -35,6 +36,7 @@ async def hot(client: httpx.AsyncClient) -> dict[str, Any]:
     return (await send(client, "GET", "/api/hot"))[0]
 
 
+@pytest.mark.extended
 async def test_viral_activity_is_reported_within_two_merges_and_stays_consistent(
     serve: Any, tmp_path: Path
 ) -> None:

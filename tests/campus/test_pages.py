@@ -589,6 +589,7 @@ async def test_likes_are_shown_as_unknown_while_redis_is_down(
             assert heart(pulse.text, 12) == (None, None)
 
 
+@pytest.mark.extended
 async def test_request_makes_at_most_one_failing_redis_call(
     tmp_path: Path, settings: Settings
 ) -> None:
@@ -621,6 +622,7 @@ async def fail_in(settings: Settings, error: Exception, before: Callable[[], Non
         raise error
 
 
+@pytest.mark.extended
 async def test_shutdown_does_not_hide_the_original_exception(settings: Settings) -> None:
     """Otherwise failed assertions and late start-up errors would be swallowed."""
     with ServerProcess("valkey") as server:

@@ -265,6 +265,7 @@ async def three(serve: Callable[..., Serve]) -> list[Serve]:
     return services
 
 
+@pytest.mark.extended
 async def test_killed_leader_is_replaced(three: list[Serve], data: Path) -> None:
     for _ in range(2):
         leader = await led_by(three, data)
@@ -280,6 +281,7 @@ async def test_killed_leader_is_replaced(three: list[Serve], data: Path) -> None
     assert three[0].stop()[0] == 0
 
 
+@pytest.mark.extended
 async def test_stopped_leader_is_replaced_before_its_lease_ends(
     serve: Callable[..., Serve], data: Path
 ) -> None:
@@ -295,6 +297,7 @@ async def test_stopped_leader_is_replaced_before_its_lease_ends(
     in_order(written(data))
 
 
+@pytest.mark.extended
 async def test_leader_paused_during_a_run_is_rejected_by_the_database(
     three: list[Serve], data: Path
 ) -> None:

@@ -1,12 +1,17 @@
 """Campus recovers from SQL when Redis loses its data, and when SQL is restored from a backup."""
 
+import sqlite3
+from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from unittest.mock import AsyncMock
 
+import pytest
 from sqlalchemy import delete, update
 
 from campus.running import campus, eventually, open_app
 from campus.test_seats import RULE, SPRING, make, reminders_of, rows
+from fencepost.campus.domain.catalogue import Catalogue
 from fencepost.campus.domain.tables import activities, notices, seats
 from fencepost.jobs import outbox
 
@@ -51,3 +56,33 @@ async def test_startup_rebuilds_reminders_and_releases_holds(settings):
             return scheduled == [datetime.fromisoformat(due).timestamp()] and not rows(api, seats)
 
         await eventually(recovered)
+
+
+@pytest.mark.parametrize("clears", [True, False], ids=["restart", "control-without-clear"])
+async def test_restart_after_sql_restore_shows_only_restored_data(settings, monkeypatch, clears):
+    async def visible(api):
+        paths = ("activities?user=bob", "activities/1", "activities/13", "users/bob/likes")
+        return [(await api.get(f"/api/{path}")).json() for path in paths]
+
+    with closing(sqlite3.connect(":memory:")) as backup:
+        async with open_app(settings) as api:
+            await api.put("/api/activities/1/likes/ada?durability=committed")
+            backed_up = await visible(api)
+            with closing(sqlite3.connect(settings.sqlite_path)) as database:
+                database.backup(backup)
+            await api.patch("/api/activities/1", json={"title": "Edited later"})
+            await api.delete("/api/activities/2")
+            for item in (1, await make(api)):
+                await api.put(f"/api/activities/{item}/likes/bob?durability=committed")
+            assert await visible(api) != backed_up
+        with closing(sqlite3.connect(settings.sqlite_path)) as database:
+            backup.backup(database)
+    if not clears:
+        monkeypatch.setattr(Catalogue, "clear", AsyncMock())
+    async with open_app(settings) as api:
+        if not clears:
+            assert (await api.get("/api/activities/1")).json()["title"] == "Edited later"
+            return
+        assert await visible(api) == backed_up
+        assert await make(api) == 13  # The restore makes this id available again.
+        assert (await api.put("/api/activities/13/likes/ada")).json()["like_count"] == 1

@@ -128,6 +128,7 @@ def test_log_limit_applies_per_statement_and_resets(monkeypatch):
             assert sum(map(limit.filter, records)) == logs.RECORDS_PER_MINUTE
 
 
+@pytest.mark.extended
 def test_real_server_bounds_headers_and_logs_and_warns_about_an_open_host(serve):
     process = serve("--allow-host", "campus.example")
     address = ("127.0.0.1", httpx.URL(process.url).port)

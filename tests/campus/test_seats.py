@@ -15,7 +15,7 @@ from fencepost.campus.domain import seats as module
 from fencepost.campus.domain.seats import ReminderRule
 from fencepost.campus.domain.tables import notices, seats
 from fencepost.jobs import outbox
-from fencepost.jobs.inspect import listed
+from fencepost.jobs.inspect import list_jobs
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -154,6 +154,7 @@ async def test_capacity_cannot_drop_below_reserved_seats(
     assert (await api.patch(url, json={"capacity": 1})).json()["capacity"] == 1
 
 
+@pytest.mark.extended
 async def test_lowering_capacity_during_concurrent_holds_never_overbooks(
     each_database: Settings,
 ) -> None:
@@ -187,6 +188,7 @@ async def test_concurrent_holds_fill_exactly_the_capacity(each_database: Setting
         assert len(rows(api, seats)) == 5
 
 
+@pytest.mark.extended
 async def test_counting_without_the_lock_overbooks(
     settings: Settings, postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -195,7 +197,7 @@ async def test_counting_without_the_lock_overbooks(
     def unlocked(connection: Any, activity_id: int) -> Any:
         table = module.activities
         query = select(table.c.capacity, table.c.starts_at).where(table.c.id == activity_id)
-        return connection.execute(query).entry()
+        return connection.execute(query).one()
 
     monkeypatch.setattr(module, "_lock_activity", unlocked)
     async with open_app(replace(settings, database=postgres_url)) as api:
@@ -230,7 +232,7 @@ async def reminders_of(api: httpx.AsyncClient) -> list[float]:
     """Return the due times of the scheduled reminder jobs."""
     reservations = campus(api).reservations
     await settled(api)
-    found = await listed(campus(api).client.port, reservations.queue._place, "due", 100)
+    found = await list_jobs(campus(api).client.port, reservations.queue.binding.context, "due", 100)
     return [entry.at for entry in found if entry.task == "remind"]
 
 

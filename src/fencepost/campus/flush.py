@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from fencepost.campus.connections import open_client, open_likes, open_store
 from fencepost.campus.domain.tables import open_engine
 from fencepost.errors import Refused
+from fencepost.server.format import check_format
 
 if TYPE_CHECKING:
     from fencepost.campus.settings import Settings
@@ -32,6 +33,7 @@ async def likes_of(settings: Settings) -> AsyncIterator[AsyncLikes]:
                 f"there is no campus in {settings.data}: {path.name} is missing. For your own likes, "
                 "pass --app package.module:name"
             )
+    check_format(settings.data)
     engine = open_engine(settings)
     try:
         async with open_client(settings) as client:

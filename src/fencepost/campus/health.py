@@ -12,6 +12,8 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from fencepost.campus.domain import tables
 from fencepost.campus.logs import log
 from fencepost.errors import FencepostError
+from fencepost.jobs import outbox
+from fencepost.likes.sql import schema as likes_schema
 from fencepost.sql import fence, guards
 
 if TYPE_CHECKING:
@@ -22,7 +24,7 @@ if TYPE_CHECKING:
     from fencepost.campus.service import Campus
 
 PROBE_TIMEOUT: Final = 1.0
-SCHEMAS: Final = (tables.SCHEMA, fence.SCHEMA, guards.SCHEMA)
+SCHEMAS: Final = (tables.SCHEMA, fence.SCHEMA, guards.SCHEMA, likes_schema.SCHEMA, outbox.SCHEMA)
 
 
 async def check(campus: Campus) -> dict[str, str]:

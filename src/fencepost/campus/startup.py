@@ -17,8 +17,8 @@ from fencepost.campus.domain.activities import Activities
 from fencepost.campus.domain.catalogue import Catalogue
 from fencepost.campus.domain.reservations import Reservations
 from fencepost.campus.domain.samples import samples
-from fencepost.campus.domain.tables import create_tables, open_engine
-from fencepost.campus.health import PROBE_TIMEOUT
+from fencepost.campus.domain.tables import open_engine
+from fencepost.campus.health import PROBE_TIMEOUT, SCHEMAS
 from fencepost.campus.logs import log
 from fencepost.campus.metrics import collectors
 from fencepost.campus.service import Campus
@@ -28,8 +28,9 @@ from fencepost.errors import (
     Unavailable,
 )
 from fencepost.hotkeys import HotKeysOptions
-from fencepost.jobs import outbox
 from fencepost.server import start
+from fencepost.server.format import ensure_format
+from fencepost.sql import migrations
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -43,6 +44,7 @@ def open_data(settings: Settings) -> str:
     """Create the private data directory and return the key that signs sessions."""
     try:
         settings.data.mkdir(mode=0o700, parents=True, exist_ok=True)
+        ensure_format(settings.data)
         return settings.secret or load_secret(settings.data / "secret")
     except OSError as error:
         raise Refused(f"{settings.data} can't be the data directory: {error}") from error
@@ -62,9 +64,8 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         engine = open_engine(settings)
         stack.callback(engine.dispose)
         store = open_store(engine)
-        await run_in_threadpool(create_tables, engine)
-        await run_in_threadpool(store.create_tables)
-        await run_in_threadpool(outbox.create_tables, engine)
+        # One call checks every version first, so a newer database is left untouched.
+        await run_in_threadpool(migrations.upgrade, engine, *SCHEMAS)
         table = Activities(engine)
         if settings.samples:
             await run_in_threadpool(table.add_once, "samples", samples(datetime.now(UTC)))
@@ -87,6 +88,7 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
             provider=provider,
         )
         await check_with_retries(campus.likes)
+        await campus.activities.clear()  # The database may have been restored from a backup.
         # Counting every call is affordable, because it costs little next to an HTTP request.
         await client.hotkeys.start(
             HotKeysOptions(every=1, enter=settings.hot, leave=settings.hot / 2)

@@ -108,6 +108,11 @@ class Catalogue:
         except FencepostError as error:
             log.warning("the board may be stale for %g s: %s", BOARD_TTL, error)
 
+    async def clear(self) -> None:
+        """Discard all cached activities and pages."""
+        await self.details.clear()
+        await self.board.invalidate_tags(_BOARD)
+
     async def announce(self, activity_id: int) -> None:
         """Invalidate the entries that were cached before a new activity existed.
 

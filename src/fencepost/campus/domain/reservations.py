@@ -103,7 +103,7 @@ class Reservations:
             return seat
 
         seat = await self._transact(work)
-        self.relay.ring()
+        self.relay.wake()
         return seat
 
     async def confirm(self, activity_id: int, user: str) -> Seat:
@@ -143,7 +143,7 @@ class Reservations:
             return when
 
         when = await self._transact(work)
-        self.relay.ring()
+        self.relay.wake()
         return when
 
     async def drop_rule(self, activity_id: int, user: str) -> bool:

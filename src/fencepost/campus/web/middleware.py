@@ -102,7 +102,7 @@ def _check_host(headers: dict[bytes, bytes], settings: Settings) -> None:
     """Reject unknown host names, which prevents DNS rebinding."""
     host = headers.get(b"host", b"").decode("latin-1").lower()
     name, _, port = host.rpartition(":")
-    if not port.isdecimal():
+    if not port.isdecimal() or len(port) > 5:
         name = host
     if not settings.serves(name):
         raise Problem(
