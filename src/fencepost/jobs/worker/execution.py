@@ -87,6 +87,7 @@ class LocalExecutor:
         return outcome.succeeded(job, value, self._max_result)
 
     async def _call_with_middleware(self, job: Job, task: Task[..., Any]) -> Any:
+        """Return the handler's value, or None if a middleware suppresses its exception."""
         async with contextlib.AsyncExitStack() as stack:
             for async_middleware in self._hooks.async_middleware:
                 await stack.enter_async_context(async_middleware(job))
@@ -94,7 +95,6 @@ class LocalExecutor:
                 for middleware in self._hooks.sync_middleware:
                     stack.enter_context(middleware(job))
             return await self._call(job, task)
-        return None  # A middleware suppressed the handler's exception.
 
     def _call(self, job: Job, task: Task[..., Any]) -> Awaitable[Any]:
         call: Awaitable[Any] = (
