@@ -149,7 +149,7 @@ def _begin_mysql(connection: Connection, level: str, write: bool) -> Transaction
     setting = "@@session.innodb_lock_wait_timeout"
     connection.exec_driver_sql(
         f"SET @fencepost_lock_wait = {setting}, {setting} = "
-        f"IF({setting} = {_MYSQL_DEFAULT_LOCK_WAIT}, {MYSQL_LOCK_WAIT_SECONDS}, {setting})"
+        f"CAST(IF({setting} = {_MYSQL_DEFAULT_LOCK_WAIT}, {MYSQL_LOCK_WAIT_SECONDS}, {setting}) AS UNSIGNED)"
     )
 
     def end(finish: Callable[[], object]) -> None:

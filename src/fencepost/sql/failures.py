@@ -35,7 +35,7 @@ _MYSQL_CONFLICTS: Final = (
 _MYSQL_LOCK_TIMEOUT: Final = 1205
 _MYSQL_CONCURRENT_DDL: Final = (1412, 1684)
 _MYSQL_DENIED: Final = (1044, 1142, 1290)  # on the database, on a table, read-only server
-_MYSQL_CHARSET_MISMATCHES: Final = (1267, 1270, 1271, 3988)
+_MYSQL_CHARSET_MISMATCHES: Final = (1267, 1270, 1271, 3854, 3988)
 _MYSQL_ROW_ERRORS: Final = (
     1292,  # incorrect value
     1369,  # CHECK OPTION of a view

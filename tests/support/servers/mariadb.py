@@ -2,6 +2,8 @@
 
 It keeps the defaults that make MySQL differ from other databases: REPEATABLE READ and a
 case-insensitive collation. Its time zone is not UTC, to expose code that assumes it is.
+
+Set ``FENCEPOST_TEST_MYSQLD`` to the path of a MySQL server to run the same tests on MySQL.
 """
 
 import contextlib
@@ -19,10 +21,12 @@ from sqlalchemy import make_url
 
 from support.servers.valkey import READY_WITHIN, _reaper
 
+MYSQLD = os.environ.get("FENCEPOST_TEST_MYSQLD")
+
 
 def find_mariadb():
     """Return the path of the server binary, or None."""
-    return shutil.which("mariadbd") or shutil.which("mariadbd", path="/usr/sbin")
+    return MYSQLD or shutil.which("mariadbd") or shutil.which("mariadbd", path="/usr/sbin")
 
 
 def has_mariadb():
@@ -46,7 +50,7 @@ class MariaDbProcess:
             "--innodb-log-file-size=16M",
             "--innodb-flush-log-at-trx-commit=2",  # Commits still survive a killed process.
             "--innodb-use-native-aio=0",
-            "--debug-no-sync",
+            *(["--loose-mysqlx=0", "--sync-binlog=0"] if MYSQLD else ["--debug-no-sync"]),
             *(["--user=root"] if os.geteuid() == 0 else []),
         ]
         _reaper.send(f"pid 0 {self.home}")
@@ -54,10 +58,17 @@ class MariaDbProcess:
     def start(self):
         """Start the server and wait until it accepts connections."""
         if not (self.home / "data").exists():
-            install = ["--auth-root-authentication-method=normal", "--skip-test-db"]
-            subprocess.run(
-                ["mariadb-install-db", *self._options, *install], check=True, capture_output=True
+            install = (
+                [MYSQLD, *self._options, "--initialize-insecure"]
+                if MYSQLD
+                else [
+                    "mariadb-install-db",
+                    *self._options,
+                    "--auth-root-authentication-method=normal",
+                    "--skip-test-db",
+                ]
             )
+            subprocess.run(install, check=True, capture_output=True)
         settings = [
             f"--socket={self.socket}",
             "--skip-networking",

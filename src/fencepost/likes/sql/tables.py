@@ -47,11 +47,11 @@ class LikeTables:
     ) -> None:
         dialects.require_supported(dialect)
         item, count = (getattr(column, "expression", column) for column in (item, count))
-        items = getattr(item, "table", None)
+        items: Any = getattr(item, "table", None)
         if not isinstance(items, Table) or getattr(count, "table", None) is not items:
             raise Refused(f"item and count must be columns of one table, got {item} and {count}")
         self.dialect = dialect
-        self.items = items
+        self.items: Table = items
         self.item: Column[Any] = items.c[item.key]
         self.count: Column[Any] = items.c[count.key]
         self.count_or_zero = func.coalesce(self.count, 0)
