@@ -12,9 +12,7 @@ from typing import Final
 from sqlalchemy import BigInteger, Column, Connection, Integer, MetaData, Table, select, update
 
 from fencepost.errors import ConfigMismatch
-from fencepost.sql.dialects import insert_ignoring as insert_ignoring
-from fencepost.sql.dialects import is_mysql, read_latest
-from fencepost.sql.dialects import upsert as upsert
+from fencepost.sql.dialects import insert_ignoring, is_mysql, read_latest
 from fencepost.sql.migrations import Schema
 from fencepost.sql.types import exact_string
 

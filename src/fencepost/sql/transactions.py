@@ -16,18 +16,12 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from sqlalchemy import (
     Connection,
     Engine,
-    MetaData,
-    delete,
-    false,
-    inspect,
-    literal_column,
-    select,
 )
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from fencepost._core.backoff import Backoff
-from fencepost.errors import OutcomeUnknown, Refused, Unavailable
+from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.sql import dialects, engines, failures
 
 if TYPE_CHECKING:
@@ -37,58 +31,6 @@ T = TypeVar("T")
 Work = Callable[[Connection], T]
 _TRIES: Final = 4
 _BACKOFF: Final = Backoff(0.01, 0.2)
-
-
-def create_tables(engine: Engine, tables: MetaData) -> None:
-    """Create tables where they are missing, also beside other processes that start at the same moment.
-
-    Raises:
-        Refused: One is there as an older version made it, and holds rows.
-    """
-    engines.prepare(engine)
-    with engine.connect() as connection:
-        _create(connection, tables)
-
-
-async def create_tables_async(engine: AsyncEngine, tables: MetaData) -> None:
-    """The same on an async engine."""
-    engines.prepare(engine)
-    async with engine.connect() as connection:
-        await connection.run_sync(_create, tables)
-
-
-def _create(connection: Connection, tables: MetaData) -> None:
-    # Who finds a table missing may meet another one who makes it: then there is one less to make.
-    for left in reversed(range(len(tables.tables) + 1)):
-        try:
-            with connection.begin():
-                _drop_outgrown(connection, tables)
-                tables.create_all(connection)
-            return
-        except DBAPIError:
-            if not left:
-                raise
-
-
-def _drop_outgrown(connection: Connection, tables: MetaData) -> None:
-    """A table of fencepost's own that an older version made with fewer columns, and that is empty."""
-    known = inspect(connection)
-    for table in tables.tables.values():
-        if not (table.name.startswith("fencepost_") and known.has_table(table.name)):
-            continue
-        if {*table.columns.keys()} <= {column["name"] for column in known.get_columns(table.name)}:
-            continue
-        # First the lock: what an older process commits between the look and the end would be gone.
-        if connection.dialect.name == "postgresql":
-            connection.exec_driver_sql(f"LOCK TABLE {table.name} IN ACCESS EXCLUSIVE MODE")
-        else:
-            connection.execute(delete(table).where(false()))
-        if connection.scalar(select(select(literal_column("1")).select_from(table).exists())):
-            raise Refused(
-                f"{table.name} is of an older version of fencepost and not empty: let that one finish first. "
-                "Nothing was changed"
-            )
-        table.drop(connection)
 
 
 def transact(engine: Engine, work: Work[T], *, write: bool) -> T:
