@@ -1,0 +1,117 @@
+"""Write the compatibility fixtures. Run this on the code of a release, as README.md describes."""
+
+import contextlib
+import json
+import re
+import shutil
+import sqlite3
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from unittest import mock
+from urllib.parse import quote
+
+from sqlalchemy import create_engine
+
+from compat.application import (
+    DECADE,
+    HIGH_FENCE,
+    KEYS,
+    ORDER,
+    USERS,
+    Shop,
+    campus,
+    observable_names,
+)
+from compat.surface import describe_commands, describe_exports
+from fencepost import Client
+from fencepost.jobs import outbox
+from fencepost.server import start
+from fencepost.sql import guards
+from support.servers.postgres import PostgresProcess
+
+
+def populate_campus(http):
+    """Leave activity 1 flushed, 2 with an unflushed last unlike, and 3 with unflushed likes."""
+    for number in range(1, 5):
+        activity = {
+            "title": f"Café {number}",
+            "place": "Hall",
+            "starts_at": "2150-01-01T10:00:00Z",
+            "capacity": 2,
+        }
+        http.post("/api/activities", json=activity)
+    http.delete("/api/activities/4")
+    for item, users, query in (
+        (1, USERS, "?durability=committed"),
+        (2, ["ann"], "?durability=committed"),
+        (3, USERS, ""),
+    ):
+        for user in users:
+            http.put(f"/api/activities/{item}/likes/{quote(user)}{query}")
+    http.delete("/api/activities/2/likes/ann")
+    http.put("/api/activities/1/seats/ann")
+    http.put("/api/activities/1/seats/ann/confirmation")
+
+
+def populate_shop(shop, engine):
+    for key in KEYS:
+        shop.orders.set(key, ORDER)
+    shop.find_order(7)
+    shop.stock_writes.set("tea", 1)
+    shop.stock_writes.drain()
+    shop.stock_writes.set("tea", 2)
+    shop.send.send("ready", ORDER)
+    shop.send.after(seconds=DECADE).send("delayed", ORDER)
+    lease = shop.client.lock("ledger", owner="billing").acquire(floor=HIGH_FENCE)
+    with engine.begin() as connection:
+        outbox.add(connection, shop.send, "outbox", ORDER)
+        guards.pass_gate(connection, "ledger", lease)
+        guards.once(connection, "paid")
+        guards.keep_result(connection, "paid", "receipt")
+    shop.client.fenced_set("balance", "10", lease)
+    lease.release()
+
+
+def record(target, data, database):
+    """Populate an installation, copy the server's files, and return the observable names."""
+    engine = create_engine(database)
+    with (
+        start(data / "server") as server,
+        Client.from_url(server.url, budget=30) as client,
+        campus(data, database, "--no-flusher", "--no-desk") as http,
+    ):
+        shop = Shop(client, engine, ttl=5 * DECADE)
+        populate_campus(http)
+        populate_shop(shop, engine)
+        shutil.copytree(server.data / "appendonlydir", target / "appendonlydir")
+        names = observable_names(http, shop, server.url, database)
+    engine.dispose()
+    return names
+
+
+def main(target):
+    with (
+        tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch,
+        PostgresProcess() as postgres,
+    ):
+        file = Path(scratch, "campus.sqlite3")
+        names = record(target / "sqlite", Path(scratch, "sqlite"), f"sqlite:///{file}")
+        with contextlib.closing(sqlite3.connect(file)) as connection:
+            (target / "sqlite/database.sql").write_text("\n".join(connection.iterdump()) + "\n")
+        record(target / "postgres", Path(scratch, "postgres"), postgres.url())
+        command = [postgres.programs / "pg_dump", "--inserts", "--no-owner", postgres.dsn()]
+        dump = subprocess.check_output(command, text=True)
+        # Drop comments, psql commands and session settings, which depend on pg_dump's version.
+        dump = re.sub(r"(?m)^((--|\\|SET |SELECT pg_catalog.set_config).*)?\n", "", dump)
+        (target / "postgres/database.sql").write_text(dump)
+    api = {"exports": describe_exports(), "commands": describe_commands()}
+    for name, content in (("api", api), ("names", names)):
+        (target / f"{name}.json").write_text(json.dumps(content, indent=1, sort_keys=True) + "\n")
+
+
+if __name__ == "__main__":
+    # Lift the one-year limit on TTLs, so that the stored cache entries do not expire.
+    with mock.patch("fencepost.cache.options.seconds"):
+        main(Path(sys.argv[1]))

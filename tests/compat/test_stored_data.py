@@ -1,0 +1,184 @@
+"""Data that the release stored opens whole, on SQLite and PostgreSQL."""
+
+import json
+import shutil
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from sqlalchemy import create_engine, event, inspect
+from sqlalchemy.exc import PendingRollbackError
+
+from compat.application import DECADE, KEYS, ORDER, USERS, Shop, campus, observable_names
+from fencepost import Client, FenceRefused
+from fencepost.doctor.schemas import SCHEMA_MODULES, load_schema
+from fencepost.jobs import outbox
+from fencepost.server import start
+from fencepost.sql import guards, migrations
+from fencepost.testing import DueJobs
+from support.servers.databases import run_script, schema_differences
+
+RELEASE = Path(__file__).parent / "v0.1.0"
+
+
+@pytest.fixture(params=["sqlite", "postgres"])
+def fixture_folder(request):
+    return RELEASE / request.param
+
+
+@pytest.fixture
+def database_url(request, fixture_folder):
+    return request.getfixturevalue(f"{fixture_folder.name}_url")
+
+
+@pytest.fixture
+def engine(database_url, fixture_folder):
+    """A database as the release left it."""
+    engine = create_engine(database_url)
+    run_script(engine, (fixture_folder / "database.sql").read_text(encoding="utf-8"))
+    yield engine
+    engine.dispose()
+
+
+@pytest.fixture
+def embedded(tmp_path, fixture_folder, monkeypatch):
+    """An embedded server on the files that the release left."""
+    monkeypatch.delenv("FENCEPOST_SERVER", raising=False)
+    (tmp_path / "server").mkdir(mode=0o700)
+    shutil.copytree(fixture_folder / "appendonlydir", tmp_path / "server" / "appendonlydir")
+    with start(tmp_path / "server") as server:
+        yield server
+
+
+@pytest.fixture
+def client(embedded):
+    with Client.from_url(embedded.url, budget=30) as client:
+        yield client
+
+
+def rows(engine, query):
+    with engine.connect() as connection:
+        return set(map(tuple, connection.exec_driver_sql(query)))
+
+
+def contents(engine):
+    """Map a query for each table's current columns to its rows."""
+    queries = [
+        f"SELECT {', '.join(column['name'] for column in columns)} FROM {table}"
+        for (_, table), columns in inspect(engine).get_multi_columns().items()
+    ]
+    return {query: rows(engine, query) for query in queries}
+
+
+def test_library_data_is_whole(client, engine):
+    shop = Shop(client, engine)
+    shop.order_source = None
+    assert [shop.orders.get(key, lambda: None) for key in KEYS] == [ORDER] * len(KEYS)
+    assert shop.find_order(7) == ORDER
+
+    assert shop.stock.get("tea", lambda: 1) == 2
+    shop.stock_writes.drain()
+    assert shop.saved == {"tea": 2}
+
+    outbox.Relay(client, engine).once()
+    DueJobs(shop.queue).advance(seconds=DECADE // 2)
+    assert {"ready": ORDER, "outbox": ORDER}.items() <= dict(shop.sent).items()
+    DueJobs(shop.queue).advance(seconds=DECADE)
+    assert sorted(subject for subject, _ in shop.sent) == ["delayed", "outbox", "ready"]
+
+    with client.lock("lower") as lease, engine.begin() as connection:
+        assert guards.once(connection, "paid") == guards.Once(False, "receipt")
+        with pytest.raises(FenceRefused):
+            guards.pass_gate(connection, "ledger", lease)
+        with pytest.raises(FenceRefused):
+            client.fenced_set("balance", "0", lease)
+
+
+def test_campus_data_is_whole_and_observable_names_remain(client, embedded, engine, database_url):
+    counts = "SELECT id, like_count FROM activities WHERE id < 4"
+    assert rows(engine, counts) == {(1, 3), (2, 1), (3, 0)}, "the journal holds the rest"
+    with campus(embedded.data.parent, database_url) as http:
+        for item, users in ((1, USERS), (2, []), (3, USERS)):
+            assert http.get(f"/api/activities/{item}").json()["title"] == f"Café {item}"
+            likers = http.get(f"/api/activities/{item}/likes").json()["items"]
+            assert sorted(like["user"] for like in likers) == sorted(users)
+        assert not http.put("/api/activities/3/likes/ann").json()["changed"]
+        assert http.get("/api/activities/1/seats").json()["free"] == 1
+        activity = {
+            "title": "New",
+            "place": "Hall",
+            "starts_at": "2150-01-01T10:00:00Z",
+            "capacity": 1,
+        }
+        assert http.post("/api/activities", json=activity).json()["id"] > 4
+        names = observable_names(http, Shop(client, engine), embedded.url, database_url)
+    assert rows(engine, counts) == {(1, 3), (2, 0), (3, 3)}
+    expected = {(item, user) for item in (1, 3) for user in USERS}
+    assert rows(engine, "SELECT activity_id, user_id FROM activities_likes") == expected
+    assert schema_differences(engine) == []
+    for source, recorded in json.loads((RELEASE / "names.json").read_text()).items():
+        assert set(recorded) <= set(names[source]), source
+
+
+def upgrade_by_script(engine, schemas):
+    run_script(engine, migrations.upgrade_sql(engine, *schemas))
+
+
+def upgrade_concurrently(engine, schemas):
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(lambda _: migrations.upgrade(engine, *schemas), range(3)))
+
+
+def upgrade_after_lost_connections(engine, schemas):
+    """Close the connection after each statement that changes a released table, once."""
+    interrupted = set()
+
+    @event.listens_for(engine, "after_cursor_execute")
+    def disconnect(connection, cursor, statement, *_):
+        if (
+            statement.strip().startswith(("ALTER", "DROP", "CREATE INDEX"))
+            and statement not in interrupted
+        ):
+            interrupted.add(statement)
+            cursor.close()
+            connection.invalidate()
+            raise KeyboardInterrupt
+
+    before = contents(engine)
+    for _ in range(100):
+        try:
+            migrations.upgrade(engine, *schemas)
+            break
+        except (
+            KeyboardInterrupt,
+            PendingRollbackError,
+        ):  # The latter comes from Alembic's cleanup.
+            assert contents(engine) == before
+    assert interrupted
+
+
+@pytest.mark.parametrize(
+    "upgrade",
+    [
+        upgrade_by_script,
+        upgrade_concurrently,
+        pytest.param(upgrade_after_lost_connections, marks=pytest.mark.extended),
+    ],
+)
+def test_upgrade_keeps_every_row(engine, upgrade):
+    before = contents(engine)
+    assert schema_differences(engine)
+    upgrade(engine, [load_schema(name) for name in SCHEMA_MODULES])
+    assert schema_differences(engine) == []
+    assert {query: rows(engine, query) for query in before} == before
+
+
+def test_serve_leaves_a_newer_data_folder_untouched(tmp_path):
+    (tmp_path / "format").write_text("2\n")
+    command = [sys.executable, "-m", "fencepost.cli", "serve", "--port=0", f"--data={tmp_path}"]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert result.returncode == 1
+    assert "format" in result.stderr
+    assert [path.name for path in tmp_path.iterdir()] == ["format"]
