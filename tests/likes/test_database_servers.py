@@ -719,6 +719,7 @@ def traffic(server_url: str, namespace: str, engine: Engine) -> Iterator[Traffic
         yield Traffic(likes, 8, 24, seed=1)
 
 
+@pytest.mark.extended
 @on_both
 def test_flushers_in_several_processes_count_right(
     traffic: Traffic, server_url: str, namespace: str, database_url: str, engine: Engine

@@ -52,9 +52,9 @@ KINDS = [
     "sqlite",
     "sqlite-async",
     "postgres",
-    "postgres-multi_statement",
+    pytest.param("postgres-multi_statement", marks=pytest.mark.extended),
     "mariadb",
-    "mariadb-async",
+    pytest.param("mariadb-async", marks=pytest.mark.extended),
 ]
 
 

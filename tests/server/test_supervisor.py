@@ -193,6 +193,7 @@ def test_supervisor_ends_with_its_server(data: Path) -> None:
         empty(data)
 
 
+@pytest.mark.extended
 def test_last_user_leaves_while_a_new_one_arrives(data: Path) -> None:
     """A new user gets either the running server or its successor."""
     held = start(data)
