@@ -8,17 +8,19 @@ at a time go to a server that is known to be down; the others fail immediately.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final
 
 from fencepost._core.aio import AsyncPort, new_task
 from fencepost._core.background import FailureLog
 from fencepost._core.sync import SyncPort
 from fencepost.errors import ClientClosed, FencepostError, Unavailable
+from fencepost.wire.sync.workers import Workers
 
 if TYPE_CHECKING:
     from fencepost._core.script import Call
@@ -53,7 +55,7 @@ class _Round:
 
     def __init__(
         self,
-        calls: Sequence[Call[Any] | None],
+        calls: Sequence[object],
         enough: Callable[[Answers], bool],
         late: Callable[[Answers], None] | None,
     ) -> None:
@@ -194,7 +196,7 @@ class _Request:
         error = future.exception()
         if error is None:
             self._health.failed = False
-            self._put(_parsed(self._call, future.result()))
+            self._put(_outcome(self._call.parse, future.result()))
         elif isinstance(error, FencepostError):
             self._retry(error)
         else:
@@ -223,11 +225,35 @@ class _Request:
             self._put(failure or task.result())
 
 
-def _parsed(call: Call[Any], reply: Any) -> Any:
-    try:
-        return call.parse(reply)
-    except Exception as error:
-        return error
+class _SyncRound(_Round):
+    """A round that threads fill. It avoids ``Condition``, whose lock a signal handler can leak."""
+
+    __slots__ = ("_lock", "_wakeup")
+
+    def __init__(
+        self,
+        calls: Sequence[object],
+        enough: Callable[[Answers], bool],
+        late: Callable[[Answers], None] | None,
+    ) -> None:
+        super().__init__(calls, enough, late)
+        self._lock = threading.Lock()
+        self._wakeup: SimpleQueue[None] = SimpleQueue()
+
+    def deliver(self, index: int, answer: Any) -> None:
+        """Record an answer from any thread."""
+        with self._lock:
+            if self.put(index, answer):
+                self._wakeup.put(None)
+            self.notify_if_complete()
+
+    def wait(self, timeout: float | None = None) -> None:
+        """Block until there are enough answers, or for ``timeout`` seconds."""
+        if not self.decided:
+            with contextlib.suppress(Empty):
+                self._wakeup.get(timeout=timeout)
+        with self._lock:
+            self.notify_if_complete()
 
 
 class SyncFanout(SyncPort):
@@ -248,19 +274,19 @@ class SyncFanout(SyncPort):
 
     def forget(self) -> None:
         """Drop the parent's thread pools in a forked child."""
-        self._pools: list[ThreadPoolExecutor | None] = [None] * len(self._servers)
+        self._workers = [
+            Workers(f"fencepost-server-{index + 1}", _THREADS_PER_SERVER)
+            for index in range(len(self._servers))
+        ]
         self._health = [_Health(index) for index in range(len(self._servers))]
         self._lock = threading.Lock()
         self._closed = False
 
     def close(self) -> None:
         """Shut the thread pools down without waiting. Later calls fail."""
-        with self._lock:
-            self._closed = True
-            pools, self._pools = self._pools, [None] * len(self._servers)
-        for pool in pools:
-            if pool is not None:
-                pool.shutdown(wait=False)
+        self._closed = True
+        for workers in self._workers:
+            workers.close()
 
     async def each(
         self,
@@ -272,20 +298,16 @@ class SyncFanout(SyncPort):
 
         A call of None skips its server. ``late`` is called when all answers have arrived.
         """
-        round_ = _Round(calls, enough, late)
-        changed = threading.Condition()
+        round_ = _SyncRound(calls, enough, late)
         for index, call in enumerate(calls):
             if call is None:
                 continue
-            put = partial(_put_and_notify, round_, changed, index)
-            if round_.pending == 1 and len(calls) == 1:
-                put(_outcome(self._servers[index], call))
+            send = partial(self._servers[index].run, call)
+            if len(calls) == 1:
+                round_.deliver(index, _outcome(send))
             else:
-                self._start(index, partial(_outcome, self._servers[index], call), put)
-        with changed:
-            while not round_.decided:
-                changed.wait()
-        round_.notify_if_complete()
+                self._submit(round_, index, send)
+        round_.wait()
         return round_.answers
 
     async def columns(self, calls: Sequence[Sequence[Call[Any]]]) -> list[list[Any]]:
@@ -300,71 +322,50 @@ class SyncFanout(SyncPort):
             healthy = all(failed or batch[n] is not None for n, failed in enumerate(suspect))
             return healthy and sum(item is not None for item in batch) >= majority
 
-        round_ = _Round(calls, enough, None)  # type: ignore[arg-type]  # It only checks for None.
-        changed = threading.Condition()
-        for index, batch in enumerate(calls):
+        def send_batch(index: int) -> Any:
+            outcomes = columns[index] = self._servers[index].outcomes(calls[index], within)
+            failed = all(isinstance(outcome, FencepostError) for outcome in outcomes)
+            return outcomes[0] if outcomes and failed else outcomes
 
-            def send_batch(index: int = index, batch: Sequence[Call[Any]] = batch) -> Any:
-                outcomes = columns[index] = self._servers[index].outcomes(batch, within)
-                failed = all(isinstance(item, FencepostError) for item in outcomes)
-                return outcomes[0] if failed else outcomes
-
-            self._start(index, send_batch, partial(_put_and_notify, round_, changed, index))
-        with changed:
-            changed.wait_for(lambda: round_.decided, within * 2)
+        round_ = _SyncRound(calls, enough, None)
+        for index in range(len(calls)):
+            self._submit(round_, index, partial(send_batch, index))
+        round_.wait(within * 2)
         for index, answer in enumerate(round_.answers):
             if isinstance(answer, Exception):
                 columns[index] = [answer] * len(calls[index])
         return columns
 
-    def _start(self, index: int, work: Callable[[], Any], put: Callable[[Any], None]) -> None:
-        health = self._health[index]
-        refusal = health.rejection()
-        if refusal is not None:
-            put(refusal)
+    def _submit(self, round_: _SyncRound, index: int, send: Callable[[], Any]) -> None:
+        if self._closed:
+            round_.deliver(index, Unavailable("the quorum is closed; nothing was sent"))
             return
-        deadline = time.monotonic() + self._budget
+        health, deadline = self._health[index], time.monotonic() + self._budget
+        if rejection := health.rejection():
+            round_.deliver(index, rejection)
+            return
+        self._workers[index].submit(
+            lambda: round_.deliver(index, self._send(health, send, deadline))
+        )
 
-        def run() -> None:
-            try:
-                if time.monotonic() > deadline:  # The call expired in the pool's queue.
-                    answer: Any = Unavailable("timed out behind other calls. Nothing was sent")
-                else:
-                    answer = work()
-            except Exception as error:
-                answer = error
-            with self._lock:
-                health.waiting -= 1
-                health.record(answer if isinstance(answer, Exception) else None)
-            put(answer)
-
+    def _send(self, health: _Health, send: Callable[[], Any], deadline: float) -> Any:
+        """Return a server's answer. This runs in a worker, where no signal can interrupt it."""
+        if time.monotonic() > deadline:
+            return Unavailable("timed out behind other calls. Nothing was sent")
         with self._lock:
-            pool = self._pools[index]
-            if pool is None and not self._closed:
-                pool = self._pools[index] = ThreadPoolExecutor(
-                    _THREADS_PER_SERVER, thread_name_prefix=f"fencepost-server-{index + 1}"
-                )
+            if rejection := health.rejection():
+                return rejection
             health.waiting += 1
-        if pool is None:
-            with self._lock:
-                health.waiting -= 1
-            put(Unavailable("the quorum is closed; nothing was sent"))
-            return
-        try:
-            pool.submit(run)
-        except RuntimeError:
-            run()  # No thread can start during interpreter shutdown, so run it here.
+        answer = _outcome(send)
+        with self._lock:
+            health.waiting -= 1
+            health.record(answer if isinstance(answer, Exception) else None)
+        return answer
 
 
-def _put_and_notify(round_: _Round, changed: threading.Condition, index: int, answer: Any) -> None:
-    with changed:
-        round_.put(index, answer)
-        changed.notify_all()
-    round_.notify_if_complete()
-
-
-def _outcome(server: SyncServer, call: Call[Any]) -> Any:
+def _outcome(function: Callable[..., Any], *args: Any) -> Any:
+    """Return the function's result or its exception."""
     try:
-        return server.run(call)
+        return function(*args)
     except Exception as error:
         return error
