@@ -10,6 +10,7 @@ import inspect
 import itertools
 import os
 import weakref
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Final
 
@@ -46,7 +47,7 @@ def after_fork(callback: _Callback) -> None:
     _callbacks[key] = call_if_alive
 
 
-class PerProcess:
+class PerProcess(ABC):
     """Base class for objects whose locks and threads are recreated in a forked child."""
 
     __slots__ = ("__weakref__",)
@@ -55,12 +56,9 @@ class PerProcess:
         self._init_process_state()
         after_fork(self._init_process_state)
 
+    @abstractmethod
     def _init_process_state(self) -> None:
         """Create the per-process state. Runs on construction and in each forked child."""
-        self._begin()
-
-    def _begin(self) -> None:
-        raise NotImplementedError
 
 
 def _run_callbacks() -> None:

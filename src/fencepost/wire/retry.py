@@ -38,8 +38,6 @@ class RetryAction(Enum):
     RESEND = auto()
     LOAD_SCRIPT = auto()
     RECONNECT = auto()
-    AGAIN = RESEND  # Former name.
-    ELSEWHERE = RECONNECT  # Former name.
 
 
 class RetryState:
@@ -77,8 +75,6 @@ class RetryState:
         if action is None or self.pause + MIN_ATTEMPT_SECONDS >= left:
             raise self._final_error(error, retryable=action is not None)
         return action
-
-    meet = on_failure  # Former name.
 
     def _classify(self, call: Call[Any], error: FencepostError) -> RetryAction | None:
         if isinstance(error, ScriptMissing):

@@ -134,8 +134,6 @@ class Connection:
             self._read(deadline)
         return list(iter(self._reader.gets, resp.NOTHING))
 
-    ask, tell, hear = request, send, receive  # Former name.
-
     def fileno(self) -> int:
         """Return the socket's descriptor."""
         return self._sock.fileno()
@@ -230,10 +228,3 @@ def _time_left(deadline: float) -> float:
     """Return a positive timeout, so that data which has already arrived is still read."""
     left = deadline - monotonic()
     return _MIN_WAIT if left < _MIN_WAIT else left if left < _MAX_WAIT else _MAX_WAIT
-
-
-def open_connection(address: Any, budget: float, timeout: float) -> Connection:
-    """Former location of ``fencepost.wire.sync.connect.open_connection``."""
-    from fencepost.wire.sync import connect
-
-    return connect.open_connection(address, budget, timeout)
