@@ -19,10 +19,10 @@ from fencepost import AsyncClient, Client
 from fencepost._core.call_keys import encode_argument
 from fencepost.cache.functions.keys import FunctionKeys, KeyRegistry
 from fencepost.errors import Refused
-from support.adapters.cache import CacheFace
+from support.adapters.cache import CacheAdapter
 from support.adapters.likes import every_face
 
-Make = Callable[..., CacheFace]
+Make = Callable[..., CacheAdapter]
 
 
 def key_maker(function, key):

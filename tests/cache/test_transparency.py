@@ -81,7 +81,8 @@ def check_every_path(api, annotation, value, argument):
         release.set()
         for future in futures:
             future.result()
-    until_sync(lambda: check(function) or cache.stats()["near"])  # Hits, then a near hit.
+    until_sync(lambda: check(function) or cache.stats()["near"]["entries"])
+    check(function)  # A near hit.
     assert len(loads) == 1
 
     api.run(cache.invalidate(function.key(argument), hard=False))
@@ -89,7 +90,10 @@ def check_every_path(api, annotation, value, argument):
 
     cache, function = decorate()
     check(function)
-    with mock.patch("fencepost.cache.protocol.lookup.classify", return_value=EARLY):
+    with (
+        mock.patch("fencepost.cache.protocol.lookup.classify", return_value=EARLY),
+        mock.patch("fencepost.cache.header_cache.early_refresh_start", return_value=0),
+    ):
         check(function)  # An early refresh.
     assert cache.stats()["loads"] == 2
     assert all(seen == describe(argument) for seen in loads)
