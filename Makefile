@@ -24,7 +24,7 @@ marked = $(shell grep -rlsE --include='*.py' 'mark\.$(1)\b' tests)
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help serve test test-extended test-all docs lint lock bench bench-full explore robustness soak setup-serve setup-test
+.PHONY: help serve test test-extended test-all docs fuzz lint lock bench bench-full explore robustness soak setup-serve setup-test
 
 help: ## show this
 	@echo "Everything below does its own set-up; nothing but Python 3.11 or newer is needed."
@@ -66,6 +66,9 @@ explore: setup-test ## explore all interleavings and try new random examples
 
 robustness: setup-test ## pause, kill and disconnect servers under traffic
 	$(PYTEST) -m robustness --timeout 0 $(ARGS)
+
+fuzz: setup-test ## feed mutated inputs to the parsers for about a minute
+	FUZZ_RUNS=$${FUZZ_RUNS:-200000} FUZZ_SEED=$${FUZZ_SEED:-$$(date +%s)} $(PYTEST) tests/fuzz $(ARGS)
 
 soak: setup-test ## run several minutes of load
 	$(PYTEST) -m soak --timeout 0 $(ARGS)

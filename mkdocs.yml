@@ -58,6 +58,7 @@ nav:
       - guarantees/client.md
       - guarantees/likes.md
       - guarantees/cache.md
+      - guarantees/local.md
       - guarantees/locks.md
       - guarantees/jobs.md
   - Reference:
