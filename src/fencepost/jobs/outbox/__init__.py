@@ -5,7 +5,7 @@ rows to their queues. In the job, ``once`` makes an SQL side effect happen only 
 session, call these functions through ``run_sync``.
 """
 
-from fencepost.jobs.outbox.api import add, backlog, keep_result, once
+from fencepost.jobs.outbox.api import add, backlog, insert_statement, keep_result, once
 from fencepost.jobs.outbox.relay import AsyncRelay, Relay
 from fencepost.jobs.outbox.tables import (
     SCHEMA,
@@ -23,6 +23,7 @@ __all__ = [
     "backlog",
     "create_tables",
     "create_tables_async",
+    "insert_statement",
     "keep_result",
     "metadata",
     "once",

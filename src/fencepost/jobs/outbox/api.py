@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, ParamSpec
 
-from sqlalchemy import Connection, func, insert, select
+from sqlalchemy import Connection, Dialect, Insert, func, insert, select
 
 from fencepost._core.keys import shorten, unescape
 from fencepost.errors import Refused
 from fencepost.jobs.job import Job
 from fencepost.jobs.outbox.tables import NowMs, outbox
 from fencepost.jobs.protocol import ms
-from fencepost.jobs.task import Task, Timing
+from fencepost.jobs.task import Message, Task, Timing
 from fencepost.sql import guards
 
 if TYPE_CHECKING:
@@ -43,11 +43,22 @@ def add(
     if not isinstance(task, Task | Timing):
         raise Refused(f"outbox.add() takes a task, got {task!r}")
     message = task.message(*args, **kwargs)
-    job, queue = message.new, message.task.binding
     connection = guards.connection_of(where, outbox)
+    guards.execute(connection, insert_statement(message, connection.dialect))
+    return unescape(message.new.id)
+
+
+def insert_statement(message: Message, dialect: Dialect) -> Insert:
+    """Return the INSERT that ``add`` runs, for a transaction that SQLAlchemy does not manage.
+
+    Args:
+        message: The result of ``task.message()``.
+        dialect: The dialect that will compile the statement.
+    """
+    job, queue = message.new, message.task.binding
     # aiomysql 0.3 cannot send bytes when it is installed with PyMySQL 1.2.
-    record = func.unhex(job.record.hex()) if connection.dialect.driver == "aiomysql" else job.record
-    statement = insert(outbox).values(
+    record = func.unhex(job.record.hex()) if dialect.driver == "aiomysql" else job.record
+    return insert(outbox).values(
         id=job.id,
         namespace=queue.client.namespace,
         queue=queue.name,
@@ -58,8 +69,6 @@ def add(
         record=record,
         at_ms=NowMs(),
     )
-    guards.execute(connection, statement)
-    return unescape(job.id)
 
 
 def backlog(where: Session | Connection) -> tuple[int, float]:
