@@ -566,6 +566,7 @@ async def test_unknown_host_gets_no_page(page: httpx.AsyncClient) -> None:
 # -- outages
 
 
+@pytest.mark.extended
 async def test_likes_are_shown_as_unknown_while_redis_is_down(
     tmp_path: Path, settings: Settings
 ) -> None:

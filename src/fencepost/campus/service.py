@@ -251,7 +251,7 @@ class Campus:
 
     async def liked(self, user: str, after: str | None, limit: int) -> Page:
         """Return a page of the activities that a user likes, newest first."""
-        found = await self.likes.liked_by(user, limit, after)
+        found = await self.likes.liked_by(user, limit, after, pending=True)
         ids = [int(item) for item in found.items]
         statuses = await self.statuses(ids, user)
         activities = await self.activities.get_many(ids) if ids else {}
