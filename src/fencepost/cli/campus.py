@@ -1,4 +1,4 @@
-"""What the commands about campus share: its options, and its settings made of them."""
+"""Options and settings shared by the commands that work on a campus installation."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ _OPTIONS = [
         show_default=True,
         envvar="FENCEPOST_DATA",
         show_envvar=True,
-        help="Where everything is kept.",
+        help="Data directory.",
     ),
     click.option(
         "--url",
         envvar="FENCEPOST_URL",
         show_envvar=True,
-        help="The server of the likes; without one an embedded server runs in the data directory.",
+        help="Redis or Valkey URL. Defaults to an embedded server in the data directory.",
     ),
     click.option(
         "--database",
         envvar="FENCEPOST_DATABASE",
         show_envvar=True,
-        help="A SQLAlchemy URL; without one it is a SQLite file in the data directory.",
+        help="SQLAlchemy URL. Defaults to a SQLite file in the data directory.",
     ),
     click.option(
         "--namespace",
@@ -43,20 +43,20 @@ _OPTIONS = [
         default="campus",
         show_default=True,
         show_envvar=True,
-        help="What keeps this campus apart from others on the same server.",
+        help="Key prefix that separates installations on the same server.",
     ),
 ]
 
 
 def where_options(command: F) -> F:
-    """Options that say which campus is meant."""
+    """Add the options that select a campus installation to a command."""
     for option in reversed(_OPTIONS):
         command = option(command)
     return command
 
 
 def make_settings(**options: Any) -> Settings:
-    """Settings from options; what does not fit becomes one line."""
+    """Build the settings from command options. An invalid value becomes a one-line error."""
     try:
         from fencepost.campus.settings import Settings
     except ImportError as error:
@@ -69,6 +69,6 @@ def make_settings(**options: Any) -> Settings:
 
 
 def missing(error: ImportError) -> click.ClickException:
-    """The line for somebody who has installed too little."""
+    """Return the error that names the extras which campus needs."""
     extras = "campus,cli,embedded,prometheus,sql"
-    return click.ClickException(f"{error}; install what campus needs: 'fencepost[{extras}]'")
+    return click.ClickException(f"{error}; campus needs these extras: fencepost[{extras}]")

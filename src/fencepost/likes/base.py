@@ -53,6 +53,7 @@ class LikesBase(ABC):
 
     Attributes:
         name: The name of the like cache.
+        namespace: The namespace of its client.
         options: Its options.
     """
 
@@ -63,7 +64,7 @@ class LikesBase(ABC):
     ) -> None:
         self.name = name
         self.options = options = options or LikeOptions()
-        self._namespace = client.namespace
+        self.namespace = client.namespace
         self._store = store
         self._counters = LikeCounters(client.hook)
         count, hook = options.shards, self._counters.hook()
@@ -384,7 +385,7 @@ class LikesBase(ABC):
         return Page([item for item, status in statuses.items() if status.liked], next_cursor)
 
     def _hint(self, user: str) -> str:
-        return keys.like_hint(self._namespace, self.name, user)
+        return keys.like_hint(self.namespace, self.name, user)
 
     # Maintenance
 

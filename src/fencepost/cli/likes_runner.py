@@ -1,0 +1,125 @@
+"""Opens the like cache for a ``fencepost likes`` command, and runs the command on either API."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import os
+import traceback
+from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from fencepost.cli.campus import make_settings, missing
+from fencepost.cli.output import printable
+from fencepost.cli.params import load_object
+from fencepost.errors import FencepostError
+
+if TYPE_CHECKING:
+    from fencepost.likes import AsyncLikes, Likes
+
+    AnyLikes = AsyncLikes | Likes
+
+
+async def call(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Await a method of ``AsyncLikes``, or run a method of ``Likes`` in a thread."""
+    if inspect.iscoroutinefunction(method):
+        return await method(*args, **kwargs)
+    return await asyncio.to_thread(method, *args, **kwargs)
+
+
+@contextlib.asynccontextmanager
+async def flusher(cache: AnyLikes, drain: float) -> AsyncIterator[None]:
+    """Run the flusher of either API during the block."""
+    async with contextlib.AsyncExitStack() as stack:
+        await _enter(stack, cache.flusher(drain=drain))
+        yield
+
+
+def run_command(action: Callable[[AnyLikes], Awaitable[int]], options: dict[str, Any]) -> None:
+    """Run ``action`` on the like cache that ``options`` select, and exit with its result."""
+
+    async def main() -> int:
+        code, failure, executor = 1, None, _TrackingExecutor()
+        asyncio.get_running_loop().set_default_executor(executor)
+        try:
+            async with contextlib.AsyncExitStack() as stack:
+                code = await action(await _open(stack, options.pop("app"), options))
+        except click.ClickException as error:
+            failure = error
+        except FencepostError as error:
+            failure = click.ClickException(printable(error))
+        except _database_errors() as error:
+            first_line = str(error).partition("\n")[0]
+            failure = click.ClickException(f"database error: {printable(first_line)}")
+        except Exception:
+            traceback.print_exc()
+        finally:
+            if wait(list(executor.running), 1.0).not_done:
+                # A normal exit would wait for the thread that is stuck in the database.
+                if failure is not None:
+                    failure.show()
+                os._exit(code)
+        if failure is not None:
+            raise failure
+        return code
+
+    if code := asyncio.run(main()):
+        raise SystemExit(code)
+
+
+class _TrackingExecutor(ThreadPoolExecutor):
+    """A thread pool that exposes its unfinished calls."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.running: set[Future[Any]] = set()
+
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future = super().submit(fn, *args, **kwargs)
+        self.running.add(future)
+        future.add_done_callback(self.running.discard)
+        return future
+
+
+def _database_errors() -> tuple[type[Exception], ...]:
+    try:
+        from sqlalchemy.exc import SQLAlchemyError
+    except ImportError:  # A custom store does not need SQLAlchemy.
+        return ()
+    return (SQLAlchemyError,)
+
+
+async def _open(
+    stack: contextlib.AsyncExitStack, app: str | None, options: dict[str, Any]
+) -> AnyLikes:
+    from fencepost.likes import AsyncLikes, Likes
+
+    if app is None:
+        settings = make_settings(**options)
+        try:
+            from fencepost.campus.flush import likes_of
+        except ImportError as error:
+            raise missing(error) from error
+        return await stack.enter_async_context(likes_of(settings))
+    target = load_object(app)
+    if callable(target) and not hasattr(target, "__enter__") and not hasattr(target, "__aenter__"):
+        target = target()
+    if inspect.isawaitable(target):
+        target = await target
+    target = await _enter(stack, target)
+    if not isinstance(target, AsyncLikes | Likes):
+        raise click.ClickException(
+            f"--app {app} is {type(target).__name__}, not AsyncLikes or Likes"
+        )
+    return target
+
+
+async def _enter(stack: contextlib.AsyncExitStack, target: Any) -> Any:
+    """Enter a sync or async context manager. Return any other object unchanged."""
+    if hasattr(target, "__aenter__"):
+        return await stack.enter_async_context(target)
+    return stack.enter_context(target) if hasattr(target, "__enter__") else target
