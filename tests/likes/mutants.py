@@ -96,7 +96,7 @@ class Mutant:
 
 
 REFUSAL = "if refusal then return refusal end"
-ELSEWHERE = "if elsewhere(server) then"
+ELSEWHERE = "if server_changed(server) then"
 OTHER_EPOCH = "if current ~= epoch then return {'CLOSED', current or ''} end"
 DIRTY = "if not clean then return {'DIRTY'} end\n  if field"
 ALL_OF_IT = "redis.call('DEL', header, journal, tokens)"
@@ -117,7 +117,7 @@ MUTANTS = [
         "set",
         (
             (
-                "if known[1] and known[1] ~= epoch then return {'COLD'} end",
+                "if cached[1] and cached[1] ~= epoch then return {'COLD'} end",
                 "",
             ),
         ),
@@ -126,7 +126,7 @@ MUTANTS = [
         "set takes unknown for no",
         "two_users sparse",
         "set",
-        (("known[4] or (known[3] and '0')", "known[4] or (known[2] and '0')"),),
+        (("cached[4] or (cached[3] and '0')", "cached[4] or (cached[2] and '0')"),),
     ),
     Mutant(
         "set decides what it does not know",
@@ -165,7 +165,7 @@ MUTANTS = [
         "set",
         (
             (
-                "if not waits then redis.call('HLEN', journal) redis.call('ZSCORE', since, item) end",
+                "if not scheduled then redis.call('HLEN', journal) redis.call('ZSCORE', since, item) end",
                 "",
             ),
         ),
@@ -174,7 +174,7 @@ MUTANTS = [
         "set leaves a lost due time lost",
         "due_time_lost",
         "set",
-        (("if pending and not waits then", "if false then"),),
+        (("if pending and not scheduled then", "if false then"),),
     ),
     # set, for several
     Mutant(
@@ -183,7 +183,7 @@ MUTANTS = [
         "set_many",
         (
             (
-                "if not waits then redis.call('HLEN', journal) redis.call('ZSCORE', since, item) end",
+                "if not scheduled then redis.call('HLEN', journal) redis.call('ZSCORE', since, item) end",
                 "",
             ),
         ),
@@ -192,7 +192,7 @@ MUTANTS = [
         "several leave a lost due time lost",
         "due_time_lost_for_several",
         "set_many",
-        (("    owed = owed or answers[n][3] ~= ''\n", ""),),
+        (("    pending = pending or answers[n][3] ~= ''\n", ""),),
     ),
     Mutant(
         "several in a closed shard",
@@ -206,7 +206,7 @@ MUTANTS = [
         "set_many",
         (
             (
-                "if known[1] and known[1] ~= epoch then return {{'COLD'}} end",
+                "if cached[1] and cached[1] ~= epoch then return {{'COLD'}} end",
                 "",
             ),
         ),
@@ -221,7 +221,7 @@ MUTANTS = [
         "several forget what one of them just did",
         "together",
         "set_many",
-        (("states[user] or known", "known"),),
+        (("states[user] or cached", "known"),),
     ),
     Mutant(
         "several count the same click twice",
@@ -257,7 +257,7 @@ MUTANTS = [
         "several who change nothing keep a header for ever",
         "together_and_alone",
         "set_many",
-        (("if owed and not waits then owe", "if not waits then owe"),),
+        (("if pending and not scheduled then mark_dirty", "if not scheduled then mark_dirty"),),
     ),
     # load
     Mutant("begin in a closed shard", "opening_lost", "begin", ((REFUSAL, ""),)),
@@ -266,7 +266,7 @@ MUTANTS = [
         "begin a load of an item that is gone",
         "entombed",
         "begin",
-        (("if known[3] then return {'GONE'} end", ""),),
+        (("if cached[3] then return {'GONE'} end", ""),),
     ),
     Mutant(
         "begin leaves a journal to whoever found it",
@@ -285,13 +285,18 @@ MUTANTS = [
         "fill a tombstone over a header",
         "made_late",
         "fill",
-        (("if known and field == '#' then return {'REFUSED'} end", ""),),
+        (("if cached and field == '#' then return {'REFUSED'} end", ""),),
     ),
     Mutant(
         "begin keeps a header of an older epoch",
         "opening_lost",
         "begin",
-        (("if known[1] and known[1] ~= epoch then redis.call('DEL', header) known = {} end", ""),),
+        (
+            (
+                "if cached[1] and cached[1] ~= epoch then redis.call('DEL', header) cached = {} end",
+                "",
+            ),
+        ),
     ),
     Mutant(
         "begin gives a pair token where the header is lost",
@@ -373,7 +378,7 @@ MUTANTS = [
         "ack removes what is newer",
         "back_and_forth",
         "ack",
-        (("if stands[n] == ARGV[i + 2 * n - 1] then", "if true then"),),
+        (("if stored[n] == ARGV[i + 2 * n - 1] then", "if true then"),),
     ),
     Mutant(
         "ack cleans what is left", "back_and_forth", "ack", (("if left > 0 then", "if false then"),)
@@ -407,13 +412,13 @@ MUTANTS = [
         "ack takes a tombstone for an old header",
         "entombed",
         "ack",
-        (("if known[2] then return {'ACKED', 0, 0} end", ""),),
+        (("if cached[2] then return {'ACKED', 0, 0} end", ""),),
     ),
     Mutant(
         "ack keeps a header that is too old",
         "grown_old",
         "ack",
-        (("known[1] and now() - known[1] < tonumber(max_age_ms)", "true"),),
+        (("cached[1] and now() - cached[1] < tonumber(max_age_ms)", "true"),),
     ),
     # open
     Mutant(
@@ -432,7 +437,7 @@ MUTANTS = [
         "look through a link of an earlier life",
         "fails_over_unseen",
         "look",
-        (("if elsewhere(greeted) then", "if false then"),),
+        (("if server_changed(server) then", "if false then"),),
     ),
     # the life of an item
     Mutant(
@@ -496,7 +501,7 @@ NO_GUARD = {
     ): "a reply's form",
     (
         "look",
-        "return {record[1] or '', whole and record[2] or '', greeted, policy}",
+        "return {record[1] or '', whole and record[2] or '', server, policy}",
     ): "a reply's form",
     ("open", "local current = redis.call('HGET', opening, 'e') or ''"): "a value's form",
     ("set", "return {'SAME', tonumber(count), pending or ''}"): "a reply's form",
@@ -506,25 +511,25 @@ NO_GUARD = {
     ): "what a like is",
     (
         "set",
-        "if not waits then -- it was clean: from here on until its ack",
+        "if not scheduled then",
     ): "saves writes of a dirty item; each that it holds is cut above",
-    ("begin", "if not known[2] then"): "header or pair: both sides are cut above",
+    ("begin", "if not cached[2] then"): "header or pair: both sides are cut above",
     (
         "set_many",
-        "if not known[2] then return {{'COLD'}} end",
+        "if not cached[2] then return {{'COLD'}} end",
     ): "saves the rest of the way: nothing is known of anybody then",
     (
         "set_many",
         "answers[n] = {'SAME', count, versions[user] or redis.call('HGET', journal, user) or ''}",
     ): "a reply's form",
     ("set_many", "count = count + (want == '1' and 1 or -1)"): "what a like is",
-    ("set_many", "if #journal_words > 0 then"): "HSET wants a field at least",
+    ("set_many", "if #journal_args > 0 then"): "HSET wants a field at least",
     ("fill", "if count == '' then"): "tombstone or header: both sides are cut above",
-    ("fill", "if not known then"): "header or pair: both sides are cut above",
+    ("fill", "if not cached then"): "header or pair: both sides are cut above",
     ("inspect", "local listed = redis.call('ZSCORE', due, item) and 1 or 0"): "a reply's form",
     (
         "inspect",
-        "if listed == 0 and #owed > 0 then redis.call('ZADD', due, now(), item) end -- else it is never flushed",
+        "if listed == 0 and #pending > 0 then redis.call('ZADD', due, now(), item) end",
     ): "mends what only a list that was lost leaves behind: test_audit takes it away",
     (
         "due",

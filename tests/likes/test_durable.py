@@ -21,7 +21,7 @@ import pytest
 from sqlalchemy import event, text
 
 from fencepost import AsyncClient, Client
-from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit, NotStarted, _Last
+from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit, NotStarted, _Linger
 from fencepost._core.keys import field_of
 from fencepost._core.port import Port, run_sync
 from fencepost.errors import (
@@ -586,7 +586,7 @@ def test_a_thread_that_gives_up_leaves_the_others() -> None:
     assert group.join(4, 1.0) == 4
 
 
-async def rounds_of(patience: float) -> list[int]:
+async def rounds_of(linger: float) -> list[int]:
     """The sizes of groups of callers who ask again, some a little later than others."""
     sizes: list[int] = []
 
@@ -595,7 +595,7 @@ async def rounds_of(patience: float) -> list[int]:
         await asyncio.sleep(0)
         return list(batch)
 
-    group: AsyncGroupCommit[int, int] = AsyncGroupCommit(work, 100, patience)
+    group: AsyncGroupCommit[int, int] = AsyncGroupCommit(work, 100, linger)
 
     async def caller(number: int) -> None:
         for _ in range(20):
@@ -611,17 +611,17 @@ async def test_callers_who_come_back_are_waited_for() -> None:
     assert await rounds_of(1e6) == [6] * 20
 
 
-async def test_without_patience_they_fall_apart() -> None:
+async def test_without_linger_they_fall_apart() -> None:
     """The control."""
     assert len(await rounds_of(0.0)) > 30
 
 
 async def test_who_does_not_come_back_is_not_waited_for_longer_than_a_part_of_a_round() -> None:
-    last = _Last()
-    last.note(expected=10, start=monotonic() - 8.0, patience=0.25)
+    last = _Linger()
+    last.record(expected=10, start=monotonic() - 8.0, linger=0.25)
     assert last.wait(there=10) <= 0
     assert 1.0 < last.wait(there=9) <= 2.1
-    last.note(expected=10, start=monotonic() - 8.0, patience=0.0)
+    last.record(expected=10, start=monotonic() - 8.0, linger=0.0)
     assert last.wait(there=9) <= 0
 
 
@@ -635,7 +635,7 @@ def test_threads_who_come_back_are_waited_for() -> None:
         assert hold.wait(30)
         return list(batch)
 
-    group: GroupCommit[int, int] = GroupCommit(work, 100, patience=1e9)
+    group: GroupCommit[int, int] = GroupCommit(work, 100, linger=1e9)
 
     def caller(number: int, rounds: int) -> None:
         for _ in range(rounds):
@@ -659,7 +659,7 @@ async def test_who_is_answered_ahead_does_not_wait_for_the_end_of_the_batch() ->
     hold = asyncio.Event()
 
     async def work(batch: Sequence[int]) -> list[int]:
-        group.answer([-one if one < 10 else None for one in batch])
+        group.deliver_early([-one if one < 10 else None for one in batch])
         await hold.wait()
         return list(batch)
 

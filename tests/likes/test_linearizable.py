@@ -106,7 +106,9 @@ async def test_concurrent_likes_have_an_order(
 async def test_likes_that_take_unknown_for_no_have_none(
     server_url: str, namespace: str, tmp_path: Path
 ) -> None:
-    guess = altered(SCRIPTS.set, "known[4] or (known[3] and '0')", "known[4] or (known[2] and '0')")
+    guess = altered(
+        SCRIPTS.set, "cached[4] or (cached[3] and '0')", "cached[4] or (cached[2] and '0')"
+    )
     engine = open_database(tmp_path / "db")
     item = add_item(engine, 1, "u1", "u2")
     history = History()

@@ -289,7 +289,7 @@ def test_likes_are_sets_in_long(
 @pytest.mark.parametrize(
     ("verb", "guard", "instead"),
     [
-        ("ack", "stands[n] == ARGV[i + 2 * n - 1]", "true"),
+        ("ack", "stored[n] == ARGV[i + 2 * n - 1]", "true"),
         ("begin", "redis.call('HLEN', journal) > 0", "false"),
         ("set", "redis.call('PERSIST', header)", ""),
         ("fill", "HSETNX", "HSET"),

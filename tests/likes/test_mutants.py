@@ -258,7 +258,7 @@ class Mutant:
 
 SPARSE = (("full_max", 0),)
 ONE_BY_ONE = (("batch_changes", 1),)
-EPOCH_OF_HEADER = "if known[1] and known[1] ~= epoch then"
+EPOCH_OF_HEADER = "if cached[1] and cached[1] ~= epoch then"
 
 MUTANTS = [
     Mutant(
@@ -305,7 +305,7 @@ MUTANTS = [
     Mutant(
         "ack removes the exact entry",
         schedules.r42,
-        (("ack", "stands[n] == ARGV[i + 2 * n - 1]", "true"),),
+        (("ack", "stored[n] == ARGV[i + 2 * n - 1]", "true"),),
     ),
     Mutant("SQL refuses an older epoch", schedules.r32, store=schedules.AnyEpoch),
     Mutant(
@@ -347,7 +347,7 @@ MUTANTS = [
     Mutant(
         "a click that changes nothing still sees to the flush",
         due_list_lost,
-        (("set", "if pending and not waits then", "if false then"),),
+        (("set", "if pending and not scheduled then", "if false then"),),
     ),
     Mutant(
         "a load that finds a journal sees to its flush",

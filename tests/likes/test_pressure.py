@@ -386,7 +386,7 @@ async def test_one_refused_row_fails_its_caller_only(
         )
         refused = told.pop()
         assert isinstance(refused, Refused), refused
-        assert "set aside" in str(refused)
+        assert "dead-lettered" in str(refused)
         assert all(one.changed for one in told if not isinstance(one, BaseException))
         assert len(likes_of(strict)) == 10
         assert (await likes.status(1, "nobody")).liked is False

@@ -35,7 +35,7 @@ class _LoopState(Generic[A, R]):
         self.queue: list[tuple[A, asyncio.Future[R]]] = []
         self.taken = 0  # Requests with a lower position have left the queue.
         self.task: asyncio.Task[None] | None = None
-        self.last = _Last()
+        self.last = _Linger()
         self.complete: asyncio.Future[None] | None = None  # This is set while a batch lingers.
         self.batch: list[tuple[A, asyncio.Future[R]]] = []  # This batch is in flight.
         self.callers = 0  # The size of batch plus queue at the time of the first early result.
@@ -44,7 +44,7 @@ class _LoopState(Generic[A, R]):
         self.timer: asyncio.TimerHandle | None = None
 
 
-class _Last:
+class _Linger:
     """How many callers the next batch expects, and how long it may wait for them."""
 
     __slots__ = ("expected", "until")
@@ -52,9 +52,9 @@ class _Last:
     def __init__(self) -> None:
         self.expected, self.until = 0, 0.0
 
-    def note(self, expected: int, start: float, patience: float) -> None:
+    def record(self, expected: int, start: float, linger: float) -> None:
         now = monotonic()
-        self.expected, self.until = expected, now + patience * (now - start)
+        self.expected, self.until = expected, now + linger * (now - start)
 
     def wait(self, arrived: int) -> float:
         """Return the seconds left to linger, given the number of callers that have arrived."""
@@ -66,19 +66,19 @@ class AsyncGroupCommit(Generic[A, R]):
 
     Args:
         work: Runs a batch and returns its results in order. Its exception reaches every caller.
-        most: The maximum batch size.
-        patience: The longest linger, as a fraction of the previous batch's duration.
+        max_batch: The maximum batch size.
+        linger: The longest linger, as a fraction of the previous batch's duration.
     """
 
     def __init__(
         self,
         work: Callable[[Sequence[A]], Awaitable[Sequence[R]]],
-        most: int,
-        patience: float = 0.0,
+        max_batch: int,
+        linger: float = 0.0,
     ) -> None:
         self._work = work
-        self._max_batch = most
-        self._linger = patience
+        self._max_batch = max_batch
+        self._linger = linger
         self._loops: dict[asyncio.AbstractEventLoop, _LoopState[A, R]] = {}
 
     async def join(self, request: A, within: float) -> R:
@@ -131,7 +131,7 @@ class AsyncGroupCommit(Generic[A, R]):
                 if not await deliver(batch, self._work([request for request, _ in batch])):
                     continue
                 callers = state.callers or len(batch) + len(state.queue)
-                state.last.note(min(callers, self._max_batch), start, self._linger)
+                state.last.record(min(callers, self._max_batch), start, self._linger)
         finally:
             state.task, state.batch = None, []
             for _, future in state.queue:
@@ -139,7 +139,7 @@ class AsyncGroupCommit(Generic[A, R]):
             state.taken += len(state.queue)
             state.queue.clear()
 
-    def answer(self, results: Sequence[R | None]) -> None:
+    def deliver_early(self, results: Sequence[R | None]) -> None:
         """Deliver results before the current batch ends. A None leaves its caller waiting."""
         state = self._loops[asyncio.get_running_loop()]
         state.callers = state.callers or len(state.batch) + len(state.queue)
@@ -241,19 +241,19 @@ class GroupCommit(PerProcess, Generic[A, R]):
     def __init__(
         self,
         work: Callable[[Sequence[A]], Sequence[R]],
-        most: int,
-        patience: float = 0.0,
+        max_batch: int,
+        linger: float = 0.0,
     ) -> None:
         self._work = work
-        self._max_batch = most
-        self._linger = patience
+        self._max_batch = max_batch
+        self._linger = linger
         super().__init__()
 
     def _init_process_state(self) -> None:
         self._lock = threading.Lock()
         self._queue: list[_Ticket[A, R]] = []
         self._busy = False
-        self._last = _Last()
+        self._last = _Linger()
         self._complete: threading.Event | None = None  # This is set while a batch lingers.
 
     def join(self, request: A, within: float) -> R:
@@ -317,7 +317,7 @@ class GroupCommit(PerProcess, Generic[A, R]):
         finally:
             with self._lock:
                 expected = min(len(batch) + len(self._queue), self._max_batch)
-                self._last.note(expected, start, self._linger)
+                self._last.record(expected, start, self._linger)
                 for ticket in batch:
                     ticket.lead = False
                     ticket.woken.set()

@@ -45,14 +45,14 @@ class TickBatcher(ABC, Generic[P, A, R]):
         self.calls = self.callers = 0  # These count only calls that served several callers.
 
     @abstractmethod
-    def alone(self, key: P, request: A) -> Awaitable[R]:
+    def send_one(self, key: P, request: A) -> Awaitable[R]:
         """Send one request."""
 
     @abstractmethod
-    def together(self, key: P, batch: Sequence[A]) -> Awaitable[Sequence[R]]:
+    def send_batch(self, key: P, batch: Sequence[A]) -> Awaitable[Sequence[R]]:
         """Send several requests in one call and return their results in order."""
 
-    def ask(self, key: P, request: A) -> Awaitable[R]:
+    def submit(self, key: P, request: A) -> Awaitable[R]:
         """Send a request, in a batch if possible, and return its result."""
         loop = asyncio.get_running_loop()
         state_id = (loop, key)
@@ -70,7 +70,7 @@ class TickBatcher(ABC, Generic[P, A, R]):
         self, state_id: tuple[asyncio.AbstractEventLoop, P], state: _KeyState[A, R], request: A
     ) -> R:
         try:
-            return await self.alone(state_id[1], request)
+            return await self.send_one(state_id[1], request)
         finally:
             self._ended(state_id, state)
 
@@ -97,7 +97,7 @@ class TickBatcher(ABC, Generic[P, A, R]):
 
     async def _run(self, key: P, requests: list[A]) -> Sequence[R]:
         if len(requests) == 1:
-            return [await self.alone(key, requests[0])]
+            return [await self.send_one(key, requests[0])]
         self.calls += 1
         self.callers += len(requests)
-        return await self.together(key, requests)
+        return await self.send_batch(key, requests)

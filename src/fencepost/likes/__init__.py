@@ -1,4 +1,4 @@
-"""A like button at scale: set, count and journal change in one script, a flusher persists to SQL."""
+"""Likes and like counts that are updated atomically in Redis and saved to SQL in batches."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    if name in ("AsyncSqlLikes", "SqlLikes"):  # needs SQLAlchemy, which likes alone do not
+    if name in ("AsyncSqlLikes", "SqlLikes"):  # Imported lazily, because SQLAlchemy is optional.
         from fencepost.likes.sql import store as sql
 
         return getattr(sql, name)

@@ -367,7 +367,7 @@ class AsyncLikes(LikesBase):
         return self._commit_groups[number].join(request, self.options.commit_wait)
 
     def _on_commit(self, number: int, results: Sequence[ChangeResult | None]) -> None:
-        self._commit_groups[number].answer(results)
+        self._commit_groups[number].deliver_early(results)
 
     def _on_new_epoch(self, number: int) -> None:
         task = self._io.spawn(self._report_losses(self._io, number))

@@ -1,48 +1,37 @@
-"""Likes of one item that come together go together: one script call for all that a tick of the loop brings.
+"""Merges concurrent likes of one item into one script call per event-loop iteration.
 
-Each gets the answer that it would have got alone, in the order in which they came: see
-``TickBatcher`` for who waits for
-whom, and ``set_many.lua`` for the order.
+The script applies them in order, so each caller gets the reply that it would have got alone.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
-from typing import NamedTuple
 
 from fencepost._core.port import Port
 from fencepost._core.tick_batch import TickBatcher
 from fencepost.journal.protocol import ShardEpoch
-from fencepost.likes.protocol.state import Shard, send_change, send_changes
+from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.protocol.state import send_change, send_changes
 from fencepost.likes.scripts import SetReply
 
-
-class _Like(NamedTuple):
-    """What one caller wants, as ``protocol.send_change`` takes it."""
-
-    io: Port
-    shard: Shard
-    known: ShardEpoch
-    item: str
-    who: str
-    want: str
+_Key = tuple[str, str, str]
+_Arguments = tuple[Port, Shard, ShardEpoch, str, str, str]
 
 
-class LikeBatcher(TickBatcher[tuple[str, str, str], _Like, SetReply]):
-    """What the callers of one like cache want, by item, and by the shard's epoch and server as they know them."""
+class LikeBatcher(TickBatcher[_Key, _Arguments, SetReply]):
+    """Batches the changes that have the same item, epoch and server."""
 
     def put(
-        self, io: Port, shard: Shard, known: ShardEpoch, item: str, who: str, want: str
+        self, io: Port, shard: Shard, known: ShardEpoch, item: str, user_field: str, want: str
     ) -> Awaitable[SetReply]:
-        """See ``protocol.SendChange``."""
-        place = (item, known.epoch, known.server)
-        return self.ask(place, _Like(io, shard, known, item, who, want))
+        """Send a change as ``send_change`` does, but in a batch if possible."""
+        key = (item, known.epoch, known.server)
+        return self.submit(key, (io, shard, known, item, user_field, want))
 
-    def alone(self, of: tuple[str, str, str], one: _Like) -> Awaitable[SetReply]:
-        return send_change(*one)
+    def send_one(self, key: _Key, request: _Arguments) -> Awaitable[SetReply]:
+        return send_change(*request)
 
-    def together(
-        self, of: tuple[str, str, str], batch: Sequence[_Like]
-    ) -> Awaitable[Sequence[SetReply]]:
-        io, shard, known, item, *_ = batch[0]
-        return send_changes(io, shard, known, item, [(one.who, one.want) for one in batch])
+    def send_batch(self, key: _Key, batch: Sequence[_Arguments]) -> Awaitable[Sequence[SetReply]]:
+        io, shard, known, item, _, _ = batch[0]
+        changes = [(user_field, want) for *_, user_field, want in batch]
+        return send_changes(io, shard, known, item, changes)

@@ -1,4 +1,4 @@
-"""The scripts of the like cache: what each answers, as values."""
+"""The scripts of the like cache, and their replies as typed values."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fencepost.journal import scripts as journal
 from fencepost.journal.scripts import Claimed, Closed, Due, EpochConflict, EpochRecord, Opened
 
 HEADER_FIELD: Final = "#"
-"""The token field of a load of the whole header; every other field is a user."""
+"""The token field for a load of the whole header, and the prefix of the metadata fields."""
 
 # The metadata fields of a header. The scripts also keep "#born", the time of the load.
 EPOCH: Final = "#e"
@@ -21,17 +21,17 @@ GONE: Final = "#gone"  # Present if the header is a tombstone.
 
 @dataclass(frozen=True, slots=True)
 class Gone:
-    """There is no such item."""
+    """The item does not exist."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cold:
-    """The count or the user's state is not known here."""
+    """The count or the user's state is not cached."""
 
 
-@dataclass(slots=True, unsafe_hash=True)  # one a like: frozen takes three times as long to make
+@dataclass(slots=True, unsafe_hash=True)  # Created per like. A frozen class is three times slower.
 class Same:
-    """Nothing to change; ``version`` is '' when nothing of the user waits in the journal."""
+    """Nothing changed. ``version`` is the user's journal entry, or empty if there is none."""
 
     count: int
     version: str
@@ -39,7 +39,7 @@ class Same:
 
 @dataclass(slots=True, unsafe_hash=True)
 class Done:
-    """Changed, and in the journal as ``version``."""
+    """The change was applied. ``version`` is its journal entry."""
 
     count: int
     version: str
@@ -47,12 +47,12 @@ class Done:
 
 @dataclass(frozen=True, slots=True)
 class Dirty:
-    """The header is lost and the journal is not empty: flush first."""
+    """The item is not cached but has pending changes, so it must be flushed before a load."""
 
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """A load may fill ``field`` while ``token`` stands."""
+    """A load may fill ``field`` until ``token`` is revoked."""
 
     token: str
     field: str
@@ -60,19 +60,19 @@ class Token:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """The token was withdrawn: a flush or an invalidation came between."""
+    """The fill was rejected, because a flush or an invalidation revoked its token."""
 
 
 @dataclass(frozen=True, slots=True)
 class Filled:
-    """Written, where nothing was known; the header has so many ``fields`` now."""
+    """The missing states were cached. ``fields`` is the new size of the header."""
 
     fields: int
 
 
 @dataclass(frozen=True, slots=True)
 class Acked:
-    """Removed; ``left`` entries came meanwhile, and the header has so many ``fields`` now."""
+    """Committed entries were removed. ``left`` remain, and ``fields`` is the header's size."""
 
     left: int
     fields: int
@@ -80,7 +80,7 @@ class Acked:
 
 @dataclass(frozen=True, slots=True)
 class Inspection:
-    """One item's header and journal at one fence; ``listed`` if it was due for a flush."""
+    """An item's header and journal at a fencing token. ``listed`` means a flush is scheduled."""
 
     fence: int
     listed: bool
@@ -90,19 +90,19 @@ class Inspection:
 
 @dataclass(frozen=True, slots=True)
 class Invalidated:
-    """The header is dropped; the journal is kept."""
+    """The header was dropped and the journal was kept."""
 
 
 @dataclass(frozen=True, slots=True)
 class Evicted:
-    """So many clean states were dropped."""
+    """``count`` user states were dropped from the header."""
 
     count: int
 
 
 SetReply: TypeAlias = Closed | Cold | Same | Done
 
-_ANSWERS: Final[dict[str, Any]] = {
+_REPLY_TYPES: Final[dict[str, Any]] = {
     **journal.ANSWERS,
     "GONE": Gone,
     "COLD": Cold,
@@ -119,40 +119,43 @@ _ANSWERS: Final[dict[str, Any]] = {
 
 
 def read_version(version: str) -> tuple[bool, tuple[int, int]]:
-    """A journal entry ``state:epoch.seq``: liked or not, and its place in the order of changes."""
+    """Parse a journal entry, ``state:epoch.seq``, into ``(liked, (epoch, seq))``."""
     epoch, seq = version[2:].split(".")
     return version[0] == "1", (int(epoch), int(seq))
 
 
-_answer: Final = journal.reader(_ANSWERS)
+_parse_reply: Final = journal.reader(_REPLY_TYPES)
 
 
-def _set(reply: bytes | list[Any]) -> Any:
-    if isinstance(reply, bytes):  # nearly always
+def _parse_set(reply: bytes | list[Any]) -> Any:
+    if isinstance(reply, bytes):  # DONE is the common reply, and a string is cheaper than a table.
         _, count, version = reply.decode().split(" ")
         return Done(int(count), version)
-    return _answer(reply)
+    return _parse_reply(reply)
 
 
-def _set_many(reply: list[Any]) -> list[Any]:
-    return [Done(one[1], one[2].decode()) if one[0] == b"DONE" else _answer(one) for one in reply]
+def _parse_set_many(reply: list[Any]) -> list[Any]:
+    return [
+        Done(entry[1], entry[2].decode()) if entry[0] == b"DONE" else _parse_reply(entry)
+        for entry in reply
+    ]
 
 
-def _inspected(reply: list[Any]) -> Any:
+def _parse_inspection(reply: list[Any]) -> Any:
     if reply[0] != b"INSPECTED":
-        return _answer(reply)
-    halves = [[word.decode() for word in flat] for flat in reply[3:5]]
+        return _parse_reply(reply)
+    hashes = [[value.decode() for value in flat] for flat in reply[3:5]]
     return Inspection(
-        reply[1], bool(reply[2]), *(tuple(zip(h[::2], h[1::2], strict=True)) for h in halves)
+        reply[1], bool(reply[2]), *(tuple(zip(h[::2], h[1::2], strict=True)) for h in hashes)
     )
 
 
-_claim: Final = journal.claim_reader(bytes.decode)
+_parse_claim: Final = journal.claim_reader(bytes.decode)
 
 
 @dataclass(frozen=True, slots=True)
 class Scripts:
-    """All scripts of a like cache; tests put others in their place to see a guard matter."""
+    """All scripts of a like cache. Negative controls replace them with mutants."""
 
     look: Script[EpochRecord]
     open: Script[Opened | EpochConflict]
@@ -169,22 +172,22 @@ class Scripts:
     inspect: Script[Closed | Inspection]
 
 
-def _load(verb: str, parse: Any = _answer) -> Script[Any]:
-    return load_script(__package__, verb, parse, journal.PACKAGE)
+def _load(name: str, parse: Any = _parse_reply) -> Script[Any]:
+    return load_script(__package__, name, parse, journal.PACKAGE)
 
 
 SCRIPTS: Final = Scripts(
     look=journal.LOOK,
     open=journal.OPEN,
-    set=_load("set", _set),
-    set_many=_load("set_many", _set_many),
+    set=_load("set", _parse_set),
+    set_many=_load("set_many", _parse_set_many),
     begin=_load("begin"),
     fill=_load("fill"),
     due=journal.DUE,
-    claim=load_script(journal.PACKAGE, "claim", _claim),
+    claim=load_script(journal.PACKAGE, "claim", _parse_claim),
     ack=_load("ack"),
     invalidate=_load("invalidate"),
     forget=_load("forget"),
     evict=_load("evict"),
-    inspect=_load("inspect", _inspected),
+    inspect=_load("inspect", _parse_inspection),
 )

@@ -1,8 +1,4 @@
-"""What a like cache counts in this process: flushes and what they took, loads, refusals, differences.
-
-It listens where its client does, and passes every event on. Nothing here is on the way of a like that
-is answered from the cache.
-"""
+"""Counts a like cache's flush and load events. Likes of cached items emit none."""
 
 from __future__ import annotations
 
@@ -13,15 +9,15 @@ from typing import Any, Final
 from fencepost.observe import ColdLoad, DirtyDrain, Event, Flushed, FlushRefused, Hook
 
 FLUSH_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
-"""Upper bounds in seconds; what took longer is in none of them."""
+"""The upper bounds of the flush duration histogram, in seconds."""
 
 
 @dataclass(slots=True)
 class LikeCounters:
-    """Counters since the process began.
+    """Totals since the process started.
 
     Args:
-        client: The client's hook, to which all events go on.
+        client: The client's hook, to which every event is forwarded.
     """
 
     client: Hook
@@ -34,17 +30,17 @@ class LikeCounters:
     _buckets: Counter[float] = field(default_factory=Counter)
 
     def hook(self) -> Hook:
-        """The hook of the shards."""
-        return Hook(self._note)
+        """Return the hook that the shards report to."""
+        return Hook(self._record)
 
-    def _note(self, event: Event) -> None:
+    def _record(self, event: Event) -> None:
         match event:
             case Flushed():
                 self.flushes += 1
                 self.flush_seconds += event.seconds
-                fits = next((most for most in FLUSH_BUCKETS if event.seconds <= most), None)
-                if fits is not None:
-                    self._buckets[fits] += 1
+                bucket = next((bound for bound in FLUSH_BUCKETS if event.seconds <= bound), None)
+                if bucket is not None:
+                    self._buckets[bucket] += 1
             case FlushRefused():
                 self.flush_refused += 1
             case ColdLoad():
@@ -55,11 +51,11 @@ class LikeCounters:
             self.client.listener(event)
 
     def as_dict(self) -> dict[str, Any]:
-        """For ``stats()``; ``flush_buckets`` holds how many flushes took at most so many seconds."""
-        below, buckets = 0, {}
-        for most in FLUSH_BUCKETS:
-            below += self._buckets[most]
-            buckets[most] = below
+        """Return the counters for ``stats()``. ``flush_buckets`` is a cumulative histogram."""
+        total, buckets = 0, {}
+        for bound in FLUSH_BUCKETS:
+            total += self._buckets[bound]
+            buckets[bound] = total
         return {
             "flushes": self.flushes,
             "flush_seconds": self.flush_seconds,

@@ -1,7 +1,7 @@
 
--- Is the server somebody else than the one that this connection greeted? Another process or another
--- replication history is somebody else. Where an ACL forbids INFO only the greeting counts.
-local function elsewhere(server)
+-- Return whether the server's process or replication history has changed since the connection's
+-- handshake, as after a failover behind a proxy. Fields that INFO does not provide are ignored.
+local function server_changed(server)
   if server == '?' then return false end
   local function differs(expected, section, pattern)
     local info = redis.pcall('INFO', section)

@@ -1,22 +1,22 @@
--- claim: draw the next fence and read some items' journals, in one step; nothing is removed.
+-- claim: take the next fencing token, read the items' journals and postpone their due time.
 -- KEYS   opening {shard}:E, due {shard}:Q, journal {shard}:P:{item}…
--- ARGV   epoch, server, push_ms, limit, item…
+-- ARGV   epoch, server, claim_ms, limit, item…
 -- needs: opened, identity, now, allow_oom
 -- flags: allow-oom
--- resend: harmless, a second claim draws a greater fence
--- ->     CLOSED epoch
--- ->     CLAIMED fence now_ms {whole user version …}…   an item each; whole is 1 if that is all of its journal.
---        Items for which no room is left are neither whole nor have any
+-- resend: harmless, a second claim takes a greater token
+-- ->     CLOSED epoch   The shard is not open at this epoch.
+-- ->     CLAIMED fence now_ms {whole user version …}…   One list per item. whole is 1 if the list
+--          is its entire journal. Items beyond the limit get whole = 0 and no entries.
 local opening, due = KEYS[1], KEYS[2]
-local epoch, server, push_ms, limit = ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4])
+local epoch, server, claim_ms, limit = ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4])
 
 local refusal = closed(opening, epoch)
 if refusal then return refusal end
-if elsewhere(server) then return {'CLOSED', ''} end
+if server_changed(server) then return {'CLOSED', ''} end
 allow_oom(opening)
 
--- Up to limit entries of all items together. A journal that is longer gives some of them: what is
--- acked is removed, so the next claim gets others.
+-- Read up to `limit` entries in total. Acknowledged entries are removed, so successive claims work
+-- through a longer journal.
 local left = limit
 local function read(journal)
   if redis.call('HLEN', journal) <= left then return 1, redis.call('HGETALL', journal) end
@@ -29,8 +29,7 @@ local function read(journal)
   return 0, found
 end
 
--- The fence is drawn and the journal read in one script: fence order must be read order, or an
--- older reading could be committed under a newer fence.
+-- The token and the read must be atomic. Otherwise an older read could commit under a newer token.
 local at = now()
 local reply = {'CLAIMED', redis.call('HINCRBY', opening, 'f', 1), at}
 for i = 3, #KEYS do
@@ -39,8 +38,8 @@ for i = 3, #KEYS do
   local batch = {whole}
   for j = 1, taken do batch[j + 1] = entries[j] end
   left = left - taken / 2
-  -- Pushed, for the case that we die; what was not looked at stays due.
-  if whole == 1 or taken > 0 then redis.call('ZADD', due, 'XX', at + push_ms, ARGV[i + 2]) end
+  -- Another flusher takes over at the new due time if this one dies. Unread items stay due.
+  if whole == 1 or taken > 0 then redis.call('ZADD', due, 'XX', at + claim_ms, ARGV[i + 2]) end
   reply[#reply + 1] = batch
 end
 return reply

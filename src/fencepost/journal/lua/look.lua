@@ -1,18 +1,18 @@
--- look: read a shard's opening record, and who this server is.
+-- look: read a shard's epoch record and the server's eviction policy.
 -- KEYS   opening {shard}:E
 -- ARGV   server
 -- needs: identity
 -- resend: harmless, it changes nothing
--- ->     epoch id server policy   epoch and id are '' where there is none; policy is the eviction policy
--- ->     error STALELINK          the connection greeted an earlier life of this server: reconnect
+-- ->     epoch id server policy format committed_fence   See EpochRecord in scripts.py.
+-- ->     error STALELINK   The server has changed since the handshake. Reconnect.
 local opening = KEYS[1]
-local greeted = ARGV[1]
+local server = ARGV[1]
 
-if elsewhere(greeted) then
-  return redis.error_reply('STALELINK this connection greeted an earlier life of the server')
+if server_changed(server) then
+  return redis.error_reply('STALELINK the server has changed since this connection was opened')
 end
 local record = redis.call('HMGET', opening, 'e', 'id', 'f', 's', 'v', 'c')
 local whole = record[1] and record[2] and record[3] and record[4]
 local memory = redis.pcall('INFO', 'memory')
 local policy = type(memory) == 'string' and memory:match('maxmemory_policy:([%w-]+)') or ''
-return {record[1] or '', whole and record[2] or '', greeted, policy, record[5] or '1', tonumber(record[6]) or 0}
+return {record[1] or '', whole and record[2] or '', server, policy, record[5] or '1', tonumber(record[6]) or 0}

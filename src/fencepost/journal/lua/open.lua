@@ -1,10 +1,11 @@
--- open: write a shard's opening record, unless somebody wrote another since it was looked at.
+-- open: start a new epoch, unless the record has changed since it was read.
 -- KEYS   opening {shard}:E
 -- ARGV   seen, epoch, server
 -- flags: allow-oom
--- resend: harmless, a second one finds its own epoch and answers OTHER
--- ->     OPEN
--- ->     OTHER epoch   not what was seen: look again
+-- resend: harmless, a second call finds its own epoch and replies OTHER
+-- ->     OPEN   The record now holds e (epoch), f (last fencing token), s (last sequence number),
+--          id (server identity) and v (format). Flushes add c (last committed token).
+-- ->     OTHER epoch   The record has changed. Read it again.
 local opening = KEYS[1]
 local seen, epoch, server = ARGV[1], ARGV[2], ARGV[3]
 

@@ -1,6 +1,6 @@
--- An item that was clean is owed to SQL: from here on until its ack. It never expires meanwhile: what is not yet
--- in SQL must not be reloaded from there.
-local function owe(header, due, since, item, delay_ms)
+-- Schedule the flush of an item that was clean. Its header must not expire until the flush is
+-- acknowledged, because a reload would miss the pending changes.
+local function mark_dirty(header, due, since, item, delay_ms)
   local at = now()
   redis.call('ZADD', due, at + delay_ms, item)
   redis.call('ZADD', since, 'NX', at, item)

@@ -1,14 +1,14 @@
--- ack: remove from the journal exactly what was committed, and let a clean header expire again.
+-- ack: remove the committed versions from the journal, and let a clean header expire again.
 -- KEYS   opening {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
 --        since {shard}:D, tokens {shard}:G:{item}
 -- ARGV   epoch, item, gone, claimed_ms, delay_ms, ttl_ms, max_age_ms, gone_ms, fence,
 --        user_and_version…
 -- needs: opened, now
 -- flags: allow-oom
--- resend: harmless, a second one finds its entries gone
--- ->     CLOSED epoch
--- ->     GONE                the item does not exist: tombstone written
--- ->     ACKED left fields   entries that came meanwhile; how many fields the header has now
+-- resend: harmless, a second call finds the entries gone
+-- ->     CLOSED epoch   The shard is not open at this epoch.
+-- ->     GONE   The item does not exist, and a tombstone was written.
+-- ->     ACKED left fields   The remaining journal entries, and the size of the header.
 local opening, header, journal, due, since, tokens = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5], KEYS[6]
 local epoch, item, gone = ARGV[1], ARGV[2], ARGV[3]
 local claimed_ms, delay_ms = ARGV[4], ARGV[5]
@@ -17,27 +17,27 @@ local fence = ARGV[9]
 
 local refusal = closed(opening, epoch)
 if refusal then return refusal end
--- All that is written below is looked at first: a script that fails half-way is not rolled back.
-local known = redis.call('HMGET', header, '#born', '#gone')
+-- Check the types of all keys first. A script that fails midway is not rolled back.
+local cached = redis.call('HMGET', header, '#born', '#gone')
 redis.call('HLEN', journal) redis.call('ZSCORE', due, item) redis.call('ZSCORE', since, item)
--- A load that read SQL before this commit must not fill after it; loads of other users may.
+-- A load that read SQL before this commit must not fill after it. Loads of other users may.
 redis.call('HDEL', tokens, '#')
 -- If SQL is later found with a lower fencing token, it was restored from a backup.
 local committed = redis.call('HGET', opening, 'c') or 0
 if tonumber(fence) > tonumber(committed) then redis.call('HSET', opening, 'c', fence) end
-for i = 10, #ARGV, 1000 do -- 500 users at once: three commands for all of them; unpack has no room for thousands
+for i = 10, #ARGV, 1000 do -- 500 users at a time, because unpack() is limited.
   local users, done = {}, {}
   for j = i, math.min(i + 998, #ARGV), 2 do users[#users + 1] = ARGV[j] end
-  local stands = redis.call('HMGET', journal, unpack(users))
+  local stored = redis.call('HMGET', journal, unpack(users))
   for n, user in ipairs(users) do
-    if stands[n] == ARGV[i + 2 * n - 1] then done[#done + 1] = user end
+    if stored[n] == ARGV[i + 2 * n - 1] then done[#done + 1] = user end
   end
   if #done > 0 then redis.call('HDEL', journal, unpack(done)) end
   redis.call('HDEL', tokens, unpack(users))
 end
 local left = redis.call('HLEN', journal)
 if gone == '1' then redis.call('DEL', header, tokens) end
--- What came meanwhile is not for this commit to judge: the item may have been made anew.
+-- Later entries need their own flush, because the item may have been created again.
 if gone == '1' and left == 0 then
   redis.call('ZREM', due, item)
   redis.call('ZREM', since, item)
@@ -52,7 +52,7 @@ if left > 0 then
 end
 redis.call('ZREM', due, item)
 redis.call('ZREM', since, item)
-if known[2] then return {'ACKED', 0, 0} end -- a tombstone keeps its own time
-local young = known[1] and now() - known[1] < tonumber(max_age_ms)
+if cached[2] then return {'ACKED', 0, 0} end -- A tombstone keeps its TTL.
+local young = cached[1] and now() - cached[1] < tonumber(max_age_ms)
 if young then redis.call('PEXPIRE', header, ttl_ms) else redis.call('DEL', header) end
 return {'ACKED', 0, redis.call('HLEN', header)}

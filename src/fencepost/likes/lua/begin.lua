@@ -1,26 +1,26 @@
--- begin: start a load; what it reads may fill only while its token stands.
+-- begin: start a load, and return the token that its fill must present.
 -- KEYS   opening {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
 --        tokens {shard}:G:{item}
--- ARGV   epoch, server, item, user, token, delay_ms, life_ms
+-- ARGV   epoch, server, item, user, token, delay_ms, token_ttl_ms
 -- needs: opened, identity, now
--- resend: harmless, a second one is given the token that stands
--- ->     CLOSED epoch
--- ->     GONE
--- ->     DIRTY               the header is lost and the journal is not empty: flush first
--- ->     TOKEN token field   field is '#' for the whole header, else the user
+-- resend: harmless, a second call gets the stored token
+-- ->     CLOSED epoch   The shard is not open at this epoch.
+-- ->     GONE   The item has a tombstone.
+-- ->     DIRTY   The header is missing and changes are pending. Flush first.
+-- ->     TOKEN token field   field is '#' if the whole header must be loaded, or else the user.
 local opening, header, journal, due, tokens = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local epoch, server, item, user = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
-local token, delay_ms, life_ms = ARGV[5], ARGV[6], ARGV[7]
+local token, delay_ms, token_ttl_ms = ARGV[5], ARGV[6], ARGV[7]
 
 local refusal = closed(opening, epoch)
 if refusal then return refusal end
-if elsewhere(server) then return {'CLOSED', ''} end
-local known = redis.call('HMGET', header, '#e', '#n', '#gone')
-if known[1] and known[1] ~= epoch then redis.call('DEL', header) known = {} end
-if known[3] then return {'GONE'} end
+if server_changed(server) then return {'CLOSED', ''} end
+local cached = redis.call('HMGET', header, '#e', '#n', '#gone')
+if cached[1] and cached[1] ~= epoch then redis.call('DEL', header) cached = {} end
+if cached[3] then return {'GONE'} end
 local field = user
-if not known[2] then
-  -- SQL does not have these changes yet: a load now would resurrect what they removed.
+if not cached[2] then
+  -- SQL does not have these changes yet, so a load would undo them in the cache.
   if redis.call('HLEN', journal) > 0 then
     redis.call('ZADD', due, 'NX', now() + delay_ms, item)
     return {'DIRTY'}
@@ -28,5 +28,5 @@ if not known[2] then
   field = '#'
 end
 redis.call('HSETNX', tokens, field, token)
-redis.call('PEXPIRE', tokens, life_ms)
+redis.call('PEXPIRE', tokens, token_ttl_ms)
 return {'TOKEN', redis.call('HGET', tokens, field), field}

@@ -1,17 +1,17 @@
--- evict: drop some users' clean states of an item, to bound its memory.
+-- evict: drop user states from a header to bound its memory.
 -- KEYS   header {shard}:H:{item}, journal {shard}:P:{item}
 -- ARGV   user…
 -- flags: allow-oom
--- resend: harmless, they are gone
+-- resend: harmless, the states are already gone
 -- ->     EVICTED count
 local header, journal = KEYS[1], KEYS[2]
 
-redis.call('HLEN', journal) -- or it fails half-way
--- In the same script: without a state, a header that is full would say "no" for a user who likes.
+redis.call('HLEN', journal) -- Fail on a wrong key type before writing.
+-- A header marked as full would report that an evicted liker does not like the item.
 redis.call('HDEL', header, '#full')
 local count = 0
 for i = 1, #ARGV do
-  -- What is not in SQL yet stays, and fields that begin with '#' are the header's own.
+  -- Keep pending changes and metadata fields.
   if ARGV[i]:sub(1, 1) ~= '#' and redis.call('HEXISTS', journal, ARGV[i]) == 0 then
     count = count + redis.call('HDEL', header, ARGV[i])
   end

@@ -1,13 +1,13 @@
--- fill: write what a load read, where its token still stands; what is known is never overwritten.
+-- fill: cache a snapshot if its token is valid. `states` is a JSON array of users and states.
 -- KEYS   opening {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, tokens {shard}:G:{item}
 -- ARGV   epoch, token, field, count, full, ttl_ms, gone_ms, states
 -- needs: opened, now
--- resend: harmless, a second one finds everything known
--- ->     CLOSED epoch   epoch is that of the snapshot: an older snapshot fills nothing
--- ->     REFUSED        the token was withdrawn: a flush or an invalidation came between
--- ->     DIRTY
--- ->     GONE           count was '': the item does not exist
--- ->     FILLED fields   how many fields the header has now
+-- resend: harmless, cached states are never overwritten
+-- ->     CLOSED epoch   The snapshot is from another epoch.
+-- ->     REFUSED   The snapshot may be out of date.
+-- ->     DIRTY   Changes are pending. Flush first.
+-- ->     GONE   count was empty, so the item does not exist.
+-- ->     FILLED fields   The new size of the header.
 local opening, header, journal, tokens = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local epoch, token, field = ARGV[1], ARGV[2], ARGV[3]
 local count, full, ttl_ms, gone_ms = ARGV[4], ARGV[5], ARGV[6], ARGV[7]
@@ -16,18 +16,18 @@ local states = cjson.decode(ARGV[8])
 local refusal = closed(opening, epoch)
 if refusal then return refusal end
 if redis.call('HGET', tokens, field) ~= token then return {'REFUSED'} end
-local known, clean = redis.call('HGET', header, '#n'), redis.call('HLEN', journal) == 0
+local cached, clean = redis.call('HGET', header, '#n'), redis.call('HLEN', journal) == 0
 if count == '' then
   if not clean then return {'DIRTY'} end -- the flush will find the item gone
-  if known and field == '#' then return {'REFUSED'} end -- somebody has seen it since
+  if cached and field == '#' then return {'REFUSED'} end -- Another load has found the item.
   redis.call('DEL', header, tokens)
   redis.call('HSET', header, '#gone', 1, '#e', epoch)
   redis.call('PEXPIRE', header, gone_ms)
   return {'GONE'}
 end
-if not known then
+if not cached then
   if not clean then return {'DIRTY'} end
-  if field ~= '#' then return {'REFUSED'} end -- a pair must not make a header: its count is of another time
+  if field ~= '#' then return {'REFUSED'} end -- A user's token does not protect the count.
   redis.call('HSET', header, '#e', epoch, '#n', count, '#born', now())
   redis.call('PEXPIRE', header, ttl_ms)
 end

@@ -1,18 +1,18 @@
--- forget: an item is being deleted: drop all that is known and owed, and leave a tombstone.
+-- forget: drop all state of a deleted item, and leave a tombstone.
 -- KEYS   opening {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
 --        since {shard}:D, tokens {shard}:G:{item}
 -- ARGV   epoch, item, gone_ms
 -- needs: opened
 -- flags: allow-oom
--- resend: harmless, the tombstone is renewed
--- ->     CLOSED epoch
+-- resend: harmless, it renews the tombstone
+-- ->     CLOSED epoch   The shard is not open at this epoch.
 -- ->     GONE
 local opening, header, journal, due, since, tokens = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5], KEYS[6]
 local epoch, item, gone_ms = ARGV[1], ARGV[2], ARGV[3]
 
 local refusal = closed(opening, epoch)
 if refusal then return refusal end
-for _, list in ipairs({due, since}) do redis.call('ZSCORE', list, item) end -- or it fails half-way
+for _, list in ipairs({due, since}) do redis.call('ZSCORE', list, item) end -- Check types first.
 redis.call('DEL', header, journal, tokens)
 redis.call('ZREM', due, item)
 redis.call('ZREM', since, item)

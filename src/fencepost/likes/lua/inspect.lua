@@ -1,12 +1,12 @@
--- inspect: draw the next fence and read all that is known and owed of one item, in one step.
+-- inspect: take the next fencing token and read an item's header and journal.
 -- KEYS   opening {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q
 -- ARGV   epoch, item
 -- needs: opened, now, allow_oom
 -- flags: allow-oom
--- resend: harmless, a second one draws a greater fence
--- ->     CLOSED epoch
--- ->     INSPECTED fence listed {field value …} {user version …}   listed is 1 if it was due for a flush;
---        then the header, and the journal
+-- resend: harmless, a second call takes a greater token
+-- ->     CLOSED epoch   The shard is not open at this epoch.
+-- ->     INSPECTED fence listed {field value …} {user version …}   listed is 1 if a flush was
+--          scheduled. The header and the journal follow.
 local opening, header, journal, due = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local epoch, item = ARGV[1], ARGV[2]
 
@@ -14,7 +14,7 @@ local refusal = closed(opening, epoch)
 if refusal then return refusal end
 allow_oom(opening)
 local listed = redis.call('ZSCORE', due, item) and 1 or 0
--- In one script: what is read is exactly what is true at this fence.
-local known, owed = redis.call('HGETALL', header), redis.call('HGETALL', journal)
-if listed == 0 and #owed > 0 then redis.call('ZADD', due, now(), item) end -- else it is never flushed
-return {'INSPECTED', redis.call('HINCRBY', opening, 'f', 1), listed, known, owed}
+-- A journal that is missing from the due list would never be flushed, so it is added.
+local cached, pending = redis.call('HGETALL', header), redis.call('HGETALL', journal)
+if listed == 0 and #pending > 0 then redis.call('ZADD', due, now(), item) end
+return {'INSPECTED', redis.call('HINCRBY', opening, 'f', 1), listed, cached, pending}

@@ -1,11 +1,11 @@
--- invalidate: forget what is cached of an item, after somebody wrote its rows past us.
+-- invalidate: drop an item's header, so that it is loaded from SQL again.
 -- KEYS   header {shard}:H:{item}, tokens {shard}:G:{item}
 -- ARGV
 -- flags: allow-oom
--- resend: harmless, there is nothing left to forget
--- ->     INVALIDATED   the journal is kept: those changes are still owed to SQL
+-- resend: harmless, the keys are already gone
+-- ->     INVALIDATED   The journal is kept.
 local header, tokens = KEYS[1], KEYS[2]
 
--- The tokens too: a load that began before this must not write what it read.
+-- Revoke the tokens too, so that a load in progress cannot cache what it read.
 redis.call('DEL', header, tokens)
 return {'INVALIDATED'}

@@ -1,41 +1,40 @@
--- set: like or unlike one item for one user, if what is known here is enough to decide it.
+-- set: like or unlike an item for one user, if the user's current state is cached.
 -- KEYS   opening {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
 --        since {shard}:D
 -- ARGV   epoch, item, user, want, delay_ms
 -- needs: now
--- ->     CLOSED epoch         the shard is not open at this epoch
--- ->     COLD                 the user's state is not known here, or the item is gone: begin a load
--- ->     SAME count version   nothing to change; version is '' when nothing of the user is pending
--- ->     DONE count version   changed and in the journal; one text, since a table costs the server more
+-- ->     CLOSED epoch   The shard is not open at this epoch.
+-- ->     COLD   The state is not cached, or the item has a tombstone. Start a load.
+-- ->     SAME count version   Nothing changed. version is '' if nothing is pending for the user.
+-- ->     DONE count version   The change is in the journal. This reply is one string, for speed.
 local opening, header, journal, due, since = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local epoch, item, user, want, delay_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
 
 local current = redis.call('HGET', opening, 'e')
 if current ~= epoch then return {'CLOSED', current or ''} end
-local known = redis.call('HMGET', header, '#e', '#n', '#full', user)
-if known[1] and known[1] ~= epoch then return {'COLD'} end
-local count, state = known[2], known[4] or (known[3] and '0')
+local cached = redis.call('HMGET', header, '#e', '#n', '#full', user)
+if cached[1] and cached[1] ~= epoch then return {'COLD'} end
+local count, state = cached[2], cached[4] or (cached[3] and '0')
 if not state then return {'COLD'} end
-local waits = redis.call('ZSCORE', due, item)
+local scheduled = redis.call('ZSCORE', due, item)
 if state == want then
   local pending = redis.call('HGET', journal, user)
-  if pending and not waits then redis.call('ZADD', due, now() + delay_ms, item) end
+  if pending and not scheduled then redis.call('ZADD', due, now() + delay_ms, item) end
   return {'SAME', tonumber(count), pending or ''}
 end
 count = string.format('%d', count + (want == '1' and 1 or -1))
--- All that is written below is looked at first, once a dirty spell: a script that fails half-way is
--- not rolled back.
-if not waits then redis.call('HLEN', journal) redis.call('ZSCORE', since, item) end
--- First of the writes, since the server may refuse it for want of memory: then nothing has changed.
+-- Check the types of all keys first. A script that fails midway is not rolled back.
+if not scheduled then redis.call('HLEN', journal) redis.call('ZSCORE', since, item) end
+-- A full server rejects only a script's first write, so nothing has changed if this fails.
 local seq = redis.call('HINCRBY', opening, 's', 1)
 local version = string.format('%s:%s.%d', want, epoch, seq)
 redis.call('HSET', journal, user, version)
 redis.call('HSET', header, user, want, '#n', count)
-if not waits then -- it was clean: from here on until its ack
+if not scheduled then
   local at = now()
   redis.call('ZADD', due, at + delay_ms, item)
   redis.call('ZADD', since, 'NX', at, item)
-  -- A dirty item never expires: what is not yet in SQL must not be reloaded from there.
+  -- A dirty header must not expire, because a reload would miss the pending changes.
   redis.call('PERSIST', header)
 end
 return 'DONE ' .. count .. ' ' .. version

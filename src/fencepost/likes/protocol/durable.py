@@ -1,17 +1,16 @@
-"""Likes that are in SQL before they are answered: group commit.
+"""Group commit for ``durability="committed"``.
 
-What is guaranteed: ``DONE`` means that a COMMIT which held this user's change, at this version or a
-newer one, was seen to succeed; or that the row was read after the journal had let go of the change,
-and says what was wanted. Everything else is told apart: refused by the database, no such item, not known.
+A caller succeeds in two cases. Either a successful COMMIT contained its change or a newer one by
+the same user, or the change has left the journal and the row is in the requested state.
 
-Four holes that look like success, and what closes them. A like that changes nothing waits too: its
-first caller's change may still be in the journal. "Not in the journal any more" is not a commit: the
-journal may have been lost, so the row is read. An older entry of the same user in the batch is not
-this one: versions are compared. And a journal that comes back after a failover can't undo what was
-committed: SQL skips what its item has gone past (``fencepost_like_version``), and then the row is read as well.
+Four situations look like success and are not:
 
-What is not: that the row stays. The same user may unlike it the moment after, and other writers may
-do what they like.
+* The call changed nothing. An earlier identical change may still be pending, so it waits too.
+* The change is no longer in the journal. The journal may have been lost, so the row is read.
+* The batch has an entry for the user. It may be an older one, so versions are compared.
+* SQL skipped part of the batch as outdated, as it does after a failover. The row is read.
+
+Success does not mean that the row stays. The user or another writer may change it at once.
 """
 
 from __future__ import annotations
@@ -49,45 +48,50 @@ from fencepost.likes.store import Poisoned, Snapshot
 
 
 class Outcome(Enum):
-    """What became of a change."""
+    """The state of a caller's change. The values appear in error messages."""
 
-    APPLIED = "in the cache, and in the journal if it changed something"
-    DONE = "in SQL"
-    GONE = "there is no such item"
-    COLD = "not known here: load, then again"
-    REFUSED = "the database refuses it"
-    MISMATCH = "the row says otherwise: superseded, or lost"
-    UNKNOWN = "not known"
+    APPLIED = "applied in the cache"
+    DONE = "committed"
+    GONE = "the item does not exist"
+    COLD = "the item must be loaded first"
+    REFUSED = "rejected by the database"
+    MISMATCH = "the row differs, so the change was superseded, or lost"
+    UNKNOWN = "unknown"
 
 
 @dataclass(slots=True)
 class ChangeRequest:
-    """One caller's change; ``sure`` if it must be in SQL even where it changes nothing.
+    """One caller's change.
 
-    ``told`` is what the cache said, for a caller who does not wait for the end of the group.
+    Attributes:
+        must_commit: Whether to confirm the state in SQL even if the call changes nothing.
+        cache_result: Set once Redis has replied, for a caller that times out before the commit.
     """
 
     item: str
     user: str
     liked: bool
     must_commit: bool = True
-    told: LikeResult | None = None
+    cache_result: LikeResult | None = None
 
 
 @dataclass(slots=True)
 class ChangeResult:
-    """What a caller is told, and why; ``result`` is what the cache said, where it was asked.
+    """The outcome for one caller.
 
-    ``error`` is how the call for its item failed: it is raised, and tells nothing of other items.
+    Attributes:
+        reason: Why the change was not confirmed.
+        result: The reply from Redis, if the change was applied there.
+        error: The failure of the request for this item. It does not affect other items.
     """
 
     outcome: Outcome
-    why: str = ""
+    reason: str = ""
     result: LikeResult | None = None
     error: Exception | None = None
 
 
-# Read once a like: members of an Enum are slow to reach.
+# These are used for every like, and looking up an enum member is slow.
 _APPLIED: Final = Outcome.APPLIED
 _DONE: Final = Outcome.DONE
 DONE: Final = ChangeResult(_DONE)
@@ -96,144 +100,154 @@ Join = Callable[[ChangeRequest], Awaitable[ChangeResult]]
 
 
 async def set_in_group(
-    io: Port, shard: Shard, known: ShardEpoch | None, wanted: ChangeRequest, join: Join
+    io: Port, shard: Shard, known: ShardEpoch | None, request: ChangeRequest, join: Join
 ) -> tuple[ChangeResult, ShardEpoch | None]:
-    """Like or unlike with others who wait; ``join`` waits for what became of it.
+    """Submit a change to a group commit through ``join``, loading the item if necessary.
 
     Raises:
-        UnknownItem: There is no such item.
-        Overloaded: The shard kept changing under the call, or its turn did not come in time;
-            nothing was applied by it.
+        UnknownItem: The item does not exist.
+        Overloaded: The group did not start in time, or every attempt met a conflict.
     """
     for _ in range(shard.options.rounds):
         try:
-            verdict = await join(wanted)
-        except NotStarted as late:
+            change = await join(request)
+        except NotStarted as timeout:
             raise Overloaded(
-                f"others keep the database busy, this like was {late}. Nothing was applied, try again"
+                f"the database is busy and {timeout}. Nothing was applied, try again"
             ) from None
-        except TimeoutError as late:
-            return ChangeResult(Outcome.UNKNOWN, str(late), wanted.told), known
-        if verdict.outcome is _DONE:
-            return verdict, known
-        if verdict.error is not None:
-            raise copy_error(verdict.error)
-        if verdict.outcome is Outcome.GONE:
-            raise unknown_item(wanted.item)
-        if verdict.outcome is not Outcome.COLD:
-            return verdict, known
-        # Alone: nobody else of the group waits for this reading.
+        except TimeoutError as timeout:
+            return ChangeResult(Outcome.UNKNOWN, str(timeout), request.cache_result), known
+        if change.outcome is _DONE:
+            return change, known
+        if change.error is not None:
+            raise copy_error(change.error)
+        if change.outcome is Outcome.GONE:
+            raise unknown_item(request.item)
+        if change.outcome is not Outcome.COLD:
+            return change, known
+        # Load outside the group, so that its other callers do not wait for this read.
         known = known or await ensure_open(io, shard)
-        known = await load(io, shard, known, wanted.item, wanted.user)
+        known = await load(io, shard, known, request.item, request.user)
     raise retries_exhausted(shard, "a like")
 
 
 async def set_committed(
     io: Port, shard: Shard, known: ShardEpoch | None, item: str, user: str, liked: bool, join: Join
 ) -> tuple[LikeResult, ShardEpoch | None]:
-    """Like or unlike, and answer when it is in SQL.
+    """Like or unlike an item, and return once the change is in SQL.
 
     Raises:
-        UnknownItem: There is no such item.
-        Refused: The database refuses this one; it was set aside, and nothing is liked.
-        OutcomeUnknown: It may be applied here, and whether it is in SQL is not known.
-        Overloaded: See ``set_in_group``; nothing was applied by it.
+        UnknownItem: The item does not exist.
+        Refused: The database rejected the change. It was dead-lettered and undone in the cache.
+        OutcomeUnknown: The change may be in the cache, but SQL has not confirmed it.
+        Overloaded: Nothing was applied.
     """
-    wanted = ChangeRequest(item, user, liked)
+    request = ChangeRequest(item, user, liked)
     for _ in range(3):
-        verdict, known = await set_in_group(io, shard, known, wanted, join)
-        result = verdict.result
-        if verdict.outcome is _DONE and result is not None:
+        change, known = await set_in_group(io, shard, known, request, join)
+        result = change.result
+        if change.outcome is _DONE and result is not None:
             return result, known
-        match verdict.outcome:
+        match change.outcome:
             case Outcome.REFUSED:
-                raise Refused(f"the database refuses this like, it was set aside: {verdict.why}")
+                raise Refused(
+                    f"the database rejected the change, so it was dead-lettered: {change.reason}"
+                )
             case Outcome.MISMATCH if result is not None and not result.version:
-                # Somebody wrote past us: the cache said that it was so already, and SQL does not.
+                # The cache saw nothing to change, but the row was modified directly in SQL.
                 await io.run(shard.invalidate_call(item))
             case _:
                 break
-    applied = "applied in the cache" if verdict.result else "perhaps applied in the cache"
+    applied = "applied in the cache" if change.result else "perhaps applied in the cache"
     raise OutcomeUnknown(
-        f"{applied}, not confirmed by SQL; repeating it is harmless. Reason: {verdict.why or verdict.outcome.value}"
+        f"{applied}, not confirmed by SQL; it is safe to call again. "
+        f"Reason: {change.reason or change.outcome.value}"
     )
 
 
 async def set_all(
-    io: Port, shard: Shard, known: ShardEpoch | None, wanted: Sequence[ChangeRequest]
+    io: Port, shard: Shard, known: ShardEpoch | None, requests: Sequence[ChangeRequest]
 ) -> tuple[list[ChangeResult], Claimed | None, ShardEpoch | None]:
-    """Set in the cache and in the journal what some callers want, and claim it: all in one write.
+    """Apply a group's changes in Redis and claim their items, in one round trip.
 
     Returns:
-        A verdict each: ``COLD``, ``APPLIED`` with the result, or the error of the call for its item;
-        what the journals of ``claimable`` hold by then, None where nobody is sure to need it or it
-        is not known; and what is known of the shard.
+        A result per request (``COLD``, ``APPLIED`` or an error), the claim, and the shard's epoch.
+        The claim is None if it failed or if no request has ``must_commit``.
     """
-    of_item: dict[str, list[int]] = {}
-    for n, one in enumerate(wanted):
-        of_item.setdefault(one.item, []).append(n)
+    by_item: dict[str, list[int]] = {}
+    for n, request in enumerate(requests):
+        by_item.setdefault(request.item, []).append(n)
     parts = [
-        (item, some[start : start + MAX_CHANGES_PER_CALL])
-        for item, some in of_item.items()
-        for start in range(0, len(some), MAX_CHANGES_PER_CALL)
+        (item, indexes[start : start + MAX_CHANGES_PER_CALL])
+        for item, indexes in by_item.items()
+        for start in range(0, len(indexes), MAX_CHANGES_PER_CALL)
     ]
-    verdicts = [COLD] * len(wanted)
-    waits, items = any(one.must_commit for one in wanted), claimable(shard, wanted)
+    results = [COLD] * len(requests)
+    needs_claim, items = (
+        any(request.must_commit for request in requests),
+        claimable(shard, requests),
+    )
     claimed: Claimed | None = None
-    trouble: FencepostError | None = None
+    open_error: FencepostError | None = None
     for _ in range(shard.options.rounds):
         if known is None:
             try:
                 known = await open_shard(io, shard)
-            except FencepostError as error:  # of those alone who are not answered yet
-                trouble = error
+            except FencepostError as error:  # This fails only the requests that remain.
+                open_error = error
                 break
             continue
-        calls: list[Call[Any]] = [_change(shard, known, wanted, *part) for part in parts]
-        if waits:  # behind the changes, so that it reads them
+        calls: list[Call[Any]] = [_change_call(shard, known, requests, *part) for part in parts]
+        if needs_claim:  # The claim goes last, so that it reads the changes.
             calls.append(claim_call(shard, known, items))
-        answers: list[Any] = await io.all(calls, return_exceptions=True)
-        read = answers.pop() if waits else None
-        claimed = read if isinstance(read, Claimed) else None
+        replies: list[Any] = await io.all(calls, return_exceptions=True)
+        claim_reply = replies.pop() if needs_claim else None
+        claimed = claim_reply if isinstance(claim_reply, Claimed) else None
         closed = []
-        for part, said in zip(parts, answers, strict=True):
-            each = said if isinstance(said, list) else [said]
-            if isinstance(each[0], Closed | OtherServer):
+        for part, response in zip(parts, replies, strict=True):
+            item_replies = response if isinstance(response, list) else [response]
+            if isinstance(item_replies[0], Closed | OtherServer):
                 closed.append(part)
                 continue
-            if isinstance(said, Exception):
-                _fail(verdicts, part[1], said)
+            if isinstance(response, Exception):
+                _fail(results, part[1], response)
                 continue
-            each = each if len(each) == len(part[1]) else each * len(part[1])
-            for n, answer in zip(part[1], each, strict=True):
-                kind = type(answer)
+            item_replies = (
+                item_replies if len(item_replies) == len(part[1]) else item_replies * len(part[1])
+            )
+            for n, reply in zip(part[1], item_replies, strict=True):
+                kind = type(reply)
                 if kind is s.Done or kind is s.Same:
                     changed = kind is s.Done
-                    result = LikeResult(wanted[n].liked, answer.count, changed, answer.version)
-                    verdicts[n] = ChangeResult(_APPLIED, result=result)
-                    wanted[n].told = result
+                    result = LikeResult(requests[n].liked, reply.count, changed, reply.version)
+                    results[n] = ChangeResult(_APPLIED, result=result)
+                    requests[n].cache_result = result
         if not closed:
-            return verdicts, claimed, known
+            return results, claimed, known
         parts, known = closed, None
-    for _, some in parts:
-        _fail(verdicts, some, trouble or retries_exhausted(shard, "a like"))
-    return verdicts, claimed, known
+    for _, indexes in parts:
+        _fail(results, indexes, open_error or retries_exhausted(shard, "a like"))
+    return results, claimed, known
 
 
-def claimable(shard: Shard, wanted: Sequence[ChangeRequest]) -> list[str]:
-    """The items that callers want something of, as many as a transaction may hold."""
-    return list(dict.fromkeys([one.item for one in wanted]))[: max_items(shard)]
+def claimable(shard: Shard, requests: Sequence[ChangeRequest]) -> list[str]:
+    """Return the requested items, up to the limit for one transaction."""
+    return list(dict.fromkeys([request.item for request in requests]))[: max_items(shard)]
 
 
-def _fail(verdicts: list[ChangeResult], some: Sequence[int], error: Exception) -> None:
-    for n in some:
-        verdicts[n] = ChangeResult(Outcome.UNKNOWN, str(error), error=error)
+def _fail(results: list[ChangeResult], indexes: Sequence[int], error: Exception) -> None:
+    for n in indexes:
+        results[n] = ChangeResult(Outcome.UNKNOWN, str(error), error=error)
 
 
-def _change(
-    shard: Shard, known: ShardEpoch, wanted: Sequence[ChangeRequest], item: str, some: Sequence[int]
+def _change_call(
+    shard: Shard,
+    known: ShardEpoch,
+    requests: Sequence[ChangeRequest],
+    item: str,
+    indexes: Sequence[int],
 ) -> Call[Any]:
-    changes = [(field_of(wanted[n].user), "1" if wanted[n].liked else "0") for n in some]
+    changes = [(field_of(requests[n].user), "1" if requests[n].liked else "0") for n in indexes]
     if len(changes) == 1:
         return set_call(shard, known, item, *changes[0])
     return set_many_call(shard, known, item, changes)
@@ -243,135 +257,139 @@ async def commit_group(
     io: Port,
     shard: Shard,
     known: ShardEpoch | None,
-    wanted: Sequence[ChangeRequest],
-    committed: Callable[[Sequence[ChangeResult | None]], None] = lambda _: None,
+    requests: Sequence[ChangeRequest],
+    on_commit: Callable[[Sequence[ChangeResult | None]], None] = lambda _: None,
 ) -> tuple[list[ChangeResult], FlushReport, ShardEpoch | None]:
-    """Apply and commit what a group of callers wants, in as few transactions as can hold it.
+    """Apply and commit a group's changes in as few transactions as possible.
 
     Args:
         io: The port.
-        shard: The shard.
-        known: What is known of it.
-        wanted: What each wants.
-        committed: Called at each commit, before its changes leave the journal, with a verdict for
-            everybody whose change is in SQL.
+        shard: The shard that holds the items.
+        known: The shard's last known epoch.
+        requests: A change per caller.
+        on_commit: Called after each COMMIT, before the changes leave the journal. It receives a
+            result for each confirmed request and None for the others.
 
     Returns:
-        A verdict each, in order; what was flushed; and what is known of the shard.
-
-    Raises:
-        FencepostError: It was not applied, or that is not known; as for ``set_like``.
+        A result per request, the flush totals, and the shard's epoch.
     """
-    verdicts, claimed, known = await set_all(io, shard, known, wanted)
+    results, claimed, known = await set_all(io, shard, known, requests)
     applied = {
-        n: one.result
-        for n, one in enumerate(verdicts)
-        if one.result is not None and (wanted[n].must_commit or one.result.changed)
+        n: change.result
+        for n, change in enumerate(results)
+        if change.result is not None and (requests[n].must_commit or change.result.changed)
     }
     waiting = {n: result for n, result in applied.items() if result.version}
     to_read = {n: result for n, result in applied.items() if not result.version}
     report = FlushReport()
 
-    def in_sql(flush: Flush) -> None:
-        asked = [*waiting.items()]
+    def record_commit(flush: Flush) -> None:
+        awaited = [*waiting.items()]
         waiting.clear()
-        for n, result in asked:
-            said = classify(shard, wanted[n], result.version, flush)
-            if isinstance(said, ChangeResult):
-                verdicts[n] = ChangeResult(said.outcome, said.why, result)
-            elif said is _READ or (said is _ABSENT and claimed is None):
+        for n, result in awaited:
+            decision = classify(shard, requests[n], result.version, flush)
+            if isinstance(decision, ChangeResult):
+                results[n] = ChangeResult(decision.outcome, decision.reason, result)
+            elif decision is _READ or (decision is _ABSENT and claimed is None):
                 to_read[n] = result
             else:
-                # What was claimed together with the changes may have been read before them: a script
-                # that the server does not know yet is sent again, behind the others.
+                # A pipelined claim can overtake the changes when their script is resent after
+                # NOSCRIPT. Claim again before concluding that a change is absent.
                 waiting[n] = result
-        # Who is refused waits on: the cache has yet to forget what SQL did not take.
-        committed([one if one.outcome is _DONE else None for one in verdicts])
+        # A rejected caller keeps waiting until its change has been undone in the cache.
+        on_commit([change if change.outcome is _DONE else None for change in results])
 
-    why = "many older changes wait for SQL before it"
-    # What was claimed is brought into SQL, whoever wrote it: its flush was put off by the claim.
-    asked = {wanted[n].item for n in waiting}
-    items, claimed = owing(claimable(shard, wanted), claimed, asked)
+    reason = "too many earlier changes are pending"
+    # Flush other writers' claimed changes too, because the claim postponed their flush.
+    awaited = {requests[n].item for n in waiting}
+    items, claimed = _trim_claim(claimable(shard, requests), claimed, awaited)
     for _ in range(shard.options.rounds):
-        items = items or claimable(shard, [wanted[n] for n in waiting])
+        items = items or claimable(shard, [requests[n] for n in waiting])
         if not items:
             break
         try:
-            flush, known = await flush_batch(io, shard, known, items, in_sql, claimed)
+            flush, known = await flush_batch(io, shard, known, items, record_commit, claimed)
         except Exception as error:
-            # Committed or not: nothing left the journal, a later flush finds out.
-            why = f"the next flush takes it from the journal, after this error: {error}"
+            # Whether or not it committed, the journal is intact and a later flush repeats it.
+            reason = f"the commit failed and the next flush will retry it: {error}"
             break
         report += flush.report
         items, claimed = [], None
     for n, result in waiting.items():
-        verdicts[n] = ChangeResult(Outcome.UNKNOWN, why, result)
+        results[n] = ChangeResult(Outcome.UNKNOWN, reason, result)
     for n, result in sorted(to_read.items()):
-        if not wanted[n].must_commit:
+        if not requests[n].must_commit:
             continue
-        said = await read_row(io, shard, wanted[n], result.version)
-        verdicts[n] = ChangeResult(said.outcome, said.why, result)
-    return verdicts, report, known
+        decision = await read_row(io, shard, requests[n], result.version)
+        results[n] = ChangeResult(decision.outcome, decision.reason, result)
+    return results, report, known
 
 
-def owing(
-    items: Sequence[str], claimed: Claimed | None, asked: Container[str]
+def _trim_claim(
+    items: Sequence[str], claimed: Claimed | None, awaited: Container[str]
 ) -> tuple[list[str], Claimed | None]:
-    """Of what was claimed of some items, that which holds anything or is asked for."""
+    """Drop the items that have no entries and no waiting caller from a claim."""
     if claimed is None:
         return [], None
     pairs = zip(items, claimed.journals, strict=True)
-    some = [(item, one) for item, one in pairs if one.entries or item in asked]
-    if not some:
+    kept = [(item, journal) for item, journal in pairs if journal.entries or item in awaited]
+    if not kept:
         return [], None
-    return [item for item, _ in some], replace(claimed, journals=tuple(one for _, one in some))
+    return [item for item, _ in kept], replace(
+        claimed, journals=tuple(journal for _, journal in kept)
+    )
 
 
-class _Next(Enum):
-    ABSENT = "the journal does not have it"
-    READ = "read the row"
-    LATER = "it may be in what is left of the journal"
+class _NextStep(Enum):
+    ABSENT = "the change is not in the journal"
+    READ = "the row must be read"
+    LATER = "the change may be in the unclaimed part of the journal"
 
 
-_ABSENT: Final = _Next.ABSENT
-_READ: Final = _Next.READ
-_LATER: Final = _Next.LATER
+_ABSENT: Final = _NextStep.ABSENT
+_READ: Final = _NextStep.READ
+_LATER: Final = _NextStep.LATER
 
 
-def classify(shard: Shard, one: ChangeRequest, version: str, flush: Flush) -> ChangeResult | _Next:
-    """What a committed batch says of one caller's change, which was given this version."""
-    if one.item not in flush.journals:
+def classify(
+    shard: Shard, request: ChangeRequest, version: str, flush: Flush
+) -> ChangeResult | _NextStep:
+    """Return what a committed batch proves about the change ``version``, or the next step."""
+    if request.item not in flush.journals:
         return _LATER
-    store, done, journal = shard.store, flush.done, flush.journals[one.item]
-    entry = flush.versions[one.item].get(field_of(one.user))
-    if done.orphans and one.item in map(store.item_key, done.orphans):
+    store, done, journal = shard.store, flush.done, flush.journals[request.item]
+    entry = flush.versions[request.item].get(field_of(request.user))
+    if done.orphans and request.item in map(store.item_key, done.orphans):
         return ChangeResult(Outcome.GONE)
     if entry is None:
         return _ABSENT if journal.whole else _LATER
     if entry != version and read_version(entry)[1] < read_version(version)[1]:
-        return _ABSENT  # of an older time: ours was lost
+        return _ABSENT  # The entry is older, so the caller's change was lost.
     for poison in done.poison:
-        if store.item_key(poison.item) == one.item and store.user_key(poison.user) == one.user:
+        if (
+            store.item_key(poison.item) == request.item
+            and store.user_key(poison.user) == request.user
+        ):
             return ChangeResult(Outcome.REFUSED if poison.kept else Outcome.UNKNOWN, poison.reason)
     return _READ if done.skipped else DONE
 
 
-async def read_row(io: Port, shard: Shard, one: ChangeRequest, version: str) -> ChangeResult:
-    """What SQL says of a change that the journal does not hold."""
+async def read_row(io: Port, shard: Shard, request: ChangeRequest, version: str) -> ChangeResult:
+    """Determine from SQL the outcome of a change that is not in the journal."""
     store = shard.store
-    item, user = store.item_id(one.item), store.user_id(one.user)
+    item, user = store.item_id(request.item), store.user_id(request.user)
     try:
-        found: Snapshot = await io.call(store.snapshot, shard.place, item, user, 0)
-        if found.count is None:
+        snapshot: Snapshot = await io.call(store.snapshot, shard.place, item, user, 0)
+        if snapshot.count is None:
             return ChangeResult(Outcome.GONE)
-        if found.liked == one.liked:
+        if snapshot.liked == request.liked:
             return DONE
-        # Another flush may have met it first, and set it aside.
-        aside: Sequence[Poisoned] = (
+        # Another flusher may have dead-lettered the change.
+        dead_letters: Sequence[Poisoned] = (
             await io.call(store.poison, shard.place, 1, (item, user)) if version else ()
         )
     except FencepostError as error:
         return ChangeResult(Outcome.UNKNOWN, str(error))
-    if aside and aside[0].version >= read_version(version)[1]:
-        return ChangeResult(Outcome.REFUSED, aside[0].reason)
+    if dead_letters and dead_letters[0].version >= read_version(version)[1]:
+        return ChangeResult(Outcome.REFUSED, dead_letters[0].reason)
     return ChangeResult(Outcome.MISMATCH)

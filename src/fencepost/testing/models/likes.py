@@ -1,7 +1,6 @@
-"""A like store in memory whose whole state is one immutable value, for the state graph.
+"""An in-memory like store for the explorer. Its state is one immutable value.
 
-It stands for the database in explorations, so it must do what ``SqlLikes`` does: a test runs both
-side by side. Reads are snapshots and writes are atomic, as transactions are.
+It must behave like ``SqlLikes``, which a test checks. Each method is atomic, like a transaction.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ Version = tuple[int, int]
 
 @dataclass(frozen=True, slots=True)
 class ItemRow:
-    """One item: its count column, its rows, and the version of its last whole commit."""
+    """An item's count column, its like rows, and the version of its last whole batch."""
 
     count: int
     likers: frozenset[Id]
@@ -35,34 +34,34 @@ class ItemRow:
 
 
 class ShardRow(NamedTuple):
-    """One shard's fence row."""
+    """A shard's epoch and fencing token."""
 
     epoch: int
     fence: int
 
 
 class LikeTables(NamedTuple):
-    """All tables."""
+    """The contents of the database. ``aside`` holds the dead letters."""
 
     items: tuple[tuple[Id, ItemRow], ...] = ()
     shards: tuple[tuple[str, ShardRow], ...] = ()
     aside: tuple[tuple[tuple[Id, Id], Poisoned], ...] = ()
 
     def item(self, item: Id) -> ItemRow | None:
-        """A row, or None."""
+        """Return an item's row, or None if it does not exist."""
         return dict(self.items).get(item)
 
     def shard(self, scope: str) -> ShardRow | None:
-        """A fence row, or None."""
+        """Return a shard's row, or None if it was never opened."""
         return dict(self.shards).get(scope)
 
 
 class ModelLikes:
-    """A ``LikeStore`` over an immutable ``state``; ids are all numbers, or all text.
+    """A ``LikeStore`` over an immutable ``state``. Ids are all integers or all strings.
 
     Args:
-        items: Who likes each item at first.
-        epochs: Shards that were opened before: scope (``likes:NAME:000``) to epoch.
+        items: The initial likers of each item.
+        epochs: The epochs of shards that are already open, by scope (``likes:NAME:000``).
     """
 
     def __init__(self, items: dict[Id, Sequence[Id]], epochs: dict[str, int] | None = None) -> None:
@@ -73,7 +72,7 @@ class ModelLikes:
         self._type: type[Any] = type(next(iter(rows))) if rows else int
         self.state = LikeTables(_sorted(rows), _sorted(shards))
 
-    # -- ids
+    # Ids
 
     def item_key(self, item: Any) -> str:
         return bounded(str(item))
@@ -88,7 +87,7 @@ class ModelLikes:
     def user_id(self, key: str) -> Id:
         return self.item_id(key)
 
-    # -- transactions
+    # Transactions
 
     def epoch(self, place: ShardId) -> int:
         shard = self.state.shard(_scope(place))
@@ -119,35 +118,46 @@ class ModelLikes:
         changed = skipped = 0
         orphans = []
         poison: list[Poisoned] = []
-        for batch in sorted(batches, key=lambda one: one.item):
+        for batch in sorted(batches, key=lambda entry: entry.item):
             row = self.state.item(batch.item)
             if row is None:
                 orphans.append(batch.item)
                 continue
-            fresh = [one for one in batch.changes if self.is_fresh(row, one)]
+            fresh = [entry for entry in batch.changes if self.is_fresh(row, entry)]
             skipped += len(batch.changes) - len(fresh)
             likers = set(row.likers)
-            for one in fresh:
-                if reason := self.objects(batch.item, one):
-                    poison.append(Poisoned(batch.item, one.user, one.liked, one.version, reason))
+            for entry in fresh:
+                if reason := self.objects(batch.item, entry):
+                    poison.append(
+                        Poisoned(batch.item, entry.user, entry.liked, entry.version, reason)
+                    )
                     continue
-                (likers.add if one.liked else likers.discard)(one.user)
+                (likers.add if entry.liked else likers.discard)(entry.user)
             changed += len(likers ^ row.likers)
             count = row.count + self.moves(row.likers, likers, fresh)
             self.put_item(batch.item, ItemRow(count, frozenset(likers), self.remembers(row, batch)))
-        met = self._met_before(batches, poison) if skipped else []
+        earlier = self._earlier_dead_letters(batches, poison) if skipped else []
         if poison:
-            aside = {**dict(self.state.aside), **{(one.item, one.user): one for one in poison}}
+            aside = {
+                **dict(self.state.aside),
+                **{(entry.item, entry.user): entry for entry in poison},
+            }
             self.state = self.state._replace(aside=_sorted(aside))
-        return Committed("", changed, skipped, tuple(orphans), (*poison, *met))
+        return Committed("", changed, skipped, tuple(orphans), (*poison, *earlier))
 
-    def _met_before(
+    def _earlier_dead_letters(
         self, batches: Sequence[ItemBatch], now: Sequence[Poisoned]
     ) -> Sequence[Poisoned]:
-        """What was set aside earlier: who did it may have died before the cache could forget it."""
-        given = {(batch.item, one.user, one.version) for batch in batches for one in batch.changes}
-        given -= {(one.item, one.user, one.version) for one in now}
-        return [one for _, one in self.state.aside if (one.item, one.user, one.version) in given]
+        """Return earlier dead letters in the batch, whose flusher may have crashed after COMMIT."""
+        given = {
+            (batch.item, entry.user, entry.version) for batch in batches for entry in batch.changes
+        }
+        given -= {(entry.item, entry.user, entry.version) for entry in now}
+        return [
+            entry
+            for _, entry in self.state.aside
+            if (entry.item, entry.user, entry.version) in given
+        ]
 
     def inspect(
         self,
@@ -175,38 +185,38 @@ class ModelLikes:
     def poison(
         self, place: ShardId, limit: int, pair: tuple[Id, Id] | None = None
     ) -> Sequence[Poisoned]:
-        found = [one for key, one in self.state.aside if pair in (None, key)]
+        found = [entry for key, entry in self.state.aside if pair in (None, key)]
         return tuple(found[:limit])
 
     def objects(self, item: Id, change: Change) -> str:
-        """Why it refuses a row by itself, as a constraint does; '' for every row: see ``poison``."""
+        """Return a constraint's reason for rejecting a change. By default nothing is rejected."""
         return ""
 
-    # -- the guards, one method each: a test takes one away to see it matter
+    # Each safety check is a method, so that a negative control can override it.
 
     def refuses(self, shard: ShardRow, epoch: int, fence: int) -> str:
-        """Who stands higher: '', ``epoch`` or ``fence``."""
+        """Return "epoch" or "fence" if that value is out of date, and otherwise an empty string."""
         if shard.epoch != epoch:
             return "epoch"
         return "fence" if shard.fence > fence else ""
 
     def is_fresh(self, row: ItemRow, change: Change) -> bool:
-        """Whether a change is newer than the item's last whole commit."""
+        """Return whether a change is newer than the item's last whole batch."""
         return change.version > row.version
 
     def moves(self, before: Set[Id], after: Set[Id], fresh: Sequence[Change]) -> int:
-        """By how much ``like_count`` moves: by the rows that really changed."""
+        """Return the change to the count column, based on the rows that actually changed."""
         return len(after) - len(before)
 
     def remembers(self, row: ItemRow, batch: ItemBatch) -> Version:
-        """The item's version after a commit: only a whole journal moves it."""
-        newest = max((one.version for one in batch.changes), default=(0, 0))
+        """Return the item's version after a commit. Only a whole batch advances it."""
+        newest = max((entry.version for entry in batch.changes), default=(0, 0))
         return max(row.version, newest) if batch.whole else row.version
 
-    # -- outside writers
+    # Direct writes
 
     def put_item(self, item: Id, row: ItemRow | None) -> None:
-        """Write an item's row as an outside writer would; None deletes it and its likes."""
+        """Write an item directly, bypassing the cache. None deletes it and its likes."""
         rows = dict(self.state.items)
         if row is None:
             rows.pop(item, None)
@@ -225,4 +235,4 @@ def _scope(place: ShardId) -> str:
 
 
 def _sorted(rows: dict[Any, Any]) -> tuple[Any, ...]:
-    return tuple(sorted(rows.items(), key=lambda one: str(one[0])))
+    return tuple(sorted(rows.items(), key=lambda entry: str(entry[0])))
