@@ -244,8 +244,8 @@ def test_likes_are_sets(server_url: str, namespace: str, tmp_path: Path) -> None
 
 
 @pytest.fixture
-def engine(postgres_url: str) -> Iterator[Engine]:
-    engine = create_engine(postgres_url)
+def engine(request: pytest.FixtureRequest, kind: str) -> Iterator[Engine]:
+    engine = create_engine(request.getfixturevalue(f"{kind}_url"))
     metadata.create_all(engine)
     SqlLikes(engine, **TABLES).create_tables()
     yield engine
@@ -253,6 +253,7 @@ def engine(postgres_url: str) -> Iterator[Engine]:
 
 
 @pytest.mark.parametrize("variant", range(len(VARIANTS)), ids=["whole", "sparse", "one by one"])
+@pytest.mark.parametrize("kind", ["postgres", "mariadb"])
 def test_likes_are_sets_on_postgresql(
     server_url: str, namespace: str, tmp_path: Path, engine: Engine, variant: int
 ) -> None:

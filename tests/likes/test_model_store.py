@@ -15,7 +15,7 @@ from sqlalchemy.pool import StaticPool
 from fencepost.likes import SqlLikes
 from fencepost.likes.store import Change, Committed, Inspected, ItemBatch, Poisoned, ShardId
 from fencepost.testing.models.likes import ModelLikes
-from likes.explored import Objecting
+from likes.explored.world import Objecting
 
 metadata = MetaData()
 items_table = Table(

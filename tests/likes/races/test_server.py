@@ -23,8 +23,8 @@ from fencepost.likes.protocol import flush
 from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.observe import Event, LikesLost, ShardOpened
-from likes.common_design import CommonDesign
-from likes.schedules import AnyEpoch, OneTimeline, r31, r32, warmed
+from likes.races.common_design import CommonDesign
+from likes.races.schedules import AnyEpoch, OneTimeline, r31, r32, warmed
 from support.require import require
 from support.servers.replicas import Pair
 from support.servers.valkey import ServerProcess, find_binary, free_port

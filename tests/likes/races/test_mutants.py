@@ -18,8 +18,8 @@ from fencepost._core.port import run_sync
 from fencepost.likes import SqlLikes
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.scripts import SCRIPTS, Scripts
-from likes import schedules
-from likes.schedules import warmed
+from likes.races import schedules
+from likes.races.schedules import warmed
 from support.worlds.likes import TABLES, Lab, LabMaker, altered, drifted, field, goes_wrong
 
 if TYPE_CHECKING:

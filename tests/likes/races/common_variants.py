@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from likes.common_design import SENTINEL, CommonDesign, script
+from likes.races.common_design import SENTINEL, CommonDesign, script
 
 if TYPE_CHECKING:
     from fencepost._core.script import Call

@@ -13,9 +13,9 @@ import pytest
 
 from fencepost.likes import SqlLikes
 from fencepost.likes.protocol.state import LikeStatus
-from likes.common_design import CommonDesign
-from likes.common_variants import CommonVariant
-from likes.schedules import COLD_SET, COLD_STATUS, r4, r5, r8, told, warmed
+from likes.races.common_design import CommonDesign
+from likes.races.common_variants import CommonVariant
+from likes.races.schedules import COLD_SET, COLD_STATUS, r4, r5, r8, told, warmed
 from support.worlds.likes import TABLES, Lab, LabMaker, field, goes_wrong, open_database, without
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ from fencepost.testing import (
     restart_empty,
     tick,
 )
-from likes import damage
-from likes.explored import LikesWorld, Objecting
+from likes.explored import damage
+from likes.explored.world import LikesWorld, Objecting
 
 LIKE, UNLIKE = True, False
 
@@ -278,6 +278,29 @@ def forgotten(**options: Any) -> Scenario:
     )
 
 
+def delete_rejected(**options: Any) -> Scenario:
+    """The database rejects the deletion of an item that has pending changes."""
+    w = LikesWorld(**options)
+    return w.scenario(
+        s=w.sets((1, 1, UNLIKE), (1, 2, LIKE)), f=w.flush(), k=w.forget(rejected=True)
+    )
+
+
+def sql_fails_during_delete(**options: Any) -> Scenario:
+    """Up to two SQL transactions fail or lose their reply while an item is deleted."""
+    w = LikesWorld(**options)
+    faults = Faults(times=2, on=frozenset(("delete", "snapshot", "commit")))
+    return w.scenario(faults=faults, s=w.sets((1, 2, LIKE)), f=w.flush(), k=w.forget())
+
+
+def batched_load(**options: Any) -> Scenario:
+    """Two users share a load while one of them unlikes the item."""
+    w = LikesWorld(**options)
+    return w.scenario(
+        {"x": expiry()}, d=w.load_batch((1, 2), (1, 1)), s=w.sets((1, 1, UNLIKE)), f=w.flush()
+    )
+
+
 def evicted(**options: Any) -> Scenario:
     """A clean state is dropped to bound memory, at any moment."""
     w = LikesWorld(**options)
@@ -450,6 +473,9 @@ SCENARIOS: dict[str, Callable[..., Scenario]] = {
         fails_over_unseen,
         deleted,
         forgotten,
+        delete_rejected,
+        sql_fails_during_delete,
+        batched_load,
         evicted,
         written_outside,
         opener_dies,

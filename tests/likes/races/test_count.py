@@ -9,9 +9,9 @@ from __future__ import annotations
 import pytest
 
 from fencepost.likes.protocol.state import LikeStatus
-from likes.common_design import CommonDesign
-from likes.common_variants import CommonVariant
-from likes.schedules import warmed
+from likes.races.common_design import CommonDesign
+from likes.races.common_variants import CommonVariant
+from likes.races.schedules import warmed
 from support.worlds.likes import Lab, LabMaker, drifted, goes_wrong, without
 
 TEN = [f"u{number:02}" for number in range(10)]

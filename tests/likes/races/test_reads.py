@@ -18,9 +18,9 @@ from fencepost.errors import UnknownItem
 from fencepost.likes import AsyncSqlLikes, LikeOptions
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.store import Id, ShardId, Snapshot
-from likes.common_design import SENTINEL, CommonDesign
-from likes.common_variants import CommonVariant
-from likes.schedules import r36, warmed
+from likes.races.common_design import SENTINEL, CommonDesign
+from likes.races.common_variants import CommonVariant
+from likes.races.schedules import r36, warmed
 from support.worlds.likes import NEVER, TABLES, Lab, LabMaker, goes_wrong, without
 
 

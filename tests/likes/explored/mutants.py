@@ -14,8 +14,8 @@ from importlib import resources
 from fencepost.likes.store import Change, Id, ItemBatch, ShardId
 from fencepost.testing import Scenario
 from fencepost.testing.models.likes import ItemRow, ModelLikes, ShardRow, Version
-from likes.explored import SCRIPTS, without
-from likes.scenarios import SCENARIOS
+from likes.explored.scenarios import SCENARIOS
+from likes.explored.world import SCRIPTS, without
 
 
 class AnyEpoch(ModelLikes):
@@ -494,6 +494,11 @@ MUTANTS = [
 # -- what decides, and guards nothing
 
 NO_GUARD = {
+    ("ack", "local committed = redis.call('HGET', opening, 'c') or 0"): "a default value",
+    (
+        "ack",
+        "if tonumber(fence) > tonumber(committed) then redis.call('HSET', opening, 'c', fence) end",
+    ): "restore detection, whose control is in test_recovery.py",
     ("look", "local whole = record[1] and record[2] and record[3] and record[4]"): "a reply's form",
     (
         "look",
@@ -501,7 +506,7 @@ NO_GUARD = {
     ): "a reply's form",
     (
         "look",
-        "return {record[1] or '', whole and record[2] or '', server, policy}",
+        "return {record[1] or '', whole and record[2] or '', server, policy, record[5] or '1', tonumber(record[6]) or 0}",
     ): "a reply's form",
     ("open", "local current = redis.call('HGET', opening, 'e') or ''"): "a value's form",
     ("set", "return {'SAME', tonumber(count), pending or ''}"): "a reply's form",

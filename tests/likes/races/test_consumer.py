@@ -17,9 +17,9 @@ from sqlalchemy.exc import IntegrityError
 from fencepost import Client
 from fencepost.errors import Overloaded, Refused, Unavailable, UnknownItem
 from fencepost.likes import SqlLikes
-from likes.common_design import CommonDesign
-from likes.common_variants import CommonVariant
-from likes.schedules import r24, unfenced, warmed
+from likes.races.common_design import CommonDesign
+from likes.races.common_variants import CommonVariant
+from likes.races.schedules import r24, unfenced, warmed
 from support.programs.likes_worker import NAME, OPTIONS, flushing
 from support.servers.valkey import ServerProcess
 from support.until import until_sync

@@ -19,8 +19,8 @@ from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.state import LikeStatus, ShardEpoch
 from fencepost.likes.store import Id, ShardId, Snapshot
-from likes.common_design import CommonDesign
-from likes.schedules import (
+from likes.races.common_design import CommonDesign
+from likes.races.schedules import (
     COLD_STATUS,
     dirty,
     told,

@@ -7,36 +7,33 @@ taken out alone, and a search must find a schedule in which that goes wrong.
 from __future__ import annotations
 
 import contextlib
+import json
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from fencepost._core.keys import field_of
-from fencepost.likes.protocol import durable, load
+from fencepost.likes.protocol import durable, lifecycle, load
 from fencepost.likes.protocol import flush as flushing
 from fencepost.likes.protocol.durable import DONE, ChangeRequest, classify
 from fencepost.likes.protocol.flush import Flush
 from fencepost.likes.protocol.load import fill_arguments
 from fencepost.likes.scripts import HEADER_FIELD
 from fencepost.testing import PlayError, ScratchServer, explore, replay
-from likes import proof
-from likes.mutants import MUTANTS, NO_GUARD, Mutant, branches, cut_by
-from likes.scenarios import SCENARIOS
+from likes.explored.mutants import MUTANTS, NO_GUARD, Mutant, branches, cut_by
+from likes.explored.scenarios import SCENARIOS
 
-
-@pytest.fixture(scope="module")
-def scratch() -> Iterator[ScratchServer]:
-    """A server that explorations may empty."""
-    with ScratchServer() as server:
-        yield server
-
+COUNTEREXAMPLES = json.loads(Path(__file__).with_name("counterexamples.json").read_text())
+"""A failing schedule per mutant. The search for each mutant prints a current one."""
 
 # Scenarios that have one load, or none that could be of a pair, are the same either way.
 CASES = [(name, kind) for name in SCENARIOS for kind in ("full", "sparse")]
 TWINS = ("two_flushers", "several_items", "parts_of_several_items", "opening_lost", "lost_replies")
+QUICK = ("last_unlike", "delete_rejected")
 SLICE = 8_000  # states each: what `make test` can afford
 STATES = int(os.environ.get("EXPLORE_STATES", "2000000"))  # each, for `make explore`
 WALKS = min(5_000, STATES // 100)
@@ -47,7 +44,13 @@ every_mutant = pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mut
 
 @pytest.mark.parametrize(
     ("name", "kind"),
-    [case for case in CASES if case[1] == "full" or case[0] not in TWINS],
+    [
+        pytest.param(
+            name, kind, marks=() if name in QUICK and kind == "full" else pytest.mark.extended
+        )
+        for name, kind in CASES
+        if kind == "full" or name not in TWINS
+    ],
     ids=lambda word: word,
 )
 def test_every_order(name: str, kind: str, scratch: ScratchServer) -> None:
@@ -61,14 +64,12 @@ def test_every_order_to_the_end(name: str, kind: str, scratch: ScratchServer) ->
     report = explore(scenario, server=scratch, limit=STATES, walks=WALKS)
     print(f"\n{name} {kind}: {report}")
     report.check()
-    few = None
     if (
         not report.complete
     ):  # short schedules, and some long ones; so all long ones of few switches, too
         few = explore(replace(scenario, preemptions=PREEMPTIONS), server=scratch, limit=STATES)
         print(few)
         few.check()
-    proof.write("scenarios", {f"{name} {kind}": proof.scenario_row(f"{name} {kind}", report, few)})
 
 
 # -- each guard taken out
@@ -79,8 +80,7 @@ def test_every_order_to_the_end(name: str, kind: str, scratch: ScratchServer) ->
 def test_a_guard_that_is_taken_out_is_missed(mutant: Mutant, scratch: ScratchServer) -> None:
     report = explore(mutant.scenario(), server=scratch, limit=100_000)
     assert report.finding is not None, f"{mutant.name}: {report}"
-    row = proof.mutant_row(mutant.name, mutant.verb or "the transaction", mutant.where, report)
-    proof.write("mutants", {mutant.name: row})
+    print(f"\n{json.dumps(mutant.name)}: {json.dumps(report.finding.schedule)}")
 
 
 def test_every_branch_of_every_script_is_cut_by_somebody_or_is_no_guard() -> None:
@@ -92,15 +92,9 @@ def test_every_branch_of_every_script_is_cut_by_somebody_or_is_no_guard() -> Non
     assert len(there) > 50
 
 
-@pytest.mark.parametrize("table", proof.HEADS)
-def test_the_page_names_what_the_code_has(table: str) -> None:
-    """Else somebody changed one of them and did not run `make explore`, or a part of it."""
-    assert list(proof.rows(table)) == list(proof.ORDER[table])
-
-
 @every_mutant
 def test_a_schedule_of_the_page_replays(mutant: Mutant, scratch: ScratchServer) -> None:
-    schedule = proof.rows("mutants")[mutant.name][-1]
+    schedule = COUNTEREXAMPLES[mutant.name]
     assert replay(mutant.scenario(), schedule, server=scratch).wrong
     intact = SCENARIOS[mutant.where.split()[0]](full="sparse" not in mutant.where)
     with contextlib.suppress(PlayError):  # with its guard somebody takes another step there
@@ -166,3 +160,12 @@ def test_a_load_of_one_pair_that_claims_to_know_all_is_missed(
     finding = explore(SCENARIOS["pair_of_nobody"](full=False), server=scratch).finding
     assert finding is not None
     assert "is full and lacks" in finding.message
+
+
+def test_control_dropping_the_journal_before_a_rejected_delete(scratch, monkeypatch) -> None:
+    async def tombstone_first(io, shard, known, item, remove):
+        await lifecycle.write_tombstone(io, shard, known, item)
+        await io.call(remove)
+
+    monkeypatch.setattr(lifecycle, "forget_item", tombstone_first)
+    assert explore(SCENARIOS["delete_rejected"](), server=scratch).finding is not None

@@ -16,6 +16,7 @@ from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol import audit, durable, lifecycle
 from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.load import LoadRequest, load_many
 from fencepost.likes.protocol.state import Shard, ShardEpoch
 from fencepost.likes.scripts import SCRIPTS, Done, Same, Scripts
 from fencepost.likes.store import Committed, ItemBatch, ShardId
@@ -217,6 +218,17 @@ class LikesWorld:
 
         return work
 
+    def load_batch(self, *pairs: tuple[int, int]) -> Protocol:
+        """Load several (item, user) pairs in one batch."""
+
+        async def work(io: SimPort) -> None:
+            await load_many(
+                io,
+                [LoadRequest(self.shard, self.known, str(item), str(user)) for item, user in pairs],
+            )
+
+        return work
+
     def flush(self, times: int = 1, items: Sequence[int] = (), tries: int = 1) -> Protocol:
         """One flusher: so many passes over some items, those of the world by default."""
         names = [str(item) for item in items or self.items]
@@ -331,20 +343,19 @@ class LikesWorld:
 
         return work
 
-    def forget(self, item: int = 1, tries: int = 1) -> Protocol:
+    def forget(self, item: int = 1, tries: int = 1, rejected: bool = False) -> Protocol:
         """The application deletes an item as it should: tombstone, SQL, tombstone."""
 
         def delete() -> None:
+            if rejected:
+                raise Unavailable("the database rejected the deletion")
             self.store.put_item(item, None)
-
-        def begun() -> None:
             self.truth.state = self.truth.state._replace(deleted=True)
 
         def forgotten() -> None:
             self.truth.state = self.truth.state._replace(forgotten=True)
 
         async def work(io: SimPort) -> None:
-            await io.call(begun)
             for left in reversed(range(tries)):
                 try:
                     await lifecycle.forget_item(io, self.shard, self.known, str(item), delete)

@@ -17,7 +17,7 @@ from fencepost.likes.store import Snapshot
 from fencepost.testing import Cell, Move, Scenario, SimPort, View, delete, failover, flush_all, tick
 from fencepost.testing.models.likes import ItemRow, ModelLikes
 from fencepost.testing.sim.scenario import Check, Observer
-from likes.explored import IDENTITY, LikesWorld, Protocol
+from likes.explored.world import IDENTITY, LikesWorld, Protocol
 
 LIKE, UNLIKE = True, False
 

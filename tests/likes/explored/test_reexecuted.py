@@ -23,7 +23,7 @@ from fencepost.likes.scripts import Done, Scripts
 from fencepost.likes.store import ShardId
 from fencepost.testing import Cell, Scenario, ScratchServer, SimPort, View, explore, reexecute
 from fencepost.testing.models.likes import ModelLikes
-from likes.explored import SCRIPTS, without
+from likes.explored.world import SCRIPTS, without
 from support.require import require
 from support.servers.valkey import find_binary
 from support.worlds.likes import TABLES, activities, likes_table, metadata
