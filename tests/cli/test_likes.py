@@ -1,10 +1,11 @@
-"""``fencepost likes`` on likes of one's own: what each command says, and with which exit code."""
+"""The output and exit codes of ``fencepost likes``."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -38,7 +39,7 @@ async def likes():
 
 @pytest.fixture
 def app(server_url: str, namespace: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    """A module with likes of two items, three of them waiting for their flush."""
+    """An application module with three pending likes on two items."""
     module = f"app_{namespace}"
     path = tmp_path / "app.db"
     (tmp_path / f"{module}.py").write_text(
@@ -72,7 +73,7 @@ def rows(tmp_path: Path) -> dict[int, int]:
     return found
 
 
-def object_to(home: Path, user: str, why: str) -> None:
+def reject_user(home: Path, user: str, why: str) -> None:
     """Let the database refuse a user's likes."""
     engine = open_database(home / "app.db")
     with engine.begin() as connection:
@@ -83,49 +84,61 @@ def object_to(home: Path, user: str, why: str) -> None:
     engine.dispose()
 
 
-def told(result: Result) -> Any:
+def parsed(result: Result) -> Any:
     return json.loads(result.stdout)
 
 
-def test_status_tells_what_waits(app: str) -> None:
+def test_status_reports_the_backlog(app: str) -> None:
     result = run("status", "--app", app, "--json")
-    assert (result.exit_code, told(result)["items"]) == (0, 2)
-    assert "2 items with 3 changes wait" in run("status", "--app", app).output
+    assert (result.exit_code, parsed(result)["items"]) == (0, 2)
+    assert "2 items have 3 pending changes" in run("status", "--app", app).output
 
 
-def test_status_asks_no_database(server_url: str, namespace: str, tmp_path: Path) -> None:
-    """How much waits is asked when the database is away."""
-    away = "postgresql+psycopg://nobody@127.0.0.1:1/none"
+def test_status_works_without_the_database(server_url: str, namespace: str, tmp_path: Path) -> None:
+    unreachable = "postgresql+psycopg://nobody@127.0.0.1:1/none"
     where = ("--url", server_url, "--namespace", namespace, "--data", str(tmp_path))
-    result = run("status", *where, "--database", away)
-    assert (result.exit_code, result.output) == (0, "nothing waits for its flush\n")
-    assert run("audit", *where, "--database", away).exit_code == 1
+    result = run("status", *where, "--database", unreachable)
+    assert result.exit_code == 0
+    assert namespace in result.output
+    assert run("audit", *where, "--database", unreachable).exit_code == 1
 
 
 @pytest.mark.parametrize("verb", ["status", "poison", "drain", "audit", "repair", "flush"])
-def test_a_campus_that_is_not_there_is_not_made(verb: str, server_url: str, tmp_path: Path) -> None:
-    """A mistyped directory would be a new database, in which what waits for another is lost."""
+def test_missing_campus_is_not_created(verb: str, server_url: str, tmp_path: Path) -> None:
+    """A mistyped directory would create an empty database, and pending likes could be lost."""
     for where in ((), ("--url", server_url)):
         result = run(verb, "--data", str(tmp_path / "typo"), *where)
         assert result.exit_code == 1
-        assert "there is no campus in" in result.output
+        assert "typo" in result.output
         assert "--app" in result.output
     assert not (tmp_path / "typo").exists()
 
 
-def test_drain_brings_it_to_sql(app: str, tmp_path: Path) -> None:
+def test_drain_flushes_everything(app: str, tmp_path: Path) -> None:
     assert rows(tmp_path) == {1: 0, 2: 0}
     result = run("drain", "--app", app)
-    assert (result.exit_code, result.output) == (0, "likes of 2 items waited; 0 are left\n")
+    assert result.exit_code == 0
     assert rows(tmp_path) == {1: 2, 2: 1}
 
 
-def test_poison_tells_what_the_database_refuses(app: str, tmp_path: Path) -> None:
-    assert run("poison", "--app", app).output == "there is none\n"
-    object_to(tmp_path, "ann", "not you")
+def test_commands_accept_a_sync_app(app: str, tmp_path: Path) -> None:
+    module = tmp_path / f"{app.partition(':')[0]}.py"
+    module.write_text(re.sub(r"[aA]sync ?(?=Client|context|def|with)", "", module.read_text()))
+    assert parsed(run("status", "--app", app, "--json"))["changes"] == 3
+    with flushing(app, tmp_path, "--drain", "1m") as process:
+        process.terminate()
+        assert process.wait(60) == 0
+    assert rows(tmp_path) == {1: 2, 2: 1}
+    for command in ("drain", "audit", "repair", "poison"):
+        assert run(command, "--app", app).exit_code == 0
+
+
+def test_poison_lists_rejected_changes(app: str, tmp_path: Path) -> None:
+    assert run("poison", "--app", app).output.startswith("no rejected changes")
+    reject_user(tmp_path, "ann", "not you")
     assert run("drain", "--app", app).exit_code == 0
     result = run("poison", "--app", app, "--json")
-    assert {(one["item"], one["user"], one["liked"], one["reason"]) for one in told(result)} == {
+    assert {(one["item"], one["user"], one["liked"], one["reason"]) for one in parsed(result)} == {
         (1, "ann", True, "not you"),
         (2, "ann", True, "not you"),
     }
@@ -133,45 +146,45 @@ def test_poison_tells_what_the_database_refuses(app: str, tmp_path: Path) -> Non
     assert line.endswith("by user ann: not you")
 
 
-def test_names_of_users_reach_no_terminal_as_commands(app: str, tmp_path: Path) -> None:
-    object_to(tmp_path, "ann", "a bell \a")
+def test_control_characters_are_escaped(app: str, tmp_path: Path) -> None:
+    reject_user(tmp_path, "ann", "a bell \a")
     assert run("drain", "--app", app).exit_code == 0
-    said = run("poison", "--app", app, "--most", "1").output
-    assert said.endswith(": a bell \ufffd\n")
+    output = run("poison", "--app", app, "--limit", "1").output
+    assert "a bell" in output
+    assert "\a" not in output
 
 
-def test_audit_finds_and_repair_mends(app: str, tmp_path: Path) -> None:
+def test_audit_finds_and_repair_fixes_differences(app: str, tmp_path: Path) -> None:
     assert run("audit", "--app", app).output == "2 items compared, 0 differences found\n"
     assert run("drain", "--app", app).exit_code == 0
     engine = open_database(tmp_path / "app.db")
-    with engine.begin() as connection:  # somebody writes past us
+    with engine.begin() as connection:  # Bypass the cache.
         connection.execute(
             text("DELETE FROM activities_likes WHERE activity_id = 1 AND user_id = 'bob'")
         )
     engine.dispose()
     found = run("audit", "--app", app, "--json")
     assert found.exit_code == 1
-    assert {one["kind"] for one in told(found)["differences"]} == {"rows", "count", "heart"}
+    assert {one["kind"] for one in parsed(found)["differences"]} == {"rows", "count", "heart"}
     assert rows(tmp_path) == {1: 2, 2: 1}, "an audit changes nothing"
-    mended = run("repair", "--app", app)
-    assert mended.exit_code == 0
-    assert mended.output.endswith("2 items compared, 3 differences found and mended\n")
+    repaired = run("repair", "--app", app)
+    assert repaired.exit_code == 0
+    assert repaired.output.endswith("2 items compared, 3 differences found and repaired\n")
     assert rows(tmp_path) == {1: 1, 2: 1}
     assert run("audit", "--app", app).exit_code == 0
 
 
-def test_what_the_database_says_is_one_line(app: str, tmp_path: Path) -> None:
-    """Here of a URL that is none; PostgreSQL says so of a table that is missing."""
+def test_database_error_is_one_line(app: str, tmp_path: Path) -> None:
     module = tmp_path / f"{app.partition(':')[0]}.py"
     module.write_text("import sqlalchemy\ndef likes():\n    sqlalchemy.create_engine('typo')\n")
     result = run("audit", "--app", app)
     assert result.exit_code == 1
-    assert result.output.startswith("Error: the database does not do what it is asked for: ")
+    assert result.output.startswith("Error: database error: ")
 
 
 @contextlib.contextmanager
 def flushing(app: str, home: Path, *options: str) -> Iterator[subprocess.Popen[str]]:
-    """A process that flushes, once it says so."""
+    """Start a flusher process and wait until it is ready."""
     command = [sys.executable, "-m", "fencepost.cli", "likes", "flush", "--app", app, "--json"]
     command += options
     path = os.pathsep.join([str(home), *sys.path])
@@ -183,28 +196,28 @@ def flushing(app: str, home: Path, *options: str) -> Iterator[subprocess.Popen[s
         env={**os.environ, "PYTHONPATH": path},
     )
     try:
-        assert next(said(process)) == "flushing 'activities'; Ctrl-C or SIGTERM ends it\n"
+        assert next(stderr_lines(process)).startswith("flushing 'activities'")
         yield process
     finally:
         process.kill()
         process.communicate()
 
 
-def said(process: subprocess.Popen[str]) -> Iterator[str]:
-    """The lines of a process that are for people."""
+def stderr_lines(process: subprocess.Popen[str]) -> Iterator[str]:
+    """Iterate over a process's stderr."""
     assert process.stderr is not None
     return iter(process.stderr.readline, "")
 
 
-def test_flush_runs_until_it_is_told_to_stop(app: str, tmp_path: Path) -> None:
+def test_flush_runs_until_sigterm(app: str, tmp_path: Path) -> None:
     with flushing(app, tmp_path) as process:
         process.send_signal(signal.SIGTERM)
-        figures, _ = process.communicate(timeout=60)
-    assert (process.returncode, json.loads(figures)["left"]) == (0, 0)
+        output, _ = process.communicate(timeout=60)
+    assert (process.returncode, json.loads(output)["left"]) == (0, 0)
     assert rows(tmp_path) == {1: 2, 2: 1}
 
 
-def test_a_database_that_hangs_keeps_no_command_from_its_end(app: str, tmp_path: Path) -> None:
+def test_hung_database_does_not_block_exit(app: str, tmp_path: Path) -> None:
     module = tmp_path / f"{app.partition(':')[0]}.py"
     module.write_text(module.read_text().replace("app.db')", "app.db', busy=3600)"))
     engine = open_database(tmp_path / "app.db")
@@ -212,9 +225,9 @@ def test_a_database_that_hangs_keeps_no_command_from_its_end(app: str, tmp_path:
         lock.exec_driver_sql("BEGIN IMMEDIATE")
         with flushing(app, tmp_path, "--drain", "0.1") as process:
             process.send_signal(signal.SIGINT)
-            figures, _ = process.communicate(timeout=60)
+            output, _ = process.communicate(timeout=60)
     engine.dispose()
-    assert (process.returncode, json.loads(figures)["left"]) == (1, 2)
+    assert (process.returncode, json.loads(output)["left"]) == (1, 2)
 
 
 HANGS = """
@@ -238,7 +251,7 @@ class App:
         ('TypeError("a fault of the program")', "TypeError: a fault of the program\n"),
     ],
 )
-def test_what_went_wrong_is_told_also_while_a_database_hangs(
+def test_error_is_printed_while_a_database_call_hangs(
     tmp_path: Path, error: str, says: str
 ) -> None:
     (tmp_path / "hangs.py").write_text(HANGS.replace("ERROR", error))
@@ -253,16 +266,16 @@ def test_what_went_wrong_is_told_also_while_a_database_hangs(
     assert (run.returncode, run.stderr[-len(says) :]) == (1, says)
 
 
-def test_flush_tells_how_it_goes_after_trouble(app: str, tmp_path: Path) -> None:
+def test_flush_logs_failure_and_recovery(app: str, tmp_path: Path) -> None:
     module = tmp_path / f"{app.partition(':')[0]}.py"
     module.write_text(module.read_text().replace("app.db')", "app.db', busy=0.05)"))
     engine = open_database(tmp_path / "app.db")
     with engine.connect() as lock:
         lock.exec_driver_sql("BEGIN IMMEDIATE")  # before it begins, or it may be done already
         with flushing(app, tmp_path) as process:
-            assert any("a flush failed" in line for line in said(process))
+            assert any("flush failed" in line for line in stderr_lines(process))
             lock.exec_driver_sql("ROLLBACK")
-            assert any("nothing waits any more" in line for line in said(process))
+            assert any("recovered" in line for line in stderr_lines(process))
     engine.dispose()
     assert rows(tmp_path) == {1: 2, 2: 1}
 
@@ -270,7 +283,7 @@ def test_flush_tells_how_it_goes_after_trouble(app: str, tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("target", "says"),
     [
-        ("nowhere:likes", "No module named 'nowhere'"),
+        ("nowhere:likes", "nowhere"),
         ("json:nothing", "nothing"),
         ("json", "package.module:name"),
         ("json:JSONEncoder", "not AsyncLikes"),

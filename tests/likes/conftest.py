@@ -1,4 +1,4 @@
-"""A like cache a test: on the shared server, with a database of its own."""
+"""Fixtures that give each test its own like cache and database on the shared server."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def make_lab(server_url: str, namespace: str, tmp_path: Path) -> Iterator[LabMak
 
 @pytest.fixture
 def lab(make_lab: LabMaker) -> Lab:
-    """One shard, opened, all as it comes."""
+    """One open shard with default options."""
     return make_lab()
 
 

@@ -1,4 +1,4 @@
-"""The like cache as an application sees it: both faces, flushers in processes, and what they report."""
+"""The public like API, sync and async, with flushers in tasks, threads and processes."""
 
 from __future__ import annotations
 
@@ -42,15 +42,10 @@ TESTS = Path(__file__).parent.parent
 
 
 class Face:
-    """One like cache by one of its faces, under async verbs.
+    """A like cache behind awaitable methods.
 
-    Args:
-        kind: ``async`` (a loop and aiosqlite), ``mixed`` (a loop, SQL in threads) or ``threads``.
-        url: The server.
-        namespace: The first part of each key.
-        path: The database file.
-        busy: Seconds that a transaction waits for another one.
-        **options: For ``LikeOptions``.
+    ``kind`` is "async" (aiosqlite), "mixed" (asyncio with SQL in threads) or "threads". ``busy`` is
+    SQLite's lock timeout in seconds.
     """
 
     def __init__(
@@ -103,7 +98,7 @@ class Face:
                 yield stats
 
     def count_requests(self) -> list[int]:
-        """From now on: [single requests, batches]."""
+        """Return live counters of [single requests, pipelines]."""
         counts = [0, 0]
         port = getattr(self.likes, "_request_io", self.likes._io)
         run, all_ = port._run, port._all
@@ -168,8 +163,7 @@ async def test_like_and_unlike(face: Face) -> None:
     assert count_of(face.engine, item) == 1
 
 
-async def test_last_unlike_at_once(face: Face) -> None:
-    """The heart is empty and the count 0 the moment the click is answered, and stays so."""
+async def test_last_unlike_is_visible_immediately_and_stays(face: Face) -> None:
     item = add_item(face.engine, 1, "u1")
     assert (await face.ask("unlike", item, "u1")).count == 0
     assert await face.status(item, "u1") == LikeStatus(False, 0)
@@ -183,8 +177,7 @@ async def test_item_that_does_not_exist(face: Face) -> None:
             await face.ask(verb, *args)
 
 
-async def test_two_processes_see_each_other(make_face: MakeFace) -> None:
-    """Two clients of one cache; what one does the other shows."""
+async def test_two_clients_see_each_others_changes(make_face: MakeFace) -> None:
     one, other = make_face(), make_face()
     item = add_item(one.engine, 1)
     await one.like(item, "u1")
@@ -193,10 +186,10 @@ async def test_two_processes_see_each_other(make_face: MakeFace) -> None:
     assert await one.status(item, "u1") == LikeStatus(False, 0)
 
 
-async def test_the_first_callers_open_a_shard_together(
+async def test_first_callers_share_the_opening_of_a_shard(
     make_face: MakeFace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each for itself would wait for the lock of the database, until it gives up."""
+    """Separate attempts would queue for the database lock and time out."""
     face, raised = make_face(shards=1), list[int]()
     store = type(face.likes._store)
     raise_epoch = store.raise_epoch
@@ -211,14 +204,14 @@ async def test_the_first_callers_open_a_shard_together(
     assert raised == [1]
 
 
-# -- at the door
+# Input validation
 
 
 @pytest.mark.parametrize("kind", ["async", "mixed", "threads"])
 async def test_bad_input_is_refused_before_anything_is_sent(
     tmp_path: Path, namespace: str, kind: str
 ) -> None:
-    """There is no server at all here, and nobody notices."""
+    """No server is running, so any request would fail with another error."""
     face = Face(kind, f"unix://{tmp_path}/nobody", namespace, tmp_path / "likes.db")
     for item, user in (("1", "u"), (True, "u"), (1.0, "u"), (None, "u"), (2**64, "u")):
         with pytest.raises(Refused):
@@ -237,8 +230,7 @@ async def test_bad_input_is_refused_before_anything_is_sent(
 # -- feeds
 
 
-async def test_feed_is_one_write_when_warm(face: Face) -> None:
-    """However many items: one batch, no script, no SQL."""
+async def test_warm_feed_is_one_pipeline(face: Face) -> None:
     items = [add_item(face.engine, number, "u1") for number in range(1, 31)]
     first = await face.ask("status_many", items, "u1")
     assert first == dict.fromkeys(items, LikeStatus(True, 1))
@@ -263,8 +255,7 @@ async def test_feed_keeps_its_order_and_leaves_out_what_does_not_exist(face: Fac
     assert await face.ask("status_many", [2]) == {2: LikeStatus(False, 1)}
 
 
-async def test_feed_after_all_was_lost(face: Face) -> None:
-    """What the cache knew is gone; the feed shows what SQL has."""
+async def test_feed_is_reloaded_after_data_loss(face: Face) -> None:
     items = [add_item(face.engine, number, "u1") for number in (1, 2, 3)]
     warm = await face.ask("status_many", items, "u1")
     await wipe(face)
@@ -304,8 +295,8 @@ async def test_flusher_brings_everything_to_sql(face: Face) -> None:
     assert (backlog.items, backlog.oldest) == (0, 0.0)
 
 
-async def test_end_of_a_flusher_brings_what_is_left(make_face: MakeFace) -> None:
-    """Nothing is due for an hour: the end of the block flushes it all the same."""
+async def test_flusher_drains_on_exit(make_face: MakeFace) -> None:
+    """Nothing is due for an hour, so only the final drain can save the like."""
     face = make_face(flush_delay=NEVER)
     item = add_item(face.engine, 1)
     async with face.flusher():
@@ -313,7 +304,7 @@ async def test_end_of_a_flusher_brings_what_is_left(make_face: MakeFace) -> None
     assert rows_of(face.engine, item) == {"u1"}
 
 
-async def test_backlog_tells_how_much_and_how_long(make_face: MakeFace) -> None:
+async def test_backlog_reports_size_and_age(make_face: MakeFace) -> None:
     face = make_face(flush_delay=NEVER)
     assert (await face.ask("backlog")).items == 0
     for number in (1, 2, 3):
@@ -330,10 +321,9 @@ async def test_backlog_tells_how_much_and_how_long(make_face: MakeFace) -> None:
     assert await face.ask("backlog") == type(first)(0, 0.0)
 
 
-async def test_drain_says_what_is_left_at_its_deadline(
+async def test_drain_returns_the_remainder_when_the_database_is_locked(
     make_face: MakeFace, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The database is locked: the drain ends in time, says so, and nothing is lost."""
     face = make_face(busy=0.05)
     items = [add_item(face.engine, number) for number in (1, 2, 3)]
     for item in items:
@@ -350,17 +340,16 @@ async def test_drain_says_what_is_left_at_its_deadline(
 
 @contextlib.contextmanager
 def locked(face: Face) -> Iterator[None]:
-    """Nobody else can write to the database meanwhile."""
+    """Hold the database's write lock."""
     with face.engine.connect() as connection:
         connection.exec_driver_sql("BEGIN IMMEDIATE")
         yield
         connection.exec_driver_sql("ROLLBACK")
 
 
-async def test_flusher_outlives_trouble(
+async def test_flusher_logs_a_failure_once_and_recovers(
     make_face: MakeFace, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """While the database is locked it tries and waits, tells it once, and goes on by itself."""
     face = make_face(busy=0.05)
     item = add_item(face.engine, 1)
     await face.like(item, "u1")
@@ -375,8 +364,7 @@ async def test_flusher_outlives_trouble(
     assert "locked" in stats.last_failure
 
 
-async def test_one_bad_item_does_not_stop_the_others(face: Face) -> None:
-    """An item is deleted while its likes wait: it is counted, and the rest is flushed."""
+async def test_deleted_item_does_not_block_the_flush_of_others(face: Face) -> None:
     gone, there = add_item(face.engine, 1), add_item(face.engine, 2)
     await face.like(gone, "u1")
     await face.like(there, "u1")
@@ -404,8 +392,7 @@ async def test_several_flushers_in_one_process(make_face: MakeFace) -> None:
         assert (await faces[0].status(item)).count == len(expected)
 
 
-async def test_sync_face_refuses_an_async_store(server_url: str, namespace: str) -> None:
-    """It could not await it; said at the first call, with what to do."""
+async def test_sync_api_rejects_an_async_store(server_url: str, namespace: str) -> None:
     engine = create_async_engine("sqlite+aiosqlite://")
     with Client.from_url(server_url, namespace=namespace) as client:
         likes = client.likes("likes", store=AsyncSqlLikes(engine, **TABLES))
@@ -414,8 +401,7 @@ async def test_sync_face_refuses_an_async_store(server_url: str, namespace: str)
     await engine.dispose()
 
 
-async def test_server_that_is_not_there(tmp_path: Path, namespace: str) -> None:
-    """Unavailable, which says that nothing was applied."""
+async def test_unreachable_server_raises_unavailable(tmp_path: Path, namespace: str) -> None:
     engine = open_database(tmp_path / "x.db")
     with Client.from_url(f"unix://{tmp_path}/nobody", namespace=namespace, budget=0.01) as client:
         likes = client.likes("likes", store=SqlLikes(engine, **TABLES))
@@ -428,7 +414,7 @@ async def test_server_that_is_not_there(tmp_path: Path, namespace: str) -> None:
 
 
 def test_threads_click_one_item(server_url: str, namespace: str, tmp_path: Path) -> None:
-    """Eight threads share a client, their users and an item; counts are of one history."""
+    """Eight threads share a client, users and an item. Their results must fit one history."""
     engine = open_database(tmp_path / "threads.db")
     item = add_item(engine, 1)
     changes: list[tuple[str, bool]] = []
@@ -449,7 +435,7 @@ def test_threads_click_one_item(server_url: str, namespace: str, tmp_path: Path)
 
         with likes.flusher(), ThreadPoolExecutor(8) as pool:
             list(pool.map(clicks, range(8)))
-        # Every change of a user is the other way round than the one before it.
+        # A user's changes must alternate between like and unlike.
         net = {user: 0 for user, _ in changes}
         for user, liked in changes:
             net[user] += 1 if liked else -1
@@ -463,8 +449,7 @@ def test_threads_click_one_item(server_url: str, namespace: str, tmp_path: Path)
 def test_processes_click_while_flushers_are_killed(
     server_url: str, namespace: str, tmp_path: Path
 ) -> None:
-    """Three processes click; two flusher processes are killed by SIGKILL, each at a moment of chance;
-    what the clickers were told is what is in SQL and in the cache."""
+    """Two flushers get SIGKILL at random times. Every acknowledged like must still reach SQL."""
     path = tmp_path / "processes.db"
     engine = open_database(path)
     database = f"sqlite:///{path}"
@@ -473,7 +458,7 @@ def test_processes_click_while_flushers_are_killed(
     clickers = [click(server_url, namespace, database, who, 80, items) for who in "abc"]
     with flushing(server_url, namespace, database, 2) as flushers:
         for flusher in flushers:
-            # time itself: a moment of chance in the life of a flusher
+            # Kill the flusher at a random point.
             with contextlib.suppress(subprocess.TimeoutExpired):
                 clickers[0].wait(dice.random() * 0.3)
             flusher.send_signal(signal.SIGKILL)
@@ -510,8 +495,7 @@ def click(
     )
 
 
-def test_errors_are_of_one_family() -> None:
-    """What an application catches."""
+def test_errors_share_a_base_class() -> None:
     assert issubclass(UnknownItem, FencepostError)
     assert issubclass(UnknownItem, LookupError)
     assert issubclass(Refused, ValueError)

@@ -1,4 +1,4 @@
-"""Audits: two systems compared at one moment, while others go on writing to both."""
+"""Audit and repair under concurrent writes."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def warmed(lab: Lab, *users: str) -> int:
 
 
 class WithoutFence(SqlLikes):
-    """A store whose audits read whatever there is."""
+    """A store whose audits ignore the fencing token."""
 
     def inspect(
         self,
@@ -64,7 +64,7 @@ class WithoutFence(SqlLikes):
 
 
 def flushed_between(lab: Lab) -> list[Difference]:
-    """A like comes and is flushed between the two readings of an audit."""
+    """Flush a new like between the audit's Redis read and its SQL read."""
     item = warmed(lab, "u1")
     play = lab.run("a.inspect", a=auditor(lab, item))
     lab.like(item, "u2")
@@ -74,17 +74,16 @@ def flushed_between(lab: Lab) -> list[Difference]:
     return found
 
 
-def test_a_flush_between_the_readings_makes_it_begin_again(lab: Lab) -> None:
+def test_audit_retries_after_a_flush_between_its_reads(lab: Lab) -> None:
     assert flushed_between(lab) == []
 
 
-def test_without_the_fence_it_would_be_a_false_alarm(make_lab: LabMaker) -> None:
+def test_control_unfenced_audit_reports_a_false_difference(make_lab: LabMaker) -> None:
     lab = make_lab(store=lambda engine: WithoutFence(engine, **TABLES))
     assert kinds(flushed_between(lab)) == ["count"]
 
 
-def test_a_flusher_that_read_before_can_not_commit_after(lab: Lab) -> None:
-    """Its fence is older than the audit's: it claims again, and nothing is lost by it."""
+def test_flusher_with_an_earlier_claim_must_claim_again(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     play = lab.run("f.claim a.inspect a.inspect", a=auditor(lab, item), f=lab.flush(item))
@@ -95,23 +94,23 @@ def test_a_flusher_that_read_before_can_not_commit_after(lab: Lab) -> None:
     lab.holds(item, {"u1", "u2"})
 
 
-def test_what_is_owed_is_no_difference(lab: Lab) -> None:
+def test_pending_changes_are_not_differences(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     lab.unlike(item, "u1")
     assert lab.do(auditor(lab, item)) == []
 
 
-def test_what_is_committed_and_not_acknowledged_is_no_difference(lab: Lab) -> None:
+def test_committed_but_unacknowledged_changes_are_not_differences(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     lab.run("f.claim f.commit", f=lab.flush(item))
     assert lab.do(auditor(lab, item)) == []
 
 
-def test_rows_written_past_us_are_found_and_mended(lab: Lab) -> None:
+def test_direct_row_changes_are_found_and_repaired(lab: Lab) -> None:
     item = warmed(lab, "u1", "u2")
-    lab.like(item, "u3")  # stays owed through it all
+    lab.like(item, "u3")  # This stays pending throughout.
     with lab.engine.begin() as connection:
         connection.execute(insert(likes_table).values(activity_id=item, user_id="x"))
         connection.execute(delete(likes_table).where(likes_table.c.user_id == "u1"))
@@ -124,9 +123,7 @@ def test_rows_written_past_us_are_found_and_mended(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("pending", [False, True], ids=["clean", "dirty"])
-def test_an_item_that_is_deleted_between_the_readings_is_no_difference(
-    lab: Lab, pending: bool
-) -> None:
+def test_item_deleted_during_the_audit_is_not_a_difference(lab: Lab, pending: bool) -> None:
     item = warmed(lab, "u1")
     if pending:
         lab.like(item, "u2")
@@ -136,7 +133,7 @@ def test_an_item_that_is_deleted_between_the_readings_is_no_difference(
     assert play.result("a") == []
 
 
-def test_a_count_written_past_us_is_found_and_mended(lab: Lab) -> None:
+def test_direct_count_change_is_found_and_repaired(lab: Lab) -> None:
     item = warmed(lab, "u1")
     with lab.engine.begin() as connection:
         connection.execute(update(activities).values(like_count=7))
@@ -146,10 +143,10 @@ def test_a_count_written_past_us_is_found_and_mended(lab: Lab) -> None:
     lab.holds(item, {"u1"})
 
 
-def test_a_load_under_way_does_not_bring_back_the_count_that_was_mended(
+def test_load_in_progress_cannot_undo_a_repair(
     make_lab: LabMaker,
 ) -> None:
-    """Of a sparse item the count is read, not counted: the load has the wrong one in its hands."""
+    """The load of a large item has already read the wrong count column."""
     lab = make_lab(full_max=0)
     item = lab.item("u1", "u2")
     with lab.engine.begin() as connection:
@@ -160,7 +157,7 @@ def test_a_load_under_way_does_not_bring_back_the_count_that_was_mended(
     lab.shows(item, {"u1", "u2"})
 
 
-def test_a_wrong_heart_in_the_cache_is_found_and_mended(lab: Lab) -> None:
+def test_wrong_cached_state_is_found_and_repaired(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.command("HSET", lab.keys.header(str(item)), field_of("u1"), "0")
     assert "heart" in kinds(lab.do(auditor(lab, item, repair=True)))
@@ -168,7 +165,7 @@ def test_a_wrong_heart_in_the_cache_is_found_and_mended(lab: Lab) -> None:
     lab.holds(item, {"u1"})
 
 
-def test_an_older_journal_that_came_back_is_named(lab: Lab) -> None:
+def test_outdated_journal_is_reported(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     old = lab.journal(item)
@@ -179,18 +176,18 @@ def test_an_older_journal_that_came_back_is_named(lab: Lab) -> None:
     assert "superseded" in kinds(lab.do(auditor(lab, item)))
 
 
-def test_changes_that_are_due_for_nothing_are_named_and_due_again(lab: Lab) -> None:
+def test_unscheduled_changes_are_reported_and_scheduled(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     lab.delete(lab.keys.due)
     assert lab.drain() == 0
-    assert lab.rows(item) == {"u1"}  # it would lie there for ever
+    assert lab.rows(item) == {"u1"}  # No flusher would find it.
     assert kinds(lab.do(auditor(lab, item))) == ["stranded"]
     assert lab.do(auditor(lab, item)) == []
     lab.holds(item, {"u1", "u2"})
 
 
-def test_a_journal_that_was_lost_alone_is_named(lab: Lab) -> None:
+def test_lost_journal_is_reported(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     lab.delete(lab.keys.journal(str(item)))
@@ -201,7 +198,7 @@ def test_a_journal_that_was_lost_alone_is_named(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("pending", [False, True], ids=["clean", "dirty"])
-def test_an_item_deleted_past_us_is_named(lab: Lab, pending: bool) -> None:
+def test_item_deleted_directly_in_sql_is_reported(lab: Lab, pending: bool) -> None:
     item = warmed(lab, "u1")
     if pending:
         lab.like(item, "u2")
@@ -210,7 +207,7 @@ def test_an_item_deleted_past_us_is_named(lab: Lab, pending: bool) -> None:
     assert kinds(lab.do(auditor(lab, item))) == (["orphan", "count"] if pending else ["count"])
 
 
-def test_a_sample_has_some_of_all_and_some_of_what_waits(
+def test_sample_includes_random_and_dirty_items(
     server_url: str, namespace: str, tmp_path: Path
 ) -> None:
     engine = open_database(tmp_path / "sample.db")
@@ -233,7 +230,7 @@ def test_a_sample_has_some_of_all_and_some_of_what_waits(
 
 
 @pytest.mark.parametrize("number", [0, -1, "x"])
-def test_a_sample_of_nothing_is_refused(server_url: str, engine: Engine, number: Any) -> None:
+def test_invalid_sample_size_is_rejected(server_url: str, engine: Engine, number: Any) -> None:
     with Client.from_url(server_url) as client:
         likes = client.likes("likes", store=SqlLikes(engine, **TABLES))
         for ask in (likes.audit, likes.repair, likes.poison):

@@ -1,7 +1,4 @@
-"""Durability per call: what ``committed`` and ``replicated`` promise, and the holes that look like it.
-
-Each hole of ``committed`` is played on the real server, with the guard and without it.
-"""
+"""The "committed" and "replicated" durability levels, and group commit."""
 
 from __future__ import annotations
 
@@ -62,11 +59,11 @@ if TYPE_CHECKING:
     from sqlalchemy import Engine
 
 
-# -- committed, played
+# Committed: scripted interleavings
 
 
 def committed(lab: Lab, item: int, user: str, liked: bool) -> Actor:
-    """One caller, whose group is itself."""
+    """Return an actor that commits in a group of one."""
 
     async def actor(io: Port) -> Any:
         async def join(wanted: ChangeRequest) -> ChangeResult:
@@ -85,7 +82,7 @@ def warm(lab: Lab, *users: str) -> int:
     return item
 
 
-def test_it_is_in_sql_when_it_is_answered(lab: Lab) -> None:
+def test_committed_like_is_in_sql_on_return(lab: Lab) -> None:
     item = warm(lab)
     play = lab.play(a=committed(lab, item, "u", True))
     play.run("a.set a.claim")
@@ -95,7 +92,7 @@ def test_it_is_in_sql_when_it_is_answered(lab: Lab) -> None:
     lab.holds(item, {"u"})
 
 
-def test_what_changes_nothing_waits_for_the_change_before_it(lab: Lab) -> None:
+def test_repeated_like_waits_for_the_pending_one(lab: Lab) -> None:
     item = warm(lab)
     lab.like(item, "u")
     play = lab.play(b=committed(lab, item, "u", True))
@@ -105,8 +102,7 @@ def test_what_changes_nothing_waits_for_the_change_before_it(lab: Lab) -> None:
     assert (play.result("b").changed, lab.rows(item)) == (False, {"u"})
 
 
-def test_who_only_slows_down_costs_no_reading(lab: Lab) -> None:
-    """Under pressure a like waits for a commit; one that changes nothing has none to wait for."""
+def test_repeated_like_under_backpressure_does_not_read_sql(lab: Lab) -> None:
     item = warm(lab, "u")
     lab.like(item, "v")
 
@@ -117,14 +113,14 @@ def test_who_only_slows_down_costs_no_reading(lab: Lab) -> None:
     play = lab.play(sure=group(True), hasty=group(False))
     play.run("sure.set hasty.set_many")
     assert play.result("hasty")[0][0].outcome is Outcome.APPLIED
-    play.run("sure.claim sure.commit sure.ack")  # of v's like, which was claimed with it
+    # This commits v's like, which was in the same claim.
+    play.run("sure.claim sure.commit sure.ack")
     assert play.waits_at("sure") == "snapshot"
     play.run("sure.snapshot")
     assert play.result("sure")[0][0].outcome is Outcome.DONE
 
 
-def test_answered_at_once_it_would_be_in_the_cache_alone(lab: Lab) -> None:
-    """The control: a caller who takes NOOP for done."""
+def test_control_repeated_like_that_does_not_wait_is_not_in_sql(lab: Lab) -> None:
     item = warm(lab)
     lab.like(item, "u")
 
@@ -142,11 +138,11 @@ def test_answered_at_once_it_would_be_in_the_cache_alone(lab: Lab) -> None:
     assert lab.rows(item) == set()
 
 
-def test_gone_from_the_journal_is_done_if_the_row_says_so(lab: Lab) -> None:
+def test_missing_entry_succeeds_if_the_row_matches(lab: Lab) -> None:
     item = warm(lab)
     play = lab.play(a=committed(lab, item, "u", True))
     play.run("a.set")
-    lab.flushed(item)  # somebody else's flusher was faster
+    lab.flushed(item)  # Another flusher commits it first.
     play.run("a.claim a.ack a.claim a.ack a.snapshot")
     assert play.result("a").changed
     assert lab.rows(item) == {"u"}
@@ -156,7 +152,7 @@ def lose_the_journal(lab: Lab, item: int) -> None:
     assert lab.delete(lab.keys.journal(str(item))) == 1
 
 
-def test_gone_from_the_journal_is_unknown_if_the_row_says_otherwise(lab: Lab) -> None:
+def test_missing_entry_is_unknown_if_the_row_differs(lab: Lab) -> None:
     item = warm(lab)
     play = lab.play(a=committed(lab, item, "u", True))
     play.run("a.set")
@@ -167,7 +163,7 @@ def test_gone_from_the_journal_is_unknown_if_the_row_says_otherwise(lab: Lab) ->
     assert lab.rows(item) == set()
 
 
-def test_gone_taken_for_done_would_be_a_like_that_is_nowhere(
+def test_control_treating_a_missing_entry_as_committed_loses_the_like(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(durable, "classify", lambda shard, one, version, flush: DONE)
@@ -181,12 +177,12 @@ def test_gone_taken_for_done_would_be_a_like_that_is_nowhere(
 
 
 def go_back_to(lab: Lab, item: int, user: str, version: str) -> None:
-    """What a failover to an older copy leaves of a journal."""
+    """Restore an older journal, as a failover can."""
     lab.command("HSET", lab.keys.journal(str(item)), field_of(user), version)
     lab.command("ZADD", lab.keys.due, 0, str(item))
 
 
-def test_an_older_entry_of_the_user_is_not_mine(lab: Lab) -> None:
+def test_older_entry_of_the_user_does_not_confirm_the_change(lab: Lab) -> None:
     item = warm(lab)
     play = lab.play(a=committed(lab, item, "u", True))
     play.run("a.set")
@@ -197,7 +193,7 @@ def test_an_older_entry_of_the_user_is_not_mine(lab: Lab) -> None:
     assert lab.rows(item) == set()
 
 
-def test_without_comparing_versions_it_would_pass_for_mine(
+def test_control_older_entry_confirms_without_a_version_check(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(durable, "read_version", lambda version: (True, (9, 9)))
@@ -211,7 +207,7 @@ def test_without_comparing_versions_it_would_pass_for_mine(
 
 
 def old_journal_after(lab: Lab) -> set[str]:
-    """An unlike is replicated, a like is committed, the primary is lost; the copy flushes what it has."""
+    """Commit a like, then fail over to a replica that holds an earlier unlike, and flush it."""
     item = warm(lab, "u")
     lab.unlike(item, "u")
     lab.do(committed(lab, item, "u", True))
@@ -225,7 +221,7 @@ def test_an_old_journal_never_undoes_what_was_committed(lab: Lab) -> None:
     assert old_journal_after(lab) == {"u"}
 
 
-def test_without_the_version_in_sql_it_would(make_lab: LabMaker) -> None:
+def test_control_old_journal_undoes_a_commit_without_item_versions(make_lab: LabMaker) -> None:
     class Forgetful(SqlLikes):
         def _newest(self, *_: Any) -> list[dict[str, Any]]:
             return []
@@ -234,14 +230,14 @@ def test_without_the_version_in_sql_it_would(make_lab: LabMaker) -> None:
     assert old_journal_after(lab) == set()
 
 
-def test_an_entry_that_sql_has_gone_past_is_looked_up(lab: Lab) -> None:
+def test_skipped_entry_is_checked_against_its_row(lab: Lab) -> None:
     item = warm(lab)
     lab.do(committed(lab, item, "v", True))
     play = lab.play(a=committed(lab, item, "u", True))
     play.run("a.set")
     (version,) = lab.journal(item).values()
     lab.engine.dispose()
-    with lab.engine.begin() as connection:  # a whole commit of a time that was lost with its rows
+    with lab.engine.begin() as connection:  # SQL has a newer version but not its rows.
         connection.execute(text("UPDATE fencepost_like_version SET epoch = 9"))
     play.run("a.claim a.commit a.ack a.snapshot a.poison")
     assert version.startswith("1:1.")
@@ -249,8 +245,7 @@ def test_an_entry_that_sql_has_gone_past_is_looked_up(lab: Lab) -> None:
         play.result("a")
 
 
-def test_a_row_that_others_changed_is_set_again(lab: Lab) -> None:
-    """The cache says liked and nothing waits; SQL was changed past us."""
+def test_row_deleted_directly_in_sql_is_written_again(lab: Lab) -> None:
     item = warm(lab, "u")
     with lab.engine.begin() as connection:
         connection.execute(text("DELETE FROM activities_likes"))
@@ -269,13 +264,13 @@ def test_a_superseded_change_is_done_when_the_newer_one_is(lab: Lab) -> None:
     lab.holds(item, set(), {"u"})
 
 
-def test_a_script_that_the_server_does_not_know_yet_is_not_taken_for_a_loss(lab: Lab) -> None:
-    """It is sent again, behind the claim that went out with it."""
+def test_script_resent_after_the_claim_is_not_mistaken_for_a_loss(lab: Lab) -> None:
     item = warm(lab)
     lab.like(item, "v")
     wanted = [ChangeRequest(str(item), user, True) for user in ("u1", "u2")]
     lab.command("SCRIPT", "FLUSH")
-    lab.do(lambda io: protocol.flush_items(io, lab.shard, lab.known, ["404"]))  # the claim it knows
+    # Only the claim script is cached.
+    lab.do(lambda io: protocol.flush_items(io, lab.shard, lab.known, ["404"]))
     verdicts, _, _ = lab.do(lambda io: commit_group(io, lab.shard, lab.known, wanted))
     assert [one.outcome for one in verdicts] == [Outcome.DONE] * 2
     assert lab.rows(item) == {"u1", "u2", "v"}
@@ -300,7 +295,7 @@ def refuse_nobody(lab: Lab) -> None:
         )
 
 
-def test_a_refusal_that_another_flush_met_is_told(lab: Lab) -> None:
+def test_rejection_in_another_flush_reaches_the_caller(lab: Lab) -> None:
     refuse_nobody(lab)
     item = warm(lab)
     play = lab.play(a=committed(lab, item, "nobody", True))
@@ -312,8 +307,8 @@ def test_a_refusal_that_another_flush_met_is_told(lab: Lab) -> None:
     assert not lab.seen(item, "nobody").liked
 
 
-def test_who_is_refused_is_not_answered_before_the_cache_forgets(lab: Lab) -> None:
-    """The others are answered at the commit already."""
+def test_rejected_caller_waits_until_the_cache_is_invalidated(lab: Lab) -> None:
+    """The other callers are released at COMMIT."""
     refuse_nobody(lab)
     item = warm(lab)
     told: list[list[Any]] = []
@@ -327,7 +322,7 @@ def test_who_is_refused_is_not_answered_before_the_cache_forgets(lab: Lab) -> No
     assert told == [[False, True]]
 
 
-def test_a_long_journal_is_worked_off_until_the_change_is_in(make_lab: LabMaker) -> None:
+def test_long_journal_is_flushed_until_the_change_is_committed(make_lab: LabMaker) -> None:
     lab = make_lab(batch_changes=2)
     item = warm(lab)
     for number in range(7):
@@ -344,11 +339,11 @@ def test_more_items_than_a_transaction_holds(make_lab: LabMaker) -> None:
     assert ([one.outcome for one in verdicts], report.changed) == ([Outcome.DONE] * 5, 5)
 
 
-# -- committed, by both faces
+# Committed: the public APIs
 
 
 class Watched(SqlLikes):
-    """A store that sees how many commits run at once, and can hold them up."""
+    """A store that counts concurrent commits and can block them."""
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine, **TABLES)
@@ -437,7 +432,9 @@ def test_threads_share_transactions_one_at_a_time(
         assert likes.status(1).count == 16
 
 
-async def test_who_is_cancelled_takes_nobody_along(client: AsyncClient, engine: Engine) -> None:
+async def test_cancelled_caller_does_not_affect_its_group(
+    client: AsyncClient, engine: Engine
+) -> None:
     store = Watched(engine)
     likes = client.likes("x", store=store, options=ONE_SHARD)
     await likes.status(1)
@@ -453,7 +450,7 @@ async def test_who_is_cancelled_takes_nobody_along(client: AsyncClient, engine: 
     assert rows_of(engine, 1) == {"leaver", "stayer"}
 
 
-async def test_a_database_that_hangs_is_unknown_in_time(
+async def test_hung_database_times_out_with_an_unknown_outcome(
     client: AsyncClient, engine: Engine
 ) -> None:
     store = Watched(engine)
@@ -467,7 +464,7 @@ async def test_a_database_that_hangs_is_unknown_in_time(
     assert rows_of(engine, 1) == {"u"}
 
 
-async def test_a_database_that_is_away_loses_nothing(client: AsyncClient, engine: Engine) -> None:
+async def test_unreachable_database_loses_nothing(client: AsyncClient, engine: Engine) -> None:
     class Away(Watched):
         away = False
 
@@ -488,7 +485,7 @@ async def test_a_database_that_is_away_loses_nothing(client: AsyncClient, engine
     assert rows_of(engine, 1) == {"u"}
 
 
-async def test_what_is_told_when_the_database_is_away_does_not_contradict_itself(
+async def test_failed_commit_reports_that_the_cache_has_the_change(
     client: AsyncClient, engine: Engine
 ) -> None:
     likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=ONE_SHARD)
@@ -498,7 +495,7 @@ async def test_what_is_told_when_the_database_is_away_does_not_contradict_itself
         raise sqlite3.OperationalError("unable to open database file")
 
     event.listen(engine, "do_connect", away)
-    engine.dispose()  # what is open stays usable
+    engine.dispose()  # Open connections would keep working.
     with pytest.raises(OutcomeUnknown) as told:
         await likes.like(1, "u", durability="committed")
     event.remove(engine, "do_connect", away)
@@ -508,9 +505,7 @@ async def test_what_is_told_when_the_database_is_away_does_not_contradict_itself
     assert rows_of(engine, 1) == {"u"}
 
 
-async def test_an_unknown_durability_is_refused_at_the_door(
-    client: AsyncClient, engine: Engine
-) -> None:
+async def test_unknown_durability_is_rejected(client: AsyncClient, engine: Engine) -> None:
     likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=ONE_SHARD)
     for wrong in ("", "sure", None, "Committed"):
         with pytest.raises(Refused, match="durability"):
@@ -522,7 +517,7 @@ async def test_an_unknown_durability_is_refused_at_the_door(
 
 
 @eager_too
-async def test_a_group_tells_each_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_group_returns_each_caller_its_own_result(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work(batch: Sequence[int]) -> list[int]:
         if 13 in batch:
             raise Unavailable("no luck")
@@ -539,7 +534,7 @@ async def test_a_group_tells_each_its_own(monkeypatch: pytest.MonkeyPatch) -> No
     assert errors[0] is not errors[1]
 
 
-def test_a_group_of_threads_hands_the_lead_on() -> None:
+def test_thread_group_passes_leadership_on() -> None:
     sizes: list[int] = []
     full = threading.Event()
 
@@ -566,7 +561,7 @@ def test_a_group_of_threads_hands_the_lead_on() -> None:
     assert max(sizes) <= 5
 
 
-def test_a_thread_that_gives_up_leaves_the_others() -> None:
+def test_thread_timeout_does_not_affect_the_group() -> None:
     hold, begun = threading.Event(), threading.Event()
 
     def work(batch: Sequence[int]) -> list[int]:
@@ -587,7 +582,7 @@ def test_a_thread_that_gives_up_leaves_the_others() -> None:
 
 
 async def rounds_of(linger: float) -> list[int]:
-    """The sizes of groups of callers who ask again, some a little later than others."""
+    """Return the batch sizes for callers that resubmit after slightly different delays."""
     sizes: list[int] = []
 
     async def work(batch: Sequence[int]) -> list[int]:
@@ -607,16 +602,15 @@ async def rounds_of(linger: float) -> list[int]:
     return sizes
 
 
-async def test_callers_who_come_back_are_waited_for() -> None:
+async def test_batch_lingers_for_returning_callers() -> None:
     assert await rounds_of(1e6) == [6] * 20
 
 
-async def test_without_linger_they_fall_apart() -> None:
-    """The control."""
+async def test_control_batches_split_without_linger() -> None:
     assert len(await rounds_of(0.0)) > 30
 
 
-async def test_who_does_not_come_back_is_not_waited_for_longer_than_a_part_of_a_round() -> None:
+async def test_linger_is_a_fraction_of_the_previous_batch() -> None:
     last = _Linger()
     last.record(expected=10, start=monotonic() - 8.0, linger=0.25)
     assert last.wait(there=10) <= 0
@@ -625,7 +619,7 @@ async def test_who_does_not_come_back_is_not_waited_for_longer_than_a_part_of_a_
     assert last.wait(there=9) <= 0
 
 
-def test_threads_who_come_back_are_waited_for() -> None:
+def test_batch_lingers_for_returning_threads() -> None:
     sizes: list[int] = []
     begun, hold = threading.Event(), threading.Event()
 
@@ -642,7 +636,7 @@ def test_threads_who_come_back_are_waited_for() -> None:
             assert group.join(number, 30.0) == number
 
     with ThreadPoolExecutor(4) as pool:
-        asked = [pool.submit(caller, 0, 21)]  # the first of its rounds is its own
+        asked = [pool.submit(caller, 0, 21)]  # The first batch holds only this thread.
         assert begun.wait(30)
         asked += [pool.submit(caller, number, 20) for number in (1, 2, 3)]
         while len(group._queue) < 3:
@@ -653,9 +647,8 @@ def test_threads_who_come_back_are_waited_for() -> None:
     assert sizes == [1] + [4] * 20
 
 
-async def test_who_is_answered_ahead_does_not_wait_for_the_end_of_the_batch() -> None:
-    """Callers are answered as soon as their part is done; who comes back meanwhile is expected, and
-    nobody is counted twice."""
+async def test_early_result_releases_its_caller() -> None:
+    """A released caller that resubmits is expected once in the next batch."""
     hold = asyncio.Event()
 
     async def work(batch: Sequence[int]) -> list[int]:
@@ -673,8 +666,8 @@ async def test_who_is_answered_ahead_does_not_wait_for_the_end_of_the_batch() ->
     assert waiting.last.expected == 2
 
 
-async def test_who_gives_up_does_not_look_through_the_queue() -> None:
-    """Thousands give up together when the database stands still: each for itself, or the loop does too."""
+async def test_timeout_does_not_scan_the_queue() -> None:
+    """Thousands of callers can time out at once, and a scan for each would block the loop."""
 
     class Queue(list[Any]):
         seen = 0
@@ -711,8 +704,7 @@ def test_a_group_lets_go_of_loops_that_are_closed() -> None:
     assert len(group._loops) == 1
 
 
-async def test_each_caller_waits_as_long_as_it_said() -> None:
-    """Later callers may have less time; one timer serves those who have the same."""
+async def test_each_caller_has_its_own_timeout() -> None:
     hold = asyncio.Event()
 
     async def work(batch: Sequence[int]) -> list[int]:
@@ -745,7 +737,7 @@ async def test_each_caller_waits_as_long_as_it_said() -> None:
     hold.set()
 
 
-async def test_whose_turn_did_not_come_knows_that_nothing_was_done() -> None:
+async def test_timeout_before_the_batch_raises_not_started() -> None:
     hold, begun = asyncio.Event(), asyncio.Event()
     batches: list[list[int]] = []
 
@@ -766,7 +758,7 @@ async def test_whose_turn_did_not_come_knows_that_nothing_was_done() -> None:
     assert batches == [[1], [3]]
 
 
-def test_a_thread_whose_turn_did_not_come_knows_it_too() -> None:
+def test_thread_timeout_before_the_batch_raises_not_started() -> None:
     hold, begun = threading.Event(), threading.Event()
     batches: list[list[int]] = []
 
@@ -788,13 +780,12 @@ def test_a_thread_whose_turn_did_not_come_knows_it_too() -> None:
     assert batches == [[1], [3]]
 
 
-# -- applied together
+# Applying a group in Redis
 
 
-async def test_likes_that_wait_for_their_turn_are_not_applied(
+async def test_likes_that_time_out_in_the_queue_are_not_applied(
     client: AsyncClient, engine: Engine
 ) -> None:
-    """A database that hangs holds one group; whoever comes after it and gives up changed nothing."""
     store = Watched(engine)
     likes = client.likes("x", store=store, options=LikeOptions(shards=1, commit_wait=0.2))
     await likes.status(1)
@@ -811,8 +802,8 @@ async def test_likes_that_wait_for_their_turn_are_not_applied(
     assert rows_of(engine, 1) == {"first"}
 
 
-def test_a_group_is_applied_with_one_call_an_item(lab: Lab) -> None:
-    """And one user's two wishes keep their order; who is not known here is told apart."""
+def test_group_makes_one_call_per_item(lab: Lab) -> None:
+    """A user's changes keep their order, and uncached items are reported separately."""
     items = [warm(lab), warm(lab), lab.item(), 404]
     wanted = [ChangeRequest(str(items[0]), f"u{n}", True) for n in range(300)]
     wanted += [ChangeRequest(str(items[1]), "u", True), ChangeRequest(str(items[1]), "u", False)]
@@ -829,7 +820,7 @@ def test_a_group_is_applied_with_one_call_an_item(lab: Lab) -> None:
             return await port.all(sent, return_exceptions)
 
     said, _, _ = run_sync(set_all(Counting(), lab.shard, lab.known, wanted))  # type: ignore[arg-type]
-    assert calls == [6]  # in one write; 300 users of an item are two calls, the last claims
+    assert calls == [6]  # One pipeline. 300 users need two calls, and the claim is last.
     assert [one.result.count for one in said if one.result] == [*range(1, 301), 1, 0]
     assert [one.outcome for one in said[-2:]] == [Outcome.COLD, Outcome.COLD]
 
@@ -837,7 +828,7 @@ def test_a_group_is_applied_with_one_call_an_item(lab: Lab) -> None:
 async def test_an_item_that_fails_fails_for_its_own_callers_alone(
     client: AsyncClient, engine: Engine
 ) -> None:
-    """Others of the group were applied: they must not be told of its error, which may say that nothing was."""
+    """The error may say that nothing was applied, which is false for the other items."""
     options = LikeOptions(shards=1, flush_delay=NEVER)
     likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=options)
     for item in (51, 52):
@@ -869,8 +860,7 @@ async def test_a_group_that_meets_another_server_opens_the_shard_again(
 async def test_a_caller_is_answered_at_the_commit_and_not_at_the_acknowledgement(
     client: AsyncClient, engine: Engine
 ) -> None:
-    """The row is there and the journal still holds the change: that is committed. Whoever fails
-    to acknowledge it leaves a change that SQL skips."""
+    """If the acknowledgement never happens, the next flush skips the committed change."""
     likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=LikeOptions(shards=1))
     await likes.status(1)
     begun, hold = asyncio.Event(), asyncio.Event()
@@ -915,7 +905,9 @@ def naive_wait(server: ServerProcess) -> bytes:
         return sock.recv(100)
 
 
-async def test_a_frozen_replica_is_told(pair: Pair, engine: Engine, namespace: str) -> None:
+async def test_frozen_replica_gives_an_unknown_outcome(
+    pair: Pair, engine: Engine, namespace: str
+) -> None:
     url = pair.primary.unix_url
     async with AsyncClient.from_url(url, namespace=namespace) as client:
         store = SqlLikes(engine, **TABLES)
@@ -923,7 +915,7 @@ async def test_a_frozen_replica_is_told(pair: Pair, engine: Engine, namespace: s
         hasty = client.likes("x", store=store, options=FROZEN)
         assert (await patient.like(1, "a", durability="replicated")).changed
         pair.replica.pause()
-        for user in ("b", "b"):  # and what changes nothing waits likewise
+        for user in ("b", "b"):  # A repeated like waits too.
             with pytest.raises(OutcomeUnknown, match="replica"):
                 await hasty.like(1, user, durability="replicated")
         assert (await hasty.status(1, "b")).liked
@@ -931,7 +923,7 @@ async def test_a_frozen_replica_is_told(pair: Pair, engine: Engine, namespace: s
         waiting = asyncio.gather(
             *(patient.like(1, f"u{n}", durability="replicated") for n in range(50))
         )
-        while (await hasty.status(1)).count < 52:  # until all of them are applied here
+        while (await hasty.status(1)).count < 52:  # Wait until the primary has them all.
             pass
         assert not waiting.done()
         pair.replica.resume()
@@ -939,7 +931,9 @@ async def test_a_frozen_replica_is_told(pair: Pair, engine: Engine, namespace: s
         assert (await hasty.status(1)).count == 52
 
 
-def test_a_frozen_replica_is_told_to_threads(pair: Pair, engine: Engine, namespace: str) -> None:
+def test_frozen_replica_gives_threads_an_unknown_outcome(
+    pair: Pair, engine: Engine, namespace: str
+) -> None:
     with Client.from_url(pair.primary.unix_url, namespace=namespace) as client:
         store = SqlLikes(engine, **TABLES)
         patient = client.likes("x", store=store, options=PATIENT)
@@ -956,7 +950,7 @@ def test_a_frozen_replica_is_told_to_threads(pair: Pair, engine: Engine, namespa
             assert all(one.result().changed for one in asked)
 
 
-async def test_the_link_of_others_is_not_held_up(
+async def test_replication_wait_does_not_block_other_calls(
     pair: Pair, engine: Engine, namespace: str
 ) -> None:
     async with AsyncClient.from_url(pair.primary.unix_url, namespace=namespace) as client:
@@ -985,7 +979,9 @@ async def test_a_server_that_changed_meanwhile_confirms_nothing(
 
 
 @pytest.mark.parametrize("kind", ["loop", "threads"])
-async def test_to_disk(kind: str, engine: Engine, namespace: str) -> None:
+async def test_like_synced_to_disk_survives_a_crash(
+    kind: str, engine: Engine, namespace: str
+) -> None:
     require("valkey", find_binary("valkey") is not None)
     options = LikeOptions(shards=1, replicas=0, replicated="aof", replicated_wait=20.0)
 
@@ -1013,9 +1009,7 @@ async def test_to_disk(kind: str, engine: Engine, namespace: str) -> None:
         assert rows_of(engine, 1) == {"u"}
 
 
-async def test_the_embedded_server_syncs_first_for_who_wants_it(
-    engine: Engine, tmp_path: Path
-) -> None:
+async def test_embedded_server_can_sync_every_write(engine: Engine, tmp_path: Path) -> None:
     require("valkey", find_binary("valkey") is not None)
     options = LikeOptions(shards=1, replicas=0, replicated="aof", replicated_wait=20.0)
     async with AsyncClient.embedded(tmp_path) as client:
@@ -1031,10 +1025,10 @@ async def test_the_embedded_server_syncs_first_for_who_wants_it(
 
 
 @pytest.mark.parametrize("kind", ["valkey", "redis"])
-async def test_to_disk_is_refused_at_birth_where_the_server_can_not(
+async def test_check_rejects_aof_durability_without_server_support(
     kind: str, engine: Engine, namespace: str
 ) -> None:
-    """A Valkey without an append-only file, a Redis that knows no WAITAOF: told when a service starts."""
+    """The server either has no append-only file or lacks WAITAOF."""
     require(kind, find_binary(kind) is not None)
     options = LikeOptions(shards=1, replicas=0, replicated="aof", replicated_wait=20.0)
     with ServerProcess(kind, aof="everysec" if kind == "redis" else None) as server:
@@ -1063,11 +1057,11 @@ async def test_to_disk_is_refused_at_birth_where_the_server_can_not(
     ],
     ids=["it lies", "honest", "always", "nobody may ask"],
 )
-def test_a_server_that_lies_of_its_disk_is_found_out(
-    policy: Any, synced: list[int], refused: bool
-) -> None:
-    """Two writes, the second after the first was synced, can't both be on a disk that is synced once a
-    second; Valkey 9.1 and Redis 7.4.0 say so (redis/redis#13793)."""
+def test_premature_waitaof_reply_is_detected(policy: Any, synced: list[int], refused: bool) -> None:
+    """With one fsync per second, two consecutive writes cannot both be synced at once.
+
+    Valkey 9.1 and Redis 7.4.0 report that they are (redis/redis#13793).
+    """
     barrier = Barrier(lambda: None, WireOptions(), ReplicationRequirement(0, "aof", 1.0))  # type: ignore[arg-type, return-value]
     said = itertools.chain([0], synced)
 
@@ -1081,7 +1075,7 @@ def test_a_server_that_lies_of_its_disk_is_found_out(
     assert barrier._fit == (set() if refused else {"x"})
 
 
-async def test_what_can_not_work_is_refused_at_birth(
+async def test_check_rejects_a_wrong_shard_count_or_eviction_policy(
     engine: Engine, server_url: str, namespace: str
 ) -> None:
     store = SqlLikes(engine, **TABLES)

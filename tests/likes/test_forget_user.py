@@ -1,4 +1,4 @@
-"""A user who leaves takes all likes along: those in SQL, and those on their way there."""
+"""``forget_user`` removes both flushed and pending likes."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def leaving(lab: Lab, user: str = "u1") -> Actor:
     return lambda io: users.forget_user(io, [lab.shard], [lab.known], user)
 
 
-def leaves_beside_a_flusher(lab: Lab, leave: Actor) -> int:
-    """SQL: u2. A like of u1 waits, and is flushed while u1 leaves."""
+def remove_during_flush(lab: Lab, leave: Actor) -> int:
+    """u2's like is in SQL. u1's pending like is flushed while u1 is being removed."""
     return play_every_order(
         lab,
         lambda: dirty_item(lab),
@@ -43,12 +43,12 @@ def leaves_beside_a_flusher(lab: Lab, leave: Actor) -> int:
     )
 
 
-def test_a_user_leaves_beside_a_flusher_in_every_order(lab: Lab) -> None:
-    assert leaves_beside_a_flusher(lab, leaving(lab)) >= 100
+def test_removal_with_a_concurrent_flush_in_every_order(lab: Lab) -> None:
+    assert remove_during_flush(lab, leaving(lab)) >= 100
 
 
 def test_control_rows_before_the_journal(lab: Lab) -> None:
-    """What is flushed between the two readings is in neither."""
+    """A like that is flushed between the two reads is missed by both."""
 
     async def leave(io: Any) -> None:
         rows = (await io.call(lab.store.liked_by, "u1", 10, None)).rows
@@ -57,11 +57,10 @@ def test_control_rows_before_the_journal(lab: Lab) -> None:
         await removal.remove(io, [*owed, *(str(row.id) for row in rows)])
 
     with goes_wrong():
-        leaves_beside_a_flusher(lab, leave)
+        remove_during_flush(lab, leave)
 
 
-def test_a_like_that_waits_behind_many_others_leaves_too(make_lab: LabMaker) -> None:
-    """A flush takes one change: that of somebody else, perhaps."""
+def test_unlike_behind_a_long_journal_is_flushed(make_lab: LabMaker) -> None:
     lab = make_lab(batch_changes=1)
     item = lab.item("u1")
     for user in ("u2", "u3", "u4", "u5"):
@@ -71,7 +70,7 @@ def test_a_like_that_waits_behind_many_others_leaves_too(make_lab: LabMaker) -> 
     lab.holds(item, {"u2", "u3", "u4", "u5"}, {"u1"})
 
 
-def test_control_one_flush_takes_somebody_elses(make_lab: LabMaker) -> None:
+def test_control_one_flush_may_miss_the_users_change(make_lab: LabMaker) -> None:
     lab = make_lab(batch_changes=1)
     item = lab.item("u1")
     lab.like(item, "u2")
@@ -80,8 +79,7 @@ def test_control_one_flush_takes_somebody_elses(make_lab: LabMaker) -> None:
     assert "u1" in lab.rows(item)
 
 
-def test_a_row_that_somebody_wrote_past_us_leaves_too(lab: Lab) -> None:
-    """The cache has never heard of it, and says that there is nothing to take back."""
+def test_row_inserted_directly_in_sql_is_removed(lab: Lab) -> None:
     item = lab.item("u2")
     lab.shows(item, {"u2"}, {"u1"})
     with lab.engine.begin() as connection:
@@ -91,7 +89,7 @@ def test_a_row_that_somebody_wrote_past_us_leaves_too(lab: Lab) -> None:
     lab.shows(item, {"u2"}, {"u1"})
 
 
-def object_to(lab: Lab, change: str) -> None:
+def reject_with_trigger(lab: Lab, change: str) -> None:
     with lab.engine.begin() as connection:
         connection.exec_driver_sql(
             f"CREATE TRIGGER no BEFORE {change} BEGIN SELECT RAISE(ABORT, 'not that'); END"
@@ -99,13 +97,11 @@ def object_to(lab: Lab, change: str) -> None:
 
 
 @pytest.mark.parametrize("room", [1_000, 0])
-def test_a_like_that_sql_refuses_to_delete_is_told(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch, room: int
-) -> None:
-    """It is set aside, or waits in the journal for ever."""
+def test_rejected_deletion_raises(lab: Lab, monkeypatch: pytest.MonkeyPatch, room: int) -> None:
+    """The unlike is dead-lettered, or stays in the journal if there is no room."""
     monkeypatch.setattr(sql_poison, "KEPT_MAX", room)
     item, other = lab.item("u1", "u2"), lab.item("u1")
-    object_to(lab, f"DELETE ON activities_likes WHEN OLD.activity_id = {item}")
+    reject_with_trigger(lab, f"DELETE ON activities_likes WHEN OLD.activity_id = {item}")
     with pytest.raises(Refused, match=f"^1 of .* 1 remain, .*item {item}: not that"):
         lab.do(leaving(lab))
     assert (lab.rows(item), lab.rows(other)) == ({"u1", "u2"}, set())
@@ -116,23 +112,22 @@ def test_a_like_that_sql_refuses_to_delete_is_told(
     assert lab.store.poison(lab.shard.place, 10) == []
 
 
-def test_a_like_behind_refused_changes_of_others_is_told(
+def test_unlike_blocked_by_stuck_changes_raises(
     make_lab: LabMaker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They find no room, and each flush reads the same ones."""
     monkeypatch.setattr(sql_poison, "KEPT_MAX", 0)
     lab = make_lab(batch_changes=1)
     item = lab.item("u1")
-    object_to(lab, "INSERT ON activities_likes")
+    reject_with_trigger(lab, "INSERT ON activities_likes")
     lab.like(item, "u2")
     with pytest.raises(Refused, match=r"^0 of .* 1 remain"):
         lab.do(leaving(lab))
 
 
-def test_likes_of_a_thousand_items_that_wait_leave_too(
+def test_pending_like_is_found_among_many_dirty_items(
     server_url: str, namespace: str, tmp_path: Path
 ) -> None:
-    """SQL was away for a while: more items of a shard wait than one look at it gives."""
+    """The shard has more dirty items than one ZSCAN page."""
     engine = open_database(tmp_path / "leaving.db")
     many = range(1, 1_102)
     with engine.begin() as connection:

@@ -1,4 +1,4 @@
-"""Who likes what, newest first, and users who leave: through the public face."""
+"""``likers`` and ``liked_by`` through the public API."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def likes(client: Client, engine: Engine) -> Likes:
 
 
 def walk(ask: Callable[..., Page[Any]]) -> list[Any]:
-    """All pages of a list; a list that begins anew would never end."""
+    """Return all pages of a list, with a bound in case the cursor loops."""
     found: list[Any] = []
     after = None
     for _ in range(20):
@@ -55,7 +55,7 @@ def walk(ask: Callable[..., Page[Any]]) -> list[Any]:
     raise AssertionError(f"it goes on and on: {found}")
 
 
-def test_likers_newest_first_with_what_is_owed_in_front(likes: Likes) -> None:
+def test_likers_are_newest_first_including_pending_ones(likes: Likes) -> None:
     for user in ("a", "b", "c"):
         likes.like(1, user)
     likes.drain()
@@ -66,7 +66,7 @@ def test_likers_newest_first_with_what_is_owed_in_front(likes: Likes) -> None:
     assert likes.likers(1).items == ["d", "c", "a"]
 
 
-def test_pages_of_likers_stay_where_they_are(likes: Likes) -> None:
+def test_new_likes_do_not_shift_later_pages(likes: Likes) -> None:
     for number in range(7):
         likes.like(1, f"u{number}")
     likes.drain()
@@ -99,8 +99,7 @@ def test_liked_by_looks_up_all_hints_in_one_query(likes: Likes, engine: Engine) 
     assert len(selects) == 3, selects
 
 
-def test_liked_by_without_hints_shows_it_after_its_flush(client: Client, likes: Likes) -> None:
-    """The control: it is the hint that tells."""
+def test_control_liked_by_without_hints_needs_a_flush(client: Client, likes: Likes) -> None:
     plain = client.likes(
         "lists", store=likes._store, options=LikeOptions(shards=4, flush_delay=NEVER)
     )
@@ -110,21 +109,20 @@ def test_liked_by_without_hints_shows_it_after_its_flush(client: Client, likes: 
     assert plain.liked_by("ann").items == [4]
 
 
-def test_a_like_whose_hint_fails_is_applied_and_told_so(client: Client, likes: Likes) -> None:
+def test_like_succeeds_when_its_hint_fails(client: Client, likes: Likes) -> None:
     client.command("SET", likes._hint("ann"), "somebody else's")
     assert likes.like(1, "ann").changed
     assert likes.status(1, "ann").liked
 
 
-def test_hints_of_who_never_rests_are_forgotten_too(client: Client, likes: Likes) -> None:
-    """The key lives on with every like; what it holds is of the last minute."""
+def test_old_hints_of_an_active_user_are_trimmed(client: Client, likes: Likes) -> None:
     key = likes._hint("ann")
     run_sync(client.port.all(hint(key, "1", time.time() - 61)))
     likes.like(2, "ann")
     assert client.command("ZRANGE", key, 0, -1) == [b"2"]
 
 
-def test_a_like_that_was_renewed_stands_once(likes: Likes) -> None:
+def test_item_liked_again_is_listed_once(likes: Likes) -> None:
     """Its row is still there, on a later page: it does not lead the first one too."""
     for item in ITEMS:
         likes.like(item, "ann")
@@ -134,8 +132,7 @@ def test_a_like_that_was_renewed_stands_once(likes: Likes) -> None:
     assert sorted(walk(partial(likes.liked_by, "ann"))) == list(ITEMS), "each once"
 
 
-def test_a_liker_who_came_back_stands_once(likes: Likes) -> None:
-    """The same of an item's likers: the row is still there, on a later page."""
+def test_user_who_liked_again_is_listed_once(likes: Likes) -> None:
     users = [f"u{number:02}" for number in range(12)]
     for user in users:
         likes.like(1, user)
@@ -146,8 +143,9 @@ def test_a_liker_who_came_back_stands_once(likes: Likes) -> None:
 
 
 @pytest.mark.parametrize("moment", ["CURRENT_TIMESTAMP", "NULL", "'1970-01-01 00:00:00'"])
-def test_pages_of_rows_that_others_wrote(likes: Likes, engine: Engine, moment: str) -> None:
-    """Many rows of one moment, or of none, as a statement of SQL leaves them."""
+def test_pagination_with_equal_or_missing_timestamps(
+    likes: Likes, engine: Engine, moment: str
+) -> None:
     users = [f"u{number:02}" for number in range(12)]
     likes.like(1, "first")
     likes.drain()
@@ -164,7 +162,7 @@ def test_pages_of_rows_that_others_wrote(likes: Likes, engine: Engine, moment: s
     assert pages[0] == "last"
 
 
-def test_a_heart_that_was_taken_back_is_never_shown(likes: Likes, engine: Engine) -> None:
+def test_unliked_item_is_never_listed(likes: Likes, engine: Engine) -> None:
     likes.like(1, "ann")
     likes.drain()
     likes.unlike(1, "ann")
@@ -180,17 +178,17 @@ def test_wrong_limits_are_refused(likes: Likes, limit: int) -> None:
 
 
 @pytest.mark.parametrize("cursor", ["", "x", "WzFd", "bnVsbA", "é"])
-def test_foreign_cursors_are_refused(likes: Likes, cursor: str) -> None:
+def test_invalid_cursors_are_rejected(likes: Likes, cursor: str) -> None:
     with pytest.raises(Refused, match="cursor"):
         likes.liked_by("ann", after=cursor)
 
 
-def test_a_user_who_leaves_takes_all_likes_along(likes: Likes, engine: Engine) -> None:
+def test_forgotten_user_disappears_from_all_lists(likes: Likes, engine: Engine) -> None:
     for item in (1, 2, 3):
         likes.like(item, "ann")
         likes.like(item, "bob")
     likes.drain()
-    likes.like(4, "ann")  # still owed
+    likes.like(4, "ann")  # This is still pending.
     assert likes.forget_user("ann") == 4
     assert likes.liked_by("ann").items == []
     assert [likes.status(item, "ann").liked for item in ITEMS] == [False] * len(ITEMS)
@@ -211,7 +209,7 @@ def test_liked_by_finds_pending_likes_without_hints(client: Client, likes: Likes
     assert plain.liked_by("ann").items == [1]
 
 
-def test_a_deleted_item_has_no_likers_and_no_owed_changes(likes: Likes, engine: Engine) -> None:
+def test_deleted_item_has_no_likers_and_no_pending_changes(likes: Likes, engine: Engine) -> None:
     likes.like(1, "ann")
     likes.drain()
     likes.like(1, "bob")

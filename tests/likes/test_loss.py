@@ -1,4 +1,4 @@
-"""What users were told and a server lost is reported: how many, and of which items."""
+"""Acknowledged changes that the server lost are reported by count and by item."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def lost_in(events: list[Event]) -> list[LikesLost]:
     return [event for event in events if isinstance(event, LikesLost)]
 
 
-async def test_what_flushall_took_is_reported_by_count_and_item(store: SqlLikes) -> None:
+async def test_changes_lost_to_flushall_are_reported(store: SqlLikes) -> None:
     events: list[Event] = []
     with ServerProcess("valkey") as server:
         async with AsyncClient.from_url(server.url, observe=events.append) as client:
@@ -61,8 +61,7 @@ async def test_what_flushall_took_is_reported_by_count_and_item(store: SqlLikes)
             assert (await likes.status(2, "ann")).liked
 
 
-async def test_what_is_lost_of_items_that_nobody_asks_for_is_reported_too(store: SqlLikes) -> None:
-    """They lie in other shards than the one where the loss is noticed."""
+async def test_losses_in_idle_shards_are_reported(store: SqlLikes) -> None:
     options = LikeOptions(flush_delay=NEVER, shards=64)
     with ServerProcess("valkey") as server:
         async with AsyncClient.from_url(server.url) as client:
@@ -75,7 +74,7 @@ async def test_what_is_lost_of_items_that_nobody_asks_for_is_reported_too(store:
             await until(lambda: likes.stats()["lost"] == 3)
 
 
-async def test_what_a_restart_brought_back_is_not_reported(store: SqlLikes) -> None:
+async def test_changes_that_survive_a_restart_are_not_reported(store: SqlLikes) -> None:
     events: list[Event] = []
     with ServerProcess("valkey", aof="always") as server:
         async with AsyncClient.from_url(server.url, observe=events.append) as client:
@@ -87,10 +86,10 @@ async def test_what_a_restart_brought_back_is_not_reported(store: SqlLikes) -> N
             assert lost_in(events) == []
 
 
-async def test_what_is_gone_past_is_not_reported(
+async def test_superseded_changes_are_not_reported(
     store: SqlLikes, server_url: str, namespace: str
 ) -> None:
-    """Another process took the like back before the loss: SQL has gone past ours."""
+    """Another process flushed an unlike before the loss."""
     events: list[Event] = []
     async with (
         AsyncClient.from_url(server_url, namespace=namespace, observe=events.append) as client,

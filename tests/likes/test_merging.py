@@ -1,4 +1,4 @@
-"""Likes of one item that come in one tick go in one call; nobody who asks can tell."""
+"""Concurrent likes of one item share a script call without changing any caller's result."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def likes(server_url: str, namespace: str, engine: Engine) -> AsyncIterato
 
 
 def calls_of(likes: AsyncLikes, lost: str = "") -> Counter[str]:
-    """From now on: calls by verb; the replies of one verb are ``lost``."""
+    """Count calls by script name. Replies of the script named by ``lost`` are dropped."""
     port, counts = likes._request_io, Counter[str]()
     run = port._run
 
@@ -59,7 +59,7 @@ def calls_of(likes: AsyncLikes, lost: str = "") -> Counter[str]:
     return counts
 
 
-async def test_a_crowd_needs_two_calls_and_each_gets_its_own_count(likes: AsyncLikes) -> None:
+async def test_concurrent_likes_take_two_calls_and_get_distinct_counts(likes: AsyncLikes) -> None:
     counts = calls_of(likes)
     results = await asyncio.gather(*(likes.like(1, f"u{n}") for n in range(50)))
     assert [one.count for one in results] == list(range(2, 52))
@@ -69,7 +69,7 @@ async def test_a_crowd_needs_two_calls_and_each_gets_its_own_count(likes: AsyncL
     assert (stats["merged"], stats["merges"], stats["changes"]) == (49, 1, 50)
 
 
-async def test_without_it_a_crowd_needs_a_call_each(
+async def test_control_unmerged_likes_take_a_call_each(
     likes: AsyncLikes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(likes._batcher, "put", send_change)
@@ -78,7 +78,7 @@ async def test_without_it_a_crowd_needs_a_call_each(
     assert counts == {"set": 50}
 
 
-async def test_who_comes_back_at_once_finds_the_crowd_again(likes: AsyncLikes) -> None:
+async def test_returning_callers_are_merged_again(likes: AsyncLikes) -> None:
     counts = calls_of(likes)
 
     async def clicks(user: str) -> None:
@@ -104,7 +104,7 @@ async def test_the_same_user_twice_in_a_tick(likes: AsyncLikes) -> None:
     assert rows_of(likes._store.engine, 1) == {"ann"}  # type: ignore[attr-defined]
 
 
-async def test_a_user_who_wants_again_what_was_just_done_waits_for_the_same_change(
+async def test_repeated_like_in_a_batch_gets_the_same_version(
     likes: AsyncLikes,
 ) -> None:
     wanted = [("cid", True), ("bob", True), ("bob", True)]
@@ -121,9 +121,7 @@ async def test_items_do_not_mix(likes: AsyncLikes) -> None:
     assert counts == {"set": 2, "set_many": 2}
 
 
-async def test_all_of_a_crowd_can_be_in_sql_before_they_are_answered(
-    likes: AsyncLikes, engine: Engine
-) -> None:
+async def test_concurrent_committed_likes_reach_sql(likes: AsyncLikes, engine: Engine) -> None:
     results = await asyncio.gather(
         *(likes.like(1, f"u{n}", durability="committed") for n in range(30))
     )
@@ -131,7 +129,7 @@ async def test_all_of_a_crowd_can_be_in_sql_before_they_are_answered(
     assert rows_of(engine, 1) == {"ann", *(f"u{n}" for n in range(30))}
 
 
-async def test_an_item_that_does_not_exist_is_told_to_each(likes: AsyncLikes) -> None:
+async def test_each_caller_gets_unknown_item(likes: AsyncLikes) -> None:
     told = await asyncio.gather(*(likes.like(9, f"u{n}") for n in range(5)), return_exceptions=True)
     assert [type(one) for one in told] == [UnknownItem] * 5
 
@@ -151,9 +149,9 @@ async def test_a_lost_reply_is_unknown_to_each_and_repeating_is_harmless(
     assert (await likes.status(1)).count == 6
 
 
-async def test_who_is_cancelled_takes_nobody_along(likes: AsyncLikes) -> None:
+async def test_cancelled_caller_does_not_affect_the_batch(likes: AsyncLikes) -> None:
     tasks = [asyncio.ensure_future(likes.like(1, f"u{n}")) for n in range(5)]
-    await asyncio.sleep(0)  # each has asked; the tick's call is not sent yet
+    await asyncio.sleep(0)  # All callers have joined, and the batch is not sent yet.
     tasks[2].cancel()
     told = await asyncio.gather(*tasks, return_exceptions=True)
     assert isinstance(told[2], asyncio.CancelledError)
@@ -161,7 +159,7 @@ async def test_who_is_cancelled_takes_nobody_along(likes: AsyncLikes) -> None:
     assert not (await likes.status(1, "u2")).liked
 
 
-async def test_a_large_crowd_goes_in_parts(likes: AsyncLikes) -> None:
+async def test_large_batch_is_split(likes: AsyncLikes) -> None:
     counts = calls_of(likes)
     results = await asyncio.gather(
         *(likes.like(1, f"u{n}") for n in range(2 * MAX_CHANGES_PER_CALL + 1))

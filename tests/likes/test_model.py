@@ -1,8 +1,7 @@
-"""Likes against a dict of sets: random clicks, reads, losses and flushers that die, in any order.
+"""A stateful property test of likes against a dict of sets.
 
-Hypothesis writes the schedule and shrinks it when something is wrong; every step runs the real
-scripts on the real server and the real statements, on SQLite and on PostgreSQL. Replies are lost on
-their way from the server and from the database, whose transactions fail before and after COMMIT.
+Hypothesis interleaves likes, reads, key losses and crashing flushers on real servers. Replies get
+lost, and transactions fail before or after COMMIT.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ users = st.sampled_from(USERS)
 
 
 class Machine(RuleBasedStateMachine):
-    """One item and two users; flushers and readers that may be left standing anywhere, and go on later."""
+    """One item and two users. Flushers and readers can pause at any step."""
 
     lab: ClassVar[Unreliable]
 
@@ -117,8 +116,8 @@ class Machine(RuleBasedStateMachine):
         self.go_on(-1, 9)
 
     @rule(user=users, liked=st.booleans(), fault=st.sampled_from(["lost", "dropped", "cut"]))
-    def click_into_the_dark(self, user: str, liked: bool, fault: str) -> None:
-        """The first answer does not come: the user asks again, and is told what is true."""
+    def click_with_lost_reply(self, user: str, liked: bool, fault: str) -> None:
+        """Lose the first reply and retry."""
         play = self.lab.play(a=self.lab.set(self.item, user, liked))
         play.run(f"a.set!{fault} a.*")
         before = user in self.truth
@@ -130,7 +129,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(when=st.sampled_from(["before", "after"]))
     def database_fails(self, when: str) -> None:
-        """A flush whose transaction is undone by an error, or committed without a word."""
+        """Fail a flush before or after its COMMIT."""
         play = self.lab.play(a=self.lab.flush(self.item))
         with self.lab.failing(when):
             play.run("a.claim")
@@ -149,11 +148,11 @@ class Machine(RuleBasedStateMachine):
         if step is not None:
             play.run("a.crash" if fault == "crash" else f"a.{step}!{fault} a.*")
 
-    # -- losses that lose nothing
+    # Harmless key losses
 
     @rule()
     def expire(self) -> None:
-        """What may expire does, if it may."""
+        """Expire keys that have a TTL."""
         item = str(self.item)
         for key in (self.lab.keys.header(item), self.lab.keys.tokens(item)):
             if self.lab.life(key) > 0:
@@ -165,7 +164,7 @@ class Machine(RuleBasedStateMachine):
         self.lab.delete({"H": keys.header(item), "G": keys.tokens(item), "E": keys.opening}[part])
         self.lab.open()
 
-    # -- a loss of all: what SQL has is the truth from the moment that the shard is open again
+    # Total loss, after which SQL defines the expected state
 
     @rule()
     def lose_everything(self) -> None:
@@ -177,7 +176,7 @@ class Machine(RuleBasedStateMachine):
 
     @invariant()
     def dirty_stays(self) -> None:
-        """A header (if there is one) does not expire while something is owed to SQL."""
+        """A header with pending changes has no TTL."""
         item = str(getattr(self, "item", 0))
         if self.lab.command("HLEN", self.lab.keys.journal(item)):
             assert self.lab.life(self.lab.keys.header(item)) < 0
@@ -194,7 +193,7 @@ class Machine(RuleBasedStateMachine):
 
 
 class Unreliable(Lab):
-    """A lab whose database fails when it is told to."""
+    """A lab whose database can be made to fail."""
 
     @contextlib.contextmanager
     def failing(self, when: str) -> Iterator[None]:
@@ -254,10 +253,9 @@ def engine(request: pytest.FixtureRequest, kind: str) -> Iterator[Engine]:
 
 @pytest.mark.parametrize("variant", range(len(VARIANTS)), ids=["whole", "sparse", "one by one"])
 @pytest.mark.parametrize("kind", ["postgres", "mariadb"])
-def test_likes_are_sets_on_postgresql(
+def test_likes_are_sets_on_database_servers(
     server_url: str, namespace: str, tmp_path: Path, engine: Engine, variant: int
 ) -> None:
-    """The same machine on the other database, where a flush is one statement."""
     some = VARIANTS[variant : variant + 1]
     run(
         server_url,
@@ -273,7 +271,7 @@ def test_likes_are_sets_on_postgresql(
 @pytest.mark.explore
 @pytest.mark.parametrize("variant", range(len(VARIANTS)), ids=["whole", "sparse", "one by one"])
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
-def test_likes_are_sets_in_long(
+def test_likes_are_sets_in_long_runs(
     server_url: str,
     namespace: str,
     tmp_path: Path,
@@ -297,10 +295,9 @@ def test_likes_are_sets_in_long(
     ],
     ids=["exact ack", "dirty", "persist", "known stays"],
 )
-def test_machine_sees_a_missing_guard(
+def test_control_model_detects_each_missing_guard(
     server_url: str, namespace: str, tmp_path: Path, verb: str, guard: str, instead: str
 ) -> None:
-    """The control: the same machine finds each of these by itself."""
     scripts = without(verb, guard, instead)
     if verb == "begin":
         twice = "  if not clean then return {'DIRTY'} end\n  if field"

@@ -1,4 +1,4 @@
-"""Likes that wait for one database are safe from another, which knows none of their items."""
+"""Pending likes are protected from a process that is configured with the wrong database."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ OPTIONS = LikeOptions(shards=4, flush_delay=NEVER)
 
 @pytest.fixture
 def engines(tmp_path: Path) -> Iterator[tuple[Engine, Engine]]:
-    """The right one, with an item, and one that somebody gives by mistake."""
+    """The right database, which has an item, and an empty one."""
     right, wrong = (open_database(tmp_path / f"{name}.db") for name in ("right", "wrong"))
     add_item(right, 1)
     yield right, wrong
@@ -38,7 +38,7 @@ def likes_in(client: Client, engine: Engine) -> Likes:
     return client.likes("likes", store=SqlLikes(engine, **TABLES), options=OPTIONS)
 
 
-def test_what_waits_for_one_database_is_not_given_to_another(
+def test_wrong_database_is_rejected_while_changes_are_pending(
     client: Client, engines: tuple[Engine, Engine], caplog: pytest.LogCaptureFixture
 ) -> None:
     right, wrong = (likes_in(client, engine) for engine in engines)
@@ -54,7 +54,7 @@ def test_what_waits_for_one_database_is_not_given_to_another(
     assert rows_of(engines[0], 1) == {"ann"}
 
 
-def test_control_it_would_be_lost(
+def test_control_wrong_database_loses_pending_changes(
     client: Client, engines: tuple[Engine, Engine], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def look_away(*_: Any) -> None: ...
@@ -67,7 +67,7 @@ def test_control_it_would_be_lost(
     assert rows_of(engines[0], 1) == set()
 
 
-def test_another_database_may_begin_where_nothing_waits(
+def test_new_database_is_accepted_when_nothing_is_pending(
     client: Client, engines: tuple[Engine, Engine]
 ) -> None:
     old, new = (likes_in(client, engine) for engine in engines)
@@ -78,10 +78,10 @@ def test_another_database_may_begin_where_nothing_waits(
     assert new.status(1, "ann").count == 0
 
 
-def test_who_comes_second_at_the_first_opening_is_no_other(
+def test_concurrent_first_opening_is_not_mistaken_for_a_wrong_database(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It asked SQL before the first had opened the shard; by now a like waits there."""
+    """The caller read epoch 0, and then another process opened the shard and added a like."""
     lab.like(lab.item(), "u1")
     epochs = iter((0, 1))
     monkeypatch.setattr(lab.store, "epoch", lambda place: next(epochs))
@@ -91,7 +91,7 @@ def test_who_comes_second_at_the_first_opening_is_no_other(
 def test_one_database_keeps_two_namespaces_apart(
     client: Client, server_url: str, namespace: str, engines: tuple[Engine, Engine]
 ) -> None:
-    """What one of them has flushed made the other's older changes of the same item old."""
+    """With shared item versions, one namespace's flush would make the other's look outdated."""
     database, _ = engines
     with Client.from_url(server_url, namespace=f"{namespace}-2") as second:
         one, other = likes_in(client, database), likes_in(second, database)

@@ -1,7 +1,6 @@
-"""Rows that the database refuses, a database that is away for long, a server that is full.
+"""Rejected rows, database outages and a full server.
 
-Nothing that was answered may be lost, nobody may be stopped by somebody else's row, and what waits
-must stay bounded.
+No acknowledged change may be lost, a bad row must not block others, and the backlog is bounded.
 """
 
 from __future__ import annotations
@@ -59,7 +58,7 @@ from support.worlds.likes import (
 if TYPE_CHECKING:
     from pathlib import Path
 
-# -- poison: tables that refuse
+# Dead letters
 
 
 tables = MetaData()
@@ -89,7 +88,7 @@ PLACE = ShardId("likes:x", 0, 1)
 
 @pytest.fixture(params=["sqlite", "postgres"])
 def strict(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
-    """Users u0 to u9 exist, and items 1 to 3; nobody else may like, nothing else may be liked."""
+    """A database whose foreign keys allow only users u0 to u9 and items 1 to 3."""
     if request.param == "sqlite":
         engine = create_engine(f"sqlite:///{tmp_path / 'strict.db'}")
         event.listen(engine, "connect", lambda c, _: c.execute("PRAGMA foreign_keys = ON"))
@@ -122,7 +121,7 @@ def likes_of(engine: Engine) -> set[tuple[int, str]]:
 
 
 def batches(*pairs: tuple[int, str], whole: bool = True) -> list[ItemBatch]:
-    """Likes in order, an item each a batch."""
+    """Group likes into one batch per item."""
     found: dict[int, list[Change]] = {}
     for seq, (item, user) in enumerate(pairs, 1):
         found.setdefault(item, []).append(Change(user, True, (1, seq)))
@@ -133,7 +132,7 @@ MIXED = [(1, "u0"), (1, "nobody"), (1, "u1"), (2, "u2"), (3, "no one"), (3, "u3"
 GOOD = {(item, user) for item, user in MIXED if user.startswith("u")}
 
 
-def test_a_row_that_is_refused_stops_nobody(strict: Engine) -> None:
+def test_rejected_row_does_not_block_its_batch(strict: Engine) -> None:
     store = opened(strict)
     done = store.commit(PLACE, 1, 1, batches(*MIXED))
     assert likes_of(strict) == GOOD
@@ -150,7 +149,7 @@ def test_a_row_that_is_refused_stops_nobody(strict: Engine) -> None:
     assert len(store.poison(PLACE, 1)) == 1
 
 
-def test_without_looking_for_it_the_batch_is_refused_whole(
+def test_control_batch_fails_without_row_isolation(
     strict: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(failures, "is_row_error", lambda error: False)
@@ -160,7 +159,7 @@ def test_without_looking_for_it_the_batch_is_refused_whole(
     assert likes_of(strict) == set()
 
 
-def test_poison_that_comes_again_is_kept_once(strict: Engine) -> None:
+def test_repeated_rejection_is_stored_once(strict: Engine) -> None:
     store = opened(strict)
     for fence in (1, 2):
         store.commit(PLACE, 1, fence, batches(*MIXED, whole=False))
@@ -168,8 +167,8 @@ def test_poison_that_comes_again_is_kept_once(strict: Engine) -> None:
     assert likes_of(strict) == GOOD
 
 
-def test_a_row_that_is_refused_beside_an_item_without_news_stops_nobody(strict: Engine) -> None:
-    """Of one item SQL has all already: whoever committed it died before the journal let go."""
+def test_rejected_row_next_to_an_already_committed_item(strict: Engine) -> None:
+    """The first item was committed by a flusher that died before acknowledging it."""
     store = opened(strict)
     known = batches((1, "u0"))
     store.commit(PLACE, 1, 1, known)
@@ -179,7 +178,7 @@ def test_a_row_that_is_refused_beside_an_item_without_news_stops_nobody(strict: 
     assert likes_of(strict) == {(1, "u0")}
 
 
-def test_poison_has_bounds(strict: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dead_letters_are_bounded(strict: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sql_poison, "KEPT_MAX", 1)
     store = opened(strict)
     done = store.commit(PLACE, 1, 1, batches(*MIXED))
@@ -188,7 +187,7 @@ def test_poison_has_bounds(strict: Engine, monkeypatch: pytest.MonkeyPatch) -> N
     assert likes_of(strict) == GOOD
 
 
-def test_what_a_trigger_objects_to_is_poison_and_a_lost_table_is_not(postgres_url: str) -> None:
+def test_trigger_error_is_dead_lettered_but_a_missing_table_is_not(postgres_url: str) -> None:
     engine = create_engine(postgres_url)
     tables.create_all(engine)
     store = SqlLikes(engine, **STRICT)
@@ -218,7 +217,7 @@ def test_what_a_trigger_objects_to_is_poison_and_a_lost_table_is_not(postgres_ur
     engine.dispose()
 
 
-def test_a_constraint_that_is_checked_late_is_found_too(postgres_url: str) -> None:
+def test_deferred_constraint_violation_is_dead_lettered(postgres_url: str) -> None:
     engine = create_engine(postgres_url)
     tables.create_all(engine)
     with engine.begin() as connection:
@@ -241,7 +240,7 @@ def strict_lab(make_lab: LabMaker, strict: Engine) -> Lab:
     return make_lab(engine=strict, store=lambda engine: SqlLikes(engine, **STRICT))
 
 
-def test_the_cache_forgets_what_never_came_into_sql(strict_lab: Lab, strict: Engine) -> None:
+def test_rejected_change_is_undone_in_the_cache(strict_lab: Lab, strict: Engine) -> None:
     lab = strict_lab
     for _, user in MIXED:
         lab.like(1, user)
@@ -254,7 +253,7 @@ def test_the_cache_forgets_what_never_came_into_sql(strict_lab: Lab, strict: Eng
     assert len(likes_of(strict)) == 5
 
 
-def test_what_finds_no_room_stays_in_the_journal(
+def test_change_stays_in_the_journal_when_dead_letters_are_full(
     strict_lab: Lab, strict: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lab = strict_lab
@@ -265,12 +264,12 @@ def test_what_finds_no_room_stays_in_the_journal(
     assert set(lab.journal(1)) == {"unobody"}
     assert likes_of(strict) == {(1, "u1")}
     with strict.begin() as connection:
-        connection.execute(insert(users), [{"id": "nobody"}])  # the cause is mended
+        connection.execute(insert(users), [{"id": "nobody"}])  # Fix the cause.
     assert lab.drain() == 0
     assert likes_of(strict) == {(1, "u1"), (1, "nobody")}
 
 
-def test_a_drain_pauses_only_where_all_that_it_read_stays(
+def test_drain_sleeps_only_without_progress(
     strict_lab: Lab, strict: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lab = strict_lab
@@ -288,7 +287,7 @@ def test_a_drain_pauses_only_where_all_that_it_read_stays(
 
 
 @pytest.mark.parametrize("done", ["f.claim f.commit", "f.claim f.commit f.invalidate"])
-def test_a_flusher_that_dies_leaves_no_heart_that_sql_refused(strict_lab: Lab, done: str) -> None:
+def test_flusher_crash_leaves_no_rejected_like_in_the_cache(strict_lab: Lab, done: str) -> None:
     lab = strict_lab
     lab.like(1, "nobody")
     lab.like(1, "u1")
@@ -298,8 +297,8 @@ def test_a_flusher_that_dies_leaves_no_heart_that_sql_refused(strict_lab: Lab, d
 
 
 @pytest.mark.parametrize("done", ["f.claim f.commit", "f.claim f.commit f.invalidate"])
-def test_an_audit_beside_a_refused_change_is_no_alarm(strict_lab: Lab, done: str) -> None:
-    """Between COMMIT and acknowledgement it looks like a change of an older time."""
+def test_audit_ignores_a_change_being_dead_lettered(strict_lab: Lab, done: str) -> None:
+    """Between COMMIT and acknowledgement, the change looks outdated."""
     lab = strict_lab
     lab.like(1, "nobody")
     lab.run(done, f=lab.flush(1))
@@ -307,10 +306,10 @@ def test_an_audit_beside_a_refused_change_is_no_alarm(strict_lab: Lab, done: str
     assert found == []
 
 
-def test_a_refused_change_that_finds_no_room_keeps_nobody_from_its_item(
+def test_item_with_a_stuck_change_stays_usable(
     strict_lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One of two is set aside: the item stays in the cache, since it can't be loaded."""
+    """The header is kept, because the item could not be loaded again."""
     lab = strict_lab
     monkeypatch.setattr(sql_poison, "KEPT_MAX", 1)
     for user in ("nobody", "no one", "u1"):
@@ -324,10 +323,8 @@ def test_a_refused_change_that_finds_no_room_keeps_nobody_from_its_item(
         lab.seen(1, "u1")
 
 
-def test_who_is_gone_is_gone_from_what_was_refused_too(
-    server_url: str, namespace: str, strict: Engine
-) -> None:
-    def away(*_: Any) -> None:
+def test_forgetting_deletes_dead_letters(server_url: str, namespace: str, strict: Engine) -> None:
+    def unreachable(*_: Any) -> None:
         raise Unavailable("the database is away")
 
     def refused() -> set[tuple[Any, Any]]:
@@ -342,7 +339,7 @@ def test_who_is_gone_is_gone_from_what_was_refused_too(
         assert likes.forget_user("nobody") == 0
         assert refused() == {(2, "no one"), (3, "no one")}
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(store, "forget_poison", away)
+            patch.setattr(store, "forget_poison", unreachable)
             with pytest.raises(OutcomeUnknown, match="item '2' is deleted, but"):
                 likes.forget_item(2)
         likes.forget_item(2, lambda: None)
@@ -350,7 +347,7 @@ def test_who_is_gone_is_gone_from_what_was_refused_too(
 
 
 @pytest.mark.parametrize(("room", "says"), [(1_000, "poison` lists them"), (0, "no room")])
-def test_the_log_tells_of_refused_changes_once_in_a_storm(
+def test_repeated_rejections_are_logged_once(
     strict_lab: Lab,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -423,14 +420,14 @@ def test_levels() -> None:
     assert (seen.level, seen.dirty, seen.oldest) == (Level.CALM, 5, 1.0)
 
 
-def test_many_shards_are_looked_at_in_turn() -> None:
+def test_many_shards_are_polled_in_rotation() -> None:
     seen = Backpressure(LikeOptions(), 70)
     assert [len(seen.next_shards()) for _ in range(4)] == [32, 32, 6, 32]
 
 
 @pytest.fixture
 def always_look(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every call looks how much waits, not one in a quarter of a second."""
+    """Poll the backlog on every call."""
     monkeypatch.setattr(pressure, "LOOK_EVERY", 0.0)
 
 
@@ -450,18 +447,18 @@ async def client(server_url: str, namespace: str) -> AsyncIterator[AsyncClient]:
 
 
 @pytest.mark.usefixtures("always_look")
-async def test_at_the_limit_nothing_is_sent_and_below_it_all_goes_on(
+async def test_likes_are_rejected_at_the_limit_and_resume_below_it(
     client: AsyncClient, engine: Engine
 ) -> None:
-    class Away(SqlLikes):
-        away = True
+    class Unreachable(SqlLikes):
+        unreachable = True
 
         def commit(self, *args: Any) -> Committed:
-            if self.away:
+            if self.unreachable:
                 raise Unavailable("the database is away")
             return super().commit(*args)
 
-    store = Away(engine, **TABLES)
+    store = Unreachable(engine, **TABLES)
     options = LikeOptions(shards=2, max_dirty=4, flush_delay=NEVER)
     likes = client.likes("x", store=store, options=options)
     for item in range(1, 5):
@@ -473,7 +470,7 @@ async def test_at_the_limit_nothing_is_sent_and_below_it_all_goes_on(
         await likes.like(5, "u", durability="committed")
     assert not (await likes.status(5, "u")).liked
     assert (await likes.status(4, "u")).liked, "who only looks is not refused"
-    store.away = False
+    store.unreachable = False
     assert await likes.drain() == 0
     assert (await likes.like(5, "u")).changed
     assert all(rows_of(engine, item) == {"u"} for item in range(1, 5))
@@ -494,7 +491,7 @@ async def test_under_pressure_callers_wait_for_their_commits(
 
 
 @pytest.mark.usefixtures("always_look")
-async def test_who_waits_in_vain_under_pressure_is_told_what_changed(
+async def test_like_succeeds_when_its_backpressure_wait_times_out(
     client: AsyncClient, engine: Engine
 ) -> None:
     answers = threading.Event()
@@ -517,14 +514,14 @@ async def test_who_waits_in_vain_under_pressure_is_told_what_changed(
 
 
 @pytest.mark.usefixtures("always_look")
-async def test_the_age_of_the_oldest_counts(client: AsyncClient, engine: Engine) -> None:
+async def test_backlog_age_triggers_rejection(client: AsyncClient, engine: Engine) -> None:
     options = LikeOptions(shards=1, max_age_dirty=0.01, flush_delay=NEVER, commit_wait=0.001)
     likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=options)
     await likes.like(1, "u")
 
     async def again() -> None:
         while True:
-            await likes.like(1, "u")  # changes nothing; its look sees the age
+            await likes.like(1, "u")  # This changes nothing, but it polls the backlog.
 
     with pytest.raises(Overloaded, match=r"max_age_dirty"):
         await again()
@@ -546,8 +543,9 @@ async def test_an_eager_flusher_does_not_wait_for_what_is_due(
         await until(lambda: all(rows_of(engine, item) for item in (1, 2, 3, 4)))
 
 
-async def test_the_hit_path_asks_nothing(client: AsyncClient, engine: Engine) -> None:
-    """Between two looks a like is one request, as it was without limits."""
+async def test_likes_between_polls_send_no_extra_commands(
+    client: AsyncClient, engine: Engine
+) -> None:
     likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=LikeOptions(shards=1))
     await likes.like(1, "u")
     likes._pressure.next_look = float("inf")
@@ -563,17 +561,16 @@ async def test_the_hit_path_asks_nothing(client: AsyncClient, engine: Engine) ->
         return 0
 
     assert calls(after, "zcard") == calls(before, "zcard")
-    # Not even the script does: the item is dirty, and has its times.
+    # The script needs no clock either, because the item is already scheduled.
     assert calls(after, "time") == calls(before, "time")
 
 
-async def test_a_database_that_is_down_for_long(
+async def test_long_database_outage_loses_nothing(
     server_url: str,
     namespace: str,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Likes go on until the limit; what was answered is kept, and comes into SQL when it is back."""
     require("postgres", has_postgres())
     monkeypatch.setattr(pressure, "LOOK_EVERY", 0.0)
     caplog.set_level(logging.INFO, "fencepost.likes")
@@ -623,7 +620,7 @@ def small(request) -> Iterator[ServerProcess]:
 
 
 def fill(lab: Lab) -> None:
-    """Until the server takes no more."""
+    """Write until the server is out of memory."""
     size = 100_000
     number = 0
     while size:

@@ -1,8 +1,7 @@
-"""Every protocol of the like cache, with every fault at every step, and every order of two flushers.
+"""Each like protocol with each fault at each step, and two flushers in every order.
 
-The faults of a step: ``lost`` (it was applied, the reply was not heard), ``cut`` (it was not sent),
-``crash`` (the process dies before it). Afterwards the system is left to itself, and then rows,
-counter and cache must be the same set, and what was acknowledged must be in it.
+The faults are ``lost`` (applied, but no reply), ``cut`` (not sent) and ``crash``. After recovery,
+rows, count and cache must agree and include every acknowledged change.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ FAULTS = ("lost", "cut", "crash")
 Scene = Callable[[Lab], tuple[int, Actor]]
 
 
-# -- the protocols, each from where it takes the most steps
+# Starting states that give each protocol its longest path
 
 
 def warm_set(lab: Lab) -> tuple[int, Actor]:
@@ -44,7 +43,7 @@ def cold_unlike(lab: Lab) -> tuple[int, Actor]:
 
 
 def dirty_set(lab: Lab) -> tuple[int, Actor]:
-    """Closed shard, lost header, journal not empty: every path there is."""
+    """The shard is closed, the header is lost and the journal is not empty."""
     item = lab.item("u1", "u2")
     lab.unlike(item, "u2")
     lab.lose_header(item)
@@ -136,7 +135,7 @@ def heal(lab: Lab) -> None:
 
 
 def outcome(play: Play) -> Any:
-    """What the caller was told: a value or an error of ours; None if it died."""
+    """Return the caller's result or error, or None if it crashed."""
     try:
         return play.result("a")
     except FencepostError as error:
@@ -146,7 +145,7 @@ def outcome(play: Play) -> Any:
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize(("scene", "want"), SETS, ids=[scene.__name__ for scene, _ in SETS])
 def test_click_with_a_fault_at_every_step(lab: Lab, scene: Scene, want: bool, fault: str) -> None:
-    """Acknowledged is there, not sent is not, unknown is one of both; nothing is doubled."""
+    """An acknowledged like is applied, an unsent one is not, and none is applied twice."""
     steps = steps_of(lab, scene)
     assert len(steps) >= 1
     for at, name in enumerate(steps):
@@ -163,7 +162,7 @@ def test_click_with_a_fault_at_every_step(lab: Lab, scene: Scene, want: bool, fa
             assert shown is not want, play
         elif isinstance(told, OutcomeUnknown):
             assert shown is (want if at == len(steps) - 1 else not want), play
-            lab.do(lab.set(item, "u2", want))  # as the caller would: it is absolute
+            lab.do(lab.set(item, "u2", want))  # Retrying is safe.
             shown = want
         else:
             assert told is None
@@ -176,7 +175,7 @@ def test_click_with_a_fault_at_every_step(lab: Lab, scene: Scene, want: bool, fa
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("scene", OTHERS)
 def test_other_protocols_with_a_fault_at_every_step(lab: Lab, scene: Scene, fault: str) -> None:
-    """Whatever becomes of a reader or a flusher, the set is u1's, at once and when all is flushed."""
+    """No fault in a read or a flush changes the set of likers."""
     steps = steps_of(lab, scene)
     for at, name in enumerate(steps):
         lab.open()
@@ -190,8 +189,7 @@ def test_other_protocols_with_a_fault_at_every_step(lab: Lab, scene: Scene, faul
         lab.holds(item, {"u1"}, {"u2"})
 
 
-def test_faults_would_be_seen(make_lab: LabMaker) -> None:
-    """The control: with an ack that removes the user whatever the entry is, some fault shows."""
+def test_control_fault_exposes_an_ack_without_version_check(make_lab: LabMaker) -> None:
     exact = "stored[n] == ARGV[i + 2 * n - 1]"
     lab = make_lab(scripts=without("ack", exact, "true"))
     item, actor = flushing(lab)
@@ -213,8 +211,8 @@ def test_lost_reply_of_a_commit_is_repeated_with_the_same_result(lab: Lab) -> No
     lab.holds(item, {"u1"}, {"u2"})
 
 
-def test_acks_go_out_together(lab: Lab) -> None:
-    """Several items: one claim, one commit, one write of acks; a lost one leaves all to the next."""
+def test_acks_share_one_pipeline(lab: Lab) -> None:
+    """If the pipeline is lost, the next flush repeats it."""
     items = [lab.item("u1") for _ in range(3)]
     for item in items:
         lab.like(item, "u2")
@@ -232,10 +230,9 @@ Choose = Callable[[list[str]], str]
 
 
 def every_order(run: Callable[[Choose], None], limit: int = 20_000) -> Iterator[int]:
-    """Run something again and again until it has been given every choice there is.
+    """Run a function with every possible sequence of choices.
 
-    A run is the list of its choices; the next run is the same list with the last number that can
-    grow grown by one (TigerBeetle's way of making "which one?" exhaustive).
+    Each run increments the last choice that has options left, as TigerBeetle's generator does.
     """
     path: list[list[int]] = []  # [chosen, out of]
     for number in range(limit):
@@ -318,9 +315,7 @@ def two_flushers(lab: Lab) -> int:
     )
 
 
-def test_two_flushers_and_a_change_of_mind_in_every_order(lab: Lab) -> None:
-    """A like is in the journal; two flushers run while it is taken back: 140 orders, and those in
-    which one is refused and begins again."""
+def test_two_flushers_and_an_unlike_in_every_order(lab: Lab) -> None:
     assert two_flushers(lab) >= 140
 
 
@@ -331,7 +326,7 @@ def test_two_flushers_control(make_lab: LabMaker) -> None:
 
 
 def test_two_flushers_of_parts_in_every_order(make_lab: LabMaker) -> None:
-    """A claim holds one of two changes: what is left is for the next."""
+    """Each claim holds one of two changes."""
     lab = make_lab(batch_changes=1)
 
     def two_changes() -> int:
@@ -366,7 +361,7 @@ def test_loader_flusher_and_a_lost_header_in_every_order(lab: Lab) -> None:
 
 
 def test_loader_and_flusher_control(make_lab: LabMaker) -> None:
-    """Without the look at the journal, at the begin and at the fill, some order is wrong."""
+    """Some order fails if neither begin nor fill checks the journal."""
     scripts = without("begin", "redis.call('HLEN', journal) > 0", "false")
     blind = without("fill", "  if not clean then return {'DIRTY'} end\n  if field", "  if field")
     with goes_wrong():
@@ -377,8 +372,7 @@ def test_loader_and_flusher_control(make_lab: LabMaker) -> None:
 
 
 def test_paused_flusher_resumes_after_all_is_done(lab: Lab) -> None:
-    """It was stopped behind its claim for as long as it takes; others flushed older and newer
-    changes; its commit is refused, it claims anew and finds nothing."""
+    """Others flushed newer changes during the pause, so its commit is rejected."""
     item = dirty_item(lab)
     play = lab.run("paused.claim", paused=lab.flush(item))
     for liked in (False, True, False):
@@ -390,7 +384,7 @@ def test_paused_flusher_resumes_after_all_is_done(lab: Lab) -> None:
 
 
 def test_paused_flusher_resumes_before_its_ack(lab: Lab) -> None:
-    """Its commit stands; what it acknowledges late is gone or newer by now."""
+    """The entries that it acknowledges late are gone or have newer versions."""
     item = dirty_item(lab)
     play = lab.run("paused.claim paused.commit", paused=lab.flush(item))
     lab.flushed(item)
@@ -408,7 +402,7 @@ def test_flushers_that_die_one_after_the_other(lab: Lab) -> None:
     lab.holds(item, {"u1", "u2"})
 
 
-def test_flush_takes_what_came_meanwhile_the_next_time(lab: Lab) -> None:
+def test_change_during_a_flush_is_saved_by_the_next(lab: Lab) -> None:
     item = dirty_item(lab)
     play = lab.run("f.claim", f=lab.flush(item))
     lab.like(item, "u3")
@@ -432,7 +426,7 @@ def test_drain_flushes_long_journals_in_parts(make_lab: LabMaker) -> None:
 
 
 def test_drain_ends_at_its_deadline(lab: Lab) -> None:
-    """Somebody likes faster than it is flushed: the drain says what is left."""
+    """Likes arrive faster than they are flushed."""
     item = dirty_item(lab)
     times = iter(range(100))
 
@@ -449,8 +443,7 @@ def test_drain_ends_at_its_deadline(lab: Lab) -> None:
     assert play.result("d") == 1
 
 
-def test_drain_goes_on_after_trouble(lab: Lab) -> None:
-    """An unavailable server or database is waited out, until the deadline."""
+def test_drain_retries_transient_errors(lab: Lab) -> None:
     item = dirty_item(lab)
     actor = lab.draining(1.0)
     play = lab.run("d.zrange d.claim!cut d.sleep d.zrange d.claim d.commit!cut d.sleep", d=actor)

@@ -1,4 +1,4 @@
-"""Each script of the like cache by itself, on the real server: its replies, its writes, its limits."""
+"""The replies, writes and limits of each like script on a real server."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ELSEWHERE = "0" * 40 + ":" + "0" * 40  # an identity that no server has
 
 
 class Calls:
-    """Calls of single scripts on one item of a lab, with what is usual where nothing else is said."""
+    """Builds script calls for one item, with default arguments."""
 
     def __init__(self, lab: Lab, item: int) -> None:
         self.lab = lab
@@ -275,7 +275,7 @@ def test_every_reply_of_every_contract_has_a_case() -> None:
 
 
 class Confined:
-    """A user of the server who may touch nothing but the keys of one call."""
+    """An ACL user that can access only the keys of one call."""
 
     def __init__(self, server: ServerProcess, name: str) -> None:
         self.name = name
@@ -310,7 +310,7 @@ def confined(server: ServerProcess, namespace: str) -> Iterator[Confined]:
     CASES,
     ids=[f"{number:02d}-{verb}-{reply}" for number, (verb, reply, *_) in enumerate(CASES)],
 )
-def test_reply_by_a_user_who_may_touch_only_the_keys_declared(
+def test_each_reply_uses_only_declared_keys(
     make_lab: LabMaker,
     confined: Confined,
     verb: str,
@@ -319,7 +319,6 @@ def test_reply_by_a_user_who_may_touch_only_the_keys_declared(
     make: Callable[[Calls], Call[Any]],
     right: Callable[[Any], bool],
 ) -> None:
-    """Each reply is reached, is parsed, and takes no key that its call does not declare."""
     lab = make_lab(flush_delay=0)
     calls = prepare(lab)
     call = make(calls)
@@ -336,8 +335,7 @@ def test_reply_by_a_user_who_may_touch_only_the_keys_declared(
     assert right(call.parse(raw)), call.parse(raw)
 
 
-def test_confined_user_would_be_caught(make_lab: LabMaker, confined: Confined) -> None:
-    """The control: a script that touches a key it was not given."""
+def test_control_undeclared_key_is_detected(make_lab: LabMaker, confined: Confined) -> None:
     lab = make_lab()
     calls = warm(lab)
     thief = altered(SCRIPTS.invalidate, "DEL', header, tokens", f"DEL', '{calls.journal}', tokens")
@@ -350,8 +348,7 @@ def test_confined_user_would_be_caught(make_lab: LabMaker, confined: Confined) -
 
 @pytest.mark.parametrize("part", ["opening", "header", "journal", "due_list", "since"])
 @pytest.mark.parametrize("want", ["0", "1"])
-def test_set_that_meets_a_foreign_key_changes_nothing(lab: Lab, part: str, want: str) -> None:
-    """Somebody put a string where a hash or a list of due times should be: the click fails whole."""
+def test_set_changes_nothing_if_a_key_has_the_wrong_type(lab: Lab, part: str, want: str) -> None:
     calls = warm(lab)
     key = getattr(calls, part)
     lab.delete(key)
@@ -363,8 +360,7 @@ def test_set_that_meets_a_foreign_key_changes_nothing(lab: Lab, part: str, want:
     assert lab.dump() == before
 
 
-def test_set_that_schedules_before_it_looks_is_caught(lab: Lab) -> None:
-    """The control: the same without the look at what will be written."""
+def test_control_set_without_type_checks_fails_midway(lab: Lab) -> None:
     calls = warm(lab)
     lab.command("SET", calls.due_list, "foreign")
     script = altered(SCRIPTS.set, "redis.call('ZSCORE', due, item)", "false")
@@ -382,8 +378,7 @@ def test_set_that_schedules_before_it_looks_is_caught(lab: Lab) -> None:
         ("since", "redis.call('ZSCORE', since, item)"),
     ],
 )
-def test_each_look_of_a_set_matters(lab: Lab, part: str, look: str) -> None:
-    """The same for what is looked at only before an item becomes dirty."""
+def test_control_each_type_check_of_set_is_needed(lab: Lab, part: str, look: str) -> None:
     calls = warm(lab)
     lab.delete(calls.due_list)
     lab.command("SET", getattr(calls, part), "foreign")
@@ -409,8 +404,10 @@ HALVES = [
 
 
 def half_done(make_lab: LabMaker, change: Callable[[Call[Any]], Call[Any]]) -> set[str]:
-    """Which scripts leave something behind when one of their keys is a string of somebody else's.
-    Numbers of the opening record that only grow do not count."""
+    """Return the scripts that write something before failing on a key of the wrong type.
+
+    Increments of the epoch record's counters are harmless and ignored.
+    """
     found, lab = set(), make_lab(flush_delay=0)
     writing = {  # the others have tests of their own, or write to one key
         (verb, reply): (prepare, make)
@@ -433,11 +430,11 @@ def half_done(make_lab: LabMaker, change: Callable[[Call[Any]], Call[Any]]) -> s
     return found
 
 
-def test_no_script_fails_half_way_at_a_foreign_key(make_lab: LabMaker) -> None:
+def test_no_script_fails_midway_on_a_wrong_key_type(make_lab: LabMaker) -> None:
     assert half_done(make_lab, lambda call: call) == set()
 
 
-def test_without_the_looks_some_would(make_lab: LabMaker) -> None:
+def test_control_scripts_fail_midway_without_type_checks(make_lab: LabMaker) -> None:
     looks = {
         "ack": "redis.call('ZSCORE', due, item)",
         "forget": "redis.call('ZSCORE', list, item)",
@@ -462,7 +459,7 @@ def full_server() -> Iterator[ServerProcess]:
 
 @pytest.fixture
 def cramped(full_server: ServerProcess, namespace: str, tmp_path: Path) -> Iterator[Lab]:
-    """A lab on a server whose memory ``full`` takes away."""
+    """A lab on a server that the test can fill."""
     with lab_maker(full_server.url, namespace, tmp_path) as make:
         lab = make(flush_delay=0)
         yield lab
@@ -474,7 +471,7 @@ def fill_up(lab: Lab) -> None:
 
 
 def test_out_of_memory_refuses_changes_whole(cramped: Lab) -> None:
-    """No click, no load is half done; what changes nothing is answered still."""
+    """Likes and loads fail atomically. A call that changes nothing still succeeds."""
     calls, cold_item = dirty(cramped), cramped.item("u1")
     other = Calls(cramped, cold_item)
     before = cramped.dump()
@@ -488,7 +485,7 @@ def test_out_of_memory_refuses_changes_whole(cramped: Lab) -> None:
 
 
 def test_out_of_memory_does_not_stop_the_flush(cramped: Lab) -> None:
-    """Only the flush makes room, so it needs none: due, claim, ack."""
+    """Only a flush can free the journal's memory."""
     calls = dirty(cramped)
     item = int(calls.item)
     fill_up(cramped)
@@ -500,7 +497,6 @@ def test_out_of_memory_does_not_stop_the_flush(cramped: Lab) -> None:
 
 
 def test_out_of_memory_does_not_stop_a_partial_flush(cramped: Lab) -> None:
-    """A rest that is scheduled anew takes no room that was not there."""
     calls = dirty(cramped)
     cramped.like(int(calls.item), "u3")
     fill_up(cramped)
@@ -509,7 +505,7 @@ def test_out_of_memory_does_not_stop_a_partial_flush(cramped: Lab) -> None:
 
 
 def test_out_of_memory_does_not_stop_the_opening(cramped: Lab) -> None:
-    """A shard that lost its record is opened; else what is in its journal could not be flushed."""
+    """A closed shard could not be flushed."""
     item = int(dirty(cramped).item)
     cramped.delete(cramped.keys.opening)
     fill_up(cramped)
@@ -537,7 +533,7 @@ def test_out_of_memory_control(cramped: Lab, verb: str) -> None:
 
 
 def test_times_to_live(make_lab: LabMaker) -> None:
-    """What is owed to SQL never expires; what can be had from there does."""
+    """Pending changes never expire, and reloadable data does."""
     lab = make_lab(ttl=100, load_limit=10, missing_ttl=7)
     calls = warm(lab)
     item = int(calls.item)
@@ -565,7 +561,7 @@ def test_header_of_a_partly_flushed_item_does_not_expire(make_lab: LabMaker) -> 
 
 
 def test_pair_load_does_not_renew_a_header(make_lab: LabMaker) -> None:
-    """Else a busy item would never be read from SQL again."""
+    """Otherwise a busy item would never be reloaded."""
     lab = make_lab(full_max=0)
     item = lab.item("u1")
     lab.seen(item)
@@ -576,7 +572,7 @@ def test_pair_load_does_not_renew_a_header(make_lab: LabMaker) -> None:
 
 
 def test_age_of_the_oldest_change_is_kept(make_lab: LabMaker) -> None:
-    """Flushers that die push the due time only: since when an item is dirty stays known."""
+    """A claim postpones the due time but not the time at which the item became dirty."""
     lab = make_lab(flush_delay=0)
     calls = dirty(lab)
     since = lab.command("ZSCORE", calls.since, calls.item)
@@ -620,7 +616,7 @@ def test_counts_of_sixteen_digits_are_exact(lab: Lab) -> None:
 # -- due and claim
 
 
-def test_due_gives_the_earliest_first_and_says_when_more_comes(lab: Lab) -> None:
+def test_due_lists_the_earliest_items_and_the_next_due_time(lab: Lab) -> None:
     calls = warm(lab)
     for score, item in enumerate(("i3", "i1", "i2")):
         lab.command("ZADD", calls.due_list, score, item)
@@ -632,8 +628,8 @@ def test_due_gives_the_earliest_first_and_says_when_more_comes(lab: Lab) -> None
     assert 0 < found.wait_ms <= 51_000
 
 
-def test_due_takes_what_is_further_away_than_anybody_sets_it_for_late(lab: Lab) -> None:
-    """The server's clock was set back: it was due before, and is not early."""
+def test_due_treats_an_impossibly_late_time_as_overdue(lab: Lab) -> None:
+    """This happens after the server's clock is set back."""
     calls = warm(lab)
     now = int(lab.command("TIME")[0]) * 1000
     for away, item in ((50_000, "later"), (10**9, "i2"), (10**8, "i1")):
@@ -643,7 +639,7 @@ def test_due_takes_what_is_further_away_than_anybody_sets_it_for_late(lab: Lab) 
 
 
 def test_due_gives_ten_thousand_items(lab: Lab) -> None:
-    """As many as ``batch_items`` may be: more than Lua's stack holds."""
+    """That is more than Lua's unpack() can return."""
     calls = warm(lab)
     scores: list[str | int] = [word for item in range(10_000) for word in (item, f"i{item}")]
     lab.command("ZADD", calls.due_list, *scores)
@@ -652,7 +648,7 @@ def test_due_gives_ten_thousand_items(lab: Lab) -> None:
 
 @pytest.mark.parametrize("entries", [10, 2_000], ids=["packed", "hashed"])
 def test_claim_takes_a_bounded_part_of_a_long_journal(lab: Lab, entries: int) -> None:
-    """However the server keeps a hash, a claim gives some of it and says that this was not all."""
+    """This holds for both hash encodings."""
     calls = warm(lab)
     for number in range(entries):
         lab.command("HSET", calls.journal, f"u{number}", f"1:1.{number}")
@@ -668,7 +664,7 @@ def test_claim_of_a_clean_item_schedules_nothing(lab: Lab) -> None:
     assert lab.command("ZSCORE", calls.due_list, calls.item) is None
 
 
-# -- what is said to be harmless when it is sent twice
+# Scripts that may be resent
 
 
 @pytest.mark.parametrize(
@@ -698,7 +694,7 @@ def test_claim_of_a_clean_item_schedules_nothing(lab: Lab) -> None:
         "forget",
     ],
 )
-def test_second_sending_changes_nothing(
+def test_resending_changes_nothing(
     lab: Lab, prepare: Callable[[Lab], Calls], make: Callable[[Calls], Call[Any]]
 ) -> None:
     calls = prepare(lab)
@@ -710,13 +706,12 @@ def test_second_sending_changes_nothing(
     assert lab.dump() == once
 
 
-def test_set_is_not_sent_twice_unasked(lab: Lab) -> None:
-    """It would be right, but the answer to "did I change it" would not."""
+def test_set_is_not_resent(lab: Lab) -> None:
+    """The state would be right, but ``changed`` would be wrong."""
     assert not warm(lab).set().resend
 
 
-def test_evict_spares_what_is_owed_and_the_header(lab: Lab) -> None:
-    """A clean state may go, if the header then no longer claims to know all."""
+def test_evict_keeps_pending_states_and_metadata(lab: Lab) -> None:
     calls = dirty(lab)
     calls.ask(SCRIPTS.evict((calls.header, calls.journal), ("#n", "#e", "uu1", "uu2")))
     header = lab.header(int(calls.item))

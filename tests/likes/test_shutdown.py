@@ -1,4 +1,4 @@
-"""How a flusher ends where the database hangs, the server is gone, or its block has failed."""
+"""Timeouts and flusher shutdown when the database hangs or the server is unreachable."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ OPTIONS = LikeOptions(shards=1, flush_delay=NEVER)
 
 
 class Hanging(SqlLikes):
-    """A database that hangs in each commit until ``answers``."""
+    """A store whose commits block until an event is set."""
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine, **TABLES)
@@ -42,14 +42,14 @@ class Hanging(SqlLikes):
         return super().commit(*batch)
 
 
-class Away(SqlLikes):
-    """A database that is not there."""
+class Unreachable(SqlLikes):
+    """A store whose commits always fail."""
 
     def commit(self, *batch: Any) -> Any:
         raise Unavailable("the database is on holiday")
 
 
-async def test_a_database_that_hangs_holds_up_no_end(
+async def test_hung_database_does_not_block_shutdown(
     server_url: str, namespace: str, engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = Hanging(engine)
@@ -68,10 +68,10 @@ async def test_a_database_that_hangs_holds_up_no_end(
         assert rows_of(engine, 1) == {"ann"}
 
 
-async def test_a_database_that_hangs_keeps_no_caller(
+async def test_hung_database_does_not_block_callers(
     server_url: str, namespace: str, postgres_url: str
 ) -> None:
-    """Somebody has locked the table, as a migration does, and what is asked for is not cached."""
+    """The tables are locked, as during a migration, and the item is not cached."""
     engine = create_engine(postgres_url)
     metadata.create_all(engine)
     add_item(engine, 1)
@@ -99,10 +99,10 @@ async def test_a_database_that_hangs_keeps_no_caller(
     engine.dispose()
 
 
-async def test_a_drain_tells_what_keeps_it(
+async def test_drain_logs_its_failures(
     server_url: str, namespace: str, engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
-    store = Away(engine, **TABLES)
+    store = Unreachable(engine, **TABLES)
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         likes = client.likes("likes", store=store, options=OPTIONS)
         await likes.like(1, "ann")
@@ -116,7 +116,7 @@ async def test_a_drain_tells_what_keeps_it(
         assert "on holiday" in of_threads.stats()["last_failure"]
 
 
-def test_a_shard_that_is_always_busy_keeps_no_other_from_its_drain(
+def test_busy_shard_does_not_starve_the_drain_of_others(
     server_url: str, namespace: str, engine: Engine
 ) -> None:
     """With each commit comes another like, until the last shard is in SQL."""
@@ -138,21 +138,19 @@ def test_a_shard_that_is_always_busy_keeps_no_other_from_its_drain(
         assert likes.drain(PATIENCE / 5) == 0
 
 
-def test_the_end_of_a_thread_that_flushes_does_not_wait_for_its_next_try(
+def test_stopping_a_flusher_thread_interrupts_its_backoff(
     server_url: str, namespace: str, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After trouble it waits, here longer than any test."""
     monkeypatch.setattr(flusher, "_BACKOFF", Backoff(NEVER, NEVER))
     options = LikeOptions(shards=1, flush_delay=0.0)
     with Client.from_url(server_url, namespace=namespace) as client:
-        likes = client.likes("likes", store=Away(engine, **TABLES), options=options)
+        likes = client.likes("likes", store=Unreachable(engine, **TABLES), options=options)
         likes.like(1, "ann")
         with likes.flusher(drain=0.0) as stats:
             until_sync(lambda: stats.failures > 0)
 
 
-async def test_who_is_cancelled_in_a_transaction_is_cancelled(tmp_path: Path) -> None:
-    """As the end of a flusher does it: not told of a rollback that its connection can't do any more."""
+async def test_cancellation_in_a_transaction_is_not_hidden_by_the_rollback(tmp_path: Path) -> None:
     engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path / 'endings.db'}")
 
     def work(connection: Connection) -> None:
@@ -166,10 +164,9 @@ async def test_who_is_cancelled_in_a_transaction_is_cancelled(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("kind", ["async", "threads"])
-async def test_the_end_does_not_hide_what_the_block_raised(
+async def test_failed_final_drain_does_not_hide_the_blocks_exception(
     kind: str, server_url: str, namespace: str, engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The client is closed by then, so that nobody can say what is left."""
     store = SqlLikes(engine, **TABLES)
     with caplog.at_level(logging.WARNING, "fencepost.likes"), contextlib.ExitStack() as stack:
         stack.enter_context(pytest.raises(ZeroDivisionError))

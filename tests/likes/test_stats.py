@@ -1,4 +1,4 @@
-"""What a like cache counts, and tells who listens."""
+"""The counters and events of a like cache."""
 
 from __future__ import annotations
 
@@ -47,7 +47,9 @@ async def likes(
     engine.dispose()
 
 
-async def test_loads_flushes_and_how_long_they_took(likes: AsyncLikes, events: list[Event]) -> None:
+async def test_loads_flushes_and_flush_time_are_counted(
+    likes: AsyncLikes, events: list[Event]
+) -> None:
     await likes.like(1, "bob")
     await likes.like(1, "cid")
     await likes.status(2, "bob")
@@ -61,7 +63,7 @@ async def test_loads_flushes_and_how_long_they_took(likes: AsyncLikes, events: l
     assert stats["flush_buckets"][FLUSH_BUCKETS[-1]] == 1
 
 
-async def test_the_backlog_tells_items_and_changes(likes: AsyncLikes) -> None:
+async def test_backlog_reports_items_and_changes(likes: AsyncLikes) -> None:
     for user in ("bob", "cid", "dan"):
         await likes.like(1, user)
     await likes.unlike(2, "ann")
@@ -72,9 +74,7 @@ async def test_the_backlog_tells_items_and_changes(likes: AsyncLikes) -> None:
     assert (backlog.items, backlog.changes, backlog.oldest) == (0, 0, 0.0)
 
 
-async def test_a_caller_who_flushes_a_dirty_item_is_counted(
-    likes: AsyncLikes, events: list[Event]
-) -> None:
+async def test_flush_before_a_load_is_counted(likes: AsyncLikes, events: list[Event]) -> None:
     await likes.like(1, "bob")
     await likes._client.command("DEL", likes._shards[0].keys.header("1"))
     assert (await likes.status(1, "bob")).count == 2
@@ -83,13 +83,13 @@ async def test_a_caller_who_flushes_a_dirty_item_is_counted(
 
 
 async def test_a_refused_flush_is_counted(likes: AsyncLikes, events: list[Event]) -> None:
-    """Somebody else has flushed with a greater fence meanwhile."""
+    """Another flusher has committed a greater fencing token."""
     await likes.like(1, "bob")
     shard = likes._shards[0]
     epoch = int(likes._known[0].epoch)  # type: ignore[union-attr]
     shard.store.commit(shard.place, epoch, 3, [])  # type: ignore[unused-coroutine]
     assert await likes.drain() == 0
-    assert likes.stats()["flush_refused"] == 2  # of its fences 1 and 2
+    assert likes.stats()["flush_refused"] == 2  # Tokens 1 and 2 were rejected.
     assert [one.reason for one in events if isinstance(one, FlushRefused)] == ["fence", "fence"]
 
 
@@ -104,13 +104,13 @@ async def test_differences_of_audits_are_counted(likes: AsyncLikes, engine: Engi
     assert likes.stats()["differences"] == 2
 
 
-def test_a_flush_is_in_every_bucket_that_it_fits() -> None:
-    figures = LikeCounters(Hook())
-    hook = figures.hook()
+def test_flush_histogram_is_cumulative() -> None:
+    counters = LikeCounters(Hook())
+    hook = counters.hook()
     assert hook.listener is not None
     for seconds in (0.0005, 0.001, 0.3, 60.0):
         hook.listener(Flushed("x", 0, 1, 1, 1, 0, seconds))
-    told = figures.as_dict()
+    told = counters.as_dict()
     assert told["flushes"] == 4
     assert told["flush_seconds"] == pytest.approx(60.3015)
     assert told["flush_buckets"][0.001] == 2

@@ -1,4 +1,4 @@
-"""Scenarios in which something is lost by itself, foreign, old, or on its way out."""
+"""Scenarios with lost, corrupt, outdated or deleted state."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LIKE, UNLIKE = True, False
 
 
 def also(scenario: Scenario, check: Check, *cells: Cell[Any], **observe: Observer) -> Scenario:
-    """A scenario in which one more thing must hold at every state."""
+    """Add an invariant to a scenario."""
     before = scenario.invariant
     assert before is not None
     scenario.invariant = lambda view: before(view) or check(view)
@@ -32,8 +32,8 @@ def also(scenario: Scenario, check: Check, *cells: Cell[Any], **observe: Observe
     return scenario
 
 
-def foreign_key(**options: Any) -> Scenario:
-    """Somebody else's key stands where a shard's list would be; who heals takes it away."""
+def wrong_key_type(**options: Any) -> Scenario:
+    """A shard's key has the wrong type until recovery deletes it."""
     w = LikesWorld(**options)
 
     async def writes(io: SimPort) -> None:
@@ -45,12 +45,12 @@ def foreign_key(**options: Any) -> Scenario:
 
     scenario = w.scenario(s=w.sets((1, 1, UNLIKE)), t=w.together((2, LIKE)), x=writes)
     scenario.heal = heal
-    scenario.allowed = (FencepostError, ServerError)  # who meets it is told
+    scenario.allowed = (FencepostError, ServerError)  # Callers get WRONGTYPE.
     return scenario
 
 
 def clicks_again(w: LikesWorld, put: SendChange = send_change) -> Callable[[SimPort], Any]:
-    """What heals a lost list of what is due: user 1 clicks once more, which changes nothing."""
+    """Return a recovery step in which user 1 repeats a click, which reschedules the item."""
 
     async def heal(io: SimPort) -> Any:
         seen, known = await protocol.status(io, w.heir, w.known, "1", "1")
@@ -61,7 +61,7 @@ def clicks_again(w: LikesWorld, put: SendChange = send_change) -> Callable[[SimP
 
 
 def due_time_lost(**options: Any) -> Scenario:
-    """The list of what is due is lost; the next click of whoever waits brings it back."""
+    """The due list is lost. A repeated click must schedule the item again."""
     w = LikesWorld(**options)
     scenario = w.scenario({"x": delete(w.keys.due)}, s=w.sets((1, 1, UNLIKE), (1, 1, LIKE)))
     scenario.heal = clicks_again(w)
@@ -69,7 +69,7 @@ def due_time_lost(**options: Any) -> Scenario:
 
 
 def due_time_lost_for_several(**options: Any) -> Scenario:
-    """The same where that click goes in the call for several."""
+    """The due list is lost, and the repeated click goes through set_many."""
     w = LikesWorld(**options)
 
     async def put(
@@ -84,7 +84,7 @@ def due_time_lost_for_several(**options: Any) -> Scenario:
 
 
 def drain_dies(**options: Any) -> Scenario:
-    """Header and due time are lost; who finds that may die before the flush that it needs."""
+    """The header and the due list are lost. The reader that notices may crash before flushing."""
     w, found = LikesWorld(**options), Cell(False)
 
     def check(view: View) -> str | None:
@@ -104,19 +104,19 @@ def drain_dies(**options: Any) -> Scenario:
     return also(scenario, check, found, begin=begun, delete=deleted)
 
 
-def entombed(**options: Any) -> Scenario:
-    """An item is deleted the right way, and no tombstone ends early: nobody likes it from the first on."""
+def tombstoned(**options: Any) -> Scenario:
+    """No load or like succeeds once ``forget_item`` has written its tombstone."""
     w = LikesWorld(**options)
-    return _entombed(w, {}, d=w.status(1))
+    return _tombstoned(w, {}, d=w.status(1))
 
 
-def entombed_and_reopened(**options: Any) -> Scenario:
-    """The same while the opening record is lost: who knew the shard before writes no void tombstone."""
+def tombstoned_and_reopened(**options: Any) -> Scenario:
+    """The epoch record is lost during ``forget_item``. The tombstone must use the new epoch."""
     w = LikesWorld(**options)
-    return _entombed(w, {"x": delete(w.keys.opening)})
+    return _tombstoned(w, {"x": delete(w.keys.opening)})
 
 
-def _entombed(w: LikesWorld, environment: Mapping[str, Move], **more: Protocol) -> Scenario:
+def _tombstoned(w: LikesWorld, environment: Mapping[str, Move], **more: Protocol) -> Scenario:
     buried = Cell(False)
 
     def check(view: View) -> str | None:
@@ -129,7 +129,7 @@ def _entombed(w: LikesWorld, environment: Mapping[str, Move], **more: Protocol) 
         buried.state = False
 
     def opened(name: str, call: Any, answer: Any) -> None:
-        buried.state = buried.state and not isinstance(answer, Opened)  # of an epoch that is over
+        buried.state = buried.state and not isinstance(answer, Opened)  # A new epoch voids it.
 
     def forgot(name: str, call: Any, answer: Any) -> None:
         buried.state = buried.state or isinstance(answer, Gone)
@@ -144,7 +144,7 @@ def _entombed(w: LikesWorld, environment: Mapping[str, Move], **more: Protocol) 
 
 
 def found_gone(**options: Any) -> Scenario:
-    """An item is deleted in SQL alone; once a flush has found that, nobody likes it any more."""
+    """An item is deleted directly in SQL. No like succeeds once a flush has noticed."""
     w, found = LikesWorld(**options), Cell(False)
 
     def acked(name: str, call: Any, answer: Any) -> None:
@@ -165,18 +165,18 @@ def found_gone(**options: Any) -> Scenario:
     )
 
 
-def made_late(**options: Any) -> Scenario:
-    """An item is made while somebody looks for it in vain; who has seen it is not told that it is gone."""
-    return _made_late(LikesWorld(**{"items": {}, **options}), {})
+def created_late(**options: Any) -> Scenario:
+    """An item is created during a load that missed it. A loaded item must not be tombstoned."""
+    return _created_late(LikesWorld(**{"items": {}, **options}), {})
 
 
-def made_late_and_lost(**options: Any) -> Scenario:
-    """The same where its header may be lost: what waits in its journal is not buried."""
+def created_late_and_lost(**options: Any) -> Scenario:
+    """An item is created late and loses its header. Its pending changes must survive."""
     w = LikesWorld(**{"items": {}, **options})
-    return _made_late(w, {"x": delete(w.keys.header("1"))})
+    return _created_late(w, {"x": delete(w.keys.header("1"))})
 
 
-def _made_late(w: LikesWorld, environment: Mapping[str, Move]) -> Scenario:
+def _created_late(w: LikesWorld, environment: Mapping[str, Move]) -> Scenario:
     seen = Cell(False)
     w.items = {1: ()}
     w.truth.state = w.truth.state._replace(deleted=True)
@@ -204,7 +204,7 @@ def _made_late(w: LikesWorld, environment: Mapping[str, Move]) -> Scenario:
 
 
 def grown_old(**options: Any) -> Scenario:
-    """SQL was written past us and nobody said so; a busy header shows it after its ``max_age``, at the latest."""
+    """A busy item shows direct SQL changes after ``max_age`` at the latest."""
     w = LikesWorld(**{"items": {1: (1, 9)}, "ttl": 60, "max_age": 900, **options})
     header = w.keys.header("1")
 
@@ -221,7 +221,7 @@ def grown_old(**options: Any) -> Scenario:
 
 
 def always_busy(**options: Any) -> Scenario:
-    """Somebody likes between each claim and its ack; what waits is as old as it is, not as the first of all."""
+    """Likes arrive during every flush. The backlog's age must still advance."""
     w, read = LikesWorld(**options), Cell(0)
 
     def acked(name: str, call: Any, answer: Any) -> None:
@@ -239,7 +239,7 @@ def always_busy(**options: Any) -> Scenario:
 
 
 def more_than_a_batch(**options: Any) -> Scenario:
-    """More is due than one transaction may hold: what a flusher had no room for stays due."""
+    """Items that do not fit into a batch stay due."""
     w = LikesWorld(**{"items": {1: (1,), 2: ()}, "batch_changes": 1, **options})
     keys, setup = w.keys, []
     for item, user, version in (("1", "u1", "0:1.1"), ("2", "u2", "1:1.2")):
@@ -257,7 +257,7 @@ def more_than_a_batch(**options: Any) -> Scenario:
 
 
 def evicted_blindly(**options: Any) -> Scenario:
-    """Memory is bounded by fields that the server picks: some are the header's own."""
+    """The random fields chosen for eviction include metadata."""
     w = LikesWorld(**options)
 
     async def evicts(io: SimPort) -> None:
@@ -268,7 +268,7 @@ def evicted_blindly(**options: Any) -> Scenario:
 
 
 def another_server(**options: Any) -> Scenario:
-    """A failover behind a proxy that keeps the connections up: who loads or flushes notices it."""
+    """A proxy hides a failover. The next load or flush must detect it."""
     w = LikesWorld(**options)
 
     async def heal(io: SimPort) -> bool:
@@ -303,7 +303,7 @@ class Before:
 
 
 def overtaken_opener(**options: Any) -> Scenario:
-    """An opener was overtaken by another epoch before it wrote its record; so was the snapshot of its load."""
+    """A caller tries to open the shard and to load at an epoch that is already over."""
     w = LikesWorld(**options)
     late = replace(w.shard, store=Before(w.store))
 
@@ -329,15 +329,15 @@ def overtaken_in_sql(**options: Any) -> Scenario:
 
 
 SCENARIOS = (
-    foreign_key,
+    wrong_key_type,
     due_time_lost,
     due_time_lost_for_several,
     drain_dies,
-    entombed,
-    entombed_and_reopened,
+    tombstoned,
+    tombstoned_and_reopened,
     found_gone,
-    made_late,
-    made_late_and_lost,
+    created_late,
+    created_late_and_lost,
     grown_old,
     always_busy,
     more_than_a_batch,

@@ -1,7 +1,6 @@
-"""Each guard of the like cache taken out, and a scenario that sees it.
+"""A mutant for each safety check of the like cache, with a scenario that exposes it.
 
-``branches`` names every condition of every script; a test holds that each is cut here, or is no guard
-and says why. ``proof.py`` writes what was found into ``docs/guarantees.md``.
+A test requires every condition in every script to have a mutant or an entry in ``NO_GUARD``.
 """
 
 from __future__ import annotations
@@ -33,35 +32,35 @@ class AnyFence(ModelLikes):
 
 
 class AnyVersion(ModelLikes):
-    """A store that does not know how far an item came."""
+    """A store that ignores item versions."""
 
     def is_fresh(self, row: ItemRow, change: Change) -> bool:
         return True
 
 
 class PartsCount(ModelLikes):
-    """A store that notes the newest version of a part of the journal as if it were all."""
+    """A store that advances the item version after a partial batch."""
 
     def remembers(self, row: ItemRow, batch: ItemBatch) -> Version:
         return max(row.version, *(one.version for one in batch.changes), (0, 0))
 
 
 class ChangesCount(ModelLikes):
-    """A store that moves ``like_count`` by what it was told, not by what changed."""
+    """A store that counts requested changes instead of changed rows."""
 
     def moves(self, before: Set[Id], after: Set[Id], fresh: Sequence[Change]) -> int:
         return sum(1 if one.liked else -1 for one in fresh)
 
 
 class AnybodyRaises(ModelLikes):
-    """A store that raises an epoch for whoever asks, whatever they had seen."""
+    """A store that raises the epoch without comparing it."""
 
     def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
         return super().raise_epoch(place, self.epoch(place), epoch)
 
 
 class EpochStays(ModelLikes):
-    """A store that does not raise the epoch where a shard is opened anew."""
+    """A store that keeps the epoch when a shard is reopened."""
 
     def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
         return (
@@ -73,14 +72,14 @@ class EpochStays(ModelLikes):
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """One guard taken out, and a scenario that sees it.
+    """One removed safety check.
 
     Args:
-        name: What is done wrong without it.
-        where: The scenario, and ``full`` or ``sparse``.
-        verb: Which script is cut (or which, ``begin+fill``).
-        cuts: Pieces of its text, each with what stands there instead.
-        model: The store, one rule changed.
+        name: The resulting defect. It is also the key in counterexamples.json.
+        where: The scenario name, optionally followed by " sparse".
+        verb: The mutated scripts, such as ``begin+fill``.
+        cuts: Pairs of original and replacement text.
+        model: The store class, which may be the mutated part.
     """
 
     name: str
@@ -123,26 +122,26 @@ MUTANTS = [
         ),
     ),
     Mutant(
-        "set takes unknown for no",
+        "set treats uncached as not liked",
         "two_users sparse",
         "set",
         (("cached[4] or (cached[3] and '0')", "cached[4] or (cached[2] and '0')"),),
     ),
     Mutant(
         "set decides what it does not know",
-        "pair_beside_flush sparse",
+        "user_load_during_flush sparse",
         "set",
         (("if not state then return", "if not count then return"),),
     ),
     Mutant("set leaves the TTL", "last_unlike", "set", (("redis.call('PERSIST', header)", ""),)),
     Mutant(
-        "set forgets when it is due",
+        "set does not schedule a flush",
         "last_unlike",
         "set",
         (("redis.call('ZADD', due, at + delay_ms, item)", ""),),
     ),
     Mutant(
-        "set forgets since when",
+        "set does not record the dirty time",
         "last_unlike",
         "set",
         (("redis.call('ZADD', since, 'NX', at, item)", ""),),
@@ -160,8 +159,8 @@ MUTANTS = [
         (("if state == want then", "if false then"),),
     ),
     Mutant(
-        "set meets a foreign key half-way",
-        "foreign_key",
+        "set fails midway on a wrong key type",
+        "wrong_key_type",
         "set",
         (
             (
@@ -176,10 +175,10 @@ MUTANTS = [
         "set",
         (("if pending and not scheduled then", "if false then"),),
     ),
-    # set, for several
+    # set_many
     Mutant(
-        "several meet a foreign key half-way",
-        "foreign_key",
+        "set_many fails midway on a wrong key type",
+        "wrong_key_type",
         "set_many",
         (
             (
@@ -189,19 +188,19 @@ MUTANTS = [
         ),
     ),
     Mutant(
-        "several leave a lost due time lost",
+        "set_many leaves a lost due time lost",
         "due_time_lost_for_several",
         "set_many",
         (("    pending = pending or answers[n][3] ~= ''\n", ""),),
     ),
     Mutant(
-        "several in a closed shard",
+        "set_many in a closed shard",
         "together_and_opening_lost",
         "set_many",
         (("if refusal then return {refusal} end", ""),),
     ),
     Mutant(
-        "several on a header of an older epoch",
+        "set_many on a header of an older epoch",
         "together_on_an_older_header",
         "set_many",
         (
@@ -212,49 +211,49 @@ MUTANTS = [
         ),
     ),
     Mutant(
-        "several take unknown for no",
+        "set_many treats uncached as not liked",
         "together_and_alone sparse",
         "set_many",
         (("if not state then", "if false then"),),
     ),
     Mutant(
-        "several forget what one of them just did",
+        "set_many forgets what one of them just did",
         "together",
         "set_many",
         (("states[user] or cached", "known"),),
     ),
     Mutant(
-        "several count the same click twice",
+        "set_many counts the same click twice",
         "together",
         "set_many",
         (("elseif state == want then", "elseif false then"),),
     ),
     Mutant(
-        "several without an order",
+        "set_many without an order",
         "together_and_alone",
         "set_many",
         (("redis.call('HINCRBY', opening, 's', #users) - #users", "0"),),
     ),
     Mutant(
-        "several leave the TTL",
+        "set_many leaves the TTL",
         "together",
         "set_many",
         (("redis.call('PERSIST', header)", ""),),
     ),
     Mutant(
-        "several forget when it is due",
+        "set_many does not schedule a flush",
         "together",
         "set_many",
         (("redis.call('ZADD', due, at + delay_ms, item)", ""),),
     ),
     Mutant(
-        "several forget since when",
+        "set_many does not record the dirty time",
         "together",
         "set_many",
         (("redis.call('ZADD', since, 'NX', at, item)", ""),),
     ),
     Mutant(
-        "several who change nothing keep a header for ever",
+        "set_many removes the TTL without a change",
         "together_and_alone",
         "set_many",
         (("if pending and not scheduled then mark_dirty", "if not scheduled then mark_dirty"),),
@@ -264,12 +263,12 @@ MUTANTS = [
     Mutant("begin on another server", "another_server", "begin", ((ELSEWHERE, "if false then"),)),
     Mutant(
         "begin a load of an item that is gone",
-        "entombed",
+        "tombstoned",
         "begin",
         (("if cached[3] then return {'GONE'} end", ""),),
     ),
     Mutant(
-        "begin leaves a journal to whoever found it",
+        "begin does not schedule a stranded journal",
         "drain_dies",
         "begin",
         (("redis.call('ZADD', due, 'NX', now() + delay_ms, item)", ""),),
@@ -277,13 +276,13 @@ MUTANTS = [
     Mutant("fill in a closed shard", "late_opener sparse", "fill", ((REFUSAL, ""),)),
     Mutant(
         "fill a tombstone over a journal",
-        "made_late_and_lost",
+        "created_late_and_lost",
         "fill",
         (("if not clean then return {'DIRTY'} end -- the flush", "-- the flush"),),
     ),
     Mutant(
         "fill a tombstone over a header",
-        "made_late",
+        "created_late",
         "fill",
         (("if cached and field == '#' then return {'REFUSED'} end", ""),),
     ),
@@ -345,7 +344,7 @@ MUTANTS = [
     Mutant("claim in a closed shard", "opening_lost", "claim", ((REFUSAL, ""),)),
     Mutant("claim on another server", "another_server", "claim", ((ELSEWHERE, "if false then"),)),
     Mutant(
-        "claim pushes what it did not look at",
+        "claim postpones unread items",
         "more_than_a_batch",
         "claim",
         (("if whole == 1 or taken > 0 then", "if true then"),),
@@ -370,7 +369,7 @@ MUTANTS = [
     ),
     Mutant(
         "ack keeps the tokens of the users",
-        "pair_beside_flush sparse",
+        "user_load_during_flush sparse",
         "ack",
         (("  redis.call('HDEL', tokens, unpack(users))\n", ""),),
     ),
@@ -390,12 +389,12 @@ MUTANTS = [
         (("redis.call('PEXPIRE', header, ttl_ms)", ""),),
     ),
     Mutant(
-        "ack of an orphan buries what came meanwhile",
+        "ack of an orphan drops later changes",
         "deleted",
         "ack",
         (("if gone == '1' and left == 0 then", "if gone == '1' then"),),
     ),
-    Mutant("ack in a closed shard", "entombed_and_reopened", "ack", ((REFUSAL, ""),)),
+    Mutant("ack in a closed shard", "tombstoned_and_reopened", "ack", ((REFUSAL, ""),)),
     Mutant(
         "ack of an orphan keeps its header",
         "found_gone",
@@ -403,14 +402,14 @@ MUTANTS = [
         (("if gone == '1' then redis.call('DEL', header, tokens) end", ""),),
     ),
     Mutant(
-        "ack forgets since when the rest waits",
+        "ack does not update the backlog age",
         "always_busy",
         "ack",
         (("if claimed_ms ~= '' then redis.call('ZADD', since, 'XX', claimed_ms, item) end", ""),),
     ),
     Mutant(
         "ack takes a tombstone for an old header",
-        "entombed",
+        "tombstoned",
         "ack",
         (("if cached[2] then return {'ACKED', 0, 0} end", ""),),
     ),
@@ -434,19 +433,19 @@ MUTANTS = [
         (("local epoch, token, field = ARGV[1]", OWN_EPOCH),),
     ),
     Mutant(
-        "look through a link of an earlier life",
+        "look ignores a changed server",
         "fails_over_unseen",
         "look",
         (("if server_changed(server) then", "if false then"),),
     ),
-    # the life of an item
+    # Eviction, invalidation and deletion
     Mutant(
         "evict takes the header's own fields",
         "evicted_blindly",
         "evict",
         (("ARGV[i]:sub(1, 1) ~= '#' and ", ""),),
     ),
-    Mutant("forget in a closed shard", "entombed_and_reopened", "forget", ((REFUSAL, ""),)),
+    Mutant("forget in a closed shard", "tombstoned_and_reopened", "forget", ((REFUSAL, ""),)),
     Mutant("inspect in a closed shard", "opening_lost", "inspect", ((REFUSAL, ""),)),
     Mutant(
         "evict keeps a header full",
@@ -455,7 +454,7 @@ MUTANTS = [
         (("redis.call('HDEL', header, '#full')", ""),),
     ),
     Mutant(
-        "evict takes what is owed",
+        "evict takes pending changes",
         "evicted",
         "evict",
         ((" and redis.call('HEXISTS', journal, ARGV[i]) == 0", ""),),
@@ -491,7 +490,7 @@ MUTANTS = [
 ]
 
 
-# -- what decides, and guards nothing
+# Conditions that need no mutant, each with the reason
 
 NO_GUARD = {
     ("ack", "local committed = redis.call('HGET', opening, 'c') or 0"): "a default value",
@@ -499,17 +498,21 @@ NO_GUARD = {
         "ack",
         "if tonumber(fence) > tonumber(committed) then redis.call('HSET', opening, 'c', fence) end",
     ): "restore detection, whose control is in test_recovery.py",
-    ("look", "local whole = record[1] and record[2] and record[3] and record[4]"): "a reply's form",
+    (
+        "look",
+        "local whole = record[1] and record[2] and record[3] and record[4]",
+    ): "formats a reply",
     (
         "look",
         "local policy = type(memory) == 'string' and memory:match('maxmemory_policy:([%w-]+)') or ''",
-    ): "a reply's form",
+    ): "formats a reply",
     (
         "look",
-        "return {record[1] or '', whole and record[2] or '', server, policy, record[5] or '1', tonumber(record[6]) or 0}",
-    ): "a reply's form",
-    ("open", "local current = redis.call('HGET', opening, 'e') or ''"): "a value's form",
-    ("set", "return {'SAME', tonumber(count), pending or ''}"): "a reply's form",
+        "return {record[1] or '', whole and record[2] or '', server, policy, "
+        "record[5] or '1', tonumber(record[6]) or 0}",
+    ): "formats a reply",
+    ("open", "local current = redis.call('HGET', opening, 'e') or ''"): "formats a value",
+    ("set", "return {'SAME', tonumber(count), pending or ''}"): "formats a reply",
     (
         "set",
         "count = string.format('%d', count + (want == '1' and 1 or -1))",
@@ -522,20 +525,20 @@ NO_GUARD = {
     (
         "set_many",
         "if not cached[2] then return {{'COLD'}} end",
-    ): "saves the rest of the way: nothing is known of anybody then",
+    ): "an early exit",
     (
         "set_many",
         "answers[n] = {'SAME', count, versions[user] or redis.call('HGET', journal, user) or ''}",
-    ): "a reply's form",
+    ): "formats a reply",
     ("set_many", "count = count + (want == '1' and 1 or -1)"): "what a like is",
     ("set_many", "if #journal_args > 0 then"): "HSET wants a field at least",
     ("fill", "if count == '' then"): "tombstone or header: both sides are cut above",
     ("fill", "if not cached then"): "header or pair: both sides are cut above",
-    ("inspect", "local listed = redis.call('ZSCORE', due, item) and 1 or 0"): "a reply's form",
+    ("inspect", "local listed = redis.call('ZSCORE', due, item) and 1 or 0"): "formats a reply",
     (
         "inspect",
         "if listed == 0 and #pending > 0 then redis.call('ZADD', due, now(), item) end",
-    ): "mends what only a list that was lost leaves behind: test_audit takes it away",
+    ): "recovers from a lost due list; see test_audit.py",
     (
         "due",
         "if #items < limit then",
@@ -555,7 +558,7 @@ NO_GUARD = {
 
 
 def branches() -> list[tuple[str, str]]:
-    """Every line of every script that decides something: (verb, line)."""
+    """Return (script, line) for every line with a condition."""
     found = []
     for field in fields(SCRIPTS):
         places = [resources.files(f"fencepost.{part}") for part in ("likes", "journal")]
@@ -568,7 +571,7 @@ def branches() -> list[tuple[str, str]]:
 
 
 def cut_by(verb: str, cuts: Sequence[tuple[str, str]]) -> set[tuple[str, str]]:
-    """The lines of ``branches`` that cuts change."""
+    """Return the conditions that a mutant changes."""
     verbs = set(verb.split("+")) if verb else set()
     scripts = without(verb, *cuts) if verb else SCRIPTS
     left = {

@@ -1,4 +1,4 @@
-"""The scenarios in which the like cache is explored, by name; each is a function of the world's options."""
+"""The explored scenarios. Each takes the options of ``LikesWorld``."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def same_user(**options: Any) -> Scenario:
 
 
 def two_users(**options: Any) -> Scenario:
-    """Two users of one item; both like it, one of them is known perhaps."""
+    """Two users unlike an item, and one of them may be cached."""
     w = LikesWorld(**{"items": {1: (1, 2)}, **options})
     return w.scenario(
         {"x": expiry()}, a=w.sets((1, 1, UNLIKE)), b=w.sets((1, 2, UNLIKE)), f=w.flush()
@@ -41,7 +41,7 @@ def two_users(**options: Any) -> Scenario:
 
 
 def last_unlike(**options: Any) -> Scenario:
-    """The last like goes while a page is read, a flusher runs and keys expire."""
+    """The last like is removed during a read, flushes and expiries."""
     w = LikesWorld(**options)
     return w.scenario({"x": expiry()}, s=w.sets((1, 1, UNLIKE)), d=w.status(1), f=w.flush(2))
 
@@ -62,8 +62,8 @@ def two_loads(**options: Any) -> Scenario:
     )
 
 
-def pair_beside_flush(**options: Any) -> Scenario:
-    """The load of one pair beside changes of the same user, flushed and dropped again."""
+def user_load_during_flush(**options: Any) -> Scenario:
+    """One user's state is loaded while it is changed, flushed and evicted."""
     w = LikesWorld(**{"items": {1: (1, 2)}, **options})
     return w.scenario(
         d=w.status(1), s=w.sets((1, 2, UNLIKE)), t=w.sets((1, 2, LIKE)), f=w.flush(2), e=w.evict(2)
@@ -71,7 +71,7 @@ def pair_beside_flush(**options: Any) -> Scenario:
 
 
 def pair_of_nobody(**options: Any) -> Scenario:
-    """A pair is loaded while nobody likes the item, somebody does then, and is evicted."""
+    """A user is loaded while the item has no likes. Another user then likes it and is evicted."""
     w = LikesWorld(**{"items": {1: ()}, **options})
     return w.scenario(d=w.status(1), s=w.sets((1, 2, LIKE)), f=w.flush(), e=w.evict(2))
 
@@ -103,7 +103,7 @@ def flusher_dies(**options: Any) -> Scenario:
 
 
 def lost_replies(**options: Any) -> Scenario:
-    """Any request of anybody is cut, dropped, loses its reply or is sent twice; everybody tries again."""
+    """Any request can fail, lose its reply or be resent. Callers retry."""
     w = LikesWorld(**options)
     return w.scenario(
         faults=Faults(times=2),
@@ -128,7 +128,7 @@ LIFE = frozenset(("forget", "invalidate", "evict"))
 
 
 def lost_reply_of_forget(**options: Any) -> Scenario:
-    """An item is deleted, and one of its tombstones is cut, dropped, or loses its reply; it is tried again."""
+    """Writing the tombstone fails and is retried."""
     w = LikesWorld(**options)
     return w.scenario(
         faults=Faults(times=1, on=LIFE),
@@ -139,7 +139,7 @@ def lost_reply_of_forget(**options: Any) -> Scenario:
 
 
 def lost_reply_of_invalidate(**options: Any) -> Scenario:
-    """SQL is written past us, and the invalidation meets a fault; it is tried again."""
+    """The invalidation after a direct SQL write fails and is retried."""
     w = LikesWorld(**options)
     return w.scenario(
         faults=Faults(times=1, on=LIFE), o=w.outside(9, tries=2), d=w.status(1), f=w.flush()
@@ -147,7 +147,7 @@ def lost_reply_of_invalidate(**options: Any) -> Scenario:
 
 
 def lost_reply_of_evict(**options: Any) -> Scenario:
-    """Memory is bounded, and that meets a fault; it is tried again."""
+    """An eviction fails and is retried."""
     w = LikesWorld(**options)
     return w.scenario(
         faults=Faults(times=1, on=LIFE),
@@ -159,7 +159,7 @@ def lost_reply_of_evict(**options: Any) -> Scenario:
 
 
 def lost_reply_of_inspect(**options: Any) -> Scenario:
-    """An audit beside a client and a flusher meets a fault, or none; it is tried again."""
+    """An audit runs during likes and a flush, and may fail and be retried."""
     w = LikesWorld(**options)
     return w.scenario(
         faults=Faults(times=1, on=frozenset(("inspect",))),
@@ -170,7 +170,7 @@ def lost_reply_of_inspect(**options: Any) -> Scenario:
 
 
 def lost_reply_of_due(**options: Any) -> Scenario:
-    """Two flushers ask what is due, and one of the answers is lost; it is asked again."""
+    """Two flushers poll for due items, and one poll fails."""
     w = LikesWorld(**{"flush_delay": 0.001, **options})
     return w.scenario(
         {"t": tick(10, times=2)},
@@ -182,7 +182,7 @@ def lost_reply_of_due(**options: Any) -> Scenario:
 
 
 def invalidated_and_forgotten(**options: Any) -> Scenario:
-    """SQL is written past us and invalidated, the item is deleted, a flusher works."""
+    """A direct SQL write, a deletion and a flush run concurrently."""
     w = LikesWorld(**options)
     return w.scenario(s=w.sets((1, 2, LIKE)), o=w.outside(9), f=w.flush(), k=w.forget())
 
@@ -202,7 +202,7 @@ def comes_back_empty(**options: Any) -> Scenario:
 
 
 def emptied(**options: Any) -> Scenario:
-    """FLUSHALL at any moment: nothing tells the connections."""
+    """FLUSHALL runs at any point, and connections stay open."""
     w = LikesWorld(**options)
     return w.scenario({"x": flush_all()}, s=w.sets((1, 2, LIKE)), d=w.status(1), f=w.flush())
 
@@ -225,14 +225,14 @@ def late_opener(**options: Any) -> Scenario:
     return w.scenario({"x": flush_all()}, o=w.late_opener(), s=w.sets((1, 2, LIKE)), f=w.flush())
 
 
-def born(**options: Any) -> Scenario:
-    """A shard that was never opened, and three who come first."""
+def first_opening(**options: Any) -> Scenario:
+    """Three callers open a new shard concurrently."""
     w = LikesWorld(**{"opened": False, **options})
     return w.scenario(s=w.sets((1, 2, LIKE)), d=w.status(1), f=w.flush())
 
 
 def opening_lost(**options: Any) -> Scenario:
-    """The opening record alone is lost."""
+    """Only the epoch record is lost."""
     w = LikesWorld(**options)
     return w.scenario(
         {"x": delete(w.keys.opening)}, s=w.sets((1, 1, UNLIKE), (1, 1, LIKE)), f=w.flush()
@@ -257,7 +257,7 @@ def fails_over(**options: Any) -> Scenario:
 
 
 def fails_over_unseen(**options: Any) -> Scenario:
-    """The same behind a proxy that keeps the connections up."""
+    """A failover happens behind a proxy that keeps connections open."""
     w = LikesWorld(**options)
     return w.scenario({"x": failover(hidden=True)}, d=w.status(1), e=w.status(2), f=w.flush())
 
@@ -271,7 +271,7 @@ def deleted(**options: Any) -> Scenario:
 
 
 def forgotten(**options: Any) -> Scenario:
-    """The application deletes the item the right way."""
+    """The application calls ``forget_item``."""
     w = LikesWorld(**options)
     return w.scenario(
         {"x": expiry()}, s=w.sets((1, 2, LIKE)), d=w.status(1), f=w.flush(), k=w.forget()
@@ -310,7 +310,7 @@ def evicted(**options: Any) -> Scenario:
 
 
 def written_outside(**options: Any) -> Scenario:
-    """Somebody writes SQL past the like cache, then invalidates."""
+    """The application writes SQL directly and then invalidates the item."""
     w = LikesWorld(**options)
     return w.scenario(
         {"x": expiry()}, o=w.outside(9), s=w.sets((1, 2, LIKE)), d=w.status(1), f=w.flush()
@@ -318,7 +318,7 @@ def written_outside(**options: Any) -> Scenario:
 
 
 def opener_dies(**options: Any) -> Scenario:
-    """Who opens the shard first may die half-way, or lose a reply; another comes."""
+    """The first caller to open the shard may crash or lose a reply."""
     w = LikesWorld(**{"opened": False, "rounds": 4, **options})
     return w.scenario(
         faults=Faults(times=1),
@@ -337,7 +337,7 @@ def parts_of_several_items(**options: Any) -> Scenario:
 
 
 def grows_old(**options: Any) -> Scenario:
-    """A busy header outlives its age: it is loaded anew after a flush."""
+    """A busy header reaches ``max_age`` and is reloaded after a flush."""
     w = LikesWorld(**options)
     return w.scenario(
         {"t": tick(100_000_000), "x": expiry()},
@@ -348,25 +348,25 @@ def grows_old(**options: Any) -> Scenario:
 
 
 def committed(**options: Any) -> Scenario:
-    """One device waits for SQL, another does not; a flusher works beside them."""
+    """A committed like races with an unlike by the same user and with a flush."""
     w = LikesWorld(**{"items": {1: (1, 2)}, **options})
     return w.scenario(c=w.commits(1, 2, LIKE), s=w.sets((1, 2, UNLIKE)), f=w.flush())
 
 
 def committed_twice(**options: Any) -> Scenario:
-    """Two devices of one user want the same and wait for SQL."""
+    """Two devices of one user send the same committed like."""
     w = LikesWorld(**options)
     return w.scenario(c=w.commits(1, 2, LIKE), d=w.commits(1, 2, LIKE), f=w.flush())
 
 
 def committed_and_emptied(**options: Any) -> Scenario:
-    """FLUSHALL while one waits for SQL."""
+    """FLUSHALL runs during a committed like."""
     w = LikesWorld(**options)
     return w.scenario({"x": flush_all()}, c=w.commits(1, 2, LIKE), f=w.flush())
 
 
 def committed_and_journal_lost(**options: Any) -> Scenario:
-    """A journal alone is lost while one waits for SQL."""
+    """The journal is lost during a committed like."""
     w = LikesWorld(**options)
     journal = {"x": delete(w.keys.journal("1"))}
     scenario = w.scenario(journal, c=w.commits(1, 2, LIKE), f=w.flush())
@@ -375,19 +375,19 @@ def committed_and_journal_lost(**options: Any) -> Scenario:
 
 
 def committed_and_failed_over(**options: Any) -> Scenario:
-    """A failover to an older copy, after a like was said to be in SQL."""
+    """A failover to an older replica follows a committed like."""
     w = LikesWorld(**{"items": {1: (1, 2)}, **options})
     return w.scenario({"x": failover()}, s=w.sets((1, 2, UNLIKE)), c=w.commits(1, 2, LIKE))
 
 
 def committed_refused_and_failed_over(**options: Any) -> Scenario:
-    """Two wait for SQL, which refuses the row of one of them; a failover to an older copy."""
+    """SQL rejects one of two committed likes, and a failover happens."""
     w = LikesWorld(**{"model": Objecting, **options})
     return w.scenario({"x": failover()}, c=w.commits(1, 2, LIKE), d=w.commits(1, 3, LIKE))
 
 
-def committed_beside_a_refused_row(**options: Any) -> Scenario:
-    """The same without a failover: another flusher may meet the row first, and keys expire."""
+def committed_with_a_rejected_row(**options: Any) -> Scenario:
+    """SQL rejects one of two committed likes, possibly in another flusher's batch."""
     w = LikesWorld(**{"model": Objecting, **options})
     scenario = w.scenario(
         {"x": expiry()}, c=w.commits(1, 2, LIKE), d=w.commits(1, 3, LIKE), f=w.flush()
@@ -397,7 +397,7 @@ def committed_beside_a_refused_row(**options: Any) -> Scenario:
 
 
 def together(**options: Any) -> Scenario:
-    """Likes of one tick go in one call, one user's twice, beside a flusher; keys expire."""
+    """A merged call with repeated users races with flushes and expiries."""
     w = LikesWorld(**options)
     return w.scenario(
         {"x": expiry()}, t=w.together((1, UNLIKE), (2, LIKE), (1, LIKE), (2, LIKE)), f=w.flush(2)
@@ -405,7 +405,7 @@ def together(**options: Any) -> Scenario:
 
 
 def together_and_alone(**options: Any) -> Scenario:
-    """Likes of one tick that may change nothing, beside another process; one of the users is known perhaps."""
+    """A merged call that may change nothing races with another process."""
     w = LikesWorld(**{"items": {1: (1, 2)}, **options})
     return w.scenario(
         {"x": expiry()}, t=w.together((2, LIKE), (1, LIKE)), s=w.sets((1, 2, UNLIKE)), f=w.flush()
@@ -413,7 +413,7 @@ def together_and_alone(**options: Any) -> Scenario:
 
 
 def together_and_lost(**options: Any) -> Scenario:
-    """The call for several is cut, dropped, loses its reply or is sent twice; it is tried again."""
+    """A merged call fails, loses its reply or is resent, and is retried."""
     w = LikesWorld(**options)
     return w.scenario(
         faults=Faults(times=1), t=w.together((1, UNLIKE), (2, LIKE), tries=2), f=w.flush(tries=2)
@@ -421,7 +421,7 @@ def together_and_lost(**options: Any) -> Scenario:
 
 
 def together_and_opening_lost(**options: Any) -> Scenario:
-    """The opening record alone is lost around a call for several."""
+    """The epoch record is lost around a merged call."""
     w = LikesWorld(**options)
     return w.scenario(
         {"x": delete(w.keys.opening)},
@@ -432,7 +432,7 @@ def together_and_opening_lost(**options: Any) -> Scenario:
 
 
 def together_on_an_older_header(**options: Any) -> Scenario:
-    """A header of an epoch before is still there when a call for several comes."""
+    """A merged call finds a header from an earlier epoch."""
     w = LikesWorld(**options)
     header = w.keys.header("1")
     older = [("HSET", header, "#e", 0, "#n", 5, "u1", 1), ("PEXPIRE", header, 3_600_000)]
@@ -447,7 +447,7 @@ SCENARIOS: dict[str, Callable[..., Scenario]] = {
         last_unlike,
         back_and_forth,
         two_loads,
-        pair_beside_flush,
+        user_load_during_flush,
         pair_of_nobody,
         two_flushers,
         flushers_part_by_part,
@@ -466,7 +466,7 @@ SCENARIOS: dict[str, Callable[..., Scenario]] = {
         emptied_twice,
         slow_opener,
         late_opener,
-        born,
+        first_opening,
         opening_lost,
         header_lost,
         fails_over,
@@ -487,7 +487,7 @@ SCENARIOS: dict[str, Callable[..., Scenario]] = {
         committed_and_journal_lost,
         committed_and_failed_over,
         committed_refused_and_failed_over,
-        committed_beside_a_refused_row,
+        committed_with_a_rejected_row,
         together,
         together_and_alone,
         together_and_lost,

@@ -1,7 +1,6 @@
-"""The like cache in every order: exhaustively, where it ends, else up to a bound that the report names.
+"""Explores the interleavings of each scenario, and checks that every mutant is caught.
 
-The scenarios stand in ``scenarios.py``, what must hold in ``explored.py``. Below them, each guard is
-taken out alone, and a search must find a schedule in which that goes wrong.
+The scenarios are in ``scenarios.py`` and the invariants in ``world.py``.
 """
 
 from __future__ import annotations
@@ -30,14 +29,14 @@ from likes.explored.scenarios import SCENARIOS
 COUNTEREXAMPLES = json.loads(Path(__file__).with_name("counterexamples.json").read_text())
 """A failing schedule per mutant. The search for each mutant prints a current one."""
 
-# Scenarios that have one load, or none that could be of a pair, are the same either way.
+# TWINS behave the same whether items are loaded whole or per user.
 CASES = [(name, kind) for name in SCENARIOS for kind in ("full", "sparse")]
 TWINS = ("two_flushers", "several_items", "parts_of_several_items", "opening_lost", "lost_replies")
 QUICK = ("last_unlike", "delete_rejected")
-SLICE = 8_000  # states each: what `make test` can afford
+SLICE = 8_000  # States per scenario in ordinary test runs.
 STATES = int(os.environ.get("EXPLORE_STATES", "2000000"))  # each, for `make explore`
 WALKS = min(5_000, STATES // 100)
-PREEMPTIONS = 3  # of runs to their end, where not every order can be had
+PREEMPTIONS = 3  # The bound for scenarios that are too large to explore completely.
 
 every_mutant = pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 
@@ -64,44 +63,42 @@ def test_every_order_to_the_end(name: str, kind: str, scratch: ScratchServer) ->
     report = explore(scenario, server=scratch, limit=STATES, walks=WALKS)
     print(f"\n{name} {kind}: {report}")
     report.check()
-    if (
-        not report.complete
-    ):  # short schedules, and some long ones; so all long ones of few switches, too
+    if not report.complete:  # Also run every complete schedule that has few preemptions.
         few = explore(replace(scenario, preemptions=PREEMPTIONS), server=scratch, limit=STATES)
         print(few)
         few.check()
 
 
-# -- each guard taken out
+# Mutants
 
 
 @pytest.mark.explore
 @every_mutant
-def test_a_guard_that_is_taken_out_is_missed(mutant: Mutant, scratch: ScratchServer) -> None:
+def test_explorer_catches_each_mutant(mutant: Mutant, scratch: ScratchServer) -> None:
     report = explore(mutant.scenario(), server=scratch, limit=100_000)
     assert report.finding is not None, f"{mutant.name}: {report}"
     print(f"\n{json.dumps(mutant.name)}: {json.dumps(report.finding.schedule)}")
 
 
-def test_every_branch_of_every_script_is_cut_by_somebody_or_is_no_guard() -> None:
+def test_every_script_condition_has_a_mutant_or_a_reason() -> None:
     there = set(branches())
     cut = set().union(*(cut_by(one.verb, one.cuts) for one in MUTANTS))
     assert there - cut - NO_GUARD.keys() == set()
-    assert NO_GUARD.keys() - there == set()  # nor is anything said of what is not there any more
+    assert NO_GUARD.keys() - there == set()  # No entry is obsolete.
     assert NO_GUARD.keys() & cut == set()
     assert len(there) > 50
 
 
 @every_mutant
-def test_a_schedule_of_the_page_replays(mutant: Mutant, scratch: ScratchServer) -> None:
+def test_counterexample_fails_only_with_its_mutant(mutant: Mutant, scratch: ScratchServer) -> None:
     schedule = COUNTEREXAMPLES[mutant.name]
     assert replay(mutant.scenario(), schedule, server=scratch).wrong
     intact = SCENARIOS[mutant.where.split()[0]](full="sparse" not in mutant.where)
-    with contextlib.suppress(PlayError):  # with its guard somebody takes another step there
+    with contextlib.suppress(PlayError):  # The intact protocol may take different steps.
         assert replay(intact, schedule, server=scratch).wrong == ""
 
 
-# -- what a commit may not assume
+# Mutants of the Python code
 
 
 def _assumes_absent_is_committed(shard: Any, one: ChangeRequest, version: str, flush: Flush) -> Any:
@@ -124,11 +121,11 @@ def _overlooks_what_was_refused(shard: Any, one: ChangeRequest, version: str, fl
     [
         (_assumes_absent_is_committed, "committed_and_journal_lost"),
         (_takes_any_entry_for_ours, "committed_and_failed_over"),
-        (_overlooks_what_was_refused, "committed_beside_a_refused_row"),
+        (_overlooks_what_was_refused, "committed_with_a_rejected_row"),
         (_overlooks_what_was_refused, "committed_refused_and_failed_over"),
     ],
 )
-def test_a_commit_that_is_only_assumed_is_missed(
+def test_control_assuming_a_commit(
     wrong: Callable[..., Any], name: str, scratch: ScratchServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(durable, "classify", wrong)
@@ -137,20 +134,20 @@ def test_a_commit_that_is_only_assumed_is_missed(
     assert "is in SQL" in finding.message
 
 
-def test_a_refused_row_that_the_cache_keeps_is_missed(
+def test_control_keeping_a_rejected_like_in_the_cache(
     scratch: ScratchServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def keeps(io: Any, shard: Any, poison: Any) -> None:
         pass
 
     monkeypatch.setattr(flushing, "drop_poisoned", keeps)
-    scenario = SCENARIOS["committed_beside_a_refused_row"]()
+    scenario = SCENARIOS["committed_with_a_rejected_row"]()
     finding = explore(scenario, server=scratch, limit=100_000).finding
     assert finding is not None
     assert "cache" in finding.message
 
 
-def test_a_load_of_one_pair_that_claims_to_know_all_is_missed(
+def test_control_marking_a_header_full_after_a_single_user_load(
     scratch: ScratchServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def claims(store: Any, snapshot: Any, token_field: str, user: str | None) -> Any:

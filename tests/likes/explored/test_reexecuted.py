@@ -1,6 +1,6 @@
-"""The like cache in whole schedules from scratch, with a real SQLite and scripts that nobody wraps.
+"""Re-executes every schedule on real SQLite, to check the explorer's in-memory store.
 
-It is the check of the graph, whose database is a model: both must find the same endings.
+Both methods must reach the same final states.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def scratch() -> Iterator[ScratchServer]:
 
 
 class Database:
-    """A SQLite in memory with one item that user 1 likes, brought back to that as often as it is asked."""
+    """A resettable in-memory SQLite database with one item that user 1 likes."""
 
     def __init__(self) -> None:
         self.engine: Engine = create_engine("sqlite://", poolclass=StaticPool)
@@ -55,7 +55,7 @@ class Database:
         self.first = b""
 
     def keep(self) -> None:
-        """What it is now is its beginning."""
+        """Make the current contents the state to reset to."""
         self.first = self._driver.serialize()
 
     def begin_again(self) -> None:
@@ -74,20 +74,14 @@ class Database:
 
 
 class World:
-    """One open shard with a warm header, clients, two flushers, and how each run ended.
-
-    Args:
-        store: Of the shard.
-        known: Its opening record.
-        scripts: The scripts, one of them changed perhaps.
-    """
+    """One open shard with a cached item, clients and two flushers. It records each final state."""
 
     def __init__(self, store: Any, known: ShardEpoch, scripts: Scripts = SCRIPTS) -> None:
         self.store, self.known = store, known
         options = LikeOptions(shards=1)
         self.shard = Shard("n", KEYS, ShardId("likes:n", 0, 1), store, options, scripts=scripts)
         self.endings: set[Any] = set()
-        self.told = Cell(frozenset({"1"}))  # who likes it, as its users were told
+        self.acknowledged = Cell(frozenset({"1"}))  # The acknowledged likers.
 
     def likers(self) -> frozenset[str]:
         return frozenset(map(str, self.store.state.item(1).likers))
@@ -113,18 +107,20 @@ class World:
     def _on_set(self, name: str, call: Any, answer: Any) -> None:
         if isinstance(answer, Done):
             user, liked = {call.args[2][1:]}, call.args[3] == "1"
-            self.told.state = self.told.state | user if liked else self.told.state - user
+            self.acknowledged.state = (
+                self.acknowledged.state | user if liked else self.acknowledged.state - user
+            )
 
     def scenario(self, **actors: Any) -> Scenario:
         def final(view: View) -> None:
             self.endings.add((tuple(view.results.items()), self.likers()))
 
         def healed(view: View) -> str | None:
-            told = self.told.state
-            if self.likers() != told:
-                return f"SQL has {sorted(self.likers())}, users were told {sorted(told)}"
+            acknowledged = self.acknowledged.state
+            if self.likers() != acknowledged:
+                return f"SQL has {sorted(self.likers())}, users were told {sorted(acknowledged)}"
             count = view.value(KEYS.header("1"), {}).get("#n")
-            return None if count == str(len(told)) else f"the cache counts {count}"
+            return None if count == str(len(acknowledged)) else f"the cache counts {count}"
 
         record = ("e", self.known.epoch, "f", 0, "s", 0, "id", self.known.server)
         header = ("#e", self.known.epoch, "#n", 1, "#full", 1, "#born", FAR, "u1", 1)
@@ -136,7 +132,7 @@ class World:
                 ("PEXPIRE", KEYS.header("1"), 60_000),
             ],
             final=final,
-            cells=[self.told],
+            cells=[self.acknowledged],
             observe={"set": self._on_set},
             heal=self.heal,
             healed=healed,
@@ -144,17 +140,17 @@ class World:
 
 
 class Modelled(World):
-    """For the graph."""
+    """The world for the state graph, with the in-memory store."""
 
     def __init__(self, scripts: Scripts = SCRIPTS) -> None:
         super().__init__(ModelLikes({1: (1,)}, {SCOPE: 1}), ShardEpoch("1", "a0:b0"), scripts)
 
     def scenario(self, **actors: Any) -> Scenario:
-        return replace(super().scenario(**actors), cells=[self.told, self.store])
+        return replace(super().scenario(**actors), cells=[self.acknowledged, self.store])
 
 
 class Real(World):
-    """For re-execution: opened on the server itself, whoever that is."""
+    """The world for re-execution, with the real server's identity."""
 
     def __init__(self, scratch: ScratchServer, scripts: Scripts = SCRIPTS) -> None:
         self.database = Database()
@@ -186,7 +182,7 @@ RACES = {
 
 
 @pytest.mark.parametrize("race", RACES)
-def test_real_sqlite_in_every_order_ends_as_the_graph_says(
+def test_real_sqlite_reaches_the_same_states_as_the_model(
     race: str, scratch: ScratchServer
 ) -> None:
     clients, flushers = RACES[race]
@@ -201,7 +197,7 @@ def test_real_sqlite_in_every_order_ends_as_the_graph_says(
 
 
 @pytest.mark.parametrize("search", [explore, reexecute])
-def test_an_ack_that_removes_what_is_newer_is_found_on_real_sqlite_too(
+def test_control_ack_without_version_check_fails_on_real_sqlite(
     search: Any, scratch: ScratchServer
 ) -> None:
     exact = "stored[n] == ARGV[i + 2 * n - 1]"

@@ -1,8 +1,7 @@
-"""A like cache as the explorer sees it: one shard, the real scripts, a database in memory, and the truth.
+"""The explorer's model of a like cache: one shard, the real scripts and an in-memory store.
 
-The truth is what the users were told: it changes in the same step as the server does. The cache may
-not know something, but it must never say something else; and from every state, if everybody dies
-there, the next flusher must bring SQL to the truth.
+``Truth`` tracks the acknowledged changes. The cache may lack a value but must never contradict
+them. If all actors crash in any state, the next flusher must bring SQL in line with them.
 """
 
 from __future__ import annotations
@@ -26,22 +25,22 @@ from fencepost.testing.models.likes import ItemRow, ModelLikes, ShardRow
 Protocol = Callable[[SimPort], Coroutine[Any, Any, Any]]
 SCOPE = "likes:n:000"
 IDENTITY = "a0:b0"
-FENCE = 20  # a shard that has seen some flushes: who counts from 0 again is behind
+FENCE = 20  # Not 0, so that a counter which restarts is detected.
 
 
 class Truth(NamedTuple):
-    """What users were told: who likes what; after a loss of data, only what they were told since."""
+    """The acknowledged likes. After a data loss, only later acknowledgements are binding."""
 
     likes: frozenset[tuple[int, int]]
     lost: bool = False
-    told: tuple[tuple[tuple[int, int], bool], ...] = ()
+    acknowledged: tuple[tuple[tuple[int, int], bool], ...] = ()
     wrong: str = ""
     deleted: bool = False
     forgotten: bool = False
     committed: tuple[
         tuple[tuple[int, int], bool], ...
-    ] = ()  # told to be in SQL, and not changed since
-    outside: bool = False  # SQL was written past us, and nobody told us yet
+    ] = ()  # Confirmed as committed, and unchanged since.
+    outside: bool = False  # SQL was written directly, and the item is not invalidated yet.
 
     @property
     def exempt(self) -> bool:
@@ -50,7 +49,7 @@ class Truth(NamedTuple):
 
 
 class Witness(ModelLikes):
-    """A store that remembers the newest version applied of each pair, and says when an older one follows."""
+    """A store that detects when an older change overwrites a newer one."""
 
     applied: Cell[Any]
     undone: Cell[str]
@@ -79,16 +78,16 @@ class Objecting(ModelLikes):
 
 
 class LikesWorld:
-    """One shard, and actors on it.
+    """One shard and its actors.
 
     Args:
-        items: Who likes each item at first; nothing of it is in the cache.
-        full: Whether items are loaded whole, or pair by pair.
-        scripts: The scripts, one of them changed perhaps.
-        model: The store, one guard taken away perhaps.
-        opened: Whether the shard is open at first.
-        witness: Whether to see that SQL never goes back to an older version of a pair.
-        **options: Of the like cache.
+        items: The initial likers of each item. Nothing is cached.
+        full: Whether items are loaded whole or per user.
+        scripts: The scripts, possibly mutated.
+        model: The store class, possibly mutated.
+        opened: Whether the shard starts open.
+        witness: Whether to check that SQL never returns to an older version.
+        **options: Arguments for ``LikeOptions``.
     """
 
     def __init__(
@@ -117,7 +116,7 @@ class LikesWorld:
         rounds = options.pop("rounds", 3)
         settings = LikeOptions(**{"shards": 1, "full_max": 100 if full else 0, **options})
         as_it_runs = replace(settings)
-        # Fewer than one would run with: a call that gives up is right too, and each round is a space.
+        # Fewer attempts keep the state space small, and giving up is a valid outcome.
         object.__setattr__(settings, "rounds", rounds)
         self.shard = Shard(
             "n",
@@ -127,7 +126,7 @@ class LikesWorld:
             settings,
             scripts=scripts,
         )
-        self.heir = replace(self.shard, options=as_it_runs)
+        self.recovery_shard = replace(self.shard, options=as_it_runs)
         self.keys = keys
         self.known = ShardEpoch("1", IDENTITY) if opened else None
         self.opened = opened
@@ -143,12 +142,12 @@ class LikesWorld:
         """One client that likes and unlikes, one after the other; a lost reply is tried again."""
 
         async def work(io: SimPort) -> tuple[bool, ...]:
-            knows, answers = known or self.known, []
+            epoch, answers = known or self.known, []
             for item, user, liked in wanted:
                 for left in reversed(range(tries)):
                     try:
-                        result, knows = await protocol.set_like(
-                            io, self.shard, knows, str(item), str(user), liked
+                        result, epoch = await protocol.set_like(
+                            io, self.shard, epoch, str(item), str(user), liked
                         )
                     except (OutcomeUnknown, Unavailable):
                         if not left:
@@ -163,13 +162,10 @@ class LikesWorld:
     def together(
         self, *wanted: tuple[int, bool], item: int = 1, tries: int = 1, looks: bool = True
     ) -> Protocol:
-        """Several callers of one process in one tick: one call for all, then each goes on with its answer.
-
-        The first of them ``looks`` at the item before, else the call may only find that it is not known.
-        """
+        """Several callers that share one merged call. ``looks`` loads the item first."""
         changes = [(field_of(str(user)), "1" if liked else "0") for user, liked in wanted]
 
-        async def said(answer: Any) -> Any:
+        async def reply(answer: Any) -> Any:
             return answer
 
         async def work(io: SimPort) -> tuple[bool, ...]:
@@ -192,7 +188,7 @@ class LikesWorld:
                 first = [answer]
 
                 def put(io: Any, *change: Any, first: list[Any] = first) -> Any:
-                    return said(first.pop()) if first else protocol.send_change(io, *change)
+                    return reply(first.pop()) if first else protocol.send_change(io, *change)
 
                 result, _ = await protocol.set_like(
                     io, self.shard, self.known, str(item), str(user), liked, put
@@ -230,15 +226,15 @@ class LikesWorld:
         return work
 
     def flush(self, times: int = 1, items: Sequence[int] = (), tries: int = 1) -> Protocol:
-        """One flusher: so many passes over some items, those of the world by default."""
+        """A flusher that makes ``times`` passes over the items."""
         names = [str(item) for item in items or self.items]
 
         async def work(io: SimPort) -> tuple[int, ...]:
-            knows, entries = self.known, []
+            epoch, entries = self.known, []
             for _ in range(times):
                 for left in reversed(range(tries)):
                     try:
-                        report, knows = await protocol.flush_items(io, self.shard, knows, names)
+                        report, epoch = await protocol.flush_items(io, self.shard, epoch, names)
                     except (OutcomeUnknown, Unavailable):
                         if not left:
                             raise
@@ -250,14 +246,14 @@ class LikesWorld:
         return work
 
     def flush_due(self, times: int = 1, tries: int = 1) -> Protocol:
-        """One flusher that asks what is due: so many rounds, each until nothing is."""
+        """A flusher that polls for due items ``times`` times."""
 
         async def work(io: SimPort) -> int:
-            knows, entries = self.known, 0
+            epoch, entries = self.known, 0
             for _ in range(times):
                 for left in reversed(range(tries)):
                     try:
-                        report, _, knows = await protocol.flush_due(io, self.shard, knows)
+                        report, _, epoch = await protocol.flush_due(io, self.shard, epoch)
                     except (OutcomeUnknown, Unavailable):
                         if not left:
                             raise
@@ -269,7 +265,7 @@ class LikesWorld:
         return work
 
     def audits(self, item: int = 1, tries: int = 1) -> Protocol:
-        """One audit of an item: where nobody writes past us, it finds nothing."""
+        """An audit, which must find no differences."""
 
         def alarm() -> None:
             self.truth.state = self.truth.state._replace(wrong="an audit gave a false alarm")
@@ -293,7 +289,7 @@ class LikesWorld:
         """One client that waits until its like is in SQL, in a group of one."""
         pair = (item, user)
 
-        def told() -> None:
+        def acknowledged() -> None:
             truth, row = self.truth.state, self.store.state.item(item)
             there = row is not None and user in row.likers
             refused = liked and pair in dict(self.store.state.aside)
@@ -314,13 +310,13 @@ class LikesWorld:
             result, _ = await durable.set_committed(
                 io, self.shard, self.known, str(item), str(user), liked, join
             )
-            await io.call(told)
+            await io.call(acknowledged)
             return result.changed
 
         return work
 
     def late_opener(self, user: int = 1, item: int = 1) -> Protocol:
-        """Who looked at an empty server, raised the epoch, and was overtaken by others before it opened."""
+        """A caller that writes its epoch record after others have started a later epoch."""
 
         async def work(io: SimPort) -> Any:
             await io.run(self.shard.scripts.open((self.keys.opening,), ("", 0, IDENTITY), IDENTITY))
@@ -335,8 +331,8 @@ class LikesWorld:
 
         def delete() -> None:
             self.store.put_item(item, None)
-            told = self.truth.state
-            self.truth.state = told._replace(deleted=True)
+            acknowledged = self.truth.state
+            self.truth.state = acknowledged._replace(deleted=True)
 
         async def work(io: SimPort) -> None:
             await io.call(delete)
@@ -344,7 +340,7 @@ class LikesWorld:
         return work
 
     def forget(self, item: int = 1, tries: int = 1, rejected: bool = False) -> Protocol:
-        """The application deletes an item as it should: tombstone, SQL, tombstone."""
+        """The application calls ``forget_item``. With ``rejected``, the SQL deletion fails."""
 
         def delete() -> None:
             if rejected:
@@ -385,7 +381,7 @@ class LikesWorld:
         return work
 
     def outside(self, user: int = 9, item: int = 1, tries: int = 1) -> Protocol:
-        """Somebody inserts a row past the like cache, then invalidates the item."""
+        """The application inserts a row directly and then invalidates the item."""
 
         def insert() -> None:
             row = self.store.state.item(item)
@@ -414,7 +410,7 @@ class LikesWorld:
         self.truth.state = self.truth.state._replace(outside=False)
 
     def _on_commit(self, name: str, call: Any, done: Any) -> None:
-        """What SQL refuses is set aside: nobody likes it any more, and the cache is about to forget it."""
+        """Remove dead-lettered likes from the truth. The cache is invalidated next."""
         if done.poison:
             truth, gone = self.truth.state, {(one.item, one.user) for one in done.poison}
             self.truth.state = truth._replace(likes=truth.likes - gone, outside=True)
@@ -440,7 +436,9 @@ class LikesWorld:
                 wrong=f"told {pair} was {liked} before, truth {sorted(truth.likes)}"
             )
         if isinstance(answer, (Done, Same)) and truth.lost:
-            truth = truth._replace(told=tuple(sorted({**dict(truth.told), pair: liked}.items())))
+            truth = truth._replace(
+                acknowledged=tuple(sorted({**dict(truth.acknowledged), pair: liked}.items()))
+            )
         if isinstance(answer, (Done, Same)) and not truth.exempt:
             count = sum(one == item for one, _ in truth.likes)
             if answer.count != count:
@@ -456,27 +454,27 @@ class LikesWorld:
         if fields[2] is not None:  # a tombstone
             return
         item, who = int(call.args[1].rpartition(":")[2]), call.args[6:]
-        said = protocol.read_header(fields, ShardEpoch("1", IDENTITY), str(item))
-        if said is None:
+        reply = protocol.read_header(fields, ShardEpoch("1", IDENTITY), str(item))
+        if reply is None:
             return
         liked = bool(who) and (item, int(who[0][1:])) in truth.likes
         count = sum(one == item for one, _ in truth.likes)
-        if (said.liked, said.count) != (liked, count):
+        if (reply.liked, reply.count) != (liked, count):
             self.truth.state = truth._replace(
-                wrong=f"{name} read {said}, truth {sorted(truth.likes)}"
+                wrong=f"{name} read {reply}, truth {sorted(truth.likes)}"
             )
 
     def on_journal_lost(self, name: str, call: Any, answer: Any) -> None:
-        """A journal alone was lost: until the header expires, the cache knows more than SQL ever will."""
-        self.truth.state = self.truth.state._replace(lost=True, outside=True, told=())
+        """After a journal is lost, the header shows changes that will never reach SQL."""
+        self.truth.state = self.truth.state._replace(lost=True, outside=True, acknowledged=())
 
     def on_loss(self, name: str, call: Any, answer: Any) -> None:
-        self.truth.state = self.truth.state._replace(lost=True, told=())
+        self.truth.state = self.truth.state._replace(lost=True, acknowledged=())
 
-    # -- what must hold
+    # Invariants
 
     def headers(self, view: View, likes: frozenset[tuple[int, int]]) -> str | None:
-        """Whether a header that counts says something else than these likes."""
+        """Describe how a valid header contradicts ``likes``, or return None."""
         record = view.value(self.keys.opening, {})
         for item in self.items:
             header = view.value(self.keys.header(str(item)))
@@ -501,8 +499,8 @@ class LikesWorld:
                 return f"item {item} is full and lacks {sorted(missing)}"
         return None
 
-    def owed(self, view: View) -> frozenset[tuple[int, int]]:
-        """What SQL has, and over it what the journal holds."""
+    def expected_likes(self, view: View) -> frozenset[tuple[int, int]]:
+        """Return the likes in SQL with the journal applied."""
         tables = self.store.state
         likes = {(item, user) for item, row in tables.items for user in row.likers}
         for item in self.items:
@@ -517,7 +515,7 @@ class LikesWorld:
             return truth.wrong or self.undone.state
         if truth.deleted or truth.outside:
             return None
-        if wrong := self.headers(view, self.owed(view)):
+        if wrong := self.headers(view, self.expected_likes(view)):
             return f"cache against SQL and journal: {wrong}"
         if truth.lost:
             return None
@@ -544,23 +542,23 @@ class LikesWorld:
         return None
 
     def forgot_what_was_refused(self, view: View) -> str | None:
-        """At the end: a refused row that met a flush is not in the cache any more."""
+        """Check that the cache no longer shows a rejected like."""
         if self.truth.state.outside and view.value(self.keys.header("1")):
             return f"the cache still shows what SQL refused: {view.value(self.keys.header('1'))}"
         return None
 
     async def heal(self, io: SimPort) -> tuple[Any, ...]:
-        """What the next process does: flush until nothing is left, then look."""
-        shard, knows = self.heir, self.known
+        """Recover as the next process would: drain, read and audit."""
+        shard, epoch = self.recovery_shard, self.known
         for _ in range(12):
             items = await protocol.dirty_items(io, shard)
             if not items:
                 break
-            _, knows = await protocol.flush_items(io, shard, knows, items)
-        seen, knows = [], self.known
+            _, epoch = await protocol.flush_items(io, shard, epoch, items)
+        seen, epoch = [], self.known
         for item in self.items:
             try:
-                result, knows = await protocol.status(io, shard, knows, str(item), "1")
+                result, epoch = await protocol.status(io, shard, epoch, str(item), "1")
             except LookupError:
                 seen.append((item, None, 0))
             else:
@@ -582,18 +580,18 @@ class LikesWorld:
             if row.count != len(row.likers):
                 return f"like_count of item {item} is {row.count}, rows are {sorted(row.likers)}"
         if truth.deleted:
-            # Who deletes in SQL alone is seen when the header expires; nothing may bring rows back.
+            # A direct deletion stays cached until the header expires, but no row may return.
             if tables.item(1) is not None and truth.forgotten:
                 return f"rows of a deleted item: {sorted(rows)}"
             shown = "#n" in view.value(self.keys.header("1"), {})
             return "a forgotten item is shown" if truth.forgotten and shown else None
-        owed = truth.likes - {pair for pair, _ in tables.aside}
-        if not truth.lost and rows != owed:
-            return f"SQL has {sorted(rows)}, truth is {sorted(owed)}"
+        expected_likes = truth.likes - {pair for pair, _ in tables.aside}
+        if not truth.lost and rows != expected_likes:
+            return f"SQL has {sorted(rows)}, truth is {sorted(expected_likes)}"
         for (item, user), liked in truth.committed:
             if ((item, user) in rows) != liked:
                 return f"committed {user} on {item} {liked} was undone; SQL has {sorted(rows)}"
-        for (item, user), liked in truth.told:
+        for (item, user), liked in truth.acknowledged:
             if (item, user) in dict(tables.aside):
                 continue
             if ((item, user) in rows) != liked:
@@ -621,7 +619,7 @@ class LikesWorld:
         preemptions: int | None = None,
         **actors: Protocol,
     ) -> Scenario:
-        """A scenario over this world, with all that must hold."""
+        """Build a scenario with all the invariants of this world."""
         opening = (
             [("HSET", self.keys.opening, "e", 1, "f", FENCE, "s", 0, "id", IDENTITY)]
             if self.opened
@@ -653,12 +651,7 @@ class LikesWorld:
 
 
 def without(verbs: str, *cuts: tuple[str, str]) -> Scripts:
-    """The scripts with pieces of text replaced.
-
-    Args:
-        verbs: Of which script, or of which scripts (``begin+fill``).
-        *cuts: Pieces, each with what stands in its place; one that is in none of them is an error.
-    """
+    """Mutate the scripts named in ``verbs``, such as ``begin+fill``. Every cut must match."""
     scripts, left = SCRIPTS, set(cuts)
     for verb in verbs.split("+"):
         script = getattr(SCRIPTS, verb)

@@ -1,12 +1,8 @@
-"""The design everybody begins with, over the same port: what the races are told for.
+"""The common like design, which the negative controls run.
 
-A set of likers with a sentinel, a counter and a list of events, each changed by one script; when the
-set is missing it is rebuilt from SQL; a consumer takes events off the list and applies them. It
-looks right, and in quiet it is. The tests show where it is not.
-
-    click   SADD or SREM; if that changed something INCR or DECR, and RPUSH an event
-    refill  the rows of a SELECT become the set, and its length the count
-    pop     takes the oldest event (with ``reliable``: reads it, and ``remove`` takes it later)
+One script updates a set of likers with a sentinel member, a counter and an event list. A missing
+set is rebuilt from SQL. A consumer pops events and applies them to SQL. This is correct only
+without races and failures.
 """
 
 from __future__ import annotations
@@ -66,13 +62,13 @@ _REMOVE = script("remove", ("queue",), "return redis.call('LREM', KEYS[1], 1, AR
 
 @dataclass(slots=True)
 class CommonDesign:
-    """One item of it.
+    """One item in the common design.
 
     Args:
-        lab: Whose server and database to use.
-        item: Which item.
-        sentinel: Whether a member that is no user keeps an empty set from vanishing.
-        anew: Whether a rebuild deletes the set before it fills it.
+        lab: Provides the server and the database.
+        item: The item id.
+        sentinel: Whether a dummy member keeps an empty set from disappearing.
+        anew: Whether a rebuild deletes the set before filling it.
     """
 
     lab: Lab
@@ -106,7 +102,7 @@ class CommonDesign:
         return protocol
 
     def blind_click(self, user: str, liked: bool) -> Actor:
-        """The same without the look whether the set is there."""
+        """Like or unlike without checking that the set exists."""
         return lambda io: io.run(self._click(user, liked, "blind"))
 
     def _click(self, user: str, liked: bool, mode: str) -> Any:
@@ -125,7 +121,7 @@ class CommonDesign:
         return protocol
 
     def blind_details(self, user: str) -> Actor:
-        """The same by a plain SISMEMBER: what is missing is "no"."""
+        """Read with a plain SISMEMBER, which treats a missing set as "not liked"."""
 
         async def protocol(io: SimPort) -> bool:
             reply = await io.run(

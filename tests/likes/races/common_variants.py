@@ -1,8 +1,7 @@
-"""What people make of the common design when it meets trouble: each mends one thing, and no race.
+"""Popular patches to the common design. Each solves one problem and leaves the races.
 
-A large set is filled chunk by chunk, or in a staging key that is renamed at the end; a count that
-was lost falls back to ``like_count``; the consumer takes many events at once, or puts back what
-failed. The tests show what each of them still gets wrong.
+They are chunked or staged rebuilds, a fallback to the count column, and batching or retrying
+consumers.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ _REQUEUE = script("requeue", ("queue",), "return redis.call('RPUSH', KEYS[1], AR
 
 
 class CommonVariant(CommonDesign):
-    """One item of it; see ``CommonDesign``."""
+    """One item in a patched version of ``CommonDesign``."""
 
     @property
     def counter(self) -> str:
@@ -89,7 +88,7 @@ class CommonVariant(CommonDesign):
     # -- a count that may be lost
 
     def details_or_what_sql_says(self, user: str) -> Actor:
-        """Heart from the set; the count, where it is lost, from ``like_count``."""
+        """Read the state from the set, and a missing count from SQL."""
 
         async def protocol(io: SimPort) -> tuple[bool, int]:
             heart = await io.run(_SISMEMBER((self.likers,), (user,)))
@@ -99,7 +98,7 @@ class CommonVariant(CommonDesign):
         return protocol
 
     def click_or_what_sql_says(self, user: str, liked: bool) -> Actor:
-        """A click that begins a lost count anew from ``like_count``."""
+        """Like or unlike, initializing a missing count from SQL."""
 
         async def protocol(io: SimPort) -> int:
             fallback = ""
@@ -112,7 +111,7 @@ class CommonVariant(CommonDesign):
         return protocol
 
     def details_of_two_readings(self) -> Actor:
-        """Rows and counter, read one after the other: the set and the number that would be cached."""
+        """Read the rows and the count column in separate transactions."""
 
         async def protocol(io: SimPort) -> tuple[set[str], int]:
             rows = await io.call(self.select)
@@ -121,7 +120,7 @@ class CommonVariant(CommonDesign):
         return protocol
 
     def details_in_three_calls(self, user: str) -> Actor:
-        """Is the set there, is the user in it, how many are there."""
+        """Read the set's existence, the membership and the count separately."""
 
         async def protocol(io: SimPort) -> tuple[bool, int]:
             while await io.run(_EXISTS((self.likers,))) == 0:

@@ -1,4 +1,4 @@
-"""Schedules that come out right, and come out wrong where a guard is missing; stores without one."""
+"""Schedules that fail when a safety check is missing, and stores that lack one."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ COLD_STATUS = "{0}.hmget {0}.begin {0}.snapshot {0}.fill {0}.hmget"
 
 
 def told(lines: str, *names: str) -> str:
-    """A schedule with actors' names put in."""
+    """Substitute actor names into a schedule."""
     return lines.format(*names)
 
 
@@ -51,8 +51,8 @@ def r5(lab: Lab) -> None:
 def r8(lab: Lab) -> None:
     item = lab.item("u2")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u2"))
-    lab.like(item, "u1")  # pending: a rebuild would have to lay it over what it read
-    lab.flushed(item)  # acknowledged: now nothing is left to lay over
+    lab.like(item, "u1")  # The load's snapshot lacks this pending like.
+    lab.flushed(item)  # Now the journal lacks it too.
     lab.lose_header(item)
     play.run("a.fill")
     lab.shows(item, {"u1", "u2"})
@@ -63,7 +63,7 @@ def r24(lab: Lab) -> None:
     lab.like(item, "u1")
     play = lab.run("zombie.claim", zombie=lab.flush(item))
     lab.unlike(item, "u1")
-    lab.flushed(item)  # by somebody else, whole: nothing is left to do
+    lab.flushed(item)  # Another flusher commits the entire journal.
     play.run("zombie.commit zombie.*")
     lab.holds(item, {"u2"}, {"u1"})
 
@@ -76,7 +76,7 @@ def r31(lab: Lab) -> None:
     lab.flushall()
     lab.open()
     assert lab.opening()["s"] == "0"
-    lab.like(item, "u2")  # its sequence is 1, long after 4
+    lab.like(item, "u2")  # Sequence numbers have restarted at 1.
     lab.flushed(item)
     assert lab.rows(item) == {"u1", "u2"}
     lab.holds(item, {"u1", "u2"})
@@ -87,7 +87,7 @@ def r32(lab: Lab) -> None:
     lab.unlike(item, "u1")
     play = lab.run("old.claim", old=lab.flush(item))
     lab.flushall()
-    lab.open()  # from SQL, where u1 still likes it: the unlike is lost, and that is the truth now
+    lab.open()  # The unlike was lost, so SQL's state is now the correct one.
     lab.shows(item, {"u1"})
     play.run("old.commit old.*")
     lab.shows(item, {"u1"})
@@ -96,13 +96,13 @@ def r32(lab: Lab) -> None:
 
 def r36(lab: Lab) -> None:
     item = lab.item("u8", "u9")
-    lab.seen(item)  # a sparse header: the count, and nobody's state
+    lab.seen(item)  # The header has the count and no user states.
     play = lab.run("a.set a.begin a.snapshot", a=lab.set(item, "u1", True))
     assert lab.tokens(item).keys() == {"#", field("u1")}
     assert lab.like(item, "u1").count == 3  # the other device
     lab.flushed(item)
     lab.lose_header(item)
-    lab.seen(item)  # by somebody who does not ask for u1
+    lab.seen(item)  # Reload the header without u1.
     play.run("a.fill a.*")
     assert play.result("a").changed is False
     assert play.result("a").count == 3
@@ -138,7 +138,7 @@ def dirty(lab: Lab) -> None:
 
 
 class Unfenced(SqlLikes):
-    """Without the fence, and without the memory of what was flushed last."""
+    """A store without fencing tokens or item versions."""
 
     def commit(
         self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
@@ -152,7 +152,7 @@ def unfenced(engine: Engine) -> LikeStore:
 
 
 class OneTimeline(SqlLikes):
-    """Versions without their epoch: as if one counter had counted for ever."""
+    """A store that ignores the epoch in versions."""
 
     def commit(
         self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
@@ -168,7 +168,7 @@ class OneTimeline(SqlLikes):
 
 
 class AnyEpoch(SqlLikes):
-    """Commits whatever epoch it was claimed in."""
+    """A store that accepts commits from any epoch."""
 
     def commit(
         self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]

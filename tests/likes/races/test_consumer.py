@@ -1,8 +1,4 @@
-"""Races R19 to R28: between the journal and SQL.
-
-Each race has two parts: ours comes out right, and a design without the guard (the common one, or
-ours with a line taken out) comes out wrong under the same events.
-"""
+"""Races R19 to R28, between the journal and SQL. README.md describes them."""
 
 from __future__ import annotations
 
@@ -44,7 +40,7 @@ if TYPE_CHECKING:
 
 
 def test_r19_taken_then_crashed(lab: Lab) -> None:
-    """A flusher dies with what it has read: nothing has left the journal."""
+    """Claimed entries stay in the journal when their flusher dies."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     lab.run("f.claim f.crash", f=lab.flush(item))
@@ -86,7 +82,7 @@ def test_r21_one_user_in_two_consumers(lab: Lab) -> None:
     lab.unlike(item, "u1")
     play.add(g=lab.flush(item))
     play.run("g.claim g.commit f.commit")
-    assert play.waits_at("f") == "claim"  # from the top, with a new fence
+    assert play.waits_at("f") == "claim"  # It retries with a new token.
     assert lab.rows(item) == {"u2"}
     play.run("g.ack f.claim f.ack")
     lab.holds(item, {"u2"}, {"u1"})
@@ -102,8 +98,7 @@ def test_r21_control(lab: Lab) -> None:
 
 
 def test_r22_retry_reorders(lab: Lab) -> None:
-    """The flush of a like fails (a deadlock), u1 takes the like back, and it is tried again: what is
-    tried again is read anew, so it is the newest state and never the older one."""
+    """A retry reads the journal again, so it saves the later unlike."""
     item = warmed(lab, "u2")
     lab.like(item, "u1")
     play = lab.run("f.claim f.commit!cut", f=lab.flush(item))
@@ -128,8 +123,7 @@ def test_r22_control(lab: Lab) -> None:
 
 
 def test_r23_batch_split_by_kind(lab: Lab) -> None:
-    """A batch with likes and unlikes of the same users: the journal holds the newest state of each,
-    so it does not matter in which order the rows of a batch are written."""
+    """The journal has one entry per user, so the order of rows in a batch is irrelevant."""
     item = warmed(lab, "u1", "u3")
     for user, liked in (("u2", True), ("u2", False), ("u1", False), ("u1", True), ("u3", False)):
         lab.do(lab.set(item, user, liked))
@@ -152,8 +146,7 @@ def test_r23_control(lab: Lab) -> None:
 
 
 def test_r24_zombie_flusher(lab: Lab) -> None:
-    """A flusher reads a like and stalls; another one takes over and flushes the later unlike; the
-    first wakes up and commits: SQL refuses its fence."""
+    """SQL rejects a stalled flusher's token after another has flushed a later unlike."""
     r24(lab)
 
 
@@ -165,26 +158,25 @@ def test_r24_control_without_the_fence(make_lab: LabMaker) -> None:
 # -- the queue is evicted
 
 
-# So many samples that what was used last longest ago is nearly always among them.
+# Many samples make the server's approximate LRU nearly exact.
 FULL = ("--maxmemory", "4mb", "--maxmemory-samples", "64", "--maxmemory-policy")
 
 
 def crowd(lab: Lab, key: str, ttl: bool) -> None:
-    """Values of others, until ``key`` is evicted or the server takes no more."""
+    """Write unrelated values until ``key`` is evicted or the server is full."""
     for number in range(200_000):
         words = ("EX", 3600) if ttl else ()
         try:
             lab.command("SET", f"{lab.keys.tag}:crowd{number}", "x" * 1000, *words)
         except Overloaded:
             return
-        # EXISTS is no use of a key: to read it would keep it.
+        # EXISTS does not refresh the key's LRU time.
         if number % 50 == 0 and not lab.command("EXISTS", key):
             return
 
 
 def test_r25_journal_evicted_or_trimmed(namespace: str, tmp_path: Path) -> None:
-    """Memory runs out under other keys. A server whose policy may evict keys that never expire is
-    refused; under the others the journal stays whole, and what yields are clean headers."""
+    """An allkeys policy is rejected. Other policies can evict only clean headers."""
     with (
         ServerProcess("valkey", *FULL, "volatile-lru") as server,
         lab_maker(server.url, namespace, tmp_path) as make,
@@ -208,8 +200,7 @@ def test_r25_journal_evicted_or_trimmed(namespace: str, tmp_path: Path) -> None:
 
 
 def test_r25_control(namespace: str, tmp_path: Path) -> None:
-    """The common design, sentinel and all, on a server that evicts the key that nobody reads: the
-    queue goes, whole, without a word."""
+    """The common design silently loses its whole queue to eviction."""
     with (
         ServerProcess("valkey", *FULL, "volatile-lru") as server,
         lab_maker(server.url, namespace, tmp_path) as make,
@@ -225,12 +216,11 @@ def test_r25_control(namespace: str, tmp_path: Path) -> None:
         assert common.select() == {"u1"}  # wrong: 500 likes will never come into SQL
 
 
-# -- the database is away
+# Database outages
 
 
 def test_r26_database_is_down_for_long(lab: Lab) -> None:
-    """Clicks go on for as long as the database is away: what waits is one entry a user, however
-    often each changed her mind, and it is flushed as one batch."""
+    """The journal keeps one entry per user, however often each user clicks."""
     item = warmed(lab, "u0")
     for turn in range(40):
         for number in range(5):
@@ -249,12 +239,11 @@ def test_r26_control(lab: Lab) -> None:
     for turn in range(40):
         for number in range(5):
             lab.do(common.click(f"u{number}", turn % 2 == 0))
-    assert len(common.queued()) == 199  # one a click, to be replayed one by one
+    assert len(common.queued()) == 199  # The queue has one event per click.
 
 
 def test_r26_server_runs_full_meanwhile(namespace: str, tmp_path: Path) -> None:
-    """The server has no memory left: likes and unlikes are refused alike, and whole. The control in
-    the same run: the common script removes a member first, which is always allowed."""
+    """Likes and unlikes are both rejected atomically. The common design accepts only unlikes."""
     with (
         ServerProcess("valkey", *FULL, "noeviction") as server,
         lab_maker(server.url, namespace, tmp_path) as make,
@@ -299,9 +288,7 @@ def strict(tmp_path: Path) -> Iterator[Engine]:
 
 
 def test_r27_poison_event(make_lab: LabMaker, strict: Engine) -> None:
-    """An activity is deleted while its likes wait: they are counted and dropped in the same flush
-    that brings the others into SQL, and nothing is tried twice. (Rows that are refused for other
-    reasons: ``test_pressure.py``.)"""
+    """The pending likes of a deleted item are counted and dropped without blocking the batch."""
     lab = make_lab(engine=strict)
     gone, there = warmed(lab, "u1"), warmed(lab, "u1")
     for item in (gone, there):
@@ -320,7 +307,7 @@ def test_r27_control(make_lab: LabMaker, strict: Engine) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     delete_item(lab.engine, common.item)
-    for _ in range(3):  # a reliable queue meets it again and again; one that is not has lost it
+    for _ in range(3):  # A reliable queue retries the event forever.
         with pytest.raises(IntegrityError):
             lab.do(common.consume(reliable=True))
 
@@ -331,8 +318,7 @@ def test_r27_control(make_lab: LabMaker, strict: Engine) -> None:
 def test_r28_deploy_in_the_middle_of_a_flush(
     server_url: str, namespace: str, tmp_path: Path
 ) -> None:
-    """A flusher process is told to end while its transaction waits for a lock: nothing was taken
-    out of the journal, so the next process finds all of it."""
+    """A flusher is terminated while it waits for a lock. The next one finds all changes."""
     path = tmp_path / "deploy.db"
     engine = open_database(path)
     items = [add_item(engine, number, "u1") for number in (1, 2, 3)]
@@ -370,7 +356,7 @@ def test_r28_deploy_in_the_middle_of_a_flush(
 def test_r28_control(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
-    lab.run("c.pop c.crash", c=common.consume())  # told to end between the two
+    lab.run("c.pop c.crash", c=common.consume())  # It is terminated between the pop and the commit.
     lab.do(common.consume())
     assert common.select() == {"u1"}  # wrong
     assert lab.do(common.details("u2")) == (True, 2)  # what users see until the set expires

@@ -1,8 +1,4 @@
-"""Races R11 to R18: the count, which is a number beside a set and beside rows.
-
-Each race has two parts: ours comes out right, and a design without the guard (the common one, or
-ours with a line taken out) comes out wrong under the same events.
-"""
+"""Races R11 to R18, on the like count. README.md describes them."""
 
 from __future__ import annotations
 
@@ -18,8 +14,7 @@ TEN = [f"u{number:02}" for number in range(10)]
 
 
 def test_r11_count_expires_alone(lab: Lab) -> None:
-    """Three likes are not in SQL yet and the count alone is lost: it is a field of the header, and a
-    header without it is none; the journal is flushed first, then all is loaded."""
+    """A header without a count is a miss, so the journal is flushed and the item reloaded."""
     item = warmed(lab, *TEN)
     for user in ("x", "y", "z"):
         lab.like(item, user)
@@ -37,8 +32,7 @@ def test_r11_control(lab: Lab) -> None:
 
 
 def stale_fallback(lab: Lab) -> None:
-    """A reads the count 10 of an item that is not cached; three likes come and are flushed, and the
-    header is lost; A goes on with its 10."""
+    """A load reads the count 10. Three likes are flushed and the header is lost before its fill."""
     item = lab.item(*TEN)
     play = lab.run("a.set a.begin a.snapshot", a=lab.set(item, "w", True))
     for user in ("x", "y", "z"):
@@ -51,7 +45,7 @@ def stale_fallback(lab: Lab) -> None:
 
 
 def test_r12_stale_fallback(lab: Lab) -> None:
-    """A count that was read before a flush is never written after it: its token is withdrawn."""
+    """The flush revokes the load's token."""
     stale_fallback(lab)
 
 
@@ -75,9 +69,7 @@ def test_r12_control_of_the_common_design(lab: Lab) -> None:
 
 @pytest.mark.parametrize("full_max", [100, 0], ids=["whole", "pair by pair"])
 def test_r13_count_and_set_from_two_readings(make_lab: LabMaker, full_max: int) -> None:
-    """A like is flushed at each moment of a load: what is cached in the end is one moment's count
-    and one moment's hearts. On PostgreSQL the reading itself is one snapshot
-    (``test_r13_a_snapshot_is_one_moment``); here its token is withdrawn."""
+    """A like is flushed at each step of a load. The cached count and likers must agree."""
     for moment in ("begin", "snapshot", "fill"):
         lab = make_lab(full_max=full_max)
         item = lab.item("u1")
@@ -98,12 +90,11 @@ def test_r13_control(lab: Lab) -> None:
     play = lab.run("a.select", a=common.details_of_two_readings())
     lab.do(common.consume())
     play.run("a.read")
-    assert play.result("a") == ({"u1"}, 2)  # wrong: one heart, and a 2 beside it
+    assert play.result("a") == ({"u1"}, 2)  # wrong: one liker and a count of 2
 
 
 def test_r14_double_count_through_a_partial_set(lab: Lab) -> None:
-    """Somebody whose like is in SQL clicks while a load is under way, at each step of it: a change
-    of nothing, and the number stays."""
+    """An existing liker likes again at each step of a load, which must change nothing."""
     item = lab.item(*TEN)
     play = lab.play(a=lab.status(item, "u00"))
     while (step := play.waits_at("a")) is not None:
@@ -122,7 +113,7 @@ def test_r14_control(lab: Lab) -> None:
 
 
 def test_r15_negative_count(lab: Lab) -> None:
-    """A like that is not in SQL yet is taken back after the header was lost: 0, and never less."""
+    """A pending like is removed after the header was lost. The count must be 0."""
     item = warmed(lab)
     lab.like(item, "u1")
     lab.lose_header(item)
@@ -140,7 +131,7 @@ def test_r15_control(lab: Lab) -> None:
 
 @pytest.mark.parametrize("crash_before", ["claim", "commit", "ack"])
 def test_r16_crash_between_row_and_count(lab: Lab, crash_before: str) -> None:
-    """A flusher dies at any step: row and counter are in one transaction, so they never part."""
+    """The row and the count share a transaction, so a crash cannot separate them."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     steps = ["claim", "commit", "ack"]
@@ -161,8 +152,7 @@ def test_r16_control(lab: Lab) -> None:
 
 @pytest.mark.parametrize("whole", [True, False], ids=["whole journal", "a part of it"])
 def test_r17_the_same_change_applied_twice(make_lab: LabMaker, whole: bool) -> None:
-    """Two flushers read the same entry and both commit it: the counter moves by rows that changed.
-    Where both read a part, nothing but that stands between."""
+    """The count follows the rows that changed. For partial batches, this is the only guard."""
     lab = make_lab(batch_changes=1000 if whole else 1)
     item = warmed(lab, "u1")
     lab.like(item, "u2")
@@ -195,8 +185,7 @@ def test_r17_control(lab: Lab) -> None:
     ],
 )
 def test_r18_overlapping_flushers(lab: Lab, schedule: str) -> None:
-    """Two flushers have read the same entries; in each order of commits the delta is exact, since
-    it is computed in the transaction that holds the locks."""
+    """Each delta is exact, because it is computed under the row lock."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     lab.unlike(item, "u1")

@@ -1,9 +1,6 @@
-"""The like cache under the hand: schedules on the real server with a real database.
+"""Scripted interleavings for the last unlike, lost keys, missing items and retry limits.
 
-The last unlike, headers and keys that are lost, all that is lost, items that do not exist, bounds.
-The races that have a number (R1 to R47) stand in ``test_races_*.py``. Ours comes out right, and a
-design without the guard (the common one, or ours with a line taken out) comes out wrong under the
-same events. A schedule that the wrong design survives would prove nothing.
+Each control runs the same events without the safety check and must get a wrong result.
 """
 
 from __future__ import annotations
@@ -46,12 +43,11 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-# -- the last unlike: what began it all
+# The last unlike
 
 
 def test_last_unlike_is_not_a_miss(lab: Lab) -> None:
-    """The only like is removed; the page asks before the flush. An empty set is no set: a design
-    that takes "missing" for "look in SQL" finds the row that is still there, and the heart is full."""
+    """The only like is removed, and the item is read while SQL still has the row."""
     item = warmed(lab, "u1")
     play = lab.run("u1.set page.hmget", u1=lab.set(item, "u1", False), page=lab.status(item, "u1"))
     assert play.result("u1").count == 0
@@ -61,8 +57,7 @@ def test_last_unlike_is_not_a_miss(lab: Lab) -> None:
 
 
 def test_last_unlike_is_not_a_miss_when_the_header_is_lost(lab: Lab) -> None:
-    """The same, and then the header is evicted before the flush: it is not loaded from SQL, which
-    still has the like, but flushed first."""
+    """The reader must flush the unlike before it loads the item."""
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
     lab.lose_header(item)
@@ -127,7 +122,7 @@ def test_header_lost_while_dirty_control(make_lab: LabMaker) -> None:
 
 
 def test_header_lost_between_begin_and_fill(lab: Lab) -> None:
-    """A load has begun on a clean item; others load it, change it and lose it: DIRTY at the fill."""
+    """The item becomes dirty and loses its header during a load, so the fill replies DIRTY."""
     item = lab.item("u1")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
     lab.unlike(item, "u1")
@@ -148,7 +143,7 @@ def test_setter_of_a_dirty_item_without_header_flushes_it(lab: Lab) -> None:
 
 
 def test_two_readers_of_a_dirty_item_without_header(lab: Lab) -> None:
-    """Both flush it; one of them is refused by the fence and goes on."""
+    """Both flush the item. SQL rejects one token, and that reader retries."""
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
     lab.lose_header(item)
@@ -168,7 +163,7 @@ def test_two_readers_of_a_dirty_item_without_header(lab: Lab) -> None:
 @pytest.mark.parametrize("pending", [True, False], ids=["dirty", "clean"])
 @pytest.mark.parametrize("part", ["E", "H", "G"])
 def test_key_lost_alone_changes_nothing(lab: Lab, part: str, pending: bool) -> None:
-    """The opening record, a header or the tokens vanish: nothing is lost, and nothing comes back."""
+    """Losing the epoch record, a header or the tokens loses no like."""
     item = warmed(lab, "u1", "u2")
     lab.unlike(item, "u1")
     if not pending:
@@ -178,22 +173,20 @@ def test_key_lost_alone_changes_nothing(lab: Lab, part: str, pending: bool) -> N
     lab.holds(item, {"u2"}, {"u1"})
 
 
-def test_opening_record_lost_under_a_flusher(lab: Lab) -> None:
-    """Fence and sequence vanish with the record, so the shard closes: a flusher that had read
-    before is refused, and no fence is drawn twice."""
+def test_epoch_record_lost_during_a_flush(lab: Lab) -> None:
+    """The shard gets a new epoch, so the old flusher is rejected and no token is reused."""
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
     play = lab.run("old.claim", old=lab.flush(item))
     lab.delete(lab.keys.opening)
-    lab.like(item, "u1")  # opens the shard anew
+    lab.like(item, "u1")  # This starts a new epoch.
     assert int(lab.opening()["e"]) == int(lab.known.epoch) + 1
     play.run("old.commit old.*")
     lab.open()
     lab.holds(item, {"u1"})
 
 
-def test_opening_record_lost_in_part_is_no_opening_record(lab: Lab) -> None:
-    """A record without its fence or sequence opens nothing."""
+def test_incomplete_epoch_record_starts_a_new_epoch(lab: Lab) -> None:
     for part in ("f", "s", "id"):
         before = int(lab.opening()["e"])
         lab.command("HDEL", lab.keys.opening, part)
@@ -203,8 +196,7 @@ def test_opening_record_lost_in_part_is_no_opening_record(lab: Lab) -> None:
 
 
 def test_journal_lost_alone(lab: Lab) -> None:
-    """What was owed to SQL is lost; the header still shows it, and cannot expire by itself until the
-    next flush of the item; then SQL's word counts. Nothing blocks and nothing drifts."""
+    """The header shows the lost changes until it expires after the item's next flush."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     lab.delete(lab.keys.journal(str(item)))
@@ -216,8 +208,7 @@ def test_journal_lost_alone(lab: Lab) -> None:
 
 
 def test_due_times_lost_alone(lab: Lab) -> None:
-    """A journal that nobody would flush: the next click on the item, even one that changes nothing,
-    puts it back on the list."""
+    """The next like schedules the item again, even if it changes nothing."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     lab.delete(lab.keys.due, lab.keys.since)
@@ -228,7 +219,7 @@ def test_due_times_lost_alone(lab: Lab) -> None:
 
 
 def test_due_times_lost_under_a_flush_that_leaves_a_rest(make_lab: LabMaker) -> None:
-    """The due times vanish while a flush of a part is under way: its ack puts the rest back."""
+    """The acknowledgement of a partial flush schedules the remainder."""
     lab = make_lab(batch_changes=1)
     item = warmed(lab)
     lab.like(item, "u1")
@@ -251,8 +242,7 @@ def test_due_times_lost_and_header_lost(lab: Lab) -> None:
 
 
 def test_everything_lost_between_claim_and_commit(lab: Lab) -> None:
-    """The server is empty and nobody has opened the shard yet: the flusher's commit is still of
-    SQL's epoch, so the like is saved; its ack finds a closed shard."""
+    """No new epoch has started yet, so the commit succeeds and saves the like."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     play = lab.run("f.claim", f=lab.flush(item))
@@ -262,8 +252,7 @@ def test_everything_lost_between_claim_and_commit(lab: Lab) -> None:
     lab.holds(item, {"u1", "u2"})
 
 
-def test_everything_lost_with_two_flushers_of_two_times(lab: Lab) -> None:
-    """One flusher of the time before, one of the time after, commits in the worst order."""
+def test_flushers_from_before_and_after_a_total_loss(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
     play = lab.run("old.claim", old=lab.flush(item))
@@ -276,9 +265,10 @@ def test_everything_lost_with_two_flushers_of_two_times(lab: Lab) -> None:
 
 
 def test_slow_opener_cannot_open_the_past(lab: Lab) -> None:
-    """A slow opener has raised epoch 2 in SQL; another raised 3, opened and served; all is lost; the
-    slow one's record is written. What is read from SQL now is of epoch 3, so it fills nothing
-    under 2: the shard is opened once more."""
+    """After a total loss, a slow caller writes epoch 2 although SQL is at epoch 3.
+
+    Snapshots carry epoch 3, so their fills are rejected and the shard is opened again.
+    """
     item = lab.item("u1")
     lab.flushall()
     play = lab.run("slow.epoch slow.look slow.raise_epoch", slow=lab.opener())
@@ -291,8 +281,8 @@ def test_slow_opener_cannot_open_the_past(lab: Lab) -> None:
     assert lab.opening()["e"] == "2"
     lab.known = play.result("slow")
     reader = lab.run("r.hmget r.begin r.snapshot", r=lab.status(item, "u2"))
-    play.run("old.commit")  # of epoch 3, as SQL is
-    reader.run("r.fill r.epoch")  # closed: from the top
+    play.run("old.commit")  # Its epoch, 3, matches SQL.
+    reader.run("r.fill r.epoch")  # The fill is rejected and the read starts over.
     reader.run("r.*")
     assert reader.result("r") == LikeStatus(True, 2)
     play.run("old.*")
@@ -301,7 +291,7 @@ def test_slow_opener_cannot_open_the_past(lab: Lab) -> None:
 
 
 class Claiming(SqlLikes):
-    """Says of each snapshot that it is of the epoch which stands on the server."""
+    """A store that labels each snapshot with the server's epoch."""
 
     epoch_there = 0
 
@@ -327,7 +317,7 @@ def test_slow_opener_control_fill_without_its_epoch(make_lab: LabMaker) -> None:
     lab.flushall()
     play.run("slow.open")
     lab.known = play.result("slow")
-    store.epoch_there = 2  # the lie
+    store.epoch_there = 2  # The mislabelled snapshot is accepted.
     assert lab.seen(item, "u2") == LikeStatus(False, 1)
     play.run("old.commit")
     assert lab.rows(item) == {"u1", "u2"}
@@ -335,8 +325,7 @@ def test_slow_opener_control_fill_without_its_epoch(make_lab: LabMaker) -> None:
 
 
 def test_snapshot_of_an_older_epoch_fills_nothing(lab: Lab) -> None:
-    """A load reads SQL; all is lost and the shard opens anew, and the token happens to be there
-    again: the snapshot is of the epoch before, and is refused."""
+    """The load's token survives into a new epoch, but its snapshot is still rejected."""
     item = lab.item("u1")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
     lab.delete(lab.keys.opening)  # alone: the tokens stay
@@ -365,7 +354,7 @@ def test_two_openers(lab: Lab) -> None:
 
 
 def test_opener_crashes_between_sql_and_server(lab: Lab) -> None:
-    """SQL is an epoch ahead of the server: likes go on, the next flush is refused and opens."""
+    """SQL is an epoch ahead. Likes continue, and the next flush reopens the shard."""
     item = warmed(lab, "u1")
     lab.command("HDEL", lab.keys.opening, "f")
     lab.run("a.epoch a.look a.raise_epoch a.crash", a=lab.opener())
@@ -378,7 +367,6 @@ def test_opener_crashes_between_sql_and_server(lab: Lab) -> None:
 
 
 def test_journal_that_survived_is_flushed_under_the_new_epoch(lab: Lab) -> None:
-    """Only the opening record is lost: what is in the journal is kept, and goes first."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     lab.like(item, "u3")
@@ -391,8 +379,7 @@ def test_journal_that_survived_is_flushed_under_the_new_epoch(lab: Lab) -> None:
 
 
 def test_old_journal_that_comes_back_is_skipped(lab: Lab) -> None:
-    """A journal entry of before a commit comes back with an older copy of the data: SQL has gone
-    past it."""
+    """A failover restores an entry that is older than the item's committed version."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     old = lab.journal(item)
@@ -414,8 +401,7 @@ def test_old_journal_that_comes_back_is_skipped(lab: Lab) -> None:
 
 @pytest.mark.parametrize("empty", [True, False], ids=["empty", "with its data"])
 def test_server_restarts(namespace: str, tmp_path: Path, empty: bool) -> None:
-    """The server restarts: its identity is another, so what was known of it is used no more, not
-    even by the first call; the shard is opened anew, and headers of before count for nothing."""
+    """The first call after a restart starts a new epoch, which invalidates all headers."""
     require("valkey", find_binary("valkey") is not None)
     with (
         ServerProcess("valkey", aof="always") as server,
@@ -454,7 +440,6 @@ def test_server_that_evicts_anything_is_refused(namespace: str, tmp_path: Path) 
 
 
 def test_unknown_item_leaves_only_a_tombstone(lab: Lab) -> None:
-    """A click on an item that does not exist writes a tombstone that ends by itself, and no more."""
     for ask in (lab.set(404, "u1", True), lab.status(404, "u1")):
         with pytest.raises(UnknownItem):
             lab.do(ask)
@@ -464,8 +449,7 @@ def test_unknown_item_leaves_only_a_tombstone(lab: Lab) -> None:
     assert lab.opening()["s"] == "0"
 
 
-def test_tombstone_ends_and_the_item_is_found(lab: Lab) -> None:
-    """An item that is created after somebody asked for it."""
+def test_item_created_later_is_found_once_its_tombstone_expires(lab: Lab) -> None:
     with pytest.raises(UnknownItem):
         lab.seen(1, "u1")
     item = lab.item("u1")
@@ -475,8 +459,7 @@ def test_tombstone_ends_and_the_item_is_found(lab: Lab) -> None:
 
 
 def test_tombstone_is_not_resurrected_by_a_late_ack(lab: Lab) -> None:
-    """A flusher has committed; the item is deleted and found missing; its ack must not give the
-    tombstone another life, nor make a header of it."""
+    """A late acknowledgement must neither extend a tombstone nor turn it into a header."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     play = lab.run("f.claim f.commit g.claim", f=lab.flush(item), g=lab.flush(item))
@@ -507,8 +490,8 @@ def test_item_deleted_with_changes_pending(lab: Lab) -> None:
     lab.holds(there, {"u1", "u2"})
 
 
-def made_anew(lab: Lab) -> None:
-    """An item is deleted, found missing, made anew under its id and liked, before the late ack."""
+def recreated(lab: Lab) -> None:
+    """An item is deleted, recreated with the same id and liked, all before a late ack."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     play = lab.run("f.claim", f=lab.flush(item))
@@ -516,32 +499,28 @@ def made_anew(lab: Lab) -> None:
     play.run("f.commit")
     with lab.engine.begin() as connection:
         connection.execute(activities.insert().values(id=item, like_count=0))
-    lab.like(item, "u3")  # on the header that nobody has dropped yet
+    lab.like(item, "u3")  # The old header is still cached.
     play.run("f.ack")
     assert lab.drain() == 0
     assert lab.rows(item) == {"u3"}
 
 
-def test_item_made_anew_under_a_late_ack_keeps_its_new_likes(lab: Lab) -> None:
-    """The commit found no item, the ack comes when there is one again: only what was committed
-    leaves the journal."""
-    made_anew(lab)
+def test_recreated_item_keeps_new_likes_after_a_late_ack(lab: Lab) -> None:
+    recreated(lab)
 
 
-def test_item_made_anew_control_ack_drops_the_journal(make_lab: LabMaker) -> None:
+def test_control_late_ack_drops_the_recreated_items_journal(make_lab: LabMaker) -> None:
     whole = without(
         "ack",
         "if gone == '1' then redis.call('DEL', header, tokens) end",
         "if gone == '1' then left = 0 redis.call('DEL', header, tokens, journal) end",
     )
     with goes_wrong():
-        made_anew(make_lab(scripts=whole))
+        recreated(make_lab(scripts=whole))
 
 
 @pytest.mark.parametrize("pending", [False, True], ids=["clean", "dirty"])
-def test_pair_of_an_item_that_was_deleted(make_lab: LabMaker, pending: bool) -> None:
-    """The header of a large item is cached and the item is deleted past fencepost; somebody whose
-    state is not cached asks: there is no such item, and no endless asking."""
+def test_user_load_finds_that_a_cached_item_was_deleted(make_lab: LabMaker, pending: bool) -> None:
     lab = make_lab(full_max=0)
     item = warmed(lab, "u1")
     if pending:
@@ -552,8 +531,7 @@ def test_pair_of_an_item_that_was_deleted(make_lab: LabMaker, pending: bool) -> 
     assert lab.journal(item) == {}
 
 
-def test_late_load_of_a_missing_item_does_not_bury_a_new_one(lab: Lab) -> None:
-    """A read that the item does not exist; it is created and loaded; A's late fill is refused."""
+def test_late_load_does_not_tombstone_a_new_item(lab: Lab) -> None:
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(1, "u1"))
     item = lab.item("u1")
     assert item == 1
@@ -566,7 +544,7 @@ def test_late_load_of_a_missing_item_does_not_bury_a_new_one(lab: Lab) -> None:
 
 
 def test_another_number_of_shards_is_refused(lab: Lab) -> None:
-    """Two numbers of shards are two truths of an item."""
+    """Different shard counts would cache the same item twice."""
     other = dataclasses.replace(lab.shard, place=ShardId("likes:likes", 0, 2))
     with pytest.raises(ConfigMismatch, match="Set shards=1"):
         run_sync(protocol.open_shard(lab.port, other))
@@ -574,7 +552,6 @@ def test_another_number_of_shards_is_refused(lab: Lab) -> None:
 
 @pytest.mark.parametrize("ask", ["set", "status", "flush"])
 def test_shard_that_never_stays_open_is_overloaded(make_lab: LabMaker, ask: str) -> None:
-    """Every round finds the shard closed again: the call ends, and says when to try again."""
     lab = make_lab(rounds=4, flush_delay=0.5)
     item = lab.item("u1")
     actors = {
@@ -595,8 +572,7 @@ def test_shard_that_never_stays_open_is_overloaded(make_lab: LabMaker, ask: str)
     assert lab.journal(item) == {}
 
 
-def test_load_that_is_always_withdrawn_is_overloaded(make_lab: LabMaker) -> None:
-    """A flush withdraws each token before the fill: bounded too."""
+def test_load_whose_token_is_always_revoked_is_overloaded(make_lab: LabMaker) -> None:
     lab = make_lab(rounds=4)
     item = lab.item("u1")
     play = lab.play(a=lab.status(item, "u1"))
@@ -610,8 +586,7 @@ def test_load_that_is_always_withdrawn_is_overloaded(make_lab: LabMaker) -> None
 
 
 def test_pair_loads_of_others_survive_a_flush(make_lab: LabMaker) -> None:
-    """An item that is flushed all the time: a load of one user's state is withdrawn by a flush of
-    that user only, or it would never get through."""
+    """A flush revokes only its own users' tokens. Otherwise loads of a busy item would starve."""
     lab = make_lab(full_max=0)
     item = warmed(lab, "u1", "u2")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u2"))
@@ -622,8 +597,7 @@ def test_pair_loads_of_others_survive_a_flush(make_lab: LabMaker) -> None:
 
 
 def test_header_filled_by_a_pair_is_refused(make_lab: LabMaker) -> None:
-    """A pair load begins while a header stands; the header expires: the pair must not make a new
-    one, since its count is of another time than the header's."""
+    """The header expires during a single user's load, whose count may be out of date."""
     lab = make_lab(full_max=0)
     item = warmed(lab, "u1")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
@@ -634,8 +608,7 @@ def test_header_filled_by_a_pair_is_refused(make_lab: LabMaker) -> None:
     assert play.result("a") == LikeStatus(True, 1)
 
 
-def test_full_is_claimed_only_by_who_read_all(make_lab: LabMaker) -> None:
-    """A sparse header knows some; whom it does not know is unknown, never "no"."""
+def test_only_a_complete_load_marks_the_header_full(make_lab: LabMaker) -> None:
     lab = make_lab(full_max=1)
     item = warmed(lab, "u1", "u2", "u3")
     assert "#full" not in lab.header(item)
@@ -647,8 +620,7 @@ def test_full_is_claimed_only_by_who_read_all(make_lab: LabMaker) -> None:
 
 
 def test_max_age_reloads_a_busy_item(make_lab: LabMaker) -> None:
-    """An item that is flushed again and again is loaded anew at its max_age all the same, so that
-    writes past fencepost are seen."""
+    """This bounds the time for which direct SQL changes stay invisible."""
     lab = make_lab(ttl=0.001, max_age=0.001)
     item = lab.item("u1")
     play = lab.run("a.set a.begin a.snapshot a.fill", a=lab.set(item, "u2", True))
@@ -659,7 +631,7 @@ def test_max_age_reloads_a_busy_item(make_lab: LabMaker) -> None:
 
 
 def test_count_of_a_full_item_is_the_number_of_its_likers(lab: Lab) -> None:
-    """Rows and counter have parted before fencepost came: the set is the truth."""
+    """The count column was wrong from the start, and the rows take precedence."""
     item = lab.item("u1", "u2")
     CommonDesign(lab, item).write_count(7)
     lab.shows(item, {"u1", "u2"})

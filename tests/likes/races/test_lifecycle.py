@@ -1,8 +1,4 @@
-"""Races R39 to R44: items and users that go, rows that others write, and callers who ask twice.
-
-Each race has two parts: ours comes out right, and a design without the guard (the common one, or
-ours with a line taken out) comes out wrong under the same events.
-"""
+"""Races R39 to R44: deletions, direct SQL writes and retries. README.md describes them."""
 
 from __future__ import annotations
 
@@ -56,8 +52,7 @@ def item_deleted(lab: Lab) -> None:
 
 
 def test_r39_item_deleted(lab: Lab) -> None:
-    """Nothing shows it any more, nothing brings its rows back: what waited is dropped under its
-    tombstone, and what was on its way finds no item."""
+    """The tombstone drops the journal, and the flush in progress finds no item."""
     item_deleted(lab)
 
 
@@ -97,8 +92,8 @@ def test_r39_control_without_the_tombstone(make_lab: LabMaker) -> None:
         item_deleted(make_lab(scripts=scripts))
 
 
-def writes_past_us(lab: Lab) -> int:
-    """u1 is deleted by a hand in the database while u2's like waits for it; the item."""
+def write_directly(lab: Lab) -> int:
+    """Delete u1's row directly while u2's like is pending. Return the item."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     with lab.engine.begin() as connection:
@@ -108,9 +103,8 @@ def writes_past_us(lab: Lab) -> int:
 
 
 def test_r40_outside_writer(lab: Lab) -> None:
-    """Rows were written past fencepost: ``invalidate`` drops what is cached and keeps what is owed,
-    so the next reader sees both."""
-    item = writes_past_us(lab)
+    """``invalidate`` keeps the journal, so the next reader sees both changes."""
+    item = write_directly(lab)
     lab.do(lambda io: lifecycle.invalidate(io, lab.shard, str(item)))
     assert len(lab.journal(item)) == 1
     lab.holds(item, {"u2"}, {"u1"})
@@ -118,7 +112,7 @@ def test_r40_outside_writer(lab: Lab) -> None:
 
 
 def test_r40_a_load_from_before_the_write_fills_nothing(lab: Lab) -> None:
-    """A load has read the rows when they are written; ``invalidate`` withdraws its token too."""
+    """``invalidate`` also revokes the token of a load in progress."""
     item = lab.item("u1")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
     with lab.engine.begin() as connection:
@@ -130,23 +124,22 @@ def test_r40_a_load_from_before_the_write_fills_nothing(lab: Lab) -> None:
     lab.holds(item, set(), {"u1"})
 
 
-def test_r40_control_nobody_says_so(lab: Lab) -> None:
-    item = writes_past_us(lab)
+def test_r40_control_without_invalidate(lab: Lab) -> None:
+    item = write_directly(lab)
     assert lab.seen(item, "u1") == LikeStatus(True, 2)  # wrong, up to its time to live
 
 
-def test_r40_control_invalidate_drops_what_is_owed(make_lab: LabMaker) -> None:
+def test_r40_control_invalidate_drops_pending_changes(make_lab: LabMaker) -> None:
     """The common way to invalidate: delete the keys, the queue among them."""
     lab = make_lab()
-    item = writes_past_us(lab)
+    item = write_directly(lab)
     lab.delete(lab.keys.header(str(item)), lab.keys.journal(str(item)))
     with goes_wrong():
         lab.holds(item, {"u2"}, {"u1"})
 
 
 def test_r41_elision(lab: Lab) -> None:
-    """A like is on its way to SQL; unlike, like, unlike: "back where it began" must not drop the
-    entry, since SQL is about to leave that place."""
+    """Changes that cancel out must keep their entry, because a flush is about to change SQL."""
     r41(lab)
 
 
@@ -158,8 +151,7 @@ def test_r41_control_drop_what_is_undone(make_lab: LabMaker) -> None:
 
 
 def test_r42_late_ack_of_an_older_entry(lab: Lab) -> None:
-    """A like is committed; before its ack u1 unlikes: the ack removes only the very entry that
-    was committed."""
+    """The acknowledgement of a like must not remove a later unlike."""
     r42(lab)
 
 
@@ -170,12 +162,11 @@ def test_r42_control_ack_by_user(make_lab: LabMaker) -> None:
         r42(make_lab(scripts=without("ack", exact, any_entry)))
 
 
-# -- callers who ask twice
+# Retries
 
 
 def test_r43_time_out_then_again(lab: Lab) -> None:
-    """The reply to a like is lost, the caller asks again: a like is a state and not a flip, so it is
-    there once, whether the first arrived or not."""
+    """Liking is idempotent, so a retry is right whether or not the first request arrived."""
     for fault in ("lost", "dropped"):
         item = warmed(lab, "u1")
         play = lab.run(f"a.set!{fault}", a=lab.set(item, "u2", True))
@@ -205,8 +196,7 @@ def test_r43_control_a_toggle(lab: Lab) -> None:
 
 
 def test_r44_requests_that_overtake_each_other(lab: Lab) -> None:
-    """A like was sent before an unlike of the same user, and arrives after it: it ends as they
-    arrived, and so everywhere: in the cache, in the journal and, however it is flushed, in SQL."""
+    """The order of arrival decides, in the cache and in SQL alike."""
     item = warmed(lab, "u1", "u2")
     play = lab.play(like=lab.set(item, "u2", True), unlike=lab.set(item, "u2", False))
     play.run("unlike.set")

@@ -1,8 +1,4 @@
-"""Real concurrent likes have an order: what callers were told could have happened one after the other.
-
-Several clients click at once on a real server, while keys are lost, a flusher runs and calls are
-cancelled; every call is recorded, and the checker looks for an order in which the answers make sense.
-"""
+"""Concurrent likes are linearizable under key losses, flushes and cancellations."""
 
 from __future__ import annotations
 
@@ -63,7 +59,7 @@ async def click(
 async def record(
     url: str, namespace: str, path: Path, seed: int, full: bool, scripts: Scripts
 ) -> History:
-    """Four clients on three items, a flusher, and headers that are lost as soon as they may be."""
+    """Record four clients on three items, with a flusher and very short TTLs."""
     engine, dice, history = open_database(path), random.Random(seed), History()
     items = tuple(add_item(engine, number, "u1") for number in (1, 2, 3))
     options = LikeOptions(
@@ -94,7 +90,7 @@ async def record(
 
 @pytest.mark.parametrize("full", [True, False], ids=["full", "sparse"])
 @pytest.mark.parametrize("seed", range(3))
-async def test_concurrent_likes_have_an_order(
+async def test_concurrent_likes_are_linearizable(
     seed: int, full: bool, server_url: str, namespace: str, tmp_path: Path
 ) -> None:
     history = await record(server_url, namespace, tmp_path / "db", seed, full, SCRIPTS)
@@ -103,7 +99,7 @@ async def test_concurrent_likes_have_an_order(
     assert why is None, str(why)
 
 
-async def test_likes_that_take_unknown_for_no_have_none(
+async def test_control_treating_uncached_as_not_liked_is_not_linearizable(
     server_url: str, namespace: str, tmp_path: Path
 ) -> None:
     guess = altered(

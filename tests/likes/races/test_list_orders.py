@@ -18,7 +18,7 @@ async def first_page(io: Any, lab: Lab, item: int) -> Page[Any]:
 
 
 async def rows_first(io: Any, lab: Lab, item: int) -> Page[Any]:
-    """The other way round: what SQL has, then what it does not have yet."""
+    """A wrong implementation that reads the rows before the journal."""
     rows = (await io.call(lab.store.likers, item, 3, None)).rows
     pending = await lists.overlay(io, lab.shard, str(item))
     there = {row.id for row in rows}
@@ -27,7 +27,7 @@ async def rows_first(io: Any, lab: Lab, item: int) -> Page[Any]:
 
 
 async def in_two_readings(io: Any, lab: Lab, item: int) -> Page[Any]:
-    """Which of the new ones SQL has, and then the page."""
+    """A wrong implementation that looks up pending likes separately from the page."""
     pending = await lists.overlay(io, lab.shard, str(item))
     new = [user for user, liked in pending.items() if liked]
     there = (await io.call(lab.store.likers, item, 1, None, new)).there
@@ -37,11 +37,10 @@ async def in_two_readings(io: Any, lab: Lab, item: int) -> Page[Any]:
     return lists.Page([*found, *(row.id for row in rows[:2])], lists.write_cursor(rows[1]))
 
 
-def page_beside_a_flusher(lab: Lab, ask: Any) -> int:
-    """SQL: u1, u2, u3. u1 came back, and more are new than a page has, when the list is read.
+def list_during_flush(lab: Lab, ask: Any) -> int:
+    """List likers during a flush, and return the number of interleavings.
 
-    Returns:
-        How many orders there are.
+    SQL has u1, u2 and u3. u1 has unliked and liked again, and the pending likes exceed a page.
     """
     new = ("u4", "u5", "u6", "u7")
 
@@ -63,15 +62,15 @@ def page_beside_a_flusher(lab: Lab, ask: Any) -> int:
     return sum(1 for _ in every_order(once))
 
 
-def test_each_liker_stands_once_in_every_order(lab: Lab) -> None:
-    assert page_beside_a_flusher(lab, first_page) >= 15
+def test_each_liker_is_listed_once_in_every_order(lab: Lab) -> None:
+    assert list_during_flush(lab, first_page) >= 15
 
 
 def test_control_rows_first(lab: Lab) -> None:
     with goes_wrong():
-        page_beside_a_flusher(lab, rows_first)
+        list_during_flush(lab, rows_first)
 
 
 def test_control_two_readings(lab: Lab) -> None:
     with goes_wrong():
-        page_beside_a_flusher(lab, in_two_readings)
+        list_during_flush(lab, in_two_readings)

@@ -1,8 +1,7 @@
-"""Each guard of the like cache, taken out alone: a schedule that is right with it goes wrong.
+"""Removes each safety check in turn, and shows a schedule that then fails on a real database.
 
-A row names the guard, the piece of text (or the store's rule) that is taken out, and the schedule.
-One guard is missing here on purpose, one snapshot for count and rows: the token and the journal catch
-what two of them could mix up; it is there for writers past fencepost.
+Reading the count and the rows in one snapshot has no mutant. It matters only for direct SQL
+writers, because load tokens cover the other cases.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
 ELSEWHERE = "0" * 40 + ":" + "0" * 40
 
 
-# -- schedules that no race is named for
+# Schedules without a race number
 
 
 def dirty_never_expires(lab: Lab) -> None:
@@ -59,7 +58,7 @@ def pair_without_header(lab: Lab) -> None:
 
 
 def older_copy(lab: Lab) -> int:
-    """A failover: the server is another one, its data are of before u2's like was flushed."""
+    """Emulate a failover to a replica that predates u2's flushed like."""
     item = warmed(lab, "u1")
     before = lab.dump()
     lab.like(item, "u2")
@@ -68,7 +67,7 @@ def older_copy(lab: Lab) -> int:
     for key, (value, expires) in before.items():
         lab.command("RESTORE", f"{lab.keys.tag}:{key}", 60_000 if expires else 0, value)
     lab.command("HSET", lab.keys.opening, "id", ELSEWHERE)
-    lab.known = dataclasses.replace(lab.known, server=ELSEWHERE)  # whom we knew
+    lab.known = dataclasses.replace(lab.known, server=ELSEWHERE)  # The previous server.
     return item
 
 
@@ -81,7 +80,7 @@ def failover_loses_a_suffix(lab: Lab) -> None:
 
 def failover_noticed_by_another(lab: Lab) -> None:
     item = older_copy(lab)
-    lab.open()  # by somebody else; the header of before is still there
+    lab.open()  # Another process opens the shard. The old header remains.
     assert lab.header(item)["#e"] != lab.known.epoch
     assert lab.unlike(item, "u2").changed
     lab.holds(item, {"u1"}, {"u2"})
@@ -121,8 +120,7 @@ def old_journal_comes_back(lab: Lab) -> None:
 
 
 def zombie_with_a_part(lab: Lab) -> None:
-    """Batches of one change: no batch is whole, so no version is remembered, and only the fence
-    knows who is late."""
+    """Partial batches store no item version, so only the fencing token rejects the late flush."""
     item = warmed(lab, "u2")
     lab.like(item, "u1")
     lab.like(item, "u3")
@@ -196,7 +194,7 @@ def write_past(lab: Lab, item: int) -> None:
 
 
 class Fenceless(SqlLikes):
-    """Any fence is the newest."""
+    """Ignores fencing tokens."""
 
     def commit(
         self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
@@ -244,7 +242,7 @@ class Mutant:
 
     guard: str
     schedule: Callable[[Lab], None]
-    texts: tuple[tuple[str, str, str], ...] = ()  # (script, what stands there, what instead)
+    texts: tuple[tuple[str, str, str], ...] = ()  # (script, original text, replacement)
     store: type[SqlLikes] | None = None
     options: tuple[tuple[str, Any], ...] = ()
 
@@ -267,12 +265,12 @@ MUTANTS = [
         (("fill", "if redis.call('HGET', tokens, field) ~= token then", "if false then"),),
     ),
     Mutant(
-        "ack withdraws the header's token",
+        "ack revokes the header's token",
         schedules.r8,
         (("ack", "redis.call('HDEL', tokens, '#')", ""),),
     ),
     Mutant(
-        "ack withdraws the users' tokens",
+        "ack revokes the users' tokens",
         schedules.r36,
         (("ack", "redis.call('HDEL', tokens, unpack(users))", ""),),
         options=SPARSE,
@@ -309,7 +307,7 @@ MUTANTS = [
     ),
     Mutant("SQL refuses an older epoch", schedules.r32, store=schedules.AnyEpoch),
     Mutant(
-        "an opening record is of one server",
+        "an epoch record belongs to one server",
         failover_loses_a_suffix,
         (("look", "whole and record[2] or ''", "whole and greeted or ''"),),
     ),
@@ -323,7 +321,7 @@ MUTANTS = [
         older_snapshot,
         (("fill", "local refusal", "epoch = redis.call('HGET', opening, 'e')\nlocal refusal"),),
     ),
-    Mutant("SQL skips what it has gone past", old_journal_comes_back, store=Forgetful),
+    Mutant("SQL skips outdated changes", old_journal_comes_back, store=Forgetful),
     Mutant(
         "only a whole batch is remembered",
         parts_in_two_flushes,
@@ -345,12 +343,12 @@ MUTANTS = [
         ),
     ),
     Mutant(
-        "a click that changes nothing still sees to the flush",
+        "a click that changes nothing still schedules the flush",
         due_list_lost,
         (("set", "if pending and not scheduled then", "if false then"),),
     ),
     Mutant(
-        "a load that finds a journal sees to its flush",
+        "a load that finds a journal schedules its flush",
         due_list_lost_with_the_header,
         (("begin", "redis.call('ZADD', due, 'NX', now() + delay_ms, item)", ""),),
     ),
@@ -360,12 +358,12 @@ MUTANTS = [
         (("evict", "redis.call('HDEL', header, '#full')", ""),),
     ),
     Mutant(
-        "evict spares what is owed to SQL",
+        "evict spares pending changes",
         evicted_while_dirty,
         (("evict", "and redis.call('HEXISTS', journal, ARGV[i]) == 0", ""),),
     ),
     Mutant(
-        "invalidate withdraws the tokens",
+        "invalidate revokes the tokens",
         invalidated_load,
         (("invalidate", "redis.call('DEL', header, tokens)", "redis.call('DEL', header)"),),
     ),
@@ -374,12 +372,12 @@ named = pytest.mark.parametrize("mutant", MUTANTS, ids=[one.guard for one in MUT
 
 
 @named
-def test_schedule_is_right(make_lab: LabMaker, mutant: Mutant) -> None:
+def test_schedule_passes_with_the_check(make_lab: LabMaker, mutant: Mutant) -> None:
     mutant.schedule(make_lab(**dict(mutant.options)))
 
 
 @named
-def test_schedule_goes_wrong_without(make_lab: LabMaker, mutant: Mutant) -> None:
+def test_schedule_fails_without_the_check(make_lab: LabMaker, mutant: Mutant) -> None:
     store = mutant.store
     lab = make_lab(
         scripts=mutant.scripts(),

@@ -1,8 +1,4 @@
-"""Races R33 to R38: what is not in the cache.
-
-Each race has two parts: ours comes out right, and a design without the guard (the common one, or
-ours with a line taken out) comes out wrong under the same events.
-"""
+"""Races R33 to R38, on cache misses. README.md describes them."""
 
 from __future__ import annotations
 
@@ -24,16 +20,14 @@ from likes.races.schedules import r36, warmed
 from support.worlds.likes import NEVER, TABLES, Lab, LabMaker, goes_wrong, without
 
 
-def test_r33_cold_is_not_no(lab: Lab) -> None:
-    """Nothing is cached and SQL has the row: the heart is full, and a toggle would unlike."""
+def test_r33_uncached_item_is_loaded(lab: Lab) -> None:
     item = lab.item("u1")
     assert lab.seen(item, "u1") == LikeStatus(True, 1)
     assert lab.like(item, "u1").changed is False
     lab.holds(item, {"u1"}, {"u2"})
 
 
-def test_r33_a_user_who_was_never_asked_about_is_not_no(make_lab: LabMaker) -> None:
-    """The item is cached, but too many like it to hold them all: what is known of others is no answer."""
+def test_r33_uncached_user_of_a_large_item_is_loaded(make_lab: LabMaker) -> None:
     lab = make_lab(full_max=1)
     item = lab.item("u1", "u2")
     assert lab.seen(item, "u3") == LikeStatus(False, 2)
@@ -46,8 +40,7 @@ def test_r33_control(lab: Lab) -> None:
 
 
 def test_r34_like_on_a_cold_set_creates_it(lab: Lab) -> None:
-    """A click on an item that is not cached: the script changes nothing and says so; only a load
-    makes a header, with everybody in it."""
+    """Only a load creates a header. The like script reports a miss instead."""
     item = lab.item("u1")
     play = lab.run("a.set", a=lab.set(item, "u9", True))
     assert lab.header(item) == {}
@@ -65,8 +58,7 @@ def test_r34_control(lab: Lab) -> None:
 
 @pytest.mark.parametrize("lost_before", ["hmget", "begin", "snapshot", "fill", "hmget again"])
 def test_r35_expiry_between_two_looks(lab: Lab, lost_before: str) -> None:
-    """A header is lost at any moment of a status: what is answered comes from one look at one
-    header, so heart and count are of one moment."""
+    """The state and the count come from one read, whenever the header is lost."""
     item = warmed(lab, "u1", "u2")
     lab.unlike(item, "u2")
     play = lab.play(a=lab.status(item, "u1"))
@@ -97,12 +89,11 @@ def test_r35_control(lab: Lab) -> None:
     play = lab.run("a.exists", a=common.details_in_three_calls("u1"))
     lab.delete(common.likers)  # the set alone, or both
     play.run("a.sismember a.count")
-    assert play.result("a") == (False, 2)  # wrong: no heart of one moment, the count of another
+    assert play.result("a") == (False, 2)  # wrong: the state and the count are from different times
 
 
 def test_r36_pair_hint_is_stale(make_lab: LabMaker) -> None:
-    """A reads that u1 has no row; u1's other device likes, is flushed and acked, and the state is
-    forgotten; A applies what it read: refused, or u1 would count twice."""
+    """A load reads "not liked". The user's like is then flushed and evicted before the fill."""
     r36(make_lab(full_max=0))
 
 
@@ -116,8 +107,7 @@ HEADER_FIELDS = ("#n", "#full", "#e", "#gone", "#", "#born")
 
 
 def test_r37_sentinel_leaks(lab: Lab) -> None:
-    """What marks a header is no member: users who are called like its fields, or like a sentinel,
-    are users; count and list hold nobody else."""
+    """User ids that look like metadata fields or sentinels are ordinary users."""
     item = warmed(lab)
     odd = (*HEADER_FIELDS, SENTINEL, "u", "0")
     store = lab.store
@@ -145,8 +135,7 @@ def test_r37_control(lab: Lab) -> None:
 
 
 def test_r38_unknown_items(lab: Lab) -> None:
-    """Somebody asks for a thousand items that do not exist: each leaves a tombstone that ends within
-    seconds, and nothing else."""
+    """Each nonexistent item leaves only a short-lived tombstone."""
     for number in range(1000, 1500):
         with pytest.raises(UnknownItem):
             lab.seen(number, "u1")
@@ -160,8 +149,7 @@ def test_r38_unknown_items(lab: Lab) -> None:
 
 
 def made_up(lab: Lab, rate: float) -> list[int]:
-    """Hundreds of ids that somebody made up come at once, and real items that nobody has read yet
-    among them: all are answered rightly. How many items each statement of SQL looked for."""
+    """Read many made-up ids and some real ones. Return the number of items per SQL query."""
     asked: list[int] = []
 
     class Counted(AsyncSqlLikes):
@@ -196,8 +184,7 @@ def made_up(lab: Lab, rate: float) -> list[int]:
 
 
 def test_r38_made_up_ids_are_looked_up_together(lab: Lab) -> None:
-    """Above a rate: with one statement for all that wait, and nothing of theirs on the server. No item
-    that exists is refused for it."""
+    """Above ``unknown_rate``, ids are checked in batches. Existing items still load."""
     assert len(made_up(lab, 1)) < 60
 
 

@@ -1,8 +1,4 @@
-"""Races R1 to R10: a cache that is rebuilt while changes are not in SQL yet, or half-way.
-
-Each race has two parts: ours comes out right, and a design without the guard (the common one, or
-ours with a line taken out) comes out wrong under the same events.
-"""
+"""Races R1 to R10, on reloading the cache. README.md describes them."""
 
 from __future__ import annotations
 
@@ -46,7 +42,7 @@ def test_r1_control(lab: Lab) -> None:
     lab.do(common.details("u2"))
     lab.do(common.consume())
     assert common.select() == {"u2"}
-    assert lab.do(common.details("u1")) == (True, 2)  # wrong: for everybody, and for good
+    assert lab.do(common.details("u1")) == (True, 2)  # wrong, for all readers
 
 
 def test_r2_expiry_with_a_queued_like(lab: Lab) -> None:
@@ -89,13 +85,12 @@ def test_r3_control(lab: Lab) -> None:
 
 
 def test_r4_two_rebuilds_the_older_one_last(lab: Lab) -> None:
-    """A reads SQL; u2's like is flushed; the header expires; A fills. What A read is older than
-    the flush: its token was withdrawn, so it fills nothing."""
+    """A flush revokes the token of the load that read SQL before it."""
     r4(lab)
 
 
 def test_r4_newer_load_wins_over_an_older_one(lab: Lab) -> None:
-    """The same with a second load in between, which the older one must not disturb."""
+    """The older load must not overwrite a second load that finished first."""
     item = lab.item("u1")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
     lab.like(item, "u2")
@@ -144,8 +139,7 @@ def test_r5_control_of_the_common_design(lab: Lab) -> None:
 
 @pytest.mark.parametrize("seen_after", ["begin", "snapshot", "fill"])
 def test_r6_chunked_fill_seen_half_way(lab: Lab, seen_after: str) -> None:
-    """A load of many likers is under way and the last of them asks: at no moment does the cache hold
-    some of them and say "no" of the others, since one script writes them all."""
+    """One script writes all likers, so a reader never sees only some of them."""
     item = lab.item(*MANY)
     play = lab.play(a=lab.status(item, "u000"))
     while (step := play.waits_at("a")) is not None:
@@ -166,7 +160,7 @@ def test_r6_control(lab: Lab) -> None:
 
 @pytest.mark.parametrize("crash_before", ["begin", "snapshot", "fill"])
 def test_r7_rebuild_dies_half_way(lab: Lab, crash_before: str) -> None:
-    """A loader dies at any step: what it leaves is a token with a time to live, and no header."""
+    """A crashed load leaves only a token, which expires."""
     item = lab.item(*MANY)
     play = lab.play(a=lab.status(item, "u000"))
     while (step := play.waits_at("a")) not in (crash_before, None):
@@ -187,8 +181,7 @@ def test_r7_control(lab: Lab) -> None:
 
 
 def test_r8_overlay_aba(lab: Lab) -> None:
-    """A reads SQL without u1; u1's pending like is flushed and leaves the journal; A fills. The ack
-    withdrew A's token, since nothing else remembers what A has missed."""
+    """The like is in neither the snapshot nor the journal, so the ack must revoke the token."""
     r8(lab)
 
 
@@ -214,8 +207,7 @@ def flushed_and_loaded_anew(lab: Lab, item: int) -> None:
 
 
 def test_r9_rebuild_from_a_lagging_replica(lab: Lab) -> None:
-    """A like is committed and leaves the journal; the header is lost: the load must read what that
-    commit wrote. A store reads where it commits, never from a replica of the database."""
+    """A load must read the primary, because a flushed like is no longer in the journal."""
     flushed_and_loaded_anew(lab, warmed(lab, "u1"))
 
 
@@ -239,8 +231,7 @@ def test_r9_control(make_lab: LabMaker, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("lost_before", ["begin", "snapshot", "fill"])
 def test_r10_staging_evicted(lab: Lab, lost_before: str) -> None:
-    """All that a load has on the server is lost while it runs: it begins again, and never makes a
-    header of what is left."""
+    """A load that loses its keys starts over."""
     item = lab.item(*MANY)
     play = lab.play(a=lab.status(item, "u000"))
     while (step := play.waits_at("a")) not in (lost_before, None):
@@ -264,13 +255,12 @@ def test_r10_control(lab: Lab) -> None:
 
 
 def test_the_sentinel_passes_the_last_unlike_and_fails_r1_r2_r3_and_r25(lab: Lab) -> None:
-    """A member that is no user keeps the set of an item without likes from vanishing: with it the
-    common design passes the story that everything began with, and no other."""
+    """A sentinel member fixes the last-unlike race in the common design, and no other race."""
     common = CommonDesign(lab, lab.item("u1")).warm()
     assert common.sentinel
     assert lab.do(common.click("u1", False)) is True
     assert lab.do(common.details("u1")) == (False, 0)
-    assert common.select() == {"u1"}  # nothing was flushed, as in the story
+    assert common.select() == {"u1"}  # Nothing was flushed.
     lab.do(common.consume())
     assert lab.do(common.details("u1")) == (False, 0)
     for goes_wrong_with_it in (test_r1_control, test_r2_control, test_r3_control):
@@ -279,5 +269,5 @@ def test_the_sentinel_passes_the_last_unlike_and_fails_r1_r2_r3_and_r25(lab: Lab
     assert lab.do(evicted.click("u1", True)) is True
     lab.delete(evicted.queue)
     lab.do(evicted.consume())
-    assert evicted.select() == set()  # wrong, and nobody knows
+    assert evicted.select() == set()  # wrong, and undetected
     assert lab.do(evicted.details("u1")) == (True, 1)

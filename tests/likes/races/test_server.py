@@ -1,8 +1,4 @@
-"""Races R29 to R32 and R45 to R47: servers that lose data, lag behind, or keep keys apart.
-
-Real servers are killed, promoted and given another clock. Each race has two parts: ours comes out
-right, and a design without the guard comes out wrong under the same events.
-"""
+"""Races R29 to R32 and R45 to R47: restarts, failovers, clocks and slots. See README.md."""
 
 from __future__ import annotations
 
@@ -72,9 +68,7 @@ def pair() -> Iterator[Pair]:
 
 
 async def test_r29_restart_without_its_data(engine: Engine) -> None:
-    """The server dies with what it had not made durable: what SQL has is what counts from the first
-    call on, what users were told and is lost is reported, and what was ``committed`` is not among
-    it."""
+    """The first call reloads from SQL, the loss is reported, and committed likes survive."""
     events: list[Event] = []
     with ServerProcess("valkey") as server:
         async with AsyncClient.from_url(server.url, observe=events.append) as client:
@@ -105,7 +99,7 @@ def test_r29_control(namespace: str, tmp_path: Path) -> None:
         common = CommonDesign(lab, lab.item("ann")).warm()
         assert lab.do(common.click("bob", True)) is True
         server.restart()
-        lab.do(common.consume())  # wrong: nothing in the queue, and nobody notices
+        lab.do(common.consume())  # wrong: the loss goes undetected
         assert lab.do(common.details("bob")) == (False, 1)
 
 
@@ -114,13 +108,14 @@ def test_r29_control(namespace: str, tmp_path: Path) -> None:
 
 @dataclasses.dataclass
 class Lost:
-    """What the replica that is promoted had not received."""
+    """The changes that the promoted replica never received."""
 
     item: int
 
-    def told(self, lab: Lab, pair: Pair) -> None:
-        """On the old primary: bob and cid are flushed, dan is not; of cid the replica has an older
-        change that was never flushed there."""
+    def acknowledge(self, lab: Lab, pair: Pair) -> None:
+        """Flush bob and cid on the old primary, but not dan. The replica has an older entry for
+        cid.
+        """
         lab.unlike(self.item, "cid")
         pair.caught_up()
         pair.fall_behind()
@@ -132,18 +127,16 @@ class Lost:
 
 
 def failed_over(pair: Pair, namespace: str, home: Path, **options: Any) -> tuple[Lab, int]:
-    """A lab after a real promotion that lost a suffix, and its item."""
+    """Return a lab and its item after a promotion that lost the latest writes."""
     lab = Lab(pair.url, namespace, home, **options)
     item = warmed(lab, "ann", "cid")
-    Lost(item).told(lab, pair)
+    Lost(item).acknowledge(lab, pair)
     pair.fail_over()
     return lab, item
 
 
 def test_r30_failover_loses_a_suffix(pair: Pair, namespace: str, tmp_path: Path) -> None:
-    """A replica that lacks the last changes is promoted. Its header says that it knows all, and does
-    not know bob, whom SQL has; its journal has an older change of cid. The header counts for
-    nothing, cid's old change is skipped, bob's second click changes nothing; dan's like is lost."""
+    """The replica's stale header is ignored and its old entry is skipped. Only dan's like is lost."""
     lab, item = failed_over(pair, namespace, tmp_path)
     with lab:
         assert lab.header(item)["#full"] == "1"
@@ -157,8 +150,7 @@ def test_r30_failover_loses_a_suffix(pair: Pair, namespace: str, tmp_path: Path)
 
 
 def test_r30_control_without_the_identity(pair: Pair, namespace: str, tmp_path: Path) -> None:
-    """The opening record says that it was written by the server that was promoted, as if nobody
-    compared: its header is believed."""
+    """Without the identity check, the promoted replica's stale header is trusted."""
     lab, item = failed_over(pair, namespace, tmp_path)
     with lab:
         run_id = pair.ask_replica("INFO", "server")["run_id"]
@@ -170,8 +162,7 @@ def test_r30_control_without_the_identity(pair: Pair, namespace: str, tmp_path: 
 
 
 def test_r30_the_epoch_is_raised_in_sql_first(pair: Pair, namespace: str, tmp_path: Path) -> None:
-    """After a promotion the shard is closed to everybody, until SQL has a greater epoch and then the
-    server is told; a flusher of the time before is refused in between already."""
+    """An old flusher is rejected as soon as SQL has the new epoch, even before the server does."""
     with Lab(pair.url, namespace, tmp_path) as lab:
         item = warmed(lab, "ann", "cid")
         lab.unlike(item, "ann")
@@ -180,7 +171,7 @@ def test_r30_the_epoch_is_raised_in_sql_first(pair: Pair, namespace: str, tmp_pa
         pair.fail_over()
         before = lab.opening()
         play = lab.run("o.epoch o.look o.raise_epoch", o=lab.opener())
-        assert lab.opening() == before  # the server still says the old epoch, and is closed
+        assert lab.opening() == before  # The server still has the old epoch.
         assert lab.store.epoch(lab.shard.place) == int(before["e"]) + 1
         zombie.run("f.commit f.epoch")
         assert lab.rows(item) == {"ann", "cid"}
@@ -191,9 +182,9 @@ def test_r30_the_epoch_is_raised_in_sql_first(pair: Pair, namespace: str, tmp_pa
         lab.holds(item, {"cid"}, {"ann"})  # the unlike was replicated, and is not lost
 
 
-async def test_r30_what_users_were_told_is_reported(pair: Pair, engine: Engine) -> None:
-    """The same with a client that lives through it: it goes to the new primary by itself, opens the
-    shard anew, and says which answered changes are gone."""
+async def test_r30_client_follows_the_failover_and_reports_the_loss(
+    pair: Pair, engine: Engine
+) -> None:
     events: list[Event] = []
     async with AsyncClient.from_url(pair.url, observe=events.append) as client:
         likes = client.likes("activities", store=SqlLikes(engine, **TABLES), options=SLOW)
@@ -224,8 +215,7 @@ async def test_r30_what_users_were_told_is_reported(pair: Pair, engine: Engine) 
 def test_r30_an_old_primary_that_lives_on_writes_nothing(
     pair: Pair, namespace: str, tmp_path: Path
 ) -> None:
-    """The old primary is not dead, only left: a flusher that still talks to it has read a change of
-    the time before; SQL refuses it from the moment that the new one is open."""
+    """Once the new primary is open, SQL rejects a flusher that still reads from the old one."""
     with Lab(pair.url, namespace, tmp_path) as lab:
         item = warmed(lab, "ann")
         pair.caught_up()
@@ -260,8 +250,7 @@ def test_r30_an_old_primary_that_lives_on_writes_nothing(
 
 
 def test_r31_version_counter_regresses(lab: Lab) -> None:
-    """All data is lost and sequences begin at 1 again: versions carry the epoch, so new likes are
-    newer than what was flushed before."""
+    """Sequence numbers restart after a loss, but the epoch keeps new versions greater."""
     r31(lab)
 
 
@@ -271,8 +260,7 @@ def test_r31_control_versions_without_epoch(make_lab: LabMaker) -> None:
 
 
 def test_r32_flush_from_the_old_timeline(lab: Lab) -> None:
-    """A flusher has read; all is lost; the shard is opened anew and read from SQL; the old flusher
-    commits: its epoch is refused, so what was shown stays true."""
+    """A batch claimed before a total loss is rejected once a new epoch has started."""
     r32(lab)
 
 
@@ -282,11 +270,7 @@ def test_r32_control_without_the_epoch(make_lab: LabMaker) -> None:
 
 
 class Clock:
-    """The clock of a server that is started with it: steps when it is told to.
-
-    Args:
-        home: Where its files go.
-    """
+    """An adjustable clock for a server process. Its files are stored in ``home``."""
 
     def __init__(self, home: Path) -> None:
         self._file = home / "clock"
@@ -305,7 +289,7 @@ class Clock:
         self.server.chmod(0o700)
 
     def step(self, seconds: int) -> None:
-        """From now on the clock is so many seconds away from the true one."""
+        """Set the clock's offset from real time, in seconds."""
         written = self._file.with_name("next")
         written.write_text(f"{seconds:+d}\n")
         written.rename(self._file)
@@ -326,9 +310,9 @@ def clock_steps_back(lab: Lab, clock: Clock) -> int:
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     lab.unlike(item, "u1")
-    told = int(lab.command("TIME")[0])
+    acknowledge = int(lab.command("TIME")[0])
     clock.step(-DAY)
-    until_sync(lambda: int(lab.command("TIME")[0]) < told - DAY + 600)
+    until_sync(lambda: int(lab.command("TIME")[0]) < acknowledge - DAY + 600)
     lab.like(item, "u3")
     lab.like(item, "u1")
     seqs = [int(entry.partition(".")[2]) for _, entry in sorted(lab.journal(item).items())]
@@ -342,8 +326,7 @@ def due_in(lab: Lab) -> tuple[str, ...]:
 
 
 def test_r31_clock_steps_back(clock: Clock, namespace: str, tmp_path: Path) -> None:
-    """The server's clock goes back by a day. Versions, fences and epochs are counted and not timed,
-    so none goes back; and what was due in an hour is not due in a day and an hour."""
+    """Versions, tokens and epochs are counters, and pending items are still flushed on time."""
     with (
         ServerProcess(str(clock.server)) as server,
         lab_maker(server.url, namespace, tmp_path) as make,
@@ -361,8 +344,7 @@ def test_r31_clock_steps_back(clock: Clock, namespace: str, tmp_path: Path) -> N
 def test_r31_clock_steps_back_before_a_restart(
     clock: Clock, namespace: str, tmp_path: Path
 ) -> None:
-    """A server comes back with its data and a clock that is lower than when they were written: the
-    epoch that is opened is greater, and so are the versions and fences of it."""
+    """The new epoch is greater even though the clock is earlier."""
     with (
         ServerProcess(str(clock.server), aof="always") as server,
         lab_maker(server.url, namespace, tmp_path) as make,
@@ -383,7 +365,7 @@ def test_r31_clock_steps_back_before_a_restart(
 
 
 def test_r31_control_late_taken_for_early(clock: Clock, namespace: str, tmp_path: Path) -> None:
-    """Without the look ahead an item that was dirty then would be flushed in a day."""
+    """Without the check for impossible due times, the flush would be a day late."""
     scripts = without("due", "if #items < limit then", "if false then")
     with (
         ServerProcess(str(clock.server)) as server,
@@ -398,8 +380,7 @@ def test_r31_control_late_taken_for_early(clock: Clock, namespace: str, tmp_path
 
 
 def test_r45_read_from_a_replica(pair: Pair, namespace: str, tmp_path: Path) -> None:
-    """A replica lags behind the like that was just answered: it is never asked. A client that is
-    sent to one says so, and does not say "no"."""
+    """A client that is pointed at a replica raises an error instead of reading stale data."""
     with Lab(pair.url, namespace, tmp_path) as lab:
         item = warmed(lab, "u1")
         pair.caught_up()
@@ -420,7 +401,7 @@ def test_r45_read_from_a_replica(pair: Pair, namespace: str, tmp_path: Path) -> 
 def slotted() -> Iterator[ServerProcess]:
     """A server in cluster mode that holds all slots: it refuses keys of several slots in one call."""
     require("valkey", find_binary("valkey") is not None)
-    bus = str(free_port())  # else it is the port + 10,000, which there may not be
+    bus = str(free_port())  # The default, the port plus 10,000, may be out of range.
     with (
         ServerProcess(
             "valkey", "--cluster-enabled", "yes", "--cluster-port", bus, port=0
@@ -436,8 +417,7 @@ def slotted() -> Iterator[ServerProcess]:
 def test_r46_keys_in_different_slots(
     slotted: ServerProcess, namespace: str, tmp_path: Path
 ) -> None:
-    """Everything that a like touches lies in one slot: each script runs on a server that enforces
-    it, and the shards of a cache lie in many slots."""
+    """Each script uses one slot, and the shards are spread over many."""
     with lab_maker(slotted.unix_url, namespace, tmp_path) as make:
         lab = make(pairs_max=120, full_max=10)
         item = warmed(lab, "u1", "u2")
@@ -466,8 +446,7 @@ def test_r46_control(slotted: ServerProcess, namespace: str, tmp_path: Path) -> 
 
 
 def test_r47_user_index_in_another_slot(engine: Engine, server_url: str, namespace: str) -> None:
-    """What a user likes can't be in the item's slot: a process dies between the like and the note of
-    it under its user. The note is a hint; the list is the rows, so the flush brings it."""
+    """A crash between a like and its hint only delays the like's listing until the flush."""
     options = dataclasses.replace(SLOW, hints=True)
     with Client.from_url(server_url, namespace=namespace) as client:
         likes = client.likes("likes", store=SqlLikes(engine, **TABLES), options=options)

@@ -1,8 +1,4 @@
-"""Both clients under one async face, so that one test holds for loops and for threads.
-
-@every_face
-async def test_something(face: Face): ...
-"""
+"""An awaitable wrapper around either client, so that one test covers both APIs."""
 
 from __future__ import annotations
 

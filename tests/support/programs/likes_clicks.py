@@ -1,6 +1,7 @@
-"""A process that clicks: ``python -m support.programs.likes_clicks URL NAMESPACE DATABASE WHO COUNT ITEM…``.
+"""Likes and unlikes at random, and prints each user's last acknowledged state as JSON.
 
-Its users are its own, so what it was told last of each is the truth; it prints that as JSON.
+Usage: ``python -m support.programs.likes_clicks URL NAMESPACE DATABASE WHO COUNT ITEM...``. No
+other process uses the same users.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""A process that flushes likes into a PostgreSQL until its stdin ends: ``flushing(…)`` starts some.
-
-Its one line of output says that it has begun.
-"""
+"""A process that prints one line when ready, and flushes to PostgreSQL until stdin closes."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ OPTIONS = LikeOptions(shards=2, flush_delay=0.0, claim_time=0.2, batch_items=3, 
 def flushing(
     server_url: str, namespace: str, database: str, processes: int = 1
 ) -> Iterator[list[subprocess.Popen[str]]]:
-    """Some flushers, each a process of its own; stopped at the end of the block."""
+    """Run flusher processes during the block."""
     with contextlib.ExitStack() as stack:
         workers = []
         for _ in range(processes):

@@ -1,6 +1,6 @@
-"""A like cache under the hand: the real server, a real SQLite file, actors that are stepped.
+"""A like cache on a real server and SQLite file, with actors that a test runs step by step.
 
-with Lab(server_url, namespace, tmp_path) as lab:
+Example:
     item = lab.item("u1", "u2")
     lab.run("a.set b.hmget", a=lab.set(item, "u1", False), b=lab.status(item, "u2"))
     lab.holds(item, {"u2"})
@@ -43,7 +43,7 @@ from fencepost.testing import Play, PlayError, SimPort
 
 Actor = Callable[[SimPort], Coroutine[Any, Any, Any]]
 Keys = set[str]
-NEVER = 3600.0  # longer than any test: what must not happen by itself does not
+NEVER = 3600.0  # Longer than any test.
 
 metadata = MetaData()
 activities = Table(
@@ -86,7 +86,7 @@ def open_database(path: Path, busy: float = 10.0) -> Engine:
 
 
 def add_item(engine: Engine, item: int, *users: str) -> int:
-    """An item that these users like already."""
+    """Insert an item that the given users like."""
     with engine.begin() as connection:
         connection.execute(insert(activities).values(id=item, like_count=len(users)))
         if users:
@@ -96,14 +96,14 @@ def add_item(engine: Engine, item: int, *users: str) -> int:
 
 
 def delete_item(engine: Engine, item: int) -> None:
-    """An item and its likes, deleted past fencepost."""
+    """Delete an item and its likes directly in SQL."""
     with engine.begin() as connection:
         connection.execute(likes_table.delete().where(likes_table.c.activity_id == item))
         connection.execute(activities.delete().where(activities.c.id == item))
 
 
 def rows_of(engine: Engine, item: int) -> set[str]:
-    """Who likes an item, says SQL."""
+    """Return an item's likers according to SQL."""
     with engine.connect() as connection:
         found = connection.execute(
             select(likes_table.c.user_id).where(likes_table.c.activity_id == item)
@@ -112,7 +112,7 @@ def rows_of(engine: Engine, item: int) -> set[str]:
 
 
 def count_of(engine: Engine, item: int) -> int:
-    """How many do, says the counter in SQL."""
+    """Return an item's count column."""
     with engine.connect() as connection:
         read = select(activities.c.like_count).where(activities.c.id == item)
         return int(connection.execute(read).scalar_one())
@@ -132,24 +132,20 @@ def drifted(engine: Engine) -> list[Any]:
 
 
 def altered(script: Script[Any], old: str, new: str = "") -> Script[Any]:
-    """A script with one piece of its text replaced: how a guard is taken out.
-
-    Raises:
-        PlayError: The piece does not stand in it exactly once.
-    """
+    """Return a script mutant. A missing pattern raises PlayError, so ``goes_wrong`` rejects it."""
     if script.plain.count(old) != 1:
         raise PlayError(f"{script.contract.verb}: {old!r} does not stand there once")
     return script.with_text(script.plain.replace(old, new))
 
 
 def without(verb: str, old: str, new: str = "") -> Scripts:
-    """All scripts, one of them ``altered``."""
+    """Return the like scripts with one of them mutated."""
     return dataclasses.replace(SCRIPTS, **{verb: altered(getattr(SCRIPTS, verb), old, new)})
 
 
 @contextlib.contextmanager
 def goes_wrong() -> Iterator[None]:
-    """The block must end in a wrong outcome; a schedule that does not fit proves nothing."""
+    """Assert that the block fails an assertion. An unplayable schedule does not count."""
     try:
         yield
     except PlayError:
@@ -160,16 +156,16 @@ def goes_wrong() -> Iterator[None]:
 
 
 class Lab:
-    """One shard of one like cache, opened, with as many items as a test asks for.
+    """One open shard of a like cache.
 
     Args:
-        url: The server.
-        namespace: The first part of every key.
-        home: Where the database file lives.
-        store: Makes the store; by default ``SqlLikes``.
-        scripts: What runs on the server.
-        engine: A database with the tables; by default a SQLite file.
-        **options: For ``LikeOptions``; times that matter to nobody are long.
+        url: The server URL.
+        namespace: The key prefix.
+        home: The directory for the SQLite file.
+        store: A store factory. The default builds ``SqlLikes``.
+        scripts: The scripts, possibly mutated.
+        engine: A database to use instead of the SQLite file.
+        **options: Arguments for ``LikeOptions``.
     """
 
     def __init__(
@@ -207,14 +203,14 @@ class Lab:
             self.engine.dispose()
             raise
 
-    # -- the stage
+    # Setup
 
     def item(self, *users: str) -> int:
-        """A new item that these users like already, says SQL; the cache has not heard of it."""
+        """Insert an uncached item that the given users like."""
         return add_item(self.engine, next(self._numbers), *users)
 
     def open(self) -> ShardEpoch:
-        """Make sure that the shard is open; what is known then."""
+        """Open the shard if necessary, and return its epoch."""
         for _ in range(3):
             known = run_sync(protocol.open_shard(self.port, self.shard))
             if known is not None:
@@ -229,12 +225,12 @@ class Lab:
         return play
 
     def run(self, schedule: str, **actors: Actor) -> Play:
-        """Play a schedule; the play, to ask for results or to go on."""
+        """Run a schedule. Return the play, which holds the results and can continue."""
         play = self.play(**actors)
         play.run(schedule)
         return play
 
-    # -- the actors, all of which know the shard as it was opened last
+    # Actors, which start from the epoch of the last open()
 
     def set(self, item: int, user: str, liked: bool) -> Actor:
         return lambda io: self._result(
@@ -256,10 +252,10 @@ class Lab:
         result, _ = await work
         return result
 
-    # -- the same, at once
+    # Operations that run to completion
 
     def do(self, actor: Actor) -> Any:
-        """Run an actor to its end, for real."""
+        """Run an actor without interleaving."""
         return run_sync(actor(self.port))  # type: ignore[arg-type]
 
     def like(self, item: int, user: str) -> Any:
@@ -276,7 +272,7 @@ class Lab:
         return self.do(self.flush(item))
 
     def draining(self, until: float) -> Actor:
-        """Flushes all that waits in the shard; what is left."""
+        """Return an actor that drains the shard and returns the number of items left."""
 
         async def work(io: Any) -> int:
             known: ShardEpoch | None = self.known
@@ -296,21 +292,17 @@ class Lab:
         left: int = self.do(self.draining(self.port.now() + 20))
         return left
 
-    # -- what the server holds
+    # Server state
 
     def command(self, *words: str | bytes | int | float) -> Any:
         return self.client.command(*words)
 
     def delete(self, *keys: str) -> int:
-        """Keys lost: by expiry, eviction or a hand; how many there were."""
+        """Delete keys, and return how many existed."""
         return int(self.command("DEL", *keys))
 
     def lose_header(self, item: int) -> None:
-        """What an expiry or an eviction does to a header.
-
-        Raises:
-            PlayError: It was not there.
-        """
+        """Delete a header, as an expiry would. Raise PlayError if there is none."""
         if self.delete(self.keys.header(str(item))) != 1:
             raise PlayError(f"item {item} has no header to lose")
 
@@ -334,7 +326,7 @@ class Lab:
         return {field.decode(): value.decode() for field, value in pairs}
 
     def life(self, key: str) -> int:
-        """Milliseconds that a key has left; -1: for ever, -2: it is not there."""
+        """Return the key's PTTL."""
         return int(self.command("PTTL", key))
 
     def all_keys(self) -> Keys:
@@ -345,30 +337,30 @@ class Lab:
         return {key.removeprefix(prefix) for key in found}
 
     def flushall(self) -> None:
-        """All keys are gone and the server is the same: what FLUSHALL does, on a shared server."""
+        """Emulate FLUSHALL for this lab's keys on the shared server."""
         if keys := self.all_keys():
             self.delete(*(f"{self.keys.tag}:{key}" for key in keys))
 
     def dump(self) -> dict[str, tuple[bytes, bool]]:
-        """All that the server holds of this lab, and whether it will expire."""
+        """Return each key's serialized value and whether it has a TTL."""
         full = {key: f"{self.keys.tag}:{key}" for key in self.all_keys()}
         return {
             key: (self.command("DUMP", name), self.life(name) >= 0) for key, name in full.items()
         }
 
-    # -- what must hold
+    # Assertions
 
     def rows(self, item: int) -> Keys:
         return rows_of(self.engine, item)
 
     def shows(self, item: int, likers: Collection[str], others: Collection[str] = ()) -> None:
-        """Readers see exactly these likers, and their number."""
+        """Assert that readers see exactly these likers."""
         for user in sorted({*likers, *others}):
             want = LikeStatus(user in likers, len(likers))
             assert self.seen(item, user) == want, f"{user}: {self.seen(item, user)} is not {want}"
 
     def holds(self, item: int, likers: Collection[str], others: Collection[str] = ()) -> None:
-        """Readers see these likers; and when all is flushed SQL, its counter and the cache do."""
+        """Assert the likers in the cache, in SQL after a drain, and after a reload."""
         self.shows(item, likers, others)
         assert self.drain() == 0
         assert self.rows(item) == set(likers)
@@ -379,13 +371,13 @@ class Lab:
         self.is_clean(item)
 
     def is_clean(self, item: int) -> None:
-        """Nothing waits, and what is cached will expire."""
+        """Assert that nothing is pending and that the header will expire."""
         assert self.journal(item) == {}
         for waiting in (self.keys.due, self.keys.since):
             assert self.command("ZSCORE", waiting, str(item)) is None
         assert self.life(self.keys.header(str(item))) != -1, "a clean header that never expires"
 
-    # -- the end
+    # Cleanup
 
     def close(self) -> None:
         for play in self._plays:
