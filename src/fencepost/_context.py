@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from fencepost._core.sampling import Samplers
     from fencepost._core.sync import SyncPort
     from fencepost.observe import Hook
+    from fencepost.observe.components import Components
     from fencepost.wire.endpoint import Endpoint
     from fencepost.wire.options import WireOptions
     from fencepost.wire.push.subscriber import Subscriber
@@ -28,6 +29,7 @@ class ClientContext(Protocol):
 
     namespace: str
     hook: Hook
+    components: Components
     taps: Samplers
     endpoint: Endpoint
     wire_options: WireOptions

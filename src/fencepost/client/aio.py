@@ -154,7 +154,7 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         """
         from fencepost.likes import AsyncLikes
 
-        return AsyncLikes(self, name, store=store, options=options)
+        return self._register(AsyncLikes(self, name, store=store, options=options))
 
     @overload
     def cache(
@@ -212,14 +212,14 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         """
         from fencepost.jobs import AsyncJobs, QueueOptions
 
-        return AsyncJobs(self, name, QueueOptions(**options))
+        return self._register(AsyncJobs(self, name, QueueOptions(**options)))
 
     @functools.cached_property
     def hotkeys(self) -> AsyncHotKeys:
         """The tracker of the most requested keys across all processes."""
         from fencepost.hotkeys import AsyncHotKeys
 
-        return AsyncHotKeys(self)
+        return self._register(AsyncHotKeys(self))
 
     async def aclose(self) -> None:
         """Close the connections and release the embedded server.

@@ -23,6 +23,7 @@ from fencepost.errors import ClientClosed, Refused
 # same time can both fail.
 from fencepost.lock.services import LockServices
 from fencepost.observe import Event, Hook, log
+from fencepost.observe.components import Components
 from fencepost.wire.address import Address
 from fencepost.wire.config import ServerUrl, WireKwargs, configure, url_text
 from fencepost.wire.endpoint import Endpoint
@@ -79,6 +80,8 @@ class BaseClient(ABC):
         escape(namespace)  # Reject an invalid namespace now rather than on the first call.
         self.namespace = namespace
         self.hook = Hook(observe)
+        self.components = Components()
+        """The caches, queues and other objects that use this client, for monitoring."""
         self.taps = Samplers()
         url = source if isinstance(source, str) else None
         self._address, self.wire_options = configure(url, **options)
@@ -222,6 +225,10 @@ class BaseClient(ABC):
         if self._closed or (for_services and self._closing):
             raise ClientClosed("the client is closed; nothing was sent")
 
+    def _register(self, component: T) -> T:
+        self.components.add(component)
+        return component
+
     def _get_or_create_cache(self, settings: tuple[Any, ...], create: Callable[[], T]) -> T:
         """Return the existing cache with equal settings, or create one.
 
@@ -231,11 +238,11 @@ class BaseClient(ABC):
         try:
             cache: T | None = self._caches_by_settings.get(settings)
         except TypeError:  # The value type is not hashable.
-            return create()
+            return self._register(create())
         if cache is None:
             with self._lock:
                 if (cache := self._caches_by_settings.get(settings)) is None:
-                    cache = self._caches_by_settings[settings] = create()
+                    cache = self._caches_by_settings[settings] = self._register(create())
                     self._recent_caches.append(cache)
         return cache
 

@@ -101,7 +101,7 @@ class Client(BaseClient, LockMethods):
         """
         from fencepost.likes import Likes
 
-        return Likes(self, name, store=store, options=options)
+        return self._register(Likes(self, name, store=store, options=options))
 
     @overload
     def cache(
@@ -156,14 +156,14 @@ class Client(BaseClient, LockMethods):
         """
         from fencepost.jobs import Jobs, QueueOptions
 
-        return Jobs(self, name, QueueOptions(**options))
+        return self._register(Jobs(self, name, QueueOptions(**options)))
 
     @functools.cached_property
     def hotkeys(self) -> HotKeys:
         """The tracker of the most requested keys across all processes."""
         from fencepost.hotkeys import HotKeys
 
-        return HotKeys(self)
+        return self._register(HotKeys(self))
 
     def close(self) -> None:
         """Close the connections and release the embedded server.
