@@ -47,13 +47,13 @@ class LikeTables:
     ) -> None:
         dialects.require_supported(dialect)
         item, count = (getattr(column, "expression", column) for column in (item, count))
-        items: Any = getattr(item, "table", None)
-        if not isinstance(items, Table) or getattr(count, "table", None) is not items:
+        owner = getattr(item, "table", None)
+        if not isinstance(owner, Table) or getattr(count, "table", None) is not owner:
             raise Refused(f"item and count must be columns of one table, got {item} and {count}")
         self.dialect = dialect
-        self.items: Table = items
-        self.item: Column[Any] = items.c[item.key]
-        self.count: Column[Any] = items.c[count.key]
+        self.items: Table = item.table
+        self.item: Column[Any] = self.items.c[item.key]
+        self.count: Column[Any] = self.items.c[count.key]
         self.count_or_zero = func.coalesce(self.count, 0)
         self.likes: Table = getattr(likes, "__table__", likes)
         self.like_item = self._like_column("like_item", like_item)
@@ -68,7 +68,7 @@ class LikeTables:
         for column in others:
             self._require_default(column)
         defaults = [column.default for column in others]
-        defaults += [column.onupdate for column in items.c if column is not self.count]
+        defaults += [column.onupdate for column in self.items.c if column is not self.count]
         self.has_python_defaults = any(map(_is_python_default, defaults))
         self.item_ids = IdColumn(self.item, dialect, "item id")
         self.user_ids = IdColumn(self.like_user, dialect, "user id")
