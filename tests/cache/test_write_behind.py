@@ -642,6 +642,29 @@ async def test_cancellation_during_flusher_shutdown_propagates() -> None:
         await task
 
 
+@pytest.mark.parametrize("binary", ["valkey", "redis-6.2"])
+def test_full_server_can_invalidate_and_dead_letter(binary):
+    require(binary, find_binary(binary) is not None)
+    saved = []
+
+    def save(batch):
+        if any(entry.key == "bad" for entry in batch):
+            raise DataError
+        saved.extend(entry.key for entry in batch)
+
+    with ServerProcess(binary) as server, Client.from_url(server.url) as client:
+        cache = client.cache("products")
+        cache.set("k", Loaded("v", revision=1))
+        writer = client.cache("rows", shards=1, on_down="raise").behind(save, tries=1)
+        writer.set("good", 1)
+        writer.set("bad", 1)
+        client.command("CONFIG", "SET", "maxmemory", "1")
+        cache.invalidate("k")
+        assert cache.peek("k") is None
+        assert writer.drain(30) == 0
+        assert (saved, [letter.key for letter in writer.aside()]) == (["good"], ["bad"])
+
+
 # -- scripted interleavings
 
 

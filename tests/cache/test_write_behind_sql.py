@@ -185,7 +185,7 @@ async def test_first_writers_open_a_shard_together(
 
 
 def test_writes_continue_after_the_server_loses_its_data(
-    engine: Engine, client: Client, namespace: str
+    engine: Engine, client: Client, namespace: str, caplog
 ) -> None:
     """The server's counters restart, but the new epoch keeps versions increasing."""
     gate = SqlGate(engine)
@@ -201,6 +201,9 @@ def test_writes_continue_after_the_server_loses_its_data(
     writes.set("k", "after")
     assert writes.drain() == 0
     assert rows_of(engine) == {"k": "after"}
+    assert [record.levelname for record in caplog.records if record.name == "fencepost.writes"] == [
+        "WARNING"
+    ]
 
 
 def test_lost_reply_of_commit_is_saved_once(engine: Engine, client: Client) -> None:

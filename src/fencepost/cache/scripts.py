@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from fencepost._core.script import Script, load_script
 from fencepost.journal import scripts as journal
-from fencepost.journal.scripts import Claimed, Closed, Due, Opened, Other, Seen
+from fencepost.journal.scripts import Claimed, Closed, Due, EpochConflict, EpochRecord, Opened
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,8 +183,8 @@ SCRIPTS: Final = Scripts(
 class BehindScripts:
     """The scripts of write-behind. Tests substitute mutants to show that each check is needed."""
 
-    look: Script[Seen]
-    open: Script[Opened | Other]
+    look: Script[EpochRecord]
+    open: Script[Opened | EpochConflict]
     due: Script[Due]
     claim: Script[Closed | Claimed]
     put: Script[Closed | Put | Changed]

@@ -26,6 +26,7 @@ from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Refused
 from fencepost.journal.background import in_a_task, in_a_thread
 from fencepost.journal.backpressure import Backpressure, Level, read_level, score_of
 from fencepost.journal.flusher import FlushStats, drain_all, flush_forever, log_unflushed
+from fencepost.journal.loss import LossLog
 from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, open_now
 
 T = TypeVar("T")
@@ -106,6 +107,7 @@ class WriteBehindBase(ABC, Generic[T]):
             self._flush_stats,
             self._backpressure,
         )
+        self._loss_log = LossLog()
         self._writes = 0
 
     def stats(self) -> dict[str, Any]:
@@ -163,7 +165,9 @@ class WriteBehindBase(ABC, Generic[T]):
         """Open a shard. Concurrent callers share the attempt."""
 
     async def _open_group(self, number: int, callers: Sequence[None]) -> list[ShardEpoch | None]:
-        opened = await open_now(self._io, self._shards[number], behind.minimum_epoch(self._io))
+        opened = await open_now(
+            self._io, self._shards[number], behind.minimum_epoch(self._io), self._loss_log
+        )
         return [opened] * len(callers)
 
     async def _flush_group(self, number: int, names: Sequence[str]) -> list[None]:

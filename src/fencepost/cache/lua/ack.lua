@@ -1,7 +1,7 @@
 -- ack: remove a saved version from the journal and start its entry's TTL.
 -- KEYS   opening {shard}:E, entry {shard}:key:v, journal {shard}:key:j, due {shard}:Q, since {shard}:D
 -- ARGV   epoch, key, version, claimed_ms, delay_ms
--- needs: opened, now
+-- needs: opened, now, allow_oom
 -- flags: allow-oom
 -- resend: harmless, the journal is already gone
 -- ->     CLOSED epoch
@@ -12,6 +12,7 @@ local claimed_ms, delay_ms = ARGV[4], ARGV[5]
 
 local refusal = closed(opening, epoch)
 if refusal then return refusal end
+allow_oom(opening)
 local record = redis.call('HMGET', journal, 'version', 'entry', 'fresh_ms', 'ttl_ms')
 if record[1] and record[1] ~= version then
   redis.call('ZADD', due, now() + delay_ms, key)

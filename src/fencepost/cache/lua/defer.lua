@@ -1,7 +1,7 @@
 -- defer: count a failed save of one value and schedule its retry.
 -- KEYS   opening {shard}:E, journal {shard}:key:j, due {shard}:Q
 -- ARGV   epoch, key, version, wait_ms
--- needs: opened, now
+-- needs: opened, now, allow_oom
 -- flags: allow-oom
 -- resend: harmless, the value is dead-lettered one attempt earlier
 -- ->     CLOSED epoch
@@ -12,6 +12,7 @@ local epoch, key, version, wait_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 
 local refusal = closed(opening, epoch)
 if refusal then return refusal end
+allow_oom(opening)
 if redis.call('HGET', journal, 'version') ~= version then return {'CHANGED'} end
 redis.call('ZADD', due, now() + wait_ms, key)
 return {'DEFERRED', redis.call('HINCRBY', journal, 'tries', 1)}

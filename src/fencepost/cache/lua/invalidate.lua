@@ -2,13 +2,14 @@
 -- KEYS   entry {ns:cache:name:key}:v, lease {ns:cache:name:key}:l, meta {ns:cache:name:key}:m,
 --        intents {ns:cache:name:key}:w, journal {ns:cache:name:key}:j
 -- ARGV   revision, remember_ms, soft, stale_token
--- needs: newest_revision, notify, revoke
+-- needs: newest_revision, notify, revoke, allow_oom
 -- flags: allow-oom
 -- resend: harmless, the entry is invalidated again
 -- ->     INVALIDATED
 local entry, lease, meta, intents, journal = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local revision, remember_ms, soft, stale_token = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 
+allow_oom(meta)
 -- Remember the newest revision, so that a lagging replica cannot restore an older one.
 revoke(lease, meta, intents, newest_revision(entry, meta, revision), remember_ms)
 -- An unsaved value is newer than the source, so it stays.

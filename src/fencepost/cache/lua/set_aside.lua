@@ -2,7 +2,7 @@
 -- KEYS   opening {shard}:E, entry {shard}:key:v, journal {shard}:key:j, due {shard}:Q, since {shard}:D,
 --        aside {shard}:X
 -- ARGV   epoch, key, version, reason, limit
--- needs: opened
+-- needs: opened, allow_oom
 -- flags: allow-oom
 -- resend: harmless, the journal is already gone
 -- ->     CLOSED epoch
@@ -16,6 +16,7 @@ local reason, limit = ARGV[4], tonumber(ARGV[5])
 
 local refusal = closed(opening, epoch)
 if refusal then return refusal end
+allow_oom(opening)
 local record = redis.call('HMGET', journal, 'version', 'entry')
 if record[1] ~= version then return {'CHANGED'} end
 if redis.call('HLEN', aside) >= limit and redis.call('HEXISTS', aside, key) == 0 then return {'FULL'} end

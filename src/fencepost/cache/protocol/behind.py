@@ -37,7 +37,7 @@ from fencepost.cache.protocol.context import CacheContext, new_token
 from fencepost.cache.protocol.tags import tag_versions
 from fencepost.cache.scripts import BEHIND, BehindScripts, Changed, Put
 from fencepost.errors import FencepostError, Refused
-from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, gave_up, open_shard
+from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, open_shard, retries_exhausted
 from fencepost.observe import Hook
 
 T = TypeVar("T")
@@ -194,7 +194,7 @@ async def put(
         if isinstance(reply, Changed):
             return 0, opened
         opened = None
-    raise gave_up(shard, "a write")
+    raise retries_exhausted(shard, "a write")
 
 
 def parse_version(version: str) -> int:

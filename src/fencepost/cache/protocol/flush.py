@@ -20,7 +20,7 @@ from fencepost.cache.protocol.behind import (
 from fencepost.cache.save_errors import is_source_failure, is_value_failure
 from fencepost.cache.scripts import Aside, Deferred
 from fencepost.errors import FenceRefused, Refused, Superseded
-from fencepost.journal.protocol import ShardEpoch, claim, gave_up, open_shard
+from fencepost.journal.protocol import ShardEpoch, claim, open_shard, retries_exhausted
 from fencepost.journal.scripts import Claimed, Closed
 from fencepost.observe import FlushRefused, WriteSetAside, WritesSaved
 
@@ -144,7 +144,7 @@ async def flush_keys(
         if outcome.error is not None:
             raise outcome.error
         return report, opened
-    raise gave_up(shard, "a flush")
+    raise retries_exhausted(shard, "a flush")
 
 
 def _ack(shard: JournalShard, opened: ShardEpoch, key: str, version: str, claimed: Claimed) -> Any:
