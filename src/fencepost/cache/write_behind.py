@@ -109,6 +109,8 @@ class WriteBehindBase(ABC, Generic[T]):
         )
         self._loss_log = LossLog()
         self._writes = 0
+        self.name = cache.name
+        cache._components.add(self)  # noqa: SLF001
 
     def stats(self) -> dict[str, Any]:
         """Return this process's counts of writes, flushes and failures, and its view of the

@@ -61,6 +61,7 @@ class CacheBase(Generic[T]):
         self._local = LocalState(client, prefix, options)
         weakref.finalize(self, self._local.stop_tracking).atexit = False
         self._codec = codec
+        self._components = client.components
         self._function_keys = KeyRegistry()
         recorder = CacheRecorder(client.hook, self._local.drop)
         self._counts = recorder.counts
