@@ -488,7 +488,7 @@ async def test_writers_are_slowed_and_then_refused(make_writer: MakeWriter, kind
             refused = error
             break
     assert refused is not None
-    assert "the source does not keep up" in str(refused)
+    assert "max_dirty" in str(refused)
     waiting = (await writer.waiting()).values
     assert waiting == number == 8
     writer.source.down = None
@@ -620,9 +620,10 @@ async def flush(writer: Writer, *names: str) -> SaveReport:
 
 async def test_cancellation_during_flusher_shutdown_propagates() -> None:
     """The saver takes time to clean up after its own cancellation."""
-    ending = asyncio.Event()
+    started, ending = asyncio.Event(), asyncio.Event()
 
     async def work(stopped: Callable[[], bool]) -> None:
+        started.set()
         try:
             await asyncio.Event().wait()
         finally:
@@ -633,7 +634,7 @@ async def test_cancellation_during_flusher_shutdown_propagates() -> None:
 
     async def block() -> None:
         async with in_a_task("products", work):
-            await asyncio.sleep(0)
+            await started.wait()
 
     task = asyncio.ensure_future(block())
     await ending.wait()
@@ -727,7 +728,7 @@ def test_server_that_may_evict_the_journal_is_refused(
         client.command("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
         cache = client.cache("c", shards=1, on_down="raise")
         writes = cache.behind(lambda batch: None)
-        with pytest.raises(Refused, match="may evict writes"):
+        with pytest.raises(Refused, match="maxmemory-policy"):
             writes.set("k", 1)
 
 

@@ -166,9 +166,6 @@ async def put(api: CacheAdapter, key: str, value: Any, age: float = 0.0, **more:
     await api.command("SET", api.key(key).entry, raw, "PX", 600_000)
 
 
-CacheFace = CacheAdapter  # old name
-
-
 async def get_one(api: CacheAdapter, bulk: bool, load: Callable[[], Any]) -> Any:
     """Read the key ``k`` with ``get`` or ``get_many``, using a plain function as the loader."""
     if bulk:
