@@ -1,6 +1,11 @@
-"""Benchmarks: fencepost and its peers side by side, in one run.
+"""Benchmarks that compare fencepost with other libraries. See docs/benchmarks.md.
 
-``make bench`` measures what needs no further installation; ``make bench-full`` also makes a venv a
-group of peers (``benches/peers/*.txt``). Nothing here asserts a time: machines are noisy, so each
-figure is a median of interleaved rounds, and what counts is the ratio of the pair.
+Each section module starts servers and returns a table of results. The code being measured is in
+``clients`` and runs in child processes, some of which use another library's virtual environment.
 """
+
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+sys.path.append(str(ROOT / "tests"))  # The benchmarks start servers with the tests' support code.

@@ -1,148 +1,90 @@
-"""``python -m benches``: run what is asked for, print a table."""
+"""Run the benchmarks and print their tables. docs/benchmarks.md describes the method."""
 
 from __future__ import annotations
 
 import argparse
-import json
-import platform
 import re
+import signal
 import sys
 import time
-from dataclasses import asdict
 from pathlib import Path
 
-from benches import (
-    cache,
-    cluster,
-    cost,
-    explorer,
-    flush,
-    hotkeys,
-    jobs,
-    likes,
-    link,
-    local,
-    lock,
-    lock_peers,
-    near,
-    postgres,
-    quorum,
-    reactions,
-    serve,
-    sparse,
-    threads,
-    writes,
-)
-from benches.peers import NotHere
-from benches.runner import FULL, NORMAL, QUICK, Case, Row, end_on_sigterm, processors, say
+import psutil
 
-GROUPS = (
-    link,
-    cluster,
-    cache,
-    local,
-    near,
-    hotkeys,
-    reactions,
-    writes,
-    lock,
-    jobs,
-    lock_peers,
-    quorum,
-    threads,
-    likes,
-    cost,
-    flush,
-    sparse,
-    postgres,
-    serve,
-    explorer,
-)
+from benches import cache, campus, environment, eviction, growth, jobs, likes, lock, publish, tables
+from benches.peers import NotInstalled
+from benches.rounds import Settings
+
+SECTIONS = {  # The function that measures each section, and the software that it adds.
+    "mix": (cache.mix, ["valkey-glide"]),
+    "cache": (cache.operations, ["valkey-glide"]),
+    "lock": (lock.run, []),
+    "jobs": (jobs.run, jobs.PEERS),
+    "likes": (likes.committed, ["PostgreSQL", "asyncpg", "psycopg"]),
+    "campus": (campus.run, ["Starlette", "uvicorn"]),
+    "eviction": (eviction.run, ["theine", "cachebox"]),
+    "growth": (growth.run, ["PostgreSQL"]),
+    "sizing": (likes.sizing, ["PostgreSQL"]),
+}
 
 
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m benches", description=__doc__)
-    size = parser.add_mutually_exclusive_group()
-    size.add_argument("--quick", action="store_true", help="a look: seconds, and figures to match")
-    size.add_argument(
-        "--full", action="store_true", help="more rounds, and peers in venvs of their own"
-    )
-    parser.add_argument("--only", metavar="REGEX", default="", help="cases whose name matches")
-    parser.add_argument("--json", metavar="FILE", type=Path, help="write the figures there, too")
-    parser.add_argument("--list", action="store_true", help="name the cases")
-    return parser.parse_args()
-
-
-def _figure(value: float | None) -> str:
-    if value is None:
-        return ""
-    return f"{value:,.0f}" if value >= 1000 else f"{value:.3g}"
-
-
-def table(rows: list[Row]) -> str:
-    """The rows, aligned."""
-    head = ("what", "unit", "ours", "peer", "", "ratio", "aim", "")
-    lines = [
-        (
-            row.what,
-            row.unit,
-            _figure(row.ours),
-            _figure(row.peer),
-            row.peer_name,
-            f"{row.ratio:.2f}x" if row.ratio is not None else "",
-            f"{row.aim:g}x" if row.aim is not None else "",
-            row.verdict,
-        )
-        for row in rows
-    ]
-    widths = [max(map(len, column)) for column in zip(head, *lines, strict=True)]
-    right = (2, 3, 5, 6)
-    return "\n".join(
-        "  ".join(
-            cell.rjust(width) if number in right else cell.ljust(width)
-            for number, (cell, width) in enumerate(zip(line, widths, strict=True))
-        ).rstrip()
-        for line in (head, *lines)
-    )
+    add = parser.add_argument
+    add("--only", metavar="REGEX", default="", help=f"select from {', '.join(SECTIONS)}")
+    add("--list", action="store_true", help="print the selected sections and exit")
+    add("--rounds", type=int, default=20, help="paired rounds per row (default: 20)")
+    add("--quick", dest="rounds", action="store_const", const=3, help="same as --rounds 3")
+    add("--seconds", type=float, default=0.2, help="length of a round (default: 0.2)")
+    add("--full", dest="seconds", action="store_const", const=2.0, help="same as --seconds 2")
+    add("--traces", type=Path, metavar="FOLDER", help="replay its *.u32le and *.u32le.xz files")
+    add("--json", type=Path, metavar="FILE", help="also write the results to this file")
+    add("--publish", action="store_true", help="update these sections of docs/benchmarks.md")
+    options = parser.parse_args()
+    try:
+        options.sections = [name for name in SECTIONS if re.search(options.only, name)]
+    except re.error as error:
+        parser.error(f"--only is not a regular expression: {error}")
+    if not options.sections:
+        parser.error(f"--only matches none of {', '.join(SECTIONS)}")
+    if options.rounds < 2 or not options.seconds >= 0.05:
+        parser.error("--rounds must be at least 2, and --seconds at least 0.05")
+    if options.traces and not any(options.traces.glob("*.u32le*")):
+        parser.error(f"{options.traces} has no *.u32le or *.u32le.xz files")
+    return options
 
 
 def main() -> int:
     options = _options()
-    end_on_sigterm()
-    wanted = re.compile(options.only)
-    found: list[Case] = [
-        case for group in GROUPS for case in group.cases() if wanted.search(case.name)
-    ]
     if options.list:
-        print("\n".join(case.name + (" (full)" if case.full else "") for case in found))
+        print(*options.sections, sep="\n")
         return 0
-    found = [case for case in found if options.full or not case.full]
-    if not found:
-        say(f"no case matches {options.only!r}; see --list")
-        return 2
-    scale = FULL if options.full else QUICK if options.quick else NORMAL
-    rows: list[Row] = []
-    start = time.monotonic()
-    for number, case in enumerate(found, 1):
-        say(f"[{number}/{len(found)}] {case.name}")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the servers, as on Ctrl-C.
+    settings, results = Settings(options.rounds, options.seconds, options.traces), {}
+    for name in options.sections:
+        print(name, file=sys.stderr)
+        (measure, software), started = SECTIONS[name], time.monotonic()
+        busy = psutil.cpu_percent(0.5) > 25
         try:
-            rows += case.run(scale)
-        except NotHere as error:
-            say(f"  left out: {error}")
-    python = f"{platform.python_implementation()} {platform.python_version()}"
-    machine = f"{python}, {platform.machine()}, {processors()} processors"
-    print(table(rows))
-    print(
-        f"\n{machine}; {scale.name}: medians of {scale.rounds} interleaved rounds of {scale.seconds:g} s;"
-        f" {time.monotonic() - start:.0f} s in all. A ratio says how many times better ours is."
-    )
-    if options.json:
-        figures = [{**asdict(row), "verdict": row.verdict} for row in rows]
-        text = json.dumps(
-            {"machine": machine, "scale": scale.name, "rows": figures}, indent=1, ensure_ascii=False
-        )
-        options.json.write_text(text + "\n")
-    return 0
+            rows = list(measure(settings))
+        except NotInstalled as error:
+            print(f"  skipped: {error}", file=sys.stderr)
+            continue
+        results[name] = {
+            "machine": environment.machine() + (", busy with other work" if busy else ""),
+            "versions": environment.versions(software),
+            "rounds": settings.rounds,
+            "seconds": settings.seconds,
+            "rows": rows,
+        }
+        print(f"  took {time.monotonic() - started:.0f} s", file=sys.stderr)
+        print(f"\n{tables.render(name, rows)}\n", flush=True)
+        if options.json:
+            publish.save(options.json, results)
+        if options.publish:
+            publish.update(results)
+    print(tables.conditions(results))
+    return 0 if results else 1
 
 
 if __name__ == "__main__":

@@ -13,6 +13,7 @@ import json
 import os
 import secrets
 import shutil
+import signal
 import sqlite3
 import statistics
 import subprocess
@@ -29,8 +30,9 @@ import psutil
 import redis
 from prometheus_client.parser import text_string_to_metric_families
 
-from benches.runner import end_on_sigterm, free_port, server, wait_for
 from fencepost.server import start
+from support.servers.valkey import ServerProcess, free_port
+from support.until import until_sync
 
 CONNECTIONS = 64
 ACTIVITIES = 200
@@ -42,13 +44,14 @@ _ENV |= {name: os.environ[name] for name in ("FENCEPOST_SERVER",) if name in os.
 
 @dataclass(frozen=True)
 class Round:
-    """The result of one wrk run. ``cpu`` covers the web processes and their Redis server."""
+    """The result of one wrk run, with the CPU seconds of the web processes and of Redis."""
 
     requests: int
     seconds: float
     errors: int
     p99_ms: float
-    cpu: float
+    web_cpu: float
+    redis_cpu: float
 
     @property
     def rate(self) -> float:
@@ -56,7 +59,11 @@ class Round:
 
     @property
     def cpu_us(self) -> float:
-        return self.cpu / self.requests * 1e6
+        return (self.web_cpu + self.redis_cpu) / self.requests * 1e6
+
+
+def _cpu(*processes: psutil.Process) -> float:
+    return sum(sum(process.cpu_times()[:2]) for process in processes)
 
 
 class Service:
@@ -73,21 +80,22 @@ class Service:
         self.redis = psutil.Process(redis_pid)
         self.acknowledged = self.errors = 0
 
-    def _cpu(self) -> float:
-        return sum(sum(process.cpu_times()[:2]) for process in (*self.web, self.redis))
-
     def settle(self) -> None:
         """Wait for background work, so that it does not slow the other service's round."""
 
     def load(self, workload: str, seconds: int) -> Round:
         """Run wrk with the ``likes`` or ``details`` workload."""
-        before = self._cpu()
+        web_cpu, redis_cpu = _cpu(*self.web), _cpu(self.redis)
         command = ["wrk", "-t1", f"-c{CONNECTIONS}", f"-d{seconds}s", "--timeout=30s"]
         command += ["-s", str(_SCRIPT), str(self.http.base_url), "--"]
         command += [workload, secrets.token_hex(4), *map(str, self.ids)]
         output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
         self.settle()
-        result = Round(**json.loads(output.splitlines()[-1]), cpu=self._cpu() - before)
+        result = Round(
+            **json.loads(output.splitlines()[-1]),
+            web_cpu=_cpu(*self.web) - web_cpu,
+            redis_cpu=_cpu(self.redis) - redis_cpu,
+        )
         self.errors += result.errors
         if workload == "likes":
             self.acknowledged += result.requests - result.errors
@@ -111,7 +119,7 @@ class Campus(Service):
             time.sleep(0.3)  # Scraping costs CPU time, which is charged to campus.
             return not self.backlog()["items"]
 
-        wait_for(flushed, 300, "an empty journal")
+        until_sync(flushed, "the journal is empty", timeout=300)
 
 
 @contextlib.contextmanager
@@ -131,7 +139,7 @@ def _listening(*arguments: str, **env: str) -> Iterator[tuple[httpx.Client, int]
             return False
 
         try:
-            wait_for(responds, 120, arguments[0])
+            until_sync(responds, f"{arguments[0]} responds", timeout=120, interval=0.05)
             yield http, process.pid
         finally:
             process.terminate()
@@ -143,21 +151,23 @@ def _server_pid(url: str) -> int:
 
 
 @contextlib.contextmanager
-def _campus(data: Path, workers: int) -> Iterator[Campus]:
+def start_campus(data: Path, workers: int) -> Iterator[Campus]:
+    """Run campus on a data folder."""
     command = ("fencepost.cli", "serve", "--data", str(data), "--workers", str(workers))
     with _listening(*command) as (http, pid), contextlib.closing(start(data / "server")) as shared:
         yield Campus(http, pid, _server_pid(shared.url))
 
 
 @contextlib.contextmanager
-def _baseline(workers: int) -> Iterator[Service]:
+def start_baseline(workers: int) -> Iterator[Service]:
+    """Run the baseline service and its server."""
     command = ["uvicorn", "benches.http_baseline:app", "--loop=uvloop", "--http=httptools"]
     command += ["--no-access-log", "--log-level=warning", f"--workers={workers}"]
     with (
-        server(0, "--appendonly", "yes", "--appendfsync", "everysec") as socket,
-        _listening(*command, BASELINE_SOCKET=socket) as (http, pid),
+        ServerProcess(aof="everysec") as server,
+        _listening(*command, BASELINE_SOCKET=str(server.socket)) as (http, pid),
     ):
-        yield Service(http, pid, _server_pid(f"unix://{socket}"))
+        yield Service(http, pid, server.pid)
 
 
 def compare(campus: Campus, baseline: Service, rounds: int, seconds: int) -> None:
@@ -232,14 +242,14 @@ def main() -> int:
     options = parser.parse_args()
     if shutil.which("wrk") is None:
         parser.error("wrk is not on PATH; install it with your package manager")
-    end_on_sigterm()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the servers, as on Ctrl-C.
     with tempfile.TemporaryDirectory(prefix="fpb-") as scratch:
         data = options.data or Path(scratch, "data")
-        with _campus(data, options.workers) as campus:
+        with start_campus(data, options.workers) as campus:
             if options.sustain:
                 sustain(campus, options.sustain)
             else:
-                with _baseline(options.workers) as baseline:
+                with start_baseline(options.workers) as baseline:
                     compare(campus, baseline, options.rounds, options.seconds)
                     if baseline.errors:
                         raise RuntimeError(f"{baseline.errors} requests to the baseline failed")

@@ -1,25 +1,28 @@
-"""``python -m benches.peers [GROUP]...``: make the environments of some groups, or of all."""
+"""Create the virtual environments of other libraries, and print their interpreters."""
 
 from __future__ import annotations
 
+import argparse
 import sys
 
-from benches.peers import HERE, NotHere, python_of
+from benches.peers import REQUIREMENTS, NotInstalled, python_of
 
 
 def main() -> int:
-    there = sorted(file.stem for file in HERE.glob("*.txt"))
-    failed = 0
-    for group in sys.argv[1:] or there:
-        if group not in there:
-            print(f"there is no group {group}; there are {', '.join(there)}", file=sys.stderr)
-            return 2
+    known = sorted(file.stem for file in REQUIREMENTS.glob("*.txt"))
+    parser = argparse.ArgumentParser("python -m benches.peers", description=__doc__)
+    parser.add_argument("peers", nargs="*", default=known, help=f"default: {' '.join(known)}")
+    peers = parser.parse_args().peers
+    if unknown := set(peers) - set(known):
+        parser.error(f"unknown library {min(unknown)!r}; choose from {', '.join(known)}")
+    status = 0
+    for peer in peers:
         try:
-            print(python_of(group))
-        except NotHere as error:
+            print(python_of(peer))
+        except NotInstalled as error:
             print(error, file=sys.stderr)
-            failed = 1
-    return failed
+            status = 1
+    return status
 
 
 if __name__ == "__main__":

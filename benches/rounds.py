@@ -1,0 +1,135 @@
+"""Paired rounds: clients take turns, and each ratio compares two turns of the same round."""
+
+from __future__ import annotations
+
+import json
+import statistics
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import redis
+
+from benches import ROOT, peers
+from benches.clients import Round
+
+Row = dict[str, Any]
+"""One row of a section's results, as JSON data."""
+Contestant = Callable[[float], Round]
+"""Runs one round of about the given number of seconds."""
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The options of a run. ``traces`` is a folder of cache traces."""
+
+    rounds: int
+    seconds: float
+    traces: Path | None = None
+
+
+def server_cpu(*urls: str) -> float:
+    """Return the CPU seconds that some Redis servers have used so far."""
+    return _info_total(urls, "cpu", "used_cpu_sys", "used_cpu_user")
+
+
+def server_memory(*urls: str) -> float:
+    """Return the bytes that some Redis servers have allocated."""
+    return _info_total(urls, "memory", "used_memory")
+
+
+def _info_total(urls: Sequence[str], section: str, *fields: str) -> float:
+    total = 0.0
+    for url in urls:
+        with redis.Redis.from_url(url) as server:
+            info = server.info(section)
+        total += sum(info[field] for field in fields)
+    return total
+
+
+@contextmanager
+def client_process(
+    module: str, library: str, cpu: Callable[[], float] | None, arguments: Mapping[str, Any]
+) -> Iterator[Contestant]:
+    """Start a library's client from ``benches.clients``, in its own environment if it has one."""
+    has_environment = (peers.REQUIREMENTS / f"{library}.txt").exists()
+    python = peers.python_of(library) if has_environment else sys.executable
+    name = f"{module}:{library.lower().replace('-', '_')}"
+    command = [python, "-m", "benches.clients", name, json.dumps(arguments)]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, cwd=ROOT) as process:
+
+        def run(seconds: float) -> Round:
+            before = cpu() if cpu else 0.0
+            print(seconds, file=process.stdin, flush=True)
+            if not (line := process.stdout.readline()):
+                raise RuntimeError(f"{name} exited; see its error above")
+            result = Round(**json.loads(line))
+            if cpu:
+                result.server_cpu = cpu() - before
+            return result
+
+        try:
+            yield run
+        except BaseException:
+            process.kill()
+            raise
+
+
+def compare_clients(
+    work: str,
+    module: str,
+    libraries: Sequence[str],
+    settings: Settings,
+    cpu: Callable[[], float] | None,
+    **arguments: Any,
+) -> Row:
+    """Compare fencepost's client in ``module`` with those of ``libraries``.
+
+    ``cpu`` returns the servers' CPU time. It is None if the clients report that themselves.
+    """
+    with ExitStack() as stack:
+        contestants = {
+            library: stack.enter_context(client_process(module, library, cpu, arguments))
+            for library in ("fencepost", *libraries)
+        }
+        return compare(work, contestants, settings)
+
+
+def compare(work: str, contestants: Mapping[str, Contestant], settings: Settings) -> Row:
+    """Run paired rounds, and compare the contestant named ``fencepost`` with the others."""
+    print(f"  {work}", file=sys.stderr)
+    for run in contestants.values():
+        run(2 * settings.seconds)  # Warm up connections, scripts and caches.
+    rounds: dict[str, list[Row]] = {name: [] for name in contestants}
+    for number in range(settings.rounds):
+        for name in reversed(rounds) if number % 2 else rounds:
+            rounds[name].append(_metrics(contestants[name](settings.seconds)))
+    ours = rounds.pop("fencepost")
+    return {
+        "work": work,
+        "fencepost": {key: statistics.median(run[key] for run in ours) for key in ours[0]},
+        "ratios": {
+            name: {key: _ratio(key, ours, theirs) for key in ours[0]}
+            for name, theirs in rounds.items()
+        },
+    }
+
+
+def _metrics(result: Round) -> Row:
+    return {
+        "rate": result.calls / result.seconds,
+        **({} if result.p99 is None else {"p99_ms": result.p99 * 1e3}),
+        "client_us": result.client_cpu / result.calls * 1e6,
+        "server_us": result.server_cpu / result.calls * 1e6,
+    }
+
+
+def _ratio(metric: str, ours: list[Row], theirs: list[Row]) -> list[float]:
+    """Return the quartiles of the paired ratios. Above 1, fencepost is better."""
+    pairs = zip(ours, theirs, strict=True) if metric == "rate" else zip(theirs, ours, strict=True)
+    return statistics.quantiles([a[metric] / b[metric] for a, b in pairs], method="inclusive")

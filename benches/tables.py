@@ -1,0 +1,112 @@
+"""Format results as Markdown."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Iterable, Mapping, Sequence
+
+from benches.rounds import Row
+
+# The assumptions of the sizing plan, which docs/benchmarks.md states.
+LIKES_PER_DAY = 10**9
+PEAK_RATE = 3 * LIKES_PER_DAY / 86_400
+UTILIZATION = 0.5
+CACHED_SECONDS = 3600
+
+
+def number(value: float, digits: int = 2) -> str:
+    """Round to significant digits, without an exponent."""
+    if not value:
+        return "0"
+    value = float(f"{value:.{digits}g}")
+    return f"{value:,.{max(digits - 1 - math.floor(math.log10(abs(value))), 0)}f}"
+
+
+def render(section: str, rows: Sequence[Row]) -> str:
+    """Return the table of a section."""
+    special = {"eviction": _eviction, "growth": _growth, "sizing": _sizing}
+    return special.get(section, _comparison)(rows)
+
+
+def conditions(results: Mapping[str, Row]) -> str:
+    """Describe the hardware, rounds and versions, and name the sections if they differ."""
+    groups: dict[str, list[str]] = {}
+    for name, result in results.items():
+        setup = "{machine}; {rounds} rounds of {seconds:g} s".format_map(result)
+        groups.setdefault(setup, []).append(name)
+    lines = [
+        f"- Machine{' for ' + ', '.join(names) if len(groups) > 1 else ''}: {setup}."
+        for setup, names in groups.items()
+    ]
+    versions = dict.fromkeys(item for result in results.values() for item in result["versions"])
+    return "\n".join([*lines, f"- Versions: {', '.join(versions)}."])
+
+
+def _table(header: Sequence[str], rows: Iterable[Sequence[str]], text_columns: int = 1) -> str:
+    lines = [f"| {' | '.join(cells)} |" for cells in (header, *rows)]
+    lines.insert(1, "|" + "---|" * text_columns + "--:|" * (len(header) - text_columns))
+    return "\n".join(lines)
+
+
+def _comparison(rows: Sequence[Row]) -> str:
+    units = {"rate": "/s", "p99_ms": " ms", "client_us": " µs", "server_us": " µs"}
+    lines = []
+    for row in rows:
+        ours = row["fencepost"]
+        figures = [number(ours[key]) + unit if key in ours else "" for key, unit in units.items()]
+        lines.append([f"**{row['work']}**", *figures])
+        for peer, ratios in row["ratios"].items():
+            lines.append(
+                [f"vs {peer}", *(_ratio(*ratios[key]) if key in ours else "" for key in units)]
+            )
+    return _table(["Work", "Throughput", "p99", "Client CPU", "Server CPU"], lines)
+
+
+def _ratio(lower: float, median: float, upper: float) -> str:
+    return f"{number(median)}x ±{(upper - lower) / 2 / median:.0%}"
+
+
+def _eviction(rows: Sequence[Row]) -> str:
+    caches = list(rows[0]["hit_ratio"])
+    lines = [[row["trace"], *(f"{row['hit_ratio'][name]:.1%}" for name in caches)] for row in rows]
+    cpu = [number(statistics.median(row["cpu_us"][name] for row in rows)) for name in caches]
+    return _table(["Trace", *caches], [*lines, ["CPU per request, µs", *cpu]])
+
+
+def _growth(rows: Sequence[Row]) -> str:
+    columns = {
+        "size": "Size",
+        "time_us": "Time, µs",
+        "cpu_us": "CPU, µs",
+        "client_bytes": "Client bytes",
+        "server_bytes": "Server bytes",
+    }
+    lines = [
+        [row["work"], *(" → ".join(number(run[key]) for run in row["runs"]) for key in columns)]
+        for row in rows
+    ]
+    return _table(["Unit", *columns.values()], lines)
+
+
+def _sizing(rows: Sequence[Row]) -> str:
+    (cost,) = rows
+
+    def cores(key: str, unit: str) -> list[str]:
+        needed = math.ceil(cost[key] / 1e6 * PEAK_RATE / UTILIZATION)
+        return [f"{number(cost[key])} µs", f"{needed} {unit}"]
+
+    def space(key: str, likes: float, unit: str) -> list[str]:
+        return [f"{number(cost[key])} bytes", f"{number(cost[key] * likes / 1e9)} {unit}"]
+
+    lines = [
+        ["Application CPU, with flushing", *cores("client_us", "processes")],
+        ["Cluster CPU", *cores("redis_us", "primaries")],
+        ["Cluster memory", *space("redis_bytes", PEAK_RATE * CACHED_SECONDS, "GB")],
+        ["PostgreSQL CPU", *cores("sql_us", "cores")],
+        ["PostgreSQL rows and indexes", *space("sql_bytes", LIKES_PER_DAY, "GB per day")],
+    ]
+    table = _table(["Resource", "Measured per like", "Extrapolated need"], lines)
+    return (
+        f"{table}\n\nThe run stored {cost['likes']:,} likes at {number(cost['rate'])} per second."
+    )
