@@ -1,0 +1,9 @@
+"""Django support: a cache backend, a task backend, a transactional outbox and likes.
+
+The modules ``tasks``, ``outbox`` and ``likes`` have further dependencies and are imported separately.
+"""
+
+from fencepost.integrations.django.cache.backend import FencepostCache
+from fencepost.integrations.django.clients import get_async_client, get_client
+
+__all__ = ["FencepostCache", "get_async_client", "get_client"]

@@ -1,0 +1,81 @@
+"""A fencepost lock behind the interface and the exceptions that users of django-redis know."""
+
+from __future__ import annotations
+
+import math
+import threading
+from datetime import timedelta
+from types import SimpleNamespace
+from typing import Self
+
+from redis.exceptions import LockError, LockNotOwnedError
+
+from fencepost.errors import LockTimeout
+from fencepost.lock import Lease, Lock
+
+
+class CacheLock:
+    """The result of ``cache.lock()``. Use it in a ``with`` block, or acquire and release it."""
+
+    def __init__(
+        self, lock: Lock, blocking: bool, wait: float | timedelta | None, thread_local: bool
+    ) -> None:
+        self._lock = lock
+        self._blocking = blocking
+        self._wait = math.inf if wait is None else wait
+        self._holder = threading.local() if thread_local else SimpleNamespace()
+
+    @property
+    def lease(self) -> Lease:
+        """The current lease, whose ``fence`` is the fencing token. Without one, raises ``LockError``."""
+        lease: Lease | None = getattr(self._holder, "lease", None)
+        if lease is None:
+            raise LockError(f"lock {self._lock.name!r} has not been acquired")
+        return lease
+
+    def acquire(
+        self,
+        sleep: float | None = None,
+        blocking: bool | None = None,
+        blocking_timeout: float | timedelta | None = None,
+    ) -> bool:
+        """Return whether the lock was acquired. The arguments override those of ``cache.lock()``."""
+        blocking = self._blocking if blocking is None else blocking
+        wait = self._wait if blocking_timeout is None else blocking_timeout
+        try:
+            self._holder.lease = self._lock.acquire(wait=wait if blocking else 0)
+        except LockTimeout:
+            return False
+        return True
+
+    def release(self) -> None:
+        """Release the lock, or raise ``LockNotOwnedError`` if it was lost."""
+        lease, self._holder.lease = self.lease, None
+        if not lease.release():
+            raise LockNotOwnedError(f"lock {self._lock.name!r} was lost before its release")
+
+    def locked(self) -> bool:
+        """Return whether any process holds the lock."""
+        return self._lock.locked_by() is not None
+
+    def owned(self) -> bool:
+        """Return whether the caller holds the lock, as of its last renewal."""
+        return getattr(self._holder, "lease", None) is not None and not self.lease.lost
+
+    def reacquire(self) -> bool:
+        """Return True, or raise ``LockNotOwnedError`` if the lock was lost. Renewal is automatic."""
+        if self.lease.lost:
+            raise LockNotOwnedError(f"lock {self._lock.name!r} was lost")
+        return True
+
+    def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
+        """Check that the lock is still held. The arguments are ignored, as renewal is automatic."""
+        return self.reacquire()
+
+    def __enter__(self) -> Self:
+        if not self.acquire():
+            raise LockError(f"lock {self._lock.name!r} was not free in time")
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.release()

@@ -1,0 +1,12 @@
+-- expire: change the TTL of a value. A load marker keeps its own.
+-- KEYS   entry
+-- ARGV   expiry
+-- resend: harmless, the TTL restarts again
+-- ->     found    1 if there was a value
+local entry = KEYS[1]
+local expiry = ARGV[1]
+
+local kind = redis.call('GETRANGE', entry, 0, 0)
+if kind == '' or kind == 'L' then return 0 end
+if expiry == 'never' then redis.call('PERSIST', entry) else redis.call('PEXPIRE', entry, expiry) end
+return 1

@@ -1,0 +1,201 @@
+"""The cache operations, written once over a port for the sync API, the async API and the explorer.
+
+Django needs entries without a TTL, counters and ``add``, which ``fencepost.cache`` does not have.
+Each entry here is therefore one plain Redis string. It contains either a value or a *load marker*:
+``L`` and a random token. Reads treat a marker as a miss.
+
+``get_or_load`` obtains the marker before it loads, and publishes only by replacing that marker.
+Every write, deletion and eviction destroys the marker, and no token is used twice. A load that
+began before such a change thus cannot store its result, however long its process pauses.
+
+The first part of a marker's TTL is a lease, during which other callers wait. The lease only limits
+duplicate work, so it needs no renewal and no background thread.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from importlib.resources import files
+from typing import Any, Final, Literal, TypeAlias, TypeVar
+
+from fencepost.errors import FencepostError, Refused
+from fencepost.integrations.django.cache import serializer
+from fencepost.port import Call, Cancelled, Port, command, script
+
+T = TypeVar("T")
+Expiry: TypeAlias = int | Literal["never"]
+"""A TTL in milliseconds. With 0, the entry expires at once."""
+
+CLAIM, SWAP, INCREMENT, EXPIRE, REMOVE = (
+    script((files(__package__) / "lua" / f"{name}.lua").read_text("utf-8"))
+    for name in ("claim", "swap", "increment", "expire", "remove")
+)
+MISSING: Final = object()
+_GRACE_MS: Final = 3_600_000  # A load can still publish for this long after its lease.
+_FIRST_POLL: Final = 0.005
+_LONGEST_POLL: Final = 0.1
+_BATCH: Final = 500
+
+
+def fetch(io: Port, key: str) -> Coroutine[Any, Any, bytes | None]:
+    """Read an entry's bytes. This is a plain function, to save a coroutine on every hit."""
+    return io.run(_get(key))
+
+
+def _get(key: str) -> Call[bytes | None]:
+    return command("GET", key, resend=True)
+
+
+async def get_many(io: Port, keys: Mapping[str, T]) -> dict[T, Any]:
+    """Return the values that exist. ``keys`` maps each Redis key to its name in the result."""
+    found = {}
+    for batch in _batches(list(keys)):
+        try:
+            replies = await io.run(command("MGET", *batch, resend=True))
+        except Refused:  # In a cluster, the keys are in different slots.
+            replies = await io.all([_get(key) for key in batch])
+        for key, stored in zip(batch, replies, strict=True):
+            if (value := serializer.loads(key, stored, MISSING)) is not MISSING:
+                found[keys[key]] = value
+    return found
+
+
+async def contains(io: Port, key: str) -> bool:
+    """Return whether a key has a value, without unpickling it."""
+    return serializer.is_valid(key, await fetch(io, key))
+
+
+async def set_many(io: Port, values: Mapping[str, Any], expiry: Expiry) -> bool:
+    """Store values and return True. Nothing is written if one of them cannot be pickled."""
+    if expiry == 0:
+        await delete(io, list(values))
+        return True
+    ttl = () if expiry == "never" else ("PX", expiry)
+    calls = [command("SET", key, serializer.dumps(key, values[key]), *ttl) for key in values]
+    await _run_all(io, calls)
+    return True
+
+
+async def add(io: Port, key: str, value: Any, expiry: Expiry) -> bool:
+    """Store a value unless the key has one. A marker or an invalid signature counts as no value."""
+    data, stored = serializer.dumps(key, value), b""
+    while (conflict := await _swap(io, key, stored, data, expiry)) is not None:
+        if serializer.is_valid(key, conflict):
+            return False
+        stored = conflict
+    return True
+
+
+async def increment(io: Port, key: str, delta: Any) -> Any:
+    """Add to a value atomically and return the sum, or ``MISSING`` if there is no value."""
+    if serializer.is_counter(delta) and (total := await io.run(INCREMENT((key,), (delta,)))):
+        return int(total)
+    # Python must add floats, decimals and large integers.
+    stored = await fetch(io, key)
+    while stored and (value := serializer.loads(key, stored, MISSING)) is not MISSING:
+        total = value + delta
+        stored = await _swap(io, key, stored, serializer.dumps(key, total), "keep")
+        if stored is None:
+            return total
+    return MISSING
+
+
+async def touch(io: Port, key: str, expiry: Expiry) -> bool:
+    """Change a value's TTL, and return whether there was a value."""
+    # Expiring a key at once is an invalidation, so it must remove a marker too.
+    return bool(await io.run(EXPIRE((key,), (expiry,)) if expiry else REMOVE((key,))))
+
+
+async def time_to_live(io: Port, key: str) -> int | None:
+    """Return the seconds until a value expires, None if it never does, or 0 if there is none."""
+    calls: list[Call[Any]] = [_get(key), command("TTL", key, resend=True)]
+    stored, seconds = await io.all(calls)
+    if not serializer.is_valid(key, stored):
+        return 0
+    return None if seconds == -1 else max(int(seconds), 0)
+
+
+async def delete(io: Port, keys: Sequence[str]) -> int:
+    """Delete values and markers, and return the number of values."""
+    return sum(await _run_all(io, [REMOVE((key,)) for key in keys]))
+
+
+async def delete_matching(io: Port, pattern: str, page_size: int | None = None) -> int:
+    """Delete the entries that match a glob pattern, and return the number of values.
+
+    One scan finds every earlier load, because a key exists without a gap from claim to publication.
+    """
+    cursor, deleted = b"0", 0
+    while True:
+        scan = command("SCAN", cursor, "MATCH", pattern, "COUNT", page_size or _BATCH, resend=True)
+        cursor, keys = await io.run(scan)
+        deleted += await delete(io, [key.decode() for key in keys])
+        if int(cursor) == 0:
+            return deleted
+
+
+async def get_or_load(
+    io: Port,
+    key: str,
+    load: Callable[[], Any],
+    expiry: Expiry,
+    lease: float,
+    cancelled: type[BaseException] = Cancelled,
+) -> Any:
+    """Return a key's value, and call ``load`` at most once if it has none.
+
+    A caller waits for at most two leases, which lets one successor replace a crashed loader. If its
+    own result is rejected, it returns the newer value or, without one, its result uncached.
+    ``cancelled`` is the exception with which the caller's runtime cancels a load.
+    """
+    marker, invalid = b"L" + io.token().encode(), b""
+    deadline, pause = io.now() + 2 * lease, _FIRST_POLL
+    ttl_ms = int(lease * 1000) + _GRACE_MS
+    while True:
+        state, stored = await io.run(CLAIM((key,), (marker, invalid, ttl_ms, _GRACE_MS)))
+        if state == b"VALUE":
+            if (value := serializer.loads(key, stored, MISSING)) is not MISSING:
+                return value
+            invalid = stored
+        elif state == b"LOAD" or io.now() >= deadline:
+            return await _load_and_publish(io, key, load, expiry, stored, cancelled)
+        else:
+            await io.sleep(pause)
+            pause = min(pause * 2, _LONGEST_POLL)
+
+
+async def _load_and_publish(
+    io: Port,
+    key: str,
+    load: Callable[[], Any],
+    expiry: Expiry,
+    marker: bytes,
+    cancelled: type[BaseException],
+) -> Any:
+    try:
+        value = await io.call(load)
+        data = serializer.dumps(key, value)
+    except (Exception, cancelled):
+        with contextlib.suppress(FencepostError):  # Let a waiter take over at once.
+            await _swap(io, key, marker, b"", 0)
+        raise
+    return serializer.loads(key, await _swap(io, key, marker, data, expiry), value)
+
+
+async def _swap(
+    io: Port, key: str, expected: bytes, data: bytes, expiry: Expiry | Literal["keep"]
+) -> bytes | None:
+    """Replace ``expected`` and return None, or return what the key contains instead."""
+    swapped, *stored = await io.run(SWAP((key,), (expected, data, expiry)))
+    return None if swapped else bytes(stored[0])
+
+
+async def _run_all(io: Port, calls: Sequence[Call[T]]) -> list[T]:
+    if len(calls) == 1:
+        return [await io.run(calls[0])]
+    return [reply for batch in _batches(calls) for reply in await io.all(batch)]
+
+
+def _batches(items: Sequence[T]) -> Iterator[Sequence[T]]:
+    return (items[start : start + _BATCH] for start in range(0, len(items), _BATCH))
