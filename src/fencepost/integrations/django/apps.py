@@ -1,0 +1,62 @@
+"""The Django app. It checks the settings and lets ``migrate`` create fencepost's tables.
+
+The functions import SQL support on demand, because a project may not have the ``sql`` extra.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.apps import AppConfig
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.db.models.signals import post_migrate
+
+from fencepost.errors import Refused
+from fencepost.integrations.django.clients import project_settings
+
+
+class FencepostConfig(AppConfig):
+    """The configuration that Django finds for ``fencepost.integrations.django``."""
+
+    name = "fencepost.integrations.django"
+    label = "fencepost"
+
+    def ready(self) -> None:
+        """Register the system check and the migration step."""
+        checks.register(check_settings)
+        post_migrate.connect(create_tables, sender=self)
+
+
+def check_settings(**_: object) -> list[Any]:
+    """Report a mistake in the ``FENCEPOST`` setting, without connecting to anything."""
+    try:
+        config = project_settings()
+        if config.get("OUTBOX"):
+            from fencepost.integrations.django.outbox import relay
+
+            relay()
+        for name in config.get("LIKES", ()):
+            from fencepost.integrations.django.likes import get_likes
+
+            get_likes(name)
+    except ImportError as error:
+        return [checks.Error(str(error), "Install fencepost's sql extra.", id="fencepost.E002")]
+    except (ImproperlyConfigured, Refused) as error:
+        return [checks.Error(str(error), id="fencepost.E001")]
+    return []
+
+
+def create_tables(using: str, **_: object) -> None:
+    """Create or upgrade the tables that the configured features need in one database."""
+    config = project_settings()
+    if config.get("OUTBOX") == using:
+        from fencepost.integrations.django.database import get_engine
+        from fencepost.jobs import outbox
+
+        outbox.create_tables(get_engine(using))
+    for name in config.get("LIKES", ()):
+        from fencepost.integrations.django import likes
+
+        if likes.database_of(name) == using:
+            likes.store_of(name).create_tables()

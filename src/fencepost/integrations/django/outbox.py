@@ -1,0 +1,65 @@
+"""Send a job if and only if a Django transaction commits. This needs the ``sql`` extra."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
+from sqlalchemy import URL, Dialect
+
+from fencepost.errors import Refused
+from fencepost.integrations.django.clients import get_client, project_settings
+from fencepost.integrations.django.database import get_engine
+from fencepost.jobs import Message
+from fencepost.jobs.outbox import Relay, insert_statement
+
+__all__ = ["add", "relay"]
+
+
+def add(message: Message) -> None:
+    """Write a job to the outbox, in the current transaction of the ``OUTBOX`` database.
+
+    Tasks of ``django.tasks`` do not need this, because ``enqueue()`` calls it.
+
+    Args:
+        message: The result of a fencepost task's ``message()``, such as ``welcome.message(7)``.
+    """
+    if not isinstance(message, Message):
+        raise Refused(f"outbox.add() takes the result of task.message(), got {message!r}")
+    connection = _connection()
+    dialect = _dialect(connection.vendor)
+    compiled: Any = insert_statement(message, dialect).inline().compile(dialect=dialect)
+    params = compiled.params
+    with connection.cursor() as cursor:
+        cursor.execute(compiled.string, [params[name] for name in compiled.positiontup])
+
+
+def relay() -> Relay:
+    """Create a relay for the project's outbox. The ``fencepost_worker`` command runs one."""
+    return Relay(get_client(), get_engine(_connection().alias))
+
+
+def contains(job_id: str) -> bool:
+    """Return whether the caller's transaction sees a row with this stored job id."""
+    with _connection().cursor() as cursor:
+        cursor.execute("SELECT 1 FROM fencepost_outbox WHERE id = %s", [job_id])
+        return cursor.fetchone() is not None
+
+
+def _connection() -> Any:
+    alias = project_settings().get("OUTBOX")
+    if alias not in connections:
+        raise ImproperlyConfigured(
+            f'FENCEPOST["OUTBOX"] must be a database alias such as "default", got {alias!r}'
+        )
+    return connections[alias]
+
+
+@functools.cache
+def _dialect(vendor: str) -> Dialect:
+    """Return a dialect that writes the ``%s`` placeholders of Django's cursors."""
+    dialect_type: Any = URL.create(vendor).get_dialect()
+    dialect: Dialect = dialect_type(paramstyle="format")
+    return dialect

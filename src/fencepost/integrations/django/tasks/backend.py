@@ -1,0 +1,189 @@
+"""Enqueue Django tasks as fencepost jobs, and report their results."""
+
+from __future__ import annotations
+
+import bisect
+import contextlib
+import json
+import secrets
+import time
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.db import transaction
+
+from fencepost import FencepostError, Refused
+from fencepost.integrations.django.clients import get_client, project_settings, reject_unknown
+from fencepost.integrations.django.tasks import records
+from fencepost.integrations.django.tasks.framework import (
+    BaseTaskBackend,
+    base,
+    exceptions,
+    normalize_json,
+    signals,
+)
+from fencepost.integrations.django.tasks.records import UNFINISHED_TTL, Record, TaskCall
+from fencepost.integrations.django.tasks.runner import Runner, manage_connections
+from fencepost.jobs import JobFailed, JobHandle, Jobs, JobStatus, Message
+
+_TASK_OPTIONS: Final = ("retries", "backoff", "lease", "time_limit", "crashes", "result_ttl")
+_QUEUE_OPTIONS: Final = ("limit", "history", "max_body", "max_result", "max_dead", "dead_ttl")
+_DEFAULTS: Final = {"retries": 0, "result_ttl": 86_400, "max_body": 2**20, "max_result": 2**20}
+# Django has 201 priorities and a queue has 10. Each number starts a band. The bands are narrow
+# near 0, where most projects choose their values.
+_PRIORITY_BANDS: Final = (-50, -9, -1, 0, 1, 2, 10, 50, 100)
+_REMEMBER_ID: Final = 60.0  # A remembered id lets the client resend a job after a lost reply.
+_queues: Final[dict[object, Jobs]] = {}
+
+
+class FencepostBackend(BaseTaskBackend):
+    """A task backend with deferral, priorities, results and at-least-once delivery."""
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
+
+    def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Send a task and return its ``TaskResult``.
+
+        In a transaction of the ``OUTBOX`` database, the task is sent if that transaction commits.
+
+        Raises:
+            TypeError: An argument cannot be represented as JSON.
+            Refused: The arguments exceed ``max_body``.
+            Unavailable: The task was not sent.
+            OutcomeUnknown: The task may have been sent.
+        """
+        self.validate_task(task)
+        call = TaskCall(
+            path=task.module_path,
+            arguments=json.dumps(normalize_json([args, kwargs])),
+            backend=self.alias,
+            queue=task.queue_name,
+            priority=int(task.priority),
+            enqueued_at=time.time(),
+            run_after=None if task.run_after is None else task.run_after.timestamp(),
+        )
+        # Jobs that are due in the same millisecond run in the order of their ids.
+        id = f"{time.time_ns():016x}{secrets.token_hex(16)}"
+        result = Record(id, call, []).result("READY")
+        self._send(id, call)
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> Any:
+        """Return a task's current ``TaskResult``.
+
+        Raises:
+            TaskResultDoesNotExist: The id is unknown, was rolled back, or has passed ``result_ttl``.
+        """
+        client, id = get_client(), str(result_id)
+        if (record := records.load(client, id)) is None:
+            raise exceptions.TaskResultDoesNotExist(result_id)
+        handle = self.queue(record.call.queue).handle(id)
+        status = _status(handle)
+        if status.state == "gone":
+            raise exceptions.TaskResultDoesNotExist(result_id)
+        record = records.load(client, id) or record  # It must be at least as recent as the status.
+        if status.state in ("due", "ready", "running"):
+            return record.result("RUNNING" if status.state == "running" else "READY")
+        if status.state != "done":
+            reason = status.counts.why if status.state == "dead" else "the task was cancelled"
+            return _failure(record, status, reason)
+        try:
+            return record.result("SUCCESSFUL", *handle.result())
+        except JobFailed as error:
+            if error.state == "gone":
+                raise exceptions.TaskResultDoesNotExist(result_id) from None
+            return _failure(record, status, str(error))
+
+    def queue(self, name: str = "default") -> Jobs:
+        """Return the process's fencepost queue, for schedules, middleware, cancellation and tests."""
+        identity = (get_client(), self.alias, name, repr(self.options))
+        if identity not in _queues:
+            _queues.setdefault(identity, self._create_queue(name))
+        return _queues[identity]
+
+    def check(self, **kwargs: object) -> list[Any]:
+        """Report invalid settings to Django's system checks."""
+        try:
+            for name in self.queues or ["default"]:
+                self.queue(name)
+        except (ImproperlyConfigured, Refused) as error:
+            return [checks.Error(str(error), obj=f"TASKS[{self.alias!r}]", id="fencepost.E003")]
+        return []
+
+    def _create_queue(self, name: str) -> Jobs:
+        reject_unknown("OPTIONS", self.options, _TASK_OPTIONS + _QUEUE_OPTIONS)
+        client, options = get_client(), {**_DEFAULTS, **self.options}
+        queue_options = {key: options.pop(key) for key in _QUEUE_OPTIONS if key in options}
+        # Backends have separate queues, because a worker applies its own backend's options.
+        queue = client.jobs(
+            name if self.alias == "default" else f"{self.alias}.{name}", **queue_options
+        )
+        queue.middleware(manage_connections)
+        ttl = options["result_ttl"]
+        seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
+        runner = Runner(client, type(self), options["retries"], seconds)
+        # A priority belongs to a fencepost task, so each one has its own registration.
+        for level in range(len(_PRIORITY_BANDS) + 1):
+            queue.job(name=_job_name(level), priority=level, **options)(runner.run)
+        return queue
+
+    def _message(self, id: str, call: TaskCall) -> Message:
+        level = len(_PRIORITY_BANDS) - bisect.bisect_right(_PRIORITY_BANDS, call.priority)
+        job = self.queue(call.queue).task(_job_name(level)).named(id, remember=_REMEMBER_ID)
+        if call.run_after is not None:
+            job = job.at(datetime.fromtimestamp(call.run_after, UTC))
+        return job.message(call)
+
+    def _send(self, id: str, call: TaskCall) -> None:
+        message = self._message(id, call)
+        ttl = UNFINISHED_TTL + max((call.run_after or 0) - call.enqueued_at, 0)
+        if _in_outbox_transaction():
+            from fencepost.integrations.django import outbox  # SQLAlchemy is optional.
+
+            outbox.add(message)
+            with contextlib.suppress(FencepostError):  # The worker creates a missing record.
+                records.save(get_client(), id, call, None, ttl)
+        else:
+            records.save(get_client(), id, call, None, ttl)
+            self.queue(call.queue).add_many([message])
+
+
+def _job_name(level: int) -> str:
+    return f"django.task.{level}"
+
+
+def _in_outbox_transaction() -> bool:
+    alias = project_settings().get("OUTBOX")
+    if not alias:
+        return False
+    connection = transaction.get_connection(alias)
+    return connection.in_atomic_block or (
+        connection.connection is not None and not connection.autocommit
+    )
+
+
+def _status(handle: JobHandle[Any]) -> JobStatus:
+    """Return a job's status, counting a job in the outbox as ready."""
+    status = handle.status()
+    if status.state != "gone" or not project_settings().get("OUTBOX"):
+        return status
+    from fencepost.integrations.django import outbox  # SQLAlchemy is optional.
+
+    # A relay may have moved the row since the first request.
+    return JobStatus("ready") if outbox.contains(handle.id) else handle.status()
+
+
+def _failure(record: Record, status: JobStatus, reason: str) -> Any:
+    """Build a failed result. A crash, a time limit or a cancellation has recorded no exception."""
+    result = record.result("FAILED", status.at or None)
+    if not record.attempts or record.attempts[-1].error is None:
+        error = base.TaskError(exception_class_path="fencepost.jobs.JobFailed", traceback=reason)
+        result.errors.append(error)
+    return result

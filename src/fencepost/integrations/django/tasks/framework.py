@@ -1,0 +1,27 @@
+"""The task framework in use: the backport if it is an installed app, and otherwise Django's own."""
+
+from importlib import import_module
+from typing import Any
+
+import django
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+
+_BACKPORT = django.VERSION < (6, 0) or (
+    settings.configured
+    and any(app.partition(".")[0] == "django_tasks" for app in settings.INSTALLED_APPS)
+)
+_PACKAGE = "django_tasks" if _BACKPORT else "django.tasks"
+
+try:
+    task_backends = import_module(_PACKAGE).task_backends
+except ModuleNotFoundError as error:
+    raise ImproperlyConfigured("tasks need Django 6 or fencepost's django-tasks extra") from error
+
+base = import_module(f"{_PACKAGE}.base")
+exceptions = import_module(f"{_PACKAGE}.exceptions")
+signals = import_module(f"{_PACKAGE}.signals")
+normalize_json = import_module(
+    "django_tasks.utils" if _BACKPORT else "django.utils.json"
+).normalize_json
+BaseTaskBackend: Any = import_module(f"{_PACKAGE}.backends.base").BaseTaskBackend

@@ -1,0 +1,13 @@
+-- record: store a task's call and one of its attempts, and return the whole record.
+-- KEYS   record
+-- ARGV   call, fence, attempt, ttl_ms
+-- flags: allow-oom
+-- resend: harmless, the same fields are written again
+-- ->     fields    alternating names and values
+local record = KEYS[1]
+local call, fence, attempt, ttl_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
+
+redis.call('HSET', record, 'call', call)
+if attempt ~= '' then redis.call('HSET', record, fence, attempt) end
+redis.call('PEXPIRE', record, ttl_ms)
+return redis.call('HGETALL', record)
