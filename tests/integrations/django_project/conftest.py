@@ -1,0 +1,136 @@
+"""One Django project for the process. Each test gets its own namespace and, on request, database."""
+
+import asyncio
+import contextlib
+from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
+
+import django
+import pymysql
+import pytest
+from django.conf import settings
+from django.core.cache import caches
+from django.core.management import call_command
+from django.db import connections
+from django.test import override_settings
+from django.utils.functional import empty
+from sqlalchemy import make_url
+
+from fencepost.integrations.django import clients
+from fencepost.integrations.django.database import get_engine
+
+CACHE = "fencepost.integrations.django.FencepostCache"
+TASKS = {
+    "BACKEND": "fencepost.integrations.django.tasks.FencepostBackend",
+    "QUEUES": ["default", "mail"],
+}
+
+settings.configure(
+    SECRET_KEY="first",
+    ALLOWED_HOSTS=["testserver"],
+    LOGGING_CONFIG=None,
+    DEFAULT_AUTO_FIELD="django.db.models.BigAutoField",
+    INSTALLED_APPS=[
+        "fencepost.integrations.django",
+        "integrations.django_project.forum",
+        *(["django_tasks"] if django.VERSION < (6, 0) else []),
+    ],
+    TASKS={"default": TASKS},
+    TEMPLATES=[{"BACKEND": "django.template.backends.django.DjangoTemplates"}],
+)
+django.setup()
+import_module("integrations.django_project.forum.tasks")
+PROJECT = settings._wrapped
+
+
+def unconfigure():
+    """Leave Django without settings, because tests in other folders configure their own."""
+    for handler in (connections, caches):
+        vars(handler).clear()
+        handler.__init__()
+    settings._wrapped = empty
+
+
+unconfigure()
+
+
+@pytest.fixture(autouse=True)
+def configure(server_url, namespace):
+    """A function that overrides settings until the test ends."""
+    settings._wrapped = PROJECT
+    with contextlib.ExitStack() as stack:
+        stack.callback(unconfigure)
+
+        def configure(**values):
+            stack.enter_context(override_settings(**values))
+
+        configure(
+            FENCEPOST={"LOCATION": server_url, "OPTIONS": {"namespace": namespace}},
+            CACHES={"default": {"BACKEND": CACHE}},
+        )
+        yield configure
+    with ThreadPoolExecutor(1) as thread:  # The main thread's event loop belongs to anyio.
+        while clients._clients:
+            _, (sync, aio) = clients._clients.popitem()
+            sync.close()
+            thread.submit(asyncio.run, aio.aclose()).result()
+
+
+@pytest.fixture
+def make_cache(configure):
+    def make(**config):
+        configure(CACHES={"default": {"BACKEND": CACHE, **config}})
+        return caches["default"]
+
+    return make
+
+
+@pytest.fixture
+def cache(configure):
+    return caches["default"]
+
+
+@pytest.fixture
+def database(database_url, configure):
+    """A migrated default database, with the outbox and two like caches."""
+    url = make_url(database_url)
+    vendor = url.get_backend_name()
+    if vendor in ("mysql", "mariadb"):
+        pymysql.install_as_MySQLdb()
+    config = {
+        "ENGINE": "django.db.backends."
+        + {"sqlite": "sqlite3", "mariadb": "mysql"}.get(vendor, vendor),
+        "NAME": url.database,
+        "USER": url.username or "",
+        "PASSWORD": url.password or "",
+        "HOST": url.host or "",
+        "PORT": url.port or "",
+        "OPTIONS": dict(url.query),
+    }
+    likes = {
+        "posts": {"MODEL": "forum.Post_fans", "ITEM": "post", "USER": "member"},
+        "photos": {
+            "MODEL": "forum.Heart",
+            "ITEM": "photo",
+            "COUNT": "hearts",
+            "LIKED_AT": "created",
+        },
+    }
+    configure(FENCEPOST={**settings.FENCEPOST, "OUTBOX": "default", "LIKES": likes})
+    use_database(config)
+    call_command("migrate", run_syncdb=True, verbosity=0)
+    yield
+    get_engine().dispose()
+    use_database({})
+
+
+def use_database(config):
+    connections["default"].close()
+    del connections["default"]
+    connections.settings.update(connections.configure_settings({"default": config}))
+
+
+@pytest.fixture
+def work():
+    """A function that runs the worker command until nothing is due."""
+    return lambda *args: call_command("fencepost_worker", "--burst", *args, verbosity=0)

@@ -1,0 +1,31 @@
+import uuid
+
+from django.db import models
+
+
+class Member(models.Model):
+    pass
+
+
+class Post(models.Model):
+    like_count = models.PositiveIntegerField(default=0)
+    fans = models.ManyToManyField(Member)
+
+
+class Photo(models.Model):
+    id = models.UUIDField(primary_key=True, default=uuid.uuid4)
+    hearts = models.IntegerField(default=0, db_column="heart_total")
+
+
+class Heart(models.Model):
+    id = models.UUIDField(primary_key=True, default=uuid.uuid4)
+    photo = models.ForeignKey(Photo, models.CASCADE)
+    user = models.CharField(max_length=20)
+    created = models.DateTimeField(auto_now_add=True)
+    changed = models.DateTimeField(auto_now=True)
+    note = models.TextField(blank=True)
+    extra = models.JSONField(default=dict)
+    weight = models.IntegerField(db_default=3)
+
+    class Meta:
+        constraints = (models.UniqueConstraint(fields=["photo", "user"], name="one_heart"),)

@@ -1,0 +1,53 @@
+import threading
+
+import django
+from django.db import connections
+
+from .models import Member
+
+if django.VERSION >= (6, 0):
+    from django.tasks import task
+else:
+    from django_tasks import task
+
+calls = []
+proceed = threading.Event()
+
+
+@task
+def echo(value=None):
+    calls.append(value)
+    return value
+
+
+@task(takes_context=True)
+def fail_until(context, attempt):
+    if context.attempt < attempt:
+        raise KeyError(f"attempt {context.attempt}")
+    return context.task_result.id
+
+
+@task
+def wait():
+    assert proceed.wait(60)
+
+
+@task
+def unserializable():
+    return object()
+
+
+@task
+def join():
+    calls.append(connections["default"])
+    return Member.objects.create().pk
+
+
+@task
+async def count_members():
+    return await Member.objects.acount()
+
+
+@task(queue_name="mail")
+def forward(value):
+    echo.enqueue(value)

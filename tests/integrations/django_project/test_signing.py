@@ -1,0 +1,41 @@
+"""Only values that this project signed for a key are unpickled."""
+
+import pickle
+from unittest import mock
+
+import pytest
+
+DAMAGE = {
+    "unsigned": lambda own, other: pickle.dumps("value"),
+    "edited": lambda own, other: own.replace(b"value", b"VALUE"),
+    "truncated": lambda own, other: own[:20],
+    "empty": lambda own, other: b"",
+    "from another key": lambda own, other: other,
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+def test_damaged_value_is_a_miss_and_can_be_replaced(cache, client, damage):
+    cache.set_many({"k": "value", "other": "value"})
+    keys = [f"{client.namespace}:django::1:{key}" for key in ("k", "other")]
+    damaged = DAMAGE[damage](*(client.command("GET", key) for key in keys))
+    with mock.patch("pickle.loads", wraps=pickle.loads) as loads:
+        client.command("SET", keys[0], damaged)
+        assert (cache.get("k"), cache.get_many(["k"]), "k" in cache) == (None, {}, False)
+        with pytest.raises(ValueError):
+            cache.incr("k")
+        assert cache.add("k", "added")
+        client.command("SET", keys[0], damaged)
+        assert cache.get_or_set("k", lambda: "loaded") == "loaded"
+        assert loads.call_count == 0
+        assert cache.get("k") == "loaded"
+        assert loads.call_count == 1
+
+
+def test_secret_key_rotation(cache, configure):
+    cache.set("old", "a")
+    configure(SECRET_KEY="second", SECRET_KEY_FALLBACKS=["first"])
+    cache.set("new", "b")
+    assert cache.get_many(["old", "new"]) == {"old": "a", "new": "b"}
+    configure(SECRET_KEY_FALLBACKS=[])
+    assert cache.get_many(["old", "new"]) == {"new": "b"}

@@ -1,0 +1,231 @@
+"""The task backend, the worker command and the outbox."""
+
+from datetime import timedelta
+
+import pytest
+from django.conf import settings
+from django.core.management import CommandError
+from django.db import transaction
+from django.utils import timezone
+
+from fencepost import Refused, Unavailable
+from fencepost.integrations.django import outbox
+from fencepost.integrations.django.tasks.framework import exceptions, signals, task_backends
+from fencepost.jobs import Backoff, JobFailed
+from fencepost.testing import DueJobs
+from integrations.django_project.forum import tasks
+from support.servers.valkey import ServerProcess
+from support.until import until_sync
+
+sqlite_only = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+
+
+@pytest.fixture(autouse=True)
+def reset_tasks():
+    tasks.calls.clear()
+    tasks.proceed.clear()
+    yield
+    tasks.proceed.set()
+
+
+@pytest.fixture
+def set_options(configure):
+    return lambda **options: configure(
+        TASKS={"default": {**settings.TASKS["default"], "OPTIONS": options}}
+    )
+
+
+def queue():
+    return task_backends["default"].queue()
+
+
+def status(result):
+    try:
+        result.refresh()
+    except exceptions.TaskResultDoesNotExist:
+        return None
+    return result.status
+
+
+def test_result_has_the_call_and_its_outcome(work):
+    value = {"big": 2**70, "text": "é\0", "list": [None, 1.5]}
+    sent = tasks.echo.using(priority=3).enqueue(value=value)
+    assert (status(sent), sent.attempts, sent.started_at) == ("READY", 0, None)
+    work()
+    result = tasks.echo.get_result(sent.id)
+    assert (result.return_value, result.kwargs, result.task) == (value, {"value": value}, sent.task)
+    assert result.enqueued_at <= result.started_at <= result.finished_at
+    assert (result.attempts, result.errors) == (1, [])
+
+
+async def test_async_enqueue_and_result():
+    sent = await tasks.echo.aenqueue(1)
+    assert (await tasks.echo.aget_result(sent.id)).args == [1]
+
+
+def test_running_status():
+    result = tasks.wait.enqueue()
+    with queue().worker():
+        until_sync(lambda: status(result) == "RUNNING" and result.started_at)
+        tasks.proceed.set()
+        until_sync(lambda: status(result) == "SUCCESSFUL")
+    assert result.return_value is None
+
+
+def test_failure_is_not_retried_by_default_and_can_be_replayed(work):
+    result = tasks.fail_until.enqueue(2)
+    work()
+    assert status(result) == "FAILED"
+    [error] = result.errors
+    assert error.exception_class is KeyError
+    assert "attempt 1" in error.traceback
+    queue().dead.replay(result.id)
+    work()
+    assert (status(result), result.return_value) == ("SUCCESSFUL", result.id)
+
+
+@pytest.mark.parametrize(("needed", "outcome", "errors"), [(3, "SUCCESSFUL", 2), (4, "FAILED", 3)])
+def test_retries_and_signals(set_options, needed, outcome, errors):
+    set_options(retries=2, backoff=Backoff(60))
+    seen = []
+
+    def receiver(task_result, **_):
+        seen.append(task_result.status)
+
+    for signal in (signals.task_enqueued, signals.task_started, signals.task_finished):
+        signal.connect(receiver)  # Django holds receivers weakly.
+    result = tasks.fail_until.enqueue(needed)
+    DueJobs(queue()).advance(hours=1)
+    assert (status(result), result.attempts, len(result.errors)) == (outcome, 3, errors)
+    assert seen == ["READY", "RUNNING", "RUNNING", "RUNNING", outcome]
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+def test_deferral(configure, use_tz):
+    configure(USE_TZ=use_tz)
+    run_after = timezone.now() + timedelta(days=90)
+    result = tasks.echo.using(run_after=run_after).enqueue(1)
+    assert tasks.echo.get_result(result.id).task.run_after == run_after
+    assert DueJobs(queue()).advance(days=89) == 0
+    assert DueJobs(queue()).advance(days=2) == 1
+
+
+def test_higher_priorities_run_first(work):
+    priorities = [-100, -10, -2, -1, 0, 1, 2, 10, 50, 100]
+    for priority in priorities:
+        tasks.echo.using(priority=priority).enqueue(priority)
+    work("--concurrency=1")
+    assert tasks.calls == priorities[::-1]
+
+
+def test_worker_serves_the_selected_queues(work):
+    tasks.forward.enqueue("x")
+    work("--queue=default")
+    assert tasks.calls == []
+    work()
+    assert tasks.calls == ["x"]
+
+
+@pytest.mark.parametrize("flag", ["--queue=typo", "--backend=typo", "--concurrency=0"])
+def test_invalid_flags(work, flag):
+    with pytest.raises(CommandError, match=r"typo|concurrency"):
+        work(flag)
+
+
+@pytest.mark.parametrize("options", [{"retrys": 1}, {"retries": -1}])
+def test_system_check_reports_invalid_options(set_options, options):
+    set_options(**options)
+    assert [error.id for error in task_backends["default"].check()] == ["fencepost.E003"]
+
+
+def test_values_that_cannot_be_stored(work, set_options):
+    set_options(max_body=1000, max_result=50)
+    with pytest.raises(TypeError):
+        tasks.echo.enqueue(object())
+    with pytest.raises(Refused):
+        tasks.echo.enqueue("x" * 1000)
+    results = [tasks.unserializable.enqueue(), tasks.echo.enqueue("x" * 100)]
+    work()
+    assert [status(result) for result in results] == ["FAILED", "FAILED"]
+    assert [result.errors[0].exception_class for result in results] == [TypeError, JobFailed]
+
+
+def test_time_limit_and_cancellation_fail_the_result(set_options):
+    set_options(time_limit=0.05)
+    slow, cancelled = tasks.wait.enqueue(), tasks.echo.enqueue()
+    assert queue().handle(cancelled.id).cancel()
+    with queue().worker():
+        until_sync(lambda: status(slow) == "FAILED")
+        tasks.proceed.set()
+    assert status(slow) == status(cancelled) == "FAILED"
+    assert "time_limit" in slow.errors[0].traceback
+
+
+def test_function_that_is_no_longer_a_task_is_not_called(work, monkeypatch):
+    tasks.echo.enqueue(1)
+    monkeypatch.setattr(tasks, "echo", tasks.echo.func)
+    work()
+    assert (tasks.calls, queue().count().dead) == ([], 1)
+
+
+def test_unknown_and_expired_results(work, set_options):
+    set_options(result_ttl=timedelta(milliseconds=10))
+    result = tasks.echo.enqueue()
+    work()
+    until_sync(lambda: status(result) is None)
+    for id in (result.id, "", "\ud800", "x" * 1000, 7):
+        with pytest.raises(exceptions.TaskResultDoesNotExist):
+            tasks.echo.get_result(id)
+
+
+@sqlite_only
+def test_tasks_use_the_orm_and_close_their_connections(database, work):
+    tasks.join.enqueue()
+    work()
+    assert tasks.calls[0].connection is None
+    result = tasks.count_members.enqueue()
+    work()
+    assert (status(result), result.return_value) == ("SUCCESSFUL", 1)
+
+
+def test_outbox_follows_transactions_and_savepoints(database, work):
+    native = queue().job(name="native")(tasks.echo.func)
+    with transaction.atomic():
+        kept = tasks.echo.enqueue("100% kept")
+        outbox.add(native.message("native"))
+        tasks.echo.using(run_after=timezone.now() + timedelta(hours=1)).enqueue("later")
+        with transaction.atomic():
+            undone = tasks.echo.enqueue("savepoint")
+            transaction.set_rollback(True)
+        assert (status(kept), outbox.relay().once(), queue().count().ready) == ("READY", 0, 0)
+    with transaction.atomic():
+        tasks.echo.enqueue("rolled back")
+        transaction.set_rollback(True)
+    work()
+    assert sorted(tasks.calls) == ["100% kept", "native"]
+    assert (status(kept), status(undone), queue().count().due) == ("SUCCESSFUL", None, 1)
+
+
+@sqlite_only
+def test_without_the_outbox_a_rolled_back_task_runs(database, configure, work):
+    configure(FENCEPOST={**settings.FENCEPOST, "OUTBOX": None})
+    with transaction.atomic():
+        tasks.echo.enqueue("rolled back")
+        transaction.set_rollback(True)
+    work()
+    assert tasks.calls == ["rolled back"]
+
+
+@sqlite_only
+@pytest.mark.extended
+def test_outbox_accepts_tasks_while_the_server_is_down(database, configure, work):
+    with ServerProcess("valkey") as server:
+        configure(FENCEPOST={"LOCATION": server.unix_url, "OUTBOX": "default"})
+        server.kill()
+        with pytest.raises(Unavailable):
+            tasks.echo.enqueue("direct")
+        with transaction.atomic():
+            result = tasks.echo.enqueue("outbox")
+        server.restart()
+        work()
+        assert (status(result), tasks.calls) == ("SUCCESSFUL", ["outbox"])
