@@ -73,10 +73,10 @@ fuzz: setup-test ## feed mutated inputs to the parsers for about a minute
 soak: setup-test ## run several minutes of load
 	$(PYTEST) -m soak --timeout 0 $(ARGS)
 
-bench: setup-serve ## compare fencepost with other libraries
+bench: setup-test ## compare fencepost with other libraries
 	$(BIN)/python -m benches $(ARGS)
 
-bench-full: setup-serve ## run all benchmarks at full size
+bench-full: setup-test ## run the benchmarks with ten times longer rounds
 	$(BIN)/python -m benches --full $(ARGS)
 
 # `help` leaves out what this checkout does not hold.

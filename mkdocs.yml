@@ -57,6 +57,7 @@ nav:
   - Guarantees:
       - guarantees/client.md
       - guarantees/likes.md
+      - guarantees/campus.md
       - guarantees/cache.md
       - guarantees/local.md
       - guarantees/locks.md

@@ -15,7 +15,7 @@ pytest.register_assert_rewrite(
     "support.worlds.cache",
     "support.adapters.cache",
     "support.worlds.behind",
-    "likes.schedules",
+    "likes.races.schedules",
 )
 
 from fencepost import Client
