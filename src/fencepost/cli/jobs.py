@@ -5,9 +5,9 @@ from __future__ import annotations
 import dataclasses
 import socket
 from collections.abc import Callable, Iterable
-from datetime import UTC, datetime
+from datetime import datetime
 from shlex import quote
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import click
 
@@ -17,6 +17,8 @@ from fencepost.cli.jobs_work import work
 from fencepost.cli.output import echo, echo_json
 from fencepost.cli.params import DURATION
 from fencepost.cli.server import ServerGroup, asked, readable, server_options
+from fencepost.dashboard.queries.queues import QueueReport, format_call, read_queue
+from fencepost.dashboard.text import utc
 from fencepost.jobs import DeadJob, Jobs, JobStatus, inspect
 from fencepost.jobs.inspect import STATES, HistoryEntry, JobSummary
 from fencepost.jobs.protocol import QueueContext
@@ -76,10 +78,6 @@ def _access(queue: Jobs) -> tuple[Port, QueueContext]:
     return queue.binding.client.port, queue.binding.context
 
 
-def _utc(seconds: float) -> str:
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S}Z" if seconds else "-"
-
-
 @click.group(cls=ServerGroup, invoke_without_command=True)
 @server_options
 @click.pass_context
@@ -110,50 +108,32 @@ jobs.add_command(work)
 def stats(settings: _Settings, queue: str, max_late: float | None) -> None:
     """Show the job counts, lateness, workers and schedules of QUEUE."""
     row = settings.run(queue, _stats, must_exist=max_late is not None)
-    lines = [_format_stats(row) if row["exists"] else f"there is no {settings.describe(queue)}"]
-    lines += [f"  worker {name}: polled {age:.0f} s ago" for name, age in row["workers"].items()]
-    lines += [
-        f"  schedule {name}: checked up to {_utc(at)}" for name, at in row["schedules"].items()
-    ]
+    lines = [_format_stats(row) if row.exists else f"there is no {settings.describe(queue)}"]
+    lines += [f"  worker {name}: polled {age:.0f} s ago" for name, age in row.workers.items()]
+    lines += [f"  schedule {name}: checked up to {utc(at)}" for name, at in row.schedules.items()]
     settings.print(row, lines)
-    if max_late is not None and row["late"] > max_late:
+    if max_late is not None and row.late > max_late:
         raise SystemExit(2)
 
 
-def _all_stats(client: Client) -> list[dict[str, Any]]:
+def _all_stats(client: Client) -> list[QueueReport]:
     names = run_sync(inspect.queues(client.port, client.namespace))
     return [row for name in names for row in readable(name, _stats, client.jobs(name))]
 
 
-def _stats(queue: Jobs) -> dict[str, Any]:
-    counts, ages = queue.count(), run_sync(inspect.workers(*_access(queue)))
-    stuck = ""
-    if counts.ready or counts.overdue:
-        if counts.paused:
-            stuck = "it is paused"
-        elif not ages:
-            stuck = "no worker has polled"
-        elif min(ages.values()) > MAX_SILENCE:
-            stuck = f"no worker has polled for {min(ages.values()):.0f} s"
-    return {
-        "queue": queue.name,
-        **dataclasses.asdict(counts),
-        "workers": {name: age for name, age in ages.items() if age <= 3600},
-        "schedules": run_sync(inspect.schedules(*_access(queue))),
-        "stuck": stuck,
-        "exists": run_sync(inspect.exists(*_access(queue))),
-    }
+def _stats(queue: Jobs) -> QueueReport:
+    return run_sync(read_queue(queue.binding.client, queue.name))
 
 
-def _format_stats(row: dict[str, Any]) -> str:
-    line = f"{row['queue']}: {row['ready']} ready, {row['due']} due, {row['running']} running"
-    if row["dead"]:
-        line += f", {row['dead']} dead"
-    if row["late"] > 0:
-        line += f"; the oldest job is {row['late']:.1f} s late"
-    if row["stuck"]:
-        return f"{line}; STUCK: {row['stuck']}"
-    return f"{line}; paused" if row["paused"] else line
+def _format_stats(row: QueueReport) -> str:
+    line = f"{row.queue}: {row.ready} ready, {row.due} due, {row.running} running"
+    if row.dead:
+        line += f", {row.dead} dead"
+    if row.late > 0:
+        line += f"; the oldest job is {row.late:.1f} s late"
+    if row.stuck:
+        return f"{line}; STUCK: {row.stuck}"
+    return f"{line}; paused" if row.paused else line
 
 
 @jobs.command()
@@ -226,19 +206,11 @@ def list_(settings: _Settings, queue: str, state: str | None, limit: int, first:
 
     found = settings.run(queue, read)
     lines = [
-        f"{_format_call(job.id, job.task, job.arguments)} {_STATE_LABELS[job.state]} "
-        f"{_utc(job.at)}{_format_details(job)}"
+        f"{quote(job.id)} {format_call(job.task, job.arguments)} {_STATE_LABELS[job.state]} "
+        f"{utc(job.at)}{_format_details(job)}"
         for job in found
     ]
     settings.print(found, lines or [f"no jobs in {settings.describe(queue)}"])
-
-
-def _format_call(id: str, task: str, arguments: Iterable[object]) -> str:
-    texts = (
-        value if isinstance(value, str) and "=" in value else repr(value) for value in arguments
-    )
-    shortened = (text if len(text) <= 40 else f"{text[:39]}…" for text in texts)
-    return f"{quote(id)} {task or 'unreadable'}({', '.join(shortened)})"
 
 
 def _format_details(job: JobSummary | JobStatus) -> str:
@@ -264,9 +236,9 @@ def show(settings: _Settings, queue: str, id: str) -> None:
         ),
     )
     known = status.state != "gone" or bool(entries)
-    at = f" at {_utc(status.at)}" if status.at else ""
+    at = f" at {utc(status.at)}" if status.at else ""
     lines = [f"{id}: {status.state}{at}{_format_details(status)}"]
-    lines += [f"  {_utc(entry.at)} {_format_event(entry)}" for entry in entries]
+    lines += [f"  {utc(entry.at)} {_format_event(entry)}" for entry in entries]
     lines += [f"  {line}" for line in status.counts.traceback.splitlines()]
     row = dataclasses.asdict(status) | {"outcome": _decode_outcome(status), "history": entries}
     settings.print(
@@ -285,7 +257,7 @@ def _decode_outcome(status: JobStatus) -> object:
 
 def _format_event(entry: HistoryEntry) -> str:
     if not entry.began:
-        return f"{entry.what}, due {_utc(entry.due)}" if entry.due else entry.what
+        return f"{entry.what}, due {utc(entry.due)}" if entry.due else entry.what
     timing = f"ran for {entry.at - entry.began:.3f} s, started {entry.late:.3f} s late"
     return f"{entry.what} by {entry.worker}, epoch {entry.epoch}, {timing}"
 
@@ -361,7 +333,7 @@ def dead(settings: _Settings, queue: str, limit: int, replay: bool, discard: boo
 
     found, count = settings.run(queue, apply)
     lines = [
-        f"{_format_call(job.id, job.task, job.args)} dead since {_utc(job.at)}, "
+        f"{quote(job.id)} {format_call(job.task, job.args)} dead since {utc(job.at)}, "
         f"{job.tries} failed, {job.crashes} crashed: {job.why}"
         for job in found
     ] or [f"no dead jobs in {settings.describe(queue)}"]

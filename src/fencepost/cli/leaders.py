@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
-from fencepost._core.keys import escape
-from fencepost.cli.locks import display_name, holders, scan_holder_keys
+from fencepost._core.port import run_sync
 from fencepost.cli.output import echo, echo_json
-from fencepost.cli.server import asked, server_options
-from fencepost.election.leader import LOCK_PREFIX, Leader, leader_of
+from fencepost.cli.server import asked, readable, server_options
+from fencepost.dashboard.queries.discovery import discover
+from fencepost.dashboard.queries.locks import LeaderRow, display_name, is_election, read_leader
 
 if TYPE_CHECKING:
     from fencepost import Client
@@ -28,35 +28,22 @@ def leaders(url: str | None, namespace: str, as_json: bool) -> None:
     if not rows:
         echo(f"no election has a leader in namespace {namespace!r}")
     for row in rows:
-        metadata = "".join(f", {name}={value}" for name, value in sorted(row["metadata"].items()))
+        metadata = "".join(f", {name}={value}" for name, value in sorted(row.metadata.items()))
         echo(
-            f"{row['name']}: {row['identity']}, fence {row['fence']}, "
-            f"since {_format_time(row['since'])}, held for {row['held']:.1f} s, "
-            f"expires in {row['remaining']:.1f} s{metadata}"
+            f"{row.name}: {row.identity}, fence {row.fence}, "
+            f"since {_format_time(row.since)}, held for {row.held:.1f} s, "
+            f"expires in {row.remaining:.1f} s{metadata}"
         )
 
 
-def _rows(client: Client) -> list[dict[str, Any]]:
-    prefix = escape(LOCK_PREFIX)
+def _rows(client: Client) -> list[LeaderRow]:
     return [
-        _row(leader_of(display_name(stored), holder), client.port.server_ms() / 1000)
-        for stored in scan_holder_keys(client, f"lock:{prefix}")
-        for holder in holders(client, "lock", prefix + stored)
+        row
+        for stored in run_sync(discover(client)).names("lock")
+        if is_election("lock", stored)
+        for row in readable(display_name(stored), run_sync, read_leader(client, stored))
+        if row is not None
     ]
-
-
-def _row(leader: Leader, now: float) -> dict[str, Any]:
-    return {
-        "name": leader.name,
-        "identity": leader.identity,
-        "metadata": dict(leader.metadata),
-        "fence": leader.fence,
-        "since": leader.since,
-        "held": max(now - leader.since, 0.0),
-        "until": now + leader.remaining,
-        "remaining": leader.remaining,
-        "ttl": leader.ttl,
-    }
 
 
 def _format_time(seconds: float) -> str:

@@ -1,0 +1,170 @@
+"""Explain and invalidate cache entries without knowing the cache's options or value type.
+
+A ``Cache`` deletes any entry that its codec cannot decode, and an operator's tool does not have the
+application's codec. This module therefore parses only entry headers, and ``explain`` sends only reads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+from fencepost._context import ClientContext
+from fencepost._core import commands
+from fencepost._core.codec import Codec
+from fencepost._core.keys import cache_prefix, cache_shards
+from fencepost._core.port import Port
+from fencepost.cache.arguments import DEFAULT_READ, cache_key
+from fencepost.cache.format import MAX_VALUE_OFFSET, UNSAVED, Unreadable, decode_metadata
+from fencepost.cache.options import CacheOptions
+from fencepost.cache.protocol import write
+from fencepost.cache.protocol.context import CacheContext
+from fencepost.cache.protocol.freshness import classify
+from fencepost.errors import ServerError
+
+DEFAULT_REMEMBER: Final = CacheOptions().remember
+
+
+@dataclass(frozen=True, slots=True)
+class KeyReport:
+    """The stored state of one key. The fields are the JSON output of ``fencepost cache explain``.
+
+    Attributes:
+        key: The cache key.
+        redis_key: The Redis key of the entry.
+        shards: The cache's shard count, or 0.
+        revision_floor: The remembered revision below which values are rejected.
+        lease_left: Seconds until the lease of a load in progress expires, or 0.
+        writers: The number of ``write_through`` and ``write_around`` calls in progress.
+        unsaved: Whether a write-behind value is waiting to be flushed.
+        ends_in: Seconds until the server deletes the entry.
+        state: ``fresh``, ``stale``, ``gone`` (a read would miss) or ``unreadable``.
+        size: The size of the encoded value in bytes, or None without a readable entry.
+        negative: Whether the entry records that the source has no value.
+        fresh_for: Seconds until the entry becomes stale. It is negative afterwards, and None for an
+            unsaved or softly invalidated entry.
+        load_time: Seconds that the loader took to produce the value.
+        revision: The entry's revision.
+        tags: Whether each of the entry's tags is still valid.
+    """
+
+    key: str
+    redis_key: str
+    shards: int
+    revision_floor: int | None
+    lease_left: float
+    writers: int
+    unsaved: bool
+    ends_in: float | None
+    state: str = "gone"
+    size: int | None = None
+    negative: bool = False
+    fresh_for: float | None = None
+    load_time: float | None = None
+    revision: int | None = None
+    tags: dict[str, bool] = field(default_factory=dict)
+
+
+async def cache_context(
+    client: ClientContext, name: str, remember: float = DEFAULT_REMEMBER
+) -> CacheContext:
+    """Return a context with the shard count that the application recorded on the server."""
+    prefix = cache_prefix(client.namespace, name)
+    shards = int(await client.port.run(commands.get(cache_shards(prefix))) or 0)
+    options = CacheOptions(shards=shards, on_down="raise", remember=max(remember, DEFAULT_REMEMBER))
+    return CacheContext(name, prefix, options, Codec())
+
+
+async def explain(client: ClientContext, name: str, key: str) -> KeyReport:
+    """Read everything that is stored for a key, and change nothing."""
+    io, ctx = client.port, await cache_context(client, name)
+    keys = ctx.keys(cache_key(key))
+    floor, lease_ms, writers, unsaved, ttl_ms = await io.all(
+        [
+            commands.read("HGET", keys.marks, "revision"),
+            commands.read("PTTL", keys.lease),
+            commands.read("HLEN", keys.intents),
+            commands.read("EXISTS", keys.journal),
+            commands.read("PTTL", keys.entry),
+        ]
+    )
+    report = KeyReport(
+        key=key,
+        redis_key=keys.entry,
+        shards=ctx.options.shards,
+        revision_floor=int(floor) if floor and floor.isdigit() else None,
+        lease_left=max(lease_ms, 0) / 1000,
+        writers=writers,
+        unsaved=bool(unsaved),
+        ends_in=ttl_ms / 1000 if ttl_ms >= 0 else None,
+    )
+    try:
+        return await _with_entry(io, ctx, report)
+    except (Unreadable, ServerError) as error:
+        if isinstance(error, ServerError) and error.code != "WRONGTYPE":
+            raise
+        return replace(report, state="unreadable")
+
+
+async def _with_entry(io: Port, ctx: CacheContext, report: KeyReport) -> KeyReport:
+    """Add the facts from the entry's header, if there is an entry."""
+    head, length = await io.all(
+        [
+            commands.read("GETRANGE", report.redis_key, 0, MAX_VALUE_OFFSET),
+            commands.read("STRLEN", report.redis_key),
+        ]
+    )
+    if not head or not length:
+        return report
+    stored = decode_metadata(head)
+    header = stored.header
+    if header.key != cache_key(report.key):
+        raise Unreadable("foreign")
+    current: dict[str, Any] = {}
+    if tags := header.tag_versions:
+        versions = await io.all([commands.get_text(ctx.tag_key(tag)) for tag in tags])
+        current = dict(zip(tags, versions, strict=True))
+    has_deadline = stored.fresh_until not in (0, UNSAVED)
+    return replace(
+        report,
+        state=classify(io, stored, DEFAULT_READ, current, beta=0),
+        size=length - stored.offset,
+        negative=header.negative,
+        fresh_for=(stored.fresh_until - io.server_ms()) / 1000 if has_deadline else None,
+        load_time=header.cost_ms / 1000,
+        revision=stored.revision,
+        tags={tag: version == current[tag] for tag, version in tags.items()},
+    )
+
+
+async def invalidate(
+    client: ClientContext,
+    name: str,
+    keys: Sequence[str],
+    *,
+    hard: bool = True,
+    remember: float = DEFAULT_REMEMBER,
+) -> dict[str, str]:
+    """Invalidate keys and revoke their loads.
+
+    Returns:
+        For each key ``invalidated``, ``missing``, or ``unsaved`` if a write-behind value was kept.
+    """
+    names = {key: cache_key(key) for key in keys}
+    io, ctx = client.port, await cache_context(client, name, remember)
+    outcomes = {}
+    for key, stored_name in names.items():
+        stored = ctx.keys(stored_name)
+        existed, unsaved, floor_ms = await io.all(
+            [
+                commands.read("EXISTS", stored.entry),
+                commands.read("EXISTS", stored.journal),
+                commands.read("PTTL", stored.marks),
+            ]
+        )
+        # Invalidation resets the TTL of the revision floor. Keep a longer one from the application.
+        options = replace(ctx.options, remember=max(ctx.options.remember, floor_ms / 1000))
+        await io.run(write.invalidation(io, replace(ctx, options=options), stored, hard))
+        outcomes[key] = "unsaved" if unsaved else "invalidated" if existed else "missing"
+    return outcomes

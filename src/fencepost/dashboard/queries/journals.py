@@ -1,0 +1,67 @@
+"""Measure the flush lag of likes and write-behind caches, without access to their databases."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from fencepost._context import ClientContext
+from fencepost._core import commands
+from fencepost._core.keys import (
+    CacheShard,
+    LikeShard,
+    cache_prefix,
+    cache_shard,
+    like_shard,
+    unescape,
+)
+from fencepost.dashboard.queries.discovery import Discovery
+from fencepost.journal.backpressure import score_of
+
+
+@dataclass(frozen=True, slots=True)
+class JournalRow:
+    """The changes of one journal that have not reached the database.
+
+    Attributes:
+        kind: ``likes``, or ``cache`` for write-behind.
+        name: The name of the like cache or cache.
+        pending: The number of items or keys with unflushed changes.
+        lag: An upper bound on the age of the oldest unflushed change, in seconds.
+        dead_letters: The number of rejected write-behind values. Likes keep theirs in SQL.
+    """
+
+    kind: str
+    name: str
+    pending: int
+    lag: float
+    dead_letters: int
+
+
+def journal_shards(discovery: Discovery) -> dict[tuple[str, str], list[int]]:
+    """Return the numbers of the shards in use, by the kind and escaped name of their journal."""
+    shards: dict[tuple[str, str], list[int]] = {}
+    for kind in ("likes", "cache"):
+        for tag in discovery.names(kind):
+            stored, _, number = tag.partition(":")
+            if number.isdecimal():
+                shards.setdefault((kind, stored), []).append(int(number))
+    return shards
+
+
+async def read_journal(
+    client: ClientContext, kind: str, stored: str, numbers: list[int]
+) -> JournalRow:
+    """Add up the backlog of the given shards."""
+    io, name = client.port, unescape(stored)
+    shards: list[LikeShard] | list[CacheShard]
+    if kind == "likes":
+        shards, dead_letters = [like_shard(client.namespace, name, n) for n in numbers], 0
+    else:
+        shards = [cache_shard(cache_prefix(client.namespace, name), n) for n in numbers]
+        dead_letters = sum(await io.all([commands.read("HLEN", keys.aside) for keys in shards]))
+    sizes = await io.all([commands.read("ZCARD", keys.due) for keys in shards])
+    oldest = await io.all(
+        [commands.read("ZRANGE", keys.since, 0, 0, "WITHSCORES") for keys in shards]
+    )
+    ages = [(io.server_ms() - float(score_of(reply))) / 1000 for reply in oldest if reply]
+    return JournalRow(kind, name, sum(sizes), max([0.0, *ages]), dead_letters)

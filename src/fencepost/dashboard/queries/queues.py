@@ -1,0 +1,82 @@
+"""Read the state of a job queue."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass
+from typing import Final
+
+from fencepost._context import ClientContext
+from fencepost.jobs import QueueOptions, QueueStats, inspect, protocol
+from fencepost.jobs.binding import QueueBinding
+from fencepost.jobs.worker.api import MAX_SILENCE
+
+_LIST_WORKERS_FOR: Final = 3600.0
+
+
+@dataclass(frozen=True, slots=True)
+class QueueReport(QueueStats):
+    """A queue's counts and health. The fields are the JSON output of ``fencepost jobs stats``.
+
+    Attributes:
+        queue: The queue's name.
+        workers: Seconds since the last poll of each worker that polled within an hour.
+        schedules: The Unix time up to which each schedule has been checked.
+        stuck: Why waiting jobs are not being started, or an empty string.
+        exists: Whether the queue has jobs or has been used by a worker.
+    """
+
+    queue: str
+    workers: dict[str, float]
+    schedules: dict[str, float]
+    stuck: str
+    exists: bool
+
+    @property
+    def waiting(self) -> int:
+        """The number of jobs that could start now."""
+        return self.ready + self.overdue
+
+    @property
+    def active_workers(self) -> int:
+        """The number of workers that polled recently enough to count as alive."""
+        return sum(age <= MAX_SILENCE for age in self.workers.values())
+
+
+def queue_context(client: ClientContext, name: str) -> protocol.QueueContext:
+    """Return the protocol context of a queue with default options."""
+    return QueueBinding(client, name, QueueOptions()).context
+
+
+async def read_queue(client: ClientContext, name: str) -> QueueReport:
+    """Return the counts, workers and schedules of a queue."""
+    io, queue = client.port, queue_context(client, name)
+    counts, ages = await protocol.count(io, queue), await inspect.workers(io, queue)
+    return QueueReport(
+        **asdict(counts),
+        queue=name,
+        workers={worker: age for worker, age in ages.items() if age <= _LIST_WORKERS_FOR},
+        schedules=await inspect.schedules(io, queue),
+        stuck=_why_stuck(counts, ages),
+        exists=await inspect.exists(io, queue),
+    )
+
+
+def _why_stuck(counts: QueueStats, ages: dict[str, float]) -> str:
+    if not (counts.ready or counts.overdue):
+        return ""
+    if counts.paused:
+        return "it is paused"
+    if not ages:
+        return "no worker has polled"
+    silence = min(ages.values())
+    return f"no worker has polled for {silence:.0f} s" if silence > MAX_SILENCE else ""
+
+
+def format_call(task: str, arguments: Iterable[object], width: int = 40) -> str:
+    """Format a job as a function call, with at most ``width`` characters per argument."""
+    texts = (
+        value if isinstance(value, str) and "=" in value else repr(value) for value in arguments
+    )
+    shortened = (text if len(text) <= width else f"{text[: width - 1]}…" for text in texts)
+    return f"{task or 'unreadable'}({', '.join(shortened)})"

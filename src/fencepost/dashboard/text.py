@@ -1,0 +1,67 @@
+"""Format durations, times and cache reports for people."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from fencepost.dashboard.queries.cache import KeyReport
+
+
+def duration(seconds: float) -> str:
+    """Format seconds in a unit that suits their size."""
+    for unit, length in (("d", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds / length:.0f} {unit}"
+    if 0 < seconds < 1:
+        return f"{seconds * 1000:.0f} ms"
+    return f"{seconds:.1f} s" if 0 < seconds < 10 else f"{seconds:.0f} s"
+
+
+def utc(seconds: float) -> str:
+    """Format a Unix time. The value 0 means that there is no time."""
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S}Z" if seconds else "-"
+
+
+def key_summary(report: KeyReport) -> str:
+    """Explain what a read of the key would do, and why."""
+    if report.state == "unreadable":
+        return "The stored data is not an entry for this key. The next read discards it."
+    if report.unsaved:
+        return "This write-behind value has not reached the database. Invalidation keeps it."
+    if report.state == "fresh":
+        return "Reads are served from this entry."
+    if report.state == "stale":
+        return "The next read returns this entry and refreshes it in the background."
+    if report.size is None:
+        return "No entry is stored. The next read calls the loader."
+    if not all(report.tags.values()):
+        return "A tag of this entry was invalidated. The next read calls the loader."
+    return "The entry has expired or was invalidated. The next read calls the loader."
+
+
+def key_facts(report: KeyReport) -> Iterator[tuple[str, str]]:
+    """Yield a label and a value for each fact that applies to the key."""
+    if report.size is not None:
+        yield "Value", "none (negative entry)" if report.negative else f"{report.size:,} bytes"
+    if report.fresh_for is not None and report.state != "gone":
+        yield "Fresh for" if report.fresh_for > 0 else "Stale for", duration(abs(report.fresh_for))
+    if report.ends_in is not None:
+        yield "Expires in", duration(report.ends_in)
+    if report.load_time:
+        yield "Load time", duration(report.load_time)
+    if report.revision is not None:
+        yield "Revision", str(report.revision)
+    if report.revision_floor is not None:
+        yield "Revision floor", str(report.revision_floor)
+    for tag, valid in report.tags.items():
+        yield "Tag", f"{tag or 'any tag'} ({'valid' if valid else 'invalidated'})"
+    if report.lease_left:
+        yield "Load in progress", f"its lease expires in {duration(report.lease_left)}"
+    if report.writers:
+        yield "Writes in progress", str(report.writers)
+    if report.shards:
+        yield "Shards", str(report.shards)
+    yield "Redis key", report.redis_key
