@@ -6,6 +6,8 @@ import click
 
 from fencepost import __version__
 from fencepost.cli.backup import backup, restore
+from fencepost.cli.cache import cache
+from fencepost.cli.dashboard import dashboard
 from fencepost.cli.db import db
 from fencepost.cli.doctor import doctor
 from fencepost.cli.explore import explore
@@ -42,3 +44,5 @@ main.add_command(top)
 main.add_command(backup)
 main.add_command(restore)
 main.add_command(db)
+main.add_command(cache)
+main.add_command(dashboard)

@@ -1,0 +1,135 @@
+"""``fencepost cache``: explain, invalidate and clear cache entries."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import click
+
+from fencepost import Client
+from fencepost._core.port import run_sync
+from fencepost.cache.arguments import tag_names
+from fencepost.cache.protocol.clear import clear as clear_entries
+from fencepost.cache.protocol.write import invalidate_tags
+from fencepost.cli.output import echo, echo_json
+from fencepost.cli.params import DURATION
+from fencepost.cli.server import ServerGroup, asked, server_options
+from fencepost.dashboard.queries import cache as queries
+from fencepost.dashboard.text import key_facts, key_summary
+
+_Settings = tuple[str | None, str, bool]
+_OUTCOMES: Final = {
+    "invalidated": "invalidated",
+    "missing": "no entry",
+    "unsaved": "kept the unsaved write-behind value",
+}
+_remember_option: Final = click.option(
+    "--remember",
+    type=DURATION,
+    default=queries.DEFAULT_REMEMBER,
+    show_default=True,
+    help="How long older revisions stay rejected. Pass the cache's remember option if it is longer.",
+)
+
+
+@click.group(cls=ServerGroup)
+@server_options
+@click.pass_context
+def cache(context: click.Context, url: str | None, namespace: str, as_json: bool) -> None:
+    """Explain, invalidate and clear cache entries."""
+    context.obj = (url, namespace, as_json)
+
+
+@cache.command()
+@click.argument("name")
+@click.argument("key")
+@click.pass_obj
+def explain(settings: _Settings, name: str, key: str) -> None:
+    """Show the state of KEY in the cache NAME, without changing it."""
+    url, namespace, as_json = settings
+    report = asked(url, namespace, lambda client: run_sync(queries.explain(client, name, key)))
+    if as_json:
+        echo_json(report)
+        return
+    echo(f"{key}: {report.state} ({_describe(name, namespace)})")
+    echo(key_summary(report))
+    for label, value in key_facts(report):
+        echo(f"  {label}: {value}")
+
+
+@cache.command()
+@click.argument("name")
+@click.argument("keys", nargs=-1)
+@click.option("--tag", "tags", multiple=True, help="Invalidate a tag. Can be repeated.")
+@click.option("--soft", is_flag=True, help="Mark KEYS as stale instead of removing them.")
+@_remember_option
+@click.pass_obj
+def invalidate(
+    settings: _Settings,
+    name: str,
+    keys: tuple[str, ...],
+    tags: tuple[str, ...],
+    soft: bool,
+    remember: float,
+) -> None:
+    """Invalidate KEYS or tags in the cache NAME, including loads in progress.
+
+    Unsaved write-behind values are kept.
+    """
+    url, namespace, as_json = settings
+    if not keys and not tags:
+        raise click.UsageError("pass at least one key or --tag")
+    if soft and tags:
+        raise click.UsageError("--soft applies only to keys, not to --tag")
+
+    async def apply(client: Client) -> dict[str, str]:
+        valid_tags = tag_names(tags)
+        outcomes = await queries.invalidate(client, name, keys, hard=not soft, remember=remember)
+        if valid_tags:
+            context = await queries.cache_context(client, name)
+            await invalidate_tags(client.port, context, valid_tags)
+        return outcomes
+
+    outcomes = asked(url, namespace, lambda client: run_sync(apply(client)))
+    if as_json:
+        echo_json({"keys": outcomes, "tags": tags})
+        return
+    for key, outcome in outcomes.items():
+        echo(f"{key}: {_OUTCOMES[outcome]} ({_describe(name, namespace)})")
+    for tag in tags:
+        echo(f"tag {tag}: invalidated ({_describe(name, namespace)})")
+
+
+@cache.command()
+@click.argument("name")
+@click.option("--prefix", help="Remove only the keys that start with this text.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+@_remember_option
+@click.pass_obj
+def clear(settings: _Settings, name: str, prefix: str | None, yes: bool, remember: float) -> None:
+    """Remove all entries of the cache NAME, and revoke loads in progress.
+
+    This scans the server's whole keyspace twice. Unsaved write-behind values are kept.
+    """
+    url, namespace, as_json = settings
+    if prefix == "":  # An unset shell variable must not widen the command to the whole cache.
+        raise click.UsageError("--prefix must not be empty; omit it to clear the whole cache")
+    target = _describe(name, namespace)
+    if prefix:
+        target = f"the keys starting with {prefix!r} from {target}"
+
+    def apply(client: Client) -> None:
+        context = run_sync(queries.cache_context(client, name, remember))
+        if not yes:
+            click.confirm(f"Clear {target}?", abort=True, err=True)
+        run_sync(clear_entries(client.port, context, prefix or ""))
+
+    asked(url, namespace, apply)
+    if as_json:
+        echo_json({"cache": name, "prefix": prefix, "cleared": True})
+    else:
+        echo(f"cleared {target}")
+
+
+def _describe(name: str, namespace: str) -> str:
+    return f"cache {name!r} in namespace {namespace!r}"

@@ -1,0 +1,84 @@
+"""Assemble the dashboard's ASGI application."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.middleware import Middleware
+from starlette.requests import Request
+from starlette.responses import FileResponse, Response
+from starlette.routing import Route
+
+from fencepost.client import AsyncClient, Client
+from fencepost.dashboard import pages
+from fencepost.dashboard.access import AccessMiddleware, AccessPolicy, Authorize
+from fencepost.dashboard.actions import perform
+from fencepost.dashboard.monitor import Monitor
+from fencepost.errors import FencepostError, Refused
+
+_PACKAGE: Final = Path(__file__).parent
+_ASSETS: Final = {
+    **{path.name: path for path in (_PACKAGE / "static").iterdir()},
+    # The distribution contains one copy of htmx, which campus vendors.
+    "htmx.js": next((_PACKAGE.parent / "campus" / "static").glob("htmx-*.min.js")),
+}
+
+
+def create_app(
+    client: Client | AsyncClient,
+    *,
+    token: str | None = None,
+    authorize: Authorize | None = None,
+    local_only: bool = False,
+    allowed_hosts: Iterable[str] = (),
+    actions: bool = False,
+) -> Starlette:
+    """Return the dashboard as an ASGI application that can be mounted under any path.
+
+    Pass at least one of ``token``, ``authorize`` and ``local_only``. A request must satisfy all that
+    are given.
+
+    Args:
+        client: The client whose namespace is shown. The dashboard does not close it.
+        token: A random secret of at least 16 characters. Browsers send it as the HTTP Basic password,
+            with any user name. It is also accepted as a bearer token.
+        authorize: A sync or async function that receives the Starlette request and returns True to
+            allow it.
+        local_only: Accept only direct requests from this machine. Do not rely on this behind a
+            reverse proxy, which can make remote requests look local.
+        allowed_hosts: Host names to serve in addition to ``localhost`` and IP addresses.
+        actions: Allow retrying and discarding dead jobs, pausing queues and invalidating keys.
+
+    Raises:
+        Refused: No access control was chosen, or an argument is invalid.
+    """
+    if not isinstance(client, Client | AsyncClient):
+        raise Refused(f"client must be a Client or AsyncClient, got {type(client).__name__}")
+    if not isinstance(actions, bool) or not isinstance(local_only, bool):
+        raise Refused("actions and local_only must be True or False")
+    policy = AccessPolicy(token, authorize, local_only, allowed_hosts)
+    app = Starlette(
+        routes=[
+            Route("/", pages.overview),
+            Route("/queue", pages.queue),
+            Route("/queue/summary", pages.queue_summary),
+            Route("/cache", pages.cache),
+            Route("/actions/{action}", perform, methods=["POST"]),
+            Route("/static/{name}", _asset),
+        ],
+        middleware=[Middleware(AccessMiddleware, policy)],
+        exception_handlers={HTTPException: pages.problem, FencepostError: pages.problem},
+    )
+    app.state.monitor = Monitor(client)
+    app.state.actions = actions
+    return app
+
+
+async def _asset(request: Request) -> Response:
+    if (path := _ASSETS.get(request.path_params["name"])) is None:
+        raise HTTPException(404)
+    return FileResponse(path)

@@ -1,0 +1,84 @@
+"""The read-only pages."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+
+from fencepost._core import validate
+from fencepost.dashboard.monitor import Monitor
+from fencepost.dashboard.queries.cache import explain
+from fencepost.dashboard.queries.queues import QueueReport, queue_context, read_queue
+from fencepost.dashboard.render import render
+from fencepost.errors import Refused
+from fencepost.jobs import inspect
+
+PAGE_SIZE: Final = 20
+
+
+async def overview(request: Request) -> Response:
+    """Show queues, flush lag, hot keys, locks and leaders."""
+    monitor: Monitor = request.app.state.monitor
+    return render(request, "overview.html", snapshot=await monitor.snapshot())
+
+
+async def queue(request: Request) -> Response:
+    """Show one queue and a page of its jobs in one state."""
+    monitor: Monitor = request.app.state.monitor
+    report, page = await requested_queue(request), requested_page(request)
+    state = request.query_params.get("state", "dead" if report.dead else "ready")
+    validate.choice("state", state, inspect.STATES)
+    page_count = max(1, (getattr(report, state) + PAGE_SIZE - 1) // PAGE_SIZE)
+    page = min(page, page_count)
+    context, offset = queue_context(monitor.client, report.queue), (page - 1) * PAGE_SIZE
+    jobs = await monitor.run(
+        inspect.list_jobs, monitor.client.port, context, state, PAGE_SIZE, offset
+    )
+    return render(
+        request, "queue.html", queue=report, state=state, jobs=jobs, page=page, pages=page_count
+    )
+
+
+async def queue_summary(request: Request) -> Response:
+    """Return the live part of a queue's page. The job list stays still while someone reads it."""
+    await request.app.state.monitor.snapshot()  # Adds a sample to the charts.
+    return render(request, "_queue_summary.html", queue=await requested_queue(request))
+
+
+async def cache(request: Request) -> Response:
+    """Explain one cache key."""
+    monitor: Monitor = request.app.state.monitor
+    name, key = request.query_params.get("name", ""), request.query_params.get("key", "")
+    report = await monitor.run(explain, monitor.client, name, key) if name and key else None
+    return render(request, "cache.html", name=name, key=key, report=report)
+
+
+def problem(request: Request, error: Exception) -> Response:
+    """Show an HTTP error or a fencepost error."""
+    if isinstance(error, HTTPException):
+        response = render(request, "problem.html", error.status_code, message=error.detail)
+        response.headers.update(error.headers or {})
+        return response
+    if isinstance(error, Refused):
+        return render(request, "problem.html", 400, message=f"Invalid request: {error}")
+    return render(request, "problem.html", 503, message=f"The call to the server failed: {error}")
+
+
+async def requested_queue(request: Request) -> QueueReport:
+    """Read the queue in the ``name`` parameter, or respond with 404."""
+    monitor: Monitor = request.app.state.monitor
+    report = await monitor.run(read_queue, monitor.client, request.query_params.get("name", ""))
+    if not report.exists:
+        raise HTTPException(404, f"There is no queue {report.queue!r} in this namespace.")
+    return report
+
+
+def requested_page(request: Request) -> int:
+    """Return the ``page`` parameter, which starts at 1."""
+    try:
+        return validate.integer("page", int(request.query_params.get("page", "1")), 1)
+    except ValueError:
+        raise Refused("page must be a positive integer") from None

@@ -1,0 +1,37 @@
+// htmx refreshes the #live element. Without JavaScript, pages and actions still work.
+"use strict";
+
+const live = document.getElementById("live");
+const controls = () => [...live.querySelectorAll("a, button")];
+const tables = () => [...live.querySelectorAll(".scroll")];
+const destination = (control) => control.href ?? control.form?.action;
+let focused;
+let scrollPositions = [];
+
+document.addEventListener("htmx:beforeRequest", (event) => {
+  if (document.hidden) event.preventDefault();
+});
+
+document.addEventListener("htmx:afterRequest", (event) => {
+  document.getElementById("offline").hidden = Boolean(event.detail.successful);
+});
+
+document.addEventListener("htmx:beforeSwap", (event) => {
+  // Replacing the elements would cancel a click or a text selection.
+  const selection = getSelection();
+  if (live.matches(":active") || (!selection.isCollapsed && live.contains(selection.anchorNode))) {
+    event.detail.shouldSwap = false;
+  }
+  focused = live.contains(document.activeElement) ? destination(document.activeElement) : null;
+  scrollPositions = tables().map((table) => table.scrollLeft);
+});
+
+document.addEventListener("htmx:afterSwap", () => {
+  controls().find((control) => destination(control) === focused)?.focus({ preventScroll: true });
+  tables().forEach((table, index) => (table.scrollLeft = scrollPositions[index] ?? 0));
+});
+
+document.addEventListener("submit", (event) => {
+  const question = event.target.dataset.confirm;
+  if (question && !confirm(question)) event.preventDefault();
+});

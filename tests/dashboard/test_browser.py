@@ -1,0 +1,111 @@
+"""``fencepost dashboard`` in Chromium."""
+
+import re
+import shutil
+import signal
+import subprocess
+import sys
+
+import pytest
+from playwright.sync_api import expect, sync_playwright
+
+from support.require import require
+
+pytestmark = pytest.mark.browser
+expect.set_options(timeout=30_000)
+
+TOKEN = "a-long-enough-token"
+MARKUP = "\"'></pre><marquee>{{7*7}}&amp;"
+
+
+@pytest.fixture(scope="module")
+def browser():
+    chromium = shutil.which("chromium")
+    require("browser", chromium is not None)
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu"])
+        yield browser
+        browser.close()
+
+
+@pytest.fixture
+def address(server_url, namespace):
+    command = [sys.executable, "-m", "fencepost", "dashboard", "--port=0", "--actions"]
+    command += ["--url", server_url, "--namespace", namespace, "--token", TOKEN]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield re.search(r"http://\S+", process.stdout.readline())[0]
+            process.send_signal(signal.SIGINT)
+            assert process.wait(60) == 0
+        finally:
+            process.kill()
+
+
+@pytest.fixture
+def page(browser, address):
+    credentials = {"username": "ann", "password": TOKEN}
+    with browser.new_context(base_url=address, http_credentials=credentials) as context:
+        page, errors = context.new_page(), []
+        page.on("pageerror", lambda error: errors.append(error))
+        page.on("console", lambda line: "Security Policy" in line.text and errors.append(line.text))
+        yield page
+    assert errors == []
+
+
+def test_overview_updates_and_reports_a_lost_connection(client, page):
+    task = client.jobs("mail").task("send")
+    task.send()
+    page.goto("/")
+    waiting = page.get_by_role("group", name="Waiting jobs")
+    expect(waiting.locator("strong")).to_have_text("1")
+    page.get_by_role("link", name="mail").focus()
+    task.send()
+    expect(waiting.locator("strong")).to_have_text("2")
+    expect(waiting.locator("polyline")).to_have_attribute("points", re.compile(r",50 .*,0$"))
+    expect(page.get_by_role("link", name="mail")).to_be_focused()
+    page.context.set_offline(True)
+    expect(page.get_by_role("alert")).to_be_visible()
+    page.context.set_offline(False)
+    expect(page.get_by_role("alert")).to_be_hidden()
+
+
+def test_operator_can_manage_objects_with_markup_in_their_names(client, populate, page):
+    def check(region):
+        expect(page.get_by_role("region", name=region)).to_contain_text(MARKUP)
+        expect(page.locator("marquee")).to_have_count(0)
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+    def press(label, notice):
+        page.get_by_role("button", name=label).click()
+        expect(page.get_by_role("status")).to_contain_text(notice)
+        page.wait_for_load_state()
+
+    populate(MARKUP)
+    queue, cache = client.jobs(MARKUP), client.cache("products", ttl=600)
+    cache.set(MARKUP, 1, tags=[MARKUP])
+    page.clock.install(time=0)
+    page.clock.pause_at(3600)  # No refresh can replace an element between locating and clicking.
+    page.set_viewport_size({"width": 360, "height": 740})
+    page.goto("/")
+    for region in ("Queues", "Flush lag", "Hot keys", "Locks", "Leaders"):
+        check(region)
+
+    page.get_by_role("region", name="Queues").get_by_role("link").click()
+    page.locator("summary").click()
+    expect(page.locator("pre")).to_contain_text("raise ConnectionError(message)")
+    page.wait_for_load_state()
+    check("Jobs")
+    page.get_by_role("button", name="Discard").click()  # Playwright declines the confirmation.
+    press("Pause", "paused")
+    assert (queue.count().paused, queue.count().dead) == (True, 1)
+    page.once("dialog", lambda dialog: dialog.accept())
+    press("Discard", "discarded")
+    assert queue.count().dead == 0
+
+    page.goto("/")
+    page.get_by_role("region", name="Hot keys").get_by_role("link").click()
+    expect(page.get_by_role("textbox", name="Key")).to_have_value(MARKUP)
+    page.wait_for_load_state()
+    check("Explanation")
+    press("Invalidate", "invalidated")
+    assert cache.peek(MARKUP) is None

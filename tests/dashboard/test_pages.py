@@ -1,0 +1,84 @@
+"""The pages and actions of a mounted dashboard."""
+
+import re
+
+import pytest
+
+from fencepost import AsyncClient, Client
+from fencepost.dashboard import monitor
+from fencepost.dashboard.pages import PAGE_SIZE
+
+
+@pytest.fixture(params=["sync", "async"])
+async def http(request, client, server_url, visit):
+    async with AsyncClient.from_url(server_url, namespace=client.namespace) as async_client:
+        http = visit(client if request.param == "sync" else async_client, actions=True)
+        http.headers["origin"] = "http://localhost"
+        yield http
+
+
+async def test_links_stay_under_the_mount_point_and_resolve(http, dead_jobs):
+    dead_jobs("../a b?#", "job")
+    links = re.findall(r'(?:href|src|hx-get)="([^"]+)"', (await http.get("/")).text)
+    assert any("/queue?" in link for link in links)
+    for link in links:
+        assert link.startswith("/ops/")
+        assert (await http.get(link.removeprefix("/ops"))).status_code == 200
+
+
+async def test_actions_change_only_their_target(http, dead_jobs):
+    queue = dead_jobs("mail", "a:1", "b/2", "c")
+
+    async def act(action, **params):
+        response = await http.post(f"/actions/{action}", params={"name": "mail", **params})
+        return response.raise_for_status().url.params["done"]
+
+    assert await act("retry", id="a:1") == "retry"
+    assert await act("discard", id="a:1") == "unchanged"
+    assert await act("discard", id="b/2") == "discard"
+    states = [queue.handle(id).status().state for id in ("a:1", "b/2", "c")]
+    assert states == ["ready", "gone", "dead"]
+    await act("pause")
+    assert queue.count().paused
+    await act("resume")
+    assert not queue.count().paused
+
+
+async def test_jobs_are_paginated(client, http):
+    queue = client.jobs("mail")
+    queue.add_many([queue.task("send").message(n) for n in range(PAGE_SIZE + 1)])
+    for page, count in ((1, PAGE_SIZE), (2, 1), (99, 1)):
+        assert (await http.get(f"/queue?name=mail&page={page}")).text.count("<article") == count
+
+
+async def test_invalid_requests_get_client_errors(client, http):
+    client.jobs("mail").task("send").send()
+    for query in ("", "name=mail&state=x", "name=mail&page=0", "name=mail&page=x"):
+        assert (await http.get(f"/queue?{query}")).status_code == 400
+    assert (await http.post("/actions/retry?name=mail")).status_code == 400
+    assert (await http.post("/actions/pause?name=typo")).status_code == 404
+    assert (await http.get("/queue?name=typo")).status_code == 404
+    assert (await http.get("/static/app.py")).status_code == 404
+
+
+async def test_control_characters_are_shown_as_escapes(visit, dead_jobs):
+    dead_jobs("mail", "a\u202eb")
+    page = (await visit().get("/queue?name=mail")).text
+    assert r"a\u202eb" in page
+    assert "\u202e" not in page
+
+
+async def test_visitors_share_a_snapshot(client, visit, monkeypatch):
+    monkeypatch.setattr(monitor, "SNAPSHOT_TTL", 3600)
+    http = visit()
+    await http.get("/")
+    client.jobs("invoices").task("send").send()
+    assert "invoices" not in (await http.get("/")).text
+    assert "invoices" in (await visit().get("/")).text
+
+
+async def test_unreachable_server_gives_an_error_page_without_the_password(visit, tmp_path):
+    with Client.from_url(f"unix://:hunter2@{tmp_path}/none", budget=0.1) as client:
+        response = await visit(client).get("/")
+    assert response.status_code == 503
+    assert "hunter2" not in response.text
