@@ -17,6 +17,12 @@ from support.until import until_sync
 
 
 @pytest.fixture
+def server_url(scratch):
+    """A private server, which is small enough for one refresh to scan all of its keys."""
+    return scratch.url
+
+
+@pytest.fixture
 def visit(client):
     """Mount a dashboard under /ops, and return an HTTP client that calls it without a network."""
 

@@ -136,6 +136,3 @@ def table(merged: Merged, namespace: str) -> Table:
         cells = [f"{rate:,}" for rate in rates]
         result.add_row(Text(printable(key.name)), *cells, since, style="bold" if key.hot else "")
     return result
-
-
-safe = printable  # Imported by other commands.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from functools import partial
 from typing import Final
 from urllib.parse import quote, unquote, urlencode
@@ -59,6 +60,7 @@ def render(request: Request, template: str, status: int = 200, **values: object)
         location=state.monitor.client.location,
         chart=state.monitor.history.chart,
         actions=state.actions,
+        now=time.time(),
         notice=_NOTICES.get(request.query_params.get("done", "")),
         **values,
     )

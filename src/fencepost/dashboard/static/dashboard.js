@@ -17,7 +17,7 @@ document.addEventListener("htmx:afterRequest", (event) => {
 });
 
 document.addEventListener("htmx:beforeSwap", (event) => {
-  // Replacing the elements would cancel a click or a text selection.
+  // Replacing the elements would cancel a click or clear selected text.
   const selection = getSelection();
   if (live.matches(":active") || (!selection.isCollapsed && live.contains(selection.anchorNode))) {
     event.detail.shouldSwap = false;
