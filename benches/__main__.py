@@ -11,13 +11,26 @@ from pathlib import Path
 
 import psutil
 
-from benches import cache, campus, environment, eviction, growth, jobs, likes, lock, publish, tables
+from benches import (
+    cache,
+    campus,
+    django_cache,
+    environment,
+    eviction,
+    growth,
+    jobs,
+    likes,
+    lock,
+    publish,
+    tables,
+)
 from benches.peers import NotInstalled
 from benches.rounds import Settings
 
 SECTIONS = {  # The function that measures each section, and the software that it adds.
     "mix": (cache.mix, ["valkey-glide"]),
     "cache": (cache.operations, ["valkey-glide"]),
+    "django": (django_cache.run, ["Django", "django-redis"]),
     "lock": (lock.run, []),
     "jobs": (jobs.run, jobs.PEERS),
     "likes": (likes.committed, ["PostgreSQL", "asyncpg", "psycopg"]),
