@@ -11,9 +11,11 @@ from support.servers.cluster import ClusterProcess
 from support.servers.valkey import ServerProcess
 
 PEERS = ("redis-py", "valkey-glide")
+DEFAULTS = {"mode": "async", "workload": "mix", "callers": 64, "keys": 5000}
 OPERATIONS = {
     "Hits, one hot key": {"workload": "hot"},
     "Hits": {"workload": "hit"},
+    "Hits, 50,000 keys": {"workload": "hit", "keys": 50_000},
     "Hits, 8 threads": {"workload": "hit", "mode": "threads", "callers": 8},
     "Misses": {"workload": "miss"},
     "Misses, 1 caller": {"workload": "miss", "callers": 1},
@@ -24,7 +26,7 @@ OPERATIONS = {
 def _compare(
     work: str, nodes: Sequence[ServerProcess], settings: Settings, **changes: object
 ) -> Row:
-    arguments = {"port": nodes[0].port, "mode": "async", "workload": "mix", "callers": 64} | changes
+    arguments = DEFAULTS | {"port": nodes[0].port} | changes
     cpu = partial(server_cpu, *(node.url for node in nodes))
     return compare_clients(work, "cache", PEERS, settings, cpu, **arguments)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import importlib
 import itertools
 import os
@@ -13,11 +12,10 @@ from typing import Any
 
 from msgspec import msgpack
 
-from benches.clients import RunRound, in_coroutines, in_threads
+from benches.clients import RunRound, for_each, in_coroutines, in_threads
 
 HOST = "127.0.0.1"
 TTL = 3600
-KEYS = [f"product:{number}" for number in range(5000)]
 VALUE = {  # About 1 KB as msgpack.
     "id": 48213,
     "name": "Oak desk",
@@ -35,17 +33,19 @@ async def load() -> Any:
     return VALUE
 
 
-def operation(workload: str, cache: Any, loader: Callable[[], Any]) -> Callable[[], Any]:
+def operation(
+    workload: str, names: list[str], cache: Any, loader: Callable[[], Any]
+) -> Callable[[], Any]:
     """Return a function that makes a workload's next call. All clients get the same sequence."""
-    rng, length = random.Random(1), 50_000
-    weights = [1 / rank for rank in range(1, len(KEYS) + 1)] if workload == "mix" else None
+    rng, length = random.Random(1), 100_000
+    weights = [1 / rank for rank in range(1, len(names) + 1)] if workload == "mix" else None
     keys, new_ids = (
-        itertools.cycle(rng.choices(KEYS, weights, k=length)),
+        itertools.cycle(rng.choices(names, weights, k=length)),
         itertools.count(os.getpid() * 10**8),
     )
     # The process id keeps one client from hitting the entries that another has loaded.
     calls = {
-        "hot": lambda: cache.get(KEYS[0], loader),
+        "hot": lambda: cache.get(names[0], loader),
         "hit": lambda: cache.get(next(keys), loader),
         "miss": lambda: cache.get(f"new:{next(new_ids)}", loader),
         "set": lambda: cache.set(next(keys), VALUE),
@@ -56,18 +56,20 @@ def operation(workload: str, cache: Any, loader: Callable[[], Any]) -> Callable[
     return lambda: calls[next(mix)]()
 
 
-async def _async_rounds(cache: Any, workload: str, callers: int) -> RunRound:
-    for start in range(0, len(KEYS), 50):
-        await asyncio.gather(*(cache.set(key, VALUE) for key in KEYS[start : start + 50]))
-    assert await cache.get(KEYS[-1], lambda: None) == VALUE
-    return in_coroutines(operation(workload, cache, load), callers)
+async def _async_rounds(cache: Any, workload: str, callers: int, keys: int) -> RunRound:
+    names = [f"product:{number}" for number in range(keys)]
+    await for_each(range(keys), lambda index: cache.set(names[index], VALUE))
+    await for_each(range(keys), lambda index: cache.get(names[index], load))
+    assert await cache.get(names[-1], lambda: None) == VALUE
+    return in_coroutines(operation(workload, names, cache, load), callers)
 
 
-def _sync_rounds(cache: Any, workload: str, callers: int) -> RunRound:
-    for key in KEYS:
-        cache.set(key, VALUE)
-    assert cache.get(KEYS[-1], lambda: None) == VALUE
-    return in_threads(operation(workload, cache, lambda: VALUE), callers)
+def _sync_rounds(cache: Any, workload: str, callers: int, keys: int) -> RunRound:
+    names = [f"product:{number}" for number in range(keys)]
+    for name in names:
+        cache.set(name, VALUE)
+        assert cache.get(name, lambda: None) == VALUE
+    return in_threads(operation(workload, names, cache, lambda: VALUE), callers)
 
 
 class CacheAside:
@@ -96,33 +98,31 @@ class AsyncCacheAside(CacheAside):
         return value
 
 
-async def fencepost(port: int, mode: str, workload: str, callers: int) -> AsyncIterator[RunRound]:
+async def fencepost(port: int, mode: str, **work: Any) -> AsyncIterator[RunRound]:
     from fencepost import AsyncClient, Client
 
     url = f"{'redis+cluster' if mode == 'cluster' else 'redis'}://{HOST}:{port}"
     if mode == "threads":
         with Client.from_url(url) as client:
-            yield _sync_rounds(client.cache("shop", ttl=TTL), workload, callers)
+            yield _sync_rounds(client.cache("shop", ttl=TTL), **work)
     else:
         async with AsyncClient.from_url(url) as client:
-            yield await _async_rounds(client.cache("shop", ttl=TTL), workload, callers)
+            yield await _async_rounds(client.cache("shop", ttl=TTL), **work)
 
 
-async def redis_py(port: int, mode: str, workload: str, callers: int) -> AsyncIterator[RunRound]:
+async def redis_py(port: int, mode: str, **work: Any) -> AsyncIterator[RunRound]:
     import redis.asyncio
 
     if mode == "threads":
         with redis.Redis(HOST, port) as client:
-            yield _sync_rounds(CacheAside(client, ex=TTL), workload, callers)
+            yield _sync_rounds(CacheAside(client, ex=TTL), **work)
     else:
         connect = redis.asyncio.RedisCluster if mode == "cluster" else redis.asyncio.Redis
         async with connect(host=HOST, port=port) as client:
-            yield await _async_rounds(AsyncCacheAside(client, ex=TTL), workload, callers)
+            yield await _async_rounds(AsyncCacheAside(client, ex=TTL), **work)
 
 
-async def valkey_glide(
-    port: int, mode: str, workload: str, callers: int
-) -> AsyncIterator[RunRound]:
+async def valkey_glide(port: int, mode: str, **work: Any) -> AsyncIterator[RunRound]:
     glide = importlib.import_module("glide_sync" if mode == "threads" else "glide")
     kind, configuration = glide.GlideClient, glide.GlideClientConfiguration
     if mode == "cluster":
@@ -132,8 +132,8 @@ async def valkey_glide(
     expiry = glide.ExpirySet(glide.ExpiryType.SEC, TTL)
     if mode == "threads":
         with closing(kind.create(config)) as client:
-            yield _sync_rounds(CacheAside(client, expiry=expiry), workload, callers)
+            yield _sync_rounds(CacheAside(client, expiry=expiry), **work)
     else:
         client = await kind.create(config)
-        yield await _async_rounds(AsyncCacheAside(client, expiry=expiry), workload, callers)
+        yield await _async_rounds(AsyncCacheAside(client, expiry=expiry), **work)
         await client.close()
