@@ -107,11 +107,17 @@ class Campus(Service):
 
     def backlog(self) -> dict[str, float]:
         """Return the unflushed ``items`` and ``changes``, and the oldest one's age in ``seconds``."""
-        prefix = "fencepost_likes_backlog_"
+        values: dict[str, float] = {}
+
+        def scrape() -> bool:
+            for family in text_string_to_metric_families(self.http.get("/metrics").text):
+                values.update((sample.name, sample.value) for sample in family.samples)
+            # If its probe times out, campus repeats the previous backlog.
+            return values["campus_like_server_up"] == 1
+
+        until_sync(scrape, "campus reaches its server", timeout=120, interval=0.1)
         return {
-            family.name.removeprefix(prefix): family.samples[0].value
-            for family in text_string_to_metric_families(self.http.get("/metrics").text)
-            if family.name.startswith(prefix)
+            key: values[f"fencepost_likes_backlog_{key}"] for key in ("items", "changes", "seconds")
         }
 
     def settle(self) -> None:
