@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing
+import os
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 
 import psutil
 
@@ -19,7 +21,7 @@ from benches.clients.cache import VALUE, load
 from benches.database import like_store, postgres
 from benches.rounds import Row, Settings, server_cpu, server_memory
 from fencepost import AsyncClient
-from fencepost.likes import SqlLikes
+from fencepost.likes import LikeOptions, SqlLikes
 from support.servers.valkey import ServerProcess
 
 AtPeak = Callable[[], None]
@@ -34,11 +36,15 @@ async def keys(client: AsyncClient, store: SqlLikes, size: int, at_peak: AtPeak)
     at_peak()
 
 
-async def likers(client: AsyncClient, store: SqlLikes, size: int, at_peak: AtPeak) -> None:
+async def likers(
+    client: AsyncClient, store: SqlLikes, size: int, at_peak: AtPeak, **limits: int
+) -> None:
     """Let new users like one post while a flusher runs."""
-    likes = client.likes("likers", store=store)
+    likes = client.likes("likers", store=store, options=LikeOptions(**limits))
     async with likes.flusher(drain=300):
-        await for_each(range(size), lambda user: likes.like(1, user))
+        await for_each(range(size // 10), lambda user: likes.like(1, user))
+        await likes.drain(300)  # Only a flush evicts, and a short run could finish before one.
+        await for_each(range(size // 10, size), lambda user: likes.like(1, user))
     at_peak()
     assert (await likes.status(1)).count == size
 
@@ -100,6 +106,7 @@ async def load_waiters(client: AsyncClient, store: SqlLikes, size: int, at_peak:
 WORKLOADS: dict[str, tuple[Workload, int]] = {
     "Cache keys": (keys, 5000),
     "Likers of one post": (likers, 10_000),
+    "Likers, `pairs_max=500`": (partial(likers, full_max=100, pairs_max=500), 5000),
     "Unflushed likes": (backlog, 10_000),
     "Delayed jobs": (delayed_jobs, 10_000),
     "Waiters for a lock": (lock_waiters, 100),
@@ -130,7 +137,7 @@ def _measure(workload: Workload, size: int, url: str, database: str) -> Row:
         memory.append((psutil.Process().memory_info().rss, server_memory(url)))
 
     async def main() -> Row:
-        async with AsyncClient.from_url(url, namespace=f"size{size}") as client:
+        async with AsyncClient.from_url(url, namespace=f"n{os.getpid()}") as client:
             # Import the features and connect before measuring.
             client.cache("warm", ttl=1), client.jobs("warm")
             await client.likes("warm", store=store).check()
