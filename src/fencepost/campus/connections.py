@@ -35,7 +35,8 @@ def open_store(engine: Engine) -> SqlLikes:
 
 def open_likes(client: AsyncClient, store: SqlLikes, *, embedded: bool = False) -> AsyncLikes:
     """Return the like cache of activities. All processes must use the same options."""
-    options = LikeOptions(missing_ttl=MISSING_TTL)
+    # A long-lived tombstone would hide a deleted activity that a SQL restore has brought back.
+    options = LikeOptions(missing_ttl=MISSING_TTL, forget_ttl=MISSING_TTL)
     if embedded:  # This server has no replicas, so "replicated" means synced to its disk.
         options = replace(options, replicas=0, replicated="aof", replicated_wait=_FSYNC_TIMEOUT)
     return client.likes("activities", store=store, options=options)
