@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import hashlib
 import threading
-from collections.abc import Collection
+from collections.abc import AsyncIterator, Collection, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -14,7 +14,7 @@ from sqlalchemy import Engine
 
 from fencepost._context import AsyncContext, ClientContext, SyncContext
 from fencepost._core import validate
-from fencepost._core.background import FailureLog
+from fencepost._core.background import BackgroundTask, BackgroundThread, FailureLog
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration, Key
 from fencepost.errors import ClientClosed, LeaseLost, LockTimeout, Refused, ServerError
@@ -68,6 +68,7 @@ class _Relay:
         self._log = ThrottledLog(per_minute=1)
         self.carried = 0
         """The number of rows that this relay has delivered."""
+        client.components.add(self)
 
     def wake(self) -> None:
         """Check the outbox now. Call this after a commit to avoid the polling delay."""
@@ -206,6 +207,28 @@ class AsyncRelay(_Relay):
                 self._failed(error)
                 await self._pause()
 
+    @contextlib.asynccontextmanager
+    async def running(self, *, drain: Duration = 5.0) -> AsyncIterator[None]:
+        """Deliver rows in the background while the ``with`` block runs.
+
+        Args:
+            drain: Time allowed on exit to deliver the remaining rows. Any that are left stay in the
+                outbox for the next relay.
+        """
+        limit = validate.seconds("drain", drain, 0, 86_400)
+        self._stopping = False
+        self._woken = asyncio.Event()  # The previous one may belong to another event loop.
+        async with BackgroundTask("fencepost-outbox-relay", self.run) as task:
+            try:
+                yield
+            finally:
+                self.stop()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(limit):
+                        await task.stop(grace=limit)
+                        while await self._step():
+                            pass
+
     async def _pause(self) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._every):
@@ -274,6 +297,27 @@ class Relay(_Relay):
             except Exception as error:
                 self._failed(error)
                 self._pause()
+
+    @contextlib.contextmanager
+    def running(self, *, drain: Duration = 5.0) -> Iterator[None]:
+        """Deliver rows in the background while the ``with`` block runs.
+
+        Args:
+            drain: Time allowed on exit to deliver the remaining rows. Any that are left stay in the
+                outbox for the next relay. A database call that hangs is not interrupted.
+        """
+        limit, now = validate.seconds("drain", drain, 0, 86_400), self._client.port.now
+        self._stopping = False
+        thread = BackgroundThread("fencepost-outbox-relay", self.run)
+        thread.start()
+        try:
+            yield
+        finally:
+            deadline = now() + limit
+            self.stop()
+            thread.stop(limit)
+            while now() < deadline and run_sync(self._step()):
+                pass
 
     def _pause(self) -> None:
         self._woken.wait(self._every)

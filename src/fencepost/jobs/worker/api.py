@@ -53,6 +53,12 @@ class _Worker:
         self._loop: WorkerLoop | None = None
         self._stopped = False
         self._started = threading.Event()
+        queue.binding.client.components.add(self)
+
+    @property
+    def queue(self) -> str:
+        """The name of the queue whose jobs this worker runs."""
+        return self._queue.name
 
     @property
     def counts(self) -> Counter[str]:
