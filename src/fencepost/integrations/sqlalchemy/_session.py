@@ -1,0 +1,119 @@
+"""Tracks the invalidations of a session through its savepoints, commit and rollback."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Any, Final
+from uuid import UUID
+
+from sqlalchemy import event
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_session
+from sqlalchemy.orm import Session, SessionTransaction, scoped_session
+from sqlalchemy.util import await_only
+
+from fencepost import Refused
+from fencepost.cache import AsyncCache, Cache
+from fencepost.cache.arguments import cache_key, tag_names
+from fencepost.integrations.sqlalchemy._delivery import AnyCache, Invalidation, send, send_async
+
+_INFO_KEY: Final = "fencepost.invalidations"
+
+
+def invalidate_on_commit(
+    session: Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any],
+    cache: Cache[Any] | AsyncCache[Any],
+    *keys: str | int | UUID,
+    tags: Iterable[str] = (),
+) -> None:
+    """Invalidate keys and tags after the session's transaction commits, before ``commit()`` returns.
+
+    A rollback of the transaction, or of the savepoint in which this was called, cancels the
+    invalidation. If the cache's server is unreachable, ``commit()`` still succeeds, and the
+    invalidation is retried in the background until the client closes.
+
+    Like ``session.add()``, this does no I/O and begins a transaction if there is none.
+
+    Args:
+        session: The session that changes the cached data.
+        cache: The cache. An ``AsyncCache`` needs an ``AsyncSession``.
+        *keys: Keys to invalidate. For a cached function, pass ``function.key(...)``.
+        tags: Tags to invalidate.
+
+    Raises:
+        Refused: An argument is invalid. Nothing was registered.
+    """
+    if isinstance(session, scoped_session | async_scoped_session):
+        session = session()
+    if isinstance(session, AsyncSession):
+        session = session.sync_session
+    if not isinstance(session, Session):
+        raise Refused(
+            f"session must be a Session or an AsyncSession, got {type(session).__name__}; "
+            "with a Connection, call cache.invalidate() after the commit"
+        )
+    if not isinstance(cache, Cache | AsyncCache):
+        raise Refused(f"cache must be the result of client.cache(), got {type(cache).__name__}")
+    if isinstance(cache, AsyncCache) and async_session(session) is None:
+        raise Refused("an AsyncCache needs an AsyncSession; with a Session, use Client.cache()")
+    for key in keys:
+        cache_key(key)  # Reject an invalid key while the transaction can still roll back.
+    invalidation = Invalidation(set(keys), set(tag_names(tags)))
+    if not session.in_transaction():
+        session.begin()
+    _current_level(session).invalidations[cache].merge(invalidation)
+
+
+class _Level:
+    """The invalidations of one transaction or savepoint.
+
+    An unnecessary invalidation costs one load, but a missing one serves stale data. A COMMIT that
+    raises may still have been applied, so a commit counts from the moment it is attempted, unless
+    the flush that precedes it fails.
+    """
+
+    def __init__(self) -> None:
+        self.invalidations: dict[AnyCache, Invalidation] = defaultdict(Invalidation)
+        self.may_have_committed = False
+
+
+def _current_level(session: Session) -> _Level:
+    """Return the level of the innermost savepoint. The outermost transaction has the key None."""
+    levels: dict[SessionTransaction | None, _Level]
+    levels = session.info.setdefault(_INFO_KEY, defaultdict(_Level))
+    return levels[session.get_nested_transaction()]
+
+
+# These listen to all sessions, because a session's first invalidation may come from the flush that
+# follows before_commit.
+@event.listens_for(Session, "before_commit")
+@event.listens_for(Session, "after_commit")
+def _on_commit(session: Session) -> None:
+    # With a savepoint still open, before_commit marks only the savepoint. after_commit covers that.
+    _current_level(session).may_have_committed = True
+
+
+@event.listens_for(Session, "after_transaction_end")
+def _on_end(session: Session, transaction: SessionTransaction) -> None:
+    if _INFO_KEY not in session.info:
+        return
+    if transaction.parent is None:
+        level = session.info.pop(_INFO_KEY)[None]
+        if level.may_have_committed and level.invalidations:
+            _deliver(session, level.invalidations)
+    elif transaction.nested:
+        level = session.info[_INFO_KEY].pop(transaction, _Level())
+        if level.may_have_committed:  # The enclosing transaction can still roll back.
+            for cache, invalidation in level.invalidations.items():
+                _current_level(session).invalidations[cache].merge(invalidation)
+    elif not session.is_active:  # A flush has failed.
+        _current_level(session).may_have_committed = False
+
+
+def _deliver(session: Session, invalidations: dict[AnyCache, Invalidation]) -> None:
+    # The connection is back in its pool by now, so a slow cache server cannot exhaust the pool.
+    if async_session(session) is None:
+        for cache, invalidation in invalidations.items():
+            send(cache, invalidation)
+    else:
+        await_only(send_async(invalidations))
