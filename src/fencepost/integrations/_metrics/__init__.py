@@ -1,0 +1,1 @@
+"""The measurements that the Prometheus and OpenTelemetry integrations both export."""
