@@ -71,18 +71,4 @@ def _check_schema(engine: Engine) -> str:
 
 async def update_gauges(campus: Campus) -> None:
     """Read the journal's backlog and the job queue into their gauges, if Redis responds."""
-    metrics = campus.metrics
-    try:
-        async with asyncio.timeout(PROBE_TIMEOUT):
-            backlog = await campus.likes.backlog()
-            jobs = await campus.reservations.queue.count()
-    except (FencepostError, TimeoutError):
-        metrics.redis_up.set(0)
-        return
-    metrics.redis_up.set(1)
-    metrics.backlog_items.set(backlog.items)
-    metrics.backlog_changes.set(backlog.changes)
-    metrics.backlog_seconds.set(backlog.oldest)
-    metrics.queue_late.set(jobs.late)
-    for state in ("ready", "due", "overdue", "running", "dead"):
-        metrics.queue.labels(state).set(getattr(jobs, state))
+    campus.metrics.redis_up.set(await campus.metrics.backlog.refresh(PROBE_TIMEOUT))

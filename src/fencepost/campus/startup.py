@@ -20,7 +20,6 @@ from fencepost.campus.domain.samples import samples
 from fencepost.campus.domain.tables import open_engine
 from fencepost.campus.health import PROBE_TIMEOUT, SCHEMAS
 from fencepost.campus.logs import log
-from fencepost.campus.metrics import collectors
 from fencepost.campus.service import Campus
 from fencepost.errors import (
     FencepostError,
@@ -93,7 +92,8 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         await client.hotkeys.start(
             HotKeysOptions(every=1, enter=settings.hot, leave=settings.hot / 2)
         )
-        _register_collectors(campus)
+        campus.metrics.instrument(client)
+        campus.metrics.redis_up.set(1)
         await stack.enter_async_context(_flushing(campus))
         await stack.enter_async_context(_background_work(campus))
         yield campus
@@ -107,16 +107,6 @@ def _open_provider(settings: Settings, secret: str) -> Provider | None:
     except ImportError as error:
         raise Refused(f"--oidc-issuer needs fencepost's oidc extra: {error}") from error
     return Provider(settings, secret)
-
-
-def _register_collectors(campus: Campus) -> None:
-    caches = (campus.activities.details, campus.activities.board)
-    register = campus.metrics.registry.register
-    register(collectors.LikeCollector(campus.likes.stats))
-    register(collectors.CacheCollector({cache.name: cache.stats for cache in caches}))
-    register(collectors.JobCollector(lambda: campus.reservations.worker.counts))
-    register(collectors.HotKeyCollector(campus.client.hotkeys.hot))
-    campus.metrics.redis_up.set(1)
 
 
 async def check_with_retries(likes: AsyncLikes, tries: int = 6) -> None:

@@ -7,9 +7,14 @@ from typing import TYPE_CHECKING, Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
+from fencepost.integrations.prometheus import BacklogCollector, ProcessCollector
+
 if TYPE_CHECKING:
     from prometheus_client.registry import Collector
 
+    from fencepost import AsyncClient
+
+_OMITTED_LABELS: Final = ("likes", "queue")  # Campus has one like cache and one queue.
 _METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 _BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 
@@ -46,25 +51,18 @@ class Metrics:
         )
         self.task_running = gauge("campus_duty_running", "1 while a periodic task runs.", ["duty"])
 
-        self._installation = CollectorRegistry()
-        shared = partial(Gauge, registry=self._installation)
-        self.queue = shared(
-            "fencepost_jobs_queue", "Reservation jobs by state; due includes overdue.", ["state"]
-        )
-        self.queue_late = shared("fencepost_jobs_late_seconds", "Lateness of the oldest ready job.")
-        self.backlog_items = shared(
-            "fencepost_likes_backlog_items", "Activities with unflushed likes."
-        )
-        self.backlog_changes = shared(
-            "fencepost_likes_backlog_changes",
-            "Unflushed changes, counted over the first 1,000 activities of each shard.",
-        )
-        self.backlog_seconds = shared(
-            "fencepost_likes_backlog_seconds", "Age of the oldest unflushed change."
-        )
+        self._library = ProcessCollector(keys=True, omit_labels=_OMITTED_LABELS)
+        self.registry.register(self._library)
+        self.backlog = BacklogCollector(omit_labels=_OMITTED_LABELS, auto_refresh=False)
+        """Gauges of the whole installation, which need no ``worker`` label."""
         # labels() is slow, and the label values are bounded, so each series is looked up once.
         self.like_counter = cache(self._like_counter)
         self._request_series = cache(self._find_request_series)
+
+    def instrument(self, client: AsyncClient) -> None:
+        """Include the metrics of the client's caches, likes, jobs and locks."""
+        self._library.add(client)
+        self.backlog.add(client)
 
     def _like_counter(self, liked: bool, changed: bool) -> Counter:
         return self.likes.labels("like" if liked else "unlike", "yes" if changed else "no")
@@ -86,4 +84,4 @@ class Metrics:
 
     def text(self) -> bytes:
         """Return all metrics in the Prometheus text format."""
-        return generate_latest(self.exposed) + generate_latest(self._installation)
+        return generate_latest(self.exposed) + generate_latest(self.backlog)
