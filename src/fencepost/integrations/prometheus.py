@@ -89,13 +89,13 @@ class ProcessCollector(Collector):
 
     def describe(self) -> Iterable[Family]:
         """Yield every metric without samples, so that a registry can detect name conflicts."""
-        yield from _families({metric: {} for metric in process.METRICS}, self._labels)
+        yield from _families(process.METRICS, {}, self._labels)
         for instrument in self._instruments.values():
             yield from instrument.describe()
 
     def collect(self) -> Iterable[Family]:
         """Yield the current values."""
-        yield from _families(self._metrics.read(), self._labels)
+        yield from _families(process.METRICS, self._metrics.read(), self._labels)
         for instrument in self._instruments.values():
             yield from instrument.collect()
 
@@ -138,12 +138,12 @@ class BacklogCollector(Collector):
 
     def describe(self) -> Iterable[Family]:
         """Yield every metric without samples, so that registering the collector does no I/O."""
-        return _families({metric: {} for metric in backlog.METRICS}, self._labels)
+        return _families(backlog.METRICS, {}, self._labels)
 
     def collect(self) -> Iterable[Family]:
         """Yield the gauges. On an event loop, they come from the previous refresh."""
         samples = self._metrics.read() if self._auto_refresh else self._metrics.samples
-        return _families(samples, self._labels)
+        return _families(backlog.METRICS, samples, self._labels)
 
 
 class _Collectors(NamedTuple):
@@ -159,10 +159,10 @@ def _name(metric: Metric) -> str:
     return f"fencepost_{metric.feature}_{metric.name}"
 
 
-def _families(samples: Samples, labels: Labels) -> Iterator[Family]:
-    for metric, series in samples.items():
+def _families(metrics: list[Metric], samples: Samples, labels: Labels) -> Iterator[Family]:
+    for metric in metrics:
         family_type = GaugeMetricFamily if metric.kind == "gauge" else CounterMetricFamily
         family = family_type(_name(metric), metric.description, labels=labels.names(metric))
-        for label_values, value in series.items():
+        for label_values, value in samples.get(metric, {}).items():
             family.add_metric(label_values, value)
         yield family
