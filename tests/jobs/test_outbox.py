@@ -293,6 +293,7 @@ class Dying:
     """A client whose process dies just before a step."""
 
     def __init__(self, client: Client, step: str) -> None:
+        self.components = client.components
         self.namespace, self._port, self._step = client.namespace, client.port, step
         self.location, self.lock = client.location, client.lock
 
