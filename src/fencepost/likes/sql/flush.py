@@ -112,7 +112,8 @@ class Flush:
         skipped = sum(len(batch.changes) - len(fresh[batch.item]) for batch in batches)
         rejected: tuple[Poisoned, ...] = ()
         if bisect:
-            changed, rejected = poison.apply_bisecting(connection, self._apply, fresh)
+            apply = poison.checking_foreign_keys(connection, self._tables.likes, self._apply)
+            changed, rejected = poison.apply_bisecting(connection, apply, fresh)
             rejected = poison.record(connection, self._ids, shard.scope, rejected)
             # A change that stays in the journal will be retried, so its item's version must not move.
             unfinished = {change.item for change in rejected if not change.kept}

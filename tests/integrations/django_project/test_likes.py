@@ -1,0 +1,70 @@
+"""Likes on tables that Django's migrations created."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import pytest
+from django.conf import settings
+from django.core import checks
+from django.utils import timezone
+
+from fencepost.integrations.django.likes import get_async_likes, get_likes
+from integrations.django_project.forum.models import Heart, Member, Photo, Post
+
+
+def test_many_to_many_field(database, work):
+    post, likes = Post.objects.create(), get_likes("posts")
+    ann, bob = Member.objects.create(), Member.objects.create()
+    assert get_likes("posts") is likes
+    post.fans.add(ann)
+    likes.repair()
+    assert likes.like(post.pk, bob.pk).count == 2
+    with ThreadPoolExecutor(1) as thread:
+        unlike = get_async_likes("posts").unlike(post.pk, ann.pk)
+        assert thread.submit(asyncio.run, unlike).result().count == 1
+    work()
+    post.refresh_from_db()
+    assert (post.like_count, list(post.fans.all())) == (1, [bob])
+
+
+def test_uuid_keys_and_field_defaults(database):
+    photo, likes = Photo.objects.create(), get_likes("photos")
+    for user in ("ann", "bob"):
+        likes.like(photo.pk, user)
+    likes.drain(60)
+    heart = Heart.objects.get(photo=photo, user="ann")
+    assert (heart.photo.hearts, heart.note, heart.extra, heart.weight) == (2, "", {}, 3)
+    assert abs(timezone.now() - heart.created) < timedelta(minutes=10)
+    assert likes.liked_by("ann").items == [photo.pk]
+
+
+def test_deleted_user_does_not_block_other_likes(database):
+    """Django defers foreign key checks until the commit."""
+    post, likes = Post.objects.create(), get_likes("posts")
+    ann, bob = Member.objects.create(), Member.objects.create()
+    for member in (ann, bob):
+        likes.like(post.pk, member.pk)
+    ann.delete()
+    likes.drain(60)
+    post.refresh_from_db()
+    assert (post.like_count, list(post.fans.all()), len(likes.poison())) == (1, [bob], 1)
+
+
+@pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+def test_system_check_explains_mistakes(database, configure):
+    assert checks.run_checks() == []
+    valid = settings.FENCEPOST
+    for change, phrase in [
+        ({"MODEL": "forum.Typo"}, "forum.Typo"),
+        ({"ITEM": "note"}, "ForeignKey"),
+        ({"USER": "note"}, "UniqueConstraint"),
+        ({"COUNT": "typo"}, "typo"),
+        ({"LIKED_AT": "extra"}, "JSONField"),
+        ({"TYPO": 1}, "TYPO"),
+    ]:
+        configure(FENCEPOST={**valid, "LIKES": {"other": valid["LIKES"]["photos"] | change}})
+        [error] = checks.run_checks()
+        assert phrase in error.msg
+    configure(FENCEPOST={**valid, "OUTBOX": "typo"})
+    assert "OUTBOX" in checks.run_checks()[0].msg
