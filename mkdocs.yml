@@ -41,6 +41,7 @@ plugins:
             show_source: false
             docstring_options:
               warn_missing_types: false
+              warn_unknown_params: false  # The options classes declare their fields through a TypedDict.
               returns_multiple_items: false
               returns_named_value: false
 

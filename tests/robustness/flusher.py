@@ -27,7 +27,7 @@ async def main(data: str, url: str, namespace: str, database: str, broken_ack: s
     async with open_client(settings) as client:
         likes = open_likes(client, open_store(engine))
         if broken_ack:
-            exact = "stands[n] == ARGV[i + 2 * n - 1]"
+            exact = "stored[n] == ARGV[i + 2 * n - 1]"
             scripts = without("ack", exact, "true")
             likes._shards = [dataclasses.replace(shard, scripts=scripts) for shard in likes._shards]
         async with likes.flusher(drain=0.0):
