@@ -470,14 +470,14 @@ async def test_unreachable_database_loses_nothing(client: AsyncClient, engine: E
 
         def commit(self, *args: Any) -> Committed:
             if self.away:
-                raise Unavailable("the database is away")
+                raise Unavailable("the database is down")
             return super().commit(*args)
 
     store = Away(engine)
     likes = client.likes("x", store=store, options=ONE_SHARD)
     await likes.status(1)
     store.away = True
-    with pytest.raises(OutcomeUnknown, match="the database is away"):
+    with pytest.raises(OutcomeUnknown, match="the database is down"):
         await likes.like(1, "u", durability="committed")
     assert (await likes.status(1, "u")).liked
     store.away = False
@@ -999,7 +999,7 @@ async def test_like_synced_to_disk_survives_a_crash(
     with ServerProcess("valkey") as without, Client.from_url(without.url) as look:
         with pytest.raises(Refused, match="append-only file"):
             await like(without.url)
-        assert look.command("KEYS", "*:P:*") == [], "refused at the door: nothing was liked"
+        assert look.command("KEYS", "*:P:*") == [], "nothing was liked"
     with ServerProcess("valkey", aof="always") as server:
         assert (await like(server.url)).changed
         server.kill()  # whatever it had not made durable is gone

@@ -325,7 +325,7 @@ def test_item_with_a_stuck_change_stays_usable(
 
 def test_forgetting_deletes_dead_letters(server_url: str, namespace: str, strict: Engine) -> None:
     def unreachable(*_: Any) -> None:
-        raise Unavailable("the database is away")
+        raise Unavailable("the database is down")
 
     def refused() -> set[tuple[Any, Any]]:
         return {(one.item, one.user) for one in likes.poison()}
@@ -455,7 +455,7 @@ async def test_likes_are_rejected_at_the_limit_and_resume_below_it(
 
         def commit(self, *args: Any) -> Committed:
             if self.unreachable:
-                raise Unavailable("the database is away")
+                raise Unavailable("the database is down")
             return super().commit(*args)
 
     store = Unreachable(engine, **TABLES)

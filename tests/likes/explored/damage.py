@@ -53,8 +53,8 @@ def clicks_again(w: LikesWorld, put: SendChange = send_change) -> Callable[[SimP
     """Return a recovery step in which user 1 repeats a click, which reschedules the item."""
 
     async def heal(io: SimPort) -> Any:
-        seen, known = await protocol.status(io, w.heir, w.known, "1", "1")
-        await protocol.set_like(io, w.heir, known, "1", "1", seen.liked, put)
+        seen, known = await protocol.status(io, w.recovery_shard, w.known, "1", "1")
+        await protocol.set_like(io, w.recovery_shard, known, "1", "1", seen.liked, put)
         return await w.heal(io)
 
     return heal

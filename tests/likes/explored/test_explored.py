@@ -125,6 +125,7 @@ def _overlooks_what_was_refused(shard: Any, one: ChangeRequest, version: str, fl
         (_overlooks_what_was_refused, "committed_refused_and_failed_over"),
     ],
 )
+@pytest.mark.extended
 def test_control_assuming_a_commit(
     wrong: Callable[..., Any], name: str, scratch: ScratchServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -147,6 +148,7 @@ def test_control_keeping_a_rejected_like_in_the_cache(
     assert "cache" in finding.message
 
 
+@pytest.mark.extended
 def test_control_marking_a_header_full_after_a_single_user_load(
     scratch: ScratchServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,6 +6,7 @@ Both methods must reach the same final states.
 from __future__ import annotations
 
 import contextlib
+import sqlite3
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
@@ -59,7 +60,10 @@ class Database:
         self.first = self._driver.serialize()
 
     def begin_again(self) -> None:
-        self._driver.deserialize(self.first)
+        # SQLite 3.40 can crash if a connection that has used json_each() is deserialized into.
+        with contextlib.closing(sqlite3.connect(":memory:")) as source:
+            source.deserialize(self.first)
+            source.backup(self._driver)
 
     @property
     def _driver(self) -> Any:
@@ -182,6 +186,7 @@ RACES = {
 
 
 @pytest.mark.parametrize("race", RACES)
+@pytest.mark.extended
 def test_real_sqlite_reaches_the_same_states_as_the_model(
     race: str, scratch: ScratchServer
 ) -> None:

@@ -50,7 +50,7 @@ _REFILL = script(
     "refill",
     ("likers", "count"),
     """
-if ARGV[1] == 'anew' then redis.call('DEL', KEYS[1]) end
+if ARGV[1] == 'replace' then redis.call('DEL', KEYS[1]) end
 redis.call('SET', KEYS[2], #ARGV - (ARGV[2] == '~' and 2 or 1))
 for i = 2, #ARGV do redis.call('SADD', KEYS[1], ARGV[i]) end
 return 1""",
@@ -68,13 +68,13 @@ class CommonDesign:
         lab: Provides the server and the database.
         item: The item id.
         sentinel: Whether a dummy member keeps an empty set from disappearing.
-        anew: Whether a rebuild deletes the set before filling it.
+        replace: Whether a rebuild deletes the set before filling it.
     """
 
     lab: Lab
     item: int
     sentinel: bool = True
-    anew: bool = True
+    replace: bool = True
 
     def _key(self, part: str) -> str:
         return f"{self.lab.keys.tag}:{part}:{self.item}"
@@ -139,7 +139,7 @@ class CommonDesign:
     async def _rebuild(self, io: Any) -> None:
         rows = await io.call(self.select)
         members = [*((SENTINEL,) if self.sentinel else ()), *sorted(rows)]
-        mode = "anew" if self.anew else "onto"
+        mode = "replace" if self.anew else "onto"
         await io.run(_REFILL((self.likers, self._key("C")), (mode, *members)))
 
     # -- the consumer

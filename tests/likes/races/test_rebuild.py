@@ -130,7 +130,7 @@ def test_r5_control_fill_overwrites(make_lab: LabMaker) -> None:
 
 
 def test_r5_control_of_the_common_design(lab: Lab) -> None:
-    common = CommonDesign(lab, lab.item("u1", "u2"), anew=False)
+    common = CommonDesign(lab, lab.item("u1", "u2"), replace=False)
     play = lab.run("a.look a.select", a=common.details("u2"))
     lab.do(common.click("u1", False))
     play.run("a.refill a.look")
