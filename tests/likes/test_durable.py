@@ -223,8 +223,9 @@ def test_an_old_journal_never_undoes_what_was_committed(lab: Lab) -> None:
 
 def test_control_old_journal_undoes_a_commit_without_item_versions(make_lab: LabMaker) -> None:
     class Forgetful(SqlLikes):
-        def _newest(self, *_: Any) -> list[dict[str, Any]]:
-            return []
+        def commit(self, place, epoch, fence, batches):
+            partial = [dataclasses.replace(batch, whole=False) for batch in batches]
+            return super().commit(place, epoch, fence, partial)
 
     lab = make_lab(store=lambda engine: Forgetful(engine, **TABLES))
     assert old_journal_after(lab) == set()
@@ -613,10 +614,10 @@ async def test_control_batches_split_without_linger() -> None:
 async def test_linger_is_a_fraction_of_the_previous_batch() -> None:
     last = _Linger()
     last.record(expected=10, start=monotonic() - 8.0, linger=0.25)
-    assert last.wait(there=10) <= 0
-    assert 1.0 < last.wait(there=9) <= 2.1
+    assert last.wait(arrived=10) <= 0
+    assert 1.0 < last.wait(arrived=9) <= 2.1
     last.record(expected=10, start=monotonic() - 8.0, linger=0.0)
-    assert last.wait(there=9) <= 0
+    assert last.wait(arrived=9) <= 0
 
 
 def test_batch_lingers_for_returning_threads() -> None:

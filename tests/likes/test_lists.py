@@ -147,6 +147,8 @@ def test_pagination_with_equal_or_missing_timestamps(
     likes: Likes, engine: Engine, moment: str
 ) -> None:
     users = [f"u{number:02}" for number in range(12)]
+    if engine.name in ("mysql", "mariadb"):  # Its CURRENT_TIMESTAMP is local time.
+        moment = moment.replace("CURRENT", "UTC")
     likes.like(1, "first")
     likes.drain()
     with engine.begin() as connection:

@@ -220,7 +220,7 @@ MUTANTS = [
         "set_many forgets what one of them just did",
         "together",
         "set_many",
-        (("states[user] or cached", "known"),),
+        (("states[user] or cached", "cached"),),
     ),
     Mutant(
         "set_many counts the same click twice",

@@ -92,7 +92,9 @@ def test_every_script_condition_has_a_mutant_or_a_reason() -> None:
 @every_mutant
 def test_counterexample_fails_only_with_its_mutant(mutant: Mutant, scratch: ScratchServer) -> None:
     schedule = COUNTEREXAMPLES[mutant.name]
-    assert replay(mutant.scenario(), schedule, server=scratch).wrong
+    violation = replay(mutant.scenario(), schedule, server=scratch).wrong
+    assert violation
+    assert "global variable" not in violation, "the mutant is not valid Lua"
     intact = SCENARIOS[mutant.where.split()[0]](full="sparse" not in mutant.where)
     with contextlib.suppress(PlayError):  # The intact protocol may take different steps.
         assert replay(intact, schedule, server=scratch).wrong == ""

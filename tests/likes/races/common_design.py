@@ -139,7 +139,7 @@ class CommonDesign:
     async def _rebuild(self, io: Any) -> None:
         rows = await io.call(self.select)
         members = [*((SENTINEL,) if self.sentinel else ()), *sorted(rows)]
-        mode = "replace" if self.anew else "onto"
+        mode = "replace" if self.replace else "onto"
         await io.run(_REFILL((self.likers, self._key("C")), (mode, *members)))
 
     # -- the consumer

@@ -309,7 +309,7 @@ MUTANTS = [
     Mutant(
         "an epoch record belongs to one server",
         failover_loses_a_suffix,
-        (("look", "whole and record[2] or ''", "whole and greeted or ''"),),
+        (("look", "whole and record[2] or ''", "whole and server or ''"),),
     ),
     Mutant(
         "a header of an older epoch counts for nothing",
