@@ -20,6 +20,7 @@ from sqlalchemy import select, text
 from fencepost import Client
 from fencepost.cli import main
 from fencepost.likes import Likes, SqlLikes
+from support.until import until_sync
 from support.worlds.likes import TABLES, activities, open_database
 
 APP = """
@@ -247,7 +248,7 @@ class App:
 @pytest.mark.parametrize(
     ("error", "says"),
     [
-        ('Unavailable("the server is away")', "Error: the server is away\n"),
+        ('Unavailable("the server is down")', "Error: the server is down\n"),
         ('TypeError("a fault of the program")', "TypeError: a fault of the program\n"),
     ],
 )
@@ -276,6 +277,8 @@ def test_flush_logs_failure_and_recovery(app: str, tmp_path: Path) -> None:
             assert any("flush failed" in line for line in stderr_lines(process))
             lock.exec_driver_sql("ROLLBACK")
             assert any("recovered" in line for line in stderr_lines(process))
+            assert any(rows(tmp_path).values()), "recovery was logged before any flush succeeded"
+            until_sync(lambda: rows(tmp_path) == {1: 2, 2: 1})
     engine.dispose()
     assert rows(tmp_path) == {1: 2, 2: 1}
 

@@ -347,6 +347,7 @@ def locked(face: Face) -> Iterator[None]:
         connection.exec_driver_sql("ROLLBACK")
 
 
+@pytest.mark.extended
 async def test_flusher_logs_a_failure_once_and_recovers(
     make_face: MakeFace, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -446,6 +447,7 @@ def test_threads_click_one_item(server_url: str, namespace: str, tmp_path: Path)
     engine.dispose()
 
 
+@pytest.mark.extended
 def test_processes_click_while_flushers_are_killed(
     server_url: str, namespace: str, tmp_path: Path
 ) -> None:

@@ -43,6 +43,7 @@ def remove_during_flush(lab: Lab, leave: Actor) -> int:
     )
 
 
+@pytest.mark.extended
 def test_removal_with_a_concurrent_flush_in_every_order(lab: Lab) -> None:
     assert remove_during_flush(lab, leaving(lab)) >= 100
 
@@ -124,6 +125,7 @@ def test_unlike_blocked_by_stuck_changes_raises(
         lab.do(leaving(lab))
 
 
+@pytest.mark.extended
 def test_pending_like_is_found_among_many_dirty_items(
     server_url: str, namespace: str, tmp_path: Path
 ) -> None:

@@ -565,6 +565,7 @@ async def test_likes_between_polls_send_no_extra_commands(
     assert calls(after, "time") == calls(before, "time")
 
 
+@pytest.mark.extended
 async def test_long_database_outage_loses_nothing(
     server_url: str,
     namespace: str,

@@ -315,6 +315,7 @@ def two_flushers(lab: Lab) -> int:
     )
 
 
+@pytest.mark.extended
 def test_two_flushers_and_an_unlike_in_every_order(lab: Lab) -> None:
     assert two_flushers(lab) >= 140
 
@@ -356,10 +357,12 @@ def loader_and_flusher(lab: Lab) -> int:
     )
 
 
+@pytest.mark.extended
 def test_loader_flusher_and_a_lost_header_in_every_order(lab: Lab) -> None:
     assert loader_and_flusher(lab) >= 140
 
 
+@pytest.mark.extended
 def test_loader_and_flusher_control(make_lab: LabMaker) -> None:
     """Some order fails if neither begin nor fill checks the journal."""
     scripts = without("begin", "redis.call('HLEN', journal) > 0", "false")

@@ -41,8 +41,8 @@ def likes() -> None:
 def _common_options(command: Any) -> Any:
     app = click.option(
         "--app",
-        help="package.module:name of a Likes or AsyncLikes object, or of a function or context "
-        "manager that provides one.",
+        help="package.module:name of a Likes or AsyncLikes object, or of a function that returns "
+        "one or a context manager for one.",
     )
     as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
     return where_options(as_json(app(command)))

@@ -106,7 +106,7 @@ async def _open(
             raise missing(error) from error
         return await stack.enter_async_context(likes_of(settings))
     target = load_object(app)
-    if callable(target) and not hasattr(target, "__enter__") and not hasattr(target, "__aenter__"):
+    if callable(target):
         target = target()
     if inspect.isawaitable(target):
         target = await target

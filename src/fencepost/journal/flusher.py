@@ -64,14 +64,16 @@ async def flush_forever(
         failure_log.failed(error)
 
     while not stopped():
-        failures = failure_log.failures
+        failures, totals = failure_log.failures, stats.done
         wait = await _flush_pass(io, shards, flush, pressure, stopped, on_error)
         stats.passes += 1
         if failure_log.failures > failures:
             failed_passes, recovering = failed_passes + 1, True
             await io.sleep(_BACKOFF.delay(failed_passes, io.chance()))
             continue
-        failure_log.succeeded()
+        # An idle pass proves nothing, because a failed flush postpones its items.
+        if stats.done != totals or not pressure.dirty:
+            failure_log.succeeded()
         failed_passes = 0
         recovering = recovering and pressure.oldest > first.options.flush_delay + _PROGRESS_INTERVAL
         if recovering and io.now() >= next_progress:

@@ -315,6 +315,7 @@ def test_r27_control(make_lab: LabMaker, strict: Engine) -> None:
 # -- a deploy
 
 
+@pytest.mark.extended
 def test_r28_deploy_in_the_middle_of_a_flush(
     server_url: str, namespace: str, tmp_path: Path
 ) -> None:

@@ -90,6 +90,7 @@ async def record(
 
 @pytest.mark.parametrize("full", [True, False], ids=["full", "sparse"])
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.extended
 async def test_concurrent_likes_are_linearizable(
     seed: int, full: bool, server_url: str, namespace: str, tmp_path: Path
 ) -> None:

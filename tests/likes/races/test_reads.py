@@ -134,6 +134,7 @@ def test_r37_control(lab: Lab) -> None:
     assert lab.do(common.details(SENTINEL))[0] is True  # wrong: a user of that name does not
 
 
+@pytest.mark.extended
 def test_r38_unknown_items(lab: Lab) -> None:
     """Each nonexistent item leaves only a short-lived tombstone."""
     for number in range(1000, 1500):
@@ -199,6 +200,7 @@ def test_r38_threads_look_them_up_likewise(lab: Lab) -> None:
         assert client.command("EXISTS", likes._shards[0].keys.header("1009")) == 0
 
 
+@pytest.mark.extended
 def test_r38_control_without_a_rate(lab: Lab) -> None:
     asked = made_up(lab, 1e9)
     assert (set(asked), len(asked) >= 205) == ({1}, True)  # each asked SQL, and left a key

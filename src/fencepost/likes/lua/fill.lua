@@ -11,7 +11,8 @@
 local opening, header, journal, tokens = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local epoch, token, field = ARGV[1], ARGV[2], ARGV[3]
 local count, full, ttl_ms, gone_ms = ARGV[4], ARGV[5], ARGV[6], ARGV[7]
-local states = cjson.decode(ARGV[8])
+local states = ARGV[8]
+states = cjson.decode(states)
 
 local refusal = closed(opening, epoch)
 if refusal then return refusal end
