@@ -4,9 +4,10 @@ import contextlib
 import datetime as dt
 import logging
 import threading
+from collections import defaultdict, deque
 from dataclasses import make_dataclass
 from decimal import Decimal
-from typing import Any
+from typing import Any, TypedDict
 
 import msgspec
 import pydantic
@@ -101,6 +102,74 @@ def test_field_that_cannot_be_kept_is_an_error():
 
     with pytest.raises(Refused):
         Codec(Job).encode(Job(lock=threading.Lock()))
+
+
+def test_private_attribute_that_cannot_be_kept_is_a_warning(caplog):
+    class Job(pydantic.BaseModel):
+        id: int
+        _lock: Any = None
+
+    job = Job(id=1)
+    job._lock = threading.Lock()
+    assert Codec(Job).as_read(job).id == 1
+    assert len(caplog.records) == 1
+
+
+class Coordinates(TypedDict):
+    x: int
+
+
+@pytest.mark.parametrize("declared", [Point, Coordinates])
+def test_fields_that_the_type_drops_are_not_stored(declared):
+    assert b"secret" not in Codec(declared).prepare({"x": 1, "password": "secret"})[1]
+
+
+class Cents(msgspec.Struct):
+    amount: int
+
+    def __post_init__(self):
+        self.amount *= 100
+
+
+class Labels(pydantic.BaseModel):
+    names: list[str]
+
+    @pydantic.field_validator("names", mode="before")
+    @classmethod
+    def split(cls, text):
+        return text.split(",")
+
+
+class Page(list):
+    pass
+
+
+@pytest.mark.parametrize("value", [Cents(1), Labels(names="a,b"), Page([NOON]), deque([1], 5)])
+def test_value_that_its_constructor_would_change_comes_back_unchanged(value):
+    result = annotated(type(value)).decode(*annotated(type(value)).encode(value))
+    assert (type(result), repr(result)) == (type(value), repr(value))
+
+
+def test_attribute_that_is_not_a_field_is_kept():
+    hit = make_dataclass("Hit", [("id", int)])(1)
+    hit.score = 0.5
+    assert annotated(type(hit)).as_read(hit).score == 0.5
+
+
+def test_container_that_cannot_be_rebuilt_keeps_its_items():
+    totals = defaultdict(lambda: Decimal(0), net=Decimal(1))
+    assert describe(annotated(dict).as_read(totals)) == describe({"net": Decimal(1)})
+
+
+def test_undeclared_class_is_decoded_only_after_this_process_returned_it(monkeypatch, caplog):
+    learned = {}
+    monkeypatch.setattr("fencepost._core.exact._learned", learned)
+    stored = annotated(dict).encode({"at": Point(1)})
+    assert annotated(dict).decode(*stored) == {"at": Point(1)}
+    assert len(caplog.records) == 1
+    learned.clear()
+    with pytest.raises(Undecodable):
+        annotated(dict).decode(*stored)
 
 
 def test_reader_with_a_newer_class_validates_the_stored_fields():

@@ -8,7 +8,6 @@ the same key. The encoding is part of the stored format and must not change.
 from __future__ import annotations
 
 import collections
-import dataclasses
 import datetime
 import decimal
 import enum
@@ -22,6 +21,7 @@ import uuid
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from fencepost._core.values import field_names
 from fencepost.errors import Refused
 
 _NEEDS_ESCAPE: Final = re.compile(r"[^A-Za-z0-9_.]")
@@ -79,7 +79,8 @@ def _encode(value: Any) -> str:
 
 
 def _encode_object(value: Any) -> str:
-    name = _class_name(type(value))
+    kind: Any = type(value)
+    name = _class_name(kind)
     if isinstance(value, type):
         if "<locals>" not in value.__qualname__:
             return f"!class.{_class_name(value)}"
@@ -96,12 +97,18 @@ def _encode_object(value: Any) -> str:
         return f"*({','.join(items)})"
     elif isinstance(value, tuple) and hasattr(value, "_fields"):
         return f"@{name}.{_encode(tuple(value))}"
-    elif dataclasses.is_dataclass(value) and type(value).__eq__ is not object.__eq__:
-        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    elif (
+        (names := field_names(kind)) is not None
+        and kind.__eq__ is not object.__eq__
+        and not hasattr(kind, "__mapper__")  # Reading an ORM row's fields can run queries.
+    ):
+        fields = {field: getattr(value, field) for field in names}
+        if hasattr(value, "model_fields_set"):
+            fields["__pydantic_fields_set__"] = value.model_fields_set
         return f"@{name}.{_encode(getattr(value, '__dict__', {}) | fields)}"
     raise Refused(
-        f"a {type(value).__qualname__} cannot be part of a key; pass a key template or a key "
-        "function that leaves it out, or define __cache_key__() on its class"
+        f"a {kind.__qualname__} cannot be part of a key; pass a key template that leaves it out or a "
+        "key function that uses its id, or define __cache_key__() on its class"
     )
 
 

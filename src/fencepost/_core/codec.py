@@ -94,7 +94,7 @@ class Codec(Generic[T]):
 
     @functools.cached_property
     def _exact(self) -> ExactFormat:
-        return ExactFormat(self._type, self._convert)
+        return ExactFormat(self._type, self._convert, learn=self._from_annotation)
 
     def _convert(self, data: Any) -> Any:
         if self._checked is not self._type:
@@ -111,7 +111,15 @@ class Codec(Generic[T]):
         return self._settings() == other._settings()
 
     def __hash__(self) -> int:
+        if type(self) is not Codec:
+            return id(self)
         return hash(self._settings()[1:])  # An annotation need not be hashable.
+
+    @functools.cached_property
+    def _is_custom(self) -> bool:
+        """Whether a subclass has its own serialization, which may not know the newer formats."""
+        methods = ("encode", "decode", "as_read")
+        return any(getattr(type(self), name) is not getattr(Codec, name) for name in methods)
 
     def for_function(self, name: str, annotation: Any, origin: bytes) -> Codec[Any]:
         """Return the codec for the results of one cached function. It is for internal use.
@@ -122,6 +130,8 @@ class Codec(Generic[T]):
             origin: A hash of its name followed by a hash of the values it captured, or empty. A
                 value whose origin has the same name but other captured values is not decoded.
         """
+        if self._is_custom:
+            return self
         codec = copy.copy(self)
         vars(codec).pop("_exact", None)
         codec._specialize(name, annotation, origin)  # noqa: SLF001
@@ -144,8 +154,9 @@ class Codec(Generic[T]):
         Raises:
             Refused: The value is too large, has the wrong type or would lose data.
         """
-        if type(self).encode is not Codec.encode:  # A subclass has its own serialization.
-            return *self.encode(value), self.as_read(value)
+        if self._is_custom:
+            result = self.as_read(value)
+            return *self.encode(result), result
         letter, data, result = self._serialize(value)
         return *self._wrap(letter, data), result
 
@@ -161,7 +172,7 @@ class Codec(Generic[T]):
         """Return a copy of a value as a later reader will get it. It raises as ``encode`` does."""
         return self._serialize(value)[2]
 
-    def _serialize(self, value: T) -> tuple[str, bytes, T]:
+    def _serialize(self, value: T, *, converted: bool = False) -> tuple[str, bytes, T]:
         try:
             data = self._encode(value)
             self._check_size(data)
@@ -173,14 +184,20 @@ class Codec(Generic[T]):
             raise
         except BROKEN as error:
             return self._serialize_after_error(value, error)
-        if not changes or not (losses := [pair for pair in changes if self._is_loss(*pair)]):
+        if not changes:
             return self.plain, data, result
+        if not (losses := [pair for pair in changes if self._is_loss(*pair)]):
+            # Store the converted value, so that fields which the type drops never reach the server.
+            return (
+                (self.plain, data, result) if converted else self._serialize(result, converted=True)
+            )
         # Without a declared type, programs rely on getting plain data, so only offsets are kept.
         if self._type is not Any or all(isinstance(new, datetime.datetime) for _, new in losses):
             with contextlib.suppress(*BROKEN):
                 return self._serialize_exactly(value)
+        public = {id(old) for old, _ in differences(value, result, private=False)}
         for old, new in losses:
-            self._report_loss(old, new)
+            self._report_loss(old, new, public=id(old) in public)
         return self.plain, data, result
 
     def _serialize_after_error(self, value: T, error: Exception) -> tuple[str, bytes, T]:
@@ -202,19 +219,21 @@ class Codec(Generic[T]):
 
     def _is_loss(self, old: Any, new: Any) -> bool:
         """Return false for a conversion that ``type=`` asked for, such as a dict to a dataclass."""
-        if self._from_annotation or self._type is Any or type(old) is type(new):
+        if self._from_annotation or self._type is Any:
             return True
-        if old is None or new is None:
+        if type(old) is type(new) is dict and new.keys() < old.keys():
+            return False  # A TypedDict drops the keys that it does not declare.
+        if type(old) is type(new) or old is None or new is None:
             return True
         kind: Any = type(new)
         if field_names(kind) is not None:
             return False  # Narrowing a subclass to the declared class may hide fields on purpose.
         return isinstance(old, kind) or (self._exact.is_open and type(old) not in PLAIN_TYPES)
 
-    def _report_loss(self, old: Any, new: Any) -> None:
+    def _report_loss(self, old: Any, new: Any, *, public: bool) -> None:
         before, after = type(old), type(new)
         became_plain = before not in PLAIN_TYPES and after in PLAIN_TYPES and new is not None
-        if self._type is not Any and not became_plain and old != new:
+        if public and self._type is not Any and not became_plain and old != new:
             raise Refused(
                 f"{self._subject} would not come back equal, because a {before.__name__} in it "
                 "changes; annotate all of its fields with types that can be stored"
@@ -304,12 +323,20 @@ def as_model(type: Any, plain: Any) -> Any:
 
     For any other class the data is returned unchanged, and msgspec rejects it as the wrong type.
     """
-    return type.model_validate(plain, strict=False) if hasattr(type, "model_validate") else plain
+    return _validate_model(type, plain) if hasattr(type, "model_validate") else plain
+
+
+def _validate_model(cls: Any, plain: Any, **options: bool) -> Any:
+    try:
+        return cls.model_validate(plain, strict=False, **options)
+    except (LookupError, AttributeError) as error:
+        # A "before" validator may accept only raw input, and not the model's own output.
+        raise ValueError(f"a validator of {cls.__name__} raised {error!r}") from error
 
 
 def _as_model_by_name(cls: Any, plain: Any) -> Any:
     if hasattr(cls, "model_validate") and not isinstance(plain, cls):
-        return cls.model_validate(plain, strict=False, by_name=True)
+        return _validate_model(cls, plain, by_name=True)
     return plain
 
 

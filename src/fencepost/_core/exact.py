@@ -4,28 +4,34 @@ The format is the msgpack array ``[schema, node]``. A node is a msgpack scalar o
 with a tag, such as ``["Decimal", "1.50"]``. ``schema`` is a hash of the writer's declared type.
 
 Unlike pickle, decoding never imports a module or calls a function that the data names. It builds only
-the standard types listed here, the classes in the declared type, and their subclasses. If the reader
-has a different schema, it decodes instances as plain data and validates that against its own type.
+the standard types listed here, the classes in the declared type and their subclasses, and classes that
+a cached function has returned in this process. If the reader has a different schema, it decodes
+instances as plain data and validates that against its own type.
 """
 
 from __future__ import annotations
 
 import collections
+import copy
 import datetime
 import decimal
 import enum
 import fractions
+import functools
 import hashlib
 import ipaddress
 import pathlib
 import uuid
+import weakref
 import zoneinfo
 from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
 
+from fencepost._core.call_keys import function_name
 from fencepost._core.values import declared_types, field_names
+from fencepost.observe import log
 
 _PARSED_TYPES: Final = (
     *(int, complex, decimal.Decimal, fractions.Fraction, uuid.UUID),
@@ -34,7 +40,13 @@ _PARSED_TYPES: Final = (
 _SEQUENCES: Final = (list, tuple, set, frozenset)
 _MAPPINGS: Final = (dict, collections.OrderedDict, collections.Counter)
 _TIMES: Final = (datetime.datetime, datetime.time)
-_OTHER_TYPES: Final = (datetime.date, datetime.timedelta, bytearray, collections.defaultdict)
+_OTHER_TYPES: Final = (
+    datetime.date,
+    datetime.timedelta,
+    bytearray,
+    collections.defaultdict,
+    collections.deque,
+)
 _BY_TAG: Final[dict[str, Any]] = {
     cls.__name__: cls
     for cls in (*_PARSED_TYPES, *_SEQUENCES, *_MAPPINGS, *_TIMES, *_OTHER_TYPES, float, str)
@@ -46,6 +58,8 @@ _SCALAR_BASES: Final[dict[Any, Callable[[Any], Any]]] = {
     float: float.__float__,
 }
 _PYDANTIC_STATE: Final = "__pydantic_"
+_learned: weakref.WeakValueDictionary[tuple[bytes, str], type] = weakref.WeakValueDictionary()
+"""The undeclared classes that this process has encoded, by schema and dotted name."""
 
 
 class ExactFormat:
@@ -54,9 +68,14 @@ class ExactFormat:
     Args:
         annotation: The declared type.
         convert: Validates plain data that was written with another schema.
+        learn: Also encode undeclared classes. Another process can decode such a value only after it
+            has encoded that class itself, so this suits only values that can be loaded again.
     """
 
-    def __init__(self, annotation: Any, convert: Callable[[Any], Any]) -> None:
+    def __init__(
+        self, annotation: Any, convert: Callable[[Any], Any], *, learn: bool = False
+    ) -> None:
+        self._learn = learn
         types = list(declared_types(annotation))
         self._convert = convert
         self._schema = hashlib.sha256(repr([name for name, _ in types]).encode()).digest()[:8]
@@ -101,9 +120,41 @@ class ExactFormat:
             return [tag, value]
         if kind is collections.defaultdict and value.default_factory in _BY_TAG.values():
             return [tag, value.default_factory.__name__, self._to_node(dict(value))]
-        if self._find_class(kind.__qualname__) is not kind:
-            raise TypeError(f"{kind.__qualname__} is not part of the declared type")
-        return ["instance", kind.__qualname__, *map(self._to_node, _split_instance(value))]
+        if kind is collections.deque:
+            return [tag, value.maxlen, *map(self._to_node, value)]
+        return self._instance_to_node(value)
+
+    def _instance_to_node(self, value: Any) -> Any:
+        kind = type(value)
+        name, base = kind.__qualname__, _container_base(value)
+        content, attributes = _split_instance(value)
+        content = self._to_node(content)
+        try:
+            if base is not None and _has_hidden_state(value):
+                raise TypeError(f"{name} cannot be rebuilt")
+            attributes = self._to_node(attributes)
+            if self._find_class(name) is not kind:
+                name = self._learn_class(kind)
+        except TypeError:
+            if base is None or content is None or not self._learn:
+                raise
+            _warn_about_container(name, base.__name__)
+            return content
+        return ["instance", name, content, attributes]
+
+    def _learn_class(self, cls: type) -> str:
+        """Permit an undeclared class in this process, and return its stored name."""
+        name = function_name(cls)
+        if self._learn and (self._schema, name) not in _learned:
+            _learned.setdefault((self._schema, name), cls)
+            log.warning(
+                "a cached function returned a %s, which its return annotation does not declare at "
+                "run time; each process must load one such value before it can read cached ones",
+                name,
+            )
+        if not self._learn or _learned.get((self._schema, name)) is not cls:
+            raise TypeError(f"{name} is not part of the declared type")
+        return name
 
     def _from_node(self, node: Any, build: Callable[..., Any]) -> Any:
         if type(node) is not list:
@@ -128,6 +179,8 @@ class ExactFormat:
             return kind(*parts)
         if kind is collections.defaultdict:
             return kind(_BY_TAG[parts[0]], parts[1])
+        if kind is collections.deque:
+            return kind(parts[1:], parts[0])
         # The checks stop corrupt data from requesting a huge allocation.
         if kind is fractions.Fraction:
             return kind(*map(int, parts[0].split("/")))
@@ -152,13 +205,20 @@ class ExactFormat:
         return self._classes.get(name)
 
     def _build_instance(self, name: str, content: Any, attributes: dict[str, Any]) -> Any:
-        cls = self._find_class(name)
+        cls: Any = _learned.get((self._schema, name)) or self._find_class(name)
         if cls is None:
             raise TypeError(f"{name} is not part of the declared type")
         if issubclass(cls, enum.Enum) or _is_pydantic_url(cls):
             return cls(content)
         if issubclass(cls, msgspec.Struct):
-            return cls(**{f.name: attributes[f.encode_name] for f in msgspec.structs.fields(cls)})
+            fields = {f.name: attributes[f.encode_name] for f in msgspec.structs.fields(cls)}
+            if not hasattr(cls, "__post_init__"):
+                return cls(**fields)
+            # A Struct cannot be created without __post_init__, so undo what that changes.
+            struct = cls(**copy.deepcopy(fields))
+            for field, value in fields.items():
+                msgspec.structs.force_setattr(struct, field, value)
+            return struct
         if (names := field_names(cls)) is not None:
             if (
                 missing := {n for n in names if not n.startswith(_PYDANTIC_STATE)}
@@ -169,6 +229,9 @@ class ExactFormat:
             instance = object.__new__(cls)
         elif type(content) in (*_SCALAR_BASES, tuple):
             instance = type(content).__new__(cls, content)
+        elif (base := _container_base(content)) is not None:
+            instance = base.__new__(cls)
+            base.__init__(instance, content)
         else:
             raise TypeError(f"{name} cannot be rebuilt")
         for attribute, value in attributes.items():
@@ -197,7 +260,26 @@ def _split_instance(value: Any) -> tuple[Any, dict[str, Any]]:
             return to_builtin(value), attributes
     if isinstance(value, tuple):
         return tuple(value), attributes
+    if (base := _container_base(value)) is not None:
+        # A multi-valued dict hides values from items(), and only an OrderedDict knows its order.
+        raw = base is dict and not isinstance(value, collections.OrderedDict)
+        return base(dict.items(value) if raw else value), attributes
     raise TypeError(f"{cls.__qualname__} is not a dataclass, Struct, attrs class or pydantic model")
+
+
+def _container_base(value: object) -> Any:
+    return next((base for base in (dict, list, set) if isinstance(value, base)), None)
+
+
+def _has_hidden_state(container: object) -> bool:
+    """Return whether a container has state besides its items and its ``__dict__``."""
+    builtin_state = isinstance(container, collections.OrderedDict | collections.defaultdict)
+    return builtin_state or bool(getattr(type(container), "__slots__", ()))
+
+
+@functools.lru_cache(maxsize=100)
+def _warn_about_container(name: str, base: str) -> None:
+    log.warning("a cached %s comes back as a plain %s; convert it with %s()", name, base, base)
 
 
 def _plain_instance(name: str, content: Any, attributes: dict[str, Any]) -> Any:

@@ -34,8 +34,11 @@ def field_names(cls: Any) -> tuple[str, ...] | None:
     return cls.__struct_fields__ if issubclass(cls, msgspec.Struct) else None
 
 
-def differences(original: Any, copy: Any) -> list[tuple[Any, Any]]:
-    """Return the pairs of parts in which ``copy`` differs from ``original`` in value or type."""
+def differences(original: Any, copy: Any, *, private: bool = True) -> list[tuple[Any, Any]]:
+    """Return the pairs of parts in which ``copy`` differs from ``original`` in value or type.
+
+    With ``private=False``, attributes that are not declared fields are ignored.
+    """
     try:
         # Version 2 of marshal compares builtin data by exact type at C speed. Nothing is loaded.
         if type(original) is type(copy) and marshal.dumps(original, 2) == marshal.dumps(copy, 2):
@@ -43,11 +46,11 @@ def differences(original: Any, copy: Any) -> list[tuple[Any, Any]]:
     except ValueError:
         pass
     found: list[tuple[Any, Any]] = []
-    _compare(original, copy, found)
+    _compare(original, copy, found, private)
     return found
 
 
-def _compare(left: Any, right: Any, found: list[tuple[Any, Any]]) -> None:
+def _compare(left: Any, right: Any, found: list[tuple[Any, Any]], private: bool) -> None:
     kind: Any = type(left)
     if type(left) is not type(right):
         equal = False
@@ -55,13 +58,15 @@ def _compare(left: Any, right: Any, found: list[tuple[Any, Any]]) -> None:
         equal = left == right
     elif (names := field_names(kind)) is not None:
         for name in names:
-            _compare(getattr(left, name, None), getattr(right, name, None), found)
+            if private or name != "__pydantic_private__":
+                _compare(getattr(left, name, None), getattr(right, name, None), found, private)
         # model_dump(exclude_unset=True) depends on which fields were set.
         equal = getattr(left, "model_fields_set", 0) == getattr(right, "model_fields_set", 0)
+        equal = equal and not (private and _loses_attributes(left, right, names))
     elif isinstance(left, (*_CONTAINERS, deque)):
         if equal := len(left) == len(right):
             for pair in zip(_members(left), _members(right), strict=True):
-                _compare(*pair, found)
+                _compare(*pair, found, private)
     elif isinstance(left, datetime.datetime | datetime.time):
         equal = repr(left) == repr(right)  # Unlike ==, this compares the time zone.
     elif isinstance(left, float | decimal.Decimal):
@@ -72,6 +77,18 @@ def _compare(left: Any, right: Any, found: list[tuple[Any, Any]]) -> None:
         equal = equal or (left == right) is True
     if not equal:
         found.append((left, right))
+
+
+def _loses_attributes(left: Any, right: Any, fields: tuple[str, ...]) -> bool:
+    """Return whether an attribute that is neither a field nor a cached property differs."""
+    attributes = getattr(left, "__dict__", {})
+    return len(attributes) > len(fields) and any(
+        differences(value, getattr(right, name, None))
+        for name, value in attributes.items()
+        if name not in fields
+        and not name.startswith("__")
+        and not hasattr(getattr(type(left), name, None), "__get__")
+    )
 
 
 def _members(container: Any) -> Any:
