@@ -33,7 +33,7 @@ async def stock(product: int) -> int: return 1
 @local.cached()
 def square(number: int) -> int: return number
 
-@queue.job(retries=1, timeout=minute)
+@queue.job(retries=1, time_limit=minute)
 def welcome(user: int) -> None: ...
 
 @client.lock("invoice:{number}", ttl=minute)
@@ -60,6 +60,7 @@ async def main() -> None:
     queue.cron("@daily", retrys=1)  # mistake
     numbers.get("k", lambda: 1, tll=1)  # mistake
     numbers.set("k", "one")  # mistake
+    numbers.set_many({"k": "one"})  # mistake
     price("1")  # mistake
     price.invalidate()  # mistake
     price(1).upper()  # mistake

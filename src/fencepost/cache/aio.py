@@ -30,7 +30,7 @@ from fencepost.cache.engine.singleflight import AsyncFlights
 from fencepost.cache.engine.timeout import AsyncLoadRunner
 from fencepost.cache.engine.timers import call_later_on_loop
 from fencepost.cache.engine.writes import Writes
-from fencepost.cache.entry import Entry
+from fencepost.cache.entry import Entry, Loaded
 from fencepost.cache.options import BehindKwargs, BehindOptions, CacheOptions
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.behind import Batch
@@ -218,7 +218,12 @@ class AsyncCache(BulkReads[T], Writes[T]):
         return await self._peek(key, read_options(tags, None, stale, False, consistency))
 
     async def set(
-        self, key: Key, value: Any, *, tags: Iterable[str] = (), ttl: Duration | None = None
+        self,
+        key: Key,
+        value: T | Loaded[T] | None,
+        *,
+        tags: Iterable[str] = (),
+        ttl: Duration | None = None,
     ) -> Entry[T]:
         """Store a value that is known to be current. Loads in progress cannot overwrite it.
 
@@ -235,7 +240,11 @@ class AsyncCache(BulkReads[T], Writes[T]):
         return await self._set(key, value, read_options(tags, ttl))
 
     async def set_many(
-        self, values: Mapping[K, Any], *, tags: Iterable[str] = (), ttl: Duration | None = None
+        self,
+        values: Mapping[K, T | Loaded[T] | None],
+        *,
+        tags: Iterable[str] = (),
+        ttl: Duration | None = None,
     ) -> None:
         """Store many values in a pipeline. Each key is written atomically, but the batch is not.
 

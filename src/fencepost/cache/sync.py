@@ -31,7 +31,7 @@ from fencepost.cache.engine.singleflight import SyncFlights
 from fencepost.cache.engine.timeout import with_sync_timeout
 from fencepost.cache.engine.timers import ThreadTimers
 from fencepost.cache.engine.writes import Writes
-from fencepost.cache.entry import Entry
+from fencepost.cache.entry import Entry, Loaded
 from fencepost.cache.options import BehindKwargs, BehindOptions, CacheOptions
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.behind import Batch
@@ -216,7 +216,12 @@ class Cache(BulkReads[T], Writes[T]):
         return run_sync(self._peek(key, read_options(tags, None, stale, False, consistency)))
 
     def set(
-        self, key: Key, value: Any, *, tags: Iterable[str] = (), ttl: Duration | None = None
+        self,
+        key: Key,
+        value: T | Loaded[T] | None,
+        *,
+        tags: Iterable[str] = (),
+        ttl: Duration | None = None,
     ) -> Entry[T]:
         """Store a value that is known to be current. Loads in progress cannot overwrite it.
 
@@ -233,7 +238,11 @@ class Cache(BulkReads[T], Writes[T]):
         return run_sync(self._set(key, value, read_options(tags, ttl)))
 
     def set_many(
-        self, values: Mapping[K, Any], *, tags: Iterable[str] = (), ttl: Duration | None = None
+        self,
+        values: Mapping[K, T | Loaded[T] | None],
+        *,
+        tags: Iterable[str] = (),
+        ttl: Duration | None = None,
     ) -> None:
         """Store many values in a pipeline. Each key is written atomically, but the batch is not.
 
