@@ -26,7 +26,7 @@ Make = Callable[..., CacheAdapter]
 
 
 def key_maker(function, key):
-    return FunctionKeys(function, key, KeyRegistry()).build
+    return FunctionKeys(function, key, KeyRegistry(object())).build
 
 
 class Colour(enum.Enum):

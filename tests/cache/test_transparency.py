@@ -6,18 +6,20 @@ import itertools
 import threading
 from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from decimal import Decimal
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Self
 from unittest import mock
 
+import pydantic
 import pytest
 from django.utils.datastructures import MultiValueDict
 from hypothesis import HealthCheck, given, settings
 from starlette.datastructures import QueryParams
 
 from fencepost import AsyncClient, Client
-from fencepost.cache import Loaded, NearOptions
+from fencepost.cache import Codec, Loaded, Missing, NearOptions
 from fencepost.cache.protocol.freshness import EARLY
 from support.until import until_sync
 from support.values import EXAMPLES, describe, standard_values
@@ -142,7 +144,35 @@ def closure_over_function(tenant):
     return lambda id: read(id=id)
 
 
+def closure_over_dict(tenant):
+    settings = {"tenant": tenant}
+    return lambda id: settings["tenant"]
+
+
+class Service:
+    def __init__(self, tenant):
+        self._repository = Repository(tenant)
+
+    @property
+    def schema(self):
+        return self._repository.tenant
+
+    def read(self, id):
+        return self.schema
+
+
+def read_row(id):
+    return ""
+
+
+def wrapped_function(tenant):
+    return functools.wraps(read_row)(lambda id: read_row(id) + tenant)
+
+
 CALLABLES = {
+    "closure over a dict": closure_over_dict,
+    "method that uses a property": lambda tenant: Service(tenant).read,
+    "wrapped function": wrapped_function,
     "closure": closure,
     "closure over an object": closure_over_object,
     "closure over a function": closure_over_function,
@@ -194,6 +224,115 @@ def test_closures_over_different_objects_get_private_keys(client, caplog):
     assert caplog.text.count("__cache_key__") == 1
 
 
+def test_caches_with_one_name_agree_on_private_keys(client):
+    def build(rows, ttl):
+        return client.cache("c", ttl=ttl).cached()(lambda: next(rows))
+
+    assert [build(iter("a"), 60)(), build(iter("b"), 90)()] == ["a", "b"]
+
+
+def test_invalidation_reaches_the_private_keys_of_another_instance(api):
+    cache = api.client.cache("c")
+
+    def build(rows):
+        return cache.cached()(api.adapt(lambda id: next(rows)))
+
+    first, second = build(itertools.count()), build(itertools.count())
+    assert [api.run(second(id)) for id in (1, 2, 1)] == [0, 1, 0]
+    api.run(first.invalidate(1))
+    assert [api.run(second(id)) for id in (1, 2)] == [2, 1]
+
+
+def test_defaults_that_the_template_omits_distinguish_functions(client):
+    decorate = client.cache("c").cached("row:{id}")
+    assert [decorate(lambda id, table=table: table)(1) for table in "ab"] == ["a", "b"]
+
+
+def test_partials_over_equal_containers_do_not_share_results(client):
+    left, right, decorate = {}, {}, client.cache("c").cached()
+    readers = [decorate(functools.partial(lambda rows, id: rows[id], d)) for d in (left, right)]
+    left[1], right[1] = "ab"
+    assert [read(1) for read in readers] == ["a", "b"]
+
+
+@each_key
+def test_closure_that_is_made_per_request_stays_cached(client, key):
+    rows = {1: "old"}
+
+    def handle_request():
+        return client.cache("c").cached(key)(lambda id: rows[id])(1)
+
+    assert handle_request() == "old"
+    rows[1] = "new"
+    assert handle_request() == "old"
+
+
+def test_container_that_the_function_changes_does_not_identify_it(open_client):
+    calls, counts = [], {"loads": 0}
+
+    def load():
+        calls.append(1)
+        counts["loads"] += 1
+        return "row"
+
+    for _ in range(2):
+        open_client().cache("c").cached()(load)()
+    assert calls == [1]
+
+
+@pytest.mark.parametrize("key", [lambda id, trace: id, lambda id, *_: id])
+def test_argument_that_the_key_function_ignores_is_not_copied(client, key):
+    trace = []
+    client.cache("c").cached(key)(lambda id, trace: trace.append(id))(1, trace)
+    assert trace == [1]
+
+
+def test_missing_gives_none_when_a_colliding_function_runs_uncached(api):
+    def absent(id):
+        raise Missing
+
+    decorate = api.client.cache("c").cached(str)
+    assert api.run(decorate(api.adapt(closure("a")))(1)) == "a"
+    assert api.run(decorate(api.adapt(absent))(1)) is None
+
+
+def test_custom_codec_receives_only_its_own_format(api):
+    class TextCodec(Codec):
+        def __init__(self):
+            pass
+
+        def encode(self, value):
+            return "t", value.encode()
+
+        def decode(self, letter, packed):
+            return {"t": packed.decode()}[letter]
+
+        def as_read(self, value):
+            return value
+
+    cache = api.client.cache("c", codec=TextCodec(), beta=0)
+    function = cache.cached()(api.adapt(closure("a")))
+    assert [api.run(function(1)), api.run(function(1)), cache.stats()["loads"]] == ["a", "a", 1]
+
+
+@dataclass
+class Row:
+    id: int
+
+    @classmethod
+    def find(cls, id) -> list[Self] | None:
+        return [cls(id)]
+
+
+def test_self_annotation_declares_the_class(client, caplog):
+    assert client.cache("c").cached()(Row.find)(1) == [Row(1)]
+    assert "annotation" not in caplog.text
+
+
+class Filter(pydantic.BaseModel):
+    page: int = 1
+
+
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -201,8 +340,9 @@ def test_closures_over_different_objects_get_private_keys(client, caplog):
         (MultiValueDict({"t": ["a", "z"]}), MultiValueDict({"t": ["b", "z"]})),
         (OrderedDict(a=1, b=1), OrderedDict(b=1, a=1)),
         ("商" * 5000 + "a", "商" * 5000 + "b"),
+        (Filter(), Filter(page=2)),
     ],
-    ids=["query", "multi-value", "ordered", "long"],
+    ids=["query", "multi-value", "ordered", "long", "model"],
 )
 def test_similar_arguments_do_not_share_results(client, arguments):
     cache = client.cache("c")

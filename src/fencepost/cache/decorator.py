@@ -11,7 +11,7 @@ from fencepost._core.codec import Codec
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration
 from fencepost.cache.arguments import tag_names
-from fencepost.cache.entry import Entry, Loaded
+from fencepost.cache.entry import Entry, Loaded, Missing
 from fencepost.cache.functions.annotations import return_type
 from fencepost.cache.functions.keys import FunctionKeys, KeyRegistry, with_all_arguments
 from fencepost.cache.functions.keys import KeyOf as KeyOf
@@ -138,6 +138,7 @@ class _Cache(Protocol):
     _function_keys: KeyRegistry
 
     def invalidate(self, *keys: str) -> Any: ...
+    async def _invalidate_read_tags(self, tags: Iterable[str]) -> None: ...
     def _with_codec(self, codec: Codec[Any]) -> Any: ...
     async def _clear(self, match: Callable[[str], bool], prefix: str = "") -> Any: ...
 
@@ -182,6 +183,9 @@ class _CachedFunction:
             call.key, call.load_async if asynchronous else call.load, **options
         )
 
+    async def invalidate_private(self, key: str) -> None:
+        await self._base._invalidate_read_tags(self.keys.private_tags(key))  # noqa: SLF001
+
     async def clear(self) -> None:
         await self._base._clear(self.keys.matches, self.keys.prefix)  # noqa: SLF001
 
@@ -207,9 +211,13 @@ class _Call:
 
     def options(self) -> dict[str, Any]:
         cached = self._cached
-        if cached.tags_of is None:
-            return cached.options
-        return {**cached.options, "tags": cached.tags_of(*self._args, **self._kwargs)}
+        options = cached.options
+        if cached.tags_of is not None:
+            options = {**options, "tags": cached.tags_of(*self._args, **self._kwargs)}
+        if cached.keys.private:
+            tags = tag_names(options.get("tags") or ()) + cached.keys.private_tags(self.key)
+            options = {**options, "tags": tags}
+        return options
 
     def load(self) -> Any:
         result = self._invoke()
@@ -272,6 +280,8 @@ def _value_of(result: Any) -> Any:
 def _check_kind(function: Any, *, asynchronous: bool) -> None:
     if isinstance(function, classmethod | property):
         raise Refused(f"put @cached() below @{type(function).__name__}")
+    if not callable(function):
+        raise Refused(f"cannot cache a {type(function).__name__}; write @cached() with parentheses")
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise Refused(f"{function!r} is a generator, which cannot be cached; let it return a list")
     if any(map(inspect.iscoroutinefunction, (function, type(function).__call__))) != asynchronous:
@@ -292,14 +302,19 @@ def decorate_sync(
         def wrapper(*args: Any, **kwargs: Any) -> Any:
             call = _Call(cached, args, kwargs)
             if not cached.keys.may_use(call.key):
-                return _value_of(function(*args, **kwargs))
+                try:
+                    return _value_of(function(*args, **kwargs))
+                except Missing:
+                    return None
             try:
                 return cached.cache.get(call.key, call.load, **call.options())
             finally:
                 call.returned = True
 
         def invalidate(*args: Any, **kwargs: Any) -> None:
-            cache.invalidate(*cached.keys.aliases(cached.key(*args, **kwargs)))
+            name = cached.key(*args, **kwargs)
+            cache.invalidate(*cached.keys.aliases(name))
+            run_sync(cached.invalidate_private(name))
 
         def refresh(*args: Any, **kwargs: Any) -> Any:
             return cached.refresh(args, kwargs, asynchronous=False)
@@ -328,14 +343,19 @@ def decorate_async(
         async def wrapper(*args: Any, **kwargs: Any) -> Any:
             call = _Call(cached, args, kwargs)
             if not cached.keys.may_use(call.key):
-                return _value_of(await function(*args, **kwargs))
+                try:
+                    return _value_of(await function(*args, **kwargs))
+                except Missing:
+                    return None
             try:
                 return await cached.cache.get(call.key, call.load_async, **call.options())
             finally:
                 call.returned = True
 
         async def invalidate(*args: Any, **kwargs: Any) -> None:
-            await cache.invalidate(*cached.keys.aliases(cached.key(*args, **kwargs)))
+            name = cached.key(*args, **kwargs)
+            await cache.invalidate(*cached.keys.aliases(name))
+            await cached.invalidate_private(name)
 
         async def refresh(*args: Any, **kwargs: Any) -> Any:
             return await cached.refresh(args, kwargs, asynchronous=True)

@@ -62,7 +62,7 @@ class CacheBase(Generic[T]):
         weakref.finalize(self, self._local.stop_tracking).atexit = False
         self._codec = codec
         self._components = client.components
-        self._function_keys = KeyRegistry()
+        self._function_keys = KeyRegistry((id(client), name))
         recorder = CacheRecorder(client.hook, self._local.drop)
         self._counts = recorder.counts
         self._context = ctx = CacheContext(

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Any, TypeVar
 
-from fencepost._core import validate
+from fencepost._core import commands, validate
 from fencepost._core.validate import Key
 from fencepost.cache.arguments import MAX_KEY_CHARS, ReadOptions, cache_key, tag_names
 from fencepost.cache.engine.base import CacheBase
@@ -73,6 +73,11 @@ class Writes(CacheBase[T]):
 
     async def _invalidate_tags(self, tags: Iterable[str]) -> None:
         await write.invalidate_tags(self._io, self._context, tag_names(tags))
+
+    async def _invalidate_read_tags(self, tags: Iterable[str]) -> None:
+        """Invalidate tags that no loader returns. Unrelated loads keep their tag epoch."""
+        for tag in tags:
+            await self._io.run(commands.delete(self._context.tag_key(tag)))
 
     async def _clear(self, match: Callable[[str], bool] | None = None, prefix: str = "") -> None:
         """Invalidate the keys that start with ``prefix`` and satisfy ``match``."""

@@ -34,9 +34,24 @@ def return_type(function: Any) -> Any:
     holder = types.SimpleNamespace(__annotations__={"return": annotation})
     try:
         hints = typing.get_type_hints(holder, getattr(function, "__globals__", {}), local_names)
-        return _value_type(hints["return"])
+        return _value_type(_replace_self(hints["return"], function))
     except (NameError, AttributeError, SyntaxError, TypeError):
         return object
+
+
+def _replace_self(annotation: Any, function: Any) -> Any:
+    """Replace ``Self`` with the class that defines the method."""
+    if annotation is typing.Self:
+        outer, *inner = function.__qualname__.split(".")[:-1] or [""]
+        return functools.reduce(getattr, inner, function.__globals__.get(outer, object))
+    args = typing.get_args(annotation)
+    replaced = tuple(_replace_self(arg, function) for arg in args)
+    if replaced == args:
+        return annotation
+    origin: Any = typing.get_origin(annotation)
+    return (
+        functools.reduce(operator.or_, replaced) if origin is types.UnionType else origin[replaced]
+    )
 
 
 def _value_type(annotation: Any) -> Any:

@@ -8,69 +8,93 @@ be compared only by identity within one process.
 from __future__ import annotations
 
 import contextlib
-import dis
 import functools
 import hashlib
 import inspect
 import os
 import types
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection
 from typing import Any, Final
 
 from fencepost._core.call_keys import encode_argument, function_name
 from fencepost._core.codec import ORIGIN_PART
+from fencepost.cache.functions.bytecode import analyze, mutated_names
 from fencepost.errors import Refused
 
 _MAX_DEPTH: Final = 5
+_MAX_ITEMS: Final = 200
+"""A captured container with more items is treated as a data source and not as configuration."""
+_CONTAINERS: Final = (list, tuple, set, dict)
 
 
 class FunctionIdentity:
     """What a callable runs and what it had captured when it was decorated.
 
+    Args:
+        function: The callable.
+        in_key: The parameters that are always part of the key, so that their defaults do not matter.
+
     Attributes:
         name: The dotted name.
         location: The file and qualified name, which are the same if a script is also imported.
         digest: A hash of the code and the captured constants.
-        origin: The marker for stored values, or empty if the callable captured no constants.
+        constants_digest: A hash of the captured constants alone.
+        origin: The marker for stored values, or empty if the name identifies the callable.
     """
 
-    def __init__(self, function: Callable[..., Any]) -> None:
-        self.name = function_name(function)
+    def __init__(self, function: Callable[..., Any], in_key: Collection[str] = ()) -> None:
+        self.name = self.location = function_name(function)
         self._code: list[str] = []
         self._constants: list[str] = []
+        self._contents: list[str] = []
         self._objects: list[object] = []
+        self._in_key = in_key
+        self._inner = inner = inspect.unwrap(function, stop=inspect.ismethod)
         self._visit_callable(function, 0)
+        del self._inner
         self.digest = _hash(self._code, self._constants).hex()
-        self.location = self.name
-        unique_name = False
-        if inspect.isfunction(function):
-            file = getattr(inspect.unwrap(function), "__globals__", {}).get("__file__")
-            if file:
-                self.location = f"{os.path.realpath(file)}:{function.__qualname__}"
-            unique_name = "<" not in function.__qualname__
-        if unique_name:
+        self.constants_digest = _hash(self._constants)
+        # Code is otherwise left out of the origin, so that entries survive a deployment.
+        code = self._code if self.name.endswith("<lambda>") else []
+        captured = [*self._constants, *self._contents, *code]
+        self.origin = _hash(self.name) + _hash(captured) if captured else b""
+        if not inspect.isfunction(inner):
+            return
+        if file := inner.__globals__.get("__file__"):
+            self.location = f"{os.path.realpath(file)}:{inner.__qualname__}"
+        wrapped_later = function is not inner and inner.__globals__.get(inner.__name__) is inner
+        if "<" not in inner.__code__.co_qualname and not wrapped_later:
             # Only the decorators of a module-level function capture anything. Their objects differ
             # each time the module is loaded, although the function is the same.
-            self._objects.clear()
-        has_origin = self._constants and not unique_name
-        self.origin = _hash(self.name) + _hash(self._constants) if has_origin else b""
+            self._objects, self._contents, self.origin = [], [], b""
+
+    @property
+    def has_objects(self) -> bool:
+        """Whether the callable captured anything that cannot be compared across processes."""
+        return bool(self._objects)
 
     def has_same_objects(self, other: FunctionIdentity) -> bool:
         """Return whether both callables captured the very same non-constant objects."""
         return list(map(id, self._objects)) == list(map(id, other._objects))
 
+    def resembles(self, other: FunctionIdentity) -> bool:
+        """Return whether the callables differ at most in opaque objects, such as their sessions."""
+        return self is other or (
+            (self.location, self.digest) == (other.location, other.digest)
+            and (self._contents == other._contents or self.has_same_objects(other))
+        )
+
     def _visit_callable(self, function: Any, depth: int) -> None:
         if isinstance(function, functools.partial):
             self._visit_callable(function.func, depth)
             for name, value in (*enumerate(function.args), *sorted(function.keywords.items())):
-                if not self._add_constant(str(name), value):
-                    self._visit_value(str(name), value, function.func, depth)
+                self._visit_value(str(name), value, function.func, depth)
         elif inspect.ismethod(function):
             self._visit_callable(function.__func__, depth)
             self._visit_value("self", function.__self__, function, depth)
         elif inspect.isfunction(function):
             code = function.__code__
-            fingerprint, _, written = _analyze(code)
+            fingerprint, _, written = analyze(code)
             self._code.append(fingerprint)
             for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
                 value = cell  # A variable that is unset or reassigned is not a constant.
@@ -78,12 +102,18 @@ class FunctionIdentity:
                     with contextlib.suppress(ValueError):
                         value = cell.cell_contents
                 self._visit_value(name, value, function, depth)
+            for name, value in _defaults(function).items():
+                if name not in self._in_key or function is not getattr(
+                    self._inner, "__func__", self._inner
+                ):
+                    self._visit_value(name, value, function, depth)
         elif inspect.isbuiltin(function):
             self._visit_value("self", function.__self__, function, depth)
         elif hasattr(function, "__wrapped__"):
             self._visit_callable(function.__wrapped__, depth)
+            self._visit_state("self", function, [type(function).__call__], depth)
         else:
-            self._visit_value("self", function, None, depth)
+            self._visit_value("self", function, type(function).__call__, depth)
 
     def _visit_value(self, name: str, value: Any, user: Any, depth: int) -> None:
         """Record a captured value. ``user`` is the function that uses it."""
@@ -93,59 +123,91 @@ class FunctionIdentity:
             self._constants.append(f"{name}={function_name(value)}")
             if not inspect.isfunction(value) or "<" in value.__code__.co_qualname:
                 self._visit_callable(value, depth + 1)
-        elif not (_is_immutable(value) and self._add_constant(name, value)):
+        elif not (_is_immutable(value) and _record(self._constants, name, value)):
             self._objects.append(value)
-            # Attributes that the code reads, such as self.tenant, identify the object elsewhere.
-            users = (user, type(value).__call__)
-            codes = [function.__code__ for function in users if hasattr(function, "__code__")]
-            for attribute in sorted({name for code in codes for name in _analyze(code)[1]}):
-                part = inspect.getattr_static(value, attribute, None)
-                if inspect.ismemberdescriptor(part):
-                    part = getattr(value, attribute, None)
-                if part is not None and _is_immutable(part):
-                    self._add_constant(f"{name}.{attribute}", part)
+            self._visit_state(name, value, [user, type(value).__call__], depth)
 
-    def _add_constant(self, name: str, value: object) -> bool:
-        try:
-            self._constants.append(f"{name}={encode_argument(value)}")
-        except (Refused, AttributeError):  # An object may still be running its __init__.
-            return False
-        return True
+    def _visit_state(self, name: str, value: Any, users: list[Any], depth: int) -> None:
+        """Record what ``users`` read from an object, such as ``self.settings.tenant``."""
+        users = _with_helpers(type(value), users)
+        analyses = [analyze(user.__code__) for user in users]
+        if type(value) in _CONTAINERS:
+            variable = name.rpartition(".")[2]
+            if _is_small(value) and not any(variable in mutated_names(u.__code__) for u in users):
+                _record(self._contents, name, value)
+            return
+        read = {attribute for _, names, _ in analyses for attribute in names}
+        for attribute in sorted(read.difference(*(written for _, _, written in analyses))):
+            part, path = _stored_attribute(value, attribute), f"{name}.{attribute}"
+            if part is None or (_is_immutable(part) and _record(self._constants, path, part)):
+                continue
+            if depth < _MAX_DEPTH and not (inspect.isroutine(part) or inspect.ismodule(part)):
+                self._visit_state(path, part, users, depth + 1)
+
+
+def _record(descriptions: list[str], name: str, value: object) -> bool:
+    """Add a value to ``descriptions``, or return false if it cannot be part of a key."""
+    try:
+        descriptions.append(f"{name}={encode_argument(value)}")
+    except (Refused, AttributeError):  # An object may still be running its __init__.
+        return False
+    return True
+
+
+def _defaults(function: types.FunctionType) -> dict[str, Any]:
+    names = function.__code__.co_varnames[: function.__code__.co_argcount]
+    positional = zip(reversed(names), reversed(function.__defaults__ or ()), strict=False)
+    return dict(positional) | (function.__kwdefaults__ or {})
+
+
+def _stored_attribute(value: object, name: str) -> Any:
+    """Return an attribute, or None if reading it might run a query or other user code."""
+    with contextlib.suppress(AttributeError, KeyError):
+        return object.__getattribute__(value, "__dict__")[name]
+    part = inspect.getattr_static(value, name, None)
+    is_django_key = name == "pk" and hasattr(type(value), "_meta")
+    if inspect.ismemberdescriptor(part) or is_django_key:
+        return getattr(value, name, None)
+    return None if hasattr(type(part), "__get__") else part
+
+
+def _with_helpers(cls: type, users: list[Any]) -> list[Any]:
+    """Add the methods and properties of ``cls`` that ``users`` call within their own package.
+
+    Methods of other packages are skipped, because they read internal state such as a session's id.
+    """
+    found = [inner for inner in map(inspect.unwrap, users) if hasattr(inner, "__code__")]
+    for user in found:
+        for name in analyze(user.__code__)[1]:
+            member: Any = inspect.getattr_static(cls, name, None)
+            if isinstance(member, property):
+                member = member.fget
+            elif isinstance(member, functools.cached_property):
+                member = member.func
+            is_helper = inspect.isfunction(member) and _package(member) == _package(user)
+            if is_helper and member not in found:
+                found.append(member)
+    return found
+
+
+def _package(function: Any) -> str:
+    return str(function.__module__).partition(".")[0]
+
+
+def _is_small(container: Any) -> bool:
+    items = [container]
+    for item in items:
+        if type(item) in _CONTAINERS:
+            if len(items) + len(item) > _MAX_ITEMS:
+                return False
+            items += item.values() if type(item) is dict else item
+    return True
 
 
 def _is_immutable(value: object) -> bool:
     return getattr(type(value), "__hash__", None) is not None or hasattr(
         type(value), "__cache_key__"
     )
-
-
-@functools.lru_cache(maxsize=1024)
-def _analyze(code: types.CodeType) -> tuple[str, tuple[str, ...], frozenset[str]]:
-    """Return a fingerprint of the code, the names it only reads, and the names it assigns."""
-    blocks = list(_nested_code(code))
-    written = frozenset(
-        instruction.argval
-        for block in blocks
-        for instruction in dis.get_instructions(block)
-        if instruction.opname in ("STORE_DEREF", "STORE_ATTR")
-    )
-    read = {name for block in blocks for name in block.co_names} - written
-    parts = [(b.co_code, b.co_names, list(map(_describe_constant, b.co_consts))) for b in blocks]
-    return _hash(parts).hex(), tuple(sorted(read)), written
-
-
-def _describe_constant(constant: object) -> object:
-    """Describe a constant without its memory address or hash order."""
-    if isinstance(constant, frozenset):
-        return sorted(map(repr, constant))
-    return None if inspect.iscode(constant) else constant
-
-
-def _nested_code(code: types.CodeType) -> Iterator[types.CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if inspect.iscode(constant):
-            yield from _nested_code(constant)
 
 
 def _hash(*parts: object) -> bytes:

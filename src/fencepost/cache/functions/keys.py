@@ -10,14 +10,17 @@ get a suffix. If two different callables produce the same such key, the later on
 
 from __future__ import annotations
 
+import hashlib
 import inspect
 import re
 import secrets
+import weakref
 from collections.abc import Callable, Collection, Hashable
 from typing import Any, Final, TypeVar
 
 from fencepost._core import validate
 from fencepost._core.call_keys import CallSignature, KeyTemplate, encode_argument
+from fencepost.cache.functions.bytecode import used_variables
 from fencepost.cache.functions.identity import FunctionIdentity
 from fencepost.errors import Refused
 from fencepost.observe import log
@@ -28,17 +31,34 @@ _MAX_REMEMBERED: Final = 10_000
 _MAX_MATCHED_LENGTH: Final = 4000
 
 
-class KeyRegistry:
-    """Records which function of one cache first used each name, template and explicit key."""
+class _Names(dict[str, FunctionIdentity]):
+    """The first function with each name. Unlike a plain dict, it can be weakly referenced."""
 
-    def __init__(self) -> None:
-        self._names: dict[Hashable, FunctionIdentity] = {}
+
+_names_by_scope: weakref.WeakValueDictionary[Hashable, _Names] = weakref.WeakValueDictionary()
+
+
+class KeyRegistry:
+    """Records which function of one cache first used each name, template and explicit key.
+
+    Args:
+        scope: Identifies the client and the cache's name. Cache objects that differ only in their
+            options store the same keys, so they must agree on the owner of each name.
+    """
+
+    def __init__(self, scope: Hashable) -> None:
+        self._names = _names_by_scope.setdefault(scope, _Names())
+        self._templates: dict[Hashable, FunctionIdentity] = {}
         self._keys: dict[Hashable, FunctionIdentity] = {}
         self._warned: set[str] = set()
 
-    def claim_name(self, name: Hashable, identity: FunctionIdentity) -> FunctionIdentity:
-        """Return the first function that used this name or template."""
-        return _claim(self._names, name, identity)
+    def claim_name(self, identity: FunctionIdentity) -> FunctionIdentity:
+        """Return the first function with this name. It is never forgotten, as its keys stay in use."""
+        return self._names.setdefault(identity.name, identity)
+
+    def claim_template(self, literals: Hashable, identity: FunctionIdentity) -> FunctionIdentity:
+        """Return the first function that recently used this template."""
+        return _claim(self._templates, literals, identity)
 
     def claim_key(self, key: str, identity: FunctionIdentity) -> FunctionIdentity:
         """Return the first function that recently used this explicit key."""
@@ -66,6 +86,7 @@ class FunctionKeys:
         build: Returns the key for the arguments of a call.
         parameters: The parameters whose values the key may depend on.
         prefix: The text that all keys start with.
+        private: Whether only this instance of the function knows its keys.
 
     Raises:
         Refused: The template or the key function does not fit the function.
@@ -74,9 +95,15 @@ class FunctionKeys:
     def __init__(
         self, function: Callable[..., Any], key: str | KeyOf | None, registry: KeyRegistry
     ) -> None:
-        self.identity = FunctionIdentity(function)
         self.signature = CallSignature(function)
         self.parameters: Collection[str] = self.signature.parameters
+        template = KeyTemplate(function, key) if isinstance(key, str) else None
+        if template is not None:
+            self.parameters = template.fields
+        elif callable(key):
+            self.parameters = _used_parameters(self.signature, key)
+        self.identity = FunctionIdentity(function, self.parameters)
+        self.private = False
         self.build: Callable[..., str]
         self.prefix = self._suffix = ""
         self._pattern = ".*"
@@ -85,21 +112,30 @@ class FunctionKeys:
         self._owner = self.identity
         if key is None:
             self._use_default()
-        elif isinstance(key, str):
-            self._use_template(function, key)
+        elif template is not None:
+            self._use_template(template, str(key))
         elif callable(key):
             self._use_function(key)
         else:
             raise Refused(f"key must be a template, a function or None, got {key!r}")
+        self._join(self._owner)
+
+    def _join(self, owner: FunctionIdentity) -> bool:
+        """Share the results of ``owner`` if it is the same function, and return whether it is."""
+        if not owner.resembles(self.identity):
+            return False
+        # A container that both captured may have changed since the owner was decorated.
+        self.identity.origin = owner.origin
+        return True
 
     def _use_default(self) -> None:
         identity = self.identity
-        first = self._registry.claim_name(identity.name, identity)
+        first = self._owner = self._registry.claim_name(identity)
         if not identity.has_same_objects(first):
-            self._suffix = f"#{secrets.token_hex(8)}"
+            self.private, self._suffix = True, f"#{secrets.token_hex(8)}"
             self._registry.warn_once(
                 f"{identity.name} was decorated again with different captured objects, so its results "
-                "are not shared with, or invalidated by, other instances and processes; pass a key "
+                "are not shared with other instances and processes; pass a key "
                 "template, or define __cache_key__() on the captured objects"
             )
         elif identity.digest != first.digest:
@@ -112,21 +148,21 @@ class FunctionKeys:
         fields = ",".join([f"{name}={encode_argument(value)}" for name, value in arguments])
         return f"{self.prefix}{fields}){self._suffix}"
 
-    def _use_template(self, function: Callable[..., Any], text: str) -> None:
+    def _use_template(self, template: KeyTemplate, text: str) -> None:
         identity = self.identity
-        template = self.build = KeyTemplate(function, text)
-        if not text or (not template.fields and set(self.parameters) - {"self", "cls"}):
+        self.build = template
+        if not text or (not template.fields and set(self.signature.parameters) - {"self", "cls"}):
             raise Refused(
                 f"the key template {text!r} names no parameter of {identity.name}, so all calls "
                 "would share one result"
             )
-        first = self._owner = self._registry.claim_name(tuple(template.literals), identity)
+        first = self._owner = self._registry.claim_template(tuple(template.literals), identity)
         if first.name != identity.name and first.location != identity.location:
             raise Refused(
                 f"{identity.name} and {first.name} would share their results, because both have "
                 f'keys like {text!r}; give each template its own prefix, as in "price:{{id}}"'
             )
-        self.parameters, self.prefix = template.fields, template.literals[0]
+        self.prefix = template.literals[0]
         # An encoded argument never contains these separators.
         self._pattern = "[^:/|; ]*".join(map(re.escape, template.literals))
 
@@ -139,9 +175,9 @@ class FunctionKeys:
         if not self._explicit:
             return True
         identity, owner = self.identity, self._owner
-        if _same_function(owner, identity):
+        if owner.resembles(identity):
             owner = self._registry.claim_key(key, identity)
-            if _same_function(owner, identity):
+            if self._join(owner):
                 return True
         self._registry.warn_once(
             f"{identity.name} is not cached, because its keys collide with those of a different "
@@ -156,14 +192,31 @@ class FunctionKeys:
         base = key.removesuffix(self._suffix)
         return {key, base, f"{base}#{self.identity.digest}"}
 
+    def private_tags(self, key: str) -> tuple[str, ...]:
+        """Return the tag, if any, by which one instance invalidates the private keys of others."""
+        if self._explicit or not self.identity.has_objects:
+            return ()
+        call = key.removesuffix(self._suffix).encode() + self.identity.constants_digest
+        return (f"call:{hashlib.sha256(call).hexdigest()[:32]}",)
+
     def matches(self, key: str) -> bool:
         """Return whether this function could have produced a key that starts with ``prefix``."""
         # The cache replaces the end of a long key with a hash.
         return len(key) > _MAX_MATCHED_LENGTH or bool(re.fullmatch(self._pattern, key, re.DOTALL))
 
 
-def _same_function(left: FunctionIdentity, right: FunctionIdentity) -> bool:
-    return left is right or (left.location, left.digest) == (right.location, right.digest)
+def _used_parameters(signature: CallSignature, key_function: KeyOf) -> Collection[str]:
+    """Return the parameters of the cached function, except those that its key function ignores."""
+    if not inspect.isfunction(key_function):
+        return signature.parameters
+    code = key_function.__code__
+    names, rest, _ = inspect.getargs(code)
+    used, ignored = used_variables(code), set()
+    for index, parameter in enumerate(signature.parameters.values()):
+        receiver = names[index] if index < code.co_argcount else rest
+        if parameter.kind <= parameter.POSITIONAL_OR_KEYWORD and receiver not in used:
+            ignored.add(parameter.name)
+    return signature.parameters.keys() - ignored
 
 
 def with_all_arguments(signature: CallSignature, callback: Callable[..., R]) -> Callable[..., R]:
