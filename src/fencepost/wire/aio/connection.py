@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 OnLost = Callable[["AsyncConnection", str, int], None]
 """Receives the connection, the reason it ended, and the number of unanswered requests."""
 
-_MAX_WRITE_REQUESTS: Final = 64  # Longer pipelines are split, so the server can start early.
+# A long pipeline is split, so that the server runs one part while the client prepares the next.
+_MAX_WRITE_REQUESTS: Final = 24
 _READ_BYTES: Final = 256 * 1024
 _GRACE: Final = 0.05  # Seconds allowed for reading replies that arrived while the loop was blocked.
 _RECENTLY_USED: Final = 0.005  # Seconds after a reply in which the socket is assumed to be open.
