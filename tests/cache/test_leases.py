@@ -73,6 +73,12 @@ def expire_load(kind: str, monkeypatch: pytest.MonkeyPatch) -> Callable[[CacheAd
 
 
 @only_async
+async def test_load_limit_expires_by_the_clock(make: Make, kind: str) -> None:
+    with pytest.raises(WaitTimeout, match="load_limit"):
+        await make(load_limit=0.5, lease=0.5).get("k", asyncio.Event().wait)
+
+
+@only_async
 async def test_load_is_cancelled_at_load_limit(
     make: Make, kind: str, expire_load: Callable[[CacheAdapter, str], None]
 ) -> None:

@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
+from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 if TYPE_CHECKING:
@@ -31,6 +32,15 @@ def token() -> str:
     """Return 128 random bits as 22 URL-safe characters."""
     # This is a faster equivalent of secrets.token_urlsafe(16).
     return binascii.b2a_base64(os.urandom(16))[:22].translate(_URLSAFE).decode()
+
+
+def is_async(function: Callable[..., Any]) -> bool:
+    """Return ``inspect.iscoroutinefunction(function)``, quickly for an ``async def``."""
+    if type(function) is MethodType:
+        function = function.__func__
+    if type(function) is FunctionType and function.__code__.co_flags & inspect.CO_COROUTINE:
+        return True
+    return inspect.iscoroutinefunction(function)
 
 
 def call_function(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -112,7 +122,7 @@ class AsyncPort:
         return self._all(calls, return_exceptions)
 
     async def call(self, fn: Callable[..., Any], /, *args: Any) -> Any:
-        if inspect.iscoroutinefunction(fn):
+        if is_async(fn):
             return await fn(*args)
         result = await asyncio.to_thread(call_function, fn, *args)
         return await result if inspect.isawaitable(result) else result

@@ -4,7 +4,7 @@ Text from users is escaped, so an id cannot collide with another id or change th
 characters ``{ } % : # ~``, spaces and control characters become ``%XX``. Empty ids are rejected,
 because an empty hash tag would spread one entity over several cluster slots.
 
-The keys in each dataclass share one hash tag, so a single script can use all of them.
+The keys in each class share one hash tag, so a single script can use all of them.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import hashlib
 import re
 import zlib
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from fencepost.errors import Refused
@@ -21,7 +21,7 @@ from fencepost.errors import Refused
 MAX_ID_BYTES: Final = 200
 """The maximum escaped length, in bytes, of an id that must be recoverable from its key."""
 
-_UNSAFE: Final = re.compile(r"[{}%:#\x00-\x20\x7f~]")
+_UNSAFE: Final = re.compile(r"[{}#\x00-\x20\x7f~]")
 
 
 def _percent(match: re.Match[str]) -> str:
@@ -43,7 +43,10 @@ def escape(part: str) -> str:
             part.encode()
         except UnicodeEncodeError:
             raise Refused(f"the id {part!r} is not valid Unicode") from None
-    return part if part.isalnum() else _UNSAFE.sub(_percent, part)
+    if part.isalnum():
+        return part
+    # Colons are common in ids, and replace() is much faster than a regex callback.
+    return _UNSAFE.sub(_percent, part.replace("%", "%25").replace(":", "%3A"))
 
 
 def unescape(part: str) -> str:
@@ -131,8 +134,7 @@ def like_hint(namespace: str, name: str, user: str) -> str:
     return f"{{{escape(namespace)}:likes:{escape(name)}:U:{user}}}"
 
 
-@dataclass(frozen=True, slots=True)
-class CacheKeys:
+class CacheKeys(NamedTuple):
     """The keys of one cache entry, by suffix.
 
     - ``v`` is the entry, and ``l`` is the loader's lease.
@@ -222,8 +224,7 @@ def cache_shards(prefix: str) -> str:
     return f"{prefix}shards:}}"
 
 
-@dataclass(frozen=True, slots=True)
-class LockKeys:
+class LockKeys(NamedTuple):
     """The keys of one lock, semaphore or read/write lock, by suffix.
 
     - ``l`` holds the current holders, and ``n`` is the last fencing token.

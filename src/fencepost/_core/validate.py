@@ -24,7 +24,7 @@ def seconds(name: str, value: object, minimum: float = 0, maximum: float = math.
     """Return a duration in seconds, after checking that it is within inclusive bounds."""
     if isinstance(value, timedelta):
         value = value.total_seconds()
-    if isinstance(value, bool) or not isinstance(value, int | float):
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
         raise _rejected(name, "a number of seconds or a timedelta", value)
     if not minimum <= value <= maximum:  # This also rejects NaN.
         raise _rejected(name, f"{_bounds(minimum, maximum)} seconds", value)
@@ -33,7 +33,7 @@ def seconds(name: str, value: object, minimum: float = 0, maximum: float = math.
 
 def number(name: str, value: object, minimum: float = 0, maximum: float = math.inf) -> float:
     """Return a number, after checking that it is within inclusive bounds."""
-    if isinstance(value, bool) or not isinstance(value, int | float):
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
         raise _rejected(name, "a number", value)
     if not minimum <= value <= maximum:
         raise _rejected(name, _bounds(minimum, maximum), value)

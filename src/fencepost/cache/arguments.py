@@ -67,6 +67,8 @@ def read_options(
     """Validate the options of one call."""
     if consistency != "near":
         validate.choice("consistency", consistency, ("near", "server"))
+    elif not tags and ttl is None and stale is None and not conditional:
+        return DEFAULT_READ
     return ReadOptions(
         tag_names(tags) if tags else (),
         None if ttl is None else validate.seconds("ttl", ttl, 0.001, MAX_SECONDS),

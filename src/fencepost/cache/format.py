@@ -137,7 +137,8 @@ def encode(token: str, revision: str, fresh_until: int, header: Header, value: b
         raise Refused(
             f"an entry's key and tags must fit in {_MAX_HEADER_BYTES} bytes, got {len(packed)}"
         )
-    return f"F1{token}{revision}{fresh_until:013d}{len(packed):04x}".encode() + packed + value
+    fields = (token.encode(), revision.encode(), fresh_until, len(packed), packed, value)
+    return b"F1%b%b%013d%04x%b%b" % fields
 
 
 def is_unsaved(raw: bytes) -> bool:

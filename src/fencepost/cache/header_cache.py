@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Any, ClassVar, Final, NamedTuple
 
@@ -46,8 +45,11 @@ class CachedHeader:
     def update(self, key: str, raw: bytes, beta: float) -> Snapshot:
         """Parse and remember a new entry. Tagged, negative and invalid entries get no snapshot."""
         snapshot = NO_SNAPSHOT
-        with contextlib.suppress(Unreadable):
+        try:
             stored = decode_metadata(raw)
+        except Unreadable:
+            pass
+        else:
             header = stored.header
             if header.key == key and not header.tag_versions and not header.negative:
                 refresh_start = early_refresh_start(stored, beta)

@@ -10,10 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
-from fencepost._core.aio import call_function
+from fencepost._core.aio import call_function, is_async
 from fencepost._core.forks import PerProcess
 from fencepost.cache.engine.fleet_limiter import AsyncFleetLimiter
 from fencepost.cache.engine.limiter import AsyncLimiter
+from fencepost.cache.engine.timers import call_later_on_loop
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol.context import Loader
 from fencepost.cache.protocol.current_load import LoadContext
@@ -42,10 +43,12 @@ class AsyncLoadRunner(PerProcess):
 
         async def loader(*args: Any) -> Any:
             with context.running(limit):
+                scope = asyncio.timeout(None)
+                context.stop = partial(_expire, scope)
+                timer = call_later_on_loop(limit, context.stop)
                 try:
-                    async with asyncio.timeout(limit) as scope:
-                        context.stop = partial(_expire, scope)
-                        if inspect.iscoroutinefunction(load):
+                    async with scope:
+                        if is_async(load):
                             return await load(*args)
                         value = await self._in_thread(load, args)
                         return await value if inspect.isawaitable(value) else value
@@ -54,6 +57,8 @@ class AsyncLoadRunner(PerProcess):
                         raise
                     context.check_lease()
                     raise _timed_out(limit) from error
+                finally:
+                    timer.cancel()
 
         return loader
 

@@ -96,7 +96,7 @@ class Candidate:
             stale_ms=expiry.stale_ms,
             negative=self.value is None,
             format=letter,
-            tag_versions={tag: versions[tag] for tag in self.tags},
+            tag_versions={tag: versions[tag] for tag in self.tags} if self.tags else {},
         )
         return encode(token, revision_text(self.revision), expiry.fresh_until, header, encoded)
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from contextvars import ContextVar
 
 from fencepost._core.aio import clock
@@ -32,7 +31,7 @@ class LoadContext:
         lost: Why the lease was lost, or an empty string if no loss has been detected.
     """
 
-    __slots__ = ("error", "gate", "lost", "outer", "stop", "stoppable", "until")
+    __slots__ = ("_token", "error", "gate", "lost", "outer", "stop", "stoppable", "until")
 
     def __init__(self, gate: Limiter | None = None) -> None:
         self.gate = gate  # The limiter in which the load occupies a slot.
@@ -68,24 +67,23 @@ class LoadContext:
         if self.lost and self.stoppable:
             raise LeaseLost(f"the load lost its lease ({self.lost}) and cannot be cached")
 
-    @contextmanager
-    def running(self, limit: float) -> Iterator[None]:
-        """Make this the current load within the block, with a limit of ``limit`` seconds."""
+    def running(self, limit: float) -> LoadContext:
+        """Make this the current load within a ``with`` block, with a limit of ``limit`` seconds."""
         self.until = clock() + limit
+        return self
+
+    def __enter__(self) -> None:
         self.outer = _current.get()
-        token = _current.set(self)
-        try:
-            yield
-        except LeaseLost as error:
+        self._token = _current.set(self)
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.stop, self.until, self.outer = None, 0.0, None
+        _current.reset(self._token)
+        if isinstance(error, LeaseLost):
             if self.lost:
                 raise Stopped(self.lost) from error
-            raise
-        except BaseException as error:
+        elif error is not None:
             self.error = error
-            raise
-        finally:
-            self.stop, self.until, self.outer = None, 0.0, None
-            _current.reset(token)
 
     def lose(self, reason: str) -> None:
         """Record the loss of the lease, and cancel the loader if that is possible."""

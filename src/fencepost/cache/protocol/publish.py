@@ -40,7 +40,8 @@ async def load_and_publish(
     renewal = None if ctx.call_later is None else Renewal(io, ctx, state, ctx.call_later)
     try:
         for _ in range(2):  # The second pass reads the versions of the loader's tags in advance.
-            versions = await tag_versions(io, ctx, (*tags, *ctx.implicit_tags))
+            tags = (*tags, *ctx.implicit_tags)
+            versions = await tag_versions(io, ctx, tags) if tags else {}
             candidates = await call_loader(io, ctx, tokens, load, read, previous)
             tags = next(iter(candidates.values())).tags  # The same for every key of a bulk load.
             if trusted := not tags or await add_loader_tags(io, ctx, tags, versions):
