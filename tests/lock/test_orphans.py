@@ -177,6 +177,15 @@ def test_running_blocks_are_renewed(client, make):
         manual.__exit__(None, None, None)
 
 
+def test_saved_exit_method_is_not_the_next_holders_scope(client):
+    semaphore = client.semaphore("x", permits=2, ttl=600)
+    with contextlib.ExitStack() as stack:
+        saved = semaphore.__exit__  # Another caller's cleanup callback.
+        lease = stack.enter_context(semaphore)
+        del saved
+        assert still_renewed(client) == [lease]
+
+
 def test_reentrant_lease_is_renewed_after_its_inner_block(client):
     lock = client.lock("x", ttl=600, reentrant=True)
     with lock as lease:

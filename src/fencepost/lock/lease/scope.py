@@ -10,16 +10,23 @@ the statement ends. A weak reference to that result therefore shows whether the 
 
 from __future__ import annotations
 
+import sys
 import threading
 import weakref
 from collections.abc import Callable
 from functools import partial
+from opcode import opmap
 from typing import Any, Final, TypeVar, cast
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 Scope = Callable[[], object]
 """Returns a true value for as long as the code that holds a lease is running."""
+
+_WITH_OPCODES: Final = frozenset(
+    opmap[name] for name in ("BEFORE_WITH", "BEFORE_ASYNC_WITH", "LOAD_SPECIAL") if name in opmap
+)
+"""The instructions with which a ``with`` statement looks up its exit method, by Python version."""
 
 
 class _ThreadState(threading.local):
@@ -38,7 +45,11 @@ class _TrackedExit:
             return self._method
         # Unlike a bound method, a partial stays alive until its call has returned.
         bound = partial(self._method, manager)
-        _thread.last_exit = weakref.ref(bound)
+        # A lookup such as `stack.callback(lock.__exit__, ...)` belongs to no statement. If the next
+        # caller took it for its scope, that caller's lease would end with the other's callback.
+        frame = sys._getframe().f_back  # noqa: SLF001
+        if frame is not None and frame.f_code.co_code[frame.f_lasti] in _WITH_OPCODES:
+            _thread.last_exit = weakref.ref(bound)
         return bound
 
 
