@@ -1,10 +1,15 @@
 """The check of the server's eviction policy on a feature's first use."""
 
+from types import SimpleNamespace
+
 import pytest
 
-from fencepost import Refused
+from fencepost import AsyncClient, Refused
+from support.adapters.lock import renew_now
+from support.until import until
 
 from .clients import both_apis
+from .features import LONG, Features
 
 pytestmark = both_apis
 
@@ -27,9 +32,12 @@ def welcome() -> None:
     """A job that is sent and never run."""
 
 
+HOLDER = SimpleNamespace(fence=1, token="holder")
 FEATURES = {
     "lock": lambda api: hold(api, api.client.lock("x")),
     "semaphore": lambda api: hold(api, api.client.semaphore("x", permits=2)),
+    "rwlock": lambda api: hold(api, api.client.rwlock("x").write()),
+    "fenced_set": lambda api: api.call(api.client.fenced_set, "k", 1, HOLDER, remember=60),
     "election": lead,
     "jobs": lambda api: api.call(api.client.jobs("mail").job()(welcome).send),
 }
@@ -81,3 +89,35 @@ async def test_strict_check_without_info(connect, own_server, admin, denied, mes
     await admin.command("ACL", "SETUSER", "default", *denied)
     with pytest.raises(Refused, match=message):
         await FEATURES["jobs"](connect(own_server.url, eviction_check="strict"))
+
+
+async def test_held_lock_is_renewed_after_the_policy_changes(connect, own_server, admin):
+    strict = connect(own_server.url, eviction_check="strict", budget=LONG)
+    lease = await strict.call(strict.client.lock("x", ttl=600).acquire)
+    deadline = lease.until
+    await admin.command("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
+    renew_now(lease)  # The renewer connects now, so it sees the new policy.
+    await until(lambda: lease.until > deadline)
+    assert await strict.call(lease.release)
+
+
+async def test_token_without_ttl_is_at_risk_only_under_allkeys(connect, own_server, admin):
+    def run(api, **options):
+        return api.call(api.client.fenced_script("return 7").run, HOLDER, ["k"], **options)
+
+    await admin.command("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
+    strict = connect(own_server.url, eviction_check="strict")
+    assert await run(strict) == 7
+    with pytest.raises(Refused, match="fencing token"):
+        await run(strict, remember=60)
+    await admin.command("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+    with pytest.raises(Refused, match="fencing token"):
+        await run(connect(own_server.url, eviction_check="strict"))
+
+
+@pytest.mark.parametrize("use", [Features.likes, Features.write_behind])
+async def test_strict_journal_rejects_a_hidden_policy(own_server, admin, tmp_path, use):
+    await admin.command("ACL", "SETUSER", "default", "-info", "-config")
+    async with AsyncClient.from_url(own_server.url, eviction_check="strict", budget=LONG) as client:
+        with pytest.raises(Refused, match="does not report"):
+            await use(Features(client, tmp_path))

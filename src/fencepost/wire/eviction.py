@@ -1,7 +1,7 @@
 """What a server's ``maxmemory-policy`` puts at risk, and the check on a feature's first use.
 
-The handshake reads the policy. When a script is first sent to a server that may evict, its first
-key identifies the feature. ``maxmemory`` is not consulted, because a managed server can enforce
+The handshake reads the policy. When a script is first sent to a server that may evict, its name and
+first key identify the feature. ``maxmemory`` is not consulted, because a managed server can enforce
 a limit that it does not report.
 """
 
@@ -31,9 +31,10 @@ _ALLKEYS_RISKS: Final = {
     "likes": "acknowledged likes can be evicted before they reach SQL",
     "write-behind": "acknowledged writes can be evicted before they are saved",
 }
-# Likes and write-behind are not listed here: their journal always rejects an allkeys-* policy.
-_FEATURE_KEY: Final = re.compile(r"\{[^:}]+:(?:(?P<locks>lock|rwlock|semaphore)|(?P<jobs>jobs)):")
-_CLEANUP_SCRIPTS: Final = ("undo", "release", "force_release")  # Giving up a lock is always safe.
+_FENCING_RISK: Final = "a stored fencing token can be evicted, which lets a stale holder write"
+_FENCING_SCRIPTS: Final = ("fenced", "fenced_set")
+_REMEMBER_ARGUMENT: Final = 2  # The position of the token's TTL in both fencing scripts.
+_KEY_KIND: Final = re.compile(r"\{[^:}]+:(\w+):")
 
 
 def risks(policy: str) -> dict[str, str]:
@@ -41,6 +42,25 @@ def risks(policy: str) -> dict[str, str]:
     if policy in (SAFE_POLICY, ""):
         return {}
     return dict(_VOLATILE_RISKS if policy.startswith("volatile") else _ALLKEYS_RISKS)
+
+
+def _feature(call: Call[Any]) -> str | None:
+    """Return the feature for which a script stores data that must not be evicted, if any."""
+    if call.verb in _FENCING_SCRIPTS:
+        return "fencing"
+    kind = _KEY_KIND.match(str(call.keys[0])) if call.keys else None
+    match kind[1] if kind else "", call.verb:
+        # Only acquiring is checked. Rejecting a renewal would take the lock from its holder.
+        case "lock" | "rwlock" | "semaphore", "acquire" | "acquire_share" | "vote":
+            return "locks"
+        case "jobs", _:
+            return "jobs"
+        case "likes", "set" | "set_many":
+            return "likes"
+        case "cache", "put":
+            return "write-behind"
+        case _:
+            return None
 
 
 class EvictionGuard:
@@ -58,18 +78,22 @@ class EvictionGuard:
         """
         if call.script is None or (use := (call.script.plain_sha, policy)) in self._checked:
             return
-        match = _FEATURE_KEY.match(str(call.keys[0])) if call.keys else None
-        exempt = self._mode == "off" or call.verb.startswith(_CLEANUP_SCRIPTS)
-        if match and match.lastgroup and not exempt:
-            self._report(match.lastgroup, server, policy)
+        feature = None if self._mode == "off" else _feature(call)
+        if feature == "fencing":
+            if policy.startswith("volatile") and not call.args[_REMEMBER_ARGUMENT]:
+                return  # This token has no TTL, but the next call's token may have one.
+            self._report(_FENCING_RISK, server, policy)
+        elif feature and (not policy or feature in risks(policy)):
+            self._report(risks(policy).get(feature, ""), server, policy)
         self._checked.add(use)
 
-    def _report(self, feature: str, server: str, policy: str) -> None:
+    def _report(self, risk: str, server: str, policy: str) -> None:
         if policy:
-            message = f"{server} uses maxmemory-policy {policy}, so {risks(policy)[feature]}; {FIX}"
+            message = f"{server} uses maxmemory-policy {policy}, so {risk}; {FIX}"
         else:
             message = (
-                f"{server} does not report its maxmemory-policy; locks and jobs need noeviction. "
+                f"{server} does not report its maxmemory-policy, which should be noeviction for "
+                "anything other than a plain cache. "
                 "Verify that with your provider, then pass eviction_check='off'"
             )
         if self._mode == "strict":

@@ -31,7 +31,7 @@ from typing import Any, Final, cast
 from fencepost._core.keys import incarnation_key, lock_keys
 from fencepost._core.port import Waiter
 from fencepost._core.script import Call
-from fencepost.errors import ClientClosed, OutcomeUnknown
+from fencepost.errors import ClientClosed, OutcomeUnknown, Refused
 from fencepost.lock.protocol import (
     AcquireAttempt,
     AcquireCleanup,
@@ -163,7 +163,9 @@ async def acquire(
                 continue  # A connection may have been stale. Retry even after the deadline.
             closed = any(isinstance(reply, ClientClosed) for reply in replies)
             unavailable = count(replies, Vote) + count(replies, Denial) < majority
-            if left <= 0 or closed or (unavailable and not request.retry_errors):
+            # Waiting cannot help if the strict eviction check rules out every majority.
+            refused = len(replies) - count(replies, Refused) < majority
+            if left <= 0 or closed or refused or (unavailable and not request.retry_errors):
                 raise acquire_error(target, requests, request, replies)
             if not subscribed:
                 # Retry right after subscribing, or a release in between would be missed.

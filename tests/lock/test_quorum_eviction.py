@@ -1,0 +1,19 @@
+"""The strict eviction check on a quorum."""
+
+import math
+
+import pytest
+
+from fencepost import Quorum, Refused
+from support.require import require
+from support.servers.valkey import ServerProcess, find_binary
+
+
+def test_strict_quorum_refuses_without_waiting():
+    require("valkey", find_binary("valkey") is not None)
+    with (
+        ServerProcess("valkey", "--maxmemory-policy", "volatile-lru") as server,
+        Quorum([server.url], eviction_check="strict", patience=60) as quorum,
+        pytest.raises(Refused, match="volatile-lru"),
+    ):
+        quorum.lock("x", wait=math.inf).acquire()
