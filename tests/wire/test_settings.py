@@ -226,3 +226,11 @@ async def test_client_certificate_from_context_or_url(connect, server, tmp_path)
         assert await connect(f"{proxy.url}?{query}").command("PING") == b"PONG"
         with pytest.raises(Denied):
             await connect(proxy.url, ssl_context=CONTEXT).command("PING")
+
+
+@pytest.mark.parametrize("first", ["redis://:a;b@h:1/2", "redis://h:1?db=2&password=a;b"])
+def test_celery_failover_list_uses_its_first_server(first, caplog):
+    address = parse_url(f"{first};redis://:{SECRET}@second; rediss://third")
+    assert address == Address("h", 1, db=2, password="a;b")
+    [message] = caplog.messages
+    assert SECRET not in message

@@ -18,6 +18,7 @@ from fencepost.wire.notices import warn_once
 _SCHEME: Final = re.compile(r"(?:redis|valkey)(?P<tls>s?)(?:\+(?P<topology>sentinel|cluster))?")
 _UNIX_SCHEMES: Final = frozenset({"unix", "socket", "redis+socket", "valkey+socket"})
 _SENTINEL_SEPARATOR: Final = re.compile(r";\s*(?=sentinel://)", re.IGNORECASE)
+_FAILOVER_SEPARATOR: Final = re.compile(r";\s*(?:redis|valkey)s?(?:\+socket)?://", re.IGNORECASE)
 _EARLY_END_OF_PASSWORD: Final = re.compile(r"[^/?@]*(/[^?]*|\?[^=]*)@")
 _INVALID_CHARACTER: Final = re.compile("[\ud800-\udfff]")
 _ESCAPING_HINT: Final = "in a server URL, write # as %23, and / and ? in a password as %2F and %3F"
@@ -87,6 +88,12 @@ def split_url(text: str) -> Url:
     """
     if text.lower().startswith("sentinel://"):
         return _split_celery_sentinels(text)
+    text, *alternatives = _FAILOVER_SEPARATOR.split(text)
+    if alternatives:
+        warn_once(
+            "only the first server of the URL's failover list is used, because clients on "
+            "different servers would not share locks or data; use Sentinel for failover"
+        )
     scheme, separator, rest = re.sub(r"[\t\r\n]", "", text).partition("://")
     match = _SCHEME.fullmatch(scheme.lower())
     if not separator or not (match or scheme.lower() in _UNIX_SCHEMES):
