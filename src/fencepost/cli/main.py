@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 from fencepost import __version__
@@ -16,6 +18,7 @@ from fencepost.cli.lab import lab
 from fencepost.cli.leaders import leaders
 from fencepost.cli.likes import likes
 from fencepost.cli.locks import locks
+from fencepost.cli.output import printable
 from fencepost.cli.quorum import quorum
 from fencepost.cli.record import record
 from fencepost.cli.serve import serve
@@ -23,7 +26,18 @@ from fencepost.cli.simulate import simulate
 from fencepost.cli.top import top
 
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+class _MainGroup(click.Group):
+    """Escapes control characters in the errors of all subcommands, which may quote user input."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except click.ClickException as error:
+            error.message = "\n".join(map(printable, error.message.split("\n")))  # type: ignore[misc]
+            raise
+
+
+@click.group(cls=_MainGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="fencepost")
 def main() -> None:
     """Caching and coordination on Redis or Valkey."""
