@@ -64,6 +64,7 @@ class Features:
     async def all(self):
         for use in (self.core, self.near_cache, self.write_behind, self.coordination, self.hotkeys):
             await use()
+        await self.cache_maintenance()
 
     async def cache(self):
         number = next(self._numbers)
@@ -84,6 +85,14 @@ class Features:
         assert loaded == keys * 2
         await cache.invalidate(keys[0])
         assert await cache.peek(keys[0]) is None
+
+    async def cache_maintenance(self):
+        cache = self.client.cache("prices", ttl=LONG)
+        await cache.set_many({"a": 1, "b": 2})
+        await cache.write_through("c", 3, lambda value: None)
+        assert await cache.touch("a")
+        await cache.clear()
+        assert await cache.peek("a") is None
 
     async def near_cache(self):
         near = self.client.cache("settings", ttl=3600, near=NearOptions(ttl=3600))

@@ -180,12 +180,22 @@ def test_serve_and_flush_commands(url, tmp_path):
         until_sync(lambda: not admin.command("KEYS", "*:likes:*}:Q"))
 
 
-@pytest.mark.parametrize("binary", mostly_extended(MATRIX, "valkey"))
-async def test_documented_acl_allows_every_feature(binary, tmp_path):
-    require(binary, find_binary(binary) is not None)
+def documented_acl():
     [acl] = re.findall(r"^ACL SETUSER app .*", GUIDE.read_text(encoding="utf-8"), re.MULTILINE)
+    return acl.split()
+
+
+@pytest.mark.parametrize("protocol", mostly_extended([2, 3], 3))
+@pytest.mark.parametrize("binary", mostly_extended(MATRIX, "valkey"))
+async def test_documented_acl_allows_every_feature(binary, protocol, tmp_path):
+    require(binary, find_binary(binary) is not None)
     arguments = [arg for name in ADMIN_COMMANDS for arg in ("--rename-command", name, "")]
     with ServerProcess(binary, *arguments) as server, Client.from_url(server.url) as admin:
-        admin.command(*acl.split())
-        await use_all_features(server.url, tmp_path, username="app", password="secret")
+        admin.command(*documented_acl())
+        url = f"{server.url}?protocol={protocol}&client_name=shop"
+        await use_all_features(url, tmp_path, username="app", password="secret")
+        with Client.from_url(url, username="app", password="secret", budget=LONG) as client:
+            client.command("SET", "fp:django::1:key", 1)  # Django cache keys have no hash tag.
+            with pytest.raises(ServerError, match="cluster support disabled"):  # Not NOPERM.
+                client.command("CLUSTER", "SLOTS")
         assert admin.command("ACL", "LOG") == []
