@@ -109,6 +109,13 @@ class Machine(RuleBasedStateMachine):
         self.change_mind(user)
         self.go_on(-1, 9)
 
+    @rule(user=users, steps=st.integers(1, 2))
+    def undo_a_change_during_its_flush(self, user: str, steps: int) -> None:
+        self.change_mind(user)
+        self.flush_around_a_change(user, steps)
+        assert self.lab.drain() == 0
+        assert self.lab.rows(self.item) == self.truth
+
     @rule(user=users, steps=st.integers(1, 3))
     def read_around_a_change(self, user: str, steps: int) -> None:
         self.bring_a_reader(user, steps)
