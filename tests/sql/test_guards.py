@@ -157,3 +157,34 @@ def test_narrow_fence_columns_are_reported(engine, caplog):
             else:
                 with pytest.raises(Refused, match=rf"invoices\.{column.key}.*BIGINT"):
                     write(column, lease(1))
+
+
+def guarded_write(connection, declared):
+    table = sa.Table("ledger", sa.MetaData(), sa.Column("fence", declared))
+    statement = table.update().where(guards.fence_guard(table.c.fence, lease(1)))
+    return connection.execute(statement.values(fence=lease(1).fence)).rowcount
+
+
+def create_ledger(engine, stored):
+    with engine.begin() as connection:
+        connection.exec_driver_sql("DROP TABLE IF EXISTS ledger")
+        connection.exec_driver_sql(f"CREATE TABLE ledger (fence {stored})")
+        connection.exec_driver_sql("INSERT INTO ledger VALUES (NULL)")
+
+
+@only_mariadb
+def test_bigint_column_may_be_declared_as_integer(engine):
+    create_ledger(engine, "BIGINT")
+    with engine.begin() as connection:
+        assert guarded_write(connection, sa.Integer) == 1
+
+
+async def test_narrow_column_declared_as_bigint_is_rejected_until_altered(engine, database_url):
+    async_engine = create_async_engine(async_url(database_url))
+    for stored in ("INTEGER", "BIGINT"):
+        create_ledger(engine, stored)
+        narrow = stored == "INTEGER" and engine.name != "sqlite"
+        with pytest.raises(Refused, match="BIGINT") if narrow else contextlib.nullcontext():
+            async with async_engine.begin() as connection:
+                assert await connection.run_sync(guarded_write, sa.BigInteger) == 1
+    await async_engine.dispose()
