@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -41,6 +42,21 @@ class Patch(pydantic.BaseModel):
     internal: int = pydantic.Field(0, exclude=True)
 
 
+class Download(pydantic.BaseModel):
+    url: pydantic.HttpUrl
+    target: Path
+
+
+@dataclass
+class Refund:
+    at: datetime
+
+
+@dataclass
+class Envelope:
+    event: Booking | Refund
+
+
 def echo_task(client, annotation, received):
     def echo(value):
         received.append(value)
@@ -62,6 +78,8 @@ def echo_task(client, annotation, received):
             (date.max, Decimal("1.50"), UUID(int=7), timedelta(1)),
         ),
         (Booking, Booking(INDIA)),
+        (Path, Path("a/b.txt")),
+        (Download, Download(url="https://example.com/a", target="a")),
         (list[Patch], [Patch(at=SECOND_HALF_PAST_ONE)]),
     ],
 )
@@ -85,6 +103,34 @@ def test_subclasses_and_excluded_or_unset_fields_arrive_unchanged(client, annota
     assert getattr(received[0], "model_fields_set", None) == getattr(
         value, "model_fields_set", None
     )
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Booking | Refund, Refund(INDIA)),
+        (Envelope, Envelope(Refund(INDIA))),
+        (list[Download | Patch], [Patch(name="a")]),
+        (str | UUID, UUID(int=1)),
+        (str | UUID, str(UUID(int=1))),
+        (date | datetime, date.min),
+    ],
+)
+def test_member_of_a_union_keeps_its_type(client, annotation, value, caplog):
+    received = []
+    task = echo_task(client, annotation, received)
+    task.send(value)
+    assert "will arrive" not in caplog.text
+    task.queue.worker().run(burst=True)
+    assert received == [value]
+
+
+def test_value_outside_an_ambiguous_union_still_arrives_as_plain_data(client):
+    received = []
+    task = echo_task(client, str | datetime, received)
+    task.send(Decimal("1.5"))
+    task.queue.worker().run(burst=True)
+    assert received == ["1.5"]
 
 
 OFFSETS = st.integers(-720, 840).map(lambda minutes: timezone(timedelta(minutes=minutes)))
@@ -112,6 +158,9 @@ def test_offsets_survive_any_nesting_and_old_workers_get_the_same_instants(value
         (int, "7"),
         (int, None),
         (str, 7),
+        (bytes, "abcd"),
+        (list[bytes], ["abcd"]),
+        (Path, 7),
         (list[int], ["x"]),
         (Literal["a"], "b"),
         (Booking, {}),

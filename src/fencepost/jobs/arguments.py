@@ -11,12 +11,11 @@ from typing import Any, Final
 
 import msgspec
 
-from fencepost._core.codec import as_model
 from fencepost._core.exact import ExactFormat
-from fencepost._core.values import differences
+from fencepost._core.values import declared_types, differences
 from fencepost.errors import Refused
 from fencepost.jobs.log import log
-from fencepost.jobs.record import Body, Unreadable, error_message, unpack
+from fencepost.jobs.record import Body, Unreadable, error_message, from_plain, unpack
 
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 
@@ -31,7 +30,8 @@ class ArgumentConverter:
         self._signature = signature
         hints, self._strict = _resolve_hints(function, signature)
         self.returns = hints.get("return", Any)
-        self._types = {name: _convertible(hints.get(name, Any)) for name in signature.parameters}
+        self._declared = {name: hints.get(name, Any) for name in signature.parameters}
+        self._types = {name: _convertible(hint) for name, hint in self._declared.items()}
         self._positional: list[str] = []
         self._keywords: set[str] = set()
         self._var_positional = self._var_keyword = ""
@@ -48,6 +48,7 @@ class ArgumentConverter:
         # Calls that bind and need no conversion, by their keyword names and scalar argument types.
         self._plain_calls: set[tuple[Any, ...]] = set()
         self._exact_formats: dict[str, ExactFormat] = {}
+        self._union_members: dict[str, set[Any]] = {}
         self._warned: set[str] = set()
 
     def is_plain(self, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
@@ -98,8 +99,8 @@ class ArgumentConverter:
         """Decode a record as a worker would, and compare the result with the ``sent`` values.
 
         Returns:
-            Exact copies of the objects that would arrive altered, such as an instance of a subclass
-            or a model with excluded fields.
+            Exact copies of the objects that would arrive altered, such as an instance of a subclass,
+            a member of a union or a model with excluded fields.
 
         Raises:
             Refused: A worker would reject the arguments.
@@ -113,14 +114,31 @@ class ArgumentConverter:
         exact = {}
         for index, (name, value) in enumerate(received):
             changes = differences(sent[index], value)
-            if changes and all(new is None or isinstance(old, type(new)) for old, new in changes):
+            if any(
+                isinstance(old, str) and isinstance(new, bytes | bytearray) for old, new in changes
+            ):
+                # msgspec would decode the string as base64.
+                raise Refused(
+                    f"invalid argument {name!r} for {self._task!r}: expected bytes, got str"
+                )
+            if changes and all(self._must_preserve(name, old, new) for old, new in changes):
                 with contextlib.suppress(TypeError, ValueError, RecursionError):
                     exact[index] = self._exact_format(name).encode(sent[index])
+                    continue
             for old, new in changes:
                 # Programs rely on receiving plain values here, so this is not corrected.
                 if type(new) in (str, int, list, dict) and not isinstance(old, type(new)):
                     self._warn_once(name, type(old), type(new))
         return exact
+
+    def _must_preserve(self, name: str, sent: object, received: object) -> bool:
+        """Return whether a changed value already had a type that its annotation allows."""
+        if received is None or isinstance(sent, type(received)):
+            return True
+        if name not in self._union_members:
+            ambiguous = self._declared[name] if self._types[name] is Any else Any
+            self._union_members[name] = {cls for _, cls in declared_types(ambiguous)} - {object}
+        return not self._union_members[name].isdisjoint(type(sent).__mro__)
 
     def _warn_once(self, name: str, sent: type, received: type) -> None:
         if name not in self._warned:
@@ -132,7 +150,7 @@ class ArgumentConverter:
 
     def _exact_format(self, name: str) -> ExactFormat:
         if name not in self._exact_formats:
-            self._exact_formats[name] = ExactFormat(self._types[name], _reject_other_schema)
+            self._exact_formats[name] = ExactFormat(self._declared[name], _reject_other_schema)
         return self._exact_formats[name]
 
     def _with_parameters(
@@ -146,7 +164,7 @@ class ArgumentConverter:
 
     def _convert(self, name: str, value: Any) -> Any:
         try:
-            return msgspec.convert(value, self._types[name], dec_hook=as_model)
+            return msgspec.convert(value, self._types[name], dec_hook=from_plain)
         except Exception as error:  # An application's validator may raise anything.
             implicit_optional = value is None and self._signature.parameters[name].default is None
             # Release 0.1.0 ran these calls unchecked, so they must keep working.

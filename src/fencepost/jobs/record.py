@@ -13,6 +13,8 @@ from __future__ import annotations
 
 import functools
 from datetime import datetime
+from ipaddress import IPv4Address, IPv6Address
+from pathlib import PurePath
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -26,6 +28,7 @@ _ZONED_RESULT: Final = 126  # Extension type that contains [value, zones].
 _MISSING_RESULT: Final = 127  # Extension type that contains the reason why there is no result.
 _TIMESTAMP_TYPE: Final = 0xFF  # Every msgpack timestamp contains this byte.
 _MAX_ERROR_LENGTH: Final = 500
+_STRING_TYPES: Final = (PurePath, IPv4Address, IPv6Address)
 _CODEC_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError)
 
 
@@ -66,7 +69,25 @@ class Body(msgspec.Struct, array_like=True):
     metadata: Metadata | None = None
 
 
-_encode: Final = msgspec.msgpack.Encoder(enc_hook=of_model).encode
+def _is_stored_as_string(cls: Any) -> bool:
+    # Pydantic's URL classes have no common base, but all have this method.
+    return isinstance(cls, type) and (
+        issubclass(cls, _STRING_TYPES) or hasattr(cls, "unicode_string")
+    )
+
+
+def _to_plain(value: Any) -> Any:
+    return str(value) if _is_stored_as_string(type(value)) else of_model(value)
+
+
+def from_plain(cls: Any, value: Any) -> Any:
+    """Rebuild a pydantic model, path, URL or IP address. This is msgspec's decode hook."""
+    return (
+        cls(value) if isinstance(value, str) and _is_stored_as_string(cls) else as_model(cls, value)
+    )
+
+
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=_to_plain).encode
 _decode_body: Final = msgspec.msgpack.Decoder(Body).decode
 
 
@@ -131,7 +152,7 @@ def pack(
 
 def _zones_of(value: Any) -> list[Zone]:
     def expand(item: Any) -> Any:
-        return None if isinstance(item, Ext | msgspec.Raw) else of_model(item)
+        return None if isinstance(item, Ext | msgspec.Raw) else _to_plain(item)
 
     return collect_zones(
         msgspec.to_builtins(value, builtin_types=(bytes, datetime), enc_hook=expand)
@@ -205,7 +226,7 @@ def _decode_result(packed: bytes, type: Any) -> Any:
         value = restore_zones(*msgspec.msgpack.decode(value.data, type=tuple[Any, list[Zone]]))
     try:
         if extension == _ZONED_RESULT:
-            return msgspec.convert(value, type, dec_hook=as_model)
-        return msgspec.msgpack.decode(packed, type=type, dec_hook=as_model)
+            return msgspec.convert(value, type, dec_hook=from_plain)
+        return msgspec.msgpack.decode(packed, type=type, dec_hook=from_plain)
     except (TypeError, msgspec.MsgspecError):
         return value
