@@ -735,3 +735,21 @@ def test_rows_of_the_previous_release_survive_the_upgrade(url, client, mail) -> 
     assert Relay(client, engine).once() == 1
     assert (sorted(mail.work()), backlog_of(engine)[0]) == ([1, 2], 1)
     engine.dispose()
+
+
+def test_time_in_the_outbox_counts_towards_expiry(engine, client, mail):
+    with engine.begin() as connection:
+        expired = add(connection, mail.welcome.expires(600), 1)
+        add(connection, mail.welcome.expires(7200), 2)
+        add(connection, mail.welcome.after(3599).expires(600), 3)
+        connection.exec_driver_sql("UPDATE fencepost_outbox SET at_ms = at_ms - 3600000")
+    assert Relay(client, engine).once() == 3
+    assert sorted(mail.work()) == [2, 3]
+    assert mail.jobs.handle(expired).status().state == "cancelled"
+
+
+def test_outdated_table_is_reported_with_the_upgrade_command(engine, mail):
+    with engine.begin() as connection:
+        connection.exec_driver_sql("ALTER TABLE fencepost_outbox DROP COLUMN destination")
+    with pytest.raises(Refused, match="db upgrade"), engine.begin() as connection:
+        add(connection, mail.welcome, 1)

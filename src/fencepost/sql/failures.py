@@ -20,11 +20,13 @@ _UNCERTAIN_STATES: Final = ("08", "57P", "40003", "XX", "58")
 _ROW_STATES: Final = ("P0001", "44000")  # RAISE in a trigger, CHECK OPTION of a view
 _INSUFFICIENT_PRIVILEGE: Final = "42501"
 _READ_ONLY_TRANSACTION: Final = "25006"
+_UNDEFINED_COLUMN: Final = "42703"
 _UNDEFINED_TABLE: Final = "42P01"
 _LOCK_NOT_AVAILABLE: Final = "55P03"
 
 # Error numbers of MySQL and MariaDB.
 MYSQL_DUPLICATE_KEY: Final = 1062
+_MYSQL_NO_SUCH_COLUMN: Final = 1054
 _MYSQL_NO_SUCH_TABLE: Final = 1146
 _MYSQL_CONFLICTS: Final = (
     1020,  # row changed since the snapshot
@@ -135,6 +137,19 @@ def raise_if_table_missing(error: DBAPIError) -> None:
             "a fencepost table is missing, so nothing was applied; call create_tables() once or run "
             "`fencepost db upgrade`. With SQLite, use a file, because each thread gets its own "
             f"in-memory database. The database reported: {message}"
+        ) from error
+
+
+def raise_if_column_missing(error: DBAPIError) -> None:
+    """Raise ``Refused`` with instructions if a statement on fencepost's tables lacks a column."""
+    if (
+        "has no column named" in str(error.orig)
+        or sqlstate(error) == _UNDEFINED_COLUMN
+        or mysql_code(error) == _MYSQL_NO_SUCH_COLUMN
+    ):
+        raise Refused(
+            "a fencepost table is outdated, so nothing was applied; call create_tables() or run "
+            f"`fencepost db upgrade`. The database reported: {error.orig}"
         ) from error
 
 

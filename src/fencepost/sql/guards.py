@@ -107,7 +107,7 @@ def fence_guard(
             its clock is behind.
 
     Raises:
-        Refused: When the statement runs, if ``column`` is declared narrower than BIGINT.
+        Refused: When the statement runs, if ``column`` is narrower than BIGINT.
     """
     unset = fence_columns.checked(column, lease.fence).is_(None)
     if token is None:
@@ -257,7 +257,7 @@ def execute(connection: Connection, statement: Any) -> Any:
     """Run a statement on fencepost's tables in the application's transaction.
 
     Raises:
-        Refused: The tables are missing.
+        Refused: The tables are missing or outdated.
     """
     with _explain_missing_tables():
         return connection.execute(statement)
@@ -269,6 +269,7 @@ def _explain_missing_tables() -> Iterator[None]:
         yield
     except DBAPIError as error:
         failures.raise_if_table_missing(error)
+        failures.raise_if_column_missing(error)
         raise
 
 

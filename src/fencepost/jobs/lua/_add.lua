@@ -1,7 +1,7 @@
--- Converts a due time: '+n' is n milliseconds from now, and anything else is a Unix time in milliseconds.
+-- Converts a due time: a signed number is milliseconds from now, and any other is a Unix time in milliseconds.
 local function due_time(when, now_ms)
   local number = tonumber(when)
-  if when:sub(1, 1) == '+' then return now_ms + number end
+  if when:sub(1, 1) == '+' or number < 0 then return now_ms + number end
   return number
 end
 

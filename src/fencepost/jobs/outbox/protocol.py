@@ -27,6 +27,7 @@ from fencepost._core.keys import job_keys
 from fencepost._core.port import Port
 from fencepost._core.script import Script, load_script
 from fencepost.jobs.protocol import POLL_INTERVAL, batch_length, enqueue_keys, ms, server_time_ms
+from fencepost.jobs.record import unpack_for_display
 
 MAX_READ_AGE: Final = 600.0
 """Seconds after which the server rejects rows that a relay has read."""
@@ -86,7 +87,10 @@ class Row:
         """The row's arguments for the relay script."""
         when, _, remember = self.due.partition(" ")
         if when.startswith("+"):
-            when = f"+{max(int(when) - self.age_ms, 0)}"
+            delay_ms = int(when) - self.age_ms
+            # Time in the outbox counts towards an expiry. Other jobs join the end of the queue.
+            metadata = unpack_for_display(self.record).metadata
+            when = f"{delay_ms if metadata and metadata.expires else max(delay_ms, 0):+d}"
         return self.name, self.id, when, "m" if self.moves else "k", remember or "0", self.record
 
 
