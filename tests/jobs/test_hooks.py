@@ -116,3 +116,23 @@ def test_events_report_lateness_duration_and_outcome(client):
     assert first.late == failed.late >= 3600 > second.late
     assert failed.error.startswith("ZeroDivisionError")
     assert done.seconds > 0
+
+
+def test_callable_objects_work_as_middleware(client):
+    queue, steps = client.jobs("q"), []
+
+    class Inner:
+        def __call__(self, job):
+            steps.append("inner")
+            yield
+
+    class Outer:
+        async def __call__(self, job):
+            steps.append("outer")
+            yield
+
+    queue.middleware(Inner())
+    queue.middleware(Outer())
+    handle = queue.job()(lambda: 7).send()
+    queue.worker().run(burst=True)
+    assert (handle.result(), steps) == (7, ["outer", "inner"])

@@ -39,6 +39,8 @@ class Hooks:
 
     def add_middleware(self, function: Callable[[Job], Any]) -> None:
         """Register a generator function, or a callable that returns a context manager."""
+        if callable(function) and _is_callable_object(function):
+            function = function.__call__  # type: ignore[operator]  # inspect ignores callable objects.
         if not callable(function) or inspect.iscoroutinefunction(function):
             raise Refused(
                 f"middleware must yield once or return a context manager, got {function!r}"
@@ -78,6 +80,10 @@ class Hooks:
                 await call_sync_or_async(hook)
             except Exception:
                 log.exception("shutdown hook %r failed", hook)
+
+
+def _is_callable_object(function: object) -> bool:
+    return not isinstance(function, type) and inspect.isfunction(type(function).__call__)
 
 
 async def call_sync_or_async(function: Callable[[], object]) -> object:
