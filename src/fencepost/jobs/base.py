@@ -37,7 +37,6 @@ class QueueBase:
         self.options = options
         self.tasks = Tasks()
         self.binding = QueueBinding(client, name, options)
-        self._place = self.binding.context
 
     def middleware(self, function: M) -> M:
         """Register a function that wraps every attempt of every job. Use this as a decorator.

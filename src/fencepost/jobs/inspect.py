@@ -179,6 +179,3 @@ async def _scores(
         reply if reply and isinstance(reply[0], list) else zip(reply[::2], reply[1::2], strict=True)
     )
     return {name.decode(): float(score) for name, score in pairs}
-
-
-listed = list_jobs

@@ -43,8 +43,7 @@ class EmbeddedServer:
     """A handle that keeps the embedded server of a data directory running.
 
     The handle stays open until ``close`` is called or the process exits. Garbage collection does
-    not
-    close it. A forked child inherits an open handle, which ``exec`` closes.
+    not close it. A forked child inherits an open handle, which ``exec`` closes.
     """
 
     def __init__(self, data: Path, path: Path, pid: int, users_lock: int) -> None:
