@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from fencepost import Client
-from fencepost.jobs import JobFailed, protocol, this_job
+from fencepost.jobs import JobFailed, Retry, Snooze, protocol, this_job
 from fencepost.jobs.protocol import WorkerIdentity
 from fencepost.jobs.scripts import SCRIPTS
 from fencepost.jobs.worker import attempts, loop
@@ -41,6 +41,21 @@ def test_only_a_job_that_crashed_alone_is_dead_lettered(client, driver):
     assert crash_with(mutant, "a", slots=2) == ("1", "2")
     assert crash_with(driver, "a", slots=2) == ()
     assert crash_with(driver, "b", slots=1) == ("1",)
+
+
+@pytest.mark.parametrize("error", [Retry(after=600), Snooze(600)], ids=type)
+@pytest.mark.parametrize(("slots", "remaining"), [(2, 0), (1, 1)], ids=["shared", "alone"])
+def test_surviving_an_attempt_clears_only_shared_crashes(client, driver, error, slots, remaining):
+    driver.add(make_job("1"), make_job("2"))
+    assert crash_with(driver, "a", slots) == crash_with(driver, "b", 2) == ()
+    queue = client.jobs("x")
+
+    @queue.job()
+    def task(number):
+        raise error
+
+    queue.worker().run(burst=True)
+    assert driver.status("1").counts.crashes == remaining
 
 
 async def test_suspects_run_alone_across_all_queues_of_the_process(aclient, driver):
@@ -108,6 +123,25 @@ def test_exit_in_a_subtask_does_not_stop_the_worker(client):
     failed, healthy = parent.send(), queue.job()(lambda: 7).send()
     queue.worker(concurrency=1).run(burst=True)
     assert (failed.status().state, healthy.result()) == ("dead", 7)
+
+
+async def test_exit_in_a_subtask_does_not_end_the_applications_loop(aclient):
+    queue = aclient.jobs("q")
+
+    async def leave():
+        sys.exit(3)
+
+    @queue.job(retries=0)
+    async def parent():
+        asyncio.create_task(leave()).cancel()
+        await asyncio.gather(leave())
+
+    async with queue.worker():
+        await aclient.jobs("other").worker().run(burst=True)
+        handle = await parent.send()
+        with pytest.raises(JobFailed, match="SystemExit"):
+            await handle.result(wait=PATIENCE)
+    assert asyncio.get_running_loop().get_task_factory() is None
 
 
 def test_timed_out_threads_free_their_slots_up_to_a_bound(client, release, monkeypatch, caplog):

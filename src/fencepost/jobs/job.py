@@ -39,7 +39,8 @@ class Job:
         headers: Strings that the sender's ``before_send`` hooks attached.
         fence: Fencing token, greater than that of every earlier attempt in the queue.
         tries: Number of earlier attempts that failed.
-        crashes: Number of earlier attempts whose worker died, whichever job caused that.
+        crashes: Number of earlier attempts whose worker died. Crashes that another job may have
+            caused are subtracted once an attempt ends without a crash.
         late: Seconds between the job's due time and this attempt's claim.
         lease: Length of the lease in seconds.
     """

@@ -23,10 +23,11 @@ local function requeue(q, id, claim, verdict, number, text, now_ms)
   local record = redis.call('HGET', q.bodies, id)
   if not record then return end
   local _, priority, _, window, key = parse_header(record)
-  local tries, crashes, unseen = parse_counts(redis.call('HGET', q.counts, id))
+  local tries, crashes, unseen, reason = parse_counts(redis.call('HGET', q.counts, id))
   local failed, crashed = verdict == 'R' or verdict == 'X', verdict == 'K' or verdict == 'Z'
   if failed then tries = tries + 1 end
-  if crashed then crashes = crashes + 1 end
+  -- A job that ends an attempt without crashing is cleared of the crashes that it shared with others.
+  if crashed then crashes = crashes + 1 else crashes = crashes - shared_crashes(reason) end
   if failed or crashed or text ~= '' then set_counts(q, id, tries, crashes, unseen, text) end
   if verdict == 'X' or verdict == 'P' or verdict == 'Z' then return dead_letter(q, id, window, key, now_ms) end
   regain_key(q, id, window, key)

@@ -15,16 +15,20 @@ local function reclaim(q, now_ms, batch)
     log_attempt(q, 'L', id, now_ms, claim)
     if record then
       local _, priority, max_crashes, window, key = parse_header(record)
-      local tries, crashes, unseen = parse_counts(redis.call('HGET', q.counts, id))
+      local tries, crashes, unseen, reason = parse_counts(redis.call('HGET', q.counts, id))
       -- A later poll, including the current one, confirms all earlier polls of its worker.
       local last_poll = redis.call('HGET', q.workers, worker or '') or '0'
       local later = tonumber(last_poll:match('^%d+')) - 1
       if worker == q.worker then later = tonumber(q.turn) - 1 end
       local confirmed = math.max(tonumber(redis.call('HGET', q.known, worker or '') or '0'), later)
       if confirmed >= tonumber(turn or '0') then crashes = crashes + 1 else unseen = unseen + 1 end
-      set_counts(q, id, tries, crashes, unseen, 'lost by worker ' .. (worker or '?'))
       -- Any job in the process may have caused the crash, so only a job that ran alone is dead-lettered.
       local alone = not last_poll:match('^%d+%+')
+      local shared = shared_crashes(reason)
+      if not alone and tonumber(turn or '0') <= confirmed then shared = shared + 1 end
+      reason = 'lost by worker ' .. (worker or '?')
+      if shared > 0 then reason = reason .. ' (' .. shared .. ' shared with other jobs)' end
+      set_counts(q, id, tries, crashes, unseen, reason)
       if alone and (crashes >= max_crashes or unseen >= 10) then
         dead_letter(q, id, window, key, now_ms)
         reply[#reply + 1] = id

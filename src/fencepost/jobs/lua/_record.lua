@@ -13,6 +13,12 @@ local function parse_counts(text)
   return tonumber(tries or '0'), tonumber(crashes or '0'), tonumber(unseen or '0'), reason or ''
 end
 
+-- Returns how many of a job's crashes another job in its process may have caused. reclaim() appends that
+-- number to the reason, because older workers could not parse a further count.
+local function shared_crashes(reason)
+  return tonumber(reason:match('^lost by worker %S+ %((%d+) shared with other jobs%)$') or '0')
+end
+
 local function set_counts(q, id, tries, crashes, unseen, reason)
   redis.call('HSET', q.counts, id, string.format('%d %d %d %s', tries, crashes, unseen, reason))
 end

@@ -143,7 +143,7 @@ class Attempts:
         job.ended = True
         if outcome.verdict == "P":
             outcome = self._defer_unreadable(job, outcome)
-        elif outcome.name == "snoozed" and isolation.suspect is job:
+        elif outcome.name == "snoozed" and (job.crashes or isolation.suspect is job):
             outcome.reason = "snoozed"  # A new reason ends the suspicion.
         self.acks.append(outcome.ack(job))
         self._free_slot(job)

@@ -31,6 +31,7 @@ from fencepost.jobs.worker.maintenance import Maintenance
 from fencepost.jobs.worker.renewer import Renewer
 from fencepost.jobs.worker.reporting import Reporter
 from fencepost.jobs.worker.scheduler import Scheduler
+from fencepost.jobs.worker.subtasks import contain_exits
 from fencepost.wire.factory import open_async
 
 FINAL_POLL_TIMEOUT: Final = 5.0
@@ -86,6 +87,7 @@ class WorkerLoop:
                 if not await self._run_hooks(lambda: self._executor.start(self.wake)):
                     return
                 stack.push_async_callback(self._run_hooks, self._executor.close)
+                stack.enter_context(contain_exits(self._loop))
                 await self._start_services(stack)
                 await self._work()
         except Exception as error:
@@ -215,9 +217,8 @@ class WorkerLoop:
         while True:
             self._woken.clear()
             self._stop_if_client_closed()
-            self._claiming = (
-                True  # Set this before reading `isolation`, which other threads change.
-            )
+            # Set this before reading `isolation`, which other threads change.
+            self._claiming = True
             slots = self._free_slots()
             self._claiming = slots > 0
             wait = None
