@@ -90,7 +90,9 @@ def _check(url: str | None, namespace: str, database: str | None, data: Path) ->
         )
     if not findings:
         if not database:
-            raise click.UsageError("nothing to check; pass --url, --database or --data")
+            raise click.UsageError(
+                f"nothing to check in {str(data)!r}; pass --url, --database or --data"
+            )
         findings.append(Finding("note", "connection", "No server was checked.", "Pass --url."))
     if not database:
         return [
