@@ -163,3 +163,12 @@ def test_queue_drains_on_a_full_server(binary):
         queue.resume()
         with queue.worker():
             assert handle.result(wait=60) == 1
+
+
+def test_unique_without_a_key_logs_a_warning(client, caplog):
+    queue = client.jobs("q")
+    queue.job(name="keyed", unique="pending", key=lambda: "key")(lambda: None)
+    queue.every(60, name="scheduled", overlap="allow")(lambda: None)
+    assert "key=" not in caplog.text
+    queue.job(name="unkeyed", unique="pending")(lambda: None)
+    assert "unkeyed" in caplog.text

@@ -12,6 +12,7 @@ from fencepost.errors import Refused
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.cron.schedule import Schedule, Trigger, check_policies
 from fencepost.jobs.hooks import LifecycleHook, Middleware, SendHook
+from fencepost.jobs.log import log
 from fencepost.jobs.options import (
     QueueOptions,
     ScheduleKwargs,
@@ -85,6 +86,10 @@ class QueueBase:
 
         def decorate(function: Callable[..., Any]) -> Task[..., Any]:
             task = task_type(self, function, validated, key)
+            if validated.unique is not None and key is None:
+                log.warning(
+                    "task %r has unique= but no key=, so duplicates are not dropped", task.name
+                )
             self.tasks.add(task)
             return task
 
