@@ -30,7 +30,7 @@ class ClientContext(Protocol):
     namespace: str
     hook: Hook
     components: Components
-    taps: Samplers
+    samplers: Samplers
     endpoint: Endpoint
     wire_options: WireOptions
 

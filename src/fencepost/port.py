@@ -26,7 +26,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from fencepost._core.commands import same
+from fencepost._core.commands import unchanged
 from fencepost._core.port import Cancelled, Port, run_sync
 from fencepost._core.script import Argument, Call, Script, read_contract
 
@@ -34,7 +34,7 @@ __all__ = ["Call", "Cancelled", "Port", "Script", "command", "run_sync", "script
 
 
 def command(
-    name: str, *words: Argument, resend: bool = False, parse: Callable[[Any], Any] = same
+    name: str, *words: Argument, resend: bool = False, parse: Callable[[Any], Any] = unchanged
 ) -> Call[Any]:
     """Build a command for ``io.run``, such as ``command("GET", key)``.
 
@@ -48,7 +48,7 @@ def command(
     return Call(name.lower(), (name, *words), parse, resend=resend)
 
 
-def script(text: str, parse: Callable[[Any], Any] = same) -> Script[Any]:
+def script(text: str, parse: Callable[[Any], Any] = unchanged) -> Script[Any]:
     """Define a Lua script. Call it with keys and arguments, and pass the result to ``io.run``.
 
     Args:

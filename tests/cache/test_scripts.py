@@ -66,7 +66,7 @@ class Key:
         return self.run(self.scripts.invalidate((*self.keys.all, self.keys.journal), words))
 
     def renew(self, token: str, lease_ms: Any = 5_000, seen: str = "") -> Any:
-        keys = (self.keys.entry, self.keys.lease, self.keys.marks)
+        keys = (self.keys.entry, self.keys.lease, self.keys.meta)
         return self.run(self.scripts.renew(keys, (token, lease_ms, seen)))
 
     def release(self, token: str) -> Any:
@@ -109,7 +109,7 @@ class Key:
         return (
             self.command("GET", self.keys.entry),
             self.command("GET", self.keys.lease),
-            self.command("HGETALL", self.keys.marks),
+            self.command("HGETALL", self.keys.meta),
             self.command("HGETALL", self.keys.intents),
         )
 
@@ -429,13 +429,13 @@ def test_revision_is_remembered_beyond_its_entry(key: Key, how: str) -> None:
             older = 7  # The earlier floor would accept this.
     key.claim(CURRENT)
     assert isinstance(key.publish(CURRENT, "old", revision=older), s.Older)
-    assert key.command("PTTL", key.keys.marks) > 50_000
+    assert key.command("PTTL", key.keys.meta) > 50_000
 
 
 def test_revision_floor_has_a_ttl(key: Key) -> None:
     key.claim(CURRENT)
     key.publish(CURRENT, "new", 1_000, revision=8)
-    assert 50_000 < key.command("PTTL", key.keys.marks) <= REMEMBER
+    assert 50_000 < key.command("PTTL", key.keys.meta) <= REMEMBER
 
 
 @pytest.mark.parametrize("foreign", [b"z" * 200, b"F1", b"9" * 100])

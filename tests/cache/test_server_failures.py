@@ -316,7 +316,7 @@ def test_breaker_counts_failures_in_a_row() -> None:
     breaker = Breaker(3)
     assert not breaker.failed(0, 0.5)
     assert not breaker.failed(0, 0.5)
-    assert not breaker.answered()
+    assert not breaker.succeeded()
     assert [breaker.failed(0, 0.5) for _ in range(3)] == [False, False, True]
     assert breaker.open
     assert not breaker.failed(0, 0.5)  # A call from before the breaker opened.
@@ -325,7 +325,7 @@ def test_breaker_counts_failures_in_a_row() -> None:
     assert not breaker.admits(0.2)
     assert not breaker.admits(0.4)
     assert breaker.admits(100)
-    assert breaker.answered()
+    assert breaker.succeeded()
     assert breaker.admits(100)
 
 

@@ -481,7 +481,7 @@ async def test_writers_are_slowed_and_then_refused(make_writer: MakeWriter, kind
     writer.source.down = ConnectionRefusedError("down")
     refused: Overloaded | None = None
     for number in range(100):
-        writer.writes._backpressure.next_look = 0.0
+        writer.writes._backpressure.next_poll = 0.0
         try:
             await writer.set(f"k{number}", number)
         except Overloaded as error:
@@ -496,7 +496,7 @@ async def test_writers_are_slowed_and_then_refused(make_writer: MakeWriter, kind
     await writer.set("k", "again")
     # At 75% of the limit, a writer waits for its own flush.
     for number in range(20):
-        writer.writes._backpressure.next_look = writer.writes._backpressure.no_join_before = 0.0
+        writer.writes._backpressure.next_poll = writer.writes._backpressure.no_join_before = 0.0
         await writer.set(f"k{number}", number)
     assert (await writer.waiting()).values <= 6
 

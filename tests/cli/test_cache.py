@@ -138,7 +138,7 @@ def test_invalidate_does_not_shorten_a_revision_floor(client, run, explain):
     run("invalidate", "shop", "k")
     assert explain("k")["revision_floor"] == 7
     assert (
-        client.command("TTL", cache_keys(cache_prefix(client.namespace, "shop"), "k").marks) > 3000
+        client.command("TTL", cache_keys(cache_prefix(client.namespace, "shop"), "k").meta) > 3000
     )
 
 

@@ -44,7 +44,7 @@ def test_keys_are_classified_by_feature() -> None:
     cache = keys.cache_prefix("my app", "products")
     lock = keys.lock_keys("my app", "l:v")
     for key, group in (
-        (shard.opening, "journal"),
+        (shard.epoch_record, "journal"),
         (shard.due, "journal"),
         (shard.journal("7"), "journal"),
         (shard.header("7"), "cache"),
@@ -53,7 +53,7 @@ def test_keys_are_classified_by_feature() -> None:
         (keys.cache_entry(cache, "k", 16), "cache"),
         (keys.cache_keys(cache, "k").lease, "cache"),
         (keys.cache_keys(cache, "k", 16).journal, "journal"),
-        (keys.cache_shard(cache, 3).aside, "journal"),
+        (keys.cache_shard(cache, 3).dead_letters, "journal"),
         (keys.cache_tag_version(cache, "shop"), "cache"),
         (keys.cache_epoch(cache), "cache"),
         (lock.lock, "lease"),

@@ -204,7 +204,7 @@ async def test_caches_made_before_and_after_are_counted_and_none_when_it_stopped
     client: AsyncClient,
 ) -> None:
     before = client.cache("before")
-    assert before._tap is None
+    assert before._sampler is None
     await client.hotkeys.start(NEVER)
     after = client.cache("after")
     for cache in (before, after):
@@ -213,8 +213,8 @@ async def test_caches_made_before_and_after_are_counted_and_none_when_it_stopped
     with pytest.raises(Refused, match="already"):
         await client.hotkeys.start()
     await client.hotkeys.stop()
-    assert before._tap is None
-    assert after._tap is None
+    assert before._sampler is None
+    assert after._sampler is None
     assert client.hotkeys.stats()["counting"] is False
     await client.hotkeys.start(NEVER)
     await before.get("k", lambda: 1)
@@ -228,7 +228,7 @@ async def test_tracking_does_not_keep_caches_alive(client: AsyncClient) -> None:
     ]:  # The client keeps a bounded number of caches.
         client.cache(name)
     gc.collect()
-    assert "cache:gone" not in client.taps._caches.values()
+    assert "cache:gone" not in client.samplers._caches.values()
 
 
 async def test_invalid_key_is_not_counted(client: AsyncClient) -> None:
@@ -261,11 +261,11 @@ def test_forked_child_does_not_count(sync: Client) -> None:
     own = sync.hotkeys
     pid = os.fork()
     if pid == 0:
-        fine = cache._tap is None and not sync.hotkeys.stats()["counting"]
+        fine = cache._sampler is None and not sync.hotkeys.stats()["counting"]
         os._exit(0 if fine else 1)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
     assert sync.hotkeys is own
-    assert cache._tap is not None
+    assert cache._sampler is not None
 
 
 @pytest.fixture

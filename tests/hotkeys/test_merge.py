@@ -52,11 +52,11 @@ class Process:
         self.name, self.clock, self.context = name, clock, context
         self.meter = Meter(OPTIONS, clock.time)
         self.meter.options = replace(OPTIONS, interval=1.0)
-        self.tap = self.meter.tap("cache:products")
+        self.sampler = self.meter.sampler("cache:products")
 
     def calls(self, key: str, times: int, *, write: bool = False) -> None:
         for _ in range(times):
-            self.tap.see(key, write)
+            self.sampler.count(key, write)
 
     def merge(self) -> Merged:
         report = self.meter.take_report(self.clock.time)
@@ -312,9 +312,9 @@ def test_a_sample_is_scaled_up_and_close_to_the_truth(
     clock: Clock, context: TrackerContext
 ) -> None:
     meter = Meter(HotKeysOptions(every=16, interval=1.0), clock.time)
-    tap = meter.tap("likes:x")
+    sampler = meter.sampler("likes:x")
     for _ in range(40_000):
-        tap.see("k")
+        sampler.count("k")
     clock.time += 2.0
     report, merged = run_sync(tick(clock, context, "a", meter, 8))  # type: ignore[arg-type]
     (row,) = report.rows

@@ -1072,8 +1072,8 @@ def test_premature_waitaof_reply_is_detected(policy: Any, synced: list[int], ref
         return [next(said), 0] if b"WAITAOF" in packed else b"OK"
 
     with pytest.raises(Refused, match="appendfsync always") if refused else nullcontext():
-        run_sync(barrier._examine(ask, ServerInfo("x", (9, 1), 3), "k"))
-    assert barrier._fit == (set() if refused else {"x"})
+        run_sync(barrier._verify_waitaof(ask, ServerInfo("x", (9, 1), 3), "k"))
+    assert barrier._verified == (set() if refused else {"x"})
 
 
 async def test_check_rejects_a_wrong_shard_count_or_eviction_policy(

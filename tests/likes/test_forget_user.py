@@ -110,7 +110,7 @@ def test_rejected_deletion_raises(lab: Lab, monkeypatch: pytest.MonkeyPatch, roo
         connection.exec_driver_sql("DROP TRIGGER no")
     lab.do(leaving(lab))
     assert lab.rows(item) == {"u2"}
-    assert lab.store.poison(lab.shard.place, 10) == []
+    assert lab.store.poison(lab.shard.shard_id, 10) == []
 
 
 def test_unlike_blocked_by_stuck_changes_raises(

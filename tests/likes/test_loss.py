@@ -100,7 +100,7 @@ async def test_superseded_changes_are_not_reported(
         await likes.like(1, "ann")
         await theirs.unlike(1, "ann")
         await theirs.drain()
-        await client.command("DEL", likes._shards[0].keys.opening)
+        await client.command("DEL", likes._shards[0].keys.epoch_record)
         assert not (await likes.status(1, "ann")).liked
         await likes.like(2, "ann")
         await asyncio.gather(*likes._reports)

@@ -168,7 +168,9 @@ class Machine(RuleBasedStateMachine):
     @rule(part=st.sampled_from(["H", "G", "E"]))
     def lose(self, part: str) -> None:
         item, keys = str(self.item), self.lab.keys
-        self.lab.delete({"H": keys.header(item), "G": keys.tokens(item), "E": keys.opening}[part])
+        self.lab.delete(
+            {"H": keys.header(item), "G": keys.tokens(item), "E": keys.epoch_record}[part]
+        )
         self.lab.open()
 
     # Total loss, after which SQL defines the expected state

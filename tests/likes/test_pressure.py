@@ -428,7 +428,7 @@ def test_many_shards_are_polled_in_rotation() -> None:
 @pytest.fixture
 def always_look(monkeypatch: pytest.MonkeyPatch) -> None:
     """Poll the backlog on every call."""
-    monkeypatch.setattr(pressure, "LOOK_EVERY", 0.0)
+    monkeypatch.setattr(pressure, "POLL_INTERVAL", 0.0)
 
 
 @pytest.fixture
@@ -548,7 +548,7 @@ async def test_likes_between_polls_send_no_extra_commands(
 ) -> None:
     likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=LikeOptions(shards=1))
     await likes.like(1, "u")
-    likes._pressure.next_look = float("inf")
+    likes._pressure.next_poll = float("inf")
     before = await client.command("INFO", "commandstats")
     for number in range(50):
         await likes.set(1, f"v{number}", liked=True)
@@ -573,7 +573,7 @@ async def test_long_database_outage_loses_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     require("postgres", has_postgres())
-    monkeypatch.setattr(pressure, "LOOK_EVERY", 0.0)
+    monkeypatch.setattr(pressure, "POLL_INTERVAL", 0.0)
     caplog.set_level(logging.INFO, "fencepost.likes")
     with PostgresProcess() as own:
         engine = create_engine(own.create_database())
@@ -654,7 +654,9 @@ def test_a_full_server_refuses_likes_whole_and_lets_the_journal_drain(
                 lab.do(lab.set(item, "late" if liked else "u1", liked))
         assert (lab.header(item), lab.journal(item)) == (header, journal), "all or nothing"
         assert lab.do(lambda io: audit_item(io, lab.shard, lab.known, str(item)))[0] == []
-        lab.command("HDEL", lab.keys.opening, "id")  # A full server must also allow a new epoch.
+        lab.command(
+            "HDEL", lab.keys.epoch_record, "id"
+        )  # A full server must also allow a new epoch.
         lab.open()
         assert lab.drain() == 0
         assert lab.rows(item) == {f"u{number}" for number in range(20)}

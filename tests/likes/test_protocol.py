@@ -47,7 +47,7 @@ def dirty_set(lab: Lab) -> tuple[int, Actor]:
     item = lab.item("u1", "u2")
     lab.unlike(item, "u2")
     lab.lose_header(item)
-    lab.delete(lab.keys.opening)
+    lab.delete(lab.keys.epoch_record)
     return item, lab.set(item, "u2", True)
 
 
@@ -81,7 +81,7 @@ def flushing(lab: Lab) -> tuple[int, Actor]:
 
 def flushing_a_closed_shard(lab: Lab) -> tuple[int, Actor]:
     item, actor = flushing(lab)
-    lab.delete(lab.keys.opening)
+    lab.delete(lab.keys.epoch_record)
     return item, actor
 
 
@@ -401,7 +401,7 @@ def test_flushers_that_die_one_after_the_other(lab: Lab) -> None:
     item = dirty_item(lab)
     for _ in range(5):
         lab.run("f.claim f.crash", f=lab.flush(item))
-    assert lab.opening()["f"] == "5"
+    assert lab.epoch_record()["f"] == "5"
     lab.holds(item, {"u1", "u2"})
 
 

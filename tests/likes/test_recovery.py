@@ -109,7 +109,7 @@ async def test_newer_journal_format_is_rejected_and_left_untouched(
     running = open_likes(shards=1)
     await running.like(1, "ann")
     shard = running.api._shards[0]
-    client.command("HSET", shard.keys.opening, "v", 2, "e", 2)
+    client.command("HSET", shard.keys.epoch_record, "v", 2, "e", 2)
     before, likes = dump(), open_likes(shards=1)
     for operation in (
         likes.check,
@@ -126,13 +126,13 @@ async def test_newer_journal_format_is_rejected_and_left_untouched(
     ):
         with pytest.raises(ConfigMismatch, match="format '2'"):
             await operation()
-    assert (dump(), rows_of(engine, 1), shard.store.epoch(shard.place)) == (before, set(), 1)
+    assert (dump(), rows_of(engine, 1), shard.store.epoch(shard.shard_id)) == (before, set(), 1)
 
 
 def test_journal_without_a_format_field_opens_at_the_same_epoch(lab):
     item, epoch = lab.item(), lab.known
     lab.like(item, "ann")
-    assert lab.command("HDEL", lab.keys.opening, "v") == 1
+    assert lab.command("HDEL", lab.keys.epoch_record, "v") == 1
     assert lab.open() == epoch
     lab.holds(item, {"ann"})
 

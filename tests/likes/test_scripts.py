@@ -37,10 +37,10 @@ class Calls:
         self.epoch, self.server = lab.known.epoch, lab.known.server
         keys = lab.keys
         self.header, self.journal = keys.header(self.item), keys.journal(self.item)
-        self.tokens, self.opening = keys.tokens(self.item), keys.opening
+        self.tokens, self.epoch_record = keys.tokens(self.item), keys.epoch_record
         self.due_list, self.since = keys.due, keys.since
         self.all = (
-            self.opening,
+            self.epoch_record,
             self.header,
             self.journal,
             self.due_list,
@@ -57,7 +57,7 @@ class Calls:
         return SCRIPTS.set_many(self.all[:5], (self.epoch, self.item, 250, *words))
 
     def begin(self, user: str = "u1", token: str = "t1") -> Call[Any]:
-        keys = (self.opening, self.header, self.journal, self.due_list, self.tokens)
+        keys = (self.epoch_record, self.header, self.journal, self.due_list, self.tokens)
         args = (self.epoch, self.server, self.item, field(user), token, 250, 20_000)
         return SCRIPTS.begin(keys, args)
 
@@ -70,23 +70,23 @@ class Calls:
         full: str = "1",
         epoch: str | None = None,
     ) -> Call[Any]:
-        keys = (self.opening, self.header, self.journal, self.tokens)
+        keys = (self.epoch_record, self.header, self.journal, self.tokens)
         at = epoch or self.epoch
         args: Words = (at, token, of, count, full, 60_000, 5_000, json.dumps(states))
         return SCRIPTS.fill(keys, args)
 
     def look(self, server: str | None = None) -> Call[Any]:
-        return SCRIPTS.look((self.opening,), (server or self.server,))
+        return SCRIPTS.look((self.epoch_record,), (server or self.server,))
 
     def open(self, seen: str, epoch: int) -> Call[Any]:
-        return SCRIPTS.open((self.opening,), (seen, epoch, self.server))
+        return SCRIPTS.open((self.epoch_record,), (seen, epoch, self.server))
 
     def due(self, limit: int = 10) -> Call[Any]:
         return SCRIPTS.due((self.due_list,), (limit, 60_000))
 
     def claim(self, limit: int = 500) -> Call[Any]:
         args = (self.epoch, self.server, 2_000, limit, self.item)
-        return SCRIPTS.claim((self.opening, self.due_list, self.journal), args)
+        return SCRIPTS.claim((self.epoch_record, self.due_list, self.journal), args)
 
     def ack(self, *entries: str, gone: str = "0") -> Call[Any]:
         args: Words = (
@@ -104,7 +104,7 @@ class Calls:
         return SCRIPTS.ack(self.all, args)
 
     def inspect(self) -> Call[Any]:
-        keys = (self.opening, self.header, self.journal, self.due_list)
+        keys = (self.epoch_record, self.header, self.journal, self.due_list)
         return SCRIPTS.inspect(keys, (self.epoch, self.item))
 
     def forget(self) -> Call[Any]:
@@ -419,7 +419,7 @@ def half_done(make_lab: LabMaker, change: Callable[[Call[Any]], Call[Any]]) -> s
             call = change(make(prepare(lab)))
             lab.delete(call.keys[number])
             lab.command("SET", call.keys[number], "foreign")
-            written = [key for key in call.keys if key != lab.keys.opening]
+            written = [key for key in call.keys if key != lab.keys.epoch_record]
             before = [lab.command("DUMP", key) for key in written]
             try:
                 run_sync(lab.port.run(call))
@@ -507,7 +507,7 @@ def test_out_of_memory_does_not_stop_a_partial_flush(cramped: Lab) -> None:
 def test_out_of_memory_does_not_stop_the_opening(cramped: Lab) -> None:
     """A closed shard could not be flushed."""
     item = int(dirty(cramped).item)
-    cramped.delete(cramped.keys.opening)
+    cramped.delete(cramped.keys.epoch_record)
     fill_up(cramped)
     assert cramped.open().epoch == "2"
     assert cramped.flushed(item).changed == 1
@@ -540,7 +540,7 @@ def test_times_to_live(make_lab: LabMaker) -> None:
     assert 90_000 < lab.life(calls.header) <= 100_000
     assert 10_000 < lab.life(calls.tokens) <= 20_000
     lab.like(item, "u2")
-    for key in (calls.header, calls.journal, calls.due_list, calls.since, calls.opening):
+    for key in (calls.header, calls.journal, calls.due_list, calls.since, calls.epoch_record):
         assert lab.life(key) == -1
     lab.flushed(item)
     assert 90_000 < lab.life(calls.header) <= 100_000
@@ -588,7 +588,7 @@ def test_age_of_the_oldest_change_is_kept(make_lab: LabMaker) -> None:
 @pytest.mark.parametrize("start", [10**15, 2**53 - 10], ids=["16 digits", "the last that count"])
 def test_sequences_of_sixteen_digits_do_not_collide(lab: Lab, start: int) -> None:
     calls = warm(lab)
-    lab.command("HSET", calls.opening, "s", start, "f", start)
+    lab.command("HSET", calls.epoch_record, "s", start, "f", start)
     versions = [calls.ask(calls.set(user)).version for user in ("u2", "u3")]
     assert versions == [f"1:1.{start + 1}", f"1:1.{start + 2}"]
     assert calls.ask(calls.claim()).fence == start + 1
@@ -598,7 +598,7 @@ def test_sequences_of_sixteen_digits_do_not_collide(lab: Lab, start: int) -> Non
 
 def test_sequences_joined_with_dots_would_collide(lab: Lab) -> None:
     calls = warm(lab)
-    lab.command("HSET", calls.opening, "s", 10**15)
+    lab.command("HSET", calls.epoch_record, "s", 10**15)
     careful = "string.format('%s:%s.%d', want, epoch, seq)"
     script = altered(SCRIPTS.set, careful, "want .. ':' .. epoch .. '.' .. seq")
     calls_of = [calls.set("u2"), calls.set("u3")]

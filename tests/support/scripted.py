@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from support.servers.proxy import LoopThread, split, words_of
+from support.servers.proxy import LoopThread, parse_request, split
 
 if TYPE_CHECKING:
     import asyncio
@@ -66,9 +66,9 @@ class ScriptedServer(LoopThread):
         while chunk := await reader.read(1 << 20):
             frames, rest = split(rest + chunk)
             for frame in frames:
-                args = words_of(frame)
+                args = parse_request(frame)
                 self.requests.append(args)
-                self._note()
+                self._notify()
                 reply = self._choose(args)
                 if reply == HANG_UP:
                     return

@@ -7,7 +7,7 @@ import asyncio
 import hashlib
 
 from fencepost.wire.resp import pack
-from support.servers.proxy import LoopThread, split, words_of
+from support.servers.proxy import LoopThread, parse_request, split
 
 PROFILES = {
     "no-config": {"CONFIG"},
@@ -68,7 +68,7 @@ class RestrictedServer(LoopThread):
             await writer.drain()
 
     def _rewrite_request(self, frame):
-        args = list(words_of(frame))
+        args = list(parse_request(frame))
         names = {b" ".join(args[:count]).decode(errors="replace").upper() for count in (1, 2)}
         if names & self._withheld:
             args[0] = b"WITHHELD"

@@ -207,7 +207,9 @@ async def test_unsendable_call_in_batch_leaks_no_futures(
         for key in keys:
             await client.command("SET", key, "text")
         wrong = [commands.raw("INCR", key) for key in keys]
-        elsewhere = Call[Any]("get", ("GET", keys[0]), commands.same, only="a server that is gone")
+        elsewhere = Call[Any](
+            "get", ("GET", keys[0]), commands.unchanged, only="a server that is gone"
+        )
         with pytest.raises(ServerError, match="not an integer"):  # The first error wins.
             await client.port.all([*wrong, elsewhere])
         with pytest.raises(OtherServer):
@@ -630,7 +632,7 @@ async def test_likes_survive_slot_migration(
     """Every acknowledged like reaches SQL exactly once."""
     client = AsyncClient.from_url(cluster.url, namespace=namespace, budget=LONG)
     features = Features(client, tmp_path, shards=3)
-    slots_of = [slot_of(shard.keys.opening) for shard in features.like_cache._shards]
+    slots_of = [slot_of(shard.keys.epoch_record) for shard in features.like_cache._shards]
     stop = False
 
     async def like() -> None:

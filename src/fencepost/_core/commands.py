@@ -15,7 +15,7 @@ def _optional_strings(reply: Any) -> list[str | None]:
     return [None if item is None else item.decode() for item in reply]
 
 
-def same(reply: Any) -> Any:
+def unchanged(reply: Any) -> Any:
     """Return a reply unchanged."""
     return reply
 
@@ -32,7 +32,7 @@ def hmget(key: str, *fields: str, only: str = "") -> Call[list[str | None]]:
 
 def get(key: str) -> Call[bytes | None]:
     """Read a key as bytes."""
-    return Call("get", ("GET", key), same, (key,), None, True)
+    return Call("get", ("GET", key), unchanged, (key,), None, True)
 
 
 def get_text(key: str) -> Call[str | None]:
@@ -42,12 +42,12 @@ def get_text(key: str) -> Call[str | None]:
 
 def delete(key: str) -> Call[int]:
     """Delete a key. The call is resent if its reply is lost."""
-    return Call("delete", ("DEL", key), same, (key,), resend=True)
+    return Call("delete", ("DEL", key), unchanged, (key,), resend=True)
 
 
 def hset(key: str, field: str, value: Argument) -> Call[int]:
     """Set a field of a hash. The call is resent if its reply is lost."""
-    return Call("hset", ("HSET", key, field, value), same, (key,), resend=True)
+    return Call("hset", ("HSET", key, field, value), unchanged, (key,), resend=True)
 
 
 def _pairs(reply: Any) -> dict[str, str]:
@@ -62,9 +62,9 @@ def hgetall(key: str) -> Call[dict[str, str]]:
 
 def read(*args: Argument) -> Call[Any]:
     """Run a read-only command. The call is resent if its reply is lost."""
-    return Call(str(args[0]).lower(), args, same, resend=True)
+    return Call(str(args[0]).lower(), args, unchanged, resend=True)
 
 
 def raw(*args: Argument) -> Call[Any]:
     """Run any command. The call is never resent."""
-    return Call(str(args[0]).lower(), args, same)
+    return Call(str(args[0]).lower(), args, unchanged)

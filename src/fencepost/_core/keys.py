@@ -105,7 +105,7 @@ class LikeShard:
     """
 
     tag: str
-    opening: str
+    epoch_record: str
     due: str
     since: str
 
@@ -145,14 +145,14 @@ class CacheKeys(NamedTuple):
 
     entry: str
     lease: str
-    marks: str
+    meta: str
     intents: str
     journal: str
 
     @property
     def all(self) -> tuple[str, str, str, str]:
         """All keys except the journal, in the order that the scripts expect."""
-        return (self.entry, self.lease, self.marks, self.intents)
+        return (self.entry, self.lease, self.meta, self.intents)
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,10 +164,10 @@ class CacheShard:
     - ``X`` holds the dead letters.
     """
 
-    opening: str
+    epoch_record: str
     due: str
     since: str
-    aside: str
+    dead_letters: str
 
 
 def cache_prefix(namespace: str, name: str) -> str:

@@ -19,9 +19,9 @@ from uuid import UUID
 class Sampled(Protocol):
     """A cache or like cache whose accesses can be sampled."""
 
-    _tap: Sampler | None
+    _sampler: Sampler | None
 
-    def _heat(self, calls: dict[str, tuple[int, int]]) -> dict[str, str]:
+    def _set_hot_keys(self, calls: dict[str, tuple[int, int]]) -> dict[str, str]:
         """Replace the set of hot keys, and return the action taken for each key.
 
         ``calls`` maps each hot key to its reads and writes per second.
@@ -47,17 +47,17 @@ class Sampler:
     def _draw(self) -> int:
         return int(math.log1p(-random.random()) * self._scale)
 
-    def take(self, key: Any, write: bool = False) -> None:
+    def sample(self, key: Any, write: bool = False) -> None:
         """Record this access as a sample."""
         self.left = self._draw()
         if isinstance(key, str | int | UUID):
             self._record(self.label, str(key), write)
 
-    def see(self, key: Any, write: bool = False) -> None:
+    def count(self, key: Any, write: bool = False) -> None:
         """Count an access, and record it if it is selected."""
         self.left -= 1
         if self.left < 0:
-            self.take(key, write)
+            self.sample(key, write)
 
 
 class Samplers:
@@ -86,9 +86,11 @@ class Samplers:
         with self._lock:
             self._factory = factory
             for cache, label in list(self._caches.items()):
-                cache._tap = None if factory is None else factory(label)  # noqa: SLF001
+                cache._sampler = None if factory is None else factory(label)  # noqa: SLF001
 
-    def heat(self, hot: dict[str, dict[str, tuple[int, int]]]) -> dict[tuple[str, str], str]:
+    def set_hot_keys(
+        self, hot: dict[str, dict[str, tuple[int, int]]]
+    ) -> dict[tuple[str, str], str]:
         """Pass each cache its hot keys, and return the actions taken by label and key.
 
         A cache whose label is missing from ``hot`` has no hot keys.
@@ -98,7 +100,7 @@ class Samplers:
         return {
             (label, key): action
             for cache, label in caches
-            for key, action in cache._heat(hot.get(label, {})).items()  # noqa: SLF001
+            for key, action in cache._set_hot_keys(hot.get(label, {})).items()  # noqa: SLF001
         }
 
     def forget(self) -> None:

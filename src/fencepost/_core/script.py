@@ -56,7 +56,7 @@ class Contract:
     """The parsed header of a script."""
 
     verb: str
-    says: str
+    summary: str
     keys: tuple[str, ...]
     argv: tuple[str, ...]
     replies: tuple[str, ...]
@@ -85,8 +85,8 @@ def read_contract(text: str) -> Contract:
             verb, colon, rest = body.partition(":")
             if not colon:
                 raise ValueError(f"a script opens with '-- verb: what it does', not {line!r}")
-            current = "says"
-            fields.update({"verb": [verb], "says": [rest.strip()]})
+            current = "summary"
+            fields.update({"verb": [verb], "summary": [rest.strip()]})
         else:
             fields[current][-1] += " " + body
     if "verb" not in fields:
@@ -98,7 +98,7 @@ def read_contract(text: str) -> Contract:
 
     return Contract(
         verb=fields["verb"][0],
-        says=" ".join(fields["says"]),
+        summary=" ".join(fields["summary"]),
         keys=names("KEYS"),
         argv=names("ARGV"),
         replies=tuple(fields.get("->", ())),

@@ -399,7 +399,7 @@ class AsyncCache(BulkReads[T], Writes[T]):
     def _with_timeout(self, load: Loader, context: LoadContext) -> Loader:
         return self._runner.with_timeout(load, context)
 
-    def _open_again(self) -> None:
+    def _reopen(self) -> None:
         if self._local.near is not None:
             self._local.near.reopen()
 

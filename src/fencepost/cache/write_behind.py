@@ -92,7 +92,7 @@ class WriteBehindBase(ABC, Generic[T]):
                 save_many,
                 options,
                 ctx.recorder.hook,
-                together=partial(self._open_shard, number),
+                shared_open=partial(self._open_shard, number),
             )
             for number in range(shards)
         ]
@@ -154,7 +154,7 @@ class WriteBehindBase(ABC, Generic[T]):
                 await self._wait_for_flush(shard, key)
             except Exception:
                 self._backpressure.no_join_before = io.now() + 1.0  # The flusher logs the failure.
-        if io.now() >= self._backpressure.next_look:
+        if io.now() >= self._backpressure.next_poll:
             await self._update_backpressure()
         return version
 
@@ -219,7 +219,7 @@ class WriteBehindBase(ABC, Generic[T]):
             cursor = b"0"
             while len(found) < limit:
                 cursor, flat = await self._io.run(
-                    commands.read("HSCAN", shard.keys.aside, cursor, "COUNT", 100)
+                    commands.read("HSCAN", shard.keys.dead_letters, cursor, "COUNT", 100)
                 )
                 found += [
                     self._parse_dead_letter(key.decode(), packed)
@@ -252,7 +252,7 @@ class WriteBehindBase(ABC, Generic[T]):
         retried = 0
         for key in map(cache_key, names):
             shard = self._shards[keys.shard_number(key, len(self._shards))]
-            packed = await self._io.run(commands.read("HGET", shard.keys.aside, key))
+            packed = await self._io.run(commands.read("HGET", shard.keys.dead_letters, key))
             if packed is not None:
                 version = packed.split(b"\n", 1)[0].decode()
                 retried += (

@@ -201,7 +201,7 @@ class Campus:
             self._breaker.failed(monotonic(), random())
             self.metrics.redis_up.set(0)
             return error
-        self._breaker.answered()
+        self._breaker.succeeded()
         return None
 
     async def statuses(self, ids: Iterable[int], user: str | None) -> dict[int, LikeStatus]:
@@ -222,7 +222,7 @@ class Campus:
     def redis_responded(self) -> None:
         """Record that Redis is up, which closes the circuit breaker."""
         self.metrics.redis_up.set(1)
-        self._breaker.answered()
+        self._breaker.succeeded()
 
     async def like(
         self, activity_id: int, user: str, *, liked: bool, durability: Durability = "behind"

@@ -13,7 +13,7 @@ from fencepost.cache.protocol.clear import clear as clear_entries
 from fencepost.cache.protocol.write import invalidate_tags
 from fencepost.cli.output import echo, echo_json
 from fencepost.cli.params import DURATION
-from fencepost.cli.server import ServerGroup, asked, server_options
+from fencepost.cli.server import ServerGroup, server_options, with_client
 from fencepost.dashboard.queries import cache as queries
 from fencepost.dashboard.text import key_facts, key_summary
 
@@ -47,7 +47,9 @@ def cache(context: click.Context, url: str | None, namespace: str, as_json: bool
 def explain(settings: _Settings, name: str, key: str) -> None:
     """Show the state of KEY in the cache NAME, without changing it."""
     url, namespace, as_json = settings
-    report = asked(url, namespace, lambda client: run_sync(queries.explain(client, name, key)))
+    report = with_client(
+        url, namespace, lambda client: run_sync(queries.explain(client, name, key))
+    )
     if as_json:
         echo_json(report)
         return
@@ -90,7 +92,7 @@ def invalidate(
             await invalidate_tags(client.port, context, valid_tags)
         return outcomes
 
-    outcomes = asked(url, namespace, lambda client: run_sync(apply(client)))
+    outcomes = with_client(url, namespace, lambda client: run_sync(apply(client)))
     if as_json:
         echo_json({"keys": outcomes, "tags": tags})
         return
@@ -124,7 +126,7 @@ def clear(settings: _Settings, name: str, prefix: str | None, yes: bool, remembe
             click.confirm(f"Clear {target}?", abort=True, err=True)
         run_sync(clear_entries(client.port, context, prefix or ""))
 
-    asked(url, namespace, apply)
+    with_client(url, namespace, apply)
     if as_json:
         echo_json({"cache": name, "prefix": prefix, "cleared": True})
     else:

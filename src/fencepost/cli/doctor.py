@@ -12,7 +12,7 @@ from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.cli.db import data_option, database_option, default_database, reported_errors
 from fencepost.cli.output import echo, echo_json, printable
-from fencepost.cli.server import asked, server_options
+from fencepost.cli.server import server_options, with_client
 from fencepost.doctor.deployment import check_servers
 from fencepost.doctor.eviction import assess
 from fencepost.doctor.findings import FEATURES, Finding, worst_first
@@ -133,7 +133,7 @@ def eviction(url: str | None, namespace: str, sample: int, as_json: bool) -> Non
             )
         return run_sync(collect(client.port, namespace, sample, progress))
 
-    report: MemoryReport = asked(url, namespace, inspect)
+    report: MemoryReport = with_client(url, namespace, inspect)
     if interactive:
         click.echo("\r\x1b[K", nl=False, err=True)
     findings = assess(report)

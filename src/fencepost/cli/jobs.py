@@ -16,7 +16,7 @@ from fencepost._core.port import Port, run_sync
 from fencepost.cli.jobs_work import work
 from fencepost.cli.output import echo, echo_json
 from fencepost.cli.params import DURATION
-from fencepost.cli.server import ServerGroup, asked, readable, server_options
+from fencepost.cli.server import ServerGroup, read_or_skip, server_options, with_client
 from fencepost.dashboard.queries.queues import QueueReport, format_call, read_queue
 from fencepost.dashboard.text import utc
 from fencepost.jobs import DeadJob, Jobs, JobStatus, inspect
@@ -57,7 +57,7 @@ class _Settings:
                 raise click.ClickException(f"there is no {self.describe(queue)}")
             return action(target)
 
-        result: T = asked(self.url, self.namespace, with_client)
+        result: T = with_client(self.url, self.namespace, with_client)
         return result
 
     def describe(self, queue: str) -> str:
@@ -85,7 +85,7 @@ def jobs(context: click.Context, url: str | None, namespace: str, as_json: bool)
     """Run workers and manage job queues. Without a command, list the queues."""
     context.obj = settings = _Settings(url, namespace, as_json)
     if context.invoked_subcommand is None:
-        rows = asked(url, namespace, _all_stats)
+        rows = with_client(url, namespace, _all_stats)
         settings.print(
             rows, [_format_stats(row) for row in rows] or [f"no queues in namespace {namespace!r}"]
         )
@@ -118,7 +118,7 @@ def stats(settings: _Settings, queue: str, max_late: float | None) -> None:
 
 def _all_stats(client: Client) -> list[QueueReport]:
     names = run_sync(inspect.queues(client.port, client.namespace))
-    return [row for name in names for row in readable(name, _stats, client.jobs(name))]
+    return [row for name in names for row in read_or_skip(name, _stats, client.jobs(name))]
 
 
 def _stats(queue: Jobs) -> QueueReport:

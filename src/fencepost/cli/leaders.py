@@ -9,7 +9,7 @@ import click
 
 from fencepost._core.port import run_sync
 from fencepost.cli.output import echo, echo_json
-from fencepost.cli.server import asked, readable, server_options
+from fencepost.cli.server import read_or_skip, server_options, with_client
 from fencepost.dashboard.queries.discovery import discover
 from fencepost.dashboard.queries.locks import LeaderRow, display_name, is_election, read_leader
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 @server_options
 def leaders(url: str | None, namespace: str, as_json: bool) -> None:
     """List the leader of each election, with its fencing token and metadata."""
-    rows = asked(url, namespace, _rows)
+    rows = with_client(url, namespace, _rows)
     if as_json:
         echo_json(rows)
         return
@@ -41,7 +41,7 @@ def _rows(client: Client) -> list[LeaderRow]:
         row
         for stored in run_sync(discover(client)).names("lock")
         if is_election("lock", stored)
-        for row in readable(display_name(stored), run_sync, read_leader(client, stored))
+        for row in read_or_skip(display_name(stored), run_sync, read_leader(client, stored))
         if row is not None
     ]
 

@@ -11,7 +11,7 @@ from fencepost import Client
 from fencepost._core.keys import lock_keys, lock_keys_from_stored
 from fencepost._core.port import run_sync
 from fencepost.cli.output import echo, echo_json
-from fencepost.cli.server import ServerGroup, asked, readable, server_options
+from fencepost.cli.server import ServerGroup, read_or_skip, server_options, with_client
 from fencepost.dashboard.queries.discovery import discover
 from fencepost.dashboard.queries.locks import (
     KINDS,
@@ -34,7 +34,7 @@ def locks(context: click.Context, url: str | None, namespace: str, as_json: bool
     context.obj = (url, namespace, as_json)
     if context.invoked_subcommand is not None:
         return
-    rows = asked(url, namespace, lambda client: list(_all_rows(client)))
+    rows = with_client(url, namespace, lambda client: list(_all_rows(client)))
     if as_json:
         echo_json(rows)
         return
@@ -69,7 +69,7 @@ def release(common: tuple[str | None, str, bool], name: str, kind: str, fence: i
     url, namespace, as_json = common
     if kind == "lock" and fence is not None:
         raise click.UsageError("--fence requires --kind semaphore or --kind rwlock")
-    removed = asked(url, namespace, lambda client: _force_release(client, kind, name, fence))
+    removed = with_client(url, namespace, lambda client: _force_release(client, kind, name, fence))
     rows = [holder_row(kind, name, holder, time.time()) for holder in removed]
     if as_json:
         echo_json(rows if kind != "lock" else next(iter(rows), None))
@@ -101,7 +101,7 @@ def _all_rows(client: Client) -> Iterator[HolderRow]:
     discovery = run_sync(discover(client))
     for kind in KINDS:
         for stored in discovery.names(kind):
-            for rows in readable(
+            for rows in read_or_skip(
                 display_name(stored), run_sync, read_holders(client, kind, stored)
             ):
                 yield from rows

@@ -53,7 +53,7 @@ class ServerGroup(click.Group):
         return super().parse_args(ctx, before + rest)
 
 
-def asked(url: str | None, namespace: str, work: Callable[[Client], Any]) -> Any:
+def with_client(url: str | None, namespace: str, work: Callable[[Client], Any]) -> Any:
     """Call ``work`` with a client, and report any fencepost error in one line."""
     if url is None:
         raise click.UsageError("pass --url or set FENCEPOST_URL")
@@ -64,7 +64,7 @@ def asked(url: str | None, namespace: str, work: Callable[[Client], Any]) -> Any
         raise click.ClickException(printable(error)) from error
 
 
-def readable(name: str, read: Callable[..., T], *args: Any) -> list[T]:
+def read_or_skip(name: str, read: Callable[..., T], *args: Any) -> list[T]:
     """Return ``[read(*args)]``, or warn and return ``[]`` so that one bad key hides no others."""
     try:
         return [read(*args)]

@@ -15,7 +15,7 @@ from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.cli.output import echo, echo_json, printable
 from fencepost.cli.params import Duration
-from fencepost.cli.server import asked, server_options
+from fencepost.cli.server import server_options, with_client
 from fencepost.hotkeys.protocol import tracker_context
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ def top(
         else:
             _live(read, every, namespace)
 
-    asked(url, namespace, show)
+    with_client(url, namespace, show)
 
 
 def _summary(merged: Merged, namespace: str) -> str:

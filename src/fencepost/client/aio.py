@@ -100,7 +100,7 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         barrier_id = endpoint_for_key(self.endpoint, key), copies
         if barrier_id not in current:
             current[barrier_id] = AsyncBarrier(
-                barrier_id[0], self.wire_options, self.hook, copies, ours=self._address is None
+                barrier_id[0], self.wire_options, self.hook, copies, embedded=self._address is None
             )
         return current[barrier_id]
 
@@ -265,7 +265,7 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         if self._closed:
             self._closed = self._closing = False
             for cache in list(self._caches):
-                cache._open_again()  # noqa: SLF001
+                cache._reopen()  # noqa: SLF001
         return self
 
     async def __aexit__(self, *exc: object) -> None:

@@ -60,7 +60,7 @@ def raw_call(args: tuple[Argument, ...]) -> Call[Any]:
     """Return the call for a raw command, after checking that it is safe on a shared connection."""
     name = SHARED.get(args[0]) if args else None
     if name is not None:
-        return Call(name, args, commands.same)
+        return Call(name, args, commands.unchanged)
     if reason := why_not_shared(args):
         raise Refused(f"{reason}; use a connection of your own for it")
     return commands.raw(*args)
@@ -82,7 +82,7 @@ class BaseClient(ABC):
         self.hook = Hook(observe)
         self.components = Components()
         """The caches, queues and other objects that use this client, for monitoring."""
-        self.taps = Samplers()
+        self.samplers = Samplers()
         url = source if isinstance(source, str) else None
         self._address, self.wire_options = configure(url, **options)
         self.endpoint: Endpoint = self._address or self._start_embedded
@@ -167,6 +167,11 @@ class BaseClient(ABC):
         where the event occurs, so it must return quickly.
         """
         self.hook.listen(listener)
+
+    @property
+    def taps(self) -> Samplers:
+        """The name of ``samplers`` in release 0.1.0."""
+        return self.samplers
 
     @property
     def location(self) -> str:
@@ -286,7 +291,7 @@ class BaseClient(ABC):
         """Drop the parent's sockets and threads. The child opens its own when it needs them."""
         self._lock = threading.RLock()
         self._embedded_lock = threading.Lock()
-        self.taps.forget()
+        self.samplers.forget()
         self.__dict__.pop("hotkeys", None)
         for service in self._detach_services():
             service.forget()

@@ -58,7 +58,7 @@ class Client(BaseClient, LockMethods):
             barrier_id = endpoint_for_key(self.endpoint, key), copies
             if barrier_id not in self._barriers:
                 self._barriers[barrier_id] = Barrier(
-                    barrier_id[0], self.wire_options, copies, ours=self._address is None
+                    barrier_id[0], self.wire_options, copies, embedded=self._address is None
                 )
             return self._barriers[barrier_id]
 

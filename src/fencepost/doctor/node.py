@@ -22,7 +22,9 @@ class Node:
         """Run a read-only command. Return None if the server forbids it or does not have it."""
         keys = (self.routing_key,) if self.routing_key else ()
         try:
-            return await self.io.run(Call(args[0].lower(), args, commands.same, keys, resend=True))
+            return await self.io.run(
+                Call(args[0].lower(), args, commands.unchanged, keys, resend=True)
+            )
         except (ServerError, Denied):
             return None
 

@@ -66,7 +66,7 @@ async def check_permissions(io: Port, namespace: str) -> list[Finding]:
 async def _is_denied(io: Port, probe: str, key: str) -> bool:
     args = tuple(key if arg == "KEY" else arg for arg in probe.split())
     try:
-        await io.run(Call(args[0].lower(), args, commands.same, (key,), resend=True))
+        await io.run(Call(args[0].lower(), args, commands.unchanged, (key,), resend=True))
     except (ServerError, Denied) as error:
         return "NOSCRIPT" not in str(error)
     except Overloaded:

@@ -66,12 +66,12 @@ class HotKeysBase:
         options = options or HotKeysOptions()
         self._process_id = self._io.token()
         self._meter = Meter(options, self._io.now())
-        self._client.taps.open(self._meter.tap)
+        self._client.samplers.open(self._meter.sampler)
         return options.interval
 
     def _stop_sampling(self) -> None:
         self._meter = None
-        self._client.taps.close()
+        self._client.samplers.close()
         self._apply(Merged(0.0, 0, ()))
 
     async def _tick(self) -> float | None:
@@ -114,7 +114,7 @@ class HotKeysBase:
             rates: dict[str, dict[str, tuple[int, int]]] = {}
             for name, (label, key) in origins.items():
                 rates.setdefault(label, {})[key] = (self._hot[name].reads, self._hot[name].writes)
-            actions = self._client.taps.heat(rates)
+            actions = self._client.samplers.set_hot_keys(rates)
             self._reactions = {
                 name: actions[origin] for name, origin in origins.items() if origin in actions
             }

@@ -45,7 +45,7 @@ class Meter:
         self._pending: list[tuple[str, str, bool]] = []
         self._origins: dict[str, tuple[str, str]] = {}
 
-    def tap(self, label: str) -> Sampler:
+    def sampler(self, label: str) -> Sampler:
         """Create the sampler for one cache."""
         return Sampler(label, self.options.every, self.record)
 

@@ -87,7 +87,9 @@ async def _measure(
 
 def _hotkeys(server: str, *args: Any) -> Call[Any]:
     """Build a ``HOTKEYS`` call for the server that stores the key ``server``."""
-    return Call("hotkeys", ("HOTKEYS", *args), commands.same, (server,), resend=args == ("GET",))
+    return Call(
+        "hotkeys", ("HOTKEYS", *args), commands.unchanged, (server,), resend=args == ("GET",)
+    )
 
 
 def _read(reply: Any) -> list[ServerKey]:

@@ -19,7 +19,7 @@ from fencepost.errors import Overloaded
 from fencepost.journal.protocol import Limits, Shard
 from fencepost.journal.throttle import Throttle
 
-LOOK_EVERY: Final = 0.25
+POLL_INTERVAL: Final = 0.25
 """Seconds between a process's polls of the backlog."""
 _SHARDS_PER_POLL: Final = 32
 
@@ -55,7 +55,7 @@ class Backpressure:
     level: Level = Level.CALM
     dirty: int = 0
     oldest: float = 0.0
-    next_look: float = 0.0
+    next_poll: float = 0.0
     no_join_before: float = 0.0
     _next_shard: int = 0
     _backlogs: dict[int, tuple[int, float]] = field(default_factory=dict)
@@ -94,7 +94,9 @@ class Backpressure:
 
 async def read_level(io: Port, shards: Sequence[Shard], pressure: Backpressure) -> None:
     """Poll the backlog in one round trip and update ``pressure``."""
-    pressure.next_look = io.now() + LOOK_EVERY  # Set first, so that other callers do not poll too.
+    pressure.next_poll = (
+        io.now() + POLL_INTERVAL
+    )  # Set first, so that other callers do not poll too.
     numbers, throttle = pressure.next_shards(), pressure.throttle
     (seconds, micros), *replies = await io.all(
         [

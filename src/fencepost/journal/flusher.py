@@ -56,7 +56,7 @@ async def flush_forever(
 ) -> None:
     """Flush due items in all shards until ``stopped()``. Failures are logged and retried."""
     first = shards[0]
-    failure_log = FailureLog(f"{first.what} {first.name!r}: flush", logger_of(first))
+    failure_log = FailureLog(f"{first.feature} {first.name!r}: flush", logger_of(first))
     failed_passes, recovering, next_progress = 0, False, 0.0
 
     def on_error(error: Exception) -> None:
@@ -80,7 +80,7 @@ async def flush_forever(
             next_progress = io.now() + _PROGRESS_INTERVAL
             logger_of(first).info(
                 "%s %r: catching up; %d items are pending, the oldest for %.0f s",
-                first.what,
+                first.feature,
                 first.name,
                 pressure.dirty,
                 pressure.oldest,
@@ -98,7 +98,7 @@ async def _flush_pass(
 ) -> float:
     """Flush at most one batch per shard. Return the seconds until the next pass."""
     try:
-        if io.now() >= pressure.next_look:
+        if io.now() >= pressure.next_poll:
             await read_level(io, shards, pressure)
         due_lists = await io.all([read_due(shard) for shard in shards])
     except FencepostError as error:
@@ -172,7 +172,7 @@ async def drain(
             remaining: int = await io.run(commands.read("ZCARD", shard.keys.due))
             return remaining
         try:
-            report = await flush(shard.place.shard, items)
+            report = await flush(shard.shard_id.shard, items)
             if not report.entries or report.stuck < report.entries:
                 continue
         except retry_on as error:
@@ -196,7 +196,7 @@ async def log_unflushed(shard: Shard, final_drain: Awaitable[int]) -> None:
     if items:
         logger_of(shard).warning(
             "%s %r: %d items are still in the journal; the next flusher will save them",
-            shard.what,
+            shard.feature,
             shard.name,
             items,
         )
@@ -212,7 +212,7 @@ def _count_failure(stats: FlushStats[R], error: Exception) -> bool:
 def _warn(shard: Shard, message: str, error: Exception) -> None:
     logger_of(shard).warning(
         "%s %r: %s: %s: %s",
-        shard.what,
+        shard.feature,
         shard.name,
         message,
         type(error).__name__,

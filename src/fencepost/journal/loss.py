@@ -20,7 +20,7 @@ class LossLog:
 
     async def __call__(self, io: Port, shard: Shard, incident: Incident, server: str) -> None:
         last_server, numbers = self._reported.get(incident, ("", set()))
-        number = shard.place.shard
+        number = shard.shard_id.shard
         if server == last_server and number not in numbers:
             numbers.add(number)
             return
@@ -28,7 +28,7 @@ class LossLog:
         level, message = logging.WARNING, incident.value
         if incident is Incident.SERVER_CHANGED and await _restarted_without_loss(io, shard):
             level, message = logging.INFO, "the server restarted from a synced append-only file"
-        logger_of(shard).log(level, "%s %r: %s", shard.what, shard.name, message)
+        logger_of(shard).log(level, "%s %r: %s", shard.feature, shard.name, message)
 
 
 async def _restarted_without_loss(io: Port, shard: Shard) -> bool:

@@ -142,17 +142,17 @@ class Shard(Protocol):
     @property
     def name(self) -> str: ...
     @property
-    def together(self) -> Callable[[], Awaitable[ShardEpoch | None]] | None:
+    def shared_open(self) -> Callable[[], Awaitable[ShardEpoch | None]] | None:
         """Opens the shard once for all concurrent callers. If None, each caller opens it."""
 
     @property
-    def what(self) -> str:
+    def feature(self) -> str:
         """The feature's name in messages and in its logger, such as ``"likes"``."""
 
     @property
     def keys(self) -> Keys: ...
     @property
-    def place(self) -> ShardId: ...
+    def shard_id(self) -> ShardId: ...
     @property
     def store(self) -> Epochs: ...
     @property
@@ -173,7 +173,7 @@ source rejected and that remain in the journal.
 
 def logger_of(shard: Shard) -> logging.Logger:
     """Return the logger of the feature that owns the shard."""
-    return logging.getLogger(f"fencepost.{shard.what}")
+    return logging.getLogger(f"fencepost.{shard.feature}")
 
 
 def max_items(shard: Shard) -> int:
@@ -214,7 +214,7 @@ async def open_shard(io: Port, shard: Shard) -> ShardEpoch | None:
     Concurrent callers share the attempt. Otherwise hundreds of them could queue for the same
     database lock and time out.
     """
-    return await (shard.together() if shard.together is not None else open_now(io, shard))
+    return await (shard.shared_open() if shard.shared_open is not None else open_now(io, shard))
 
 
 async def open_now(
@@ -236,7 +236,7 @@ async def open_now(
         ConfigMismatch: The journal has a newer format, or belongs to another database.
     """
     # The source is read first. A record is valid only if it matches what the source held earlier.
-    epoch: int | None = await io.call(shard.store.epoch, shard.place)
+    epoch: int | None = await io.call(shard.store.epoch, shard.shard_id)
     record = await read_record(io, shard)
     await _check_eviction(io, shard, record.policy)
     incident = await _find_incident(io, shard, epoch, record)
@@ -248,12 +248,14 @@ async def open_now(
     # The server's epoch counts too, because the database may have been restored from a backup.
     new_epoch = max(epoch or 0, int(record.epoch or 0), least) + 1
     # The source is written first. From here on it rejects the flushers of earlier epochs.
-    if not await io.call(shard.store.raise_epoch, shard.place, epoch or 0, new_epoch):
+    if not await io.call(shard.store.raise_epoch, shard.shard_id, epoch or 0, new_epoch):
         await io.sleep(0.02 + io.chance() * 0.08)  # Another process is opening the shard.
         return None
     arguments = (record.epoch, new_epoch, record.server)
     try:
-        reply = await io.run(shard.scripts.open((shard.keys.opening,), arguments, record.server))
+        reply = await io.run(
+            shard.scripts.open((shard.keys.epoch_record,), arguments, record.server)
+        )
     except OtherServer:
         return None
     except OutcomeUnknown:
@@ -266,7 +268,7 @@ async def open_now(
     if isinstance(reply, EpochConflict):
         return None
     if shard.hook.listener is not None:
-        shard.hook.listener(ShardOpened(shard.name, shard.place.shard, new_epoch, record.epoch))
+        shard.hook.listener(ShardOpened(shard.name, shard.shard_id.shard, new_epoch, record.epoch))
     return ShardEpoch(str(new_epoch), record.server)
 
 
@@ -276,10 +278,10 @@ async def read_record(io: Port, shard: Shard) -> EpochRecord:
     Raises:
         ConfigMismatch: A newer version of fencepost wrote the journal.
     """
-    record = await io.run(shard.scripts.look((shard.keys.opening,), (SERVER,)))
+    record = await io.run(shard.scripts.look((shard.keys.epoch_record,), (SERVER,)))
     if record.format != FORMAT:
         raise ConfigMismatch(
-            f"{shard.what} {shard.name!r}: the journal has format {record.format!r}, but this "
+            f"{shard.feature} {shard.name!r}: the journal has format {record.format!r}, but this "
             f"version supports only format {FORMAT}; upgrade fencepost. Nothing was changed"
         )
     return record
@@ -299,7 +301,7 @@ async def _find_incident(
         record.committed_fence
         and committed_fence is not None
         and record.epoch == str(epoch)
-        and await io.call(committed_fence, shard.place) < record.committed_fence
+        and await io.call(committed_fence, shard.shard_id) < record.committed_fence
     ):
         return Incident.SOURCE_RESTORED
     return Incident.SERVER_CHANGED if record.identity != record.server else None
@@ -316,14 +318,14 @@ async def _check_eviction(io: Port, shard: Shard, policy: str) -> None:
         policy = match[1].decode() if match else ""
     if policy.startswith("allkeys"):
         raise Refused(
-            f"{shard.what} {shard.name!r}: the server's maxmemory-policy is {policy}, so it may "
+            f"{shard.feature} {shard.name!r}: the server's maxmemory-policy is {policy}, so it may "
             "evict changes that have not been flushed; set it to noeviction"
         )
 
 
 async def ask_server(io: Port, shard: Shard, *command: str) -> Any:
     """Run a read-only command without keys on the node that stores the shard."""
-    name, keys = command[0].lower(), (shard.keys.opening,)
+    name, keys = command[0].lower(), (shard.keys.epoch_record,)
     return await io.run(Call(name, command, lambda reply: reply, keys, resend=True))
 
 
@@ -335,9 +337,9 @@ async def _check_same_source(io: Port, shard: Shard) -> None:
     """
     pending = await io.run(commands.read("ZCARD", shard.keys.due))
     # Read the epoch again, because another process may just have opened the shard.
-    if pending and not await io.call(shard.store.epoch, shard.place):
+    if pending and not await io.call(shard.store.epoch, shard.shard_id):
         raise ConfigMismatch(
-            f"{shard.what} {shard.name!r}: {pending} items on this server have pending changes for "
+            f"{shard.feature} {shard.name!r}: {pending} items on this server have pending changes for "
             "another database, or were written without a gate. Use the original database, or drain "
             f"them with the original settings. If it no longer exists, delete {shard.keys.due!r}"
         )
@@ -354,7 +356,7 @@ def claim_call(
 ) -> Call[Closed | R]:
     """Return the call that takes the next fencing token and reads the items' journals."""
     return script(
-        (shard.keys.opening, shard.keys.due, *journals),
+        (shard.keys.epoch_record, shard.keys.due, *journals),
         (known.epoch, known.server, claim_ms, limit, *items),
         known.server,
     )
@@ -402,8 +404,6 @@ async def all_dirty(io: Port, shard: Shard) -> list[str]:
         if cursor == b"0":
             return [item.decode() for item in items]
 
-
-gave_up = retries_exhausted
 
 # Names from release 0.1.0.
 Place = ShardId

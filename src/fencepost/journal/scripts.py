@@ -77,7 +77,7 @@ class Claimed:
     journals: tuple[Journal, ...]
 
 
-ANSWERS: Final[dict[str, Any]] = {"CLOSED": Closed, "OPEN": Opened, "OTHER": EpochConflict}
+REPLY_TYPES: Final[dict[str, Any]] = {"CLOSED": Closed, "OPEN": Opened, "OTHER": EpochConflict}
 
 
 def reader(types: dict[str, Any]) -> Callable[[list[Any]], Any]:
@@ -91,7 +91,7 @@ def reader(types: dict[str, Any]) -> Callable[[list[Any]], Any]:
     return parse
 
 
-_parse_reply: Final = reader(ANSWERS)
+_parse_reply: Final = reader(REPLY_TYPES)
 
 
 def claim_reader(decode: Callable[[bytes], Any]) -> Callable[[list[Any]], Closed | Claimed]:
@@ -123,6 +123,3 @@ def _parse_record(reply: list[Any]) -> EpochRecord:
 LOOK: Final[Script[EpochRecord]] = load_script(PACKAGE, "look", _parse_record)
 OPEN: Final[Script[Opened | EpochConflict]] = load_script(PACKAGE, "open", _parse_reply)
 DUE: Final[Script[Due]] = load_script(PACKAGE, "due", _parse_due)
-
-Seen = EpochRecord
-Other = EpochConflict

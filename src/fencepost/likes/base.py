@@ -84,11 +84,11 @@ class LikesBase(ABC):
                 rejection_log=rejection_log,
                 orphan_log=orphan_log,
                 shared_load=partial(self._load_one, number),
-                together=partial(self._join_open, number),
+                shared_open=partial(self._join_open, number),
             )
             for number in range(count)
         ]
-        self._tap: Sampler | None = client.taps.add(self, f"likes:{keys.escape(name)}")
+        self._sampler: Sampler | None = client.samplers.add(self, f"likes:{keys.escape(name)}")
         self._commit_joiners = [partial(self._join_commit, number) for number in range(count)]
         self._known = EpochTable(count, self._on_new_epoch)
         self._ledger = Ledger(count)
@@ -210,7 +210,7 @@ class LikesBase(ABC):
         finally:
             self._checking_all_shards = False
 
-    def _heat(self, calls: dict[str, tuple[int, int]]) -> dict[str, str]:
+    def _set_hot_keys(self, calls: dict[str, tuple[int, int]]) -> dict[str, str]:
         """Name the mitigation for each hot item. Merging is always on, so nothing changes."""
         return {
             item: "merged" for item, (_, writes) in calls.items() if writes and self._merges_likes
@@ -233,8 +233,8 @@ class LikesBase(ABC):
         user_key = self._store.user_key(user)
         if durability != "behind":
             validate.choice("durability", durability, DURABILITIES)
-        if self._tap is not None:
-            self._tap.see(key, True)
+        if self._sampler is not None:
+            self._sampler.count(key, True)
         if self._throttle.active and durability != "committed":
             await self._throttle.pause(io)
         shard, pressure = self._shards[number], self._pressure
@@ -270,12 +270,12 @@ class LikesBase(ABC):
             if liked and self.options.hints:
                 with contextlib.suppress(FencepostError):  # The like itself has been applied.
                     await io.all(lists.hint(self._hint(user_key), key, time.time()))
-        if io.now() >= pressure.next_look:  # Checked here too, to avoid creating a coroutine.
+        if io.now() >= pressure.next_poll:  # Checked here too, to avoid creating a coroutine.
             await self._poll_backlog(io)
         return result
 
     async def _poll_backlog(self, io: Port) -> None:
-        if io.now() >= self._pressure.next_look:
+        if io.now() >= self._pressure.next_poll:
             with contextlib.suppress(FencepostError):  # Only the caller's own request may fail it.
                 await read_level(io, self._shards, self._pressure)
 
@@ -336,8 +336,8 @@ class LikesBase(ABC):
     async def _status(self, io: Port, item: Any, user: Any) -> LikeStatus:
         key, number = self._find(item)
         user_key = None if user is None else self._store.user_key(user)
-        if self._tap is not None:
-            self._tap.see(key)
+        if self._sampler is not None:
+            self._sampler.count(key)
         before = self._known[number] or await self._open(io, number)
         status, known = await state.status(io, self._shards[number], before, key, user_key)
         if known is not before:
@@ -349,9 +349,9 @@ class LikesBase(ABC):
     ) -> dict[ItemT, LikeStatus]:
         user_key = None if user is None else self._store.user_key(user)
         located = {item: self._find(item) for item in items}
-        if self._tap is not None:
+        if self._sampler is not None:
             for key, _ in located.values():
-                self._tap.see(key)
+                self._sampler.count(key)
         statuses = await bulk.status_many(
             io, self._shards, self._known, dict(located.values()), user_key, self._join_load
         )
@@ -407,7 +407,7 @@ class LikesBase(ABC):
 
     async def _poison(self, io: Port, limit: int) -> list[Poisoned]:
         validate.integer("limit", limit, 1)
-        return list(await io.call(self._store.poison, self._shards[0].place, limit))
+        return list(await io.call(self._store.poison, self._shards[0].shard_id, limit))
 
     async def _audit(
         self, io: Port, sample: int | None, repair: bool, progress: Callable[[int], None] | None

@@ -75,7 +75,7 @@ class Ledger:
 async def report_lost(io: Port, shard: Shard, ledger: Ledger) -> None:
     """Check a shard's remembered changes. Log the lost ones and emit ``LikesLost``."""
     by_item: dict[str, list[tuple[str, str]]] = {}
-    for (item, user), version in list(ledger.pop_all(shard.place.shard).items()):
+    for (item, user), version in list(ledger.pop_all(shard.shard_id.shard).items()):
         by_item.setdefault(item, []).append((user, version))
     lost: dict[str, int] = {}
     errors = []
@@ -101,7 +101,7 @@ async def report_lost(io: Port, shard: Shard, ledger: Ledger) -> None:
         printable(", ".join(items[:10])) + (", ..." if len(lost) > 10 else ""),
     )
     if shard.hook.listener is not None:
-        shard.hook.listener(LikesLost(shard.name, shard.place.shard, total, items))
+        shard.hook.listener(LikesLost(shard.name, shard.shard_id.shard, total, items))
 
 
 async def _count_lost(io: Port, shard: Shard, item: str, changes: Sequence[tuple[str, str]]) -> int:
@@ -111,7 +111,7 @@ async def _count_lost(io: Port, shard: Shard, item: str, changes: Sequence[tuple
     )
     users = [shard.store.user_id(user) for user, _ in changes]
     sql: Inspected = await io.call(
-        shard.store.inspect, shard.place, 0, None, shard.store.item_id(item), users, False
+        shard.store.inspect, shard.shard_id, 0, None, shard.store.item_id(item), users, False
     )
     if sql.count is None:
         return 0  # The item was deleted along with its likes.

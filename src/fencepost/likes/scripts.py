@@ -103,7 +103,7 @@ class Evicted:
 SetReply: TypeAlias = Closed | Cold | Same | Done
 
 _REPLY_TYPES: Final[dict[str, Any]] = {
-    **journal.ANSWERS,
+    **journal.REPLY_TYPES,
     "GONE": Gone,
     "COLD": Cold,
     "SAME": Same,

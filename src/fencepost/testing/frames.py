@@ -32,7 +32,7 @@ def split(data: bytes) -> tuple[list[bytes], bytes]:
     return frames, data[start:]
 
 
-def words_of(request: bytes) -> tuple[bytes, ...]:
+def parse_request(request: bytes) -> tuple[bytes, ...]:
     """Return the command name and arguments of a request frame."""
     arguments = []
     position = request.index(b"\r\n") + 2

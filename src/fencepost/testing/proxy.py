@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 from urllib.parse import quote
 
 from fencepost.errors import Refused
-from fencepost.testing.frames import split, words_of
+from fencepost.testing.frames import parse_request, split
 from fencepost.wire.address import parse_url
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ class LoopThread(ABC):
         """Wait until ``condition()`` is true without blocking the caller's event loop."""
         await asyncio.to_thread(self.wait, condition)
 
-    def _note(self) -> None:
+    def _notify(self) -> None:
         with self._changed:
             self._changed.notify_all()
 
@@ -138,7 +138,7 @@ class LoopThread(ABC):
         self._tasks.add(task)
         self.connections += 1
         self.open += 1
-        self._note()
+        self._notify()
         try:
             await self._serve(reader, writer)
         except (OSError, asyncio.CancelledError):
@@ -147,7 +147,7 @@ class LoopThread(ABC):
             writer.transport.abort()
             self._tasks.discard(task)
             self.open -= 1
-            self._note()
+            self._notify()
 
     @abstractmethod
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -256,7 +256,7 @@ class Proxy(LoopThread):
             frames, rest = split(rest + chunk)
             for frame in frames:
                 if direction == "request":
-                    command = words_of(frame)
+                    command = parse_request(frame)
                     self.requests.append(command)
                     unanswered.append(command)
                 elif frame.startswith(b">"):
@@ -264,16 +264,16 @@ class Proxy(LoopThread):
                 else:
                     command = unanswered.popleft()
                     self.replies.append(command)
-                self._note()
+                self._notify()
                 while self._is_held(direction, command[0]):
                     self._wake.clear()
                     self.waiting += 1
-                    self._note()
+                    self._notify()
                     try:
                         await self._wake.wait()
                     finally:
                         self.waiting -= 1
-                        self._note()
+                        self._notify()
                 action = self._take_fault(direction, command[0])
                 if action == "cut":
                     return

@@ -92,13 +92,13 @@ def _unresponsive(error: OutcomeUnknown) -> Unavailable:
 class _Barrier:
     """Logic shared by the sync and async barriers."""
 
-    def __init__(self, requirement: ReplicationRequirement, ours: bool) -> None:
+    def __init__(self, requirement: ReplicationRequirement, embedded: bool) -> None:
         self._requirement = requirement
-        self._embedded = ours
+        self._embedded = embedded
         self._wait = pack(requirement.command())
-        self._fit: set[str] = set()  # Identities of servers whose WAITAOF is reliable.
+        self._verified: set[str] = set()  # Identities of servers whose WAITAOF is reliable.
 
-    async def _examine(self, request: Request, info: ServerInfo, key: str) -> None:
+    async def _verify_waitaof(self, request: Request, info: ServerInfo, key: str) -> None:
         """Check that WAITAOF on this server really waits for the disk.
 
         Raises:
@@ -110,7 +110,7 @@ class _Barrier:
                 f"replication to disk needs WAITAOF (Redis 7.2, Valkey) and an append-only file on "
                 f"the server: {reply}. Nothing was changed"
             )
-        if self._embedded:  # The embedded server is ours to configure.
+        if self._embedded:  # Only the embedded server may be reconfigured.
             await request(pack(("CONFIG", "SET", "appendfsync", "always")))
         policy = await request(pack(("CONFIG", "GET", "appendfsync")))
         always = b"always" in (policy.values() if isinstance(policy, dict) else _list(policy))
@@ -123,7 +123,7 @@ class _Barrier:
                     "replication to disk needs `appendfsync always` on this server: with everysec, "
                     "its WAITAOF answers before the sync (redis/redis#13793). Nothing was changed"
                 )
-        self._fit.add(info.identity)
+        self._verified.add(info.identity)
 
     async def _confirms_two_writes(self, request: Request, key: str) -> bool:
         """Return whether WAITAOF quickly confirms two consecutive writes."""
@@ -162,7 +162,7 @@ class AsyncBarrier(_Barrier):
         options: Timeouts and limits.
         hook: Receives connection events.
         requirement: What to wait for.
-        ours: Whether this is the embedded server, whose fsync policy may be changed.
+        embedded: Whether this is the embedded server, whose fsync policy may be changed.
     """
 
     def __init__(
@@ -171,9 +171,9 @@ class AsyncBarrier(_Barrier):
         options: WireOptions,
         hook: Hook,
         requirement: ReplicationRequirement,
-        ours: bool = False,
+        embedded: bool = False,
     ) -> None:
-        super().__init__(requirement, ours)
+        super().__init__(requirement, embedded)
         self._budget = options.budget
         self._timeout = options.budget + requirement.wait
         # Time spent in WAIT must not count as an unresponsive connection.
@@ -191,7 +191,7 @@ class AsyncBarrier(_Barrier):
             Unavailable: The server could not be reached.
         """
         connection = await self._pool.acquire(monotonic() + self._budget)
-        if self._requirement.where == "aof" and connection.info.identity not in self._fit:
+        if self._requirement.where == "aof" and connection.info.identity not in self._verified:
 
             async def request(packed: bytes) -> Any:
                 try:
@@ -200,7 +200,7 @@ class AsyncBarrier(_Barrier):
                     return error
 
             try:
-                await self._examine(request, connection.info, key)
+                await self._verify_waitaof(request, connection.info, key)
             except OutcomeUnknown as error:
                 raise _unresponsive(error) from error
 
@@ -253,9 +253,9 @@ class Barrier(_Barrier):
         endpoint: Endpoint,
         options: WireOptions,
         requirement: ReplicationRequirement,
-        ours: bool = False,
+        embedded: bool = False,
     ) -> None:
-        super().__init__(requirement, ours)
+        super().__init__(requirement, embedded)
         self._endpoint = endpoint
         self._options = options
         self._timeout = options.budget + requirement.wait
@@ -270,13 +270,13 @@ class Barrier(_Barrier):
             return  # The connection is checked again when it is used.
         with self._lock:
             connection = self._open()
-            if self._requirement.where == "aof" and connection.info.identity not in self._fit:
+            if self._requirement.where == "aof" and connection.info.identity not in self._verified:
 
                 async def request(packed: bytes) -> Any:
                     return connection.request(packed, monotonic() + self._options.budget)
 
                 try:
-                    run_sync(self._examine(request, connection.info, key))
+                    run_sync(self._verify_waitaof(request, connection.info, key))
                 except OutcomeUnknown as error:
                     raise _unresponsive(error) from error
 

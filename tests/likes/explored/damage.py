@@ -113,14 +113,17 @@ def tombstoned(**options: Any) -> Scenario:
 def tombstoned_and_reopened(**options: Any) -> Scenario:
     """The epoch record is lost during ``forget_item``. The tombstone must use the new epoch."""
     w = LikesWorld(**options)
-    return _tombstoned(w, {"x": delete(w.keys.opening)})
+    return _tombstoned(w, {"x": delete(w.keys.epoch_record)})
 
 
 def _tombstoned(w: LikesWorld, environment: Mapping[str, Move], **more: Protocol) -> Scenario:
     buried = Cell(False)
 
     def check(view: View) -> str | None:
-        header, epoch = view.value(w.keys.header("1"), {}), view.value(w.keys.opening, {}).get("e")
+        header, epoch = (
+            view.value(w.keys.header("1"), {}),
+            view.value(w.keys.epoch_record, {}).get("e"),
+        )
         stands = "#gone" in header and header["#e"] == epoch
         return None if stands or not buried.state else f"no tombstone that counts: {header}"
 
@@ -250,7 +253,7 @@ def more_than_a_batch(**options: Any) -> Scenario:
         left = [item for item in ("1", "2") if view.value(keys.journal(item))]
         return f"items {left} were due all the time, and are not flushed" if left else None
 
-    scenario = w.scenario(setup=[*setup, ("HSET", keys.opening, "s", 2)], f=w.flush_due(2))
+    scenario = w.scenario(setup=[*setup, ("HSET", keys.epoch_record, "s", 2)], f=w.flush_due(2))
     w.truth.state = w.truth.state._replace(likes=frozenset({(2, 2)}))
     scenario.final = final
     return scenario
@@ -308,7 +311,7 @@ def overtaken_opener(**options: Any) -> Scenario:
     late = replace(w.shard, store=Before(w.store))
 
     async def opens(io: SimPort) -> bool:
-        opening = w.shard.scripts.open((w.keys.opening,), ("", 0, IDENTITY), IDENTITY)
+        opening = w.shard.scripts.open((w.keys.epoch_record,), ("", 0, IDENTITY), IDENTITY)
         await io.run(opening)
         result, _ = await protocol.set_like(io, late, ShardEpoch("0", IDENTITY), "1", "2", UNLIKE)
         return result.changed
@@ -321,8 +324,8 @@ def overtaken_in_sql(**options: Any) -> Scenario:
     w = LikesWorld(**options)
 
     async def opens(io: SimPort) -> None:
-        if await io.call(w.store.raise_epoch, w.shard.place, 0, 1):
-            await io.run(w.shard.scripts.open((w.keys.opening,), ("", 1, IDENTITY), IDENTITY))
+        if await io.call(w.store.raise_epoch, w.shard.shard_id, 0, 1):
+            await io.run(w.shard.scripts.open((w.keys.epoch_record,), ("", 1, IDENTITY), IDENTITY))
 
     users = w.sets((1, 2, LIKE), (1, 2, UNLIKE))
     return w.scenario({"x": flush_all()}, o=opens, s=users, f=w.flush())

@@ -235,7 +235,7 @@ def opening_lost(**options: Any) -> Scenario:
     """Only the epoch record is lost."""
     w = LikesWorld(**options)
     return w.scenario(
-        {"x": delete(w.keys.opening)}, s=w.sets((1, 1, UNLIKE), (1, 1, LIKE)), f=w.flush()
+        {"x": delete(w.keys.epoch_record)}, s=w.sets((1, 1, UNLIKE), (1, 1, LIKE)), f=w.flush()
     )
 
 
@@ -424,7 +424,7 @@ def together_and_opening_lost(**options: Any) -> Scenario:
     """The epoch record is lost around a merged call."""
     w = LikesWorld(**options)
     return w.scenario(
-        {"x": delete(w.keys.opening)},
+        {"x": delete(w.keys.epoch_record)},
         s=w.sets((1, 1, UNLIKE)),
         t=w.together((1, LIKE), (2, LIKE)),
         f=w.flush(),

@@ -131,7 +131,7 @@ class World:
         return Scenario(
             actors=actors,
             setup=[
-                ("HSET", KEYS.opening, *record),
+                ("HSET", KEYS.epoch_record, *record),
                 ("HSET", KEYS.header("1"), *header),
                 ("PEXPIRE", KEYS.header("1"), 60_000),
             ],

@@ -319,7 +319,9 @@ class LikesWorld:
         """A caller that writes its epoch record after others have started a later epoch."""
 
         async def work(io: SimPort) -> Any:
-            await io.run(self.shard.scripts.open((self.keys.opening,), ("", 0, IDENTITY), IDENTITY))
+            await io.run(
+                self.shard.scripts.open((self.keys.epoch_record,), ("", 0, IDENTITY), IDENTITY)
+            )
             older = ShardEpoch("0", IDENTITY)
             result, _ = await protocol.status(io, self.shard, older, str(item), str(user))
             return (result.liked, result.count)
@@ -475,7 +477,7 @@ class LikesWorld:
 
     def headers(self, view: View, likes: frozenset[tuple[int, int]]) -> str | None:
         """Describe how a valid header contradicts ``likes``, or return None."""
-        record = view.value(self.keys.opening, {})
+        record = view.value(self.keys.epoch_record, {})
         for item in self.items:
             header = view.value(self.keys.header(str(item)))
             if header is None or header.get("#e") != record.get("e") or "#gone" in header:
@@ -536,7 +538,7 @@ class LikesWorld:
                 return f"item {item} is dirty and not due: nobody would flush it"
             if str(item) not in view.value(self.keys.since, {}):
                 return f"item {item} is dirty and nobody knows since when"
-        record = view.keys.get(self.keys.opening)
+        record = view.keys.get(self.keys.epoch_record)
         if record is not None and record.volatile:
             return "the opening record can expire"
         return None
@@ -621,7 +623,7 @@ class LikesWorld:
     ) -> Scenario:
         """Build a scenario with all the invariants of this world."""
         opening = (
-            [("HSET", self.keys.opening, "e", 1, "f", FENCE, "s", 0, "id", IDENTITY)]
+            [("HSET", self.keys.epoch_record, "e", 1, "f", FENCE, "s", 0, "id", IDENTITY)]
             if self.opened
             else []
         )

@@ -75,7 +75,7 @@ def r31(lab: Lab) -> None:
     lab.flushed(item)
     lab.flushall()
     lab.open()
-    assert lab.opening()["s"] == "0"
+    assert lab.epoch_record()["s"] == "0"
     lab.like(item, "u2")  # Sequence numbers have restarted at 1.
     lab.flushed(item)
     assert lab.rows(item) == {"u1", "u2"}

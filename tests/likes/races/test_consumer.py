@@ -253,7 +253,7 @@ def test_r26_server_runs_full_meanwhile(namespace: str, tmp_path: Path) -> None:
         lab.like(item, "u2")
         common = CommonVariant(lab, lab.item("u1")).warm()
         lab.do(common.click("u3", True))
-        crowd(lab, lab.keys.opening, ttl=False)
+        crowd(lab, lab.keys.epoch_record, ttl=False)
         before = lab.header(item), lab.journal(item)
         for user, liked in (("u9", True), ("u1", False)):
             with pytest.raises(Overloaded, match="out of memory"):
@@ -327,7 +327,7 @@ def test_r28_deploy_in_the_middle_of_a_flush(
         likes = client.likes(NAME, store=SqlLikes(engine, **TABLES), options=OPTIONS)
 
         def fences() -> int:
-            keys = (shard.keys.opening for shard in likes._shards)
+            keys = (shard.keys.epoch_record for shard in likes._shards)
             return sum(int(client.command("HGET", key, "f") or 0) for key in keys)
 
         with (

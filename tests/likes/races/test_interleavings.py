@@ -168,7 +168,11 @@ def test_key_lost_alone_changes_nothing(lab: Lab, part: str, pending: bool) -> N
     lab.unlike(item, "u1")
     if not pending:
         lab.flushed(item)
-    key = {"E": lab.keys.opening, "H": lab.keys.header(str(item)), "G": lab.keys.tokens(str(item))}
+    key = {
+        "E": lab.keys.epoch_record,
+        "H": lab.keys.header(str(item)),
+        "G": lab.keys.tokens(str(item)),
+    }
     lab.delete(key[part])
     lab.holds(item, {"u2"}, {"u1"})
 
@@ -178,9 +182,9 @@ def test_epoch_record_lost_during_a_flush(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
     play = lab.run("old.claim", old=lab.flush(item))
-    lab.delete(lab.keys.opening)
+    lab.delete(lab.keys.epoch_record)
     lab.like(item, "u1")  # This starts a new epoch.
-    assert int(lab.opening()["e"]) == int(lab.known.epoch) + 1
+    assert int(lab.epoch_record()["e"]) == int(lab.known.epoch) + 1
     play.run("old.commit old.*")
     lab.open()
     lab.holds(item, {"u1"})
@@ -188,11 +192,11 @@ def test_epoch_record_lost_during_a_flush(lab: Lab) -> None:
 
 def test_incomplete_epoch_record_starts_a_new_epoch(lab: Lab) -> None:
     for part in ("f", "s", "id"):
-        before = int(lab.opening()["e"])
-        lab.command("HDEL", lab.keys.opening, part)
+        before = int(lab.epoch_record()["e"])
+        lab.command("HDEL", lab.keys.epoch_record, part)
         lab.open()
-        assert int(lab.opening()["e"]) == before + 1
-        assert lab.opening().keys() == {"e", "f", "s", "id", "v"}
+        assert int(lab.epoch_record()["e"]) == before + 1
+        assert lab.epoch_record().keys() == {"e", "f", "s", "id", "v"}
 
 
 def test_journal_lost_alone(lab: Lab) -> None:
@@ -278,7 +282,7 @@ def test_slow_opener_cannot_open_the_past(lab: Lab) -> None:
     play.run("old.claim")
     lab.flushall()
     play.run("slow.open")
-    assert lab.opening()["e"] == "2"
+    assert lab.epoch_record()["e"] == "2"
     lab.known = play.result("slow")
     reader = lab.run("r.hmget r.begin r.snapshot", r=lab.status(item, "u2"))
     play.run("old.commit")  # Its epoch, 3, matches SQL.
@@ -328,7 +332,7 @@ def test_snapshot_of_an_older_epoch_fills_nothing(lab: Lab) -> None:
     """The load's token survives into a new epoch, but its snapshot is still rejected."""
     item = lab.item("u1")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
-    lab.delete(lab.keys.opening)  # alone: the tokens stay
+    lab.delete(lab.keys.epoch_record)  # alone: the tokens stay
     before = lab.known
     lab.open()
     assert lab.tokens(item)
@@ -350,13 +354,13 @@ def test_two_openers(lab: Lab) -> None:
     )
     assert play.result("b") is None
     assert play.result("a") == ShardEpoch("2", lab.known.server) == lab.open()
-    assert lab.opening()["e"] == "2"
+    assert lab.epoch_record()["e"] == "2"
 
 
 def test_opener_crashes_between_sql_and_server(lab: Lab) -> None:
     """SQL is an epoch ahead. Likes continue, and the next flush reopens the shard."""
     item = warmed(lab, "u1")
-    lab.command("HDEL", lab.keys.opening, "f")
+    lab.command("HDEL", lab.keys.epoch_record, "f")
     lab.run("a.epoch a.look a.raise_epoch a.crash", a=lab.opener())
     assert lab.like(item, "u2").changed
     play = lab.run("f.claim f.commit f.epoch f.look f.raise_epoch f.open", f=lab.flush(item))
@@ -370,7 +374,7 @@ def test_journal_that_survived_is_flushed_under_the_new_epoch(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     lab.like(item, "u3")
-    lab.delete(lab.keys.opening)
+    lab.delete(lab.keys.epoch_record)
     lab.open()
     lab.unlike(item, "u3")
     assert lab.rows(item) == {"u1", "u2", "u3"}
@@ -386,7 +390,7 @@ def test_old_journal_that_comes_back_is_skipped(lab: Lab) -> None:
     lab.unlike(item, "u2")
     lab.like(item, "u3")
     lab.flushed(item)
-    lab.delete(lab.keys.opening)
+    lab.delete(lab.keys.epoch_record)
     lab.command("HSET", lab.keys.journal(str(item)), field("u2"), old[field("u2")])
     lab.command("ZADD", lab.keys.due, 0, str(item))
     lab.open()
@@ -414,7 +418,7 @@ def test_server_restarts(namespace: str, tmp_path: Path, empty: bool) -> None:
         server.restart(empty=empty)
         survived = {"u1"} if empty else {"u1", "u2"}
         assert lab.seen(item, "u2") == LikeStatus(not empty, len(survived))
-        assert int(lab.opening()["e"]) == int(lab.known.epoch) + 1
+        assert int(lab.epoch_record()["e"]) == int(lab.known.epoch) + 1
         play.run("old.commit old.*")
         lab.open()
         lab.holds(item, survived, {"u2", "u3"})
@@ -446,7 +450,7 @@ def test_unknown_item_leaves_only_a_tombstone(lab: Lab) -> None:
         assert lab.all_keys() == {"E", "H:404"}
         assert lab.header(404) == {"#gone": "1", "#e": lab.known.epoch}
         assert 0 < lab.life(lab.keys.header("404")) <= 5000
-    assert lab.opening()["s"] == "0"
+    assert lab.epoch_record()["s"] == "0"
 
 
 def test_item_created_later_is_found_once_its_tombstone_expires(lab: Lab) -> None:
@@ -545,7 +549,7 @@ def test_late_load_does_not_tombstone_a_new_item(lab: Lab) -> None:
 
 def test_another_number_of_shards_is_refused(lab: Lab) -> None:
     """Different shard counts would cache the same item twice."""
-    other = dataclasses.replace(lab.shard, place=ShardId("likes:likes", 0, 2))
+    other = dataclasses.replace(lab.shard, shard_id=ShardId("likes:likes", 0, 2))
     with pytest.raises(ConfigMismatch, match="Set shards=1"):
         run_sync(protocol.open_shard(lab.port, other))
 
@@ -564,7 +568,7 @@ def test_shard_that_never_stays_open_is_overloaded(make_lab: LabMaker, ask: str)
         step = play.waits_at("a")
         if step is None:
             break
-        lab.delete(lab.keys.opening, lab.keys.header(str(item)))
+        lab.delete(lab.keys.epoch_record, lab.keys.header(str(item)))
         play.run(f"a.{step}")
     with pytest.raises(Overloaded) as caught:
         play.result("a")

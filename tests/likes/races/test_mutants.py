@@ -66,7 +66,7 @@ def older_copy(lab: Lab) -> int:
     lab.flushall()
     for key, (value, expires) in before.items():
         lab.command("RESTORE", f"{lab.keys.tag}:{key}", 60_000 if expires else 0, value)
-    lab.command("HSET", lab.keys.opening, "id", ELSEWHERE)
+    lab.command("HSET", lab.keys.epoch_record, "id", ELSEWHERE)
     lab.known = dataclasses.replace(lab.known, server=ELSEWHERE)  # The previous server.
     return item
 
@@ -111,7 +111,7 @@ def old_journal_comes_back(lab: Lab) -> None:
     old = lab.journal(item)[field("u2")]
     lab.unlike(item, "u2")
     lab.flushed(item)
-    lab.delete(lab.keys.opening, lab.keys.header(str(item)))
+    lab.delete(lab.keys.epoch_record, lab.keys.header(str(item)))
     lab.command("HSET", lab.keys.journal(str(item)), field("u2"), old)
     lab.command("ZADD", lab.keys.due, 0, str(item))
     lab.open()

@@ -146,7 +146,7 @@ def test_r38_unknown_items(lab: Lab) -> None:
     assert keys == {"E"} | {f"H:{number}" for number in range(1000, 2000)} & keys
     lives = [lab.life(lab.keys.header(str(number))) for number in range(1990, 2000)]
     assert all(life == -2 or 0 < life <= 5000 for life in lives)
-    assert lab.opening()["s"] == "0"
+    assert lab.epoch_record()["s"] == "0"
 
 
 def made_up(lab: Lab, rate: float) -> list[int]:

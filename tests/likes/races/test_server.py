@@ -155,7 +155,7 @@ def test_r30_control_without_the_identity(pair: Pair, namespace: str, tmp_path: 
     with lab:
         run_id = pair.ask_replica("INFO", "server")["run_id"]
         history = pair.ask_replica("INFO", "replication")["master_replid"]
-        lab.command("HSET", lab.keys.opening, "id", f"{run_id}:{history}")
+        lab.command("HSET", lab.keys.epoch_record, "id", f"{run_id}:{history}")
         lab.open()
         assert lab.seen(item, "bob") == LikeStatus(False, 1)  # wrong: SQL has bob, and cid
         assert lab.like(item, "bob").changed is True  # wrong
@@ -169,14 +169,14 @@ def test_r30_the_epoch_is_raised_in_sql_first(pair: Pair, namespace: str, tmp_pa
         zombie = lab.run("f.claim", f=lab.flush(item))  # of the old primary
         pair.caught_up()
         pair.fail_over()
-        before = lab.opening()
+        before = lab.epoch_record()
         play = lab.run("o.epoch o.look o.raise_epoch", o=lab.opener())
-        assert lab.opening() == before  # The server still has the old epoch.
-        assert lab.store.epoch(lab.shard.place) == int(before["e"]) + 1
+        assert lab.epoch_record() == before  # The server still has the old epoch.
+        assert lab.store.epoch(lab.shard.shard_id) == int(before["e"]) + 1
         zombie.run("f.commit f.epoch")
         assert lab.rows(item) == {"ann", "cid"}
         play.run("o.open")
-        assert int(lab.opening()["e"]) == int(before["e"]) + 1
+        assert int(lab.epoch_record()["e"]) == int(before["e"]) + 1
         lab.known = play.result("o")
         zombie.run("f.*")
         lab.holds(item, {"cid"}, {"ann"})  # the unlike was replicated, and is not lost
@@ -232,7 +232,7 @@ def test_r30_an_old_primary_that_lives_on_writes_nothing(
             claimed = run_sync(
                 left.port.run(
                     shard.scripts.claim(
-                        (shard.keys.opening, shard.keys.due, shard.keys.journal(str(item))),
+                        (shard.keys.epoch_record, shard.keys.due, shard.keys.journal(str(item))),
                         (known.epoch, known.server, 1000, 10, str(item)),
                         known.server,
                     )
@@ -240,7 +240,7 @@ def test_r30_an_old_primary_that_lives_on_writes_nothing(
             )
             batch = flush.read_batch(shard.store, str(item), claimed.journals[0])
             assert [one.user for one in batch.changes] == ["bob"]
-            done = lab.store.commit(shard.place, int(known.epoch), claimed.fence, [batch])
+            done = lab.store.commit(shard.shard_id, int(known.epoch), claimed.fence, [batch])
             assert done.refused == "epoch"  # type: ignore[union-attr]
         assert lab.rows(item) == {"ann"}
         lab.holds(item, {"ann"}, {"bob"})
@@ -354,12 +354,12 @@ def test_r31_clock_steps_back_before_a_restart(
         lab.like(item, "u2")
         lab.flushed(item)
         lab.like(item, "u3")
-        before = int(lab.opening()["e"])
+        before = int(lab.epoch_record()["e"])
         clock.step(-DAY)
         server.restart()
         assert lab.seen(item, "u3") == LikeStatus(True, 3)
         lab.open()
-        assert int(lab.opening()["e"]) == before + 1
+        assert int(lab.epoch_record()["e"]) == before + 1
         lab.unlike(item, "u2")
         lab.holds(item, {"u1", "u3"}, {"u2"})
 
@@ -425,11 +425,11 @@ def test_r46_keys_in_different_slots(
         lab.unlike(item, "u1")
         lab.seen(item, "u9")
         keys = lab.keys
-        names = [keys.opening, keys.due, keys.since]
+        names = [keys.epoch_record, keys.due, keys.since]
         names += [of(str(item)) for of in (keys.header, keys.journal, keys.tokens)]
         assert len({lab.command("CLUSTER", "KEYSLOT", name) for name in names}) == 1
         lab.holds(item, {"u2", "u3"}, {"u1"})
-        tags = [like_shard(namespace, "likes", number).opening for number in range(256)]
+        tags = [like_shard(namespace, "likes", number).epoch_record for number in range(256)]
         assert len({lab.command("CLUSTER", "KEYSLOT", tag) for tag in tags}) > 200
 
 

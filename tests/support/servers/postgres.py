@@ -245,7 +245,7 @@ class CommitCutter(LoopThread):
                 if any(marker in data for marker in commits):
                     self.commits += 1
                     when = self._cuts.pop(0) if self._cuts else None
-                    self._note()
+                    self._notify()
                     if when == "before":
                         return
                     if when == "after":

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fencepost.testing import proxy
-from fencepost.testing.frames import split, words_of
+from fencepost.testing.frames import split
 from fencepost.testing.proxy import WAIT_TIMEOUT, LoopThread
 
 if TYPE_CHECKING:

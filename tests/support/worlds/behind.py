@@ -133,7 +133,7 @@ class BehindWorld:
     def setup(self) -> list[tuple[Any, ...]]:
         """The commands that open the shard."""
         record = ("e", "1", "f", "0", "s", "0", "id", IDENTITY)
-        return [("HSET", self.shard_keys.opening, *record)] if self.known else []
+        return [("HSET", self.shard_keys.epoch_record, *record)] if self.known else []
 
     # -- actors
 

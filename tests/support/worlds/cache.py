@@ -190,7 +190,7 @@ class CacheWorld:
             keys, replies = self.keys, []
             for _ in range(times):
                 call = self.ctx.scripts.renew(
-                    (keys.entry, keys.lease, keys.marks), (token.ljust(22, "_"), 5_000, "")
+                    (keys.entry, keys.lease, keys.meta), (token.ljust(22, "_"), 5_000, "")
                 )
                 replies.append(type(await io.run(call)).__name__)
             return tuple(replies)

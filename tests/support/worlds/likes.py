@@ -315,8 +315,8 @@ class Lab:
     def tokens(self, item: int) -> dict[str, str]:
         return self.hash(self.keys.tokens(str(item)))
 
-    def opening(self) -> dict[str, str]:
-        return self.hash(self.keys.opening)
+    def epoch_record(self) -> dict[str, str]:
+        return self.hash(self.keys.epoch_record)
 
     def hash(self, key: str) -> dict[str, str]:
         reply = self.command("HGETALL", key)

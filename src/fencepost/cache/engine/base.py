@@ -82,7 +82,7 @@ class CacheBase(Generic[T]):
         self._refresh_warning = OnceAMinute()
         self._shards_checked_at = -math.inf
         self._original = self  # A view from _with_codec() inherits this reference.
-        self._tap: Sampler | None = client.taps.add(self, f"cache:{keys.escape(name)}")
+        self._sampler: Sampler | None = client.samplers.add(self, f"cache:{keys.escape(name)}")
 
     def _with_codec(self, codec: Codec[Any]) -> Self:
         """Return a view with another codec. It shares entries, limits, statistics and near cache."""
@@ -106,14 +106,14 @@ class CacheBase(Generic[T]):
             **self._local.stats(),
         }
 
-    def _heat(self, calls: Rates) -> dict[str, str]:
+    def _set_hot_keys(self, calls: Rates) -> dict[str, str]:
         """Receive the current hot keys from ``client.hotkeys``."""
         return self._local.set_hot(self._context, calls)
 
     def _sample(self, key: str, *, write: bool = False) -> None:
         """Count a call for hot-key detection, if that is running."""
-        if (sampler := self._original._tap) is not None:  # noqa: SLF001
-            sampler.see(key, write)
+        if (sampler := self._original._sampler) is not None:  # noqa: SLF001
+            sampler.count(key, write)
 
     def _drop_local(self, key: str) -> None:
         """Make later reads of a changed key ignore what this process read or began to load."""
@@ -134,7 +134,8 @@ class CacheBase(Generic[T]):
             await io.run(commands.read("SET", name, shards, "NX"))  # Safe to resend.
         # The call has its own name, so that traces do not record it as a cache read.
         stored = int(
-            await io.run(Call("shards", ("GET", name), commands.same, (name,), resend=True)) or 0
+            await io.run(Call("shards", ("GET", name), commands.unchanged, (name,), resend=True))
+            or 0
         )
         if stored != shards:
             raise ConfigMismatch(
@@ -159,5 +160,5 @@ class CacheBase(Generic[T]):
             self._context.recorder.emit(CacheBypassed(self.name, True, str(error)))
 
     def _server_replied(self, key: str) -> None:
-        if self._breaker.failing and self._breaker.answered(key):
+        if self._breaker.failing and self._breaker.succeeded(key):
             self._context.recorder.emit(CacheBypassed(self.name, False, "the server has recovered"))

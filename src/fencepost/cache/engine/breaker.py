@@ -55,7 +55,7 @@ class Breaker(PerProcess):
             self._probe_at = now + _PROBES.delay(0, chance)
             return self.failures == self._threshold
 
-    def answered(self) -> bool:
+    def succeeded(self) -> bool:
         """Record a reply, and return whether it closed the breaker."""
         with self._lock:
             was_open, self.failures = self.open, 0
@@ -93,7 +93,7 @@ class Breakers:
         opened = [breaker.failed(now, chance) for breaker, _ in found]
         return any(opened)
 
-    def answered(self, key: str) -> bool:
+    def succeeded(self, key: str) -> bool:
         """Record a reply for a key, and return whether that closed the last open breaker."""
         was_open, replied = self.open, self._server_of(key)
         for server, (_, sample) in [*self.failing.items()]:

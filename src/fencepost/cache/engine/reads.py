@@ -53,7 +53,7 @@ class Reads(CacheBase[T], ABC):
 
     def _near_entry(self, key: str, read: ReadOptions) -> NearEntry | None:
         """Sample a read, and return its near-cache entry if the read may use it."""
-        if self._original._tap is not None:  # noqa: SLF001
+        if self._original._sampler is not None:  # noqa: SLF001
             self._sample(key)
         near = self._local.near
         return near.get(key) if near is not None and read.allow_copies and not read.tags else None

@@ -42,7 +42,9 @@ class CopyReader(CachedHeader):
 
 
 def _set_until(copy: str, raw: bytes, expires_ms: int) -> Call[Any]:
-    return Call("copy", ("SET", copy, raw, "PXAT", expires_ms), commands.same, (copy,), resend=True)
+    return Call(
+        "copy", ("SET", copy, raw, "PXAT", expires_ms), commands.unchanged, (copy,), resend=True
+    )
 
 
 async def write_copies(

@@ -58,7 +58,7 @@ class ReplicaReader(CachedHeader):
         self._replicas = replicas
         self._heartbeat_key = cache_heartbeat(entry, replicas.process_id)
         self._mget: Call[Any] = Call(
-            "get", ("MGET", self._heartbeat_key, entry), commands.same, (entry,), resend=True
+            "get", ("MGET", self._heartbeat_key, entry), commands.unchanged, (entry,), resend=True
         )
         self.role = Call("role", ("ROLE",), _parse_role, (entry,), resend=True)
         self.first_heartbeat = math.inf

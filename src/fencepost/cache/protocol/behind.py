@@ -113,16 +113,16 @@ class JournalShard:
 
     ctx: CacheContext
     keys: CacheShard
-    place: ShardId
+    shard_id: ShardId
     store: Epochs
     save: Callable[[Batch[Any]], Any]
     options: BehindOptions
     hook: Hook = field(default_factory=Hook, compare=False, repr=False)
     scripts: BehindScripts = field(default=BEHIND, compare=False, repr=False)
-    together: Callable[[], Awaitable[ShardEpoch | None]] | None = field(
+    shared_open: Callable[[], Awaitable[ShardEpoch | None]] | None = field(
         default=None, compare=False, repr=False
     )
-    what: str = field(default="writes", init=False)
+    feature: str = field(default="writes", init=False)
 
     @property
     def name(self) -> str:
@@ -130,7 +130,7 @@ class JournalShard:
 
     @property
     def scope(self) -> str:
-        return f"{self.place.scope}/{self.place.shard}"
+        return f"{self.shard_id.scope}/{self.shard_id.shard}"
 
 
 def minimum_epoch(io: Port) -> int:
@@ -166,12 +166,12 @@ async def put(
             reply = await io.run(
                 shard.scripts.put(
                     (
-                        shard.keys.opening,
+                        shard.keys.epoch_record,
                         *keys.all,
                         keys.journal,
                         shard.keys.due,
                         shard.keys.since,
-                        shard.keys.aside,
+                        shard.keys.dead_letters,
                     ),
                     (
                         opened.epoch,

@@ -68,11 +68,11 @@ async def explain(io: Port, ctx: CacheContext, key: str) -> Explanation:
         commands.read("PTTL", keys.entry),
         commands.get_text(keys.lease),
         commands.read("PTTL", keys.lease),
-        commands.hgetall(keys.marks),
+        commands.hgetall(keys.meta),
         commands.read("HLEN", keys.intents),
         commands.read("HGET", keys.journal, "version"),
     ]
-    raw, ttl_ms, lease, lease_ms, marks, writers, version = await io.all(calls)
+    raw, ttl_ms, lease, lease_ms, meta, writers, version = await io.all(calls)
     found = (await evaluate(io, ctx, {key: raw}, DEFAULT_READ, io.now()))[key]
     stored, state, tags = found.stored, FRESH if found.state is EARLY else found.state, {}
     if stored is not None and (versions := stored.header.tag_versions):
@@ -80,7 +80,7 @@ async def explain(io: Port, ctx: CacheContext, key: str) -> Explanation:
         tags = {tag: versions[tag] == value for tag, value in zip(versions, current, strict=True)}
     recorder = ctx.recorder
     refreshes = recorder.history(key)
-    floor = marks.get("revision", "")
+    floor = meta.get("revision", "")
     return Explanation(
         key=key,
         state=state,

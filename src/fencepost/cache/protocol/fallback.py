@@ -75,7 +75,7 @@ async def _reread(
 ) -> tuple[dict[str, Lookup], dict[str, int]]:
     """Return the entries and revision floors of keys, or nothing if the server fails."""
     calls: list[Any] = [commands.get(ctx.entry(key)) for key in keys]
-    calls += [commands.read("HGET", ctx.keys(key).marks, "revision") for key in keys]
+    calls += [commands.read("HGET", ctx.keys(key).meta, "revision") for key in keys]
     sent = io.now()
     try:
         replies = await io.all(calls)

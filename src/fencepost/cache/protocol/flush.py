@@ -108,7 +108,7 @@ async def flush_keys(
         outcome = await _save(io, shard, int(opened.epoch), claimed.fence, journals)
         if outcome.refused:
             if shard.hook.listener is not None:
-                shard.hook.listener(FlushRefused(shard.name, shard.place.shard, outcome.refused))
+                shard.hook.listener(FlushRefused(shard.name, shard.shard_id.shard, outcome.refused))
             if outcome.refused == "epoch":
                 if isinstance(shard.store, NoGate):
                     raise Refused(
@@ -133,7 +133,7 @@ async def flush_keys(
             shard.hook.listener(
                 WritesSaved(
                     shard.name,
-                    shard.place.shard,
+                    shard.shard_id.shard,
                     report.entries,
                     report.saved,
                     report.deferred,
@@ -150,7 +150,7 @@ async def flush_keys(
 def _ack(shard: JournalShard, opened: ShardEpoch, key: str, version: str, claimed: Claimed) -> Any:
     keys = shard.ctx.keys(key)
     return shard.scripts.ack(
-        (shard.keys.opening, keys.entry, keys.journal, shard.keys.due, shard.keys.since),
+        (shard.keys.epoch_record, keys.entry, keys.journal, shard.keys.due, shard.keys.since),
         (
             opened.epoch,
             key,
@@ -214,7 +214,7 @@ async def _handle_failed_values(
                 continue
             reply: Any = await io.run(
                 shard.scripts.defer(
-                    (shard.keys.opening, keys.journal, shard.keys.due),
+                    (shard.keys.epoch_record, keys.journal, shard.keys.due),
                     (opened.epoch, entry.key, version, _retry_delay_ms(io, shard)),
                     opened.server,
                 )
@@ -228,12 +228,12 @@ async def _handle_failed_values(
         reply = await io.run(
             shard.scripts.set_aside(
                 (
-                    shard.keys.opening,
+                    shard.keys.epoch_record,
                     keys.entry,
                     keys.journal,
                     shard.keys.due,
                     shard.keys.since,
-                    shard.keys.aside,
+                    shard.keys.dead_letters,
                 ),
                 (opened.epoch, entry.key, version, reason, shard.options.max_aside),
                 opened.server,

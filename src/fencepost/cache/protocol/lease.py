@@ -145,7 +145,7 @@ class Renewal:
     async def _renew(self) -> None:
         sent, lease_ms = self._io.now(), int(self._ctx.options.lease * 1000)
         calls = [
-            self._ctx.scripts.renew((keys.entry, keys.lease, keys.marks), (token, lease_ms, seen))
+            self._ctx.scripts.renew((keys.entry, keys.lease, keys.meta), (token, lease_ms, seen))
             for _, keys, token, seen in self._leases
         ]
         try:

@@ -79,7 +79,7 @@ async def _publish(
         candidate = candidates[key]
         expiry = candidate.expiry(io, ctx, read)
         arguments = (*candidate.script_arguments(ctx, key, token, expiry, versions), seen)
-        calls.append(ctx.scripts.publish((keys.entry, keys.lease, keys.marks), arguments))
+        calls.append(ctx.scripts.publish((keys.entry, keys.lease, keys.meta), arguments))
         expiries.append(expiry)
     sent = io.now()
     try:

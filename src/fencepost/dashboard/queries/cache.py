@@ -82,7 +82,7 @@ async def explain(client: ClientContext, name: str, key: str) -> KeyReport:
     keys = ctx.keys(cache_key(key))
     floor, lease_ms, writers, unsaved, ttl_ms = await io.all(
         [
-            commands.read("HGET", keys.marks, "revision"),
+            commands.read("HGET", keys.meta, "revision"),
             commands.read("PTTL", keys.lease),
             commands.read("HLEN", keys.intents),
             commands.read("EXISTS", keys.journal),
@@ -160,7 +160,7 @@ async def invalidate(
             [
                 commands.read("EXISTS", stored.entry),
                 commands.read("EXISTS", stored.journal),
-                commands.read("PTTL", stored.marks),
+                commands.read("PTTL", stored.meta),
             ]
         )
         # Invalidation resets the TTL of the revision floor. Keep a longer one from the application.

@@ -58,7 +58,9 @@ async def read_journal(
         shards, dead_letters = [like_shard(client.namespace, name, n) for n in numbers], 0
     else:
         shards = [cache_shard(cache_prefix(client.namespace, name), n) for n in numbers]
-        dead_letters = sum(await io.all([commands.read("HLEN", keys.aside) for keys in shards]))
+        dead_letters = sum(
+            await io.all([commands.read("HLEN", keys.dead_letters) for keys in shards])
+        )
     sizes = await io.all([commands.read("ZCARD", keys.due) for keys in shards])
     oldest = await io.all(
         [commands.read("ZRANGE", keys.since, 0, 0, "WITHSCORES") for keys in shards]

@@ -44,15 +44,15 @@ class ChildProcess:
     @classmethod
     async def spawn(cls, command: Sequence[str]) -> Self:
         """Start ``command``, with the number of its socket descriptor as the last argument."""
-        ours, theirs = socket.socketpair()
-        with theirs:
-            reader, writer = await asyncio.open_connection(sock=ours)
+        parent_socket, child_socket = socket.socketpair()
+        with child_socket:
+            reader, writer = await asyncio.open_connection(sock=parent_socket)
             try:
                 # A new interpreter is started, because forking a process with threads is unsafe.
                 process = subprocess.Popen(  # noqa: ASYNC220, S603  # It returns as soon as exec succeeds.
-                    [*command, str(theirs.fileno())],
+                    [*command, str(child_socket.fileno())],
                     stdin=subprocess.DEVNULL,
-                    pass_fds=[theirs.fileno()],
+                    pass_fds=[child_socket.fileno()],
                     start_new_session=True,
                 )
             except OSError:

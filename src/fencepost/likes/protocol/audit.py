@@ -157,7 +157,7 @@ async def _read_states(
             continue
         calls = [
             shard.scripts.inspect(
-                (keys.opening, keys.header(item), keys.journal(item), keys.due),
+                (keys.epoch_record, keys.header(item), keys.journal(item), keys.due),
                 (known.epoch, item),
                 known.server,
             )
@@ -202,9 +202,9 @@ async def _inspect_sql(
         for item, reply in zip(items, cached, strict=True)
     }
     if len(items) > 1 and (inspect_many := batch_method(store, "inspect")):
-        return list(await io.call(inspect_many, shard.place, epoch, fence, users, repair))
+        return list(await io.call(inspect_many, shard.shard_id, epoch, fence, users, repair))
     ((item_id, user_ids),) = users.items()
-    return [await io.call(store.inspect, shard.place, epoch, fence, item_id, user_ids, repair)]
+    return [await io.call(store.inspect, shard.shard_id, epoch, fence, item_id, user_ids, repair)]
 
 
 async def _dead_lettered(io: Port, shard: Shard, item: str, state: ItemState) -> set[str]:
@@ -212,7 +212,7 @@ async def _dead_lettered(io: Port, shard: Shard, item: str, state: ItemState) ->
     store = shard.store
     versions = {
         field_of(store.user_key(change.user)): change.version
-        for change in await io.call(store.poison, shard.place, MAX_DEAD_LETTERS)
+        for change in await io.call(store.poison, shard.shard_id, MAX_DEAD_LETTERS)
         if store.item_key(change.item) == item
     }
     return {

@@ -379,14 +379,14 @@ async def read_row(io: Port, shard: Shard, request: ChangeRequest, version: str)
     store = shard.store
     item, user = store.item_id(request.item), store.user_id(request.user)
     try:
-        snapshot: Snapshot = await io.call(store.snapshot, shard.place, item, user, 0)
+        snapshot: Snapshot = await io.call(store.snapshot, shard.shard_id, item, user, 0)
         if snapshot.count is None:
             return ChangeResult(Outcome.GONE)
         if snapshot.liked == request.liked:
             return DONE
         # Another flusher may have dead-lettered the change.
         dead_letters: Sequence[Poisoned] = (
-            await io.call(store.poison, shard.place, 1, (item, user)) if version else ()
+            await io.call(store.poison, shard.shard_id, 1, (item, user)) if version else ()
         )
     except FencepostError as error:
         return ChangeResult(Outcome.UNKNOWN, str(error))

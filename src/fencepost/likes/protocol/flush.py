@@ -135,11 +135,11 @@ async def flush_batch(
         if entries:
             batches = [read_batch(store, item, journal) for item, journal in by_item.items()]
             done = await io.call(
-                store.commit, shard.place, int(known.epoch), claimed.fence, batches
+                store.commit, shard.shard_id, int(known.epoch), claimed.fence, batches
             )
         if done.refused:
             if listener is not None:
-                listener(FlushRefused(shard.name, shard.place.shard, done.refused))
+                listener(FlushRefused(shard.name, shard.shard_id.shard, done.refused))
             known, claimed = None if done.refused == "epoch" else known, None
             continue
         kept = sum(rejected.kept for rejected in done.poison)
@@ -157,7 +157,7 @@ async def flush_batch(
             known = None  # The batch is committed. Flushing it again will change nothing.
         if listener is not None:
             totals = (len(items), entries, report.changed, report.orphans)
-            listener(Flushed(shard.name, shard.place.shard, *totals, io.now() - started))
+            listener(Flushed(shard.name, shard.shard_id.shard, *totals, io.now() - started))
         return flush, known
     raise retries_exhausted(shard, "a flush")
 

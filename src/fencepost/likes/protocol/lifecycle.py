@@ -47,7 +47,7 @@ async def forget_item(
     known = await _run_when_open(io, shard, known, lambda epoch: claim_call(shard, epoch, [item]))
     try:
         if remove is None:
-            await io.call(store.remove_item, shard.place, item_id)
+            await io.call(store.remove_item, shard.shard_id, item_id)
         else:
             await io.call(remove)
     except Exception:
@@ -66,7 +66,9 @@ async def forget_item(
 async def _recover_from_failed_delete(io: Port, shard: Shard, known: ShardEpoch, item: str) -> None:
     """Let flushes resume. If the deletion was committed despite its error, complete it."""
     await io.run(commands.raw("ZADD", shard.keys.due, "XX", 0, item))
-    snapshot = await io.call(shard.store.snapshot, shard.place, shard.store.item_id(item), None, 0)
+    snapshot = await io.call(
+        shard.store.snapshot, shard.shard_id, shard.store.item_id(item), None, 0
+    )
     if snapshot.count is None:
         await write_tombstone(io, shard, known, item)
 
@@ -86,7 +88,7 @@ async def write_tombstone(
 async def forget_dead_letters(io: Port, shard: Shard, item: str) -> None:
     """Delete an item's dead letters. Call this last, because a flush can add more until then."""
     try:
-        await io.call(shard.store.forget_poison, shard.place, shard.store.item_id(item), None)
+        await io.call(shard.store.forget_poison, shard.shard_id, shard.store.item_id(item), None)
     except Exception as error:
         raise OutcomeUnknown(
             f"item {item!r} is deleted, but its dead letters may remain. It is safe to call "

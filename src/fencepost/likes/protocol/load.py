@@ -108,7 +108,7 @@ def _begin_call(io: Port, request: LoadRequest) -> Call[Any]:
     shard, known, item, user = request
     keys, options = shard.keys, shard.options
     return shard.scripts.begin(
-        (keys.opening, keys.header(item), keys.journal(item), keys.due, keys.tokens(item)),
+        (keys.epoch_record, keys.header(item), keys.journal(item), keys.due, keys.tokens(item)),
         (
             known.epoch,
             known.server,
@@ -129,7 +129,7 @@ async def _read_snapshots(
     store = loads[0][0].shard.store
     reads = [
         SnapshotRequest(
-            shard.place,
+            shard.shard_id,
             store.item_id(item),
             None if user is None else store.user_id(user),
             full_max if token.field == s.HEADER_FIELD else 0,
@@ -198,7 +198,7 @@ def _fill_call(request: LoadRequest, token: s.Token, snapshot: Snapshot) -> Call
     keys, options = shard.keys, shard.options
     count, full, states = fill_arguments(shard.store, snapshot, token.field, user)
     return shard.scripts.fill(
-        (keys.opening, keys.header(item), keys.journal(item), keys.tokens(item)),
+        (keys.epoch_record, keys.header(item), keys.journal(item), keys.tokens(item)),
         (
             str(snapshot.epoch),  # Not the caller's epoch: a snapshot of another must be rejected.
             token.token,
@@ -236,7 +236,7 @@ async def _finish(
     filled: dict[str, tuple[Shard, int]] = {}
     for request, reply in zip(requests, replies, strict=True):
         if isinstance(reply, s.Dirty):
-            dirty.setdefault(request.shard.place.shard, {})[request.item] = request
+            dirty.setdefault(request.shard.shard_id.shard, {})[request.item] = request
         elif isinstance(reply, s.Filled):
             filled[request.item] = request.shard, reply.fields
     flushed: dict[str, LoadResult] = {}

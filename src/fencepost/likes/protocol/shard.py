@@ -52,12 +52,12 @@ class Shard:
         orphan_log: Limits warnings about changes to items that no longer exist.
         shared_load: Loads (epoch, item, user) in a batch with concurrent callers. If None, each
             caller loads separately.
-        together: Opens the shard once for all concurrent callers. If None, each caller opens it.
+        shared_open: Opens the shard once for concurrent callers. If None, each caller opens it.
     """
 
     name: str
     keys: LikeShard
-    place: ShardId
+    shard_id: ShardId
     store: LikeStore
     options: LikeOptions
     hook: Hook = field(default_factory=Hook, compare=False, repr=False)
@@ -66,16 +66,16 @@ class Shard:
     rejection_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
     orphan_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
     shared_load: SharedLoad | None = field(default=None, compare=False, repr=False)
-    together: Callable[[], Awaitable[ShardEpoch | None]] | None = field(
+    shared_open: Callable[[], Awaitable[ShardEpoch | None]] | None = field(
         default=None, compare=False, repr=False
     )
-    what: str = field(default="likes", init=False, compare=False, repr=False)
+    feature: str = field(default="likes", init=False, compare=False, repr=False)
 
     def item_keys(self, item: str) -> tuple[str, ...]:
         """Return all keys that hold state of an item, in the order of ack.lua and forget.lua."""
         keys = self.keys
         header, journal, tokens = keys.header(item), keys.journal(item), keys.tokens(item)
-        return keys.opening, header, journal, keys.due, keys.since, tokens
+        return keys.epoch_record, header, journal, keys.due, keys.since, tokens
 
     def invalidate_call(self, item: str) -> Call[Invalidated]:
         """Return the call that drops an item's cached state and keeps its journal."""

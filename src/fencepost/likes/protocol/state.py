@@ -87,7 +87,7 @@ def set_call(
     """Return the call that sets a user's state to ``want``, which is "1" or "0"."""
     keys, delay_ms = shard.keys, milliseconds(shard.options.flush_delay)
     return shard.scripts.set(
-        (keys.opening, keys.header(item), keys.journal(item), keys.due, keys.since),
+        (keys.epoch_record, keys.header(item), keys.journal(item), keys.due, keys.since),
         (known.epoch, item, user_field, want, delay_ms),
         known.server,
     )
@@ -99,7 +99,7 @@ def set_many_call(
     """Return the call that applies changes to one item in order. One reply may cover them all."""
     keys, delay_ms = shard.keys, milliseconds(shard.options.flush_delay)
     return shard.scripts.set_many(
-        (keys.opening, keys.header(item), keys.journal(item), keys.due, keys.since),
+        (keys.epoch_record, keys.header(item), keys.journal(item), keys.due, keys.since),
         (known.epoch, item, delay_ms, *chain.from_iterable(changes)),
         known.server,
     )

@@ -36,7 +36,7 @@ async def forget_user(io: Port, shards: Sequence[Shard], epochs: KnownEpochs, us
         OutcomeUnknown: Some likes may have been removed. It is safe to call again.
         Refused: The database rejected some deletions. All other likes were removed.
     """
-    store, place = shards[0].store, shards[0].place
+    store, shard_id = shards[0].store, shards[0].shard_id
     user_id, removal = store.user_id(user), UserRemoval(shards, epochs, user)
     # Read the journals before the rows. A like that is flushed in between is then in the rows.
     items = []
@@ -51,7 +51,7 @@ async def forget_user(io: Port, shards: Sequence[Shard], epochs: KnownEpochs, us
                 break
             items, cursor = [], rows[-1]
         removed = await removal.verify(io)
-        await io.call(store.forget_poison, place, None, user_id)
+        await io.call(store.forget_poison, shard_id, None, user_id)
     except (Unavailable, Overloaded) as error:
         if not removal.started:
             raise
@@ -120,7 +120,7 @@ class UserRemoval:
 
     async def _unlike(self, io: Port, shard: Shard, items: Sequence[str]) -> set[str]:
         """Unlike the items in the cache. Return those that had to be loaded."""
-        number, loaded = shard.place.shard, set[str]()
+        number, loaded = shard.shard_id.shard, set[str]()
         for _ in range(shard.options.rounds):
             known = self.epochs[number] = self.epochs[number] or await ensure_open(io, shard)
             calls = [set_call(shard, known, item, field_of(self.user), "0") for item in items]
@@ -157,7 +157,7 @@ class UserRemoval:
 
     async def _flush(self, io: Port, shard: Shard, items: Sequence[str]) -> None:
         """Flush until the user's entries are gone. One flush may take only other users' entries."""
-        store, number = shard.store, shard.place.shard
+        store, number = shard.store, shard.shard_id.shard
         while items := await _still_pending(io, shard, items, self.user):
             flush, self.epochs[number] = await flush_batch(io, shard, self.epochs[number], items)
             no_progress = flush.report.stuck == flush.report.entries
@@ -168,9 +168,9 @@ class UserRemoval:
 
     async def verify(self, io: Port) -> int:
         """Return the number of likes removed, or raise ``Refused`` if some remain."""
-        store, place = self.shards[0].store, self.shards[0].place
+        store, shard_id = self.shards[0].store, self.shards[0].shard_id
         # An unlike also leaves the journal when a flusher dead-letters it.
-        for change in await io.call(store.poison, place, MAX_DEAD_LETTERS):
+        for change in await io.call(store.poison, shard_id, MAX_DEAD_LETTERS):
             item = store.item_key(change.item)
             reply = self.unliked.get(item)
             if reply is None or not reply.version or store.user_key(change.user) != self.user:
