@@ -37,7 +37,7 @@ def sizing(settings: Settings) -> Iterator[Row]:
     """Measure what one like costs each tier, including cold loads and flushes."""
     with ClusterProcess(3, timeout=15_000) as cluster, postgres() as database:
         for node in range(cluster.size):
-            cluster.ask(node, "CONFIG", "SET", "appendonly", "yes")
+            cluster.execute(node, "CONFIG", "SET", "appendonly", "yes")
         yield asyncio.run(_costs(cluster, database, settings.rounds * _LIKES_PER_ROUND))
 
 

@@ -20,7 +20,7 @@ from fencepost._core.call_keys import encode_argument
 from fencepost.cache.functions.keys import FunctionKeys, KeyRegistry
 from fencepost.errors import Refused
 from support.adapters.cache import CacheAdapter
-from support.adapters.likes import every_face
+from support.adapters.likes import every_api
 
 Make = Callable[..., CacheAdapter]
 
@@ -162,7 +162,7 @@ def test_templates_that_could_mix_up_calls_are_refused(template: str) -> None:
         key_maker(fn, template)
 
 
-@every_face
+@every_api
 async def test_decorated_function_caches_invalidates_and_refreshes(make: Make, kind: str) -> None:
     cache = make()
     calls: list[Any] = []
@@ -208,7 +208,7 @@ async def test_decorated_function_caches_invalidates_and_refreshes(make: Make, k
     assert await run(product.uncached, 42) == {"id": 42, "n": 6}
 
 
-@every_face
+@every_api
 async def test_key_and_tag_functions_receive_all_arguments(make: Make, kind: str) -> None:
     cache = make()
 
@@ -234,7 +234,7 @@ async def test_key_and_tag_functions_receive_all_arguments(make: Make, kind: str
             cache.cached(**wrong)(goods if kind == "async" else goods_now)
 
 
-@every_face
+@every_api
 async def test_two_functions_with_the_same_keys_are_refused(make: Make, kind: str) -> None:
     cache = make()
 
@@ -254,7 +254,7 @@ async def test_two_functions_with_the_same_keys_are_refused(make: Make, kind: st
         make().cached("{of}")(price)
 
 
-@every_face
+@every_api
 async def test_single_string_is_rejected_as_tags(make: Make, kind: str) -> None:
     """Each character would become a tag."""
     cache = make()
@@ -266,7 +266,7 @@ async def test_single_string_is_rejected_as_tags(make: Make, kind: str) -> None:
         cache.cached("{x}", tags="shop")(coroutine if kind == "async" else lambda x: x)
 
 
-@every_face
+@every_api
 async def test_sync_and_async_functions_need_the_matching_client(make: Make, kind: str) -> None:
     async def coroutine() -> None: ...
     def plain() -> None: ...
@@ -275,7 +275,7 @@ async def test_sync_and_async_functions_need_the_matching_client(make: Make, kin
         make().cached()(plain if kind == "async" else coroutine)
 
 
-@every_face
+@every_api
 async def test_method_results_are_cached_per_instance(make: Make, kind: str) -> None:
     cache = make()
 
@@ -325,7 +325,7 @@ def test_script_uses_its_importable_name_in_keys(tmp_path: Path) -> None:
     assert keys == {"report.total(day=1)", "other.total(day=1)"}
 
 
-@every_face
+@every_api
 async def test_a_method_is_not_invalidated_without_its_object(make: Make, kind: str) -> None:
     """In ``shop.page.invalidate(2)``, the 2 would be mistaken for the instance."""
     cache = make()

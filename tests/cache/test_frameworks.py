@@ -14,7 +14,7 @@ from django.db.backends.signals import connection_created
 
 from fencepost import AsyncClient, Client
 from support.forks import in_child
-from support.process import Told
+from support.process import SteppedProcess
 from support.until import until_sync
 
 
@@ -67,14 +67,14 @@ def test_background_threads_close_their_django_connections(
 
 @pytest.mark.extended
 def test_greenlets_share_a_load(server_url: str, namespace: str) -> None:
-    worker = Told("green_worker", server_url, namespace, "first")
-    assert worker.says() == "read"
+    worker = SteppedProcess("green_worker", server_url, namespace, "first")
+    assert worker.read_line() == "read"
     worker.close()
 
 
 @pytest.mark.extended
 def test_late_gevent_patching_is_rejected(server_url: str, namespace: str) -> None:
     """Greenlets would share thread-local state and receive each other's cancellation."""
-    worker = Told("green_worker", server_url, namespace, "late")
-    assert "patch it first" in worker.says()
+    worker = SteppedProcess("green_worker", server_url, namespace, "late")
+    assert "patch it first" in worker.read_line()
     worker.close()

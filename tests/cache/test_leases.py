@@ -25,7 +25,7 @@ from support.adapters.cache import (
     only_threads,
 )
 from support.forks import in_child
-from support.until import PATIENCE, until, until_sync
+from support.until import TIMEOUT, until, until_sync
 
 
 @both_apis
@@ -127,7 +127,7 @@ async def test_load_without_a_lease_is_not_aborted_by_an_earlier_loss(
         current = this_load()
         assert current is not None
         began.set()
-        assert go.wait(PATIENCE)
+        assert go.wait(TIMEOUT)
         current.check()  # The second load has no lease.
         return value
 

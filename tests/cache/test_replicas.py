@@ -18,7 +18,7 @@ from support.adapters.cache import CacheAdapter
 from support.require import require
 from support.servers.cluster import ClusterProcess
 from support.servers.replicas import Pair
-from support.servers.sentinels import Watched
+from support.servers.sentinels import SentinelDeployment
 from support.servers.valkey import find_binary
 from support.worlds.hot import COUNT
 
@@ -287,7 +287,11 @@ async def test_replicas_of_the_keys_own_node_are_found(several: str, opened: Ope
 def several(request: pytest.FixtureRequest) -> Iterator[str]:
     """The URL of several servers that have replicas."""
     require("valkey", find_binary("valkey") is not None)
-    with ClusterProcess(replicas=True) if request.param == "cluster" else Watched() as servers:
+    with (
+        ClusterProcess(replicas=True)
+        if request.param == "cluster"
+        else SentinelDeployment() as servers
+    ):
         yield servers.url
 
 

@@ -20,7 +20,7 @@ from support.adapters.cache import (
     joined,
 )
 from support.explore import mutate
-from support.process import Told
+from support.process import SteppedProcess
 from support.until import until
 
 
@@ -48,15 +48,15 @@ def test_ten_thousand_callers_in_two_processes(
     with ExitStack() as stack:
         processes = []
         for _ in range(2):
-            process = Told("cache_readers", server_url, namespace, coalesce, "5000")
+            process = SteppedProcess("cache_readers", server_url, namespace, coalesce, "5000")
             stack.callback(process.close)
             processes.append(process)
         for step in ("ready", "joined"):
             for process in processes:
-                assert process.says() == step
+                assert process.read_line() == step
             for process in processes:
-                process.go()
-        reports = [json.loads(process.says()) for process in processes]
+                process.resume()
+        reports = [json.loads(process.read_line()) for process in processes]
     assert sum(report["loads"] for report in reports) == loads
     for report in reports:
         assert report["values"] == ["v"]

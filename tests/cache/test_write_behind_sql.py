@@ -19,7 +19,7 @@ from fencepost.cache import Batch, Unsaved
 from fencepost.errors import ConfigMismatch, FencepostError, Superseded
 from fencepost.journal.protocol import ShardId
 from fencepost.sql.gate import AsyncSqlGate, SqlGate
-from support.process import Told, pause
+from support.process import SteppedProcess, pause
 from support.worlds.behind_sql import OPTIONS, metadata, rows_of, save_in, save_rows
 
 
@@ -308,11 +308,11 @@ def test_outage_after_a_partial_save_dead_letters_nothing(client, fault):
 @pytest.fixture
 def flusher(
     server_url: str, namespace: str, database: str, engine: Engine
-) -> Iterator[Callable[[], Told]]:
+) -> Iterator[Callable[[], SteppedProcess]]:
     with ExitStack() as stack:
 
-        def make() -> Told:
-            worker = Told("behind_worker", server_url, namespace, database)
+        def make() -> SteppedProcess:
+            worker = SteppedProcess("behind_worker", server_url, namespace, database)
             stack.callback(worker.close)
             return worker
 
@@ -321,7 +321,7 @@ def flusher(
 
 @pytest.mark.extended
 def test_flusher_that_is_killed_loses_nothing(
-    flusher: Callable[[], Told], engine: Engine, client: Client
+    flusher: Callable[[], SteppedProcess], engine: Engine, client: Client
 ) -> None:
     gate = SqlGate(engine)
     writes = client.cache("rows", **OPTIONS).behind(
@@ -329,7 +329,7 @@ def test_flusher_that_is_killed_loses_nothing(
     )
     writes.set("k", "new")
     worker = flusher()
-    assert worker.says() == "saving"
+    assert worker.read_line() == "saving"
     worker.process.send_signal(signal.SIGKILL)
     worker.process.wait()
     assert writes.waiting().values == 1
@@ -339,20 +339,20 @@ def test_flusher_that_is_killed_loses_nothing(
 
 @pytest.mark.extended
 def test_paused_flusher_is_rejected_when_it_resumes(
-    flusher: Callable[[], Told], engine: Engine, client: Client
+    flusher: Callable[[], SteppedProcess], engine: Engine, client: Client
 ) -> None:
     gate = SqlGate(engine)
     products = client.cache("rows", **OPTIONS)
     writes = products.behind(lambda batch: save_rows(engine, gate, batch), gate=gate)
     writes.set("k", "old")
     worker = flusher()
-    assert worker.says() == "saving"
+    assert worker.read_line() == "saving"
     pause(worker.process.pid)
     writes.set("k", "new")
     assert writes.drain() == 0
     assert rows_of(engine) == {"k": "new"}
     worker.process.send_signal(signal.SIGCONT)
-    worker.go()
-    assert [worker.says(), worker.says()] == ["refused", "done"]
+    worker.resume()
+    assert [worker.read_line(), worker.read_line()] == ["refused", "done"]
     assert rows_of(engine) == {"k": "new"}
     assert products.peek("k").value == "new"

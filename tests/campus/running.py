@@ -18,7 +18,7 @@ import httpx
 
 from fencepost.campus.app import create_app
 from support.process import bytecode
-from support.servers.valkey import ended, ends_with_us
+from support.servers.valkey import register_child, unregister_child
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
@@ -105,7 +105,7 @@ class Serve:
             text=True,
             start_new_session=True,
         )
-        ends_with_us(self._process)
+        register_child(self._process)
         self._url: str | None = None
         self.output = ""
 
@@ -136,7 +136,7 @@ class Serve:
     def wait(self) -> tuple[int, str, str]:
         """Wait for the process and return its exit code, stdout and stderr."""
         output, errors = self._process.communicate(timeout=SOON)
-        ended(self._process)
+        unregister_child(self._process)
         self.output += output
         return self._process.returncode, self.output, errors
 
@@ -150,7 +150,7 @@ class Serve:
             return ""
         self._process.kill()
         errors = self._process.communicate()[1]
-        ended(self._process)
+        unregister_child(self._process)
         return errors
 
 

@@ -246,14 +246,14 @@ class App:
 
 
 @pytest.mark.parametrize(
-    ("error", "says"),
+    ("error", "message"),
     [
         ('Unavailable("the server is down")', "Error: the server is down\n"),
         ('TypeError("a fault of the program")', "TypeError: a fault of the program\n"),
     ],
 )
 def test_error_is_printed_while_a_database_call_hangs(
-    tmp_path: Path, error: str, says: str
+    tmp_path: Path, error: str, message: str
 ) -> None:
     (tmp_path / "hangs.py").write_text(HANGS.replace("ERROR", error))
     path = os.pathsep.join([str(tmp_path), *sys.path])
@@ -264,7 +264,7 @@ def test_error_is_printed_while_a_database_call_hangs(
         capture_output=True,
         text=True,
     )
-    assert (run.returncode, run.stderr[-len(says) :]) == (1, says)
+    assert (run.returncode, run.stderr[-len(message) :]) == (1, message)
 
 
 def test_flush_logs_failure_and_recovery(app: str, tmp_path: Path) -> None:
@@ -284,7 +284,7 @@ def test_flush_logs_failure_and_recovery(app: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("target", "says"),
+    ("target", "message"),
     [
         ("nowhere:likes", "nowhere"),
         ("json:nothing", "nothing"),
@@ -292,8 +292,8 @@ def test_flush_logs_failure_and_recovery(app: str, tmp_path: Path) -> None:
         ("json:JSONEncoder", "not AsyncLikes"),
     ],
 )
-def test_wrong_app_is_one_line(target: str, says: str) -> None:
+def test_wrong_app_is_one_line(target: str, message: str) -> None:
     result = run("status", "--app", target)
     assert result.exit_code != 0
-    assert says in result.output
+    assert message in result.output
     assert "Traceback" not in result.output

@@ -121,7 +121,7 @@ PLAIN = Call("incr", ("INCR", "k"), int)
 HARMLESS = Call("get", ("GET", "k"), bytes, resend=True)
 
 
-def judge(call: Call[object], *met: FencepostError, left: float = 60.0) -> RetryAction:
+def classify(call: Call[object], *met: FencepostError, left: float = 60.0) -> RetryAction:
     trouble = RetryState()
     for error in met[:-1]:
         trouble.on_failure(call, error, left=60.0)
@@ -130,9 +130,9 @@ def judge(call: Call[object], *met: FencepostError, left: float = 60.0) -> Retry
 
 def test_unapplied_call_is_retried() -> None:
     for error in (Unavailable("x"), NotReady("LOADING x")):
-        assert judge(PLAIN, error) is RetryAction.RESEND
-    assert judge(PLAIN, NotPrimary("READONLY x")) is RetryAction.RECONNECT
-    assert judge(HARMLESS, OutcomeUnknown("x")) is RetryAction.RESEND
+        assert classify(PLAIN, error) is RetryAction.RESEND
+    assert classify(PLAIN, NotPrimary("READONLY x")) is RetryAction.RECONNECT
+    assert classify(HARMLESS, OutcomeUnknown("x")) is RetryAction.RESEND
 
 
 @pytest.mark.parametrize(
@@ -149,14 +149,14 @@ def test_unapplied_call_is_retried() -> None:
 )
 def test_other_errors_are_raised(error: FencepostError) -> None:
     with pytest.raises(type(error)) as caught:
-        judge(PLAIN, error)
+        classify(PLAIN, error)
     assert caught.value is error
 
 
 def test_rejection_at_the_call_timeout_raises_unavailable() -> None:
     for error in (NotReady("LOADING x"), NotPrimary("READONLY x")):
         with pytest.raises(Unavailable, match="nothing was applied") as caught:
-            judge(PLAIN, error, left=0.0)
+            classify(PLAIN, error, left=0.0)
         assert caught.value.__cause__ is error
 
 
@@ -166,6 +166,6 @@ def test_rejection_at_the_call_timeout_raises_unavailable() -> None:
 def test_outcome_stays_unknown_after_a_failed_retry(last: FencepostError) -> None:
     first = OutcomeUnknown("first")
     with pytest.raises(OutcomeUnknown) as caught:
-        judge(HARMLESS, first, last, left=0.0)
+        classify(HARMLESS, first, last, left=0.0)
     assert caught.value is first
     assert caught.value.__cause__ is last

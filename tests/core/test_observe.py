@@ -19,13 +19,13 @@ def test_new_hook_has_no_listener() -> None:
 
 
 def test_every_listener_receives_every_event_in_order() -> None:
-    heard: list[tuple[str, Event]] = []
-    hook = Hook(lambda event: heard.append(("first", event)))
-    hook.listen(lambda event: heard.append(("second", event)))
+    events: list[tuple[str, Event]] = []
+    hook = Hook(lambda event: events.append(("first", event)))
+    hook.listen(lambda event: events.append(("second", event)))
     for event in (CONNECTED, LOST):
         assert hook.listener is not None
         hook.listener(event)
-    assert heard == [
+    assert events == [
         ("first", CONNECTED), ("second", CONNECTED), ("first", LOST), ("second", LOST)
     ]  # fmt: skip
 
@@ -33,18 +33,18 @@ def test_every_listener_receives_every_event_in_order() -> None:
 def test_failing_listener_is_logged_once_and_does_not_affect_others(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    heard: list[Event] = []
+    events: list[Event] = []
 
     def broken(event: Event) -> None:
         raise LookupError("mine")
 
     hook = Hook(broken)
-    hook.listen(heard.append)
+    hook.listen(events.append)
     assert hook.listener is not None
     with caplog.at_level(logging.ERROR):
         for event in (CONNECTED, CONNECTED, LOST):
             hook.listener(event)
-    assert heard == [CONNECTED, CONNECTED, LOST]
+    assert events == [CONNECTED, CONNECTED, LOST]
     assert [record.getMessage() for record in caplog.records] == [
         "a listener failed on Connected",
         "a listener failed on Disconnected",

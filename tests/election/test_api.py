@@ -16,7 +16,7 @@ from fencepost.errors import LeaseLost, LockTimeout, Refused
 from fencepost.observe import TermEnded, TermStarted
 from support.adapters.lock import each_api
 from support.loops import eager_too
-from support.until import PATIENCE, until
+from support.until import TIMEOUT, until
 from support.worlds.election import (
     ElectionAdapter,
     Failure,
@@ -318,7 +318,7 @@ async def test_resign_from_the_work_is_rejected(api: ElectionAdapter) -> None:
 @eager_too
 async def test_resign_from_the_first_step_of_the_work_is_rejected(rival: ElectionAdapter) -> None:
     election = rival.election(**LONG)
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         with pytest.raises(Refused, match="return"):
             await election.run(lambda term: election.resign())
 

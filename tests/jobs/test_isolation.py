@@ -14,7 +14,7 @@ from fencepost.jobs.scripts import SCRIPTS
 from fencepost.jobs.worker import attempts, loop
 from support.explore import mutate
 from support.servers.valkey import ServerProcess
-from support.until import PATIENCE, until, until_sync
+from support.until import TIMEOUT, until, until_sync
 from support.worlds.jobs import QueueDriver, make_job
 
 
@@ -86,7 +86,7 @@ def test_suspect_does_not_wait_forever_for_a_long_job(client, driver, release, m
     assert crash_with(driver, "a", 1) == crash_with(driver, "b", 1) == ()
     queue = client.jobs("x")
     queue.job(name="task")(lambda number: release.set())
-    long = queue.job(priority=0)(lambda: release.wait(PATIENCE)).send()
+    long = queue.job(priority=0)(lambda: release.wait(TIMEOUT)).send()
     queue.worker().run(burst=True)
     assert long.result() is True
 
@@ -140,7 +140,7 @@ async def test_exit_in_a_subtask_does_not_end_the_applications_loop(aclient):
         await aclient.jobs("other").worker().run(burst=True)
         handle = await parent.send()
         with pytest.raises(JobFailed, match="SystemExit"):
-            await handle.result(wait=PATIENCE)
+            await handle.result(wait=TIMEOUT)
     assert asyncio.get_running_loop().get_task_factory() is None
 
 
@@ -158,10 +158,10 @@ def test_timed_out_threads_free_their_slots_up_to_a_bound(client, release, monke
     with queue.worker(concurrency=1) as worker:
         for handle in hung:
             with pytest.raises(JobFailed, match="time_limit"):
-                handle.result(wait=PATIENCE)
+                handle.result(wait=TIMEOUT)
         assert (worker.abandoned, worker.healthy, healthy.status().state) == (2, False, "ready")
         release.set()
-        assert healthy.result(wait=PATIENCE) == 7
+        assert healthy.result(wait=TIMEOUT) == 7
         until_sync(lambda: worker.abandoned == 0 and worker.healthy)
     assert lost == [True, True]
     assert "abandoned" in caplog.text
@@ -177,7 +177,7 @@ def test_busy_worker_stays_healthy_and_cancelling_frees_a_slot(client, release, 
         assert hung.cancel(running=True) == "stopped"
         [job] = worker._loop.attempts.running.values()
         job.due = 0
-        assert (waiting.result(wait=PATIENCE), worker.abandoned) == (7, 1)
+        assert (waiting.result(wait=TIMEOUT), worker.abandoned) == (7, 1)
     assert not worker.healthy
 
 
@@ -215,6 +215,6 @@ def test_worker_logs_a_rejection_and_resumes(rule, caplog):
                 worker._loop.wake_threadsafe()
                 until_sync(lambda: worker._loop._failures.failures >= 3)
                 admin.command(*allow)
-                assert admin.jobs("q").task("seven").send().result(wait=PATIENCE) == 7
+                assert admin.jobs("q").task("seven").send().result(wait=TIMEOUT) == 7
     assert "polling queue 'q' failed" in caplog.text
     assert "polling queue 'q' recovered" in caplog.text

@@ -26,7 +26,7 @@ from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from support.keys import keys_like
 from support.programs.likes_worker import NAME, OPTIONS, flushing
-from support.until import PATIENCE, until
+from support.until import TIMEOUT, until
 from support.worlds.likes import (
     NEVER,
     TABLES,
@@ -41,7 +41,7 @@ from support.worlds.likes import (
 TESTS = Path(__file__).parent.parent
 
 
-class Face:
+class LikesApi:
     """A like cache behind awaitable methods.
 
     ``kind`` is "async" (aiosqlite), "mixed" (asyncio with SQL in threads) or "threads". ``busy`` is
@@ -70,18 +70,18 @@ class Face:
         self.client = client
         self.likes: Any = client.likes("likes", store=store, options=LikeOptions(**options))
 
-    async def ask(self, verb: str, *args: Any, **named: Any) -> Any:
+    async def call(self, verb: str, *args: Any, **named: Any) -> Any:
         function = getattr(self.likes, verb)
         if inspect.iscoroutinefunction(function):
             return await function(*args, **named)
         return await asyncio.to_thread(function, *args, **named)
 
     async def like(self, item: int, user: str) -> LikeResult:
-        result: LikeResult = await self.ask("like", item, user)
+        result: LikeResult = await self.call("like", item, user)
         return result
 
     async def status(self, item: int, user: str | None = None) -> LikeStatus:
-        result: LikeStatus = await self.ask("status", item, user)
+        result: LikeStatus = await self.call("status", item, user)
         return result
 
     @contextlib.asynccontextmanager
@@ -122,76 +122,76 @@ class Face:
         self.engine.dispose()
 
 
-MakeFace = Callable[..., Face]
+MakeApi = Callable[..., LikesApi]
 
 
 @pytest.fixture(params=["async", "mixed", "threads"])
-async def make_face(
+async def make_api(
     request: pytest.FixtureRequest, server_url: str, namespace: str, tmp_path: Path
-) -> AsyncIterator[MakeFace]:
-    faces: list[Face] = []
+) -> AsyncIterator[MakeApi]:
+    apis: list[LikesApi] = []
 
-    def make(**options: Any) -> Face:
+    def make(**options: Any) -> LikesApi:
         common = {"shards": 2, "flush_delay": 0.0} | options
-        face = Face(request.param, server_url, namespace, tmp_path / "likes.db", **common)
-        faces.append(face)
-        return face
+        api = LikesApi(request.param, server_url, namespace, tmp_path / "likes.db", **common)
+        apis.append(api)
+        return api
 
     yield make
-    for face in faces:
-        await face.close()
+    for api in apis:
+        await api.close()
 
 
 @pytest.fixture
-def face(make_face: MakeFace) -> Face:
-    return make_face()
+def api(make_api: MakeApi) -> LikesApi:
+    return make_api()
 
 
 # -- one user, one item
 
 
-async def test_like_and_unlike(face: Face) -> None:
-    item = add_item(face.engine, 1, "u1")
-    assert await face.status(item, "u1") == LikeStatus(True, 1)
-    assert await face.status(item) == LikeStatus(False, 1)
-    assert await face.like(item, "u2") == LikeResult(True, 2, True)
-    assert await face.like(item, "u2") == LikeResult(True, 2, False)
-    assert await face.ask("unlike", item, "u1") == LikeResult(False, 1, True)
-    assert await face.ask("set", item, "u1", liked=False) == LikeResult(False, 1, False)
-    assert await face.ask("drain") == 0
-    assert rows_of(face.engine, item) == {"u2"}
-    assert count_of(face.engine, item) == 1
+async def test_like_and_unlike(api: LikesApi) -> None:
+    item = add_item(api.engine, 1, "u1")
+    assert await api.status(item, "u1") == LikeStatus(True, 1)
+    assert await api.status(item) == LikeStatus(False, 1)
+    assert await api.like(item, "u2") == LikeResult(True, 2, True)
+    assert await api.like(item, "u2") == LikeResult(True, 2, False)
+    assert await api.call("unlike", item, "u1") == LikeResult(False, 1, True)
+    assert await api.call("set", item, "u1", liked=False) == LikeResult(False, 1, False)
+    assert await api.call("drain") == 0
+    assert rows_of(api.engine, item) == {"u2"}
+    assert count_of(api.engine, item) == 1
 
 
-async def test_last_unlike_is_visible_immediately_and_stays(face: Face) -> None:
-    item = add_item(face.engine, 1, "u1")
-    assert (await face.ask("unlike", item, "u1")).count == 0
-    assert await face.status(item, "u1") == LikeStatus(False, 0)
-    assert await face.ask("drain") == 0
-    assert await face.status(item, "u1") == LikeStatus(False, 0)
+async def test_last_unlike_is_visible_immediately_and_stays(api: LikesApi) -> None:
+    item = add_item(api.engine, 1, "u1")
+    assert (await api.call("unlike", item, "u1")).count == 0
+    assert await api.status(item, "u1") == LikeStatus(False, 0)
+    assert await api.call("drain") == 0
+    assert await api.status(item, "u1") == LikeStatus(False, 0)
 
 
-async def test_item_that_does_not_exist(face: Face) -> None:
+async def test_item_that_does_not_exist(api: LikesApi) -> None:
     for verb, args in (("like", (404, "u1")), ("status", (404, "u1")), ("status", (404,))):
         with pytest.raises(UnknownItem, match="404"):
-            await face.ask(verb, *args)
+            await api.call(verb, *args)
 
 
-async def test_two_clients_see_each_others_changes(make_face: MakeFace) -> None:
-    one, other = make_face(), make_face()
+async def test_two_clients_see_each_others_changes(make_api: MakeApi) -> None:
+    one, other = make_api(), make_api()
     item = add_item(one.engine, 1)
     await one.like(item, "u1")
     assert await other.status(item, "u1") == LikeStatus(True, 1)
-    assert await other.ask("unlike", item, "u1") == LikeResult(False, 0, True)
+    assert await other.call("unlike", item, "u1") == LikeResult(False, 0, True)
     assert await one.status(item, "u1") == LikeStatus(False, 0)
 
 
 async def test_first_callers_share_the_opening_of_a_shard(
-    make_face: MakeFace, monkeypatch: pytest.MonkeyPatch
+    make_api: MakeApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Separate attempts would queue for the database lock and time out."""
-    face, raised = make_face(shards=1), list[int]()
-    store = type(face.likes._store)
+    api, raised = make_api(shards=1), list[int]()
+    store = type(api.likes._store)
     raise_epoch = store.raise_epoch
 
     def counted(self: Any, place: Any, seen: int, epoch: int) -> Any:
@@ -199,8 +199,8 @@ async def test_first_callers_share_the_opening_of_a_shard(
         return raise_epoch(self, place, seen, epoch)
 
     monkeypatch.setattr(store, "raise_epoch", counted)
-    item = add_item(face.engine, 1)
-    await asyncio.gather(*[face.like(item, f"u{number}") for number in range(50)])
+    item = add_item(api.engine, 1)
+    await asyncio.gather(*[api.like(item, f"u{number}") for number in range(50)])
     assert raised == [1]
 
 
@@ -212,62 +212,62 @@ async def test_bad_input_is_refused_before_anything_is_sent(
     tmp_path: Path, namespace: str, kind: str
 ) -> None:
     """No server is running, so any request would fail with another error."""
-    face = Face(kind, f"unix://{tmp_path}/nobody", namespace, tmp_path / "likes.db")
+    api = LikesApi(kind, f"unix://{tmp_path}/nobody", namespace, tmp_path / "likes.db")
     for item, user in (("1", "u"), (True, "u"), (1.0, "u"), (None, "u"), (2**64, "u")):
         with pytest.raises(Refused):
-            await face.ask("like", item, user)
+            await api.call("like", item, user)
         with pytest.raises(Refused):
-            await face.ask("status_many", [item], user)
+            await api.call("status_many", [item], user)
     for bad in ("", 7, None, "x" * 300, "\ud800"):
         with pytest.raises(Refused):
-            await face.ask("like", 1, bad)
+            await api.call("like", 1, bad)
     for liked in (1, "yes", None):
         with pytest.raises(Refused, match="True or False"):
-            await face.ask("set", 1, "u", liked=liked)
-    await face.close()
+            await api.call("set", 1, "u", liked=liked)
+    await api.close()
 
 
 # -- feeds
 
 
-async def test_warm_feed_is_one_pipeline(face: Face) -> None:
-    items = [add_item(face.engine, number, "u1") for number in range(1, 31)]
-    first = await face.ask("status_many", items, "u1")
+async def test_warm_feed_is_one_pipeline(api: LikesApi) -> None:
+    items = [add_item(api.engine, number, "u1") for number in range(1, 31)]
+    first = await api.call("status_many", items, "u1")
     assert first == dict.fromkeys(items, LikeStatus(True, 1))
-    counts = face.count_requests()
-    assert await face.ask("status_many", items, "u1") == first
+    counts = api.count_requests()
+    assert await api.call("status_many", items, "u1") == first
     assert counts == [0, 1]
-    assert await face.status(items[0], "u1") == LikeStatus(True, 1)
+    assert await api.status(items[0], "u1") == LikeStatus(True, 1)
     assert counts == [1, 1]
 
 
-async def test_feed_keeps_its_order_and_leaves_out_what_does_not_exist(face: Face) -> None:
+async def test_feed_keeps_its_order_and_leaves_out_what_does_not_exist(api: LikesApi) -> None:
     for number in (3, 1, 2):
-        add_item(face.engine, number, *(["u1"] if number == 2 else []))
+        add_item(api.engine, number, *(["u1"] if number == 2 else []))
     for _ in range(2):  # cold, then warm with tombstones
-        found = await face.ask("status_many", iter([3, 404, 2, 405, 1, 2]), "u1")
+        found = await api.call("status_many", iter([3, 404, 2, 405, 1, 2]), "u1")
         assert list(found.items()) == [
             (3, LikeStatus(False, 0)),
             (2, LikeStatus(True, 1)),
             (1, LikeStatus(False, 0)),
         ]
-    assert await face.ask("status_many", [], "u1") == {}
-    assert await face.ask("status_many", [2]) == {2: LikeStatus(False, 1)}
+    assert await api.call("status_many", [], "u1") == {}
+    assert await api.call("status_many", [2]) == {2: LikeStatus(False, 1)}
 
 
-async def test_feed_is_reloaded_after_data_loss(face: Face) -> None:
-    items = [add_item(face.engine, number, "u1") for number in (1, 2, 3)]
-    warm = await face.ask("status_many", items, "u1")
-    await wipe(face)
-    assert await face.ask("status_many", items, "u1") == warm
+async def test_feed_is_reloaded_after_data_loss(api: LikesApi) -> None:
+    items = [add_item(api.engine, number, "u1") for number in (1, 2, 3)]
+    warm = await api.call("status_many", items, "u1")
+    await wipe(api)
+    assert await api.call("status_many", items, "u1") == warm
 
 
-async def wipe(face: Face) -> None:
+async def wipe(api: LikesApi) -> None:
     async def command(*words: str) -> Any:
-        reply = face.client.command(*words)
+        reply = api.client.command(*words)
         return await reply if inspect.isawaitable(reply) else reply
 
-    keys = await keys_like(command, f"{{{face.client.namespace}:*")
+    keys = await keys_like(command, f"{{{api.client.namespace}:*")
     assert keys
     for key in keys:
         await command("DEL", key)
@@ -276,72 +276,72 @@ async def wipe(face: Face) -> None:
 # -- flushers
 
 
-async def test_flusher_brings_everything_to_sql(face: Face) -> None:
-    items = [add_item(face.engine, number) for number in range(1, 6)]
-    async with face.flusher() as stats:
+async def test_flusher_brings_everything_to_sql(api: LikesApi) -> None:
+    items = [add_item(api.engine, number) for number in range(1, 6)]
+    async with api.flusher() as stats:
         for item in items:
             for user in ("u1", "u2"):
-                await face.like(item, user)
-        await face.ask("unlike", items[0], "u1")
-        await until(lambda: all("u2" in rows_of(face.engine, item) for item in items))
-    assert rows_of(face.engine, items[0]) == {"u2"}
-    assert rows_of(face.engine, items[1]) == {"u1", "u2"}
-    assert drifted(face.engine) == []
+                await api.like(item, user)
+        await api.call("unlike", items[0], "u1")
+        await until(lambda: all("u2" in rows_of(api.engine, item) for item in items))
+    assert rows_of(api.engine, items[0]) == {"u2"}
+    assert rows_of(api.engine, items[1]) == {"u1", "u2"}
+    assert drifted(api.engine) == []
     assert stats.passes > 0
-    told = face.likes.stats()
+    told = api.likes.stats()
     assert (told["sets"], told["changes"]) == (11, 11)
     assert told["failures"] == 0
-    backlog = await face.ask("backlog")
+    backlog = await api.call("backlog")
     assert (backlog.items, backlog.oldest) == (0, 0.0)
 
 
-async def test_flusher_drains_on_exit(make_face: MakeFace) -> None:
+async def test_flusher_drains_on_exit(make_api: MakeApi) -> None:
     """Nothing is due for an hour, so only the final drain can save the like."""
-    face = make_face(flush_delay=NEVER)
-    item = add_item(face.engine, 1)
-    async with face.flusher():
-        await face.like(item, "u1")
-    assert rows_of(face.engine, item) == {"u1"}
+    api = make_api(flush_delay=NEVER)
+    item = add_item(api.engine, 1)
+    async with api.flusher():
+        await api.like(item, "u1")
+    assert rows_of(api.engine, item) == {"u1"}
 
 
-async def test_backlog_reports_size_and_age(make_face: MakeFace) -> None:
-    face = make_face(flush_delay=NEVER)
-    assert (await face.ask("backlog")).items == 0
+async def test_backlog_reports_size_and_age(make_api: MakeApi) -> None:
+    api = make_api(flush_delay=NEVER)
+    assert (await api.call("backlog")).items == 0
     for number in (1, 2, 3):
-        await face.like(add_item(face.engine, number), "u1")
-    first = await face.ask("backlog")
+        await api.like(add_item(api.engine, number), "u1")
+    first = await api.call("backlog")
     assert first.items == 3
 
     async def older() -> bool:
-        return bool((await face.ask("backlog")).oldest > first.oldest)
+        return bool((await api.call("backlog")).oldest > first.oldest)
 
     while not await older():
         pass
-    assert await face.ask("drain") == 0
-    assert await face.ask("backlog") == type(first)(0, 0.0)
+    assert await api.call("drain") == 0
+    assert await api.call("backlog") == type(first)(0, 0.0)
 
 
 async def test_drain_returns_the_remainder_when_the_database_is_locked(
-    make_face: MakeFace, caplog: pytest.LogCaptureFixture
+    make_api: MakeApi, caplog: pytest.LogCaptureFixture
 ) -> None:
-    face = make_face(busy=0.05)
-    items = [add_item(face.engine, number) for number in (1, 2, 3)]
+    api = make_api(busy=0.05)
+    items = [add_item(api.engine, number) for number in (1, 2, 3)]
     for item in items:
-        await face.like(item, "u1")
-    with locked(face):
-        assert await face.ask("drain", 0.05) == 3
+        await api.like(item, "u1")
+    with locked(api):
+        assert await api.call("drain", 0.05) == 3
         with caplog.at_level(logging.WARNING, "fencepost.likes"):
-            async with face.flusher(drain=0.05):
+            async with api.flusher(drain=0.05):
                 pass
         assert "3 items are still in the journal" in caplog.text
-    assert await face.ask("drain") == 0
-    assert all(rows_of(face.engine, item) == {"u1"} for item in items)
+    assert await api.call("drain") == 0
+    assert all(rows_of(api.engine, item) == {"u1"} for item in items)
 
 
 @contextlib.contextmanager
-def locked(face: Face) -> Iterator[None]:
+def locked(api: LikesApi) -> Iterator[None]:
     """Hold the database's write lock."""
-    with face.engine.connect() as connection:
+    with api.engine.connect() as connection:
         connection.exec_driver_sql("BEGIN IMMEDIATE")
         yield
         connection.exec_driver_sql("ROLLBACK")
@@ -349,48 +349,48 @@ def locked(face: Face) -> Iterator[None]:
 
 @pytest.mark.extended
 async def test_flusher_logs_a_failure_once_and_recovers(
-    make_face: MakeFace, caplog: pytest.LogCaptureFixture
+    make_api: MakeApi, caplog: pytest.LogCaptureFixture
 ) -> None:
-    face = make_face(busy=0.05)
-    item = add_item(face.engine, 1)
-    await face.like(item, "u1")
+    api = make_api(busy=0.05)
+    item = add_item(api.engine, 1)
+    await api.like(item, "u1")
     with caplog.at_level(logging.WARNING, "fencepost.likes"), contextlib.ExitStack() as lock:
-        lock.enter_context(locked(face))  # before the flusher begins, or it may be done already
-        async with face.flusher() as stats:
+        lock.enter_context(locked(api))  # before the flusher begins, or it may be done already
+        async with api.flusher() as stats:
             await until(lambda: stats.failures >= 2)
             lock.close()
-            await until(lambda: rows_of(face.engine, item) == {"u1"})
+            await until(lambda: rows_of(api.engine, item) == {"u1"})
     told = [one for one in caplog.records if "flush failed" in one.message]
     assert len(told) == 1
     assert "locked" in stats.last_failure
 
 
-async def test_deleted_item_does_not_block_the_flush_of_others(face: Face) -> None:
-    gone, there = add_item(face.engine, 1), add_item(face.engine, 2)
-    await face.like(gone, "u1")
-    await face.like(there, "u1")
-    delete_item(face.engine, gone)
-    async with face.flusher():
-        await until(lambda: rows_of(face.engine, there) == {"u1"})
-        await until(lambda: face.likes.stats()["orphans"] == 1)
+async def test_deleted_item_does_not_block_the_flush_of_others(api: LikesApi) -> None:
+    gone, there = add_item(api.engine, 1), add_item(api.engine, 2)
+    await api.like(gone, "u1")
+    await api.like(there, "u1")
+    delete_item(api.engine, gone)
+    async with api.flusher():
+        await until(lambda: rows_of(api.engine, there) == {"u1"})
+        await until(lambda: api.likes.stats()["orphans"] == 1)
     with pytest.raises(UnknownItem):
-        await face.status(gone, "u1")
+        await api.status(gone, "u1")
 
 
-async def test_several_flushers_in_one_process(make_face: MakeFace) -> None:
-    faces = [make_face() for _ in range(3)]
-    items = [add_item(faces[0].engine, number) for number in range(1, 9)]
+async def test_several_flushers_in_one_process(make_api: MakeApi) -> None:
+    apis = [make_api() for _ in range(3)]
+    items = [add_item(apis[0].engine, number) for number in range(1, 9)]
     async with contextlib.AsyncExitStack() as stack:
-        for face in faces:
-            await stack.enter_async_context(face.flusher())
+        for api in apis:
+            await stack.enter_async_context(api.flusher())
         for number in range(40):
-            face = faces[number % 3]
-            await face.like(items[number % 8], f"u{number % 5}")
-    assert drifted(faces[0].engine) == []
+            api = apis[number % 3]
+            await api.like(items[number % 8], f"u{number % 5}")
+    assert drifted(apis[0].engine) == []
     for number, item in enumerate(items):
         expected = {f"u{n % 5}" for n in range(40) if n % 8 == number}
-        assert rows_of(faces[0].engine, item) == expected
-        assert (await faces[0].status(item)).count == len(expected)
+        assert rows_of(apis[0].engine, item) == expected
+        assert (await apis[0].status(item)).count == len(expected)
 
 
 async def test_sync_api_rejects_an_async_store(server_url: str, namespace: str) -> None:
@@ -466,7 +466,7 @@ def test_processes_click_while_flushers_are_killed(
             flusher.send_signal(signal.SIGKILL)
     truth: dict[str, bool] = {}
     for one in clickers:
-        out, _ = one.communicate(timeout=PATIENCE)
+        out, _ = one.communicate(timeout=TIMEOUT)
         assert one.returncode == 0
         truth |= json.loads(out)
     with Client.from_url(server_url, namespace=namespace) as client:

@@ -43,7 +43,7 @@ from support.explore import mutate_script
 from support.require import require
 from support.servers.postgres import PostgresProcess, has_postgres
 from support.servers.valkey import ServerProcess, find_binary
-from support.until import PATIENCE, until
+from support.until import TIMEOUT, until
 from support.worlds.likes import (
     NEVER,
     TABLES,
@@ -346,13 +346,13 @@ def test_forgetting_deletes_dead_letters(server_url: str, namespace: str, strict
         assert refused() == {(3, "no one")}
 
 
-@pytest.mark.parametrize(("room", "says"), [(1_000, "poison` lists them"), (0, "no room")])
+@pytest.mark.parametrize(("room", "message"), [(1_000, "poison` lists them"), (0, "no room")])
 def test_repeated_rejections_are_logged_once(
     strict_lab: Lab,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
     room: int,
-    says: str,
+    message: str,
 ) -> None:
     lab = strict_lab
     monkeypatch.setattr(sql_poison, "KEPT_MAX", room)
@@ -363,7 +363,7 @@ def test_repeated_rejections_are_logged_once(
     (line,) = [one for one in caplog.records if one.name == "fencepost.likes"]
     assert line.levelno == logging.WARNING
     assert "2 in this flush" in line.getMessage()
-    assert says in line.getMessage()
+    assert message in line.getMessage()
 
 
 async def test_one_refused_row_fails_its_caller_only(
@@ -498,7 +498,7 @@ async def test_like_succeeds_when_its_backpressure_wait_times_out(
 
     class Hanging(SqlLikes):
         def commit(self, *batch: Any) -> Any:
-            assert answers.wait(PATIENCE)
+            assert answers.wait(TIMEOUT)
             return super().commit(*batch)
 
     options = LikeOptions(shards=1, max_dirty=4, flush_delay=NEVER, commit_wait=1)

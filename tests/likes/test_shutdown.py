@@ -19,7 +19,7 @@ from fencepost.errors import Unavailable
 from fencepost.journal import flusher
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
 from fencepost.sql.transactions import transact_async
-from support.until import PATIENCE, until_sync
+from support.until import TIMEOUT, until_sync
 from support.worlds.likes import NEVER, TABLES, add_item, metadata, rows_of
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class Hanging(SqlLikes):
         self.answers = threading.Event()
 
     def commit(self, *batch: Any) -> Any:
-        assert self.answers.wait(PATIENCE)
+        assert self.answers.wait(TIMEOUT)
         return super().commit(*batch)
 
 
@@ -57,14 +57,14 @@ async def test_hung_database_does_not_block_shutdown(
         likes = client.likes("likes", store=store, options=OPTIONS)
         await likes.like(1, "ann")
         try:
-            async with asyncio.timeout(PATIENCE / 2):
+            async with asyncio.timeout(TIMEOUT / 2):
                 assert await likes.drain(0.05) == 1
                 async with likes.flusher(drain=0.05):
                     pass
         finally:
             store.answers.set()
         assert "1 items are still in the journal" in caplog.text
-        assert await likes.drain(PATIENCE) == 0
+        assert await likes.drain(TIMEOUT) == 0
         assert rows_of(engine, 1) == {"ann"}
 
 
@@ -83,7 +83,7 @@ async def test_hung_database_does_not_block_callers(
         likes = client.likes("likes", store=store, options=LikeOptions(shards=1, load_limit=0.05))
         with engine.begin() as other:
             other.execute(text("LOCK TABLE activities, activities_likes"))
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 for asked in (
                     lambda: likes.status(1, "ann"),
                     lambda: likes.status_many([1], "ann"),
@@ -135,7 +135,7 @@ def test_busy_shard_does_not_starve_the_drain_of_others(
         likes = client.likes("likes", store=Busy(engine, **TABLES), options=options)
         likes.like(busy, "ann")
         likes.like(calm, "ann")
-        assert likes.drain(PATIENCE / 5) == 0
+        assert likes.drain(TIMEOUT / 5) == 0
 
 
 def test_stopping_a_flusher_thread_interrupts_its_backoff(

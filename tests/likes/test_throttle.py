@@ -10,7 +10,7 @@ from fencepost._core.port import run_sync
 from fencepost.journal import throttle as throttling
 from fencepost.journal.throttle import Throttle
 from fencepost.likes import LikeOptions, SqlLikes
-from support.until import PATIENCE, until
+from support.until import TIMEOUT, until
 from support.worlds.likes import TABLES, rows_of
 
 
@@ -53,7 +53,7 @@ async def test_slow_flusher_delays_the_writers_of_another_client(
     options = LikeOptions(shards=2, flush_delay=0, batch_changes=20, throttle_after=0.01)
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         flusher = client.likes("posts", store=SlowUntilThrottled(engine, **TABLES), options=options)
-        async with flusher.flusher(drain=PATIENCE), asyncio.timeout(2 * PATIENCE):
+        async with flusher.flusher(drain=TIMEOUT), asyncio.timeout(2 * TIMEOUT):
             while not writer.api.stats()["throttled"]:
                 batch = [f"u{len(users) + n}" for n in range(50)]
                 users.update(batch)

@@ -34,7 +34,7 @@ from robustness.validate import FinalState, Pair
 from support.process import bytecode, pause
 from support.servers.postgres import CommitCutter, PostgresProcess
 from support.servers.proxy import Proxy
-from support.servers.valkey import ServerProcess, ended, ends_with_us
+from support.servers.valkey import ServerProcess, register_child, unregister_child
 from support.until import until_sync
 
 TIMEOUT = 60.0
@@ -78,7 +78,7 @@ class Worker:
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
             )
-        ends_with_us(self._process)
+        register_child(self._process)
 
     def wait_ready(self) -> None:
         eventually(self._is_ready, f"the process that logs to {self.log} is ready")
@@ -106,13 +106,13 @@ class Worker:
         if self._process is not None:
             self._process.kill()
             self._process.wait()
-            ended(self._process)
+            unregister_child(self._process)
 
     def stop(self) -> int:
         assert self._process is not None
         self._process.terminate()
         code = self._process.wait(TIMEOUT)
-        ended(self._process)
+        unregister_child(self._process)
         return code
 
 

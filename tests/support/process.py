@@ -38,7 +38,7 @@ def pause(pid: int) -> None:
     os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOWAIT)
 
 
-class Told:
+class SteppedProcess:
     """Runs a module of ``support.programs`` that prints a line and waits at each step."""
 
     def __init__(self, module: str, *arguments: str) -> None:
@@ -51,12 +51,12 @@ class Told:
             env={**os.environ, **bytecode(), "PYTHONPATH": path},
         )
 
-    def says(self) -> str:
+    def read_line(self) -> str:
         """Return the next line of output."""
         assert self.process.stdout is not None
         return self.process.stdout.readline().strip()
 
-    def go(self) -> None:
+    def resume(self) -> None:
         """Let the program continue to its next step."""
         assert self.process.stdin is not None
         self.process.stdin.write("\n")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-PATIENCE = 30.0
+TIMEOUT = 30.0
 """The number of seconds after which a wait fails the test."""
 
 
@@ -18,7 +18,7 @@ def _pauses(condition, description="the condition holds", timeout=None):
     start = time.monotonic()
     while not condition():
         waited = time.monotonic() - start
-        assert waited < (timeout or PATIENCE), f"timed out waiting until {description}"
+        assert waited < (timeout or TIMEOUT), f"timed out waiting until {description}"
         yield 0 if waited < 0.1 else 0.001
 
 

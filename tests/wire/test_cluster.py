@@ -105,7 +105,7 @@ def test_url_names_seeds_without_passwords() -> None:
 
 @given(st.one_of(st.binary(max_size=20), st.text("{}ab", max_size=8)))
 def test_slot_matches_cluster_keyslot(cluster: ClusterProcess, key: str | bytes) -> None:
-    assert slot_of(key) == cluster.ask(0, "CLUSTER", "KEYSLOT", key)
+    assert slot_of(key) == cluster.execute(0, "CLUSTER", "KEYSLOT", key)
 
 
 def test_tag_exists_for_any_slot_range() -> None:

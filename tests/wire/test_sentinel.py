@@ -17,7 +17,7 @@ from fencepost.wire.address import Address, parse_url
 from fencepost.wire.config import parse_endpoint
 from fencepost.wire.sentinel import Sentinels
 from support.require import require
-from support.servers.sentinels import SERVICE, Watched
+from support.servers.sentinels import SERVICE, SentinelDeployment
 from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
 
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-def watched(request: pytest.FixtureRequest) -> Iterator[Watched]:
+def watched(request: pytest.FixtureRequest) -> Iterator[SentinelDeployment]:
     binary = getattr(request, "param", "valkey")
     require(binary, find_binary(binary) is not None)
-    with Watched(binary) as watched:
+    with SentinelDeployment(binary) as watched:
         yield watched
 
 
@@ -94,7 +94,7 @@ def test_a_quorum_takes_no_sentinels() -> None:
         Quorum.from_urls([f"redis+sentinel://{host}/main" for host in "abc"])
 
 
-def test_quorum_init_works_through_sentinel(watched: Watched) -> None:
+def test_quorum_init_works_through_sentinel(watched: SentinelDeployment) -> None:
     """As on a new server: ``fencepost quorum init URL``."""
     with Quorum([watched.url]) as item:
         assert [standing.votes for standing in item.init()] == [True]
@@ -116,7 +116,7 @@ def test_sentinel_support_is_imported_lazily() -> None:
 @pytest.mark.parametrize("watched", ["valkey", "redis"], indirect=True)
 @pytest.mark.parametrize("kind", ["threads"])  # The last test covers the async client.
 @pytest.mark.extended
-async def test_a_dead_primary_is_replaced_and_found(connect, watched: Watched) -> None:
+async def test_a_dead_primary_is_replaced_and_found(connect, watched: SentinelDeployment) -> None:
     api = connect(watched.url, budget=LONG)
     answered = 0
 
@@ -180,7 +180,9 @@ async def test_sentinel_misconfiguration_raises_denied(connect, closed_port) -> 
 
 
 @every_api
-async def test_replaced_primary_is_dropped_before_its_demotion(connect, watched: Watched) -> None:
+async def test_replaced_primary_is_dropped_before_its_demotion(
+    connect, watched: SentinelDeployment
+) -> None:
     """It would accept writes for ten more seconds, then lose them."""
     api = connect(watched.url, budget=LONG)
     await api.command("SET", "k", "v")
@@ -195,7 +197,9 @@ async def test_replaced_primary_is_dropped_before_its_demotion(connect, watched:
         assert client.info("replication")["role"] == "master"
 
 
-async def test_features_survive_sentinel_failover(watched: Watched, tmp_path: Path) -> None:
+async def test_features_survive_sentinel_failover(
+    watched: SentinelDeployment, tmp_path: Path
+) -> None:
     client = AsyncClient.from_url(watched.url, budget=LONG)
     features = Features(client, tmp_path, replicas=1, replicated_wait=LONG)
     async with AsyncClient.from_url(watched.url.replace(SERVICE, "other")) as other:

@@ -10,7 +10,7 @@ import pytest
 from fencepost import AsyncClient, Client, ServerError
 from fencepost._core import commands
 from fencepost.wire.aio.connection import AsyncConnection
-from support.until import PATIENCE
+from support.until import TIMEOUT
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
@@ -27,7 +27,7 @@ async def nothing() -> None:
 
 @pytest.fixture
 async def cache(proxy: Proxy, namespace: str) -> AsyncIterator[AsyncCache[Any]]:
-    async with AsyncClient.from_url(proxy.url, namespace=namespace, budget=PATIENCE) as client:
+    async with AsyncClient.from_url(proxy.url, namespace=namespace, budget=TIMEOUT) as client:
         cache: AsyncCache[Any] = client.cache("c", ttl=600)
         await cache.set("k", [1])
         assert await cache.get("k", nothing) == [1]

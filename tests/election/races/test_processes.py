@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 from fencepost import Client
-from support.process import Told, bytecode, pause
+from support.process import SteppedProcess, bytecode, pause
 from support.until import until_sync
 
 TESTS = Path(__file__).parents[2]
 Start = Callable[..., "Candidate"]
 
 
-class Candidate(Told):
+class Candidate(SteppedProcess):
     """A process of ``support.programs.election_worker``."""
 
     def send_signal(self, number: signal.Signals) -> None:
@@ -28,7 +28,7 @@ class Candidate(Told):
     def leads(self) -> int:
         """Wait until the process leads, and return its fencing token."""
         while True:
-            word, *rest = self.says().split()
+            word, *rest = self.read_line().split()
             assert word in ("ready", "leads", "refused", "ended", "lost"), word
             if word == "leads":
                 return int(rest[0])
@@ -55,7 +55,7 @@ def start(server_url: str, namespace: str) -> Iterator[Start]:
 def one_leads(client: Client, one: Candidate, two: Candidate) -> tuple[Candidate, Candidate, int]:
     """Return the leader, the follower and the leader's fencing token."""
     for each in (one, two):
-        assert each.says() == "ready"
+        assert each.read_line() == "ready"
     until_sync(lambda: client.lock("election:x").locked_by() is not None)
     holder = client.lock("election:x").locked_by()
     assert holder is not None
@@ -108,7 +108,7 @@ def test_paused_leader_stops_working_and_campaigns_again(
     newer = second.leads()
     until_sync(lambda: written(client) == newer)  # The resource now has the newer token.
     first.send_signal(signal.SIGCONT)
-    lines = [first.says(), first.says()]
+    lines = [first.read_line(), first.read_line()]
     # If the pause fell between the check and the write, fencing rejects that write.
     assert lines in (["ended", "lost"], ["refused", "ended"])
     second.send_signal(signal.SIGKILL)

@@ -18,7 +18,7 @@ from fencepost import AsyncClient
 from fencepost.jobs import JobFailed
 from support.process import pause
 from support.programs.jobs_worker import tasks
-from support.until import PATIENCE
+from support.until import TIMEOUT
 
 TESTS = Path(__file__).parents[2]
 
@@ -52,7 +52,7 @@ class WorkerProcess:
 
     def ended(self) -> dict[str, int]:
         """Wait for the exit, and return the worker's counters."""
-        output, _ = self.process.communicate(timeout=PATIENCE * 2)
+        output, _ = self.process.communicate(timeout=TIMEOUT * 2)
         assert self.process.returncode == 0
         counts: dict[str, int] = json.loads(output.strip().splitlines()[-1])
         return counts
@@ -92,7 +92,7 @@ class Queue:
 
 async def _until(condition: Callable[[], Any], output: Callable[[], Any]) -> None:
     """Wait for an async condition."""
-    limit = time.monotonic() + PATIENCE * 3
+    limit = time.monotonic() + TIMEOUT * 3
     while not await condition():
         assert time.monotonic() < limit, f"the condition never came true: {output()}"
 
@@ -131,7 +131,7 @@ async def test_killed_worker_loses_none_of_a_hundred_jobs(
     # Each job has one crash and no failed attempt.
     assert {(item[2], item[3]) for item in again} == {(0, 1)}
     await jobs.go()
-    assert [await item.result(wait=PATIENCE) for item in handles] == [second.pid] * 100
+    assert [await item.result(wait=TIMEOUT) for item in handles] == [second.pid] * 100
     ended = await jobs.noted("ended")
     assert sorted(item[0] for item in ended) == list(range(100))
     assert second.terminate()["done"] == 100
@@ -149,7 +149,7 @@ async def test_paused_worker_is_fenced_and_its_job_is_cancelled(
     second = start(3.0)
     await jobs.wait("begun", 2)
     await jobs.go()
-    assert await handle.result(wait=PATIENCE) == second.pid
+    assert await handle.result(wait=TIMEOUT) == second.pid
     await jobs.client.command("DEL", f"{jobs.client.namespace}:go")
     first.signal(signal.SIGCONT)
     [result] = await jobs.wait("told", 1)
@@ -166,18 +166,18 @@ async def test_frozen_idle_worker_swallows_no_job(
 ) -> None:
     jobs = queue(20.0)
     first = start(20.0)
-    await (await jobs.plain.send(0)).result(wait=PATIENCE)
+    await (await jobs.plain.send(0)).result(wait=TIMEOUT)
     pause(first.pid)
     second = start(20.0)
     handles = [await jobs.plain.send(n) for n in range(1, 20)]
-    assert [await item.result(wait=PATIENCE) for item in handles] == [second.pid] * 19
+    assert [await item.result(wait=TIMEOUT) for item in handles] == [second.pid] * 19
 
 
 async def test_a_worker_that_is_stopped_drains_first(
     queue: Callable[[float], Queue], start: Callable[..., WorkerProcess]
 ) -> None:
     jobs = queue(60.0)
-    first = start(60.0, concurrency=1, grace=PATIENCE)
+    first = start(60.0, concurrency=1, grace=TIMEOUT)
     running = await jobs.holds.send(1)
     await jobs.wait("begun", 1)
     waiting = await jobs.plain.send(2)
@@ -203,7 +203,7 @@ async def test_job_is_returned_after_the_grace_period(
     again = (await jobs.wait("begun", 2))[1]
     assert again[1:] == [second.pid, 0, 0]  # neither a failure nor a crash
     await jobs.go()
-    assert await handle.result(wait=PATIENCE) == second.pid
+    assert await handle.result(wait=TIMEOUT) == second.pid
 
 
 ENDS_FIRST = """
@@ -234,7 +234,7 @@ async def test_a_worker_that_outlives_the_main_thread_fails_no_job(
 ) -> None:
     """Python may refuse to start threads then, so the job is returned."""
     program = [sys.executable, "-c", ENDS_FIRST, server_url, namespace]
-    output = subprocess.run(program, capture_output=True, text=True, timeout=PATIENCE * 2)
+    output = subprocess.run(program, capture_output=True, text=True, timeout=TIMEOUT * 2)
     assert output.returncode == 0
     assert "main thread has ended" in output.stderr
     assert "cannot schedule new futures" not in output.stderr
@@ -251,13 +251,13 @@ async def test_job_that_kills_its_workers_is_dead_lettered(
     handle = await jobs.kills.send(1)
     for n in range(2):
         worker = start(0.5)
-        worker.process.wait(PATIENCE)
+        worker.process.wait(TIMEOUT)
         assert worker.process.returncode == -signal.SIGKILL, n
     third = start(0.5)
     other = await jobs.plain.send(2)
-    assert await other.result(wait=PATIENCE) == third.pid
+    assert await other.result(wait=TIMEOUT) == third.pid
     with pytest.raises(JobFailed, match="lost by worker"):
-        await handle.result(wait=PATIENCE)
+        await handle.result(wait=TIMEOUT)
     [dead] = await jobs.mail.dead.list()
     assert (dead.id, dead.tries, dead.crashes) == (handle.id, 0, 2)
     assert str(worker.pid) in dead.why

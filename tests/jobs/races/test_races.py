@@ -20,9 +20,9 @@ from support.loops import eager_too, on_both_loops
 from support.require import require
 from support.servers.proxy import Proxy
 from support.servers.valkey import ServerProcess, find_binary
-from support.until import PATIENCE, until, until_sync
+from support.until import TIMEOUT, until, until_sync
 
-LONG = PATIENCE * 2
+LONG = TIMEOUT * 2
 
 
 @asynccontextmanager

@@ -25,7 +25,7 @@ both_modes = pytest.mark.parametrize(
 
 @pytest.fixture
 def work(tmp_path, server_url, namespace, monkeypatch):
-    monkeypatch.setattr("support.until.PATIENCE", WAIT)  # Processes start slowly on a busy machine.
+    monkeypatch.setattr("support.until.TIMEOUT", WAIT)  # Processes start slowly on a busy machine.
     processes = []
 
     def start(*options, url=server_url):

@@ -14,7 +14,7 @@ from fencepost.wire.cluster.slots import slot_of
 from support.require import require
 from support.servers.replicas import Pair
 from support.servers.valkey import find_binary
-from support.until import PATIENCE, until
+from support.until import TIMEOUT, until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -33,12 +33,12 @@ def pair() -> Iterator[Pair]:
 
 async def test_running_jobs_finish_on_the_new_primary(pair: Pair) -> None:
     """The claims were replicated, so each job runs once."""
-    async with AsyncClient.from_url(pair.url, budget=PATIENCE) as client:
+    async with AsyncClient.from_url(pair.url, budget=TIMEOUT) as client:
         mail = client.jobs("mail")
         begun: list[int] = []
         go = asyncio.Event()
 
-        @mail.job(lease=PATIENCE)
+        @mail.job(lease=TIMEOUT)
         async def work(number: int) -> int:
             begun.append(number)
             await go.wait()
@@ -50,13 +50,13 @@ async def test_running_jobs_finish_on_the_new_primary(pair: Pair) -> None:
             await asyncio.to_thread(pair.caught_up)
             await asyncio.to_thread(pair.fail_over)
             go.set()
-            assert [await handle.result(wait=PATIENCE) for handle in handles] == list(range(JOBS))
+            assert [await handle.result(wait=TIMEOUT) for handle in handles] == list(range(JOBS))
         assert sorted(begun) == list(range(JOBS))
         assert worker.counts["refused"] == 0
 
 
 async def test_claims_that_a_failover_lost_are_refused_and_the_jobs_run_again(pair: Pair) -> None:
-    async with AsyncClient.from_url(pair.url, budget=PATIENCE) as client:
+    async with AsyncClient.from_url(pair.url, budget=TIMEOUT) as client:
         mail = client.jobs("mail")
         # These are sets, because a stalled machine may lose claims and repeat jobs.
         begun, cancelled, ended = set[int](), set[int](), set[int]()
@@ -89,11 +89,11 @@ async def test_claims_that_a_failover_lost_are_refused_and_the_jobs_run_again(pa
 
 
 async def test_queue_works_while_its_slot_moves(cluster: ClusterProcess, namespace: str) -> None:
-    async with AsyncClient.from_url(cluster.url, namespace=namespace, budget=PATIENCE) as client:
+    async with AsyncClient.from_url(cluster.url, namespace=namespace, budget=TIMEOUT) as client:
         mail = client.jobs("mail")
         ran: list[int] = []
 
-        @mail.job(lease=PATIENCE)
+        @mail.job(lease=TIMEOUT)
         async def work(number: int) -> int:
             ran.append(number)
             return number
@@ -107,5 +107,5 @@ async def test_queue_works_while_its_slot_moves(cluster: ClusterProcess, namespa
                 later = await work.after(seconds=0.2).send(JOBS)
                 await asyncio.to_thread(cluster.move, slot, to)
                 for number, handle in enumerate([*handles, later]):
-                    assert await handle.result(wait=PATIENCE) == number
+                    assert await handle.result(wait=TIMEOUT) == number
         assert sorted(ran) == sorted([*range(JOBS + 1)] * 2)

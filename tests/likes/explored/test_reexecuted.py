@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -25,21 +25,12 @@ from fencepost.likes.store import ShardId
 from fencepost.testing import Cell, Scenario, ScratchServer, SimPort, View, explore, reexecute
 from fencepost.testing.models.likes import ModelLikes
 from likes.explored.world import SCRIPTS, without
-from support.require import require
-from support.servers.valkey import find_binary
 from support.worlds.likes import TABLES, activities, likes_table, metadata
 
 KEYS = like_shard("t", "n", 0)
 SCOPE = "likes:n:000"
 UNLIKE, LIKE = False, True
 FAR = 4_000_000_000_000  # ms: no header of these runs is old
-
-
-@pytest.fixture(scope="module")
-def scratch() -> Iterator[ScratchServer]:
-    require("valkey", find_binary("valkey") is not None)
-    with ScratchServer() as server:
-        yield server
 
 
 class Database:

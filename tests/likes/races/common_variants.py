@@ -87,7 +87,7 @@ class CommonVariant(CommonDesign):
 
     # -- a count that may be lost
 
-    def details_or_what_sql_says(self, user: str) -> Actor:
+    def details_with_sql_fallback(self, user: str) -> Actor:
         """Read the state from the set, and a missing count from SQL."""
 
         async def protocol(io: SimPort) -> tuple[bool, int]:
@@ -97,7 +97,7 @@ class CommonVariant(CommonDesign):
 
         return protocol
 
-    def click_or_what_sql_says(self, user: str, liked: bool) -> Actor:
+    def click_with_sql_fallback(self, user: str, liked: bool) -> Actor:
         """Like or unlike, initializing a missing count from SQL."""
 
         async def protocol(io: SimPort) -> int:

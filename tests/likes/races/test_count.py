@@ -28,7 +28,7 @@ def test_r11_control(lab: Lab) -> None:
     for user in ("x", "y", "z"):
         lab.do(common.click(user, True))
     lab.delete(common.counter)
-    assert lab.do(common.details_or_what_sql_says("x")) == (True, 10)  # wrong: 13 hearts are full
+    assert lab.do(common.details_with_sql_fallback("x")) == (True, 10)  # wrong: 13 hearts are full
 
 
 def stale_fallback(lab: Lab) -> None:
@@ -60,7 +60,7 @@ def test_r12_control_of_the_common_design(lab: Lab) -> None:
     for user in ("x", "y", "z"):
         lab.do(common.click(user, True))
     lab.delete(common.counter)
-    play = lab.run("a.count a.read", a=common.click_or_what_sql_says("w", True))
+    play = lab.run("a.count a.read", a=common.click_with_sql_fallback("w", True))
     for _ in range(3):
         lab.do(common.consume())
     play.run("a.click a.count")
@@ -126,7 +126,7 @@ def test_r15_control(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item()).warm()
     lab.do(common.click("u1", True))
     lab.delete(common.counter)
-    assert lab.do(common.click_or_what_sql_says("u1", False)) == -1  # wrong
+    assert lab.do(common.click_with_sql_fallback("u1", False)) == -1  # wrong
 
 
 @pytest.mark.parametrize("crash_before", ["claim", "commit", "ack"])

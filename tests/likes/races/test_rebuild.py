@@ -199,7 +199,7 @@ class LaggingReads(SqlLikes):
         return self.copy.snapshot(place, item, user, full_max)
 
 
-def flushed_and_loaded_anew(lab: Lab, item: int) -> None:
+def flushed_and_reloaded(lab: Lab, item: int) -> None:
     lab.like(item, "u2")
     lab.flushed(item)
     lab.lose_header(item)
@@ -208,7 +208,7 @@ def flushed_and_loaded_anew(lab: Lab, item: int) -> None:
 
 def test_r9_rebuild_from_a_lagging_replica(lab: Lab) -> None:
     """A load must read the primary, because a flushed like is no longer in the journal."""
-    flushed_and_loaded_anew(lab, warmed(lab, "u1"))
+    flushed_and_reloaded(lab, warmed(lab, "u1"))
 
 
 def test_r9_control(make_lab: LabMaker, tmp_path: Path) -> None:
@@ -225,7 +225,7 @@ def test_r9_control(make_lab: LabMaker, tmp_path: Path) -> None:
     store.copy = SqlLikes(replica, **TABLES)
     lab.seen(item)
     with goes_wrong():
-        flushed_and_loaded_anew(lab, item)  # u2's like has vanished
+        flushed_and_reloaded(lab, item)  # u2's like has vanished
     replica.dispose()
 
 

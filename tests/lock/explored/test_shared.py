@@ -155,7 +155,7 @@ def test_evicting_one_of_two_keys_resets_both(run: Run) -> None:
     def half(key: str) -> bool:
         return key.endswith((":l", ":e"))
 
-    for scripts in (SHARED_SCRIPTS, NOT_TOGETHER):
+    for scripts in (SHARED_SCRIPTS, MUTUAL_EXCLUSION):
         world = ShareWorld(scripts, permits=2, alone=False)
 
         def check_state(view: Any, world: ShareWorld = world) -> str | None:
@@ -179,7 +179,7 @@ def test_evicting_one_of_two_keys_resets_both(run: Run) -> None:
             assert report.finding is not None
 
 
-NOT_TOGETHER = mutate(
+MUTUAL_EXCLUSION = mutate(
     SHARED_SCRIPTS,
     "acquire",
     "  if redis.call('EXISTS', shares, ends) < 2 then redis.call('DEL', shares, ends) end\n",

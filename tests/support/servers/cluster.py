@@ -55,7 +55,7 @@ class ClusterProcess:
     def url(self) -> str:
         return f"{self._scheme}+cluster://" + ",".join(f"127.0.0.1:{port}" for port in self._ports)
 
-    def ask(self, node: int, *args: Any) -> Any:
+    def execute(self, node: int, *args: Any) -> Any:
         """Run a command on one node."""
         with redis.Redis(port=self.nodes[node].port or 0) as client:
             return client.execute_command(*args)
@@ -67,7 +67,7 @@ class ClusterProcess:
             return bytes(client.execute_command(*args))
 
     def id_of(self, node: int) -> str:
-        return str(self.ask(node, "CLUSTER", "MYID").decode())
+        return str(self.execute(node, "CLUSTER", "MYID").decode())
 
     def owner(self, slot: int) -> int:
         """Return the node that owns a slot, waiting if none does during a migration."""
@@ -86,22 +86,22 @@ class ClusterProcess:
     def begin_move(self, slot: int, to: int) -> int:
         """Mark a slot as migrating and return its source node."""
         source = self.owner(slot)
-        self.ask(to, "CLUSTER", "SETSLOT", slot, "IMPORTING", self.id_of(source))
-        self.ask(source, "CLUSTER", "SETSLOT", slot, "MIGRATING", self.id_of(to))
+        self.execute(to, "CLUSTER", "SETSLOT", slot, "IMPORTING", self.id_of(source))
+        self.execute(source, "CLUSTER", "SETSLOT", slot, "MIGRATING", self.id_of(to))
         return source
 
     def move_keys(self, source: int, to: int, *names: str | bytes) -> None:
         """Migrate some keys of a migrating slot."""
         port = self._ports[to]  # MIGRATE uses the client port.
-        self.ask(source, "MIGRATE", "127.0.0.1", port, "", 0, 5000, "KEYS", *names)
+        self.execute(source, "MIGRATE", "127.0.0.1", port, "", 0, 5000, "KEYS", *names)
 
     def end_move(self, slot: int, source: int, to: int) -> None:
         """Migrate the remaining keys and assign the slot on every primary."""
-        while names := self.ask(source, "CLUSTER", "GETKEYSINSLOT", slot, 1000):
+        while names := self.execute(source, "CLUSTER", "GETKEYSINSLOT", slot, 1000):
             self.move_keys(source, to, *names)
         target_id = self.id_of(to)
         for node in (to, source, *range(self.size)):
-            self.ask(node, "CLUSTER", "SETSLOT", slot, "NODE", target_id)
+            self.execute(node, "CLUSTER", "SETSLOT", slot, "NODE", target_id)
 
     def move(self, slot: int, to: int) -> None:
         """Migrate a slot key by key."""
@@ -111,7 +111,7 @@ class ClusterProcess:
     def move_whole(self, slot: int, to: int) -> None:
         """Migrate a slot atomically, which requires Valkey 9."""
         source, target_id = self.owner(slot), self.id_of(to)
-        self.ask(source, "CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", slot, slot, "NODE", target_id)
+        self.execute(source, "CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", slot, slot, "NODE", target_id)
         self._until(lambda: self.owner(slot) == to)
 
     def __enter__(self) -> Self:
@@ -126,15 +126,15 @@ class ClusterProcess:
         first = self.nodes[0]
         bus = first.args[first.args.index("--cluster-port") + 1]
         for number in range(len(self.nodes)):
-            self.ask(number, "CLUSTER", "SET-CONFIG-EPOCH", number + 1)
+            self.execute(number, "CLUSTER", "SET-CONFIG-EPOCH", number + 1)
             if number < self.size:
                 begin, end = number * SLOTS // self.size, (number + 1) * SLOTS // self.size
-                self.ask(number, "CLUSTER", "ADDSLOTSRANGE", begin, end - 1)
+                self.execute(number, "CLUSTER", "ADDSLOTSRANGE", begin, end - 1)
             if number:
-                self.ask(number, "CLUSTER", "MEET", "127.0.0.1", first.port, bus)
+                self.execute(number, "CLUSTER", "MEET", "127.0.0.1", first.port, bus)
         self._wait(f"cluster_known_nodes:{len(self.nodes)}")
         for number in range(self.size, len(self.nodes)):
-            self.ask(number, "CLUSTER", "REPLICATE", self.id_of(number - self.size))
+            self.execute(number, "CLUSTER", "REPLICATE", self.id_of(number - self.size))
         self._wait("cluster_state:ok")
         for number in range(self.size, len(self.nodes)):
             self._until(

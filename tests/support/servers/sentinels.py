@@ -15,7 +15,7 @@ SERVICE = "main"
 _DOWN_MS = 300
 
 
-class Watched:
+class SentinelDeployment:
     """A Sentinel deployment that is ready once it is entered as a context manager."""
 
     def __init__(self, binary: str = "valkey") -> None:

@@ -86,12 +86,12 @@ class _Reaper:
 _reaper = _Reaper()
 
 
-def ends_with_us(child: subprocess.Popen[Any]) -> None:
-    """Have the reaper kill ``child`` if pytest dies before ``ended`` is called."""
+def register_child(child: subprocess.Popen[Any]) -> None:
+    """Have the reaper kill ``child`` if pytest dies before ``unregister_child`` is called."""
     _reaper.send(f"child {child.pid}")
 
 
-def ended(child: subprocess.Popen[Any]) -> None:
+def unregister_child(child: subprocess.Popen[Any]) -> None:
     """Unregister a child that has exited, because its pid may be reused."""
     _reaper.send(f"ended {child.pid}")
 
