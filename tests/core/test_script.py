@@ -38,7 +38,7 @@ def make(text: str) -> Script[object]:
 def test_contract_is_read() -> None:
     contract = read_contract(ACQUIRE)
     assert contract.verb == "acquire"
-    assert contract.says == "take the lock if it is free, and draw the next fence."
+    assert contract.summary == "take the lock if it is free, and draw the next fence."
     assert contract.keys == ("lock {ns:lock:name}", "fence {ns:lock:name}:f")
     assert contract.argv == ("owner", "server", "ttl_ms")
     assert contract.needs == ("opened", "now")

@@ -54,8 +54,8 @@ class ScriptedServer(LoopThread):
     def __init__(self, *, tcp: bool = False, **replies: Any) -> None:
         super().__init__(tcp=tcp)
         self._replies: dict[str, list[Reply]] = {"HELLO": [HELLO], "INFO": [info()]}
-        for verb, replies in replies.items():
-            self._replies[verb] = list(replies) if isinstance(replies, list) else [replies]
+        for verb, reply in replies.items():
+            self._replies[verb] = list(reply) if isinstance(reply, list) else [reply]
 
     def set_replies(self, verb: str, *replies: Any) -> None:
         """Replace the replies for a command."""

@@ -51,13 +51,13 @@ class _Settings:
     def run(self, queue: str, action: Callable[[Jobs], T], *, must_exist: bool = False) -> T:
         """Connect, and call ``action`` with the named queue."""
 
-        def with_client(client: Client) -> T:
+        def on_queue(client: Client) -> T:
             target = client.jobs(queue)
             if must_exist and not run_sync(inspect.exists(*_access(target))):
                 raise click.ClickException(f"there is no {self.describe(queue)}")
             return action(target)
 
-        result: T = with_client(self.url, self.namespace, with_client)
+        result: T = with_client(self.url, self.namespace, on_queue)
         return result
 
     def describe(self, queue: str) -> str:

@@ -11,7 +11,7 @@ from fencepost.testing.proxy import WAIT_TIMEOUT, LoopThread
 if TYPE_CHECKING:
     from support.servers.valkey import ServerProcess
 
-__all__ = ["WAIT_TIMEOUT", "LoopThread", "Proxy", "split", "words_of"]
+__all__ = ["WAIT_TIMEOUT", "LoopThread", "Proxy", "split"]
 
 
 class Proxy(proxy.Proxy):

@@ -151,7 +151,7 @@ def describe(step: Step) -> str:
     if step.calls:
         call = step.calls[0]
         if call.script is not None:
-            return call.script.contract.says.removesuffix(".")
+            return call.script.contract.summary.removesuffix(".")
         return " ".join(str(argument) for argument in call.args)
     first = (inspect.getdoc(step.fn) or "").partition("\n")[0]
     return first or step.label
