@@ -52,7 +52,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--on-cluster",
         action="store_true",
-        help="run what asks for server_url on a cluster: pytest --on-cluster tests/cache/test_api.py",
+        help="run tests that use server_url on a cluster: pytest --on-cluster tests/cache/test_api.py",
     )
 
 
@@ -90,7 +90,7 @@ def cluster() -> Iterator[ClusterProcess]:
 
 @pytest.fixture(scope="session")
 def server_url(request: pytest.FixtureRequest) -> str:
-    """The URL of the shared server; with ``--on-cluster`` of a cluster."""
+    """The URL of the shared server, or of a cluster with ``--on-cluster``."""
     on_cluster = request.config.getoption("--on-cluster")
     shared: ServerProcess | ClusterProcess = request.getfixturevalue(
         "cluster" if on_cluster else "server"

@@ -52,7 +52,7 @@ def test_contract_is_read() -> None:
 
 @pytest.mark.parametrize("text", ["", "return 1", "-- no verb\nreturn 1", "--\n", "\n-- a: b\n"])
 def test_script_without_a_first_sentence_is_refused(text: str) -> None:
-    with pytest.raises(ValueError, match="opens with"):
+    with pytest.raises(ValueError, match="must start with"):
         read_contract(text)
 
 
@@ -162,7 +162,7 @@ def test_snippets_are_included_at_a_needs_line(package: str) -> None:
 
 
 def test_wrong_script_name_or_missing_snippet_is_rejected(package: str) -> None:
-    with pytest.raises(ValueError, match="opens with the verb 'right'"):
+    with pytest.raises(ValueError, match="has a header that names 'right'"):
         load_script(package, "wrong", lambda reply: reply)
     with pytest.raises(FileNotFoundError):
         load_script(package, "needy", lambda reply: reply)

@@ -99,7 +99,7 @@ def test_script_rule_accepts_a_good_script() -> None:
 @pytest.mark.parametrize(
     ("good", "bad", "fault"),
     [
-        ("-- take: take it.\n", "", "opens with"),
+        ("-- take: take it.\n", "", "must start with"),
         ("-- ->     1   taken\n", "", "no reply"),
         ("'SET', lock", "'SET', KEYS[1]", "bare KEYS[1]"),
         ("owner, 'PX'", "ARGV[1], 'PX'", "bare ARGV[1]"),

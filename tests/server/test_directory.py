@@ -28,7 +28,7 @@ def test_user_without_a_home_is_asked_for_a_folder(monkeypatch: pytest.MonkeyPat
     for name in ("XDG_DATA_HOME", "HOME"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr("os.getuid", lambda: 1 << 30)
-    with pytest.raises(Refused, match="name a folder"):
+    with pytest.raises(Refused, match="specify a data directory"):
         default_data()
 
 

@@ -84,13 +84,13 @@ def read_contract(text: str) -> Contract:
         elif not current:
             verb, colon, rest = body.partition(":")
             if not colon:
-                raise ValueError(f"a script opens with '-- verb: what it does', not {line!r}")
+                raise ValueError(f"a script must start with '-- name: summary', got {line!r}")
             current = "summary"
             fields.update({"verb": [verb], "summary": [rest.strip()]})
         else:
             fields[current][-1] += " " + body
     if "verb" not in fields:
-        raise ValueError("a script opens with '-- verb: what it does'")
+        raise ValueError("a script must start with '-- name: summary'")
 
     def names(keyword: str) -> tuple[str, ...]:
         joined = " ".join(fields.get(keyword, []))
@@ -157,7 +157,7 @@ class Call(Generic[T]):
             OtherServer: The call is restricted to another server.
         """
         if self.only and self.only != identity:
-            raise OtherServer("the server changed since this was decided. Nothing was sent")
+            raise OtherServer("the server changed after this call was prepared. Nothing was sent")
         script = self.script
         if script is None:
             return self.args
@@ -265,7 +265,7 @@ def load_script(
     text = _read_source(package, f"{verb}.lua")
     contract = read_contract(text)
     if contract.verb != verb:
-        raise ValueError(f"{verb}.lua opens with the verb {contract.verb!r}")
+        raise ValueError(f"{verb}.lua has a header that names {contract.verb!r}")
     packages = [name for name in (package, snippets, __package__) if name]
     needed = [_snippet(name, packages) for name in contract.needs]
     lines = text.splitlines(keepends=True)

@@ -110,7 +110,7 @@ class SyncPort:
                 return result
             result.close()
         raise Refused(
-            f"{fn!r} is a coroutine function: use the async client, or give a plain function"
+            f"{fn!r} is a coroutine function: use the async client, or pass a plain function"
         )
 
     async def sleep(self, seconds: float) -> None:

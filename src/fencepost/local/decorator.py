@@ -133,7 +133,7 @@ def object_first(fn: Callable[..., Any], make_key: Callable[..., T]) -> Callable
             classes = (*args[0].__class__.__mro__, *getattr(args[0], "__mro__", ()))
             if all(cls.__name__ != owner for cls in classes):
                 raise TypeError(
-                    f"{fn.__qualname__} is a method: give its object first, as in "
+                    f"{fn.__qualname__} is a method: pass the instance first, as in "
                     f"{owner}.{name}.invalidate({owner.lower()}, ...); got {args[0]!r}"
                 )
         return make_key(*args, **kwargs)

@@ -33,7 +33,7 @@ def default_data() -> Path:
     try:
         base = Path(home) if os.path.isabs(home) else Path.home() / ".local" / "share"
     except RuntimeError:
-        raise Refused("this user has no home directory: name a folder for the data") from None
+        raise Refused("this user has no home directory: specify a data directory") from None
     return base / "fencepost" / "embedded"
 
 

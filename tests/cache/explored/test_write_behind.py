@@ -184,7 +184,7 @@ def test_failover_to_a_lagging_replica(run: Explorer) -> None:
         ),
         pytest.param(
             mutate(BEHIND, "put", "revoke(lease, meta, intents, highest, remember_ms)\n", ""),
-            ("was answered before", "the cache holds"),
+            ("was already acknowledged", "the cache holds"),
             id="put revokes the lease",
         ),
         pytest.param(
@@ -219,7 +219,7 @@ FORGETS = mutate(
 def test_control_lease_granted_despite_an_unsaved_value(run: Explorer) -> None:
     world = BehindWorld(scripts=NO_JOURNAL)
     actors = {"w": world.writes(2), "r": world.reads(2)}
-    found(run(world, actors, {"x": lost_entry(world)}), "was answered before")
+    found(run(world, actors, {"x": lost_entry(world)}), "was already acknowledged")
 
 
 def test_journal_serves_reads_even_if_invalidation_deletes_the_entry(run: Explorer) -> None:
@@ -230,7 +230,7 @@ def test_journal_serves_reads_even_if_invalidation_deletes_the_entry(run: Explor
     both: Scripts = dataclasses.replace(FORGETS, claim=NO_JOURNAL.claim)
     world = BehindWorld(scripts=both)
     actors = {"w": world.writes(2), "i": world.invalidates(), "r": world.reads(2)}
-    found(run(world, actors), "was answered before")
+    found(run(world, actors), "was already acknowledged")
 
 
 @pytest.mark.parametrize("compares", ["fence", "version"])

@@ -27,7 +27,7 @@ async def main(url: str, namespace: str, coalesce: Any, callers: int) -> None:
     def next_line() -> Any:
         return loop.run_in_executor(None, sys.stdin.readline)
 
-    patient = {"lease": 60, "load_limit": 60, "wait": 60}  # the machine may be busy
+    patient = {"lease": 60, "load_limit": 60, "wait": 60}  # Allow for a busy machine.
     async with AsyncClient.from_url(url, namespace=namespace, budget=60.0) as client:
         products = client.cache("products", coalesce=coalesce, **patient)
         await products.peek("nothing")  # Connects and checks the shard count.

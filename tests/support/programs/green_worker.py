@@ -25,7 +25,7 @@ loads = 0
 def load() -> int:
     global loads
     loads += 1
-    gevent.sleep(0)  # others come meanwhile
+    gevent.sleep(0)  # Let other greenlets join the load.
     return 42
 
 
@@ -44,7 +44,7 @@ else:
     assert read() == [42] * 100
     assert loads == 1, loads
     cache.invalidate("k", hard=False)
-    while loads < 2:  # it is stale, and refreshed by a thread that is none
+    while loads < 2:  # A patched thread, which is a greenlet, refreshes the stale entry.
         assert read() == [42] * 100
     client.close()
     print("read")

@@ -17,7 +17,7 @@ from support.worlds.likes import TABLES
 
 NAME = "w"
 OPTIONS = LikeOptions(shards=2, flush_delay=0.0, claim_time=0.2, batch_items=3, batch_changes=7)
-"""Small batches that collide: what many processes do to each other, many times a second."""
+"""Use small batches, so that processes conflict frequently."""
 
 
 @contextlib.contextmanager

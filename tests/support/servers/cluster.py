@@ -150,7 +150,7 @@ class ClusterProcess:
     def _until(self, condition: Any) -> None:
         limit = time.monotonic() + READY_WITHIN
         while not condition():
-            assert time.monotonic() < limit, "the cluster does not agree"
+            assert time.monotonic() < limit, "the cluster nodes did not converge"
             time.sleep(0.01)
 
     def __exit__(self, *exc: object) -> None:

@@ -34,12 +34,12 @@ def find_postgres() -> Path | None:
 
 
 def has_postgres() -> bool:
-    """Whether there is a server and the driver for it."""
+    """Return whether PostgreSQL and its driver are installed."""
     return find_postgres() is not None and importlib.util.find_spec("psycopg") is not None
 
 
 class PostgresProcess:
-    """One PostgreSQL on a unix socket; its files live as long as it is open.
+    """A PostgreSQL server on a unix socket. Closing it removes its files.
 
     Args:
         **settings: Configuration parameters, ``deadlock_timeout="100ms"``.
@@ -173,12 +173,12 @@ class PostgresProcess:
         _reaper.send(f"pid 0 {self.home}")
 
     def restart(self) -> Self:
-        """Kill it and start it again on the same files: it recovers from its log."""
+        """Kill and restart the server, which then recovers from its log."""
         self.kill()
         return self.start()
 
     def close(self) -> None:
-        """Kill it and remove its files."""
+        """Kill the server and remove its files."""
         self.kill()
         shutil.rmtree(self.home, ignore_errors=True)
         _reaper.send(f"gone {self.home}")

@@ -59,7 +59,7 @@ class Pair:
         self.promote()
 
     def caught_up(self) -> None:
-        """Wait until the replica has all that the primary has."""
+        """Wait until the replica has caught up with the primary."""
         with _connected(self.primary) as client:
             while client.info("replication").get("slave0", {}).get("state") != "online":
                 client.ping()

@@ -153,7 +153,7 @@ class ServerProcess:
     ) -> None:
         path = find_binary(binary)
         if path is None:
-            raise FileNotFoundError(f"no server binary {binary!r}: ask support.require first")
+            raise FileNotFoundError(f"no server binary {binary!r}: call support.require first")
         self.binary = path
         self.args = args
         self.aof = aof
@@ -231,7 +231,7 @@ class ServerProcess:
         while True:
             if not self.running:
                 raise RuntimeError(
-                    f"{self.binary.name} ended at its start:\n{self.read_log()[-2000:]}"
+                    f"{self.binary.name} exited during startup:\n{self.read_log()[-2000:]}"
                 )
             if _ping(self.socket).startswith((b"+PONG", b"-NOAUTH", b"-NOPERM")):
                 return
@@ -287,7 +287,7 @@ class ServerProcess:
         return self.start()
 
     def close(self) -> None:
-        """Kill it and remove its directory."""
+        """Kill the server and remove its directory."""
         self.kill()
         shutil.rmtree(self.home, ignore_errors=True)
         _reaper.send(f"gone {self.home}")

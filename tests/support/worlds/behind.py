@@ -187,7 +187,7 @@ class BehindWorld:
                 floor = await io.call(begin)
                 entry = await read_through(io, self.ctx, load)
                 version = await io.call(version_of, entry.value)
-                assert version >= floor, f"read version {version}, {floor} was answered before"
+                assert version >= floor, f"read version {version}, {floor} was already acknowledged"
                 seen.append(entry.value)
             return tuple(seen)
 

@@ -78,7 +78,7 @@ def open_database(path: Path, busy: float = 10.0) -> Engine:
     @event.listens_for(engine, "connect")
     def _quick(connection: Any, _record: object) -> None:
         connection.execute("PRAGMA journal_mode = WAL")
-        connection.execute("PRAGMA synchronous = OFF")  # the machine does not lose power in a test
+        connection.execute("PRAGMA synchronous = OFF")  # Tests need not survive a power loss.
 
     metadata.create_all(engine)
     SqlLikes(engine, **TABLES).create_tables()
@@ -119,7 +119,7 @@ def count_of(engine: Engine, item: int) -> int:
 
 
 def drifted(engine: Engine) -> list[Any]:
-    """Items whose counter is not the number of their rows."""
+    """Return the items whose counter differs from their row count."""
     counted = (
         select(func.count())
         .where(likes_table.c.activity_id == activities.c.id)
@@ -134,7 +134,7 @@ def drifted(engine: Engine) -> list[Any]:
 def altered(script: Script[Any], old: str, new: str = "") -> Script[Any]:
     """Return a script mutant. A missing pattern raises PlayError, so ``goes_wrong`` rejects it."""
     if script.plain.count(old) != 1:
-        raise PlayError(f"{script.contract.verb}: {old!r} does not stand there once")
+        raise PlayError(f"{script.contract.verb}: {old!r} must occur exactly once")
     return script.with_text(script.plain.replace(old, new))
 
 
@@ -152,7 +152,7 @@ def goes_wrong() -> Iterator[None]:
         raise
     except AssertionError:
         return
-    raise AssertionError("it came out right: the guard that is missing here guards nothing")
+    raise AssertionError("the negative control passed although its guard was removed")
 
 
 class Lab:
@@ -219,7 +219,7 @@ class Lab:
         raise AssertionError("the shard does not open")
 
     def play(self, **actors: Actor) -> Play:
-        """Actors that are stepped by hand."""
+        """Return a play whose actors the test runs step by step."""
         play = Play(self.port, **actors)
         self._plays.append(play)
         return play
@@ -398,7 +398,7 @@ LabMaker = Callable[..., Lab]
 
 @contextlib.contextmanager
 def lab_maker(url: str, namespace: str, home: Path) -> Iterator[LabMaker]:
-    """Makes labs that share nothing, and closes them."""
+    """Yield a factory of isolated labs, and close them afterwards."""
     numbers = itertools.count()
     with contextlib.ExitStack() as stack:
         yield lambda **options: stack.enter_context(

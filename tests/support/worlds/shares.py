@@ -64,7 +64,7 @@ class ShareWorld(LockWorld):
         if out != int(used):
             return f"{used} are counted, {out} are out: {kept}"
         if set(ends) != set(shares):
-            return f"these end: {sorted(ends)}, these are in: {sorted(shares)}"
+            return f"expiry entries: {sorted(ends)}, holders: {sorted(shares)}"
         stored = dict(word.split("=") for word in bounds.split())
         asked = [permits for _, permits in shares.values()]
         if stored != {item: str(asked.count(item)) for item in asked}:

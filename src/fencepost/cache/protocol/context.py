@@ -40,7 +40,7 @@ class Limiter(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class CacheContext:
-    """One cache, as its protocols see it.
+    """The settings and state that a cache's protocols share.
 
     Args:
         name: Name of the cache.

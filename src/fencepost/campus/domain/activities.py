@@ -77,7 +77,7 @@ class Activities:
             )
             (new_id,) = result.inserted_primary_key or (None,)
             if new_id is None:
-                raise LookupError("the database gave no id for the new activity")
+                raise LookupError("the database returned no id for the new activity")
             if request_id:
                 guards.keep_result(connection, key, str(new_id))
             return Activity(**vars(new), id=int(new_id), created_at=created, organiser=organiser)
