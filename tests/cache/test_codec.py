@@ -30,13 +30,13 @@ plain = st.recursive(
 
 
 @given(plain)
-def test_a_value_comes_back(value: Any) -> None:
+def test_value_round_trips(value: Any) -> None:
     codec: Codec[Any] = Codec()
     assert codec.decode(*codec.encode(value)) == value
 
 
 @given(plain.filter(lambda value: value is not None), st.text(min_size=1))
-def test_an_entry_comes_back(value: Any, key: str) -> None:
+def test_entry_round_trips(value: Any, key: str) -> None:
     raw = packed(value, key=key, revision=5, stamps={"g": "s"})
     stored = decode(raw, key, Codec())
     assert (stored.value, stored.header.key, stored.revision) == (value, key, 5)
@@ -57,7 +57,7 @@ def test_corrupt_entry_is_never_read_under_another_key() -> None:
             assert decode(bad, "k", Codec()).header.key == "k"
 
 
-def test_a_codec_reads_what_another_one_wrote() -> None:
+def test_codecs_read_each_others_output() -> None:
     value = {"a": [1, 2.5, "x"]}
     assert Codec().decode(*Codec(format="json").encode(value)) == value
     assert Codec(format="json").decode(*Codec().encode(value)) == value

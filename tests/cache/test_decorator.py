@@ -61,7 +61,7 @@ DIFFERENT = [
 ]
 
 
-def test_different_values_are_different_parts() -> None:
+def test_different_values_give_different_key_parts() -> None:
     parts = [encode_argument(value) for value in DIFFERENT]
     assert len(set(parts)) == len(parts), sorted(parts)
 
@@ -124,7 +124,7 @@ def test_the_signature_is_bound() -> None:
         make()
 
 
-def test_functions_of_one_name_have_keys_of_their_own() -> None:
+def test_functions_with_the_same_name_have_distinct_keys() -> None:
 
     class Alpha(Keyed):
         def get(self, x: int) -> int:

@@ -229,7 +229,7 @@ def test_work_runs_the_queues_of_an_application(
         assert "return 100 // order" in output
 
 
-def test_sigterm_drains_and_hands_back(start: Any, server_url: str, namespace: str) -> None:
+def test_sigterm_drains_and_requeues(start: Any, server_url: str, namespace: str) -> None:
     with Client.from_url(server_url, namespace=namespace) as client:
         mail = client.jobs("mail")
         welcome = mail.job(name="welcome")(lambda user: None)

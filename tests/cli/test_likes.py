@@ -292,7 +292,7 @@ def test_flush_logs_failure_and_recovery(app: str, tmp_path: Path) -> None:
         ("json:JSONEncoder", "not AsyncLikes"),
     ],
 )
-def test_wrong_app_is_one_line(target: str, message: str) -> None:
+def test_invalid_app_gives_a_one_line_error(target: str, message: str) -> None:
     result = run("status", "--app", target)
     assert result.exit_code != 0
     assert message in result.output

@@ -257,7 +257,7 @@ def test_value_above_the_bound_is_refused_and_not_read() -> None:
 @pytest.mark.parametrize(
     "settings", [{"format": "pickle"}, {"format": "yaml"}, {"type": list[int] | tuple[int, ...]}]
 )
-def test_setting_that_can_not_work_is_refused(settings: Any) -> None:
+def test_invalid_setting_is_refused(settings: Any) -> None:
     with pytest.raises(Refused):
         Codec(**settings)
 

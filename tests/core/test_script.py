@@ -51,7 +51,7 @@ def test_contract_is_read() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "return 1", "-- no verb\nreturn 1", "--\n", "\n-- a: b\n"])
-def test_script_without_a_first_sentence_is_refused(text: str) -> None:
+def test_script_without_a_summary_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="must start with"):
         read_contract(text)
 

@@ -116,7 +116,7 @@ def test_least_recently_used_keys_are_described() -> None:
     assert "idle time is 30 s" in text
 
 
-def test_hits_that_fill_a_counter() -> None:
+def test_hits_needed_to_saturate_an_lfu_counter() -> None:
     """The Redis documentation gives these values for a factor of 10."""
     assert hits_to(10, 10) == 105
     assert 90_000 < hits_to(142, 10) < 100_000

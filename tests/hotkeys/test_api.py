@@ -200,7 +200,7 @@ def test_hits_of_a_near_cache_are_counted(sync: Client) -> None:
     assert counted(sync.hotkeys) == {"cache:products:x": (5, 0)}
 
 
-async def test_caches_made_before_and_after_are_counted_and_none_when_it_stopped(
+async def test_existing_and_new_caches_are_sampled_until_stop(
     client: AsyncClient,
 ) -> None:
     before = client.cache("before")

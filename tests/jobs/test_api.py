@@ -539,7 +539,7 @@ async def test_a_thread_that_raises_stop_iteration_ends_its_job(aclient: AsyncCl
         await handle.result()
 
 
-async def test_unique_keys_and_their_verdicts(aclient: AsyncClient) -> None:
+async def test_unique_key_enqueue_results(aclient: AsyncClient) -> None:
     mail = aclient.jobs("mail")
     go = asyncio.Event()
 
@@ -691,7 +691,7 @@ async def test_queue_limit_applies_across_workers(aclient: AsyncClient) -> None:
     assert maximum == 3
 
 
-async def test_a_job_knows_its_fence(aclient: AsyncClient) -> None:
+async def test_job_can_read_its_fencing_token(aclient: AsyncClient) -> None:
     mail = aclient.jobs("mail")
     seen: list[tuple[int, str]] = []
 

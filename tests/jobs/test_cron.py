@@ -108,7 +108,9 @@ TABLE = [
 
 
 @pytest.mark.parametrize(("expression", "tz", "first", "expected"), TABLE)
-def test_changes_of_the_clock(expression: str, tz: str, first: str, expected: list[str]) -> None:
+def test_daylight_saving_transitions(
+    expression: str, tz: str, first: str, expected: list[str]
+) -> None:
     if expected:
         assert times(expression, tz, first, len(expected)) == expected
     else:
@@ -397,7 +399,7 @@ def test_missing_tz_database_error_names_the_package(monkeypatch: pytest.MonkeyP
         Cron("* * * * *", "Mars/Olympus")
 
 
-def test_naive_moments_are_refused() -> None:
+def test_naive_datetimes_are_refused() -> None:
     with pytest.raises(Refused, match="has no time zone"):
         Cron("* * * * *").after(datetime(2026, 1, 1))  # that is the point
 

@@ -115,7 +115,7 @@ def test_job_is_sent_if_its_transaction_commits(engine: Engine, client: Client, 
     assert backlog_of(engine) == (0, 0.0)
 
 
-def test_job_of_a_session(engine: Engine, client: Client, mail: Mail) -> None:
+def test_job_can_be_added_through_a_session(engine: Engine, client: Client, mail: Mail) -> None:
     with Session(engine) as session, session.begin():
         session.execute(insert(orders).values(id=1, who="ann"))
         add(session, mail.welcome, user=1)
@@ -126,7 +126,7 @@ def test_job_of_a_session(engine: Engine, client: Client, mail: Mail) -> None:
     assert mail.work() == [1]
 
 
-async def test_job_of_an_async_session(
+async def test_job_can_be_added_through_an_async_session(
     engine: Engine, url: str, server_url: str, namespace: str
 ) -> None:
     async_side = create_async_engine(async_url(url))
@@ -378,7 +378,7 @@ def test_many_relays_at_once(engine: Engine, client: Client, mail: Mail) -> None
 
 
 @pytest.mark.extended
-async def test_relays_that_run_share_the_work(
+async def test_running_relays_share_the_work(
     engine: Engine, url: str, server_url: str, namespace: str, client: Client, mail: Mail
 ) -> None:
     async_side = create_async_engine(async_url(url))

@@ -68,7 +68,7 @@ def test_every_key_of_a_queue_shares_a_slot(driver: QueueDriver, client: Client)
     assert len({key.partition(b"{")[2].partition(b"}")[0] for key in keys}) == 1
 
 
-def test_nothing_begins_before_its_time(driver: QueueDriver, client: Client) -> None:
+def test_no_job_starts_before_it_is_due(driver: QueueDriver, client: Client) -> None:
     seconds, micros = map(int, client.command("TIME"))
     now_ms = seconds * 1000 + micros // 1000
     driver.add(make_job("at", str(now_ms + 60_000)), make_job("after", "+60000"))
@@ -370,7 +370,7 @@ def test_unique_while_running(driver: QueueDriver) -> None:
     assert driver.client.command("HGETALL", driver.keys.unique) == {b"k": b"5"}
 
 
-def test_unique_for_a_while_after_the_end(driver: QueueDriver) -> None:
+def test_unique_for_a_period_after_completion(driver: QueueDriver) -> None:
     driver.add(make_job("1", window="60000", key="k"))
     identity = WorkerIdentity(A)
     [claim] = driver.take(identity)

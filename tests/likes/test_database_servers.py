@@ -152,7 +152,7 @@ def test_batch_changes_limits_a_transaction(make_lab: LabMaker, engine: Engine) 
         lab.holds(item, {"u0", "u1", "u2"})
 
 
-def test_a_committed_batch_that_comes_again_changes_nothing(engine: Engine) -> None:
+def test_repeating_a_committed_batch_changes_nothing(engine: Engine) -> None:
     store = opened(engine)
     add_item(engine, 1, "old")
     batches = [batch(1, ("new", True, 5), ("old", False, 6))]
@@ -184,7 +184,7 @@ def outside(engine: Engine, item: int, user: str, during: Callable[[], Any]) -> 
 
 
 @on_both
-def test_a_row_that_somebody_else_inserts_meanwhile_moves_no_count(engine: Engine) -> None:
+def test_concurrently_inserted_row_does_not_change_the_count(engine: Engine) -> None:
     store = opened(engine)
     add_item(engine, 1)
     changes = [batch(1, ("both", True, 1), ("ours", True, 2))]
@@ -294,7 +294,7 @@ class SongLike(Base):
     why: Mapped[str | None]
 
 
-def test_classes_are_tables(postgres_url: str) -> None:
+def test_orm_classes_are_accepted_as_tables(postgres_url: str) -> None:
     engine = create_engine(postgres_url)
     Base.metadata.create_all(engine)
     store = SqlLikes(engine, item=Song.number, count=Song.hearts, likes=SongLike, liked_at=None)
@@ -445,13 +445,13 @@ def during_the_snapshot(engine: Engine, store: SqlLikes) -> tuple[int, int]:
 
 
 @on_both
-def test_r13_a_snapshot_is_one_moment(engine: Engine) -> None:
+def test_r13_snapshot_is_consistent(engine: Engine) -> None:
     add_item(engine, 1, "u")
     assert during_the_snapshot(engine, opened(engine)) == (1, 1)
 
 
 @on_both
-def test_r13_control_two_moments_would_not_agree(
+def test_r13_control_separate_reads_disagree(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     add_item(engine, 1, "u")
@@ -511,7 +511,7 @@ def test_control_without_retries_a_deadlock_is_unavailable(
     assert rows_of(engine, 1) == rows_of(engine, 2) == set()
 
 
-def test_what_could_not_be_serialized_is_tried_again(engine: Engine) -> None:
+def test_serialization_failure_is_retried(engine: Engine) -> None:
     add_item(engine, 1)
     tries: list[int] = []
 

@@ -695,7 +695,7 @@ async def test_timeout_does_not_scan_the_queue() -> None:
     assert await first == 0
 
 
-def test_a_group_lets_go_of_loops_that_are_closed() -> None:
+def test_group_commit_releases_closed_loops() -> None:
     async def work(batch: Sequence[int]) -> list[int]:
         return list(batch)
 
@@ -846,7 +846,7 @@ async def test_an_item_that_fails_fails_for_its_own_callers_alone(
     assert (rows_of(engine, 51), rows_of(engine, 52)) == ({"ann", "cid"}, set())
 
 
-async def test_a_group_that_meets_another_server_opens_the_shard_again(
+async def test_group_commit_reopens_the_shard_after_a_server_change(
     client: AsyncClient, engine: Engine
 ) -> None:
     likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=LikeOptions(shards=1))

@@ -79,7 +79,7 @@ def test_new_likes_do_not_shift_later_pages(likes: Likes) -> None:
     assert third.after is None
 
 
-def test_liked_by_shows_what_is_not_in_sql_yet(likes: Likes) -> None:
+def test_liked_by_includes_unflushed_likes(likes: Likes) -> None:
     for item in (1, 2, 3):
         likes.like(item, "ann")
     likes.drain()

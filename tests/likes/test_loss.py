@@ -107,7 +107,7 @@ async def test_superseded_changes_are_not_reported(
         assert lost_in(events) == []
 
 
-def test_threads_report_too(store: SqlLikes) -> None:
+def test_sync_client_reports_losses(store: SqlLikes) -> None:
     events: list[Event] = []
     with (
         ServerProcess("valkey") as server,

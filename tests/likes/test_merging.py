@@ -134,7 +134,7 @@ async def test_each_caller_gets_unknown_item(likes: AsyncLikes) -> None:
     assert [type(one) for one in told] == [UnknownItem] * 5
 
 
-async def test_a_lost_reply_is_unknown_to_each_and_repeating_is_harmless(
+async def test_lost_reply_is_unknown_for_every_caller_and_safe_to_retry(
     likes: AsyncLikes,
 ) -> None:
     calls_of(likes, lost="set_many")

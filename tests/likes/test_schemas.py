@@ -375,7 +375,7 @@ def test_orm_attributes_are_accepted_as_columns(client: Client, engine: Engine) 
     ],
     ids=["no unique pair", "another type", "a view"],
 )
-def test_tables_that_take_no_likes_are_refused_before_the_first_like(
+def test_unusable_tables_are_refused_before_the_first_like(
     client: Client, postgres_url: str, change: str, why: str
 ) -> None:
     engine = create_engine(postgres_url)

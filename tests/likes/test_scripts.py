@@ -504,7 +504,7 @@ def test_out_of_memory_does_not_stop_a_partial_flush(cramped: Lab) -> None:
     assert calls.ask(calls.ack(*entry(calls, "u3"), gone="1")) == s.Gone()
 
 
-def test_out_of_memory_does_not_stop_the_opening(cramped: Lab) -> None:
+def test_shard_opens_when_out_of_memory(cramped: Lab) -> None:
     """A closed shard could not be flushed."""
     item = int(dirty(cramped).item)
     cramped.delete(cramped.keys.epoch_record)
@@ -596,7 +596,7 @@ def test_sequences_of_sixteen_digits_do_not_collide(lab: Lab, start: int) -> Non
     lab.holds(int(calls.item), {"u1", "u2", "u3"})
 
 
-def test_sequences_joined_with_dots_would_collide(lab: Lab) -> None:
+def test_lua_concatenation_would_make_sequences_collide(lab: Lab) -> None:
     calls = warm(lab)
     lab.command("HSET", calls.epoch_record, "s", 10**15)
     careful = "string.format('%s:%s.%d', want, epoch, seq)"

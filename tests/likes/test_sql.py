@@ -190,7 +190,7 @@ async def test_new_epoch_resets_the_fence(store: Store) -> None:
     assert (done.refused, done.changed) == ("", 1)
 
 
-async def test_shard_that_sql_does_not_know_is_refused(store: Store) -> None:
+async def test_shard_missing_from_sql_is_refused(store: Store) -> None:
     item = add_item(store.engine, 1)
     done = await store.commit(batch(item, ("u1", LIKE, 1)), shard=ShardId(SHARD.scope, 7, 8))
     assert done.refused == "epoch"
@@ -225,7 +225,7 @@ async def test_changes_older_than_the_committed_version_are_skipped(store: Store
     assert rows_of(store.engine, item) == {"u1", "u2", "u3"}
 
 
-async def test_part_of_a_journal_moves_no_version(store: Store) -> None:
+async def test_partial_flush_does_not_advance_the_version(store: Store) -> None:
     """Older changes of the item may still be in the journal."""
     item = add_item(store.engine, 1)
     await store.commit(batch(item, ("u9", LIKE, 9), whole=False))
@@ -309,7 +309,7 @@ async def test_locked_database_is_unavailable_and_nothing_is_applied(sqlite_stor
     assert (await sqlite_store.commit(batch(item, ("u1", LIKE, 1)))).changed == 1
 
 
-async def test_commit_that_readers_hold_up_is_unavailable_and_nothing_is_applied(
+async def test_commit_blocked_by_readers_is_unavailable_and_not_applied(
     tmp_path: Path,
 ) -> None:
     """Without WAL, COMMIT waits for all readers."""
@@ -413,7 +413,7 @@ async def test_lost_commit_is_unknown(sqlite_store: Store, applied: bool) -> Non
 
 
 @pytest.mark.parametrize("at", ["a statement", "COMMIT"])
-async def test_full_disk_applies_nothing_and_says_so(
+async def test_full_disk_raises_and_applies_nothing(
     sqlite_store: Store, at: str, tmp_path: Path
 ) -> None:
     item = add_item(sqlite_store.engine, 1)
@@ -457,7 +457,7 @@ async def test_failure_half_way_applies_nothing(sqlite_store: Store) -> None:
     assert (await sqlite_store.commit(batch(item, ("u1", LIKE, 1)), fence=3)).changed == 1
 
 
-async def test_database_that_is_not_there(tmp_path: Path) -> None:
+async def test_missing_database(tmp_path: Path) -> None:
     engine = create_engine(f"sqlite:///{tmp_path}/no/such/folder/x.db")
     with pytest.raises(Unavailable):
         SqlLikes(engine, **TABLES).epoch(SHARD)
@@ -559,7 +559,7 @@ def test_user_id_of_another_type_is_refused(value: Any) -> None:
 
 
 @pytest.mark.parametrize("user", ["#n", "#full", "a b", "a:b", "{x}", "50%", "é", "~", "u\x00v"])
-def test_ids_come_back_as_they_were(user: str) -> None:
+def test_ids_round_trip(user: str) -> None:
     store = SqlLikes(create_engine("sqlite://"), **TABLES)
     key = store.user_key(user)
     assert store.user_id(key) == user

@@ -260,7 +260,7 @@ def test_deleted_entries_do_not_accumulate() -> None:
         assert len(cache._store.expiry.heap) < 200
 
 
-def test_the_sketch_counts_and_forgets() -> None:
+def test_sketch_counts_and_decays() -> None:
     sketch = Sketch(100)
     hot = sketch.counters("hot")
     for _ in range(12):

@@ -75,7 +75,7 @@ def test_validity_of_a_round_counts_from_before_its_first_request() -> None:
     assert io.at == 1005.0
 
 
-def test_a_fence_that_a_majority_knows_needs_no_second_round() -> None:
+def test_fence_stored_on_a_majority_needs_no_second_round() -> None:
     io = Answering((votes(7, 7, 6), 0.0))
     assert acquire(io).fence == 7
     assert io.asked == [["vote"] * 3]

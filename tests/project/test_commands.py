@@ -124,7 +124,7 @@ def test_plan_contains_only_the_missing_steps(
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", "null", '{"python": "3.12.1"}', '{"cut": "of'])
-def test_damaged_stamp_is_no_stamp(text: str) -> None:
+def test_damaged_stamp_is_ignored(text: str) -> None:
     assert bootstrap.Stamp.read(text) is None
 
 

@@ -24,7 +24,7 @@ def test_default_is_under_the_users_data_home(
         assert default_data() == tmp_path / ".local" / "share" / "fencepost" / "embedded"
 
 
-def test_user_without_a_home_is_asked_for_a_folder(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_home_requires_an_explicit_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("XDG_DATA_HOME", "HOME"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr("os.getuid", lambda: 1 << 30)

@@ -336,7 +336,7 @@ async def test_large_value_does_not_delay_small_calls(proxy: Proxy, namespace: s
         assert not client.transport()._large_keys
 
 
-async def test_one_connection_for_all_holds_small_calls_up(
+async def test_single_connection_delays_small_calls(
     proxy: Proxy, server_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Negative control: without the second connection."""

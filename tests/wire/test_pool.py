@@ -80,7 +80,7 @@ def test_threads_over_the_bound_wait_in_order(proxy: Proxy) -> None:
 
 
 @pytest.mark.extended
-def test_thread_that_waited_its_whole_budget_is_overloaded(proxy: Proxy) -> None:
+def test_pool_wait_timeout_raises_overloaded(proxy: Proxy) -> None:
     with Client.from_url(proxy.url, max_connections=1) as client:
         client.command("PING")
         proxy.hold("reply", "ECHO")
@@ -275,7 +275,7 @@ def test_batches_are_sent_in_slices_and_answered_in_order(server_url: str, names
         assert len(client._server._pool._all) == 1
 
 
-def test_batch_over_a_cut_repeats_only_what_is_harmless(proxy: Proxy, namespace: str) -> None:
+def test_disconnected_batch_resends_only_safe_calls(proxy: Proxy, namespace: str) -> None:
     with Client.from_url(proxy.url) as client:
         client.command("SET", namespace, "v")
         proxy.fault("reply", "GET", "cut")

@@ -152,7 +152,9 @@ async def test_call_for_one_server_only_is_never_sent_to_another(
         assert len(proxy.requests) == before
 
 
-async def test_flags_reach_a_server_that_knows_them(connect, own_server: ServerProcess) -> None:
+async def test_flags_are_sent_to_servers_that_support_them(
+    connect, own_server: ServerProcess
+) -> None:
     with Proxy(own_server) as proxy:
         api = connect(proxy.url)
         assert await api.run(FLAGGED([])) == 1

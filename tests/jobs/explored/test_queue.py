@@ -272,7 +272,7 @@ def test_move_must_remove_the_old_entry(run: Run) -> None:
     found(run(world, jobs, actors, environment={"t": tick(10)}), "2 is in", "before its time")
 
 
-def test_moving_needs_a_job_that_waits(run: Run) -> None:
+def test_rescheduling_requires_a_pending_job(run: Run) -> None:
     world = JobsWorld(mutate(MOVES_CLAIMED, "move", "not (is_due or is_ready)", "false"))
     actors = {"m": world.moves("1", "+50"), "a": world.worker()}
     found(run(world, ONE, actors), "1 is in", "before its time", "no place")

@@ -242,7 +242,7 @@ def test_r26_control(lab: Lab) -> None:
     assert len(common.queued()) == 199  # The queue has one event per click.
 
 
-def test_r26_server_runs_full_meanwhile(namespace: str, tmp_path: Path) -> None:
+def test_r26_server_fills_up_during_the_outage(namespace: str, tmp_path: Path) -> None:
     """Likes and unlikes are both rejected atomically. The common design accepts only unlikes."""
     with (
         ServerProcess("valkey", *FULL, "noeviction") as server,

@@ -222,7 +222,7 @@ def test_due_times_lost_alone(lab: Lab) -> None:
     lab.holds(item, {"u1", "u2"})
 
 
-def test_due_times_lost_under_a_flush_that_leaves_a_rest(make_lab: LabMaker) -> None:
+def test_due_times_lost_during_a_partial_flush(make_lab: LabMaker) -> None:
     """The acknowledgement of a partial flush schedules the remainder."""
     lab = make_lab(batch_changes=1)
     item = warmed(lab)
@@ -268,7 +268,7 @@ def test_flushers_from_before_and_after_a_total_loss(lab: Lab) -> None:
     lab.holds(item, {"u1", "u3"})
 
 
-def test_slow_opener_cannot_open_the_past(lab: Lab) -> None:
+def test_slow_opener_cannot_restore_an_old_epoch(lab: Lab) -> None:
     """After a total loss, a slow caller writes epoch 2 although SQL is at epoch 3.
 
     Snapshots carry epoch 3, so their fills are rejected and the shard is opened again.
@@ -644,7 +644,7 @@ def test_count_of_a_full_item_is_the_number_of_its_likers(lab: Lab) -> None:
     assert count_of(lab.engine, item) == 8  # moved by what changed, nothing else
 
 
-def test_options_that_cannot_work() -> None:
+def test_invalid_options() -> None:
     """Fewer rounds than one cold call needs."""
     with pytest.raises(Refused, match="rounds"):
         LikeOptions(rounds=3)

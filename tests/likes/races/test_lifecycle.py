@@ -165,7 +165,7 @@ def test_r42_control_ack_by_user(make_lab: LabMaker) -> None:
 # Retries
 
 
-def test_r43_time_out_then_again(lab: Lab) -> None:
+def test_r43_retry_after_timeout(lab: Lab) -> None:
     """Liking is idempotent, so a retry is right whether or not the first request arrived."""
     for fault in ("lost", "dropped"):
         item = warmed(lab, "u1")

@@ -87,7 +87,7 @@ def failover_noticed_by_another(lab: Lab) -> None:
 
 
 def older_snapshot(lab: Lab) -> None:
-    """The slow opener: see test_slow_opener_cannot_open_the_past."""
+    """The slow opener: see test_slow_opener_cannot_restore_an_old_epoch."""
     item = lab.item("u1")
     lab.flushall()
     play = lab.run("slow.epoch slow.look slow.raise_epoch", slow=lab.opener())

@@ -57,7 +57,7 @@ def test_r34_control(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("lost_before", ["hmget", "begin", "snapshot", "fill", "hmget again"])
-def test_r35_expiry_between_two_looks(lab: Lab, lost_before: str) -> None:
+def test_r35_expiry_between_two_reads(lab: Lab, lost_before: str) -> None:
     """The state and the count come from one read, whenever the header is lost."""
     item = warmed(lab, "u1", "u2")
     lab.unlike(item, "u2")
@@ -184,12 +184,12 @@ def made_up(lab: Lab, rate: float) -> list[int]:
     return asked
 
 
-def test_r38_made_up_ids_are_looked_up_together(lab: Lab) -> None:
+def test_r38_unknown_ids_are_looked_up_in_batches(lab: Lab) -> None:
     """Above ``unknown_rate``, ids are checked in batches. Existing items still load."""
     assert len(made_up(lab, 1)) < 60
 
 
-def test_r38_threads_look_them_up_likewise(lab: Lab) -> None:
+def test_r38_sync_client_batches_unknown_ids(lab: Lab) -> None:
     options = LikeOptions(shards=1, unknown_rate=0.001)
     with Client.from_url(lab.client_url, namespace="threads") as client:
         likes = client.likes("x", store=lab.store, options=options)

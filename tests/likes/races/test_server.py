@@ -212,7 +212,7 @@ async def test_r30_client_follows_the_failover_and_reports_the_loss(
     assert drifted(engine) == []
 
 
-def test_r30_an_old_primary_that_lives_on_writes_nothing(
+def test_r30_surviving_old_primary_writes_nothing(
     pair: Pair, namespace: str, tmp_path: Path
 ) -> None:
     """Once the new primary is open, SQL rejects a flusher that still reads from the old one."""

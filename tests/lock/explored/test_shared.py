@@ -70,7 +70,7 @@ def test_permits_of_any_weight_are_never_exceeded(run: Run) -> None:
     clean(run(world, world.actors(a=1, b=2, c=3)))
 
 
-def test_readers_and_writers_are_never_in_together(run: Run) -> None:
+def test_readers_and_writers_exclude_each_other(run: Run) -> None:
     world = ShareWorld()
     clean(run(world, world.actors(a="read", b="read", c="write")))
 
@@ -126,7 +126,7 @@ def test_renewal_and_force_release_race_with_expiry(run: Run) -> None:
     clean(run(world, actors, {"o": TTL_ENDS}))
 
 
-def test_fences_of_shares_increase_over_empty_restarts(run: Run) -> None:
+def test_shared_lock_fences_increase_across_empty_restarts(run: Run) -> None:
     world = ShareWorld(permits=2, alone=False)
     actors = world.actors(a=1, b=1, c=2)
     clean(run(world, actors, {"x": empty_restart_a_moment_later(2)}))
