@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fencepost.testing import proxy
-from fencepost.testing.frames import split
+from fencepost.testing.frames import parse_request, split
 from fencepost.testing.proxy import WAIT_TIMEOUT, LoopThread
 
 if TYPE_CHECKING:
     from support.servers.valkey import ServerProcess
 
-__all__ = ["WAIT_TIMEOUT", "LoopThread", "Proxy", "split"]
+__all__ = ["WAIT_TIMEOUT", "LoopThread", "Proxy", "parse_request", "split"]
 
 
 class Proxy(proxy.Proxy):
