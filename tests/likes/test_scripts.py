@@ -346,7 +346,7 @@ def test_control_undeclared_key_is_detected(make_lab: LabMaker, confined: Confin
 # -- all or nothing
 
 
-@pytest.mark.parametrize("part", ["opening", "header", "journal", "due_list", "since"])
+@pytest.mark.parametrize("part", ["epoch_record", "header", "journal", "due_list", "since"])
 @pytest.mark.parametrize("want", ["0", "1"])
 def test_set_changes_nothing_if_a_key_has_the_wrong_type(lab: Lab, part: str, want: str) -> None:
     calls = warm(lab)
