@@ -140,3 +140,13 @@ def test_real_server_bounds_headers_and_logs_and_warns_about_an_open_host(serve)
     errors = process.stop()[2]
     assert "FENCEPOST_TOKEN" in errors
     assert 0 < errors.count("Invalid HTTP") <= 2 * logs.RECORDS_PER_MINUTE
+
+
+async def test_api_needs_the_token_under_a_path_prefix(settings):
+    async with open_app(replace(settings, token=TOKEN)) as api:
+        transport = httpx.ASGITransport(api.app, root_path="/a")
+        async with httpx.AsyncClient(transport=transport, base_url=BASE) as mounted:
+            for path in ("/a/api/activities/1", "/a/metrics", "/api/activities/1"):
+                assert (await mounted.get(path)).status_code == 401
+                allowed = await mounted.get(path, headers={"Authorization": f"Bearer {TOKEN}"})
+                assert allowed.status_code == 200

@@ -71,7 +71,7 @@ class RequestMiddleware:
             _check_host(headers, campus.settings)
             if scope["method"] not in _SAFE_METHODS:
                 _check_origin(headers)
-            if campus.settings.authenticates and scope["path"].startswith(_PROTECTED_PATHS):
+            if campus.settings.authenticates and _route_path(scope).startswith(_PROTECTED_PATHS):
                 _check_credentials(Request(scope), campus)
             await self._app(scope, _limit_body(headers, receive), send_with_headers)
         except ClientDisconnect:
@@ -87,13 +87,20 @@ class RequestMiddleware:
             campus.metrics.record_request(scope["method"], route, status, perf_counter() - started)
 
 
+def _route_path(scope: Scope) -> str:
+    """Return the path that the router matches, which excludes the prefix of a mounted app."""
+    path: str = scope["path"]
+    root: str = scope.get("root_path", "")
+    return path.removeprefix(root) if path.startswith(f"{root}/") else path
+
+
 def _check_credentials(request: Request, campus: Campus) -> None:
     """Require the access token. A signed-in administrator may read the operator endpoints too.
 
     A session never opens the rest of the API, whose callers can act as any user.
     """
     sessions = campus.sessions
-    for_operators = campus.provider is not None and request.scope["path"] in _OPERATOR_PATHS
+    for_operators = campus.provider is not None and _route_path(request.scope) in _OPERATOR_PATHS
     if not (for_operators and sessions.is_admin(sessions.read(request))):
         sessions.check_bearer(request)
 
