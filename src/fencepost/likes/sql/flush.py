@@ -30,6 +30,7 @@ from fencepost.errors import Refused
 from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql import mysql, poison
 from fencepost.likes.sql.epochs import scope_of
+from fencepost.likes.sql.foreign_keys import checking_foreign_keys
 from fencepost.likes.sql.lookup import ids_in
 from fencepost.likes.sql.postgres import PostgresBatches
 from fencepost.likes.sql.postgres_single import Claim, SingleStatementFlush
@@ -112,7 +113,7 @@ class Flush:
         skipped = sum(len(batch.changes) - len(fresh[batch.item]) for batch in batches)
         rejected: tuple[Poisoned, ...] = ()
         if bisect:
-            apply = poison.checking_foreign_keys(connection, self._tables.likes, self._apply)
+            apply = checking_foreign_keys(connection, self._tables, self._apply)
             changed, rejected = poison.apply_bisecting(connection, apply, fresh)
             rejected = poison.record(connection, self._ids, shard.scope, rejected)
             # A change that stays in the journal will be retried, so its item's version must not move.

@@ -15,12 +15,11 @@ from typing import Any, Final
 from sqlalchemy import (
     Connection,
     Select,
-    Table,
     delete,
     func,
     select,
 )
-from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.exc import DBAPIError
 
 from fencepost.likes.sql.schema import poisoned
 from fencepost.likes.store import MAX_DEAD_LETTERS, Change, Id, Ids, ItemBatch, Poisoned
@@ -65,28 +64,6 @@ def apply_bisecting(
         changed_in_half, rejected = apply_bisecting(connection, apply, half)
         changed, poison = changed + changed_in_half, poison + rejected
     return changed, poison
-
-
-def checking_foreign_keys(connection: Connection, table: Table, apply: Apply) -> Apply:
-    """Make ``apply`` fail if it violates a deferred foreign key of ``table`` on SQLite.
-
-    SQLite cannot make such a key immediate, so the error would otherwise fail the whole commit.
-    """
-    if connection.dialect.name != "sqlite":
-        return apply
-    if not connection.exec_driver_sql("PRAGMA foreign_keys").scalar():
-        return apply
-    check = func.pragma_foreign_key_check(table.name, connection.schema_for_object(table) or "main")
-    violations = select(func.count()).select_from(check)
-
-    def checked(connection: Connection, by_item: Changes) -> int:
-        before = connection.execute(violations).scalar_one()
-        changed = apply(connection, by_item)
-        if connection.execute(violations).scalar_one() > before:
-            raise IntegrityError(None, None, ValueError("FOREIGN KEY constraint failed"))
-        return changed
-
-    return checked
 
 
 def _halves(by_item: Changes) -> list[Changes]:
