@@ -37,7 +37,10 @@ class Database:
     """A resettable in-memory SQLite database with one item that user 1 likes."""
 
     def __init__(self) -> None:
-        self.engine: Engine = create_engine("sqlite://", poolclass=StaticPool)
+        # The URL names a file, so that the store runs the same statements as in production.
+        self.engine: Engine = create_engine(
+            "sqlite:///unused", creator=lambda: sqlite3.connect(":memory:"), poolclass=StaticPool
+        )
         metadata.create_all(self.engine)
         self.store = SqlLikes(self.engine, **TABLES)
         self.store.create_tables()

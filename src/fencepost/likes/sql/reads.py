@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from sqlalchemy import (
+    URL,
     Connection,
     func,
     select,
@@ -18,7 +19,7 @@ from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.lists import page
 from fencepost.likes.sql.lookup import equals, ids_in, rows_in
 from fencepost.likes.sql.schema import versions
-from fencepost.likes.sql.sqlite import MIN_VERSION, NotEncodable, SqliteBatches
+from fencepost.likes.sql.sqlite import NotEncodable, SqliteBatches, is_supported
 from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import (
     Cursor,
@@ -39,11 +40,10 @@ class Reads:
     Most methods implement the ``LikeStore`` method of the same name.
     """
 
-    def __init__(self, tables: LikeTables, ids: Ids) -> None:
+    def __init__(self, tables: LikeTables, ids: Ids, url: URL) -> None:
         self._ids = ids
         self._tables = tables
-        has_json = getattr(tables.dialect.dbapi, "sqlite_version_info", ()) >= MIN_VERSION
-        self.sqlite = SqliteBatches(*tables.columns) if has_json else None
+        self.sqlite = SqliteBatches(*tables.columns) if is_supported(tables.dialect, url) else None
 
     def snapshot(
         self, connection: Connection, shard: ShardId, item: Id, user: Id | None, full_max: int

@@ -13,9 +13,11 @@ from typing import Any, Final
 
 import msgspec
 from sqlalchemy import (
+    URL,
     Column,
     ColumnElement,
     Connection,
+    Dialect,
     and_,
     bindparam,
     delete,
@@ -35,6 +37,16 @@ MIN_VERSION: Final = (3, 38)
 
 # A table with a row per element of the JSON array: `key` is its index, `value` a nested array.
 _ROWS: Final = func.json_each(bindparam("json_rows")).table_valued("key", "value").alias("given")
+
+
+def is_supported(dialect: Dialect, url: URL) -> bool:
+    """Return whether a database can use these statements.
+
+    In-memory databases cannot. Test suites reset them with ``Connection.deserialize()``, after which
+    SQLite 3.40 can crash in ``json_each``.
+    """
+    in_memory = ":memory:" in (url.database or ":memory:") or url.query.get("mode") == "memory"
+    return not in_memory and getattr(dialect.dbapi, "sqlite_version_info", ()) >= MIN_VERSION
 
 
 class NotEncodable(Exception):

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, Unpack
 
-from sqlalchemy import Connection, Engine
+from sqlalchemy import URL, Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
 from fencepost.errors import Refused
@@ -41,9 +41,9 @@ Args = TypeVarTuple("Args")
 class _StoreBase:
     """The id conversions and statements that the sync and async stores share."""
 
-    def __init__(self, tables: LikeTables) -> None:
+    def __init__(self, tables: LikeTables, url: URL) -> None:
         self._tables = tables
-        self._reads = Reads(tables, self)
+        self._reads = Reads(tables, self, url)
         self._flush = Flush(tables, self._reads, self)
         self._maintenance = Maintenance(tables, self._reads)
 
@@ -94,7 +94,7 @@ class SqlLikes(_StoreBase):
                 f"engine must be an Engine with a sync driver, got {type(engine).__name__}; "
                 "use AsyncSqlLikes for an async driver"
             )
-        super().__init__(LikeTables(engine.dialect, **tables))
+        super().__init__(LikeTables(engine.dialect, **tables), engine.url)
         self.engine = engine
 
     def create_tables(self) -> None:
@@ -239,7 +239,7 @@ class AsyncSqlLikes(_StoreBase):
         unchecked: object = engine
         if isinstance(unchecked, Engine):
             raise Refused("engine must be an AsyncEngine; use SqlLikes for a sync Engine")
-        super().__init__(LikeTables(engine.dialect, **tables))
+        super().__init__(LikeTables(engine.dialect, **tables), engine.url)
         self.engine = engine
 
     async def create_tables(self) -> None:
