@@ -88,3 +88,22 @@ async def test_restart_after_sql_restore_shows_only_restored_data(settings, monk
         assert await visible(api) == backed_up
         assert await make(api) == 13  # The restore makes this id available again.
         assert (await api.put("/api/activities/13/likes/ada")).json()["like_count"] == 1
+
+
+async def test_restart_discards_likes_after_a_restore_that_left_no_evidence(settings):
+    async with open_app(replace(settings, desk=False)) as api:
+        with (
+            closing(sqlite3.connect(":memory:")) as backup,
+            closing(sqlite3.connect(settings.sqlite_path)) as database,
+        ):
+            database.backup(backup)
+            created = f"/api/activities/{await make(api)}"
+            assert (await api.get(created)).status_code == 200
+            await api.put("/api/activities/1/likes/ada?durability=committed")
+            backup.backup(database)
+        # This flush advances the fencing token past the one that the restore removed.
+        await api.put("/api/activities/1/likes/bob?durability=committed")
+    async with open_app(settings) as api:
+        assert (await api.put(f"{created}/likes/ada")).status_code == 404
+        first = (await api.get("/api/activities/1?user=ada")).json()
+        assert (first["liked"], first["like_count"]) == (False, 1)

@@ -13,7 +13,7 @@ from fencepost.journal.protocol import Incident
 from fencepost.likes import LikeStatus, SqlLikes
 from fencepost.likes.scripts import SCRIPTS
 from support.servers.valkey import ServerProcess
-from support.worlds.likes import TABLES, Lab, rows_of
+from support.worlds.likes import TABLES, Lab, add_item, rows_of
 
 
 def incidents(caplog):
@@ -98,6 +98,41 @@ async def test_control_a_restore_goes_unnoticed_without_the_fencing_token(open_l
     assert await open_likes(store).status(1, "bob") == LikeStatus(True, 3)
 
 
+async def test_restore_detected_in_one_shard_discards_all_shards(open_likes, engine):
+    before, items = open_likes(shards=4), range(1, 20)
+    await before.check()
+    add_item(engine, 2)
+    with restored_afterwards(engine):
+        await before.like(1, "ann", durability="committed")
+        await before.forget_item(2)
+        for item in items[2:]:
+            add_item(engine, item)
+        await before.status_many(items)
+    likes = open_likes(shards=4)
+    await likes.check()
+    assert await likes.status_many(items) == dict.fromkeys((1, 2), LikeStatus(False, 0))
+
+
+async def test_invalidate_all_handles_a_restore_that_a_later_flush_has_hidden(open_likes, engine):
+    running = open_likes()
+    await like_then_restore(running, engine)
+    await running.drain()
+    await running.unlike(1, "ann")
+    assert await running.status(1, "bob") == LikeStatus(True, 2)  # The cache is stale.
+    await open_likes().invalidate_all()
+    assert await running.status(1, "bob") == LikeStatus(False, 1)
+    assert rows_of(engine, 1) == {"cy"}
+
+
+@pytest.mark.parametrize("name", ["*", "[a]", "H", "é:H:\\"])
+def test_invalidate_all_affects_only_its_own_like_cache(client, engine, name):
+    own, other = (client.likes(each, store=SqlLikes(engine, **TABLES)) for each in (name, "a"))
+    for _ in range(2):
+        assert own.status(1) == other.status(1)
+        own.invalidate_all()
+    assert (own.stats()["cold_loads"], other.stats()["cold_loads"]) == (2, 1)
+
+
 async def test_newer_journal_format_is_rejected_and_left_untouched(
     open_likes, client, engine, namespace
 ):
@@ -115,6 +150,7 @@ async def test_newer_journal_format_is_rejected_and_left_untouched(
         likes.check,
         likes.drain,
         likes.repair,
+        likes.invalidate_all,
         running.drain,
         lambda: running.like(1, "bob"),
         lambda: likes.status(1),

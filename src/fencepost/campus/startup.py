@@ -87,7 +87,9 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
             provider=provider,
         )
         await check_with_retries(campus.likes)
-        await campus.activities.clear()  # The database may have been restored from a backup.
+        # The database may have been restored from a backup, which check() cannot always detect.
+        await campus.likes.invalidate_all()
+        await campus.activities.clear()
         # Counting every call is affordable, because it costs little next to an HTTP request.
         await client.hotkeys.start(
             HotKeysOptions(every=1, enter=settings.hot, leave=settings.hot / 2)

@@ -16,9 +16,12 @@ class LossLog:
     """
 
     def __init__(self) -> None:
+        self.source_restored = False
+        """Set when a restore is detected. The owner resets it after discarding its cache."""
         self._reported: dict[Incident, tuple[str, set[int]]] = {}
 
     async def __call__(self, io: Port, shard: Shard, incident: Incident, server: str) -> None:
+        self.source_restored |= incident is Incident.SOURCE_RESTORED
         last_server, numbers = self._reported.get(incident, ("", set()))
         number = shard.shard_id.shard
         if server == last_server and number not in numbers:

@@ -242,6 +242,13 @@ class AsyncLikes(LikesBase):
         """
         await self._invalidate(self._io, item)
 
+    async def invalidate_all(self) -> None:
+        """Drop every item from the cache, for example after a bulk change or a restore in SQL.
+
+        Pending changes are kept. This is safe under traffic, but it scans all keys on the server.
+        """
+        await self._invalidate_all(self._io)
+
     async def forget_item(self, item: Id, remove: Callable[[], Any] | None = None) -> None:
         """Delete an item with its likes, its pending changes and its dead letters.
 
@@ -559,6 +566,13 @@ class Likes(LikesBase):
         Pending changes are kept, and are flushed before the item is loaded again.
         """
         run_sync(self._invalidate(self._io, item))
+
+    def invalidate_all(self) -> None:
+        """Drop every item from the cache, for example after a bulk change or a restore in SQL.
+
+        Pending changes are kept. This is safe under traffic, but it scans all keys on the server.
+        """
+        run_sync(self._invalidate_all(self._io))
 
     def forget_item(self, item: Id, remove: Callable[[], Any] | None = None) -> None:
         """Delete an item with its likes, its pending changes and its dead letters.

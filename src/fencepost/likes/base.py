@@ -16,7 +16,7 @@ from fencepost._core import commands, keys, validate
 from fencepost._core.group_commit import copy_error
 from fencepost._core.port import Port
 from fencepost._core.sampling import Sampler
-from fencepost.errors import FencepostError, Overloaded, Refused
+from fencepost.errors import Denied, FencepostError, Overloaded, Refused
 from fencepost.journal.background import Work
 from fencepost.journal.backpressure import Backpressure, Level, read_level
 from fencepost.journal.flusher import FlushStats, flush_forever
@@ -190,6 +190,11 @@ class LikesBase(ABC):
         # Start with the largest backlog. It rejects a wrong database before anything is changed.
         for number in sorted(range(len(pending)), key=lambda number: -pending[number]):
             await self._open(io, number)
+        if self._loss_log.source_restored:
+            # Shards that show no sign of the restore can hold stale items too.
+            with contextlib.suppress(Denied):  # A server that forbids SCAN must still be usable.
+                await self._invalidate_all(io)
+            self._loss_log.source_restored = False
 
     async def _check_format(self, io: Port, number: int) -> None:
         """Reject a newer journal format. Unlike opening the shard, this does not need SQL."""
@@ -393,6 +398,11 @@ class LikesBase(ABC):
         key, number = self._find(item)
         await self._check_format(io, number)
         await lifecycle.invalidate(io, self._shards[number], key)
+
+    async def _invalidate_all(self, io: Port) -> None:
+        for number in range(len(self._shards)):
+            await self._check_format(io, number)
+        await lifecycle.invalidate_all(io, self._shards)
 
     async def _forget_item(self, io: Port, item: Any, remove: Callable[[], Any] | None) -> None:
         key, number = self._find(item)

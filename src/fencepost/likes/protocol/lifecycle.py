@@ -11,7 +11,8 @@ If the process dies between the steps, the item stays cached until its next flus
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from fencepost._core import commands
@@ -28,6 +29,24 @@ from fencepost.likes.protocol.shard import Shard
 async def invalidate(io: Port, shard: Shard, item: str) -> None:
     """Drop an item's cached state. Its pending changes are kept."""
     await io.run(shard.invalidate_call(item))
+
+
+async def invalidate_all(io: Port, shards: Sequence[Shard]) -> None:
+    """Drop the cached state of every item. Pending changes are kept."""
+    by_tag = {shard.keys.tag: shard for shard in shards}
+    prefix = re.sub(r"[\\*?\[\]]", r"\\\g<0>", shards[0].keys.tag.rpartition(":")[0])
+    # Load tokens go first. Otherwise an earlier load could fill a header behind the scan's cursor.
+    for kind in (":G:", ":H:"):
+        cursor = b"0"
+        while True:
+            scan = commands.read("SCAN", cursor, "MATCH", f"{prefix}:*{kind}*", "COUNT", 1000)
+            cursor, names = await io.run(scan)
+            parsed = (name.decode().rpartition(kind) for name in names)
+            calls = [by_tag[tag].invalidate_call(item) for tag, _, item in parsed if tag in by_tag]
+            if calls:
+                await io.all(calls)
+            if int(cursor) == 0:
+                break
 
 
 async def forget_item(
