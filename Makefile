@@ -50,7 +50,7 @@ test-extended: setup-test
 test-all: test test-extended ## run make test and then the long tests
 
 docs: setup-test ## build the manual into build/site
-	$(BIN)/mkdocs build --strict
+	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
 lint: setup-test ## ruff, mypy, import-linter
 	$(BIN)/ruff check .

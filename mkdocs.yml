@@ -31,7 +31,8 @@ plugins:
         python:
           paths: [src]
           options:
-            filters: ["!^_"]
+            filters: ["!^_", "!^(lock_services|subscriber|taps|track|transport)$"]
+            show_overloads: false
             inherited_members: true
             merge_init_into_class: true
             separate_signature: true
