@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from fencepost._core import script as scripts
-from fencepost._core.port import OtherServer
-from fencepost._core.script import SERVER, Call, Script, load_script, read_contract
+from fencepost._core.script import SERVER, Call, OtherServer, Script, load_script, read_contract
 
 if TYPE_CHECKING:
     from pathlib import Path

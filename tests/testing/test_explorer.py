@@ -11,8 +11,7 @@ from typing import Any
 import pytest
 
 from fencepost._core import commands
-from fencepost._core.port import OtherServer
-from fencepost._core.script import SERVER, Call
+from fencepost._core.script import SERVER, Call, OtherServer
 from fencepost.errors import FencepostError, OutcomeUnknown, Refused, ServerError, Unavailable
 from fencepost.port import script
 from fencepost.testing import (

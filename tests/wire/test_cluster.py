@@ -25,8 +25,7 @@ from fencepost import (
 )
 from fencepost._core import commands
 from fencepost._core.keys import lock_keys
-from fencepost._core.port import OtherServer
-from fencepost._core.script import SERVER, Call
+from fencepost._core.script import SERVER, Call, OtherServer
 from fencepost.cache import NearOptions
 from fencepost.cache.engine.breaker import FAILURES
 from fencepost.observe import Disconnected, Hook

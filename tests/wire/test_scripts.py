@@ -9,8 +9,7 @@ import pytest
 
 from fencepost import OutcomeUnknown, ServerError, Unavailable
 from fencepost._core import commands
-from fencepost._core.port import OtherServer
-from fencepost._core.script import SERVER, Script, read_contract
+from fencepost._core.script import SERVER, OtherServer, Script, read_contract
 from fencepost.errors import ScriptMissing
 from support.scripted import ScriptedServer
 from support.servers.proxy import Proxy

@@ -16,18 +16,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from fencepost.errors import Unavailable
-
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Sequence
 
     from fencepost._core.script import Call
 
 T = TypeVar("T")
-
-
-class OtherServer(Unavailable):
-    """The connection leads to a different server than the call requires. Nothing was sent."""
 
 
 class Task(Protocol):

@@ -33,11 +33,15 @@ from functools import cache
 from importlib import resources
 from typing import Any, Final, Generic, TypeVar
 
-from fencepost._core.port import OtherServer
+from fencepost.errors import Unavailable
 
 T = TypeVar("T")
 _NEEDS: Final = re.compile(r"^ *-- needs: (.+)\n", re.MULTILINE)
 Argument = str | bytes | int | float
+
+
+class OtherServer(Unavailable):
+    """The connection leads to a different server than the call requires. Nothing was sent."""
 
 
 class _Server:

@@ -21,8 +21,8 @@ from enum import Enum
 from typing import Any, Final, Protocol, TypeVar
 
 from fencepost._core import commands
-from fencepost._core.port import OtherServer, Port
-from fencepost._core.script import SERVER, Call, Script
+from fencepost._core.port import Port
+from fencepost._core.script import SERVER, Call, OtherServer, Script
 from fencepost.errors import (
     ConfigMismatch,
     Denied,

@@ -13,8 +13,7 @@ from time import monotonic
 from typing import Any, Final
 
 from fencepost._core.backoff import Backoff
-from fencepost._core.port import OtherServer
-from fencepost._core.script import Call
+from fencepost._core.script import Call, OtherServer
 from fencepost.errors import (
     ClientClosed,
     Denied,

@@ -27,7 +27,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar
 
 from fencepost._core.keys import CacheShard
-from fencepost._core.port import OtherServer, Port
+from fencepost._core.port import Port
+from fencepost._core.script import OtherServer
 from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.entry import Loaded
 from fencepost.cache.format import UNSAVED

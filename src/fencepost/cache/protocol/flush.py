@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from fencepost._core.backoff import Backoff
-from fencepost._core.port import OtherServer, Port
+from fencepost._core.port import Port
+from fencepost._core.script import OtherServer
 from fencepost.cache.format import Unreadable, decode
 from fencepost.cache.protocol.behind import (
     Batch,

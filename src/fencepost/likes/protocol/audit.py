@@ -17,7 +17,8 @@ from typing import Final
 
 from fencepost._core import commands
 from fencepost._core.keys import field_of, shard_number, user_of
-from fencepost._core.port import OtherServer, Port
+from fencepost._core.port import Port
+from fencepost._core.script import OtherServer
 from fencepost.journal.protocol import (
     ShardEpoch,
     all_dirty,

@@ -6,7 +6,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from fencepost._core.group_commit import copy_error
-from fencepost._core.port import OtherServer, Port
+from fencepost._core.port import Port
+from fencepost._core.script import OtherServer
 from fencepost.errors import UnknownItem
 from fencepost.journal.protocol import ShardEpoch, ensure_open, retries_exhausted
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, LoadRequest, LoadResult, load_many

@@ -22,8 +22,8 @@ from typing import Any, Final
 
 from fencepost._core.group_commit import NotStarted, copy_error
 from fencepost._core.keys import field_of
-from fencepost._core.port import OtherServer, Port
-from fencepost._core.script import Call
+from fencepost._core.port import Port
+from fencepost._core.script import Call, OtherServer
 from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Refused
 from fencepost.journal.protocol import (
     ShardEpoch,

@@ -11,8 +11,8 @@ from typing import Final
 
 from fencepost._core import commands
 from fencepost._core.keys import field_of, user_of
-from fencepost._core.port import OtherServer, Port
-from fencepost._core.script import Call
+from fencepost._core.port import Port
+from fencepost._core.script import Call, OtherServer
 from fencepost._core.text import printable
 from fencepost.journal import protocol as journals
 from fencepost.journal.protocol import ShardEpoch, open_shard, read_due, retries_exhausted

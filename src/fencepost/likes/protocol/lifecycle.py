@@ -16,8 +16,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from fencepost._core import commands
-from fencepost._core.port import OtherServer, Port
-from fencepost._core.script import Call
+from fencepost._core.port import Port
+from fencepost._core.script import Call, OtherServer
 from fencepost.errors import FencepostError, OutcomeUnknown
 from fencepost.journal.protocol import ShardEpoch, open_shard, retries_exhausted
 from fencepost.journal.scripts import Closed

@@ -17,8 +17,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from fencepost._core.keys import field_of
-from fencepost._core.port import OtherServer, Port
-from fencepost._core.script import Call
+from fencepost._core.port import Port
+from fencepost._core.script import Call, OtherServer
 from fencepost.errors import Overloaded, Unavailable
 from fencepost.journal.protocol import ShardEpoch, max_items
 from fencepost.journal.scripts import Closed

@@ -27,8 +27,8 @@ from itertools import chain
 
 from fencepost._core import commands
 from fencepost._core.keys import field_of
-from fencepost._core.port import OtherServer, Port
-from fencepost._core.script import Call
+from fencepost._core.port import Port
+from fencepost._core.script import Call, OtherServer
 from fencepost.journal.protocol import ShardEpoch, dirty_items, open_shard, retries_exhausted
 from fencepost.journal.scripts import Closed
 from fencepost.likes import scripts as s

@@ -13,7 +13,8 @@ from typing import Any, Final
 
 from fencepost._core import commands
 from fencepost._core.keys import field_of, shard_number
-from fencepost._core.port import OtherServer, Port
+from fencepost._core.port import Port
+from fencepost._core.script import OtherServer
 from fencepost.errors import OutcomeUnknown, Overloaded, Refused, Unavailable, UnknownItem
 from fencepost.journal.protocol import all_dirty, ensure_open, max_items, retries_exhausted
 from fencepost.journal.scripts import Closed

@@ -11,7 +11,7 @@ from collections.abc import Coroutine, Hashable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from fencepost._core.port import OtherServer
+from fencepost._core.script import OtherServer
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.testing.explorer.frozen import Freezer
 from fencepost.testing.sim.environment import Move
