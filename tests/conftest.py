@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import secrets
 from typing import TYPE_CHECKING
 
@@ -58,6 +59,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     required()  # Fail early if FENCEPOST_REQUIRE contains an unknown name.
+
+
+def pytest_collection_finish():
+    # A full collection would scan thousands of test items, and the pause can exceed a call timeout.
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
