@@ -89,7 +89,7 @@ class LikeOptions:
     replicas: int = 1
     replicated: Literal["memory", "aof"] = "memory"
     replicated_wait: float = 1.0
-    throttle_after: float = 0.75
+    throttle_after: float = 1.0
     max_age_dirty: float = 300.0
     max_dirty: int = 500_000
     commit_wait: float = 10.0
@@ -118,7 +118,7 @@ class LikeOptions:
             replicas: int = 1,
             replicated: Literal["memory", "aof"] = "memory",
             replicated_wait: Duration = 1.0,
-            throttle_after: Duration = 0.75,
+            throttle_after: Duration = 1.0,
             max_age_dirty: Duration = 300.0,
             max_dirty: int = 500_000,
             commit_wait: Duration = 10.0,

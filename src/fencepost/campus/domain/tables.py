@@ -156,7 +156,13 @@ def open_engine(settings: Settings) -> Engine:
         if parsed.get_backend_name() != "sqlite" and "connect_timeout" not in parsed.query:
             parsed = parsed.update_query_dict({"connect_timeout": "5"})
         engine = create_engine(
-            parsed, pool_size=8, max_overflow=8, pool_timeout=5, pool_pre_ping=True
+            parsed,
+            pool_size=8,
+            max_overflow=8,
+            pool_timeout=5,
+            pool_pre_ping=parsed.get_backend_name() != "sqlite",
+            # A SQLite connection loses its page cache whenever another connection writes.
+            pool_use_lifo=True,
         )
     except (ArgumentError, ImportError, ValueError) as error:
         raise Refused(f"cannot use the database URL: {error}") from error
@@ -178,6 +184,10 @@ def _prepare_sqlite(connection: Any, _record: object) -> None:
     cursor.execute("PRAGMA journal_mode = WAL")
     # A like leaves the journal once COMMIT returns, so the commit must survive a power cut.
     cursor.execute("PRAGMA synchronous = FULL")
+    # Successive flushes change the same index pages. These settings keep up to 16 MB of them in
+    # memory, and copy each page from the WAL to the database less often.
+    cursor.execute("PRAGMA cache_size = -16000")
+    cursor.execute("PRAGMA wal_autocheckpoint = 8000")
     cursor.execute("PRAGMA foreign_keys = ON")
     cursor.close()
 

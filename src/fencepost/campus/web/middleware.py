@@ -26,19 +26,28 @@ BODY_MAX: Final = 16 * 1024
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 _PROTECTED_PATHS: Final = ("/api/", "/metrics", "/openapi.json")
 _OPERATOR_PATHS: Final = ("/api/hot", "/metrics", "/openapi.json")
-_SECURITY_HEADERS: Final = (
+_JSON: Final = (b"content-type", b"application/json")
+_COMMON_HEADERS: Final = (
+    (b"cross-origin-resource-policy", b"same-origin"),
+    # With no-referrer, browsers would send "Origin: null" with this site's own forms.
+    (b"referrer-policy", b"same-origin"),
+    (b"x-content-type-options", b"nosniff"),
+    (b"x-frame-options", b"DENY"),
+)
+# JSON loads and runs nothing, so its policy is stricter and shorter than a page's.
+_JSON_HEADERS: Final = (
+    (b"content-security-policy", b"default-src 'none'; frame-ancestors 'none'"),
+    *_COMMON_HEADERS,
+)
+_PAGE_HEADERS: Final = (
     (
         b"content-security-policy",
         b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self';"
         b" connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
     ),
     (b"cross-origin-opener-policy", b"same-origin"),
-    (b"cross-origin-resource-policy", b"same-origin"),
     (b"permissions-policy", b"camera=(), geolocation=(), microphone=(), payment=()"),
-    # With no-referrer, browsers would send "Origin: null" with this site's own forms.
-    (b"referrer-policy", b"same-origin"),
-    (b"x-content-type-options", b"nosniff"),
-    (b"x-frame-options", b"DENY"),
+    *_COMMON_HEADERS,
 )
 
 
@@ -62,7 +71,8 @@ class RequestMiddleware:
             if message["type"] == "http.response.start":
                 status = message["status"]
                 caching = (b"cache-control", _cache_control(scope, status))
-                message["headers"] = [*message["headers"], *_SECURITY_HEADERS, caching]
+                security = _JSON_HEADERS if _JSON in message["headers"] else _PAGE_HEADERS
+                message["headers"] = [*message["headers"], *security, caching]
             return send(message)
 
         try:
