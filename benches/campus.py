@@ -26,6 +26,8 @@ def run(settings: Settings) -> Iterator[Row]:
     """Measure likes and reads, and check that every acknowledged like reached SQL."""
     if shutil.which("wrk") is None:
         raise NotInstalled("wrk is not installed")
+    # Campus saves its last likes after a round has ended, so very short rounds would flatter it.
+    longer = Settings(max(settings.rounds // 2, 2), max(settings.seconds, 4))
     with tempfile.TemporaryDirectory(prefix="fpb-") as scratch:
         data = Path(scratch, "data")
         with start_campus(data, 1) as campus, start_baseline(1) as baseline:
@@ -34,7 +36,7 @@ def run(settings: Settings) -> Iterator[Row]:
                     "fencepost": partial(_round, campus, workload),
                     "Starlette": partial(_round, baseline, workload),
                 }
-                yield compare(work, contestants, settings)
+                yield compare(work, contestants, longer if workload == "likes" else settings)
             with redirect_stdout(sys.stderr):
                 if baseline.errors or not verify(campus, data):
                     raise RuntimeError("requests failed, or the cache and SQL differ")
