@@ -146,7 +146,11 @@ async def _background_work(campus: Campus) -> AsyncIterator[None]:
 async def _flushing(campus: Campus) -> AsyncIterator[None]:
     """Flush likes while the block runs, then drain the journal and record what remains."""
     settings = campus.settings
-    async with campus.likes.flusher(drain=settings.drain) if settings.flusher else nullcontext():
+    likes = campus.likes
+    if settings.flusher and (await likes.backlog()).oldest > likes.options.max_age_dirty / 2:
+        # After a long shutdown, the age of the backlog would make the first likes fail with 503.
+        await likes.drain(settings.drain)
+    async with likes.flusher(drain=settings.drain) if settings.flusher else nullcontext():
         yield
     try:
         async with asyncio.timeout(PROBE_TIMEOUT):

@@ -127,6 +127,8 @@ async def _flush_pass(
                 more = len(items) == max_items(shard) or report.entries >= max_changes(shard)
         except Exception as error:  # A failing shard must not stop the others.
             on_error(error)
+        if saved and pressure.level is Level.REFUSE:
+            pressure.next_poll = 0.0  # Writers must not be rejected for a backlog that is gone.
         if more:
             next_pass = started
         if pressure.throttle is not None:
