@@ -5,7 +5,6 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
-from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from starlette.responses import Response
 
 from fencepost.campus import health
@@ -67,7 +66,7 @@ async def healthz(request: Request) -> Response:
 async def prometheus(request: Request) -> Response:
     campus = campus_of(request)
     await health.update_gauges(campus)
-    return Response(campus.metrics.text(), headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
+    return Response(campus.metrics.text(), media_type="text/plain; version=0.0.4")
 
 
 _HOT_ITEM: Final = schemas.HotItem(
