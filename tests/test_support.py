@@ -14,6 +14,7 @@ import pytest
 from support import loops
 from support.require import require, required
 from support.servers.valkey import ServerProcess, find_binary
+from support.until import until_sync
 
 
 def send_command(server: ServerProcess, line: str) -> bytes:
@@ -108,7 +109,7 @@ def test_killed_test_run_leaves_no_server() -> None:
     )
     pid, home = run.stdout.split()
     # The reaper keeps stderr open until it has finished, so run() has waited for it.
-    assert has_exited(int(pid))
+    until_sync(lambda: has_exited(int(pid)))  # SIGKILL takes effect asynchronously.
     assert not Path(home).exists()
 
 
