@@ -25,6 +25,7 @@ from fencepost.errors import ClientClosed
 from fencepost.observe import HotHeld, HotRead
 
 _MAX_HEADERS: Final = 8192
+_OVERFLOWS_PER_RESET: Final = 8 * _MAX_HEADERS
 _EARLY_WINDOW_SHARE: Final = 0.25
 
 
@@ -52,6 +53,7 @@ class LocalState:
         self._redis_key = partial(keys.cache_entry, prefix, shards=options.shards)
         self._stop_tracker: Callable[[], None] | None = None
         self.headers: dict[str, CachedHeader] = {}
+        self._overflows = 0
         self.near: NearCache | None = None
         self.router: HotRouter | None = None
         if options.near is not None:
@@ -76,13 +78,25 @@ class LocalState:
                 BackgroundThread("fencepost-near-close", self._stop_tracker).start()
 
     def header(self, key: str) -> CachedHeader:
-        """Return the cached header of a key, or a new empty one."""
-        header = self.headers.get(key)
-        if header is None:
-            if len(self.headers) >= _MAX_HEADERS:
+        """Return the cached header of a key, or a new empty one that is not cached yet."""
+        return self.headers.get(key) or CachedHeader(commands.get(self._redis_key(key)))
+
+    def keep_header(self, key: str, header: CachedHeader) -> None:
+        """Cache the header of an entry that was just read, if there is room.
+
+        A full cache stops admitting headers, because replacing them constantly costs more than it
+        saves. It is emptied occasionally, so that it follows a changing workload.
+        """
+        if not header.direct or key in self.headers:
+            return  # Only the router installs hot-key readers. It may just have removed this one.
+        if len(self.headers) >= _MAX_HEADERS:
+            self._overflows += 1
+            if self._overflows >= _OVERFLOWS_PER_RESET:
+                self._overflows = 0
                 self.headers.clear()
-            header = self.headers[key] = CachedHeader(commands.get(self._redis_key(key)))
-        return header
+            elif not header.large:  # The header keeps large replies out of shared batches.
+                return
+        self.headers.setdefault(key, header)
 
     def reserve(self, key: str, read: ReadOptions) -> object | None:
         """Reserve a key in the near cache. Call this before reading from the server."""

@@ -83,6 +83,7 @@ class Reads(CacheBase[T], ABC):
         snapshot = header.snapshot
         if not raw.startswith(snapshot.prefix):
             snapshot = header.update(key, raw, self.options.beta)
+            self._local.keep_header(key, header)
         prefix, letter, early_refresh_start, _ = snapshot
         if now_ms >= early_refresh_start:
             return None
