@@ -35,7 +35,8 @@ class Explanation:
         unsaved: Version of the unsaved write-behind value, if there is one.
         load_p50: Median load time of this cache in this process, in seconds.
         load_p99: 99th percentile of those load times.
-        refreshes: The last 16 refreshes of the key in this process, oldest first.
+        refreshes: The last 16 refreshes of the key in this process, oldest first. Only the cache's
+            latest 4,096 refreshes are searched.
         advice: Likely causes of rejected or slow loads, and remedies.
     """
 

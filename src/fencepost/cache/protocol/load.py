@@ -13,9 +13,9 @@ from fencepost.cache.protocol.candidate import Candidate
 from fencepost.cache.protocol.context import CacheContext, Loader
 from fencepost.cache.protocol.current_load import Stopped, limiter_for
 from fencepost.cache.protocol.lookup import Lookup
+from fencepost.cache.protocol.recorder import RefreshRecord
 from fencepost.cache.protocol.result import Result
 from fencepost.errors import Refused
-from fencepost.observe import Refresh
 
 
 def previous_entry(pending: Mapping[str, Lookup], read: ReadOptions) -> StoredEntry[Any] | None:
@@ -93,7 +93,7 @@ def record(
     """Record what happened to a loaded value."""
     began, ended = candidate.began_ms / 1000, candidate.ended_ms / 1000
     ctx.recorder.record(
-        Refresh(ctx.name, key, began, ended, outcome, reason, candidate.revision, token)
+        RefreshRecord(ctx.name, key, began, ended, outcome, reason, candidate.revision, token)
     )
 
 
@@ -117,5 +117,5 @@ def _record_error(
         outcome, reason = "rejected", error.reason
     began, ended = began_ms / 1000, io.server_ms() / 1000
     for key, token in tokens.items():
-        event = Refresh(ctx.name, key, began, ended, outcome, reason, owner=token)
-        ctx.recorder.record(event, aborted=outcome == "rejected")
+        refresh = RefreshRecord(ctx.name, key, began, ended, outcome, reason, None, token)
+        ctx.recorder.record(refresh, aborted=outcome == "rejected")

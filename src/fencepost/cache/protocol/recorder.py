@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, deque
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import astuple
 
 from fencepost.observe import Event, Hook, Refresh
 
 _HISTORY_PER_KEY: Final = 16
-_HISTORY_KEYS: Final = 1024
+_HISTORY: Final = 4096
 _LOAD_TIMES: Final = 256
 _COUNTERS: Final = (
     *("hits", "misses", "early", "stale", "loads", "published", "unpublished", "unreachable"),
@@ -19,8 +22,24 @@ _COUNTERS: Final = (
 )
 
 
+class RefreshRecord(Struct, gc=False):
+    """The fields of a ``Refresh`` event. The slower event is built only if it has a reader."""
+
+    cache: str
+    key: str
+    began: float
+    ended: float
+    outcome: str
+    reason: str
+    revision: int | None
+    token: str
+
+    def to_event(self) -> Refresh:
+        return Refresh(*astuple(self))
+
+
 class CacheRecorder:
-    """Collects counters, load times and the recent refreshes of each key.
+    """Collects counters, load times and the most recent refreshes.
 
     Args:
         hook: Receives the events.
@@ -32,29 +51,29 @@ class CacheRecorder:
         self.counts = Counter(dict.fromkeys(_COUNTERS, 0))
         self._on_refresh = on_refresh
         self._load_times: deque[float] = deque(maxlen=_LOAD_TIMES)
-        self._history: OrderedDict[str, tuple[Refresh, ...]] = OrderedDict()
+        self._history: deque[RefreshRecord] = deque(maxlen=_HISTORY)
 
     def emit(self, event: Event) -> None:
         """Send an event to the client's observer."""
         if self.hook.listener is not None:
             self.hook.listener(event)
 
-    def record(self, event: Refresh, *, aborted: bool = False) -> None:
+    def record(self, refresh: RefreshRecord, *, aborted: bool = False) -> None:
         """Record the outcome of a refresh. Aborted loads do not count towards load times."""
         if self._on_refresh is not None:
-            self._on_refresh(event.key)
-        counter = f"rejected_{event.reason}" if event.verdict == "rejected" else event.verdict
+            self._on_refresh(refresh.key)
+        counter = f"rejected_{refresh.reason}" if refresh.outcome == "rejected" else refresh.outcome
         self.counts[counter] += 1
         if not aborted:
-            self._load_times.append(event.read_ended - event.read_began)
-        self._history[event.key] = (*self.history(event.key), event)[-_HISTORY_PER_KEY:]
-        if len(self._history) > _HISTORY_KEYS:
-            self._history.popitem(last=False)
-        self.emit(event)
+            self._load_times.append(refresh.ended - refresh.began)
+        self._history.append(refresh)
+        if self.hook.listener is not None:
+            self.hook.listener(refresh.to_event())
 
     def history(self, key: str) -> tuple[Refresh, ...]:
         """Return the recent refreshes of a key, oldest first."""
-        return self._history.get(key, ())
+        refreshes = [refresh for refresh in self._history.copy() if refresh.key == key]
+        return tuple(refresh.to_event() for refresh in refreshes[-_HISTORY_PER_KEY:])
 
     def load_time(self, quantile: float) -> float:
         """Return a quantile of the recent load times, in seconds."""
