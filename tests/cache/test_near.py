@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+import msgspec
 import pytest
 
 from fencepost import AsyncClient, Client
@@ -44,7 +45,7 @@ def plant(cache, key, value, original=None):
     """Put a value that the server does not have into the near cache, to identify near hits."""
     near = near_of(cache)
     result = original or Result.from_stored(unpacked(packed(0)), "hit", 0.0)
-    result = replace(result, value=value, payload=cache._codec.encode(value))
+    result = msgspec.structs.replace(result, value=value, payload=cache._codec.encode(value))
     near.on_invalidate = lambda names: None  # A late invalidation would remove the value.
     near.entries.set(
         key, NearEntry(result, cache._codec if near.options.values == "shared" else None)

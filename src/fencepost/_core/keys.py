@@ -13,8 +13,10 @@ import hashlib
 import re
 import zlib
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final
 from urllib.parse import unquote_to_bytes
+
+from msgspec import Struct
 
 from fencepost.errors import Refused
 
@@ -134,7 +136,7 @@ def like_hint(namespace: str, name: str, user: str) -> str:
     return f"{{{escape(namespace)}:likes:{escape(name)}:U:{user}}}"
 
 
-class CacheKeys(NamedTuple):
+class CacheKeys(Struct, frozen=True, gc=False):
     """The keys of one cache entry, by suffix.
 
     - ``v`` is the entry, and ``l`` is the loader's lease.
@@ -224,7 +226,7 @@ def cache_shards(prefix: str) -> str:
     return f"{prefix}shards:}}"
 
 
-class LockKeys(NamedTuple):
+class LockKeys(Struct, frozen=True, gc=False):
     """The keys of one lock, semaphore or read/write lock, by suffix.
 
     - ``l`` holds the current holders, and ``n`` is the last fencing token.

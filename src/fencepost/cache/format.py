@@ -14,7 +14,6 @@ An entry is one Redis string. It starts with fixed-width ASCII fields, which scr
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
@@ -68,8 +67,7 @@ class Unreadable(Exception):
     """A string is not a valid entry. The message is ``corrupt``, ``foreign`` or ``oversized``."""
 
 
-@dataclass(slots=True)
-class StoredEntry(Generic[T]):
+class StoredEntry(msgspec.Struct, Generic[T]):
     """An entry as read from the server. The encoded value starts at ``raw[offset]``."""
 
     raw: bytes

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import Any, ClassVar, Final
+
+from msgspec import Struct
 
 from fencepost._core.script import Call
 from fencepost.cache.format import Unreadable, decode_metadata
@@ -15,7 +17,7 @@ Fetch = Callable[[Call[Any], bool], Awaitable[bytes | None]]
 _LARGE_BYTES: Final = 64 * 1024
 
 
-class Snapshot(NamedTuple):
+class Snapshot(Struct, frozen=True, gc=False):
     """The bytes before an entry's value, its format letter, and two deadlines in server time."""
 
     prefix: bytes

@@ -29,6 +29,8 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from msgspec import Struct
+
 from fencepost._core.backoff import Backoff
 from fencepost._core.keys import LockKeys, lock_keys
 from fencepost._core.port import Port, Waiter
@@ -140,8 +142,7 @@ class LockTarget:
         return AcquireAttempt()
 
 
-@dataclass(slots=True)  # Not frozen, because frozen instances are slower to create.
-class AcquireRequest:
+class AcquireRequest(Struct, frozen=True):
     """The parameters of one attempt.
 
     Args:
@@ -196,8 +197,7 @@ class AcquireAttempt:
         return [attempt] if self.open else []
 
 
-@dataclass(slots=True)
-class Grant:
+class Grant(Struct, frozen=True):
     """The result of a successful attempt.
 
     Args:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from typing import Any, Final
 
+from msgspec import Struct
+
 from fencepost._core.script import Script, load_script
 
 
-@dataclass(frozen=True, slots=True)
-class Acquired:
+class Acquired(Struct, frozen=True):
     """The attempt holds the lock, with the fencing token ``fence``."""
 
     fence: int

@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Hashable, Mapping
-from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
+
+from msgspec.structs import replace
 
 from fencepost._core import commands, validate
 from fencepost._core.codec import Undecodable
@@ -84,11 +85,10 @@ class Reads(CacheBase[T], ABC):
         if not raw.startswith(snapshot.prefix):
             snapshot = header.update(key, raw, self.options.beta)
             self._local.keep_header(key, header)
-        prefix, letter, early_refresh_start, _ = snapshot
-        if now_ms >= early_refresh_start:
+        if now_ms >= snapshot.early_refresh_start:
             return None
         try:
-            value = self._codec.decode(letter, raw[len(prefix) :])
+            value = self._codec.decode(snapshot.format, raw[len(snapshot.prefix) :])
         except Undecodable:
             return None  # The slow path discards the entry.
         self._counts["hits"] += 1

@@ -26,6 +26,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar
 
+from msgspec.structs import replace
+
 from fencepost._core.keys import CacheShard
 from fencepost._core.port import Port
 from fencepost._core.script import OtherServer
@@ -220,5 +222,5 @@ async def _encode_unsaved(
     candidate = Candidate.now(io, read).fill(ctx, value)
     expiry = candidate.expiry(io, ctx, read)
     versions = await tag_versions(io, ctx, read.tags, expiry.ttl_ms)
-    entry = candidate.encode(key, new_token(io), expiry._replace(fresh_until=UNSAVED), versions)
+    entry = candidate.encode(key, new_token(io), replace(expiry, fresh_until=UNSAVED), versions)
     return entry, max(int(expiry.fresh_until - candidate.began_ms), 0), expiry.ttl_ms

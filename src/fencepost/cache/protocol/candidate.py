@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any
+
+from msgspec import Struct
 
 from fencepost._core.port import Port
 from fencepost.cache.arguments import ReadOptions, read_options
@@ -15,15 +16,14 @@ from fencepost.cache.protocol.result import Result
 from fencepost.errors import Refused
 
 
-@dataclass(slots=True)
-class Candidate:
+class Candidate(Struct):
     """A loaded or written value that the server has not accepted yet.
 
     ``value`` is decoded from ``payload``, so a miss returns the same value as a later hit. ``began``
     is the local start time of the load. ``began_ms`` and ``ended_ms`` are server times.
     """
 
-    began: float = field(compare=False)
+    began: float
     began_ms: float
     ended_ms: float
     tags: tuple[str, ...] = ()
@@ -124,7 +124,7 @@ class Candidate:
         return Expiry(fresh_until, stale_ms, max(int(fresh_until + stale_ms - io.server_ms()), 1))
 
 
-class Expiry(NamedTuple):
+class Expiry(Struct, frozen=True, gc=False):
     """The end of freshness in server time, the stale period, and the TTL of the Redis key."""
 
     fresh_until: int

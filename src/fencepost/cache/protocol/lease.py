@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import NamedTuple
+from msgspec import Struct
 
 from fencepost._core.keys import CacheKeys
 from fencepost._core.port import Port, Task, Waiter
@@ -16,7 +15,7 @@ from fencepost.errors import FencepostError
 _RENEWALS_PER_LEASE = 3
 
 
-class Lease(NamedTuple):
+class Lease(Struct, frozen=True, gc=False):
     """The right to publish one key. ``seen`` is the token of the entry to replace, if any."""
 
     key: str
@@ -24,9 +23,12 @@ class Lease(NamedTuple):
     token: str
     seen: str
 
+    def script_keys(self) -> tuple[str, str, str]:
+        """Return the keys of the ``renew`` and ``publish`` scripts."""
+        return self.keys.entry, self.keys.lease, self.keys.meta
 
-@dataclass(slots=True)
-class RefreshState:
+
+class RefreshState(Struct):
     """The progress of a refresh. Code that interrupts the refresh uses it to clean up.
 
     Attributes:
@@ -41,7 +43,7 @@ class RefreshState:
     """
 
     leases: tuple[Lease, ...] = ()
-    renewed_at: float = field(default=0.0, compare=False)
+    renewed_at: float = 0.0
     wait_until: float = 0.0
     loads: int = 0
     load: LoadContext | None = None
@@ -145,8 +147,8 @@ class Renewal:
     async def _renew(self) -> None:
         sent, lease_ms = self._io.now(), int(self._ctx.options.lease * 1000)
         calls = [
-            self._ctx.scripts.renew((keys.entry, keys.lease, keys.meta), (token, lease_ms, seen))
-            for _, keys, token, seen in self._leases
+            self._ctx.scripts.renew(lease.script_keys(), (lease.token, lease_ms, lease.seen))
+            for lease in self._leases
         ]
         try:
             replies = await self._io.all(calls)

@@ -75,11 +75,11 @@ async def _publish(
     state: RefreshState,
 ) -> Outcomes:
     calls, expiries = [], []
-    for key, keys, token, seen in state.leases:
-        candidate = candidates[key]
+    for lease in state.leases:
+        candidate = candidates[lease.key]
         expiry = candidate.expiry(io, ctx, read)
-        arguments = (*candidate.script_arguments(ctx, key, token, expiry, versions), seen)
-        calls.append(ctx.scripts.publish((keys.entry, keys.lease, keys.meta), arguments))
+        arguments = candidate.script_arguments(ctx, lease.key, lease.token, expiry, versions)
+        calls.append(ctx.scripts.publish(lease.script_keys(), (*arguments, lease.seen)))
         expiries.append(expiry)
     sent = io.now()
     try:
@@ -89,8 +89,8 @@ async def _publish(
     except FencepostError as error:
         return await _unconfirmed(io, ctx, candidates, state, error)
     outcomes: Outcomes = {}
-    for (key, _, token, _), expiry, reply in zip(state.leases, expiries, replies, strict=True):
-        candidate = candidates[key]
+    for lease, expiry, reply in zip(state.leases, expiries, replies, strict=True):
+        key, token, candidate = lease.key, lease.token, candidates[lease.key]
         if isinstance(reply, Published):
             record(ctx, key, candidate, "published", token)
             result = candidate.result("loaded", fresh_until=expiry.fresh_until, token=token)
@@ -121,7 +121,8 @@ async def _unconfirmed(
             owners = [lease.token for lease in leases]  # The local clock is the only evidence.
     await release_after(io, ctx, state, error)
     outcomes: Outcomes = {}
-    for (key, _, token, _), owner in zip(leases, owners, strict=True):
+    for lease, owner in zip(leases, owners, strict=True):
+        key, token = lease.key, lease.token
         record(ctx, key, candidates[key], "unreachable", token)
         if owner == token:
             outcomes[key] = candidates[key].result("loaded_unpublished", reason="unreachable")

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
 from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from fencepost._core.codec import Codec
 from fencepost.cache.entry import Entry, Status
 from fencepost.cache.format import Payload, StoredEntry
 
 
-@dataclass(slots=True)
-class Result:
+class Result(Struct):
     """The fields of an ``Entry``, plus the encoded value.
 
     ``value`` belongs to the caller that produced the result, which may modify it. Every other caller
@@ -21,7 +22,7 @@ class Result:
     value: Any
     payload: Payload
     status: Status
-    as_of: float = field(compare=False)
+    as_of: float
     read_began: float
     revision: int | None
     tags: tuple[str, ...]

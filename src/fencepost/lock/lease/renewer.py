@@ -20,6 +20,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
+from msgspec import Struct
+
 from fencepost._core import forks
 from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundThread, FailureLog
@@ -53,8 +55,7 @@ class RenewalTransport(Protocol):
         """Drop the parent's connections in a forked child."""
 
 
-@dataclass(slots=True)
-class _Entry:
+class _Entry(Struct):
     """A weak reference to a lease, with the fields needed to report its garbage collection."""
 
     lease: weakref.ref[LeaseState]

@@ -24,9 +24,11 @@ next token depends on clocks. As on one server, only a fencing check stops a pau
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Any, Final, cast
+
+from msgspec.structs import replace
 
 from fencepost._core.keys import incarnation_key, lock_keys
 from fencepost._core.port import Waiter

@@ -25,6 +25,8 @@ from types import (
 )
 from typing import Any, Final, cast
 
+from msgspec import Struct
+
 from fencepost._core.script import Call
 from fencepost.testing.sim.port import Step
 
@@ -82,14 +84,13 @@ class Freezer:
             return ("cell", *(self._freeze(item, path) for item in gc.get_referents(value)))
         if isinstance(value, BaseException):
             return (type(value), self._freeze(value.args, path))
-        if dataclasses.is_dataclass(value) and type(value).__eq__ is not object.__eq__:
+        if (names := _compared_fields(value)) is not None:
             if type(value).__hash__ is not None:
-                try:  # A deeply immutable dataclass is its own fingerprint.
+                try:  # A deeply immutable record is its own fingerprint.
                     hash(value)
                     return cast("Hashable", value)
                 except TypeError:
                     pass
-            names = [item.name for item in dataclasses.fields(value)]
             return (
                 type(value),
                 *(self._freeze(getattr(value, name, None), path) for name in names),
@@ -115,3 +116,12 @@ class Freezer:
             self._kept[id(value)] = value
             return ("identity", id(value))
         return (type(value), self._freeze(parts[1:], path))
+
+
+def _compared_fields(value: Any) -> tuple[str, ...] | None:
+    """Return the field names of a dataclass or Struct that is compared by value, or else None."""
+    if isinstance(value, Struct):
+        return value.__struct_fields__ if value.__struct_config__.eq else None
+    if dataclasses.is_dataclass(value) and type(value).__eq__ is not object.__eq__:
+        return tuple(field.name for field in dataclasses.fields(value))
+    return None
