@@ -36,9 +36,10 @@ def token() -> str:
 
 def is_async(function: Callable[..., Any]) -> bool:
     """Return ``inspect.iscoroutinefunction(function)``, quickly for an ``async def``."""
-    if type(function) is MethodType:
-        function = function.__func__
-    if type(function) is FunctionType and function.__code__.co_flags & inspect.CO_COROUTINE:
+    inner = function.func if type(function) is partial else function
+    if type(inner) is MethodType:
+        inner = inner.__func__
+    if type(inner) is FunctionType and inner.__code__.co_flags & inspect.CO_COROUTINE:
         return True
     return inspect.iscoroutinefunction(function)
 
@@ -136,12 +137,8 @@ class AsyncPort:
     async def wait(self, task: asyncio.Task[Any]) -> Any:
         return await task
 
-    def token(self) -> str:
-        return token()
-
-    def chance(self) -> float:
-        return random.random()
-
+    token = staticmethod(token)
+    chance = staticmethod(random.random)
     now = staticmethod(clock)
 
     def server_ms(self) -> float:

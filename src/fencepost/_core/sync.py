@@ -126,12 +126,8 @@ class SyncPort:
     async def wait(self, task: Thread) -> Any:
         return task.join()
 
-    def token(self) -> str:
-        return token()
-
-    def chance(self) -> float:
-        return random.random()
-
+    token = staticmethod(token)
+    chance = staticmethod(random.random)
     now = staticmethod(clock)
 
     def server_ms(self) -> float:

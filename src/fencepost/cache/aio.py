@@ -397,7 +397,7 @@ class AsyncCache(BulkReads[T], Writes[T]):
         return transport.run(call) if large else transport.run_shared(call)
 
     def _with_timeout(self, load: Loader, context: LoadContext) -> Loader:
-        return self._runner.with_timeout(load, context)
+        return partial(self._runner.run, load, context)
 
     def _reopen(self) -> None:
         if self._local.near is not None:

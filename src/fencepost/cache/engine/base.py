@@ -121,14 +121,17 @@ class CacheBase(Generic[T]):
         self._failures.discard(key)
         self._local.drop(key)
 
+    def _shard_check_due(self) -> bool:
+        return self._io.now() >= self._shards_checked_at + SHARD_CHECK_INTERVAL
+
     async def _check_shards(self) -> None:
         """Raise ``ConfigMismatch`` if other processes use another shard count, and so other keys.
 
         Caches without shards check too, since omitting the option is the most likely mistake.
         """
-        io, now = self._io, self._io.now()
-        if now < self._shards_checked_at + SHARD_CHECK_INTERVAL:
+        if not self._shard_check_due():
             return
+        io, now = self._io, self._io.now()
         shards, name = self.options.shards, keys.cache_shards(self._context.prefix)
         if shards:
             await io.run(commands.read("SET", name, shards, "NX"))  # Safe to resend.

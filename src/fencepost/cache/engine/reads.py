@@ -203,7 +203,8 @@ class Reads(CacheBase[T], ABC):
         try:
             if failure is None:
                 try:
-                    await self._check_shards()
+                    if self._shard_check_due():
+                        await self._check_shards()
                     results = await refresh_keys(io, ctx, found, load, read, state)
                 except SERVER_FAILURES as error:
                     if state.raised_by_loader(error) or isinstance(error, TooManyLoads):

@@ -12,9 +12,10 @@ import contextlib
 import contextvars
 import threading
 from collections.abc import Callable, Coroutine, Hashable
-from functools import partial
 from types import TracebackType
-from typing import Any, Final
+from typing import Any, Final, cast
+
+from msgspec import Struct, field
 
 from fencepost._core.aio import new_task
 from fencepost._core.forks import PerProcess
@@ -32,9 +33,8 @@ MAX_BACKGROUND_THREADS: Final = 64
 """Background refreshes per sync cache. Further refreshes are left to later reads."""
 
 
-class _Flight:
-    def __init__(self) -> None:
-        self.state = RefreshState()
+class _Flight(Struct, eq=False, kw_only=True):
+    state: RefreshState = field(default_factory=RefreshState)
 
     @property
     def overdue(self) -> bool:
@@ -43,12 +43,10 @@ class _Flight:
 
 
 class _AsyncFlight(_Flight):
-    task: asyncio.Task[dict[str, Result]]
-
-    def __init__(self, name: Hashable, background: bool) -> None:
-        super().__init__()
-        self.name, self.background = name, background
-        self.waiters: dict[asyncio.Future[None], None] = {}  # An ordered set.
+    name: Hashable
+    background: bool
+    task: asyncio.Task[dict[str, Result]] = cast("Any", None)  # Set right after construction.
+    waiters: dict[asyncio.Future[None], None] = field(default_factory=dict)  # An ordered set.
 
     @property
     def callers(self) -> int:
@@ -72,7 +70,7 @@ class AsyncFlights:
         self._release = release
         # Loops in other threads use this without a lock. A race can only make a flight unjoinable.
         self._by_name: dict[Hashable, dict[asyncio.AbstractEventLoop, _AsyncFlight]] = {}
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks: dict[asyncio.Task[Any], _AsyncFlight] = {}
         self.background_cancelled = False
 
     def find(self, name: Hashable) -> _AsyncFlight | None:
@@ -83,14 +81,15 @@ class AsyncFlights:
 
     async def share(self, name: Hashable, work: Work | None, max_wait: float | None) -> Outcome:
         """Wait up to ``max_wait`` seconds for an existing flight, or else run ``work``, if given."""
-        loop, flight = asyncio.get_running_loop(), self.find(name)
+        flight = self.find(name)
         started = flight is None
         if flight is None:
             if work is None:
                 return None, False
             flight = self._start(name, work, background=False)
         # Awaiting the task itself would pass this caller's cancellation on to it.
-        task, waiter = flight.task, loop.create_future()
+        task, loop = flight.task, flight.task.get_loop()
+        waiter = loop.create_future()
         timer = None if started or max_wait is None else loop.call_later(max_wait, _wake, waiter)
         flight.waiters[waiter] = None
         try:
@@ -117,8 +116,8 @@ class AsyncFlights:
         flight = _AsyncFlight(name, background)
         flight.task = task = new_task(self._run(flight, work), "fencepost-load")
         self._by_name.setdefault(name, {})[task.get_loop()] = flight
-        self._tasks.add(task)
-        task.add_done_callback(partial(self._finished, flight))
+        self._tasks[task] = flight
+        task.add_done_callback(self._finished)
         return flight
 
     async def _run(self, flight: _AsyncFlight, work: Work) -> dict[str, Result]:
@@ -139,8 +138,8 @@ class AsyncFlights:
             flight.state.unsubscribe()
             self._remove(flight)
 
-    def _finished(self, flight: _AsyncFlight, task: asyncio.Task[Any]) -> None:
-        self._tasks.discard(task)
+    def _finished(self, task: asyncio.Task[Any]) -> None:
+        flight = self._tasks.pop(task)
         if task.cancelled():
             self._remove(flight)  # The task may have been cancelled before it ran.
             if flight.background and task.cancelling():
@@ -178,13 +177,11 @@ class AsyncFlights:
 
 
 class _SyncFlight(_Flight):
-    def __init__(self) -> None:
-        super().__init__()
-        self.callers = 0  # Excludes the thread that runs the flight.
-        self.finished = threading.Event()
-        self.results: dict[str, Result] | None = None
-        self.error: Exception | None = None
-        self.traceback: TracebackType | None = None
+    callers: int = 0  # Excludes the thread that runs the flight.
+    finished: threading.Event = field(default_factory=threading.Event)
+    results: dict[str, Result] | None = None
+    error: Exception | None = None
+    traceback: TracebackType | None = None
 
 
 class SyncFlights(PerProcess):

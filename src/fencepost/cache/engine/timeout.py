@@ -37,30 +37,26 @@ class AsyncLoadRunner(PerProcess):
     def _init_process_state(self) -> None:
         self._threads: ThreadPoolExecutor | None = None
 
-    def with_timeout(self, load: Loader, context: LoadContext) -> Loader:
-        """Wrap a loader so that it is cancelled at ``load_limit`` or when it loses its lease."""
+    async def run(self, load: Loader, context: LoadContext, *args: Any) -> Any:
+        """Call a loader, and cancel it at ``load_limit`` or when it loses its lease."""
         limit = self._options.load_limit
-
-        async def loader(*args: Any) -> Any:
-            with context.running(limit):
-                scope = asyncio.timeout(None)
-                context.stop = partial(_expire, scope)
-                timer = call_later_on_loop(limit, context.stop)
-                try:
-                    async with scope:
-                        if is_async(load):
-                            return await load(*args)
-                        value = await self._in_thread(load, args)
-                        return await value if inspect.isawaitable(value) else value
-                except TimeoutError as error:
-                    if not scope.expired():
-                        raise
-                    context.check_lease()
-                    raise _timed_out(limit) from error
-                finally:
-                    timer.cancel()
-
-        return loader
+        with context.running(limit):
+            scope = asyncio.Timeout(None)
+            context.stop = partial(_expire, scope)
+            timer = call_later_on_loop(limit, context.stop)
+            try:
+                async with scope:
+                    if is_async(load):
+                        return await load(*args)
+                    value = await self._in_thread(load, args)
+                    return await value if inspect.isawaitable(value) else value
+            except TimeoutError as error:
+                if not scope.expired():
+                    raise
+                context.check_lease()
+                raise _timed_out(limit) from error
+            finally:
+                timer.cancel()
 
     async def _in_thread(self, load: Loader, args: tuple[Any, ...]) -> Any:
         if self._threads is None:

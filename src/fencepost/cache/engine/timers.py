@@ -10,6 +10,8 @@ from contextvars import Context
 from typing import Final
 from weakref import WeakValueDictionary
 
+from msgspec import Struct
+
 from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundThread
 from fencepost._core.forks import PerProcess
@@ -17,16 +19,14 @@ from fencepost._core.forks import PerProcess
 _IDLE_CHECK: Final = 0.1
 
 
-class _Timer:
+class _Timer(Struct, eq=False):
     """A timer's handle. Only ``pending`` holds the callback, so cancelling leaves no cycle."""
 
-    __slots__ = ("_pending", "due")
-
-    def __init__(self, due: float, pending: dict[_Timer, Callable[[], None]]) -> None:
-        self.due, self._pending = due, pending
+    due: float
+    pending: dict[_Timer, Callable[[], None]]
 
     def cancel(self) -> None:
-        self._pending.pop(self, None)
+        self.pending.pop(self, None)
 
 
 class _LoopQueue:
