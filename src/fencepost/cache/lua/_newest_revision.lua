@@ -1,12 +1,14 @@
 
 -- Return the highest of `given`, the entry's revision and the remembered revision floor. Revisions
--- are 19 digits, or dashes for none. In an entry they occupy bytes 24-42.
+-- are 19 digits, or dashes for none. In an entry they occupy bytes 24-42. `meta` may be false if
+-- that key is known not to exist.
 local function newest_revision(entry, meta, given)
+  local start = redis.pcall('GETRANGE', entry, 0, 42)
+  local stored = type(start) == 'string' and start:find('^F1') and start:match('^%d+$', 25)
+  local floor = meta and redis.call('HGET', meta, 'revision')
+  if not (stored or floor) then return given end
   local found = given
-  local stored = redis.pcall('GETRANGE', entry, 0, 42)
-  stored = type(stored) == 'string' and stored:sub(1, 2) == 'F1' and stored:sub(25) or ''
-  local floor = redis.call('HGET', meta, 'revision')
-  for _, other in ipairs({stored, floor or ''}) do
+  for _, other in ipairs({stored or '', floor or ''}) do
     if #other == 19 and other:match('^%d+$') and (not found:match('^%d') or other > found) then
       found = other
     end

@@ -11,19 +11,22 @@ local entry, lease, intents, journal = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local token, seen, lease_ms = ARGV[1], ARGV[2], ARGV[3]
 
 if not whole(lease_ms) then return redis.error_reply('ERR lease_ms must be a positive integer') end
-local owner = redis.call('GET', lease)
-if owner and owner:sub(1, #token) == token then return {'WON'} end
--- Another caller may have published since the miss. Bytes 2-23 are the entry's token.
-if redis.call('GETRANGE', entry, 2, 23) ~= seen then
-  local current = redis.call('GET', entry)
-  if current then return {'VALUE', current} end
+local marked = token
+if redis.call('EXISTS', entry, lease, intents, journal) > 0 then -- Skipped on a plain miss.
+  local owner = redis.call('GET', lease)
+  if owner and owner:sub(1, #token) == token then return {'WON'} end
+  -- Another caller may have published since the miss. Bytes 2-23 are the entry's token.
+  if redis.call('GETRANGE', entry, 2, 23) ~= seen then
+    local current = redis.call('GET', entry)
+    if current then return {'VALUE', current} end
+  end
+  -- The source does not have an unsaved value yet, so a load would return an older one.
+  local unsaved = redis.call('HGET', journal, 'entry')
+  if unsaved then return {'VALUE', unsaved} end
+  if owner then return {'WAIT', redis.call('PTTL', lease), owner:sub(1, 22)} end
+  -- Mark a lease that overlaps a write, so that it can never publish. The load could read before the
+  -- save and finish after the intent of a crashed writer has expired.
+  marked = redis.call('EXISTS', intents) == 1 and token .. '!' or token
 end
--- The source does not have an unsaved value yet, so a load would return an older one.
-local unsaved = redis.call('HGET', journal, 'entry')
-if unsaved then return {'VALUE', unsaved} end
-if owner then return {'WAIT', redis.call('PTTL', lease), owner:sub(1, 22)} end
--- Mark a lease that overlaps a write, so that it can never publish. The load could read before the
--- save and finish after the intent of a crashed writer has expired.
-local marked = redis.call('EXISTS', intents) == 1 and token .. '!' or token
 redis.call('SET', lease, marked, 'PX', lease_ms)
 return {'WON'}

@@ -1,7 +1,7 @@
 -- publish: store a loaded value if the caller still owns the lease, and release the lease.
 -- KEYS   entry {ns:cache:name:key}:v, lease {ns:cache:name:key}:l, meta {ns:cache:name:key}:m
 -- ARGV   token, revision, entry, ttl_ms, remember_ms, seen
--- needs: whole, newest_revision, loss_reason, notify
+-- needs: whole, newest_revision, notify
 -- resend: harmless, the entry already contains the token (bytes 2-23)
 -- ->     PUBLISHED
 -- ->     REJECTED reason    invalidated, expired, successor or writing
@@ -11,10 +11,10 @@ local token, revision, value, ttl_ms, remember_ms = ARGV[1], ARGV[2], ARGV[3], A
 local seen = ARGV[6]
 
 if not whole(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
-if redis.call('GETRANGE', entry, 2, 23) == token then return {'PUBLISHED'} end
 local owner = redis.call('GET', lease)
+if owner ~= token and redis.call('GETRANGE', entry, 2, 23) == token then return {'PUBLISHED'} end
 local highest = newest_revision(entry, meta, revision)
-local older = revision:match('^%d') and revision ~= highest
+local older = revision ~= highest and revision:match('^%d')
 local writing = owner == token .. '!'  -- claim adds this mark during a write
 if writing or older or owner ~= token then
   if owner and owner:sub(1, #token) == token then
@@ -23,6 +23,7 @@ if writing or older or owner ~= token then
   end
   if writing then return {'REJECTED', 'writing'} end
   if older then return {'OLDER', highest} end
+  -- needs: loss_reason
   return {'REJECTED', loss_reason(token, owner, entry, seen, meta)}
 end
 redis.call('SET', entry, value, 'PX', ttl_ms)
