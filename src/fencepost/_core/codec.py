@@ -158,7 +158,8 @@ class Codec(Generic[T]):
             result = self.as_read(value)
             return *self.encode(result), result
         letter, data, result = self._serialize(value)
-        return *self._wrap(letter, data), result
+        letter, data = self._wrap(letter, data)
+        return letter, data, result
 
     def encode(self, value: T) -> tuple[str, bytes]:
         """Return the format letter and the bytes of a value.

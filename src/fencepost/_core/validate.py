@@ -57,6 +57,8 @@ def choice(name: str, value: T, choices: Collection[object]) -> T:
 
 def key(name: str, value: object) -> str:
     """Return a key as a plain ``str``. The keys ``1`` and ``"1"`` are the same key."""
+    if type(value) is str:
+        return value
     if isinstance(value, str):
         return str.__str__(value)  # A subclass, such as an enum, may override __str__.
     if isinstance(value, int) and not isinstance(value, bool):

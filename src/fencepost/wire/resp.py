@@ -9,8 +9,6 @@ import hiredis
 
 from fencepost.errors import Overloaded, Refused, ScriptMissing, ServerError
 
-_STRINGS: Final = (str, bytes)
-
 
 def pack(args: tuple[Any, ...]) -> bytes:
     """Encode one command.
@@ -19,7 +17,7 @@ def pack(args: tuple[Any, ...]) -> bytes:
     while it converts one. Never call ``hiredis.pack_command`` directly.
     """
     strings: Any = [
-        arg if type(arg) in _STRINGS else f"{arg}" if type(arg) is int else _float_to_str(arg)
+        arg if type(arg) is str else f"{arg}" if type(arg) is int else _float_to_str(arg)
         for arg in args
     ]
     packed: bytes = hiredis.pack_command(tuple(strings))

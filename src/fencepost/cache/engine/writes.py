@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from functools import partial
 from typing import Any, TypeVar
 
 from fencepost._core import commands, validate
@@ -24,19 +25,16 @@ class Writes(CacheBase[T]):
     """Cache writes. The sync API runs these coroutines with ``run_sync``."""
 
     async def _change(
-        self,
-        names: Collection[str],
-        operation: Callable[..., Awaitable[R]],
-        *args: Any,
-        **kwargs: Any,
+        self, names: Collection[str], operation: Callable[..., Awaitable[R]], *args: Any
     ) -> R:
         """Run a write protocol, and drop the local state of its keys before and after."""
         for name in names:
             self._sample(name, write=True)
             self._drop_local(name)
         try:
-            await self._check_shards()
-            return await operation(self._io, self._context, *args, **kwargs)
+            if self._shard_check_due():
+                await self._check_shards()
+            return await operation(self._io, self._context, *args)
         finally:
             for name in names:  # A concurrent read may have seen the old value.
                 self._drop_local(name)
@@ -69,7 +67,9 @@ class Writes(CacheBase[T]):
 
     async def _invalidate(self, keys: Iterable[Key], hard: bool, revision: int | None) -> None:
         if names := [cache_key(key) for key in keys]:
-            await self._change(names, write.invalidate, names, hard=hard, revision=revision)
+            await self._change(
+                names, partial(write.invalidate, hard=hard, revision=revision), names
+            )
 
     async def _invalidate_tags(self, tags: Iterable[str]) -> None:
         await write.invalidate_tags(self._io, self._context, tag_names(tags))

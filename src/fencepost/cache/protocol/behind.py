@@ -222,5 +222,6 @@ async def _encode_unsaved(
     candidate = Candidate.now(io, read).fill(ctx, value)
     expiry = candidate.expiry(io, ctx, read)
     versions = await tag_versions(io, ctx, read.tags, expiry.ttl_ms)
-    entry = candidate.encode(key, new_token(io), replace(expiry, fresh_until=UNSAVED), versions)
+    unsaved = replace(expiry, fresh_until=UNSAVED)
+    _, _, entry, _, _ = candidate.script_arguments(ctx, key, new_token(io), unsaved, versions)
     return entry, max(int(expiry.fresh_until - candidate.began_ms), 0), expiry.ttl_ms

@@ -86,26 +86,26 @@ class Candidate(Struct):
             reason,
         )
 
-    def encode(self, key: str, token: str, expiry: Expiry, versions: Mapping[str, str]) -> bytes:
-        """Return the string to store. ``versions`` must cover the candidate's tags."""
+    def script_arguments(
+        self, ctx: CacheContext, key: str, token: str, expiry: Expiry, versions: Mapping[str, str]
+    ) -> tuple[str, str, bytes, int, int]:
+        """Return the token, revision, encoded entry, TTL and ``remember_ms`` that scripts expect.
+
+        ``versions`` must cover the candidate's tags.
+        """
         letter, encoded = self.payload
+        revision, cost_ms = revision_text(self.revision), int(self.ended_ms - self.began_ms)
         header = Header(
             key,
             created_ms=int(self.began_ms),
-            cost_ms=max(int(self.ended_ms - self.began_ms), 0),
+            cost_ms=cost_ms if cost_ms > 0 else 0,
             stale_ms=expiry.stale_ms,
             negative=self.value is None,
             format=letter,
             tag_versions={tag: versions[tag] for tag in self.tags} if self.tags else {},
         )
-        return encode(token, revision_text(self.revision), expiry.fresh_until, header, encoded)
-
-    def script_arguments(
-        self, ctx: CacheContext, key: str, token: str, expiry: Expiry, versions: Mapping[str, str]
-    ) -> tuple[str, str, bytes, int, int]:
-        """Return the arguments that the ``publish``, ``set`` and ``write_end`` scripts share."""
-        entry = self.encode(key, token, expiry, versions)
-        return token, revision_text(self.revision), entry, expiry.ttl_ms, ctx.remember_ms
+        entry = encode(token, revision, expiry.fresh_until, header, encoded)
+        return token, revision, entry, expiry.ttl_ms, ctx.remember_ms
 
     def expiry(self, io: Port, ctx: CacheContext, read: ReadOptions) -> Expiry:
         """Return the entry's deadlines. They count from the start of the load, like its age."""
