@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from unittest import mock
 
 import pytest
 from sqlalchemy import create_engine, event
@@ -9,7 +10,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session
 
-from fencepost import AsyncClient, Client, Refused
+from fencepost import AsyncClient, Client, Refused, Unavailable
 from fencepost.integrations.sqlalchemy import _delivery, invalidate_on_commit
 from fencepost.testing.proxy import Proxy
 from support.until import until, until_sync
@@ -181,6 +182,17 @@ def test_outage_delays_invalidation(
         ) == 1
         proxy.release("request")
         until_sync(lambda: cached(cache) == left)
+
+
+def test_thread_start_failure_spares_the_commit_and_later_retries(session, cache, caplog):
+    with mock.patch.object(type(cache), "invalidate", side_effect=Unavailable("down")):
+        invalidate_on_commit(session, cache, "a")
+        with mock.patch("threading.Thread.start", side_effect=RuntimeError("no more threads")):
+            session.commit()
+        assert "no more threads" in caplog.text
+        invalidate_on_commit(session, cache, "b")
+        session.commit()
+    until_sync(lambda: cached(cache) == "acd")
 
 
 def test_closed_client_is_logged_and_spares_other_caches(session, cache, server_url, caplog):

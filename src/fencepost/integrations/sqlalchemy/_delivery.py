@@ -11,13 +11,13 @@ import asyncio
 import logging
 import os
 import threading
-import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
+from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost.cache import AsyncCache, Cache
 from fencepost.errors import ClientClosed, FencepostError, Refused
 
@@ -89,11 +89,11 @@ class _Retries:
             self._pending[cache] = Invalidation()
             return pending
 
-    def abandon(self, cache: AnyCache) -> None:
+    def abandon(self, cache: AnyCache, reason: object) -> None:
         """Drop the invalidations of a retry loop that cannot continue."""
         with self._lock:
             del self._pending[cache]
-        _log_lost(cache, "the retries were interrupted")
+        _log_lost(cache, reason)
 
 
 _retries: Final = _Retries()
@@ -115,18 +115,29 @@ def send(cache: AnyCache, invalidation: Invalidation) -> None:
             call()
     except FencepostError as error:
         if _retries.add(cache, invalidation, error):
-            name = "fencepost-invalidation"
-            threading.Thread(target=_retry, args=(cache,), name=name, daemon=True).start()
+            _start_retries(cache)
 
 
-def _retry(cache: AnyCache) -> None:
+def _start_retries(cache: AnyCache) -> None:
+    failures = FailureLog(f"invalidation of cache {cache.name!r}", log)
+    thread = BackgroundThread(
+        "fencepost-invalidation", partial(_retry, cache), failure_log=failures
+    )
     try:
-        while (invalidation := _retries.take(cache)) is not None:
-            time.sleep(_RETRY_INTERVAL)
-            send(cache, invalidation)
-    except BaseException:
-        _retries.abandon(cache)
+        thread.start(delay=_RETRY_INTERVAL)
+    except RuntimeError as error:  # The system cannot create a thread.
+        _retries.abandon(cache, error)
+
+
+def _retry(cache: AnyCache) -> float | None:
+    if (invalidation := _retries.take(cache)) is None:
+        return None
+    try:
+        send(cache, invalidation)
+    except Exception as error:  # This is not an outage, so the same call would fail again.
+        _log_lost(cache, error)
         raise
+    return _RETRY_INTERVAL
 
 
 async def send_async(invalidations: Mapping[AnyCache, Invalidation]) -> None:
@@ -155,7 +166,7 @@ async def _retry_async(cache: AnyCache) -> None:
 def _retry_ended(cache: AnyCache, task: asyncio.Task[None]) -> None:
     # Unlike an except clause, a callback also runs if the task is cancelled before it starts.
     if task.cancelled() or task.exception() is not None:
-        _retries.abandon(cache)
+        _retries.abandon(cache, "the retries were interrupted")
 
 
 def _spawn(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
