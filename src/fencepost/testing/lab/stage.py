@@ -6,7 +6,7 @@ import contextlib
 import itertools
 from functools import cached_property
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Protocol, Self, TypeVar
 
 import redis
 from sqlalchemy import (
@@ -42,6 +42,13 @@ likes = Table(
     Column("user_id", String(64), primary_key=True),
 )
 _numbers = itertools.count(1)
+
+
+class _Closeable(Protocol):
+    def close(self) -> object: ...
+
+
+_ResourceT = TypeVar("_ResourceT", bound=_Closeable)
 
 
 class Stage:
@@ -81,7 +88,7 @@ class Stage:
         """A fault-injecting proxy in front of the server."""
         return self._stack.enter_context(Proxy(self.url))
 
-    def keep(self, resource: Any) -> Any:
+    def keep(self, resource: _ResourceT) -> _ResourceT:
         """Return ``resource``, and close it when the stage closes."""
         self._stack.callback(resource.close)
         return resource

@@ -51,7 +51,7 @@ def _redis_py(stage: Stage, retries: bool) -> Scene:
     options: dict[str, Any] = {} if retries else {"retry": Retry(NoBackoff(), 0)}
     if retries and redis.__version__.startswith("5."):  # Only later versions retry by default.
         options = {"retry": Retry(NoBackoff(), 3), "retry_on_error": [redis.ConnectionError]}
-    client: Any = stage.keep(
+    client: redis.Redis = stage.keep(
         redis.Redis(unix_socket_path=unquote(design.proxy.url.removeprefix("unix://")), **options)
     )
 
