@@ -410,30 +410,27 @@ async def test_reaching_the_crash_limit_is_logged(
         await handle.result()
 
 
-@pytest.mark.parametrize("maker", [AsyncClient, Client])
+@pytest.mark.parametrize("client_type", [AsyncClient, Client])
 async def test_a_worker_stops_with_its_client(
-    maker: Any, aclient: AsyncClient, server_url: str
+    client_type: Any, aclient: AsyncClient, server_url: str
 ) -> None:
     """Otherwise every job that uses the client would fail until it is dead."""
-    client = maker.from_url(server_url, namespace=aclient.namespace)
-    theirs, mine = client.jobs("mail"), aclient.jobs("mail")
-
-    async def note() -> None:
-        await aclient.command("PING")
-
-    theirs.job()(note)
-    task = mine.job()(note)
-    worker = theirs.worker()
-    works = asyncio.create_task(
+    client = client_type.from_url(server_url, namespace=aclient.namespace)
+    mail, closed = client.jobs("mail"), threading.Event()
+    # The first job occupies the only slot, so no poll from before the close can claim the second.
+    mail.job(name="wait")(lambda: closed.wait(LONG))
+    first, second = [await aclient.jobs("mail").task("wait").send() for _ in range(2)]
+    worker = mail.worker(concurrency=1)
+    running = asyncio.create_task(
         worker.run(signals=False)
-        if maker is AsyncClient
+        if client_type is AsyncClient
         else asyncio.to_thread(worker.run, signals=False)
     )
-    await (await task.send()).result(wait=60)
-    await client.aclose() if maker is AsyncClient else client.close()
-    left = await task.send()
-    await works
-    assert (await left.status()).state == "ready"
+    await until(lambda: worker.counts["begun"] == 1)
+    await client.aclose() if client_type is AsyncClient else client.close()
+    closed.set()
+    await running
+    assert [(await handle.status()).state for handle in (first, second)] == ["done", "ready"]
 
 
 async def test_unreadable_jobs_are_dead_lettered_without_blocking_others(

@@ -336,7 +336,7 @@ def test_lost_replies_add_nothing_twice(engine: Engine, server: Any, namespace: 
     with (
         Proxy(server) as proxy,  # Cluster nodes would redirect clients past the proxy.
         Client.from_url(server.url, namespace=namespace) as client,
-        Client.from_url(proxy.url, namespace=namespace) as behind,
+        Client.from_url(proxy.url, namespace=namespace, budget=60) as behind,
     ):
         mail, relay = Mail(client), Relay(behind, engine)
         for user in range(3):

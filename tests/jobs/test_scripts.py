@@ -58,11 +58,13 @@ def test_wrong_key_type_leaves_no_partial_write(
 
 def test_every_key_of_a_queue_shares_a_slot(driver: QueueDriver, client: Client) -> None:
     driver.add(
-        make_job("1", window="1000", key="k"), make_job("2", "+60000", remember=5.0), make_job("3")
+        make_job("1", window="60000", key="k"),
+        make_job("2", "+60000", remember=60.0),
+        make_job("3"),
     )
     identity = WorkerIdentity(A)
     first, second = driver.take(identity)
-    driver.turn(identity, 0, done(first, keep=1000), ack_with(second, "X", 0, "no"))
+    driver.turn(identity, 0, done(first, keep=60_000), ack_with(second, "X", 0, "no"))
     keys = keys_of(client)
     assert len(keys) >= 9
     assert len({key.partition(b"{")[2].partition(b"}")[0] for key in keys}) == 1
@@ -592,7 +594,9 @@ def test_the_scripts_on_redis() -> None:
         driver.expire_leases(*[claim.id for claim in driver.take(WorkerIdentity(B))])
         again = driver.take(identity)
         assert [(claim.id, claim.counts.tries) for claim in again] == [("1", 1), ("2", 0)]
-        driver.turn(identity, 0, ack_with(again[0], "X", 0, "for good"), done(again[1], keep=1000))
+        driver.turn(
+            identity, 0, ack_with(again[0], "X", 0, "for good"), done(again[1], keep=60_000)
+        )
         assert [driver.state(item) for item in "123"] == ["dead", "done", "gone"]
         assert run_sync(protocol.replay(driver.io, driver.queue, ["1"])) == 1
         assert run_sync(protocol.cancel(driver.io, driver.queue, "1", False)).value == "cancelled"

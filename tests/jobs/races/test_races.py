@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 from fencepost import AsyncClient, Client, Denied, LeaseLost, OutcomeUnknown, ServerError
-from fencepost._core.aio import clock
 from fencepost.jobs import AsyncJobs, JobFailed, this_job
 from support.keys import keys_like
 from support.loops import eager_too, on_both_loops
@@ -88,8 +87,8 @@ async def test_a_short_delay_does_not_wait_for_a_long_one(aclient: AsyncClient) 
 
     async with working(mail):
         await note.after(hours=1).send("long")
-        await note.after(seconds=0.4).send("short")
-        await (await note.after(seconds=0.1).send("shorter")).result(wait=LONG)
+        # One call adds both jobs, so their delays count from the same moment.
+        await mail.add_many([note.after(0.4).message("short"), note.after(0.1).message("shorter")])
         await until(lambda: len(order) == 2)
     assert order == ["shorter", "short"]
 
@@ -384,19 +383,20 @@ async def test_waiting_for_a_result_survives_a_lost_reply(
 
 
 async def test_cancel_with_a_lost_reply_is_outcome_unknown(
-    aclient: AsyncClient, proxy: Proxy
+    aclient: AsyncClient, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """``Unavailable`` would wrongly imply that the job is still waiting."""
     mail = aclient.jobs("x")
     note = mail.job(result_ttl=0)(lambda: None)
     handles = [await note.after(hours=1).send() for _ in range(3)]
-    async with AsyncClient.from_url(proxy.url, namespace=aclient.namespace, budget=0.2) as client:
+    async with AsyncClient.from_url(proxy.url, namespace=aclient.namespace) as client:
         first, second, third = (client.jobs("x").handle(one.id) for one in handles)
         assert await first.cancel()
         proxy.fault("reply", "EVALSHA", "cut")
         with pytest.raises(OutcomeUnknown):  # No stored result shows what happened.
             await second.cancel()
         proxy.fault("reply", "EVALSHA", "cut")
+        monkeypatch.setattr("fencepost.jobs.protocol.RESENDS", 1)  # Each takes a call timeout.
         for _ in range(1000):
             proxy.fault("request", "HELLO", "cut")
         with pytest.raises(OutcomeUnknown):
@@ -494,44 +494,47 @@ async def test_worker_resumes_after_its_connections_are_cut(
             await until(lambda: worker.silent < 1)
 
 
+@asynccontextmanager
+async def claim_in_transit(
+    aclient: AsyncClient, proxy: Proxy, lease: float, fences: list[int]
+) -> AsyncIterator[tuple[Any, Any]]:
+    """Yield a worker and the handle of a job that it has claimed, while the proxy holds the reply.
+
+    Each run of the job appends its fencing token to ``fences``.
+    """
+    await aclient.jobs("x").worker().run(burst=True, signals=False)  # This loads the scripts.
+    # Send before the first poll. A worker whose empty poll is held would never claim the job.
+    handle = await aclient.jobs("x").task("note", lease=lease).send()
+    proxy.hold("reply", "EVALSHA")
+    async with AsyncClient.from_url(proxy.url, namespace=aclient.namespace, budget=LONG) as client:
+        mail = client.jobs("x")
+        mail.job(name="note")(lambda: fences.append(this_job().fence))
+        async with mail.worker(grace=0) as worker, asyncio.timeout(LONG):
+            while (await handle.status()).state != "running":
+                pass
+            yield worker, handle
+
+
 async def test_claim_that_arrives_after_its_lease_is_not_run(
     aclient: AsyncClient, proxy: Proxy
 ) -> None:
-    ran: list[int] = []
-    note = aclient.jobs("x").job(name="note", lease=0.2)(lambda: None)
-    async with AsyncClient.from_url(proxy.url, namespace=aclient.namespace) as client:
-        mail = client.jobs("x")
-        mail.job(name="note", lease=0.2)(lambda: ran.append(this_job().fence))
-        async with working(mail):
-            proxy.hold("reply", "EVALSHA")
-            handle = await note.send()
-            while not (held := (await handle.status()).epoch):  # noqa: ASYNC110  # noqa: ASYNC110
-                await asyncio.sleep(0)
-            ends = clock() + 0.2
-            await until(lambda: clock() > ends)  # The lease expires.
-            proxy.release("reply")
-            await until(lambda: bool(ran))
-    assert ran[0] > held
+    fences: list[int] = []
+    async with claim_in_transit(aclient, proxy, 0.2, fences) as (_, handle):
+        late_fence = (await handle.status()).epoch
+        await asyncio.sleep(0.2)  # The lease expires.
+        proxy.release("reply")
+        await until(lambda: bool(fences))
+    assert fences[0] > late_fence > 0
 
 
 async def test_job_claimed_during_shutdown_is_returned(aclient: AsyncClient, proxy: Proxy) -> None:
     """The reply to the last poll arrives after the grace period, and contains a job."""
-    note = aclient.jobs("x").job(name="note", lease=3600)(lambda: None)
-    async with AsyncClient.from_url(proxy.url, namespace=aclient.namespace) as client:
-        mail, ran = client.jobs("x"), list[int]()
-        mail.job(name="note", lease=3600)(lambda: ran.append(1))
-        worker = mail.worker(grace=0)
-        task = asyncio.create_task(worker.run(signals=False))
-        await until(lambda: worker.silent < LONG)
-        proxy.hold("reply", "EVALSHA")
-        handle = await note.send()
-        while (await handle.status()).state != "running":  # noqa: ASYNC110  # noqa: ASYNC110
-            await asyncio.sleep(0)
+    fences: list[int] = []
+    async with claim_in_transit(aclient, proxy, 3600, fences) as (worker, handle):
         worker.stop()
-        await until(lambda: worker._loop is not None and worker._loop.attempts.interrupted)
+        await until(lambda: worker._loop.attempts.interrupted)
         proxy.release("reply")
-        await task
-    assert ((await handle.status()).state, ran) == ("ready", [])
+    assert ((await handle.status()).state, fences) == ("ready", [])
 
 
 async def test_worker_stops_while_its_server_is_down(
