@@ -42,6 +42,12 @@ def nightly(**more: Any) -> Schedule:
     )
 
 
+@pytest.fixture
+def hourly() -> str:
+    """An hourly cron expression whose next run is 30 minutes away, so none starts during a test."""
+    return f"{(datetime.now(UTC).minute + 30) % 60} * * * *"
+
+
 # -- Selecting the runs
 
 
@@ -133,11 +139,9 @@ def test_run_is_not_enqueued_early(driver: QueueDriver) -> None:
     assert driver.run(hasty((*names, keys.wake, keys.schedules, keys.history), args)).codes == "C"
 
 
-def test_scheduler_restores_a_lost_watermark(driver: QueueDriver) -> None:
+def test_scheduler_restores_a_lost_watermark(driver: QueueDriver, hourly: str) -> None:
     now = now_of(driver)
-    state = ScheduleState(
-        dataclasses.replace(nightly(), cron=Cron("0 * * * *")), mark_ms=now - 5 * HOUR
-    )
+    state = ScheduleState(dataclasses.replace(nightly(), cron=Cron(hourly)), mark_ms=now - 5 * HOUR)
     run_sync(enqueue_due(driver.io, driver.queue, [state]))
     assert (state.added, state.mark_ms > now - HOUR) == (1, True)
     assert run_sync(enqueue_due(driver.io, driver.queue, [state])) <= 60
@@ -146,8 +150,10 @@ def test_scheduler_restores_a_lost_watermark(driver: QueueDriver) -> None:
     assert (other.added, other.skipped, other.mark_ms) == (0, 0, state.mark_ms)
 
 
-def test_new_schedule_starts_now_and_unused_watermarks_expire(driver: QueueDriver) -> None:
-    every = dataclasses.replace(nightly(), cron=Cron("0 * * * *"))
+def test_new_schedule_starts_now_and_unused_watermarks_expire(
+    driver: QueueDriver, hourly: str
+) -> None:
+    every = dataclasses.replace(nightly(), cron=Cron(hourly))
     state = ScheduleState(every)
     rest = run_sync(enqueue_due(driver.io, driver.queue, [state]))
     assert (state.added, 0 < rest <= 60) == (0, True)
@@ -157,14 +163,12 @@ def test_new_schedule_starts_now_and_unused_watermarks_expire(driver: QueueDrive
     assert driver.client.command("ZRANGE", driver.keys.schedules, 0, -1) == [every.key.encode()]
 
 
-def test_changed_expression_does_not_catch_up(driver: QueueDriver) -> None:
+def test_changed_expression_does_not_catch_up(driver: QueueDriver, hourly: str) -> None:
     """Old and new workers overlap during a rolling deployment."""
     now = now_of(driver)
-    old = ScheduleState(
-        dataclasses.replace(nightly(), cron=Cron("0 * * * *")), mark_ms=now - 10 * HOUR
-    )
+    old = ScheduleState(dataclasses.replace(nightly(), cron=Cron(hourly)), mark_ms=now - 10 * HOUR)
     run_sync(enqueue_due(driver.io, driver.queue, [old]))
-    new = ScheduleState(dataclasses.replace(nightly(), cron=Cron("0 */1 * * *")))
+    new = ScheduleState(dataclasses.replace(nightly(), cron=Cron(hourly.replace("*", "*/1", 1))))
     run_sync(enqueue_due(driver.io, driver.queue, [new]))
     assert (old.added, new.added) == (1, 0)
     assert new.mark_ms >= now
@@ -176,10 +180,12 @@ def test_changed_expression_does_not_catch_up(driver: QueueDriver) -> None:
     assert (new.added, new.skipped) == (0, 1)
 
 
-async def test_scheduler_logs_failures_and_recovers(aclient, monkeypatch, caplog) -> None:
+async def test_scheduler_logs_failures_and_recovers(
+    aclient, monkeypatch, caplog, hourly: str
+) -> None:
     caplog.set_level("INFO", "fencepost.jobs")
     jobs, ran = aclient.jobs("mail"), []
-    jobs.cron("0 * * * *")(lambda: ran.append(1))
+    jobs.cron(hourly)(lambda: ran.append(1))
     await simulate_outage(aclient, jobs, 3)
     errors = [Unavailable("down"), ServerError("ERR broken"), RuntimeError("a bug")]
 
@@ -205,10 +211,10 @@ def simulate_outage(client: Any, jobs: Any, hours: int) -> Any:
     return client.command("ZADD", keys.schedules, int(now.timestamp() * 1000), schedule.key)
 
 
-def test_worker_catches_up_on_a_missed_run(client: Client) -> None:
+def test_worker_catches_up_on_a_missed_run(client: Client, hourly: str) -> None:
     jobs, ran = client.jobs("mail"), []
 
-    @jobs.cron("0 * * * *", tz="Europe/Berlin")
+    @jobs.cron(hourly, tz="Europe/Berlin")
     def tidy() -> None:
         ran.append(1)
 
@@ -222,10 +228,10 @@ def test_worker_catches_up_on_a_missed_run(client: Client) -> None:
     assert ran == [1, 1]
 
 
-async def test_many_workers_enqueue_each_run_once(aclient: AsyncClient) -> None:
+async def test_many_workers_enqueue_each_run_once(aclient: AsyncClient, hourly: str) -> None:
     jobs, ran = aclient.jobs("mail"), []
 
-    @jobs.cron("0 * * * *", missed="all", overlap="allow")
+    @jobs.cron(hourly, missed="all", overlap="allow")
     async def tidy() -> None:
         ran.append(1)
 
@@ -236,15 +242,14 @@ async def test_many_workers_enqueue_each_run_once(aclient: AsyncClient) -> None:
     for item in workers:
         item.stop()
     await asyncio.gather(*tasks)
-    # An hour may begin meanwhile.
-    assert 20 <= len(ran) <= 21
+    assert len(ran) == 20
     assert sum(item.counts["scheduled"] for item in workers) == len(ran)
 
 
-async def test_overlapping_run_is_skipped(aclient: AsyncClient) -> None:
+async def test_overlapping_run_is_skipped(aclient: AsyncClient, hourly: str) -> None:
     jobs, ran, go = aclient.jobs("mail"), [], asyncio.Event()
 
-    @jobs.cron("0 * * * *")
+    @jobs.cron(hourly)
     async def tidy() -> None:
         ran.append(1)
         await go.wait()
@@ -344,12 +349,12 @@ def test_stacked_interval_schedules_with_arguments(client: Client) -> None:
         jobs.every(0.5)
 
 
-def test_skipped_and_missed_runs_are_logged(client: Client, caplog) -> None:
+def test_skipped_and_missed_runs_are_logged(client: Client, caplog, hourly: str) -> None:
     jobs = client.jobs("mail")
-    jobs.cron("0 * * * *", name="tidy")(lambda: None).after(days=1).send()
+    jobs.cron(hourly, name="tidy")(lambda: None).after(days=1).send()
     simulate_outage(client, jobs, 5)
     worker = jobs.worker()
     worker.run(burst=True)
     assert worker.counts["skipped"] == 1
-    assert worker.counts["missed"] in (4, 5)  # An hour may begin during the test.
+    assert worker.counts["missed"] == 4
     assert caplog.text.count("schedule tidy skipped") == 2
