@@ -76,6 +76,7 @@ def test_sigterm_drains_and_hands_over(client: Client, start: Start, kind: str) 
     """Without the resignation, the lease would last ten minutes."""
     first, second = start("first", 600, kind), start("second", 600, kind)
     first, second, fence = one_leads(client, first, second)
+    until_sync(lambda: fence in acts(client))
     first.send_signal(signal.SIGTERM)
     assert second.leads() > fence
     lines = first.rest()
