@@ -96,7 +96,7 @@ def test_status_reports_the_backlog(app: str) -> None:
 
 
 def test_status_works_without_the_database(server_url: str, namespace: str, tmp_path: Path) -> None:
-    unreachable = "postgresql+psycopg://nobody@127.0.0.1:1/none"
+    unreachable = f"postgresql+psycopg://nobody@/none?host={tmp_path}"
     where = ("--url", server_url, "--namespace", namespace, "--data", str(tmp_path))
     result = run("status", *where, "--database", unreachable)
     assert result.exit_code == 0

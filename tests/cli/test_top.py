@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import re
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -85,8 +86,8 @@ def test_table_escapes_markup_and_control_characters(client: Client) -> None:
     assert "5,003" in text
 
 
-def test_unreachable_server_prints_one_line(run: Any) -> None:
-    result = CliRunner().invoke(main, ["top", "--url", "redis://127.0.0.1:1", "--once"])
+def test_unreachable_server_prints_one_line(tmp_path: Path) -> None:
+    result = CliRunner().invoke(main, ["top", "--url", f"unix://{tmp_path}/s", "--once"])
     assert result.exit_code == 1
     assert result.output.startswith("Error: ")
     assert len(result.output.splitlines()) == 1
