@@ -7,8 +7,6 @@ import math
 import os
 import socket
 import threading
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -18,7 +16,6 @@ import pytest
 
 from fencepost import AsyncClient, Client, LeaseLost, Refused, ServerError, WaitTimeout
 from fencepost.jobs import (
-    AsyncJobs,
     Backoff,
     Cancel,
     JobFailed,
@@ -32,21 +29,9 @@ from fencepost.jobs.ids import IdGenerator, new_id
 from fencepost.jobs.scripts import Counts
 from fencepost.jobs.worker import attempts
 from support.until import until
+from support.worlds.jobs import renew_now
 
 LONG = 60.0  # A timeout in seconds that no test should reach.
-
-
-@asynccontextmanager
-async def working(mail: AsyncJobs, **options: Any) -> AsyncIterator[Any]:
-    """Run a worker in the background until the block ends."""
-    async with mail.worker(**options) as worker:
-        yield worker
-
-
-def renew_now(worker: Any) -> None:
-    """Make the renewal of every claim due."""
-    for job in worker._loop.attempts.running.values():
-        job.due = 0.0
 
 
 async def test_send_run_and_get_the_result(aclient: AsyncClient) -> None:
@@ -67,7 +52,7 @@ async def test_send_run_and_get_the_result(aclient: AsyncClient) -> None:
     assert (await handle.status()).state == "ready"
     with pytest.raises(WaitTimeout, match="is ready"):
         await handle.result()
-    async with working(mail):
+    async with mail.worker():
         assert await handle.result(wait=LONG) == 14
         assert await (await shout.send("ab", times=2)).result(wait=LONG) == "ABAB"
     assert (await handle.status()).state == "done"
@@ -139,7 +124,7 @@ async def test_waiters_are_notified_without_polling(
             raise ValueError("no")
         return 1
 
-    async with working(mail):
+    async with mail.worker():
         ends, fails = await holds.send(False), await holds.send(True)
         waiting = [asyncio.create_task(item.result(wait=1000)) for item in (ends, fails)]
         key = mail.binding.context.keys.head
@@ -491,7 +476,7 @@ async def test_a_job_of_the_next_release_is_left_to_its_workers(
     async def all_are(state: str) -> bool:
         return all([(await item.status()).state == state for item in handles])
 
-    async with asyncio.timeout(LONG), working(old):
+    async with asyncio.timeout(LONG), old.worker():
         while not await all_are("due"):
             pass
     for item in handles:
@@ -502,7 +487,7 @@ async def test_a_job_of_the_next_release_is_left_to_its_workers(
     # If no worker can run the job, it is eventually dead-lettered.
     monkeypatch.setattr(attempts, "UNKNOWN_TASK_WAIT", 0.0)
     handles = [await added.send()]
-    async with working(old):
+    async with old.worker():
         with pytest.raises(JobFailed, match="no task 'added'"):
             await handles[0].result(wait=LONG)
 
@@ -550,7 +535,7 @@ async def test_unique_key_enqueue_results(aclient: AsyncClient) -> None:
     first = await welcome.send(7)
     assert (await welcome.send(7)).verdict == "kept"
     assert (await welcome.send(8)).verdict == "created"
-    async with working(mail):
+    async with mail.worker():
         while (await first.status()).state != "running":  # noqa: ASYNC110  # in a worker
             await asyncio.sleep(0)
         refused = await welcome.send(7)
@@ -578,7 +563,7 @@ async def test_debounce_keeps_a_job_sent_while_another_runs(
         await go.wait()
 
     await digest.send(1)
-    async with working(mail):
+    async with mail.worker():
         await until(lambda: ran == [1])
         latest = await digest.send(2)
         go.set()
@@ -638,7 +623,7 @@ async def test_a_running_job_that_is_cancelled_is_stopped(aclient: AsyncClient) 
             raise
 
     handle = await long.send()
-    async with working(mail) as worker:
+    async with mail.worker() as worker:
         await asyncio.wait_for(begun.wait(), LONG)
         assert await handle.cancel() == "running"
         assert not await handle.cancel()
@@ -682,7 +667,7 @@ async def test_queue_limit_applies_across_workers(aclient: AsyncClient) -> None:
         inside -= 1
 
     await mail.add_many(counts.message() for _ in range(40))
-    async with working(mail, concurrency=8), working(mail, concurrency=8):
+    async with mail.worker(concurrency=8), mail.worker(concurrency=8):
         while (await mail.count()).ready:  # noqa: ASYNC110  # in the workers
             await asyncio.sleep(0)
     assert maximum == 3

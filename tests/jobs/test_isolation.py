@@ -15,7 +15,7 @@ from fencepost.jobs.worker import attempts, loop
 from support.explore import mutate
 from support.servers.valkey import ServerProcess
 from support.until import TIMEOUT, until, until_sync
-from support.worlds.jobs import QueueDriver, make_job
+from support.worlds.jobs import QueueDriver, make_job, renew_now
 
 
 @pytest.fixture
@@ -146,6 +146,7 @@ async def test_exit_in_a_subtask_does_not_end_the_applications_loop(aclient):
 
 def test_timed_out_threads_free_their_slots_up_to_a_bound(client, release, monkeypatch, caplog):
     monkeypatch.setattr(loop, "MAX_ABANDONED", 1)
+    monkeypatch.setattr(loop, "POLL_INTERVAL", 0.02)
     queue, lost = client.jobs("q"), []
 
     @queue.job(time_limit=0.02, retries=0)
@@ -175,8 +176,7 @@ def test_busy_worker_stays_healthy_and_cancelling_frees_a_slot(client, release, 
     with queue.worker(concurrency=1) as worker:
         until_sync(lambda: worker.counts["turns"] > 5 and worker.healthy)
         assert hung.cancel(running=True) == "stopped"
-        [job] = worker._loop.attempts.running.values()
-        job.due = 0
+        renew_now(worker)
         assert (waiting.result(wait=TIMEOUT), worker.abandoned) == (7, 1)
     assert not worker.healthy
 

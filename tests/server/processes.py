@@ -6,19 +6,15 @@ import os
 import signal
 import subprocess
 import sys
-import time
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 import psutil
-import pytest
 
 import fencepost.server
+from support.until import TIMEOUT, until_sync
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-TIMEOUT = 30.0
 PACKAGE = str(Path(fencepost.server.__file__).parents[1])
 
 # Skip the package's __init__, because importing the client would double each start-up.
@@ -37,13 +33,7 @@ sys.stdin.read()
 """
 
 
-def eventually(condition: Callable[[], bool], what: str) -> None:
-    """Wait for a condition, and fail with the description ``what`` on timeout."""
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        if time.monotonic() > deadline:
-            pytest.fail(f"timed out waiting until {what}")
-        time.sleep(0.005)
+eventually = partial(until_sync, interval=0.005)  # Listing all processes is expensive.
 
 
 def processes_in(data: Path) -> list[psutil.Process]:

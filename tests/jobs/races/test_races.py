@@ -20,6 +20,7 @@ from support.require import require
 from support.servers.proxy import Proxy
 from support.servers.valkey import ServerProcess, find_binary
 from support.until import TIMEOUT, until, until_sync
+from support.worlds.jobs import renew_now
 
 LONG = TIMEOUT * 2
 
@@ -35,12 +36,6 @@ async def working(mail: AsyncJobs, **options: Any) -> AsyncIterator[Any]:
     finally:
         worker.stop()
         await task
-
-
-def renew_now(worker: Any) -> None:
-    """Make the renewal of every claim due."""
-    for job in list(worker._loop.attempts.running.values()):
-        job.due = 0.0
 
 
 @pytest.fixture
@@ -610,6 +605,7 @@ async def test_pause_blocks_new_jobs_but_not_running_ones(aclient: AsyncClient) 
         go.set()
         await first.result(wait=LONG)
         turns = worker.counts["turns"]
+        worker._loop.wake()
         await until(lambda: worker.counts["turns"] > turns)
         assert ((await second.status()).state, ran) == ("ready", [1])
         await mail.resume()

@@ -44,6 +44,13 @@ def keys_of(client: Any) -> set[bytes]:
     return run_sync(keys_like(command, f"*{client.namespace}:jobs:*"))
 
 
+def renew_now(worker: Any) -> None:
+    """Make a running worker renew all of its claims at once."""
+    for job in list(worker._loop.attempts.running.values()):
+        job.due = 0.0
+    worker._loop._renewer._thread.wake()
+
+
 class QueueDriver:
     """Calls the protocol of one queue through a sync client."""
 
