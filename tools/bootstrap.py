@@ -183,7 +183,7 @@ def setup_lock(root: Path) -> Iterator[int]:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            report("waiting for the set-up that another make is doing")
+            report("waiting for another make process to finish its set-up")
             fcntl.flock(fd, fcntl.LOCK_EX)
         yield fd
     finally:
@@ -205,7 +205,7 @@ class Installer:
             command, cwd=ROOT, env=self._environment, pass_fds=(self._lock_fd,), check=False
         )
         if done.returncode:
-            raise SetupError(f"could not {action}: the lines above say why")
+            raise SetupError(f"could not {action}: see the output above")
 
     def make_venv(self) -> None:
         pipless = ("--without-pip",) if self.uv else ()
@@ -222,7 +222,7 @@ class Installer:
         )
         if done.returncode:
             print(done.stdout, end="", file=sys.stderr)
-            raise SetupError("could not make .venv: the lines above say why")
+            raise SetupError("could not make .venv: see the output above")
 
     def install(self, *arguments: str, action: str) -> None:
         if self.uv:
@@ -244,7 +244,7 @@ class Installer:
     def install_lock(self, name: str) -> None:
         lock = ROOT / "requirements" / f"{name}.txt"
         if on_musl():
-            report("no embedded server for musl: set FENCEPOST_URL to a server of yours")
+            report("no embedded server for musl: set FENCEPOST_URL to an external server")
             lock = self.venv / f"{name}.txt"
             text = (ROOT / "requirements" / f"{name}.txt").read_text(encoding="utf-8")
             lock.write_text(without(text, NO_MUSL_WHEELS), encoding="utf-8")

@@ -44,7 +44,7 @@ if [ -n "$bare" ]; then
     package=$(echo "$bare" | sed -n 's/^.*\(python3\.[0-9]*\) .*$/\1-venv/p')
     echo "fencepost: ${bare% *} (${bare##* }) cannot make a venv: install its package (Debian, Ubuntu: apt install ${package:-python3-venv})" >&2
 elif [ -n "${PYTHON:-}" ]; then
-    echo "fencepost: PYTHON=$PYTHON will not do (${old:-it does not run}): needs Python 3.11 or newer" >&2
+    echo "fencepost: PYTHON=$PYTHON is not usable (${old:-it does not run}): needs Python 3.11 or newer" >&2
 else
     echo "fencepost: needs Python 3.11 or newer (${old:-there is none on PATH}): install it (Debian, Ubuntu: apt install python3 python3-venv) or name one: make PYTHON=/path/to/python3.11 ..." >&2
 fi

@@ -33,12 +33,12 @@ def run(client: Client, server_url: str) -> Any:
 def test_lists_leaders(client: Client, run: Any) -> None:
     assert client.namespace in run().output
     assert json.loads(run(json=True).output) == []
-    item = client.election("nightly", identity="db1", metadata={"version": "3", "port": "80"})
-    two = client.election("a{:", identity="db2", ttl=600, renew_deadline=400)
+    nightly = client.election("nightly", identity="db1", metadata={"version": "3", "port": "80"})
+    escaped = client.election("a{:", identity="db2", ttl=600, renew_deadline=400)
     long = client.election("n" * 500, identity="db3")
     with (
-        item.lead() as term,
-        two.lead() as other,
+        nightly.lead() as term,
+        escaped.lead() as other,
         long.lead(),
         client.lock("no election", owner="me"),
     ):

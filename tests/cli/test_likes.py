@@ -62,8 +62,8 @@ def app(server_url: str, namespace: str, tmp_path: Path, monkeypatch: pytest.Mon
     return f"{module}:likes"
 
 
-def run(*words: str) -> Result:
-    return CliRunner().invoke(main, ["likes", *words])
+def run(*args: str) -> Result:
+    return CliRunner().invoke(main, ["likes", *args])
 
 
 def rows(tmp_path: Path) -> dict[int, int]:
@@ -104,11 +104,11 @@ def test_status_works_without_the_database(server_url: str, namespace: str, tmp_
     assert run("audit", *where, "--database", unreachable).exit_code == 1
 
 
-@pytest.mark.parametrize("verb", ["status", "poison", "drain", "audit", "repair", "flush"])
-def test_missing_campus_is_not_created(verb: str, server_url: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("command", ["status", "poison", "drain", "audit", "repair", "flush"])
+def test_missing_campus_is_not_created(command: str, server_url: str, tmp_path: Path) -> None:
     """A mistyped directory would create an empty database, and pending likes could be lost."""
     for where in ((), ("--url", server_url)):
-        result = run(verb, "--data", str(tmp_path / "typo"), *where)
+        result = run(command, "--data", str(tmp_path / "typo"), *where)
         assert result.exit_code == 1
         assert "typo" in result.output
         assert "--app" in result.output
@@ -139,7 +139,7 @@ def test_poison_lists_rejected_changes(app: str, tmp_path: Path) -> None:
     reject_user(tmp_path, "ann", "not you")
     assert run("drain", "--app", app).exit_code == 0
     result = run("poison", "--app", app, "--json")
-    assert {(one["item"], one["user"], one["liked"], one["reason"]) for one in parsed(result)} == {
+    assert {(row["item"], row["user"], row["liked"], row["reason"]) for row in parsed(result)} == {
         (1, "ann", True, "not you"),
         (2, "ann", True, "not you"),
     }
@@ -166,7 +166,7 @@ def test_audit_finds_and_repair_fixes_differences(app: str, tmp_path: Path) -> N
     engine.dispose()
     found = run("audit", "--app", app, "--json")
     assert found.exit_code == 1
-    assert {one["kind"] for one in parsed(found)["differences"]} == {"rows", "count", "heart"}
+    assert {row["kind"] for row in parsed(found)["differences"]} == {"rows", "count", "heart"}
     assert rows(tmp_path) == {1: 2, 2: 1}, "an audit changes nothing"
     repaired = run("repair", "--app", app)
     assert repaired.exit_code == 0

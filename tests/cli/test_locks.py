@@ -29,11 +29,11 @@ def client(server_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]
 
 @pytest.fixture
 def run(client: Client, server_url: str) -> Any:
-    def make(*words: str, json: bool = False) -> Result:
+    def invoke(*args: str, json: bool = False) -> Result:
         where = ["--url", server_url, "--namespace", client.namespace]
-        return CliRunner().invoke(main, ["locks", *where, *(["--json"] if json else []), *words])
+        return CliRunner().invoke(main, ["locks", *where, *(["--json"] if json else []), *args])
 
-    return make
+    return invoke
 
 
 def test_lists_lock_holders(client: Client, run: Any) -> None:
@@ -114,11 +114,11 @@ def test_errors_are_reported_without_a_traceback(server_url: str) -> None:
 
 
 def test_url_is_required_except_for_help() -> None:
-    for words in (["locks", "release", "--help"], ["jobs", "stats", "--help"]):
-        result = CliRunner().invoke(main, words, env={"FENCEPOST_URL": None})
+    for args in (["locks", "release", "--help"], ["jobs", "stats", "--help"]):
+        result = CliRunner().invoke(main, args, env={"FENCEPOST_URL": None})
         assert (result.exit_code, result.output.startswith("Usage:")) == (0, True)
-    for words in (["locks", "release", "x"], ["locks"], ["leaders"], ["top"], ["jobs"]):
-        result = CliRunner().invoke(main, words, env={"FENCEPOST_URL": None})
+    for args in (["locks", "release", "x"], ["locks"], ["leaders"], ["top"], ["jobs"]):
+        result = CliRunner().invoke(main, args, env={"FENCEPOST_URL": None})
         assert result.exit_code == 2
         assert "FENCEPOST_URL" in result.output
 

@@ -25,12 +25,12 @@ def servers() -> Iterator[list[ServerProcess]]:
 
 @pytest.fixture
 def run(servers: list[ServerProcess], namespace: str) -> Any:
-    def make(verb: str, *options: str, answer: str | None = None, urls: int = 3) -> Result:
+    def invoke(command: str, *options: str, answer: str | None = None, urls: int = 3) -> Result:
         where = [server.url for server in servers[:urls]]
-        words = ["quorum", verb, *where, "--namespace", namespace, *options]
-        return CliRunner().invoke(main, words, input=answer)
+        args = ["quorum", command, *where, "--namespace", namespace, *options]
+        return CliRunner().invoke(main, args, input=answer)
 
-    return make
+    return invoke
 
 
 def test_init_ends_the_quarantine_after_confirmation(
@@ -39,8 +39,8 @@ def test_init_ends_the_quarantine_after_confirmation(
     result = run("status")
     assert result.exit_code == 1
     assert result.output.count("not voting: quarantined") == 3
-    asked = run("init", answer="n\n")
-    assert asked.exit_code == 1
+    declined = run("init", answer="n\n")
+    assert declined.exit_code == 1
     assert run("status").exit_code == 1  # Nothing was changed.
     result = run("init", answer="y\n")
     assert result.exit_code == 0, result.output

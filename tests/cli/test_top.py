@@ -24,11 +24,11 @@ from support.servers.valkey import ServerProcess
 
 @pytest.fixture
 def run(client: Client, server_url: str) -> Any:
-    def one(*words: str) -> Result:
+    def invoke(*args: str) -> Result:
         where = ["--url", server_url, "--namespace", client.namespace]
-        return CliRunner().invoke(main, ["top", *where, *words])
+        return CliRunner().invoke(main, ["top", *where, *args])
 
-    return one
+    return invoke
 
 
 def submit_report(client: Client) -> Any:
@@ -95,12 +95,12 @@ def test_unreachable_server_prints_one_line(tmp_path: Path) -> None:
 
 def test_server_option_reads_lfu_counters() -> None:
     with ServerProcess("valkey") as server, Client.from_url(server.url) as client:
-        words = ["top", "--url", server.url, "--server", "--every", "0.1"]
-        result = CliRunner().invoke(main, words)
+        args = ["top", "--url", server.url, "--server", "--every", "0.1"]
+        result = CliRunner().invoke(main, args)
         assert result.exit_code == 1
         assert "maxmemory-policy is noeviction" in result.output
         client.command("CONFIG", "SET", "maxmemory-policy", "allkeys-lfu")
         client.cache("products").get("k", lambda: 1)
-        shown = CliRunner().invoke(main, words).output.splitlines()
+        shown = CliRunner().invoke(main, args).output.splitlines()
         assert any(re.fullmatch(r"\{fp:cache:products:k\}:v: counter \d+", line) for line in shown)
-        assert len(json.loads(CliRunner().invoke(main, [*words, "--json"]).output)) == len(shown)
+        assert len(json.loads(CliRunner().invoke(main, [*args, "--json"]).output)) == len(shown)

@@ -46,8 +46,8 @@ async def test_local_only_accepts_only_direct_local_requests(visit, peer, header
 @pytest.mark.parametrize("path", ["/", "/cache", "/static/htmx.js"])
 async def test_token_is_required(visit, path):
     http = visit(peer=REMOTE, token=TOKEN)
-    for wrong in ("", "Bearer wrong", "Basic a", b"Basic \xff"):
-        assert (await http.get(path, headers={"authorization": wrong})).status_code == 401
+    for credentials in ("", "Bearer wrong", "Basic a", b"Basic \xff"):
+        assert (await http.get(path, headers={"authorization": credentials})).status_code == 401
     assert (await http.get(path, auth=("ann", TOKEN[:-1]))).status_code == 401
     assert (await http.get(path, auth=("ann", TOKEN))).status_code == 200
     bearer = {"authorization": f"Bearer {TOKEN}".encode()}

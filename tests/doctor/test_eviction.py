@@ -22,12 +22,12 @@ from support.servers.valkey import ServerProcess
 MEGA = 1 << 20
 
 
-def report(policy: str, *sample: SampledKey, **more: Any) -> MemoryReport:
-    given: dict[str, Any] = {
+def report(policy: str, *sample: SampledKey, **overrides: Any) -> MemoryReport:
+    fields: dict[str, Any] = {
         "settings": {}, "used": 10 * MEGA, "limit": 100 * MEGA, "policy": policy, "keys": 100,
-        "expiring": 50, "evicted": 0, "uptime": 3600.0, "sample": sample, **more,
+        "expiring": 50, "evicted": 0, "uptime": 3600.0, "sample": sample, **overrides,
     }  # fmt: skip
-    return MemoryReport(**given)
+    return MemoryReport(**fields)
 
 
 def levels(found: list[Finding], phrase: str) -> list[str]:

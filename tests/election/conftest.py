@@ -20,16 +20,16 @@ async def open_adapter(
     server_url: str, namespace: str
 ) -> AsyncIterator[Callable[..., ElectionAdapter]]:
     """A factory for sync or async clients that share one namespace."""
-    made: list[ElectionAdapter] = []
+    adapters: list[ElectionAdapter] = []
 
     def make(kind: str = "async", url: str = server_url, **wire: Any) -> ElectionAdapter:
         if url == server_url:  # No faults are injected here, so allow for a slow machine.
             wire = {"budget": 20.0, **wire}
-        made.append(ElectionAdapter(kind, url, namespace, **wire))
-        return made[-1]
+        adapters.append(ElectionAdapter(kind, url, namespace, **wire))
+        return adapters[-1]
 
     yield make
-    for api in made:
+    for api in adapters:
         await api.close()
 
 

@@ -303,14 +303,14 @@ async def test_a_campaign_that_is_cancelled_stops_its_work_first(rival: Election
 async def test_resign_from_the_work_is_rejected(api: ElectionAdapter) -> None:
     election = api.election(**LONG)
 
-    async def waits(term: Any) -> None:
+    async def async_work(term: Any) -> None:
         await election.resign()
 
-    def waits_too(term: Any) -> None:
+    def sync_work(term: Any) -> None:
         election.resign()
 
     with pytest.raises(Refused, match="return"):
-        await api.call(election.run, waits if api.kind == "async" else waits_too)
+        await api.call(election.run, async_work if api.kind == "async" else sync_work)
     assert await api.holder() is None
     assert not await api.call(election.resign)
 
@@ -326,17 +326,14 @@ async def test_resign_from_the_first_step_of_the_work_is_rejected(rival: Electio
 @each_api
 async def test_stop_ends_a_waiting_campaign(api: ElectionAdapter, rival: ElectionAdapter) -> None:
     async with rival.election(**LONG).lead():
-        one, two = api.election(**LONG), api.election(**LONG)
-        campaign = api.start(one.run, pytest.fail)
-        waits = api.start(api.lead, two, pytest.fail) if api.kind == "async" else None
-        if api.kind != "async":
-            waits = asyncio.create_task(api.lead(two, pytest.fail))
-        await until(lambda: len(one._waiters) == len(two._waiters) == 1)
-        one.stop()
-        two.stop()
+        running, entering = api.election(**LONG), api.election(**LONG)
+        campaign = api.start(running.run, pytest.fail)
+        block = asyncio.create_task(api.lead(entering, pytest.fail))
+        await until(lambda: len(running._waiters) == len(entering._waiters) == 1)
+        running.stop()
+        entering.stop()
         assert await ended(campaign) is None
-        assert waits is not None
-        assert isinstance(await ended(waits), LockTimeout)
+        assert isinstance(await ended(block), LockTimeout)
 
 
 @each_api
@@ -368,7 +365,7 @@ async def test_observer_is_notified_of_each_leader(
 
     async def watch() -> None:
         async for leader in watching.observe():
-            seen.append(leader)  # noqa: PERF401  # noqa: PERF401
+            seen.append(leader)  # noqa: PERF401
 
     task = asyncio.create_task(watch())
     await until(lambda: len(seen) == 1)
@@ -492,12 +489,12 @@ async def test_stop_is_safe_in_a_signal_handler(rival: ElectionAdapter) -> None:
             super().append(watcher)
             election.stop()
 
-    async with election.lead() as leads:
-        term = election._term = AsyncTerm(leads.lease, leads.leader, election.options)
-        leads.lease._unwatch(term._notify)  # A deadlock here must not block the teardown.
+    async with election.lead() as original:
+        term = election._term = AsyncTerm(original.lease, original.leader, election.options)
+        original.lease._unwatch(term._notify)  # A deadlock here must not block the teardown.
         term._watchers = Interrupted()
-        waits = threading.Thread(target=term._watch, args=(lambda: None,), daemon=True)
-        waits.start()
-        await asyncio.to_thread(waits.join, 10)
-        assert not waits.is_alive()
+        thread = threading.Thread(target=term._watch, args=(lambda: None,), daemon=True)
+        thread.start()
+        await asyncio.to_thread(thread.join, 10)
+        assert not thread.is_alive()
         assert term.stopping

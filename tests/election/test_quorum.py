@@ -36,37 +36,37 @@ def servers() -> Iterator[list[ServerProcess]]:
 
 
 @pytest.fixture(scope="module")
-def three() -> Iterator[list[ServerProcess]]:
+def shared_servers() -> Iterator[list[ServerProcess]]:
     """Three shared servers. Tests must not stop them."""
-    with servers() as them:
-        yield them
+    with servers() as started:
+        yield started
 
 
 @pytest.fixture
 def disposable() -> Iterator[list[ServerProcess]]:
     """Three servers that a test may pause."""
-    with servers() as them:
-        yield them
+    with servers() as started:
+        yield started
 
 
 @pytest.fixture
 async def open_quorum(namespace: str) -> AsyncIterator[Open]:
-    made: list[QuorumElectionAdapter] = []
+    adapters: list[QuorumElectionAdapter] = []
 
     def make(servers: list[ServerProcess], kind: str = "async") -> QuorumElectionAdapter:
-        made.append(QuorumElectionAdapter(kind, [server.url for server in servers], namespace))
-        return made[-1]
+        adapters.append(QuorumElectionAdapter(kind, [server.url for server in servers], namespace))
+        return adapters[-1]
 
     yield make
-    for api in made:
+    for api in adapters:
         await api.close()
 
 
 @each_api
 async def test_quorum_elects_one_leader_and_notifies_observers(
-    three: list[ServerProcess], open_quorum: Open, kind: str
+    shared_servers: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
-    api, rival = open_quorum(three, kind), open_quorum(three)
+    api, rival = open_quorum(shared_servers, kind), open_quorum(shared_servers)
     await api.init()
     seen: list[Any] = []
 
@@ -107,8 +107,8 @@ async def test_leader_steps_down_only_without_a_majority(
     await recorder.wait_for("work")
     term = recorder.terms[0]
     disposable[0].pause()
-    until_then = term.lease.until
-    await until(lambda: term.lease.until > until_then + 3)  # Two servers keep renewing it.
+    expiry = term.lease.until
+    await until(lambda: term.lease.until > expiry + 3)  # Two servers keep renewing it.
     assert not term.lost
     disposable[1].pause()
     await recorder.wait_for("ended")
@@ -125,9 +125,9 @@ async def test_leader_steps_down_only_without_a_majority(
 
 @each_api
 async def test_block_ends_with_its_term(
-    three: list[ServerProcess], open_quorum: Open, kind: str
+    shared_servers: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
-    api = open_quorum(three, kind)
+    api = open_quorum(shared_servers, kind)
     await api.init()
 
     def body(term: Any) -> None:
@@ -141,7 +141,7 @@ async def test_block_ends_with_its_term(
 
 @each_api
 async def test_ttl_above_max_ttl_is_rejected(
-    three: list[ServerProcess], open_quorum: Open, kind: str
+    shared_servers: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
     with pytest.raises(Refused, match="max_ttl"):
-        open_quorum(three, kind).election(ttl=60)
+        open_quorum(shared_servers, kind).election(ttl=60)

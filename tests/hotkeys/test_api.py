@@ -258,13 +258,13 @@ async def test_merging_resumes_after_an_outage() -> None:
 def test_forked_child_does_not_count(sync: Client) -> None:
     cache = sync.cache("products")
     sync.hotkeys.start(NEVER)
-    own = sync.hotkeys
+    tracker = sync.hotkeys
     pid = os.fork()
     if pid == 0:
-        fine = cache._sampler is None and not sync.hotkeys.stats()["counting"]
-        os._exit(0 if fine else 1)
+        stopped = cache._sampler is None and not sync.hotkeys.stats()["counting"]
+        os._exit(0 if stopped else 1)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
-    assert sync.hotkeys is own
+    assert sync.hotkeys is tracker
     assert cache._sampler is not None
 
 
@@ -288,9 +288,9 @@ def test_server_top_reads_lfu_counters(lfu: Callable[[], Client]) -> None:
     assert ":k7" in first.key
     assert (first.counter or 0) > (second.counter or 0)
     assert len(client.hotkeys.server_top(50, look_at=10)) <= 10
-    for wrong in ({"n": 0}, {"look_at": 0}, {"seconds": 0}):
+    for options in ({"n": 0}, {"look_at": 0}, {"seconds": 0}):
         with pytest.raises(Refused):
-            client.hotkeys.server_top(**wrong)
+            client.hotkeys.server_top(**options)
 
 
 def test_server_top_uses_the_hotkeys_command() -> None:
@@ -298,12 +298,12 @@ def test_server_top_uses_the_hotkeys_command() -> None:
     require("redis", find_binary("redis") is not None)
     with ServerProcess("redis") as server, Client.from_url(server.url) as client:
         cache = client.cache("products")
-        ends = threading.Event()
+        stop = threading.Event()
 
         def read() -> None:
-            while not ends.is_set():
+            while not stop.is_set():
                 cache.get("k7", lambda: 1)
-                client.command("GET", "of somebody else")
+                client.command("GET", "foreign key")
 
         with ThreadPoolExecutor(1) as pool:
             reading = pool.submit(read)
@@ -318,13 +318,13 @@ def test_server_top_uses_the_hotkeys_command() -> None:
                 assert all(item.key.startswith("{fp:") for item in others)
                 assert client.command("HOTKEYS", "GET") is None  # The session was reset.
             finally:
-                ends.set()
+                stop.set()
                 reading.result()
 
 
 def measured(maps: bool) -> bytes:
     """Return the Redis 8.6 reply to ``HOTKEYS GET`` in RESP3 or RESP2."""
-    key, other = bulk("{fp:cache:products:7}:v"), bulk("of somebody else")
+    key, other = bulk("{fp:cache:products:7}:v"), bulk("foreign key")
     fields = [
         *(
             bulk("tracking-active"),
@@ -343,10 +343,10 @@ def measured(maps: bool) -> bytes:
 @pytest.mark.parametrize("maps", [True, False])
 @pytest.mark.parametrize("busy", [True, False])
 def test_existing_hotkeys_session_is_read_but_not_stopped(maps: bool, busy: bool) -> None:
-    def hotkeys(words: tuple[bytes, ...]) -> bytes | str:
-        if words[1] == b"GET":
+    def hotkeys(args: tuple[bytes, ...]) -> bytes | str:
+        if args[1] == b"GET":
             return measured(maps)
-        busy_now = busy and words[1] == b"START"
+        busy_now = busy and args[1] == b"START"
         return "-ERR hotkey tracking session already in progress" if busy_now else "+OK"
 
     with (
@@ -356,7 +356,7 @@ def test_existing_hotkeys_session_is_read_but_not_stopped(maps: bool, busy: bool
         assert client.hotkeys.server_top(seconds=0.001) == [
             ("{fp:cache:products:7}:v", 0.25, 0.75, None)
         ]
-        recorded = [words[1] for words in server.requests if words[0] == b"HOTKEYS"]
+        recorded = [args[1] for args in server.requests if args[0] == b"HOTKEYS"]
         assert recorded == [b"GET", b"START", b"GET", *([] if busy else [b"STOP", b"RESET"])]
 
 

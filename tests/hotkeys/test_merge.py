@@ -75,7 +75,7 @@ def clock(client: Client) -> Clock:
 
 
 @pytest.fixture
-def two(clock: Clock, context: TrackerContext) -> list[Process]:
+def processes(clock: Clock, context: TrackerContext) -> list[Process]:
     return [Process("a", clock, context), Process("b", clock, context)]
 
 
@@ -90,15 +90,17 @@ def make_report(*rows: tuple[str, int, int], floor: int = 0) -> Report:
 
 
 def submit(
-    client: Client, context: TrackerContext, process: str, report: Report, **more: Any
+    client: Client, context: TrackerContext, process: str, report: Report, **overrides: Any
 ) -> Merged:
-    options = replace(OPTIONS, **more)
+    options = replace(OPTIONS, **overrides)
     merged = run_sync(context.merge(client.port, process, report, options, 128))
     return agreed(merged, run_sync(context.read(client.port, 128)))
 
 
-def test_reads_and_writes_are_summed_across_processes(two: list[Process], clock: Clock) -> None:
-    a, b = two
+def test_reads_and_writes_are_summed_across_processes(
+    processes: list[Process], clock: Clock
+) -> None:
+    a, b = processes
     a.calls("x", 30)
     a.calls("x", 10, write=True)
     b.calls("x", 5)
@@ -114,19 +116,19 @@ def test_reads_and_writes_are_summed_across_processes(two: list[Process], clock:
     assert shown(b.merge()) == {}
 
 
-def test_top_20_of_a_split_zipf_stream_is_found(two: list[Process], clock: Clock) -> None:
+def test_top_20_of_a_split_zipf_stream_is_found(processes: list[Process], clock: Clock) -> None:
     calls = zipf(40_000, 5_000, 1.0, 7)
     for n, key in enumerate(calls):
-        two[n % 2].calls(key, 1)
+        processes[n % 2].calls(key, 1)
     clock.time += 1.0
-    two[0].merge()
-    merged = two[1].merge()
-    true = Counter(calls)
-    least = sorted(true.values(), reverse=True)[19]
+    processes[0].merge()
+    merged = processes[1].merge()
+    exact = Counter(calls)
+    cutoff = sorted(exact.values(), reverse=True)[19]
     names = [item.name.removeprefix("cache:products:") for item in merged.keys[:20]]
-    assert sum(true[name] >= least for name in names) >= 19
+    assert sum(exact[name] >= cutoff for name in names) >= 19
     for item in merged.keys:  # The error bounds hold for the merged counts.
-        times = true[item.name.removeprefix("cache:products:")]
+        times = exact[item.name.removeprefix("cache:products:")]
         assert item.estimate <= times <= item.estimate + item.error
 
 
@@ -186,17 +188,17 @@ def test_all_keys_expire_and_reading_writes_nothing(
     assert len(client.command("SCAN", 0, "MATCH", f"*{client.namespace}*", "COUNT", 10**6)[1]) == 5
 
 
-def test_burst_is_hot_after_two_intervals(two: list[Process], clock: Clock) -> None:
+def test_burst_is_hot_after_two_intervals(processes: list[Process], clock: Clock) -> None:
     """In the worst case, the burst starts mid-interval at exactly the threshold."""
     for _ in range(2):
         clock.time += 1.0
-        for process in two:
+        for process in processes:
             process.calls("quiet", 10)
             assert not any(item.hot for item in process.merge().keys)
     seen = []
     for part in (0.5, 1.0):  # Seconds of the interval that the burst covers.
         clock.time += 1.0
-        for process in two:
+        for process in processes:
             process.calls("burst", int(50 * part))
             merged = process.merge()
         seen.append([item.name for item in merged.keys if item.hot])
@@ -227,12 +229,12 @@ def test_control_key_flaps_without_hysteresis(client: Client, context: TrackerCo
     """The options reject equal thresholds, so this test bypasses them."""
     with pytest.raises(Refused, match="leave"):
         replace(OPTIONS, leave=100.0)
-    asked: Any = type("Options", (), {"enter": 100, "leave": 100, "keep_ms": 60_000})()
+    options: Any = type("Options", (), {"enter": 100, "leave": 100, "keep_ms": 60_000})()
     hot = [
         any(
             item.hot
             for item in run_sync(
-                context.merge(client.port, "a", make_report(("x", rate, 0)), asked, 9)
+                context.merge(client.port, "a", make_report(("x", rate, 0)), options, 9)
             ).keys
         )
         for rate in RATES
@@ -246,10 +248,10 @@ def test_since_is_constant_while_a_key_is_hot(client: Client, context: TrackerCo
     assert first.keys[0].since == again.keys[0].since
     assert first.keys[0].since is not None
     assert 0 <= first.at - first.keys[0].since < 60
-    held, came, went = changed({}, first)
-    assert [item.name for item in came] == ["x"]
+    held, heated, cooled = changed({}, first)
+    assert [item.name for item in heated] == ["x"]
     assert changed(held, again)[1:] == ([], [])
-    assert went == []
+    assert cooled == []
     gone = changed(held, Merged(0.0, 1, ()))
     assert ([item.name for item in gone[2]], gone[0]) == (["x"], {})
 
@@ -265,17 +267,17 @@ def test_numbers_and_names_round_trip(client: Client, context: TrackerContext) -
 
 
 @pytest.mark.parametrize(
-    ("options", "shows"),
+    ("options", "pattern"),
     [
         ({}, r"cache:p:user:ann@example\.org"),
         ({"names": "prefix", "prefix": 5}, r"cache:p:user:~[0-9a-f]{16}"),
         ({"names": "hashed"}, r"cache:p:~[0-9a-f]{16}"),
     ],
 )
-def test_names_option_redacts_keys(options: Any, shows: str) -> None:
+def test_names_option_redacts_keys(options: Any, pattern: str) -> None:
     item = HotKeysOptions(**options)
     name = item.shown("cache:p", "user:ann@example.org")
-    assert re.fullmatch(shows, name)
+    assert re.fullmatch(pattern, name)
     other = replace(item, secret="s").shown("cache:p", "user:ann@example.org")
     assert (other == name) == (not options)
     assert item.shown("cache:p", "user:bob@example.org") != name

@@ -72,7 +72,7 @@ def test_floor_bounds_the_unreported_counts(
 
 def test_control_sketch_without_error_tracking() -> None:
 
-    class Trusts(SpaceSaving):
+    class NoErrorTracking(SpaceSaving):
         __slots__ = ()
 
         def add(self, key: str, write: bool = False) -> None:
@@ -80,12 +80,12 @@ def test_control_sketch_without_error_tracking() -> None:
             self.counts[key].error = 0
 
     events = [(key, False) for key in "aabbccab"]
-    right, wrong = SpaceSaving(2), Trusts(2)
+    correct, mutant = SpaceSaving(2), NoErrorTracking(2)
     for key, write in events:
-        right.add(key, write)
-        wrong.add(key, write)
-    assert faults(right, events) == []
-    assert faults(wrong, events) != []
+        correct.add(key, write)
+        mutant.add(key, write)
+    assert faults(correct, events) == []
+    assert faults(mutant, events) != []
 
 
 def zipf(calls: int, keys: int, skew: float, seed: int) -> list[str]:
@@ -95,7 +95,7 @@ def zipf(calls: int, keys: int, skew: float, seed: int) -> list[str]:
 
 
 @pytest.mark.parametrize("skew", [0.9, 1.0, 1.2])
-def test_of_the_true_top_20_at_least_19_are_found(skew: float) -> None:
+def test_at_least_19_of_the_top_20_keys_are_found(skew: float) -> None:
     found = 0
     for seed in range(3):
         calls = zipf(40_000, 5_000, skew, seed)
@@ -103,9 +103,9 @@ def test_of_the_true_top_20_at_least_19_are_found(skew: float) -> None:
         for key in calls:
             sketch.add(key)
         true = Counter(calls)
-        least = sorted(true.values(), reverse=True)[19]
+        cutoff = sorted(true.values(), reverse=True)[19]
         reported = [key for key, _ in sketch.top(20)[0]]
-        found += sum(true[key] >= least for key in reported)
+        found += sum(true[key] >= cutoff for key in reported)
     assert found >= 0.95 * 60
 
 

@@ -125,8 +125,8 @@ async def test_waiters_are_notified_without_polling(
         return 1
 
     async with mail.worker():
-        ends, fails = await holds.send(False), await holds.send(True)
-        waiting = [asyncio.create_task(item.result(wait=1000)) for item in (ends, fails)]
+        succeeds, fails = await holds.send(False), await holds.send(True)
+        waiting = [asyncio.create_task(item.result(wait=1000)) for item in (succeeds, fails)]
         key = mail.binding.context.keys.head
         while not await aclient.command("HEXISTS", key, "waits"):  # noqa: ASYNC110
             await asyncio.sleep(0)
@@ -148,12 +148,12 @@ def test_sync_api(client: Client) -> None:
 
     handle = note.send(1)
     later = note.after(hours=24).send(2)
-    many = mail.add_many(note.message(n) for n in range(3, 6))
+    handles = mail.add_many(note.message(n) for n in range(3, 6))
     assert later.status().state == "due"
     mail.worker(concurrency=2).run(burst=True)
     assert sorted(ran) == [1, 3, 4, 5]
     assert handle.result() == -1
-    assert [item.result(wait=LONG) for item in many] == [-3, -4, -5]
+    assert [item.result(wait=LONG) for item in handles] == [-3, -4, -5]
     assert later.move(seconds=0)
     mail.pause()
     mail.worker().run(burst=True)
@@ -193,11 +193,11 @@ async def test_worker_stopped_before_it_starts_claims_nothing(
     handle = await note.send()
     worker = note.queue.worker()
     worker.stop()
-    theirs = client.jobs("mail").worker()
-    theirs.stop()
+    sync_worker = client.jobs("mail").worker()
+    sync_worker.stop()
     async with asyncio.timeout(LONG):
         await worker.run(signals=False)
-        await asyncio.to_thread(theirs.run)
+        await asyncio.to_thread(sync_worker.run)
     assert (await handle.status()).state == "ready"
 
 
@@ -298,7 +298,7 @@ def test_worker_name_is_readable(client: Client) -> None:
     assert jobs.worker(name="a b").name.startswith("a%20b:")
 
 
-async def test_many_are_sent_in_calls_of_bounded_size(aclient: AsyncClient) -> None:
+async def test_add_many_sends_batches_of_bounded_size(aclient: AsyncClient) -> None:
     mail = aclient.jobs("mail")
     ran: list[int] = []
 
@@ -307,13 +307,14 @@ async def test_many_are_sent_in_calls_of_bounded_size(aclient: AsyncClient) -> N
         ran.append(number)
 
     text = "x" * 60_000
-    many = [note.message(n, text if n < 40 else "") for n in range(1300)]
+    messages = [note.message(n, text if n < 40 else "") for n in range(1300)]
     sizes = [
-        sum(len(item.record) for item in some) for some in _batches([item.new for item in many])
+        sum(len(item.record) for item in batch)
+        for batch in _batches([item.new for item in messages])
     ]
-    assert sum(sizes) == sum(len(item.new.record) for item in many)
+    assert sum(sizes) == sum(len(item.new.record) for item in messages)
     assert max(sizes) <= protocol.MAX_BATCH_BYTES
-    assert len(await mail.add_many(many)) == 1300
+    assert len(await mail.add_many(messages)) == 1300
     assert await mail.add_many([]) == []
     await mail.worker(concurrency=100).run(burst=True, signals=False)
     assert sorted(ran) == list(range(1300))
@@ -348,21 +349,23 @@ async def test_retry_snooze_and_cancel_exceptions(aclient: AsyncClient) -> None:
     seen: list[str] = []
 
     @mail.job(retries=1)
-    async def asks(how: str) -> str:
+    async def raises(action: str) -> str:
         job = this_job()
-        seen.append(f"{how} {job.tries}")
-        if how == "retry" and job.tries == 0:
+        seen.append(f"{action} {job.tries}")
+        if action == "retry" and job.tries == 0:
             raise Retry("not yet", after=0)
-        if how == "snooze" and seen.count("snooze 0") < 4:
+        if action == "snooze" and seen.count("snooze 0") < 4:
             raise Snooze(0)
-        if how == "cancel":
+        if action == "cancel":
             raise Cancel("not wanted")
-        if how == "within":
+        if action == "within":
             async with asyncio.TaskGroup() as group:
-                group.create_task(asks.function("cancel"))
-        return how
+                group.create_task(raises.function("cancel"))
+        return action
 
-    handles = {how: await asks.send(how) for how in ("retry", "snooze", "cancel", "within")}
+    handles = {
+        action: await raises.send(action) for action in ("retry", "snooze", "cancel", "within")
+    }
     await mail.worker().run(burst=True, signals=False)
     assert await handles["retry"].result() == "retry"
     assert await handles["snooze"].result() == "snooze"
@@ -372,7 +375,7 @@ async def test_retry_snooze_and_cancel_exceptions(aclient: AsyncClient) -> None:
         await handles["within"].result()
     assert sorted(seen) == [*["cancel 0"] * 2, "retry 0", "retry 1", *["snooze 0"] * 4, "within 0"]
     with pytest.raises(Refused, match="this_job"):
-        await asks("x")
+        await raises("x")
 
 
 async def test_reaching_the_crash_limit_is_logged(
@@ -591,21 +594,21 @@ async def test_named_job_is_deduplicated(aclient: AsyncClient) -> None:
 
 
 async def test_id_with_special_characters_round_trips(aclient: AsyncClient) -> None:
-    mail, odd, seen = aclient.jobs("mail"), "order:7 {x} 50%3A", list[str]()
+    mail, job_id, seen = aclient.jobs("mail"), "order:7 {x} 50%3A", list[str]()
 
     @mail.job(retries=0)
     async def bill() -> None:
         seen.append(this_job().id)
         raise ValueError
 
-    handle = await bill.named(odd).send()
+    handle = await bill.named(job_id).send()
     assert (await mail.handle(handle.id).status()).state == "ready"
     await mail.worker().run(burst=True, signals=False)
     [dead] = await mail.dead.list()
-    assert [handle.id, *seen, dead.id] == [odd] * 3
+    assert [handle.id, *seen, dead.id] == [job_id] * 3
     assert await mail.dead.replay(dead.id) == 1
     await mail.worker().run(burst=True, signals=False)
-    assert await mail.dead.discard(odd) == 1
+    assert await mail.dead.discard(job_id) == 1
 
 
 async def test_a_running_job_that_is_cancelled_is_stopped(aclient: AsyncClient) -> None:
@@ -656,15 +659,15 @@ async def test_priorities(aclient: AsyncClient) -> None:
 
 async def test_queue_limit_applies_across_workers(aclient: AsyncClient) -> None:
     mail = aclient.jobs("mail", limit=3)
-    inside, maximum = 0, 0
+    running, maximum = 0, 0
 
     @mail.job()
     async def counts() -> None:
-        nonlocal inside, maximum
-        inside += 1
-        maximum = max(maximum, inside)
+        nonlocal running, maximum
+        running += 1
+        maximum = max(maximum, running)
         await asyncio.sleep(0)
-        inside -= 1
+        running -= 1
 
     await mail.add_many(counts.message() for _ in range(40))
     async with mail.worker(concurrency=8), mail.worker(concurrency=8):
@@ -738,18 +741,18 @@ async def test_unusual_exceptions_fail_only_their_job(
 ) -> None:
     caplog.set_level("CRITICAL", "fencepost.jobs")  # xdist cannot transfer lone surrogates.
     mail = aclient.jobs("mail")
-    odd = mail.job(retries=0)
+    register = mail.job(retries=0)
     handles = {}
 
     async def fails(kind: str) -> None:
         raise {"file": ValueError("no file \udcff"), "gone": Cancel("\udcff"), "mute": Mute()}[kind]
 
-    def ends(kind: str) -> Any:
+    def misbehaves(kind: str) -> Any:
         return next(iter(())) if kind == "next" else fails("mute")
 
     async def sits(seat: Seat) -> None: ...
 
-    task, plain, _ = odd(fails), odd(ends), odd(sits)
+    task, plain, _ = register(fails), register(misbehaves), register(sits)
     for kind in ("file", "gone", "mute"):
         handles[kind] = await task.send(kind)
     for kind in ("next", "hidden"):
@@ -769,7 +772,7 @@ async def test_unusual_exceptions_fail_only_their_job(
         "gone": "\\udcff",
         "mute": "Mute: <exception str() failed>",
         "next": "RuntimeError: handler raised StopIteration",
-        "hidden": "TypeError: ends returned a coroutine; declare it with async def",
+        "hidden": "TypeError: misbehaves returned a coroutine; declare it with async def",
         "seat": "invalid argument 'seat' for 'sits': no row 10",
     }
 
@@ -846,9 +849,9 @@ async def test_invalid_calls_are_rejected(aclient: AsyncClient) -> None:
         await aclient.jobs("other").add_many([note.message()])
     with pytest.raises(Refused, match=r"task\.message"):
         await mail.add_many([note])  # type: ignore[list-item]
-    for wrong in ({"base": -1}, {"factor": 0.5}, {"jitter": 2}, {"cap": float("nan")}):
+    for options in ({"base": -1}, {"factor": 0.5}, {"jitter": 2}, {"cap": float("nan")}):
         with pytest.raises(Refused):
-            Backoff(**wrong)
+            Backoff(**options)
     worker = mail.worker()
     await worker.run(burst=True, signals=False)
     with pytest.raises(Refused, match="new worker"):

@@ -78,7 +78,7 @@ TABLE = [
         "2026-04-05",
         ["05 02:00 +1030", "05 02:20 +1030", "05 02:40 +1030"],
     ),
-    # Midnight itself is jumped over on 15 October 2017, and comes twice on 18 February 2018.
+    # Midnight itself is skipped on 15 October 2017, and repeated on 18 February 2018.
     ("0 0 * * *", SAO_PAULO, "2017-10-14", ["14 00:00 -0300", "15 01:00 -0200", "16 00:00 -0200"]),
     ("*/30 * 15 10 *", SAO_PAULO, "2017-10-14", ["15 01:00 -0200", "15 01:30 -0200"]),
     ("*/30 0 15 10 *", SAO_PAULO, "2017-10-14", []),  # elapsed time: there was no such hour
@@ -203,14 +203,14 @@ class Sample:
 def items(low: int, high: int) -> st.SearchStrategy[tuple[str, frozenset[int]]]:
     """A field's text and the numbers that it means."""
     number = st.integers(low, high)
-    one = number.map(lambda n: (str(n), {n}))
+    single = number.map(lambda n: (str(n), {n}))
     span = st.tuples(number, number, st.integers(1, high)).map(
         lambda t: (
             f"{min(t[:2])}-{max(t[:2])}/{t[2]}",
             set(range(min(t[:2]), max(t[:2]) + 1, t[2])),
         )
     )
-    listed = st.lists(one | span, min_size=1, max_size=3).map(
+    listed = st.lists(single | span, min_size=1, max_size=3).map(
         lambda parts: (",".join(t for t, _ in parts), frozenset().union(*(v for _, v in parts)))
     )
     star = st.integers(1, high).map(
@@ -230,7 +230,7 @@ def samples(draw: st.DrawFn) -> Sample:
     return Sample(
         " ".join(parts),
         *(minute[1], hour[1], day[1], month[1]),
-        frozenset(one % 7 for one in week[1]),
+        frozenset(weekday % 7 for weekday in week[1]),
         both=day[0].startswith("*") or week[0].startswith("*"),
         fixed=not (minute[0].startswith("*") or hour[0].startswith("*")),
     )
@@ -248,8 +248,8 @@ def test_agrees_with_the_model(sample: Sample, window: tuple[str, date]) -> None
     try:
         cron = Cron(sample.text, window[0])
     except Refused as error:
-        # A day that no month has: then the stepper never finds one either.
-        assert "never matches" in str(error)  # noqa: PT017  # it may be read as well
+        # No month has this day, so the model must find no run either.
+        assert "never matches" in str(error)  # noqa: PT017  # Parsing may also succeed.
         return
     minutes = clock(*window)
     assert found_in(cron, minutes) == step(sample.matches, sample.fixed, minutes)
@@ -258,25 +258,27 @@ def test_agrees_with_the_model(sample: Sample, window: tuple[str, date]) -> None
 @pytest.mark.parametrize(
     ("guard", "instead"),
     [
-        ("_shown_before", lambda *_: False),  # what the clock shows twice comes twice
+        ("_shown_before", lambda *_: False),  # a repeated local time runs twice
         ("_change", lambda _self, _begin, end, _old: end),  # the change is noticed a day late
     ],
 )
 def test_model_detects_mutants(
     guard: str, instead: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def wrong() -> bool:
+    def differs_from_model() -> bool:
         expressions = ("30 2 * * *", "30 1 * * *")
         return any(
-            found_in(Cron(one, tz), clock(tz, day))
-            != step(lambda at, one=one: f"{at.minute} {at.hour}" == one[:4], True, clock(tz, day))
-            for one in expressions
+            found_in(Cron(text, tz), clock(tz, day))
+            != step(
+                lambda at, text=text: f"{at.minute} {at.hour}" == text[:4], True, clock(tz, day)
+            )
+            for text in expressions
             for tz, day in WINDOWS
         )
 
-    assert not wrong()
+    assert not differs_from_model()
     monkeypatch.setattr(module.Cron, guard, instead)
-    assert wrong()
+    assert differs_from_model()
 
 
 # -- days -------------------------------------------------------------------------------------------
@@ -292,8 +294,8 @@ def test_model_detects_mutants(
         ("0 0 * * FRI#2", ["2026-01-09", "2026-02-13", "2026-03-13"]),
         ("0 0 * * friL", ["2026-01-30", "2026-02-27", "2026-03-27"]),
         ("0 0 * * 5#5", ["2026-01-30", "2026-05-29", "2026-07-31"]),
-        ("0 0 13 * FRI", ["2026-01-02", "2026-01-09", "2026-01-13"]),  # either
-        ("0 0 */13 * FRI", ["2026-02-27", "2026-03-27", "2026-05-01"]),  # both: a star narrows
+        ("0 0 13 * FRI", ["2026-01-02", "2026-01-09", "2026-01-13"]),  # Either field.
+        ("0 0 */13 * FRI", ["2026-02-27", "2026-03-27", "2026-05-01"]),  # Both fields.
         ("0 0 * jan-mar sat-sun", ["2026-01-03", "2026-01-04", "2026-01-10"]),
         ("0 0 * * 7", ["2026-01-04", "2026-01-11", "2026-01-18"]),
         ("@weekly", ["2026-01-04", "2026-01-11", "2026-01-18"]),
@@ -308,7 +310,7 @@ def test_days(expression: str, expected: list[str]) -> None:
 def test_runs_are_strictly_after_the_start() -> None:
     cron = Cron("0 * * * *", NEW_YORK)
     at = datetime(2026, 11, 1, 5, tzinfo=UTC)
-    assert [one.hour for one in islice(cron.after(at), 3)] == [6, 7, 8]
+    assert [run.hour for run in islice(cron.after(at), 3)] == [6, 7, 8]
     assert next(cron.after(at - timedelta(microseconds=1))) == at
     assert cron.preview(0, at) == []
     one_by_one, moment = [], at
@@ -401,7 +403,7 @@ def test_missing_tz_database_error_names_the_package(monkeypatch: pytest.MonkeyP
 
 def test_naive_datetimes_are_refused() -> None:
     with pytest.raises(Refused, match="has no time zone"):
-        Cron("* * * * *").after(datetime(2026, 1, 1))  # that is the point
+        Cron("* * * * *").after(datetime(2026, 1, 1))
 
 
 def test_step_from_a_single_value_runs_to_the_end_of_the_field() -> None:

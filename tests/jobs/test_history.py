@@ -78,8 +78,8 @@ def test_stale_acknowledgement_is_not_recorded(recorded: QueueDriver) -> None:
     recorded.expire_leases("x")
     [new] = recorded.take(WorkerIdentity(B))
     assert recorded.turn(late, 0, done(old)).applied == (False,)
-    whats = [entry.what for entry in run_sync(history(recorded.io, recorded.queue))]
-    assert whats == ["added", "lost with its worker"]
+    events = [entry.what for entry in run_sync(history(recorded.io, recorded.queue))]
+    assert events == ["added", "lost with its worker"]
     assert new.epoch > old.epoch
 
 
@@ -101,9 +101,9 @@ def test_lateness_is_counted(driver: QueueDriver) -> None:
     driver.add(make_job("x", "+3600000"), make_job("y"))
     now = driver.status("x").at
     driver.client.command("ZADD", driver.keys.due, "XX", int(now * 1000) - 3_600_000 - 5000, "x")
-    turned = driver.turn(WorkerIdentity(A))
-    assert len(turned.claims) == 2
-    assert 4.9 <= turned.late < 60
+    reply = driver.turn(WorkerIdentity(A))
+    assert len(reply.claims) == 2
+    assert 4.9 <= reply.late < 60
 
 
 def test_a_worker_counts_how_late_its_jobs_are(client: Client) -> None:
@@ -117,11 +117,11 @@ def test_a_worker_counts_how_late_its_jobs_are(client: Client) -> None:
     worker = jobs.worker(name="w")
     worker.run(burst=True, signals=False)
     assert worker.counts["late_ms"] >= 0
-    args = {entry.what for entry in run_sync(history(client.port, jobs.binding.context))}
-    assert args == {"added", "failed, to be tried again"}
+    events = {entry.what for entry in run_sync(history(client.port, jobs.binding.context))}
+    assert events == {"added", "failed, to be tried again"}
 
 
-def test_jobs_queues_and_workers_are_list_jobs(driver: QueueDriver) -> None:
+def test_jobs_queues_and_workers_are_listed(driver: QueueDriver) -> None:
     driver.add(
         make_job("d", "+60000", priority=2), make_job("r2", priority=7), make_job("r1", priority=1)
     )
@@ -154,7 +154,7 @@ def test_jobs_queues_and_workers_are_list_jobs(driver: QueueDriver) -> None:
     assert run_sync(schedules(io, queue)) == {}
 
 
-def test_unreadable_job_is_list_jobs(driver: QueueDriver) -> None:
+def test_unreadable_job_is_listed(driver: QueueDriver) -> None:
     driver.add(make_job("x")._replace(record=b"\x00"))
     [entry] = run_sync(list_jobs(driver.io, driver.queue, "ready", 10))
     assert (entry.id, entry.task, entry.arguments) == ("x", "", ())

@@ -60,8 +60,8 @@ async def test_middleware_can_replace_or_suppress_an_exception(aclient):
             if job.args == ("cancel",):
                 raise Cancel from None
 
-    task = queue.job()(lambda how: {}[how])
-    handles = [await task.send(how) for how in ("later", "cancel", "ignore")]
+    task = queue.job()(lambda action: {}[action])
+    handles = [await task.send(action) for action in ("later", "cancel", "ignore")]
     await queue.worker().run(burst=True)
     assert [(await handle.status()).state for handle in handles] == ["due", "cancelled", "done"]
 

@@ -49,7 +49,7 @@ CRASHES = 2
 
 @dataclasses.dataclass
 class Job:
-    """What the model knows of a job."""
+    """A job's state in the model."""
 
     due: int
     priority: int
@@ -59,7 +59,7 @@ class Job:
     epoch: int = 0
     worker: str = ""
     turn: int = 0
-    ends: int = 0
+    lease_expiry: int = 0
     tries: int = 0
     crashes: int = 0
     unseen: int = 0
@@ -112,7 +112,7 @@ class QueueModel(RuleBasedStateMachine):
     )
     def add(self, id: str, minutes: int, priority: int, window: str, moves: bool = False) -> None:
         key = "-" if window == "-" else f"k{window}"
-        [(verdict, there)] = self.driver.add(
+        [(verdict, stored_id)] = self.driver.add(
             make_job(
                 id,
                 f"+{minutes * MINUTE}",
@@ -127,15 +127,15 @@ class QueueModel(RuleBasedStateMachine):
         )
         holder = self.holders.get(key, id) if window != "-" else id
         if holder != id:
-            assert there == holder
+            assert stored_id == holder
             runs = self.jobs[holder].state == "runs"
             assert verdict == ("running" if runs else "moved" if moves else "kept")
             if verdict == "moved":
                 self.jobs[holder] = Job(self.now + minutes, priority, window, key)
         elif id in self.jobs:
-            assert (verdict, there) == ("kept", id)
+            assert (verdict, stored_id) == ("kept", id)
         else:
-            assert (verdict, there) == ("created", id)
+            assert (verdict, stored_id) == ("created", id)
             self.jobs[id] = Job(self.now + minutes, priority, window, key)
             if window != "-":
                 self.holders[key] = id
@@ -149,10 +149,10 @@ class QueueModel(RuleBasedStateMachine):
         elif job.state == "runs":
             assert reply == ("stopped" if running else "running")
             if running:
-                self._gone(id)
+                self._remove(id)
         else:
             assert reply == "cancelled"
-            self._gone(id)
+            self._remove(id)
 
     @rule(id=JOBS, minutes=st.integers(0, 3))
     def move(self, id: str, minutes: int) -> None:
@@ -177,7 +177,7 @@ class QueueModel(RuleBasedStateMachine):
     # -- time
 
     @rule(minutes=st.integers(1, 2))
-    def passes(self, minutes: int) -> None:
+    def advance_clock(self, minutes: int) -> None:
         self.client.command("INCRBY", self.clock, minutes * 60)
         self.now += minutes
 
@@ -210,45 +210,45 @@ class QueueModel(RuleBasedStateMachine):
         for ack, applied in zip(acks, reply.applied, strict=True):
             assert applied == self._end(ack, minutes)
         self._reclaim()
-        self._took(worker, room, reply.claims)
+        self._check_claims(worker, room, reply.claims)
 
     # Rules are equally likely, so repeating this one makes polls more frequent.
-    works = rule(**turns)(turn)
-    works_more = rule(**turns)(turn)
-    works_still_more = rule(**turns)(turn)
+    poll = rule(**turns)(turn)
+    poll_2 = rule(**turns)(turn)
+    poll_3 = rule(**turns)(turn)
 
     def _end(self, ack: Ack, minutes: int) -> bool:
         job = self.jobs.get(ack.id)
         if job is None or job.state != "runs" or job.epoch != ack.epoch:
             return False
         if ack.verdict == "D":
-            self._gone(ack.id)
+            self._remove(ack.id)
             return True
         if ack.verdict in "RX":
             job.tries += 1
         if ack.verdict == "X":
-            self._dies(ack.id)
+            self._dead_letter(ack.id)
         else:
             job.state = "waits"
             job.due = self.now + (minutes if ack.verdict in "RS" else 0)
-            self._regains(ack.id)
+            self._restore_unique_key(ack.id)
         return True
 
     def _reclaim(self) -> None:
         # The earliest lease is reclaimed first, and wins a contested unique key.
-        for id, job in sorted(self.jobs.items(), key=lambda item: (item[1].ends, item[0])):
-            if job.state == "runs" and job.ends <= self.now:
+        for id, job in sorted(self.jobs.items(), key=lambda item: (item[1].lease_expiry, item[0])):
+            if job.state == "runs" and job.lease_expiry <= self.now:
                 if self.workers[job.worker].confirmed >= job.turn:
                     job.crashes += 1
                 else:
                     job.unseen += 1
                 if job.crashes >= CRASHES or job.unseen >= 10:
-                    self._dies(id)
+                    self._dead_letter(id)
                 else:
                     job.state, job.due = "waits", self.now
-                    self._regains(id)
+                    self._restore_unique_key(id)
 
-    def _took(self, worker: Worker, room: int, claims: tuple[Claim, ...]) -> None:
+    def _check_claims(self, worker: Worker, room: int, claims: tuple[Claim, ...]) -> None:
         free = {
             id: job for id, job in self.jobs.items() if job.state == "waits" and job.due <= self.now
         }
@@ -270,7 +270,7 @@ class QueueModel(RuleBasedStateMachine):
             )
             self.epoch = job.epoch = claim.epoch
             job.state, job.worker, job.turn = "runs", worker.identity.name, worker.identity.turn
-            job.ends = self.now + 2
+            job.lease_expiry = self.now + 2
             if job.window == "p" and self.holders.get(job.key) == claim.id:
                 del self.holders[job.key]
             worker.claims.append(claim)
@@ -289,22 +289,22 @@ class QueueModel(RuleBasedStateMachine):
             valid = job is not None and job.state == "runs" and job.epoch == claim.epoch
             assert code == ("R" if valid else "L")
             if valid and job is not None:
-                job.ends = self.now + 2
+                job.lease_expiry = self.now + 2
 
     # -- State transitions
 
-    def _gone(self, id: str) -> None:
+    def _remove(self, id: str) -> None:
         job = self.jobs.pop(id)
         if self.holders.get(job.key) == id:
             del self.holders[job.key]
 
-    def _dies(self, id: str) -> None:
+    def _dead_letter(self, id: str) -> None:
         job = self.jobs[id]
         job.state = "dead"
         if self.holders.get(job.key) == id:
             del self.holders[job.key]
 
-    def _regains(self, id: str) -> None:
+    def _restore_unique_key(self, id: str) -> None:
         job = self.jobs[id]
         if job.window == "p":
             self.holders.setdefault(job.key, id)
@@ -354,7 +354,7 @@ def test_queue_matches_its_model_in_long_runs(server_url: str) -> None:
 
 
 KEEPS_NO_KEY = mutate(CLOCKED, "turn", "regain_key(q, id, window, key)\n  if verdict", "if verdict")
-FORGIVES_NOTHING = mutate(CLOCKED, "replay", "redis.call('HDEL', counts, id)\n", "")
+KEEPS_FAILURE_COUNTS = mutate(CLOCKED, "replay", "redis.call('HDEL', counts, id)\n", "")
 
 
 def _failed_and_waits(model: QueueModel) -> None:
@@ -373,22 +373,24 @@ def _died_and_replayed(model: QueueModel) -> None:
 
 
 @pytest.mark.parametrize(
-    ("scripts", "happens"),
+    ("scripts", "scenario"),
     [
-        pytest.param(KEEPS_NO_KEY, _failed_and_waits, id="its key, when it waits again"),
-        pytest.param(FORGIVES_NOTHING, _died_and_replayed, id="what was counted against it"),
+        pytest.param(KEEPS_NO_KEY, _failed_and_waits, id="retry does not restore the unique key"),
+        pytest.param(
+            KEEPS_FAILURE_COUNTS, _died_and_replayed, id="replay keeps the failure counts"
+        ),
     ],
 )
 def test_model_detects_mutants(
-    server_url: str, scripts: Scripts, happens: Callable[[QueueModel], None]
+    server_url: str, scripts: Scripts, scenario: Callable[[QueueModel], None]
 ) -> None:
     for used in (CLOCKED, scripts):
         model = _machine(server_url, used)()
         try:
             if used is CLOCKED:
-                happens(model)
+                scenario(model)
             else:
                 with pytest.raises(AssertionError):
-                    happens(model)
+                    scenario(model)
         finally:
             model.teardown()

@@ -50,7 +50,7 @@ from support.servers.valkey import ServerProcess
 from support.until import until, until_sync
 
 orders = Table(
-    "orders", MetaData(), Column("id", Integer, primary_key=True), Column("who", String(20))
+    "orders", MetaData(), Column("id", Integer, primary_key=True), Column("note", String(20))
 )
 
 
@@ -102,7 +102,7 @@ def mail(client: Client) -> Mail:
 def test_job_is_sent_if_its_transaction_commits(engine: Engine, client: Client, mail: Mail) -> None:
     relay = Relay(client, engine)
     with engine.begin() as connection:
-        connection.execute(insert(orders).values(id=1, who="ann"))
+        connection.execute(insert(orders).values(id=1, note="ann"))
         id = add(connection, mail.welcome, 1)
         assert relay.once() == 0  # not committed yet
     assert backlog_of(engine)[0] == 1
@@ -117,7 +117,7 @@ def test_job_is_sent_if_its_transaction_commits(engine: Engine, client: Client, 
 
 def test_job_can_be_added_through_a_session(engine: Engine, client: Client, mail: Mail) -> None:
     with Session(engine) as session, session.begin():
-        session.execute(insert(orders).values(id=1, who="ann"))
+        session.execute(insert(orders).values(id=1, note="ann"))
         add(session, mail.welcome, user=1)
     with Session(engine) as session:
         add(session, mail.welcome, 2)
@@ -129,7 +129,7 @@ def test_job_can_be_added_through_a_session(engine: Engine, client: Client, mail
 async def test_job_can_be_added_through_an_async_session(
     engine: Engine, url: str, server_url: str, namespace: str
 ) -> None:
-    async_side = create_async_engine(async_url(url))
+    async_engine = create_async_engine(async_url(url))
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         jobs = client.jobs("mail")
         ran = []
@@ -138,34 +138,34 @@ async def test_job_can_be_added_through_an_async_session(
         async def welcome(user: int) -> None:
             ran.append(user)
 
-        async with AsyncSession(async_side) as session, session.begin():
+        async with AsyncSession(async_engine) as session, session.begin():
             await session.run_sync(add, welcome, 1)
             with pytest.raises(Refused, match="run_sync"):  # Its statement would never be awaited.
                 add(session, welcome, 2)  # type: ignore[arg-type]
-        assert await AsyncRelay(client, async_side).once() == 1
+        assert await AsyncRelay(client, async_engine).once() == 1
         await jobs.worker().run(burst=True, signals=False)
         assert ran == [1]
-    await async_side.dispose()
+    await async_engine.dispose()
 
 
 def test_result_waits_for_a_job_that_is_still_in_the_outbox(
     engine: Engine, client: Client, mail: Mail
 ) -> None:
-    looked = threading.Event()
+    polled = threading.Event()
     relay, scripts = Relay(client, engine), mail.jobs.binding.context.scripts
 
-    def look(*args: Any) -> Any:
-        looked.set()
+    def status(*args: Any) -> Any:
+        polled.set()
         return scripts.status(*args)
 
-    asked = client.jobs("mail")
-    queue = replace(asked.binding.context, scripts=replace(scripts, status=look))  # type: ignore[arg-type]
-    asked.binding.context = queue
+    reader = client.jobs("mail")
+    queue = replace(reader.binding.context, scripts=replace(scripts, status=status))  # type: ignore[arg-type]
+    reader.binding.context = queue
     with ThreadPoolExecutor(1) as thread:
         with engine.begin() as connection:
             id = add(connection, mail.welcome, 1)
-        reply = thread.submit(lambda: asked.handle(id).result(wait=60))
-        assert looked.wait(60)
+        reply = thread.submit(lambda: reader.handle(id).result(wait=60))
+        assert polled.wait(60)
         relay.once()
         assert mail.work() == [1]
         assert reply.result() is None
@@ -193,8 +193,8 @@ def test_delay_counts_from_when_the_row_was_written(
         connection.execute(late.values(at_ms=module.outbox.c.at_ms - 23 * 3_600_000))
     assert backlog_of(engine)[1] >= 23 * 3600
     Relay(client, engine).once()
-    begins, ends = (mail.jobs.handle(id).status().at for id in (old, young))
-    assert 22.9 * 3600 < ends - begins < 23.1 * 3600
+    old_due, young_due = (mail.jobs.handle(id).status().at for id in (old, young))
+    assert 22.9 * 3600 < young_due - old_due < 23.1 * 3600
     assert mail.jobs.handle(at).status().at == datetime(2090, 1, 1, tzinfo=UTC).timestamp()
 
 
@@ -239,13 +239,13 @@ def test_one_relay_serves_all_namespaces_of_its_server(
     engine: Engine, client: Client, mail: Mail, server_url: str, namespace: str
 ) -> None:
     with Client.from_url(server_url, namespace=f"{namespace}#2") as other:
-        theirs = Mail(other)
+        other_mail = Mail(other)
         with engine.begin() as connection:
             add(connection, mail.welcome, 1)
-            add(connection, theirs.welcome, 2)
+            add(connection, other_mail.welcome, 2)
         relay = Relay(other, engine)
         until_sync(lambda: relay.once() == 0 and relay.carried == 2)
-        assert (mail.work(), theirs.work()) == ([1], [2])
+        assert (mail.work(), other_mail.work()) == ([1], [2])
 
 
 def test_invalid_arguments_are_rejected(engine: Engine, client: Client, mail: Mail) -> None:
@@ -261,9 +261,9 @@ def test_invalid_arguments_are_rejected(engine: Engine, client: Client, mail: Ma
 
 def test_autocommit_is_rejected(engine: Engine, client: Client, mail: Mail) -> None:
     """The row would survive the caller's rollback."""
-    each = engine.execution_options(isolation_level="AUTOCOMMIT")
+    autocommit = engine.execution_options(isolation_level="AUTOCOMMIT")
     job = Job("bills", Claim("7", 1, Counts(), b""), 20.0, 0, 0.0)
-    with Session(each) as session:
+    with Session(autocommit) as session:
         for work in (lambda: add(session, mail.welcome, 1), lambda: once(job, session)):
             with pytest.raises(Refused, match="AUTOCOMMIT"):
                 work()
@@ -275,11 +275,11 @@ def test_autocommit_is_rejected(engine: Engine, client: Client, mail: Mail) -> N
 async def test_async_session_without_run_sync_is_rejected(
     engine: Engine, url: str, client: Client, mail: Mail
 ) -> None:
-    async_side = create_async_engine(async_url(url))
-    async with AsyncSession(async_side) as session, session.begin():
+    async_engine = create_async_engine(async_url(url))
+    async with AsyncSession(async_engine) as session, session.begin():
         with pytest.raises(Refused, match="run_sync"):
             add(session, mail.welcome, 1)  # type: ignore[arg-type]
-    await async_side.dispose()
+    await async_engine.dispose()
 
 
 # -- Failures of relays
@@ -336,9 +336,9 @@ def test_lost_replies_add_nothing_twice(engine: Engine, server: Any, namespace: 
     with (
         Proxy(server) as proxy,  # Cluster nodes would redirect clients past the proxy.
         Client.from_url(server.url, namespace=namespace) as client,
-        Client.from_url(proxy.url, namespace=namespace, budget=60) as behind,
+        Client.from_url(proxy.url, namespace=namespace, budget=60) as proxied,
     ):
-        mail, relay = Mail(client), Relay(behind, engine)
+        mail, relay = Mail(client), Relay(proxied, engine)
         for user in range(3):
             with engine.begin() as connection:
                 add(connection, mail.welcome, user)
@@ -364,12 +364,12 @@ def test_many_relays_at_once(engine: Engine, client: Client, mail: Mail) -> None
             add(connection, mail.welcome, user)
     relays = [Relay(client, engine, batch=7) for _ in range(4)]
 
-    def carry(relay: Relay) -> None:
+    def drain(relay: Relay) -> None:
         while backlog_of(engine)[0]:
             relay.once()
             mail.work()
 
-    threads = [threading.Thread(target=carry, args=(relay,)) for relay in relays]
+    threads = [threading.Thread(target=drain, args=(relay,)) for relay in relays]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -381,27 +381,30 @@ def test_many_relays_at_once(engine: Engine, client: Client, mail: Mail) -> None
 async def test_running_relays_share_the_work(
     engine: Engine, url: str, server_url: str, namespace: str, client: Client, mail: Mail
 ) -> None:
-    async_side = create_async_engine(async_url(url))
+    async_engine = create_async_engine(async_url(url))
     async with AsyncClient.from_url(server_url, namespace=namespace) as other:
-        theirs, ours = AsyncRelay(other, async_side, every=0.05), Relay(client, engine, every=0.05)
-        task = asyncio.create_task(theirs.run())
-        thread = threading.Thread(target=ours.run)
+        async_relay, sync_relay = (
+            AsyncRelay(other, async_engine, every=0.05),
+            Relay(client, engine, every=0.05),
+        )
+        task = asyncio.create_task(async_relay.run())
+        thread = threading.Thread(target=sync_relay.run)
         thread.start()
         try:
             for user in range(20):
                 await asyncio.to_thread(_commit, engine, mail, user)
-                theirs.ring()
-                ours.wake()
+                async_relay.ring()
+                sync_relay.wake()
             # Blocking the loop could deadlock with the async relay's transaction.
             while (await asyncio.to_thread(backlog_of, engine))[0]:
                 pass
         finally:
-            theirs.stop()
-            ours.stop()
+            async_relay.stop()
+            sync_relay.stop()
             await task
             await asyncio.to_thread(thread.join)
     assert sorted(await asyncio.to_thread(mail.work)) == list(range(20))
-    await async_side.dispose()
+    await async_engine.dispose()
 
 
 @pytest.mark.parametrize("names", ["apart", "alike"])
@@ -454,14 +457,14 @@ async def test_a_relay_ends_with_its_client(
 ) -> None:
     """Otherwise its thread would keep the process from exiting."""
     client = Client.from_url(server_url, namespace=namespace)
-    async_side = AsyncClient.from_url(server_url, namespace=namespace)
-    relays = Relay(client, engine, every=0.01), AsyncRelay(async_side, engine, every=0.01)
+    async_client = AsyncClient.from_url(server_url, namespace=namespace)
+    relays = Relay(client, engine, every=0.01), AsyncRelay(async_client, engine, every=0.01)
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         group.create_task(asyncio.to_thread(relays[0].run))
         group.create_task(relays[1].run())
-        await async_side.command("PING")
+        await async_client.command("PING")
         client.close()
-        await async_side.aclose()
+        await async_client.aclose()
 
 
 async def test_a_relay_that_is_cancelled_leaves_no_transaction_behind(
@@ -508,7 +511,7 @@ def test_once_skips_the_effect_on_a_rerun(engine: Engine, client: Client) -> Non
         def effect(connection: Connection) -> Once:
             done = once(job, connection)
             if done.first:
-                connection.execute(insert(orders).values(id=user, who="charged"))
+                connection.execute(insert(orders).values(id=user, note="charged"))
                 keep_result(job, connection, "receipt 7")
             return done
 
@@ -547,7 +550,7 @@ def test_rolled_back_effect_is_applied_again(engine: Engine, client: Client) -> 
     def charge(user: int) -> None:
         with Session(engine) as session, session.begin():
             seen.append(once(this_job(), session).first)
-            session.execute(insert(orders).values(id=user, who="charged"))
+            session.execute(insert(orders).values(id=user, note="charged"))
             if len(seen) < 3:
                 raise ConnectionError("before the commit")
 
@@ -565,7 +568,7 @@ def test_once_is_truthy_only_the_first_time(engine: Engine, client: Client) -> N
     def charge(user: int) -> None:
         with Session(engine) as session, session.begin():
             if once(this_job(), session):
-                session.execute(insert(orders).values(id=user, who="charged"))
+                session.execute(insert(orders).values(id=user, note="charged"))
         tries.append(user)
         if len(tries) < 3:
             raise ConnectionError("failed after the commit")
@@ -620,14 +623,14 @@ def test_rows_wait_for_their_own_server_without_blocking_others(
         ServerProcess() as server,
         Client.from_url(server.url, namespace=client.namespace) as other,
     ):
-        theirs = Mail(other)
+        other_mail = Mail(other)
         for user in range(3):
-            _commit(engine, theirs, user)
+            _commit(engine, other_mail, user)
         _commit(engine, mail, 7)
         assert Relay(client, engine, batch=1).once() == 1
         with Client.from_url(server.unix_url) as alias:  # Another address of the same server.
             until_sync(Relay(alias, engine, batch=2).once)
-        assert (mail.work(), sorted(theirs.work())) == ([7], [0, 1])
+        assert (mail.work(), sorted(other_mail.work())) == ([7], [0, 1])
     with engine.begin() as connection:
         connection.execute(update(module.outbox).values(at_ms=0))
         destination = connection.scalar(select(module.outbox.c.destination))

@@ -36,9 +36,9 @@ def ms(text: str) -> int:
     return int(datetime.fromisoformat(text).replace(tzinfo=UTC).timestamp() * 1000)
 
 
-def nightly(**more: Any) -> Schedule:
+def nightly(**options: Any) -> Schedule:
     return Schedule(
-        name="nightly", cron=Cron("30 2 * * *", "America/New_York"), record=make_record(), **more
+        name="nightly", cron=Cron("30 2 * * *", "America/New_York"), record=make_record(), **options
     )
 
 
@@ -61,20 +61,20 @@ def hourly() -> str:
 )
 def test_missed_times(missed: str, overlap: str, expected: list[str]) -> None:
     """The outage lasts from Friday to Sunday, and includes the night without a 02:30."""
-    item = nightly(missed=missed, overlap=overlap)
-    times, latest, count = item.due_runs(ms("2026-03-06T12:00"), ms("2026-03-08T12:00"))
+    schedule = nightly(missed=missed, overlap=overlap)
+    times, latest, count = schedule.due_runs(ms("2026-03-06T12:00"), ms("2026-03-08T12:00"))
     assert [f"{datetime.fromtimestamp(at / 1000, UTC):%d %H:%M}" for at in times] == expected
     assert (latest, count) == (ms("2026-03-08T07:00"), 2)
-    assert item.due_runs(latest, ms("2026-03-08T12:00")) == ([], 0, 0)
-    assert item.next_ms(latest) == ms("2026-03-09T06:30")
+    assert schedule.due_runs(latest, ms("2026-03-08T12:00")) == ([], 0, 0)
+    assert schedule.next_ms(latest) == ms("2026-03-09T06:30")
 
 
 def test_recent_run_is_not_missed() -> None:
-    item, at = nightly(missed="skip"), ms("2026-03-09T06:30")
-    assert item.due_runs(at - 1, at - 1) == ([], 0, 0)
-    assert item.due_runs(at - 1, at)[0] == [at]
-    assert item.due_runs(at - HOUR, at + int(MISSED_AFTER * 1000))[0] == [at]
-    assert item.due_runs(at - HOUR, at + int(MISSED_AFTER * 1000) + 1)[0] == []
+    schedule, at = nightly(missed="skip"), ms("2026-03-09T06:30")
+    assert schedule.due_runs(at - 1, at - 1) == ([], 0, 0)
+    assert schedule.due_runs(at - 1, at)[0] == [at]
+    assert schedule.due_runs(at - HOUR, at + int(MISSED_AFTER * 1000))[0] == [at]
+    assert schedule.due_runs(at - HOUR, at + int(MISSED_AFTER * 1000) + 1)[0] == []
 
 
 def test_catch_up_is_bounded() -> None:
@@ -87,17 +87,17 @@ def test_catch_up_is_bounded() -> None:
 
 def test_run_id_consists_of_name_and_utc_time() -> None:
     first, second = (datetime(2026, 11, 1, hour, 30, tzinfo=UTC) for hour in (5, 6))
-    item = dataclasses.replace(nightly(), cron=Cron("*/30 * * * *", "America/New_York"))
-    assert item.id(first) == nightly().id(first) == "nightly@2026-11-01T053000Z"
-    assert item.id(first) != item.id(second)
-    assert item.id(first.astimezone(item.cron.zone)) == item.id(first)
-    assert item.key != nightly().key
+    schedule = dataclasses.replace(nightly(), cron=Cron("*/30 * * * *", "America/New_York"))
+    assert schedule.id(first) == nightly().id(first) == "nightly@2026-11-01T053000Z"
+    assert schedule.id(first) != schedule.id(second)
+    assert schedule.id(first.astimezone(schedule.cron.zone)) == schedule.id(first)
+    assert schedule.key != nightly().key
 
 
 # -- on the server ----------------------------------------------------------------------------------
 
 
-def occur(
+def enqueue_runs(
     driver: QueueDriver, schedule: Schedule, *times: int, since: int = 0, upto: int = 0
 ) -> Any:
     keys = driver.keys
@@ -115,28 +115,28 @@ def now_of(driver: QueueDriver) -> int:
 
 def test_run_is_enqueued_once(driver: QueueDriver) -> None:
     now = now_of(driver)
-    entered = occur(driver, nightly())
+    entered = enqueue_runs(driver, nightly())
     assert now <= entered.seen_ms <= entered.now_ms
     later = entered.seen_ms - HOUR
     assert driver.client.command("ZADD", driver.keys.schedules, later - HOUR, nightly().key) == 0
-    assert occur(driver, nightly(), later, upto=later).codes == "C"
-    assert occur(driver, nightly(), later, upto=later).codes == "H"
+    assert enqueue_runs(driver, nightly(), later, upto=later).codes == "C"
+    assert enqueue_runs(driver, nightly(), later, upto=later).codes == "H"
     assert driver.status(nightly().id(datetime.fromtimestamp(later / 1000, UTC))).state == "ready"
 
 
 def test_run_is_not_enqueued_early(driver: QueueDriver) -> None:
     """The scheduler read a time that is an hour ahead. The mutant lacks the check."""
     at = now_of(driver) + HOUR
-    assert isinstance(occur(driver, nightly(), at, upto=at), TooEarly)
+    assert isinstance(enqueue_runs(driver, nightly(), at, upto=at), TooEarly)
     assert driver.remaining_keys() == set()
-    hasty = SCRIPT.with_text(
+    mutant = SCRIPT.with_text(
         SCRIPT.plain.replace("if upto_ms > now_ms then return {'EARLY', now_ms} end", "")
     )
-    assert hasty.plain != SCRIPT.plain
+    assert mutant.plain != SCRIPT.plain
     keys = driver.keys
     names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.unique, keys.remembered)
     args = [nightly().key, at - 1, at, 250, 86_400_000, HOUR, 0, "x", at, make_record()]
-    assert driver.run(hasty((*names, keys.wake, keys.schedules, keys.history), args)).codes == "C"
+    assert driver.run(mutant((*names, keys.wake, keys.schedules, keys.history), args)).codes == "C"
 
 
 def test_scheduler_restores_a_lost_watermark(driver: QueueDriver, hourly: str) -> None:
@@ -159,7 +159,7 @@ def test_new_schedule_starts_now_and_unused_watermarks_expire(
     assert (state.added, 0 < rest <= 60) == (0, True)
     old = now_of(driver) - 32 * 24 * HOUR
     driver.client.command("ZADD", driver.keys.schedules, old, "gone 0 * * * *|UTC")
-    occur(driver, every)
+    enqueue_runs(driver, every)
     assert driver.client.command("ZRANGE", driver.keys.schedules, 0, -1) == [every.key.encode()]
 
 
@@ -237,13 +237,13 @@ async def test_many_workers_enqueue_each_run_once(aclient: AsyncClient, hourly: 
 
     await simulate_outage(aclient, jobs, 20)
     workers = [jobs.worker(name=f"w{n}") for n in range(5)]
-    tasks = [asyncio.create_task(item.run(signals=False)) for item in workers]
+    tasks = [asyncio.create_task(worker.run(signals=False)) for worker in workers]
     await until(lambda: len(ran) >= 20)
-    for item in workers:
-        item.stop()
+    for worker in workers:
+        worker.stop()
     await asyncio.gather(*tasks)
     assert len(ran) == 20
-    assert sum(item.counts["scheduled"] for item in workers) == len(ran)
+    assert sum(worker.counts["scheduled"] for worker in workers) == len(ran)
 
 
 async def test_overlapping_run_is_skipped(aclient: AsyncClient, hourly: str) -> None:

@@ -38,20 +38,20 @@ def test_wrong_key_type_leaves_no_partial_write(
     driver: QueueDriver, client: Client, foreign: str, when: str
 ) -> None:
     """An error does not roll back a script's earlier writes."""
-    there = {"ready": "due", "due": "ready"}[foreign]
+    old_state = {"ready": "due", "due": "ready"}[foreign]
     other_time = {"+0": "+60000", "+60000": "+0"}[when]
     driver.add(make_job("old", other_time, window="p", key="k"))
-    assert driver.state("old") == there
+    assert driver.state("old") == old_state
     newer = make_job("new", when, window="p", key="k", moves=True)
     key = getattr(driver.keys, foreign)
     client.command("SET", key, "not ours")
-    for some in ([make_job("1", when)], [make_job("1", when), make_job("2", when)], [newer]):
+    for batch in ([make_job("1", when)], [make_job("1", when), make_job("2", when)], [newer]):
         with pytest.raises(ServerError, match="WRONGTYPE"):
-            driver.add(*some)
+            driver.add(*batch)
     with pytest.raises(ServerError, match="WRONGTYPE"):
         run_sync(protocol.move(driver.io, driver.queue, "old", when))
     client.command("DEL", key)
-    assert driver.state("old") == there
+    assert driver.state("old") == old_state
     assert driver.verdicts(make_job("1", when), make_job("2", when)) == ["created", "created"]
     assert (driver.state("1"), driver.state("2")) == (foreign, foreign)
 
@@ -99,21 +99,21 @@ def test_jobs_of_one_priority_are_fifo(driver: QueueDriver) -> None:
 
 def test_bulk_add_skips_duplicates_within_and_before_the_batch(driver: QueueDriver) -> None:
     driver.add(make_job("2", "+60000"))
-    first, twin = make_job("1"), make_job("1")._replace(record=make_job("1").record + b"\x00")
-    some = (
+    first, duplicate = make_job("1"), make_job("1")._replace(record=make_job("1").record + b"\x00")
+    batch = (
         first,
         make_job("2"),
-        twin,
+        duplicate,
         make_job("3"),
         make_job("4", priority=1),
         make_job("5", "+60000"),
     )
-    more = (
+    extra = (
         make_job("6", "+60000"),
         make_job("7", window="p", key="k"),
         make_job("8", window="p", key="k"),
     )
-    added = driver.add(*some, *more, make_job("9"))
+    added = driver.add(*batch, *extra, make_job("9"))
     assert "".join(verdict[0] for verdict, _ in added) == "ckkcccc" + "ckc"
     assert [id for _, id in added] == ["1", "2", "1", "3", "4", "5", "6", "7", "7", "9"]
     taken = {claim.id: claim.record for claim in driver.take(WorkerIdentity(A), 20)}
@@ -224,12 +224,12 @@ def test_unconfirmed_claim_is_not_a_crash(driver: QueueDriver) -> None:
     assert driver.status("1").counts.why == "lost by worker a"
 
 
-@pytest.mark.parametrize("shows", ["turn", "renew", "known"])
-def test_any_later_request_confirms_a_claim(driver: QueueDriver, shows: str) -> None:
+@pytest.mark.parametrize("operation", ["turn", "renew", "known"])
+def test_any_later_request_confirms_a_claim(driver: QueueDriver, operation: str) -> None:
     driver.add(make_job("1"))
     identity = WorkerIdentity(A)
     [claim] = driver.take(identity)
-    match shows:
+    match operation:
         case "turn":
             driver.turn(identity, 0)
         case "renew":
@@ -342,13 +342,13 @@ def test_reclaimed_job_can_be_claimed_in_the_same_poll(driver: QueueDriver) -> N
 
 
 def test_unique_while_pending(driver: QueueDriver) -> None:
-    item, two = make_job("1", window="p", key="k"), make_job("2", window="p", key="k")
-    assert driver.add(item)[0][1] == "1"
-    [kept] = driver.add(two)
+    first, second = make_job("1", window="p", key="k"), make_job("2", window="p", key="k")
+    assert driver.add(first)[0][1] == "1"
+    [kept] = driver.add(second)
     assert kept == ("kept", "1")
     identity = WorkerIdentity(A)
     [claim] = driver.take(identity)
-    assert driver.verdicts(two) == ["created"]
+    assert driver.verdicts(second) == ["created"]
     driver.turn(identity, 0, ack_with(claim, "R", 60_000))
     assert driver.verdicts(make_job("3", window="p", key="k")) == ["kept"]
     assert driver.verdicts(make_job("4", window="p", key="other")) == ["created"]

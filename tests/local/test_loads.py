@@ -433,7 +433,7 @@ def test_random_concurrent_operations_keep_invariants(policy: Any) -> None:
     cache: LocalCache[int, tuple[int, int]] = LocalCache(
         60, policy=policy, weigher=lambda key, _: 1 + key % 3, on_evict=lambda *_: None
     )
-    wrong: list[Any] = []
+    mismatches: list[Any] = []
 
     def work(seed: int) -> None:
         rng = random.Random(seed)
@@ -454,11 +454,11 @@ def test_random_concurrent_operations_keep_invariants(policy: Any) -> None:
                 cache.expire()
                 continue
             if found is not None and found[0] != key:
-                wrong.append((key, found))
+                mismatches.append((key, found))
 
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(work, range(8)))
-    assert wrong == []
+    assert mismatches == []
     store = cache._store
     store.flush_hits()
     held = [entry for queue in store.policy.queues().values() for entry in queue]

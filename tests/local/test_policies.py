@@ -58,21 +58,23 @@ def test_newly_popular_key_is_admitted(policy: Any) -> None:
     assert misses <= 3
 
 
-@pytest.mark.parametrize(("policy", "least"), [("s3fifo", 0.17), ("lfu", 0.15), ("wtinylfu", 0.17)])
-def test_a_scan_does_not_empty_the_cache(policy: Any, least: float) -> None:
+@pytest.mark.parametrize(
+    ("policy", "min_ratio"), [("s3fifo", 0.17), ("lfu", 0.15), ("wtinylfu", 0.17)]
+)
+def test_a_scan_does_not_empty_the_cache(policy: Any, min_ratio: float) -> None:
     """Each request for one of 50 popular keys is followed by four single-use keys."""
     # At most one request of five can hit.
     hot, size = 50, 100
     assert ratio(LocalCache(size, policy="lru"), scanned(hot, 4, 6000, 1)) < 0.09
-    assert ratio(LocalCache(size, policy=policy), scanned(hot, 4, 6000, 1)) > least
+    assert ratio(LocalCache(size, policy=policy), scanned(hot, 4, 6000, 1)) > min_ratio
 
 
-@pytest.mark.parametrize(("policy", "least"), [("s3fifo", 0.4), ("wtinylfu", 0.6)])
-def test_a_loop_that_is_longer_than_the_cache(policy: Any, least: float) -> None:
+@pytest.mark.parametrize(("policy", "min_ratio"), [("s3fifo", 0.4), ("wtinylfu", 0.6)])
+def test_a_loop_that_is_longer_than_the_cache(policy: Any, min_ratio: float) -> None:
     """In a loop of 125 keys and a cache of 100, LRU always evicts a key before its reuse."""
     loop = list(range(125)) * 200
     assert ratio(LocalCache(100, policy="lru"), loop) == 0
-    assert ratio(LocalCache(100, policy=policy), loop) > least
+    assert ratio(LocalCache(100, policy=policy), loop) > min_ratio
 
 
 @pytest.mark.parametrize("policy", ALL)

@@ -72,14 +72,14 @@ def test_sample_predicts_full_hit_ratio(tmp_path: Path, monkeypatch: pytest.Monk
     recorder.close()
     sample = read_trace(tmp_path / "trace.u32le")
     assert 0.1 < len(set(sample)) / 5000 < 0.3
-    whole = simulate(trace, ["s3fifo"], [500]).ratios[500]["s3fifo"]
+    full_ratio = simulate(trace, ["s3fifo"], [500]).ratios[500]["s3fifo"]
     assert recorder.seen == 80_000
 
     def guess(requests: int | None) -> float:
         return simulate(sample, ["s3fifo"], [500], 0.2, requests).ratios[500]["s3fifo"]
 
-    assert guess(recorder.seen) == pytest.approx(whole, abs=0.02)
-    assert guess(None) != pytest.approx(whole, abs=0.02)  # the control
+    assert guess(recorder.seen) == pytest.approx(full_ratio, abs=0.02)
+    assert guess(None) != pytest.approx(full_ratio, abs=0.02)  # the control
     assert (tmp_path / "trace.u32le").stat().st_mode & 0o077 == 0
 
 

@@ -74,7 +74,10 @@ async def test_the_shop_reads_and_writes_through_around_and_by_tag(shop: Any) ->
         assert (await http.get("/products/1")).json()["price"] == 2250
         assert (await http.get("/products/99")).status_code == 404
     assert reads == 4
-    assert [one["id"] for one in (await http.get("/products?id=3&id=2&id=99")).json()] == [3, 2]
+    assert [product["id"] for product in (await http.get("/products?id=3&id=2&id=99")).json()] == [
+        3,
+        2,
+    ]
     assert "published" in (await http.get("/products/1/why")).text
 
 

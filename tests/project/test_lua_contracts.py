@@ -27,24 +27,24 @@ def script_faults(text: str) -> list[str]:
     except ValueError as error:
         return [str(error)]
     code = _code(text)
-    ends = _opening_length(code)
-    opening, below = code[:ends], code[ends:]
+    length = _opening_length(code)
+    opening, below = code[:length], code[length:]
     faults = [] if contract.replies else ["its contract lists no reply"]
-    for word, names in (("KEYS", contract.keys), ("ARGV", contract.argv)):
+    for table, names in (("KEYS", contract.keys), ("ARGV", contract.argv)):
         faults += [
             f"bare {found} below the opening: {line}"
             for line in below
-            for found in _literal(word, line)
+            for found in _literal(table, line)
         ]
         repeats = bool(names) and names[-1].endswith("…")
-        taken = {int(found[5:-1]) for line in opening for found in _literal(word, line)}
+        taken = {int(found[5:-1]) for line in opening for found in _literal(table, line)}
         listed = set(range(1, len(names) - repeats + 1))
         if taken != listed:
-            faults.append(f"takes {word} {sorted(taken)}, but its contract lists {names}")
+            faults.append(f"takes {table} {sorted(taken)}, but its contract lists {names}")
         # The script may also pass the whole table on.
-        goes_over = re.compile(rf"#{word}|{word}\[(?!\d+\])|, {word},")
+        goes_over = re.compile(rf"#{table}|{table}\[(?!\d+\])|, {table},")
         if repeats != any(goes_over.search(line) for line in code):
-            faults.append(f"a name ending in … and a loop over {word} belong together")
+            faults.append(f"a name ending in … and a loop over {table} belong together")
     return faults + number_faults(text)
 
 
@@ -77,8 +77,8 @@ def _opening_length(code: list[str]) -> int:
     return next((n for n, line in enumerate(code) if not naming.match(line)), len(code))
 
 
-def _literal(word: str, line: str) -> list[str]:
-    return re.findall(rf"{word}\[\d+\]", line)
+def _literal(table: str, line: str) -> list[str]:
+    return re.findall(rf"{table}\[\d+\]", line)
 
 
 GOOD_SCRIPT = """-- take: take it.

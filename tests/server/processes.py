@@ -104,7 +104,7 @@ class Starter:
         return self._process.stdout.readline().strip()
 
     def begun(self) -> None:
-        """Return when it is about to call ``start``."""
+        """Wait until the child is about to call ``start``."""
         self._begun = self._begun or self.line() == "begin"
         assert self._begun
 
@@ -115,12 +115,12 @@ class Starter:
         return int(pid), path
 
     def interrupt(self) -> None:
-        """Ctrl-C: SIGINT to its whole process group."""
+        """Send SIGINT to the child's process group, as Ctrl-C does."""
         os.killpg(self._process.pid, signal.SIGINT)
         self._end()
 
     def kill(self) -> None:
-        """SIGKILL."""
+        """Send SIGKILL to the child and wait for its exit."""
         self._process.kill()
         self._end()
 

@@ -123,10 +123,10 @@ def test_two_directories_are_two_servers(data: Path) -> None:
 
 @pytest.mark.parametrize("name", ["a b", "q?x=1#y%41", 'quo"te\\n', "ünï"])
 def test_url_escapes_special_characters(data: Path, name: str) -> None:
-    odd = data.with_name(name)
-    with start(odd) as server, client(server) as connection:
+    directory = data.with_name(name)
+    with start(directory) as server, client(server) as connection:
         assert connection.info("server")["process_id"] == server.pid
-    assert_stopped(odd)
+    assert_stopped(directory)
 
 
 def test_long_path_works_and_others_find_its_socket(
@@ -233,8 +233,8 @@ def test_full_disk_is_reported(monkeypatch: pytest.MonkeyPatch, data: Path) -> N
 
 
 def test_invalid_interpreter_is_an_error(monkeypatch: pytest.MonkeyPatch, data: Path) -> None:
-    for wrong in ("/nowhere/python", "/bin/true"):
-        monkeypatch.setattr(sys, "executable", wrong)
+    for executable in ("/nowhere/python", "/bin/true"):
+        monkeypatch.setattr(sys, "executable", executable)
         with pytest.raises(Unavailable, match="did not start"):
             start(data)
     monkeypatch.undo()

@@ -82,7 +82,7 @@ def test_hundred_sigkilled_starters_leave_no_orphan(data: Path) -> None:
         assert connection.ping()
 
 
-def test_sigkill_of_the_starter_while_it_starts_brings_no_second_server(data: Path) -> None:
+def test_starter_killed_during_startup_causes_no_second_server(data: Path) -> None:
     for _ in range(5):
         with Starter(data) as first, Starter(data) as second:
             first.begun()
@@ -149,7 +149,7 @@ def test_sigkill_of_the_supervisor_alone_ends_the_server(data: Path) -> None:
         empty(data)
 
 
-def test_orphan_without_the_kernels_help_is_ended_by_the_next_start(
+def test_next_start_stops_an_orphan_without_pdeathsig(
     data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On macOS, the server outlives its supervisor until the next start."""
@@ -173,7 +173,7 @@ def test_orphan_without_the_kernels_help_is_ended_by_the_next_start(
     empty(data)
 
 
-def test_sigkill_of_the_server_and_the_next_start_has_the_data(data: Path) -> None:
+def test_data_survives_sigkill_of_the_server(data: Path) -> None:
     with start(data) as server, client(server.path) as connection:
         connection.set("k", "v")
         durable(connection)
@@ -342,7 +342,7 @@ def test_server_that_still_loads_is_not_ready(data: Path) -> None:
             seen.add(supervisor.probe(str(data / "socket")))
             return "loading" in seen
 
-        eventually(loading, "a server that loads was seen")
+        eventually(loading, "the server replies LOADING")
         starter.line()
         with client(data / "socket") as connection:  # a client that would not wait
             assert connection.get("k5999") == "v"
@@ -368,10 +368,10 @@ class Locks:
         value: int = getattr(fcntl, name)
         return value
 
-    def flock(self, fd: int, how: int) -> None:
-        self.seen.append(("asks", fd, how))
-        fcntl.flock(fd, how)
-        self.seen.append(("has", fd, how))
+    def flock(self, fd: int, operation: int) -> None:
+        self.seen.append(("requested", fd, operation))
+        fcntl.flock(fd, operation)
+        self.seen.append(("granted", fd, operation))
 
 
 def test_user_joining_during_shutdown_decision_keeps_the_server(
@@ -379,30 +379,30 @@ def test_user_joining_during_shutdown_decision_keeps_the_server(
 ) -> None:
     locks = Locks()
     monkeypatch.setattr(supervisor, "fcntl", locks)
-    ours_start, start_lock = (os.open(tmp_path / "start", os.O_RDWR | os.O_CREAT) for _ in "12")
-    ours_users, users_lock = (os.open(tmp_path / "users", os.O_RDWR | os.O_CREAT) for _ in "12")
+    launcher_start, start_lock = (os.open(tmp_path / "start", os.O_RDWR | os.O_CREAT) for _ in "12")
+    launcher_users, users_lock = (os.open(tmp_path / "users", os.O_RDWR | os.O_CREAT) for _ in "12")
     decided = threading.Event()
 
     def decide() -> None:
         supervisor._until_unused(users_lock, start_lock)
         decided.set()
 
-    fcntl.flock(ours_start, fcntl.LOCK_EX)  # A launcher is running but is not yet a user.
+    fcntl.flock(launcher_start, fcntl.LOCK_EX)  # A launcher is running but is not yet a user.
     thread = threading.Thread(target=decide, daemon=True)
     thread.start()
-    asks = ("asks", start_lock, fcntl.LOCK_EX)
-    eventually(lambda: asks in locks.seen, "the supervisor wants to stop the server")
+    request = ("requested", start_lock, fcntl.LOCK_EX)
+    eventually(lambda: request in locks.seen, "the supervisor wants to stop the server")
     # The launcher must get users.lock without waiting, or the two would deadlock.
-    fcntl.flock(ours_users, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    fcntl.flock(ours_start, fcntl.LOCK_UN)
+    fcntl.flock(launcher_users, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    fcntl.flock(launcher_start, fcntl.LOCK_UN)
     # The supervisor's second check must notice the new user.
-    backs_off = ("has", start_lock, fcntl.LOCK_UN)
-    eventually(lambda: backs_off in locks.seen or decided.is_set(), "the supervisor looks again")
+    backs_off = ("granted", start_lock, fcntl.LOCK_UN)
+    eventually(lambda: backs_off in locks.seen or decided.is_set(), "the supervisor checks again")
     assert not decided.is_set()
-    os.close(ours_users)
+    os.close(launcher_users)
     thread.join()
     # No process may start or join a server until the old one has exited.
     with pytest.raises(BlockingIOError):
-        fcntl.flock(ours_start, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    for fd in (ours_start, start_lock, users_lock):
+        fcntl.flock(launcher_start, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    for fd in (launcher_start, start_lock, users_lock):
         os.close(fd)

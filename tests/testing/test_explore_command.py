@@ -124,14 +124,14 @@ def test_spawning_scenario_suggests_reexecution(tmp_path: Path) -> None:
     assert result.exit_code == 1
     assert "spawns: a spawned a protocol" in result.output
     assert "--search re-execution" in result.output
-    whole = ["explore", str(tmp_path / "spawns.py"), "--search", "re-execution"]
-    assert CliRunner().invoke(main, whole).exit_code == 0
+    args = ["explore", str(tmp_path / "spawns.py"), "--search", "re-execution"]
+    assert CliRunner().invoke(main, args).exit_code == 0
 
 
 def test_preemption_bound_is_reported(run: Callable[..., Result]) -> None:
-    none = run("--only", "reads_then_writes", "--preemptions", "0")
-    assert none.exit_code == 0, none.output
-    assert "at most 0 preemptions" in none.output
+    result = run("--only", "reads_then_writes", "--preemptions", "0")
+    assert result.exit_code == 0, result.output
+    assert "at most 0 preemptions" in result.output
     assert run("--only", "reads_then_writes", "--preemptions", "1").exit_code == 1
 
 

@@ -198,8 +198,8 @@ def test_a_preemption_bound(
 def test_a_server_that_holds_keys_is_refused() -> None:
     require("valkey", find_binary("valkey") is not None)
     with ServerProcess("valkey") as server:
-        with ScratchServer(server.url) as own:
-            assert explore(EXAMPLES["counter"](), server=own).complete
+        with ScratchServer(server.url) as private:
+            assert explore(EXAMPLES["counter"](), server=private).complete
         assert explore(EXAMPLES["counter"](), server=server.url).complete  # it was left empty
         filled = ScratchServer(server.url)
         Sandbox(filled.port).put(ServerState((b"k", b"string", b"0", b"1", b"v")))
@@ -263,14 +263,14 @@ def test_faults_apply_to_function_steps(search: Any, scratch: ScratchServer) -> 
 
 @pytest.mark.parametrize("search", [explore, reexecute])
 def test_a_crash_at_every_step(search: Any, scratch: ScratchServer) -> None:
-    ends = set()
+    outcomes = set()
 
     def final(view: Any) -> None:
-        ends.add((repr(view.results["a"]), view.value("n")))
+        outcomes.add((repr(view.results["a"]), view.value("n")))
 
     scenario = Scenario(actors={"a": reads_then_writes}, crashes=frozenset("a"), final=final)
     assert search(scenario, server=scratch).check().complete
-    assert ends == {("died", None), ("None", "1")}
+    assert outcomes == {("died", None), ("None", "1")}
 
 
 @pytest.mark.parametrize("search", [explore, reexecute])
@@ -282,8 +282,8 @@ def test_deadlock_is_reported(search: Any, scratch: ScratchServer) -> None:
     finding = search(scenario, server=scratch).finding
     assert finding is not None
     assert finding.message == "deadlock: b at two"
-    more = Scenario(actors={"a": increments, "b": waits, "c": increments})
-    assert search(more, server=scratch).check().complete
+    larger = Scenario(actors={"a": increments, "b": waits, "c": increments})
+    assert search(larger, server=scratch).check().complete
 
 
 @pytest.mark.parametrize("search", [explore, reexecute])
@@ -303,10 +303,12 @@ def test_unexpected_exception_is_a_violation(search: Any, scratch: ScratchServer
 @pytest.mark.parametrize("search", [explore, reexecute])
 def test_script_error_is_a_violation(search: Any, scratch: ScratchServer) -> None:
     """Otherwise a script that always fails would satisfy every invariant."""
-    wrong = script("-- wrong: looks into nothing\n-- KEYS n\nreturn redis.call('GET', KEYS[1]).x")
+    failing = script(
+        "-- wrong: fails by indexing a missing value\n-- KEYS n\nreturn redis.call('GET', KEYS[1]).x"
+    )
 
     async def runs(io: SimPort) -> None:
-        await io.run(wrong(("n",)))
+        await io.run(failing(("n",)))
 
     finding = search(Scenario(actors={"a": runs}), server=scratch).finding
     assert finding is not None
@@ -415,7 +417,7 @@ def test_sandbox_round_trips_each_key_type(scratch: ScratchServer) -> None:
 
 
 def test_a_script_sees_the_simulated_clock_and_server(scratch: ScratchServer) -> None:
-    sees = script("""-- sees: what there is
+    sees = script("""-- sees: return the time and server information
 -- ARGV server
 local info = redis.pcall('INFO', 'server')
 return {redis.call('TIME'), info:match('run_id:(%x+)'), info:match('maxmemory_policy:([%w-]+)'), ARGV[1]}
@@ -451,7 +453,7 @@ def test_call_bound_to_old_server_fails_after_restart(scratch: ScratchServer) ->
     ],
 )
 def test_a_key_that_was_not_declared_is_found(body: str, scratch: ScratchServer) -> None:
-    call = script(f"-- peeks: too far\n-- KEYS n\n{body}")(("n",))
+    call = script(f"-- peeks: uses an undeclared key\n-- KEYS n\n{body}")(("n",))
     with pytest.raises(UndeclaredKey, match="did not declare"):
         Sandbox(scratch.port).run(ServerState(), call)
 

@@ -72,7 +72,7 @@ def test_a_lost_update(
 def test_opposite_lock_order_deadlocks(scratch: ScratchServer) -> None:
     rows = Rows({"x": 0, "y": 0})
 
-    def takes(*order: str) -> Any:
+    def locking(*order: str) -> Any:
         async def work(io: SimPort) -> None:
             await io.call(rows.begin, io.name)
             for key in order:
@@ -81,11 +81,11 @@ def test_opposite_lock_order_deadlocks(scratch: ScratchServer) -> None:
 
         return work
 
-    crossed = Scenario(actors={"a": takes("x", "y"), "b": takes("y", "x")}, cells=[rows])
+    crossed = Scenario(actors={"a": locking("x", "y"), "b": locking("y", "x")}, cells=[rows])
     finding = explore(crossed, server=scratch).finding
     assert finding is not None
     assert finding.message == "deadlock: a at wait, b at wait"
-    in_order = Scenario(actors={"a": takes("x", "y"), "b": takes("x", "y")}, cells=[rows])
+    in_order = Scenario(actors={"a": locking("x", "y"), "b": locking("x", "y")}, cells=[rows])
     assert explore(in_order, server=scratch).check().complete
 
 
@@ -222,13 +222,13 @@ class NoSnapshots(Rows):
         return dict(self.state.open)[name]
 
 
-@pytest.mark.parametrize("wrong", [NoLocks, NoSnapshots])
+@pytest.mark.parametrize("mutant", [NoLocks, NoSnapshots])
 def test_control_broken_model_differs_from_postgres(
-    wrong: type[Rows], connections: dict[str, Any]
+    mutant: type[Rows], connections: dict[str, Any]
 ) -> None:
     case, isolations = "read, then write", (REPEATABLE_READ, REPEATABLE_READ)
     assert any(
-        run_programs(wrong({"x": "0", "y": "0"}), isolations, order, case)
+        run_programs(mutant({"x": "0", "y": "0"}), isolations, order, case)
         != on_postgres(connections, isolations, order, case)[0]
         for order in orders(case)
     )

@@ -28,7 +28,7 @@ from fencepost.testing.explorer.reexecute import Reexecution
 EXAMPLES = load(Path(__file__).parents[2] / "examples" / "explored.py")
 
 
-INCR = script("-- incr: one more\n-- KEYS n\n-- ARGV who\nreturn redis.call('INCR', KEYS[1])")
+INCR = script("-- incr: one more\n-- KEYS n\n-- ARGV actor\nreturn redis.call('INCR', KEYS[1])")
 
 
 # Prefix pipelining
@@ -96,9 +96,9 @@ def test_script_flush_occurs_between_any_two_steps(scratch: ScratchServer) -> No
 
 
 def undeclared_after(key: str) -> Script[Any]:
-    return script(f"""-- peeks: too far, but only once somebody has been there
+    return script(f"""-- peeks: writes an undeclared key, but only after another write
 -- KEYS n
--- ARGV who
+-- ARGV actor
 if redis.call('EXISTS', KEYS[1]) == 0 then return 0 end
 return redis.call('SET', {key}, ARGV[1])
 """)
@@ -125,9 +125,9 @@ def test_undeclared_key_fails_the_search(
 
 def test_control_undeclared_key_makes_reduction_miss_a_state(scratch: ScratchServer) -> None:
     """Without the key check, scripts that share an undeclared key appear independent."""
-    sneaks = script("""-- sneaks: into a key that it does not declare
+    sneaks = script("""-- sneaks: uses an undeclared key
 -- KEYS own
--- ARGV who
+-- ARGV actor
 if redis.call('EXISTS', 'other') == 1 then return 'second' end
 redis.call('SET', 'other', ARGV[1])
 return 'first'

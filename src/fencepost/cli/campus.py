@@ -61,9 +61,9 @@ def make_settings(**options: Any) -> Settings:
         from fencepost.campus.settings import Settings
     except ImportError as error:
         raise missing(error) from error
-    given = {name: value for name, value in options.items() if value not in (None, "")}
+    overrides = {name: value for name, value in options.items() if value not in (None, "")}
     try:
-        return Settings(**given)
+        return Settings(**overrides)
     except Refused as error:
         raise click.ClickException(str(error)) from error
 

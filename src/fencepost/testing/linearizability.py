@@ -151,8 +151,8 @@ def check(calls: Iterable[Timed], model: Model[Any]) -> Impossible | None:
 
 def _search(calls: tuple[Timed, ...], model: Model[Any]) -> tuple[int, ...] | None:
     """Return None if a valid order exists, otherwise the longest valid prefix."""
-    ends = [_NEVER if call.answer is UNKNOWN else call.ended for call in calls]
-    required = sum(1 << number for number, end in enumerate(ends) if end != _NEVER)
+    end_times = [_NEVER if call.answer is UNKNOWN else call.ended for call in calls]
+    required = sum(1 << number for number, end in enumerate(end_times) if end != _NEVER)
     seen: set[tuple[int, Hashable]] = set()
     longest: tuple[int, ...] = ()
     stack: list[tuple[int, Any, tuple[int, ...]]] = [(0, model.start, ())]
@@ -163,7 +163,7 @@ def _search(calls: tuple[Timed, ...], model: Model[Any]) -> tuple[int, ...] | No
         if len(order) > len(longest):
             longest = order
         # Only a call that began before every other open call ended can be next.
-        first_end = min(end for number, end in enumerate(ends) if not done >> number & 1)
+        first_end = min(end for number, end in enumerate(end_times) if not done >> number & 1)
         for number in range(len(calls) - 1, -1, -1):
             if done >> number & 1 or calls[number].begun > first_end:
                 continue

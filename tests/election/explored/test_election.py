@@ -39,17 +39,17 @@ def run(scratch: ScratchServer) -> Run:
         world: ElectionWorld,
         actors: dict[str, Any],
         environment: dict[str, Move] | None = None,
-        **more: Any,
+        **options: Any,
     ) -> Report:
         scenario = Scenario(
             actors=actors,
             environment=environment or {},
             cells=world.cells,
-            invariant=more.pop("invariant", world.check_state),
-            final=more.pop("final", world.all_over),
+            invariant=options.pop("invariant", world.check_state),
+            final=options.pop("final", world.check_final),
             observe=world.observe,
             allowed=(FencepostError, ValueError),
-            **more,
+            **options,
         )
         return explore(scenario, server=scratch, limit=300_000)
 
@@ -113,7 +113,7 @@ def test_campaigns_renewals_an_operator_expiry_lost_replies_and_crashes_at_once(
             {"x": expiry(1, is_lease_key)},
             faults=faults,
             crashes=frozenset({"a"}),
-            final=lambda view: world.wrong() or None,
+            final=lambda view: world.violation() or None,
         )
     )
     assert report.states > 10_000
@@ -130,7 +130,7 @@ def test_fence_refusal_raises_the_floor_of_the_next_term(run: Run) -> None:
     world = ElectionWorld(alone=False)
     gate = 1_000_000 * 1000 + 70
     actors = {"a": world.campaigns(terms=2, refused_at=gate)}
-    two = {"x": restart_empty(), "o": tick(-5)}
+    events = {"x": restart_empty(), "o": tick(-5)}
 
     def lifted(view: Any) -> str | None:
         fences = view.results["a"]
@@ -138,7 +138,7 @@ def test_fence_refusal_raises_the_floor_of_the_next_term(run: Run) -> None:
             return f"a leads again below the gate's fence: {fences}"
         return None
 
-    clean(run(world, actors, two, invariant=None, final=lifted))
+    clean(run(world, actors, events, invariant=None, final=lifted))
 
 
 def test_after_a_crash_at_any_step_the_next_one_leads(run: Run) -> None:
@@ -153,7 +153,7 @@ def test_after_a_crash_at_any_step_the_next_one_leads(run: Run) -> None:
         return f"it led with {fences}, after {before}" if fell else None
 
     actors = {"a": world.campaigns(terms=2), "b": world.campaigns()}
-    report = clean(run(world, actors, heal=world.comes_after(), healed=led))
+    report = clean(run(world, actors, heal=world.successor(), healed=led))
     assert report.states > 100
 
 
@@ -256,7 +256,7 @@ def test_expired_leader_cannot_release_the_next_term(run: Run) -> None:
 
         def robbed(view: Any, world: ElectionWorld = world) -> str | None:
             """Only a's lease expires, so b must still hold the lock."""
-            at_work = world.now()
+            at_work = world.working()
             if world.seen.state.both and at_work == ("b",) and world.keys.lock not in view.keys:
                 return "the term of b was released by a stale holder"
             return None

@@ -25,14 +25,14 @@ State = tuple[str, int]
 def step(state: State, request: tuple[Any, ...], answer: Any) -> State | None:
     """The sequential model. ``elect`` returns a token or None, the others whether a term ended."""
     leader, last = state
-    verb, who = request
-    match verb:
+    operation, candidate = request
+    match operation:
         case "elect" if answer is None:
             return state if leader else None
         case "elect":
-            return (who, answer) if not leader and answer > last else None
+            return (candidate, answer) if not leader and answer > last else None
         case "resign":
-            led = leader == who
+            led = leader == candidate
             return (("" if led else leader), last) if answer == led else None
         case _:
             return ("", last) if answer == bool(leader) else None
@@ -41,25 +41,27 @@ def step(state: State, request: tuple[Any, ...], answer: Any) -> State | None:
 MODEL: Model[State] = Model(("", 0), step)
 
 
-async def campaign(api: ElectionAdapter, history: History, rng: random.Random, me: str) -> None:
+async def campaign(
+    api: ElectionAdapter, history: History, rng: random.Random, identity: str
+) -> None:
     """Run one candidate's random operations and record them."""
-    election = api.election(identity=me, ttl=600, renew_deadline=400, retry=100)
+    election = api.election(identity=identity, ttl=600, renew_deadline=400, retry=100)
     make, scripts = election._lock, api.scripts  # type: ignore[attr-defined]
 
     def lock() -> Any:
-        made = make()
-        made._target = LockTarget(made.name, made._target.keys, scripts)
-        return made
+        instance = make()
+        instance._target = LockTarget(instance.name, instance._target.keys, scripts)
+        return instance
 
     election._lock = lock
-    for turn in range(10):
-        who = f"{me}.{turn}"
+    for attempt in range(10):
+        candidate = f"{identity}.{attempt}"
         if rng.random() < 0.15:
-            with history.call("x", ("rob", who)) as call:
+            with history.call("x", ("force_release", candidate)) as call:
                 call.answered(await api.call(lock().force_release) is not None)
             continue
         term = None
-        with history.call("x", ("elect", who)) as call:
+        with history.call("x", ("elect", candidate)) as call:
             try:
                 term = await drive(api, election._acquire(0))
             except LockTimeout:
@@ -70,7 +72,7 @@ async def campaign(api: ElectionAdapter, history: History, rng: random.Random, m
             continue
         for _ in range(rng.randrange(4)):
             await asyncio.sleep(0)
-        with history.call("x", ("resign", who)) as call:
+        with history.call("x", ("resign", candidate)) as call:
             await drive(api, election._release(term))
             call.answered(term.released)
 
@@ -86,9 +88,9 @@ async def record(open_adapter: OpenAdapter, seed: int, scripts: Scripts = SCRIPT
     async with asyncio.TaskGroup() as group:
         for number, api in enumerate(apis):
             api.scripts = scripts  # type: ignore[attr-defined]
-            for twin in range(2):
-                mine = random.Random(rng.random())
-                group.create_task(campaign(api, history, mine, f"{number}{twin}"))
+            for index in range(2):
+                candidate_rng = random.Random(rng.random())
+                group.create_task(campaign(api, history, candidate_rng, f"{number}{index}"))
     return history
 
 
@@ -96,8 +98,8 @@ async def record(open_adapter: OpenAdapter, seed: int, scripts: Scripts = SCRIPT
 async def test_election_history_is_linearizable(open_adapter: OpenAdapter, seed: int) -> None:
     history = await record(open_adapter, seed)
     assert len([call for call in history.calls if call.request[0] == "elect"]) > 20
-    why = check(history.calls, MODEL)
-    assert why is None, str(why)
+    violation = check(history.calls, MODEL)
+    assert violation is None, str(violation)
 
 
 NO_HOLDER_CHECK = mutate(SCRIPTS, "acquire", "if holder or overtaken", "if overtaken")

@@ -28,9 +28,9 @@ class Candidate(SteppedProcess):
     def leads(self) -> int:
         """Wait until the process leads, and return its fencing token."""
         while True:
-            word, *rest = self.read_line().split()
-            assert word in ("ready", "leads", "refused", "ended", "lost"), word
-            if word == "leads":
+            event, *rest = self.read_line().split()
+            assert event in ("ready", "leads", "refused", "ended", "lost"), event
+            if event == "leads":
                 return int(rest[0])
 
     def rest(self) -> list[str]:
@@ -41,29 +41,33 @@ class Candidate(SteppedProcess):
 
 @pytest.fixture
 def start(server_url: str, namespace: str) -> Iterator[Start]:
-    made: list[Candidate] = []
+    candidates: list[Candidate] = []
 
     def make(identity: str, ttl: float, kind: str = "async") -> Candidate:
-        made.append(Candidate("election_worker", server_url, namespace, identity, str(ttl), kind))
-        return made[-1]
+        candidates.append(
+            Candidate("election_worker", server_url, namespace, identity, str(ttl), kind)
+        )
+        return candidates[-1]
 
     yield make
-    for candidate in made:
+    for candidate in candidates:
         candidate.close()
 
 
-def one_leads(client: Client, one: Candidate, two: Candidate) -> tuple[Candidate, Candidate, int]:
+def wait_for_leader(
+    client: Client, first: Candidate, second: Candidate
+) -> tuple[Candidate, Candidate, int]:
     """Return the leader, the follower and the leader's fencing token."""
-    for each in (one, two):
-        assert each.read_line() == "ready"
+    for candidate in (first, second):
+        assert candidate.read_line() == "ready"
     until_sync(lambda: client.lock("election:x").locked_by() is not None)
     holder = client.lock("election:x").locked_by()
     assert holder is not None
-    first, second = (one, two) if '"first"' in holder.owner else (two, one)
-    return first, second, first.leads()
+    leader, follower = (first, second) if '"first"' in holder.owner else (second, first)
+    return leader, follower, leader.leads()
 
 
-def acts(client: Client) -> list[int]:
+def pushed_fences(client: Client) -> list[int]:
     return [int(item) for item in client.command("LRANGE", f"{client.namespace}:acts", 0, -1)]
 
 
@@ -75,26 +79,26 @@ def written(client: Client) -> int:
 def test_sigterm_drains_and_hands_over(client: Client, start: Start, kind: str) -> None:
     """Without the resignation, the lease would last ten minutes."""
     first, second = start("first", 600, kind), start("second", 600, kind)
-    first, second, fence = one_leads(client, first, second)
-    until_sync(lambda: fence in acts(client))
+    first, second, fence = wait_for_leader(client, first, second)
+    until_sync(lambda: fence in pushed_fences(client))
     first.send_signal(signal.SIGTERM)
     assert second.leads() > fence
     lines = first.rest()
     assert lines[:3] == ["draining", "ended", "stopped"]
     assert lines[3:] == ["over"] or kind == "daemon"  # A daemon thread ends with its process.
     assert first.process.wait() == 0
-    until_sync(lambda: acts(client)[-1] > fence)
-    done = acts(client)
+    until_sync(lambda: pushed_fences(client)[-1] > fence)
+    done = pushed_fences(client)
     assert done == sorted(done)  # The terms did not overlap.
 
 
 def test_killed_leader_is_replaced_after_ttl(client: Client, start: Start) -> None:
-    first, second, fence = one_leads(client, start("first", 3.0), start("second", 3.0))
-    until_sync(lambda: fence in acts(client))
+    first, second, fence = wait_for_leader(client, start("first", 3.0), start("second", 3.0))
+    until_sync(lambda: fence in pushed_fences(client))
     first.send_signal(signal.SIGKILL)
     assert second.leads() > fence
-    until_sync(lambda: acts(client)[-1] > fence)
-    done = acts(client)
+    until_sync(lambda: pushed_fences(client)[-1] > fence)
+    done = pushed_fences(client)
     assert done == sorted(done)
 
 
@@ -103,8 +107,10 @@ def test_killed_leader_is_replaced_after_ttl(client: Client, start: Start) -> No
 def test_paused_leader_stops_working_and_campaigns_again(
     client: Client, start: Start, kind: str
 ) -> None:
-    first, second, fence = one_leads(client, start("first", 3.0, kind), start("second", 3.0, kind))
-    until_sync(lambda: fence in acts(client))
+    first, second, fence = wait_for_leader(
+        client, start("first", 3.0, kind), start("second", 3.0, kind)
+    )
+    until_sync(lambda: fence in pushed_fences(client))
     pause(first.process.pid)
     newer = second.leads()
     until_sync(lambda: written(client) == newer)  # The resource now has the newer token.
@@ -114,7 +120,11 @@ def test_paused_leader_stops_working_and_campaigns_again(
     assert lines in (["ended", "lost"], ["refused", "ended"])
     second.send_signal(signal.SIGKILL)
     assert first.leads() > newer
-    late = [item for item in acts(client)[acts(client).index(newer) :] if item == fence]
+    late = [
+        item
+        for item in pushed_fences(client)[pushed_fences(client).index(newer) :]
+        if item == fence
+    ]
     assert len(late) <= 1  # At most one unfenced push can follow the check.
     assert written(client) >= newer
 

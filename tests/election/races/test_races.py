@@ -60,20 +60,20 @@ async def test_partitioned_leader_steps_down_before_its_lease_expires(
     term = recorder.terms[0]
     proxy.hold("request")
     proxy.hold("reply")
-    acts, trusting, came = [], [], 0.0
-    taking = asyncio.create_task(rival.lock("election:x").acquire(wait=60))
-    while not came or len(recorder.events) < 4:
+    valid_at, trusting, replaced_at = [], [], 0.0
+    acquiring = asyncio.create_task(rival.lock("election:x").acquire(wait=60))
+    while not replaced_at or len(recorder.events) < 4:
         if term.remaining() > 0:
-            acts.append(clock())
-        if taking.done():
-            came = came or clock()
+            valid_at.append(clock())
+        if acquiring.done():
+            replaced_at = replaced_at or clock()
         trusting.append(clock())
         await asyncio.sleep(0.001)
     proxy.release("request")
     proxy.release("reply")
-    lease = await taking
-    assert max(acts) < came
-    assert max(trusting) >= came
+    lease = await acquiring
+    assert max(valid_at) < replaced_at
+    assert max(trusting) >= replaced_at
     assert recorder.events[2:4] == ["work", "ended"]
     assert lease.fence > term.fence
     election.stop()
@@ -184,10 +184,10 @@ def test_poll_delay_is_bounded_by_lease_and_retry() -> None:
 @each_api
 async def test_term_that_expired_during_acquire_runs_no_work(api: ElectionAdapter) -> None:
     election = api.election(ttl=30, renew_deadline=20, retry=0.05)
-    won = election._start_term
+    start_term = election._start_term
 
     def too_late(*args: Any) -> Any:
-        term = won(*args)
+        term = start_term(*args)
         overrun(term)
         return term
 
@@ -198,7 +198,7 @@ async def test_term_that_expired_during_acquire_runs_no_work(api: ElectionAdapte
     assert await api.holder() is None
 
     def late_once(*args: Any) -> Any:
-        election._start_term = won
+        election._start_term = start_term
         return too_late(*args)
 
     election._start_term = late_once
@@ -298,11 +298,11 @@ async def test_stopped_is_not_called_without_a_term(
 @each_api
 async def test_stop_between_acquire_and_term_creation_is_not_lost(api: ElectionAdapter) -> None:
     election, recorder = api.election(**LONG), Recorder(api)
-    won = election._start_term
+    start_term = election._start_term
 
     def stop_first(*args: Any) -> Any:
         election.stopping = True
-        return won(*args)
+        return start_term(*args)
 
     election._start_term = stop_first
     await api.call(election.run, recorder.work, started=recorder.started, stopped=recorder.stopped)
@@ -338,14 +338,14 @@ async def test_loss_cancels_the_started_callback(rival: ElectionAdapter) -> None
             try:
                 await asyncio.Event().wait()
             finally:
-                events.append("told")
+                events.append("cancelled")
 
     async def work(term: Any) -> None:
         events.append("work")
         election.stop()
 
     await election.run(work, started=started, stopped=lambda term: events.append("stopped"))
-    assert events == ["started", "told", "stopped", "started", "work", "stopped"]
+    assert events == ["started", "cancelled", "stopped", "started", "work", "stopped"]
 
 
 @each_api
@@ -370,18 +370,18 @@ async def test_reconnect_does_not_elect_the_candidate(
 
 async def test_loss_interrupts_only_the_work(open_adapter: OpenAdapter) -> None:
     api = open_adapter("threads")
-    leads, waits = api.election(**LONG), api.election(ttl=30, renew_deadline=20, retry=0.05)
+    leader, follower = api.election(**LONG), api.election(ttl=30, renew_deadline=20, retry=0.05)
     first, second = Recorder(api), Recorder(api)
-    one = api.start(leads.run, first.work, **first.callbacks)
+    leading = api.start(leader.run, first.work, **first.callbacks)
     await first.wait_for("work")
-    two = api.start(waits.run, second.work, **second.callbacks)
-    leads.stopping = True  # End the campaign without notifying the work.
+    following = api.start(follower.run, second.work, **second.callbacks)
+    leader.stopping = True  # End the campaign without notifying the work.
     await force_release(api, first.terms[0])
     await second.wait_for("work")
     assert threading.main_thread() is threading.current_thread()
-    await one
-    waits.stop()
-    await two
+    await leading
+    follower.stop()
+    await following
     assert second.events[-4:] == ["started", "work", "ended", "stopped"]
 
 
@@ -495,7 +495,7 @@ async def test_polling_replaces_lost_notifications(
 
     async def watch() -> None:
         async for item in rival.election(retry=0.05).observe():
-            seen.append(item and item.identity)  # noqa: PERF401  # noqa: PERF401
+            seen.append(item and item.identity)  # noqa: PERF401
 
     watching = asyncio.create_task(watch())
     await until(lambda: seen == [None])

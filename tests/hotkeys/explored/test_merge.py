@@ -29,7 +29,7 @@ REPORTS = {
 }
 
 
-def wrong(view: Any) -> str | None:
+def check_totals(view: Any) -> str | None:
     """Check that the totals equal the sum of the stored reports."""
     totals, writes, reports, _, hot = CONTEXT.keys
     calls: Counter[str] = Counter()
@@ -37,15 +37,15 @@ def wrong(view: Any) -> str | None:
     for text in (view.value(reports) or {}).values():
         floor, *rows = json.loads(text)
         written[""] += floor
-        for name, seen, some in zip(*[iter(rows)] * 3, strict=True):
-            calls[name] += seen
-            written[name] += some
+        for name, call_count, write_count in zip(*[iter(rows)] * 3, strict=True):
+            calls[name] += call_count
+            written[name] += write_count
     stored_calls = {key: int(float(n)) for key, n in dict(view.value(totals) or {}).items() if key}
     stored_writes = {key: int(n) for key, n in (view.value(writes) or {}).items() if int(n)}
     if stored_calls != dict(calls) or stored_writes != {key: n for key, n in written.items() if n}:
         return f"{stored_calls} and {stored_writes} are not {dict(calls)} and {dict(written)}"
     if any(calls[name] < OPTIONS.leave for name in view.value(hot) or {}):
-        return "something is hot that is below leave"
+        return "a key below the leave threshold is still hot"
     return None
 
 
@@ -62,7 +62,7 @@ def scenario(context: TrackerContext) -> Scenario:
 
     return Scenario(
         actors={name: process(name) for name in REPORTS},
-        invariant=wrong,
+        invariant=check_totals,
         faults=Faults(times=2),
     )
 

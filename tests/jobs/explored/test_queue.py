@@ -31,19 +31,19 @@ def run(scratch: ScratchServer) -> Run:
         jobs: Sequence[NewJob],
         actors: dict[str, Any],
         heals: bool = True,
-        **more: Any,
+        **options: Any,
     ) -> Report:
-        limit = more.pop("limit", 300_000)
-        ids = more.pop("ids", [job.id for job in jobs])
+        limit = options.pop("limit", 300_000)
+        ids = options.pop("ids", [job.id for job in jobs])
         healing = {"heal": world.heals(*ids), "healed": world.healed} if heals else {}
         scenario = Scenario(
             actors=actors,
             cells=world.cells,
             setup=world.setup(*jobs),
-            invariant=more.pop("invariant", world.invariant),
+            invariant=options.pop("invariant", world.invariant),
             observe=world.observe,
             **healing,
-            **more,
+            **options,
         )
         return explore(scenario, server=scratch, limit=limit)
 
@@ -57,9 +57,9 @@ TWO = [make_job("1", "0"), make_job("2", "0")]
 # -- Expired leases and stale acknowledgements
 
 
-def stale_acks(world: JobsWorld, run: Run, **more: Any) -> Report:
+def stale_acks(world: JobsWorld, run: Run, **options: Any) -> Report:
     actors = {"a": world.worker(), "b": world.worker()}
-    return run(world, ONE, actors, environment={"x": LEASE_ENDS}, **more)
+    return run(world, ONE, actors, environment={"x": LEASE_ENDS}, **options)
 
 
 def test_two_workers_and_an_expiring_lease(run: Run) -> None:

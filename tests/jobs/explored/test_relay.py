@@ -31,9 +31,9 @@ from support.explore import mutate
 QUEUE = QueueContext("mail", job_keys("t", "mail"))
 RECORD = b"1 20000 5 3 - - 0\n\x92\xa7welcome\x91\x07"
 # A worker that completes one ready job in a single step.
-RUNS = """-- runs: take a job and end it.
+RUNS = """-- runs: pop one ready job and complete it.
 -- KEYS   ready, bodies
--- ->     n   how many
+-- ->     n   the number of completed jobs
 local ready, bodies = KEYS[1], KEYS[2]
 
 local popped = redis.call('ZPOPMIN', ready)
@@ -61,10 +61,10 @@ class Outbox:
         numbers = [row.number for row in rows]
         self.rows.state = tuple(n for n in self.rows.state if n not in numbers)
 
-    def saw(self, actor: str, call: Any, letters: str | None) -> None:
+    def record_reply(self, actor: str, call: Any, codes: str | None) -> None:
         ids = [call.args[n] for n in range(4, len(call.args), 6)]
-        made = [id for id, code in zip(ids, letters or "", strict=False) if code == "C"]
-        self.added.state = (*self.added.state, *made)
+        created = [id for id, code in zip(ids, codes or "", strict=False) if code == "C"]
+        self.added.state = (*self.added.state, *created)
 
     # -- Invariants
 
@@ -77,8 +77,8 @@ class Outbox:
         if self.rows.state:
             return f"rows are left: {self.rows.state}"
         body = view.keys.get(QUEUE.keys.bodies)
-        there = {*self.added.state, *(body.value if body else ())}
-        return None if len(there) == self.total else "a job was lost"
+        delivered = {*self.added.state, *(body.value if body else ())}
+        return None if len(delivered) == self.total else "a job was lost"
 
 
 async def relay(io: SimPort, store: Outbox, limit: int, scripts: RelayScripts) -> int:
@@ -92,27 +92,27 @@ def explore_relays(
     work: Any = relay,
     rows: int = 1,
     ticks: int = 2,
-    **more: Any,
+    **options: Any,
 ) -> Report:
     outbox = Outbox(rows)
 
     async def relays(io: SimPort) -> int:
         return await work(io, outbox, 10, scripts)
 
-    async def works(io: SimPort) -> None:
+    async def worker(io: SimPort) -> None:
         for _ in range(2):
             await io.run(RUN((QUEUE.keys.ready, QUEUE.keys.bodies)))
 
     scenario = Scenario(
-        actors={"a": relays, "b": relays, "w": works},
+        actors={"a": relays, "b": relays, "w": worker},
         environment={"x": tick(int(MAX_READ_AGE * 1500), ticks)} if ticks else {},
         cells=[outbox.rows, outbox.added],
         crashes=frozenset({"a", "b"}),
         invariant=outbox.once,
         heal=relays,
         healed=lambda view: outbox.once(view) or outbox.kept(view),
-        observe={"relay": outbox.saw},
-        **more,
+        observe={"relay": outbox.record_reply},
+        **options,
     )
     return explore(scenario, server=scratch, limit=400_000)
 

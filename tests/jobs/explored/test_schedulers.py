@@ -39,9 +39,9 @@ SCHEDULE = Schedule(
     name="nightly", cron=Cron("30 2 8 3 *", "America/New_York"), record=make_record(result_ttl=0)
 )
 # A worker that completes one ready job in a single step.
-RUNS = """-- runs: take a job and end it.
+RUNS = """-- runs: pop one ready job and complete it.
 -- KEYS   ready, bodies, unique
--- ->     n   how many
+-- ->     n   the number of completed jobs
 local ready, bodies, unique = KEYS[1], KEYS[2], KEYS[3]
 
 local popped = redis.call('ZPOPMIN', ready)
@@ -58,22 +58,24 @@ class Night:
     def __init__(self) -> None:
         self.added = Cell(())
 
-    def saw(self, actor: str, call: Any, reply: Any) -> None:
+    def record_reply(self, actor: str, call: Any, reply: Any) -> None:
         count = getattr(reply, "codes", "").count("C")
         self.added.state = (*self.added.state, *[actor] * count)
 
     def invariant(self, view: View) -> str | None:
         if len(self.added.state) > 1:
-            return f"it came twice: added by {self.added.state}"
+            return f"the run was enqueued twice: added by {self.added.state}"
         if self.added.state and view.server.clock_ms < DUE:
-            return "it came early"
+            return "the run was enqueued early"
         return None
 
-    def came(self, view: View) -> str | None:
+    def check_enqueued(self, view: View) -> str | None:
         """Check that the run was enqueued once a scheduler has survived past its time."""
-        return self.invariant(view) or (None if self.there(view) else "it never came")
+        return self.invariant(view) or (
+            None if self.is_enqueued(view) else "the run was never enqueued"
+        )
 
-    def there(self, view: View) -> bool:
+    def is_enqueued(self, view: View) -> bool:
         return bool(self.added.state) or QUEUE.keys.remembered in view.keys
 
 
@@ -84,12 +86,12 @@ def run(
     environment: dict[str, Move] | None = None,
     work: Any = None,
     heal: bool = True,
-    **more: Any,
+    **options: Any,
 ) -> Report:
     night = Night()
 
     def scheduler(schedule: Schedule) -> Any:
-        async def keeps(io: SimPort) -> None:
+        async def actor(io: SimPort) -> None:
             # This scheduler was already running before the job became due.
             state = ScheduleState(schedule, mark_ms=DUE - 1000)
             for _ in range(2):
@@ -98,34 +100,34 @@ def run(
                 except FencepostError:  # as a worker does
                     await (work or enqueue_due)(io, QUEUE, [state], script)
 
-        return keeps
+        return actor
 
-    async def waits(io: SimPort) -> None:
+    async def late_scheduler(io: SimPort) -> None:
         await io.until(lambda view: view.server.clock_ms >= DUE, "night")
         await scheduler(schedules[0])(io)
 
-    async def works(io: SimPort) -> None:
+    async def worker(io: SimPort) -> None:
         await io.run(RUN((QUEUE.keys.ready, QUEUE.keys.bodies, QUEUE.keys.unique)))
 
-    async def heals(io: SimPort) -> None:
+    async def recover(io: SimPort) -> None:
         state = ScheduleState(schedules[0], mark_ms=DUE - 1000)
         await enqueue_due(io, QUEUE, [state], script)
 
     scenario = Scenario(
-        actors={"a": waits, "b": scheduler(schedules[1]), "w": works},
+        actors={"a": late_scheduler, "b": scheduler(schedules[1]), "w": worker},
         environment={"x": tick(1000)} if environment is None else environment,
         server=ServerState(clock_ms=DUE - 1000),
         cells=[night.added],
         crashes=frozenset({"b"}),
         invariant=night.invariant,
-        observe={"schedule": night.saw},
-        final=night.came,
-        **more,
+        observe={"schedule": night.record_reply},
+        final=night.check_enqueued,
+        **options,
     )
     if heal:
-        scenario.heal = heals
+        scenario.heal = recover
         scenario.healed = lambda view: (
-            night.came(view) if view.server.clock_ms >= DUE else night.invariant(view)
+            night.check_enqueued(view) if view.server.clock_ms >= DUE else night.invariant(view)
         )
     return explore(scenario, server=scratch, limit=400_000)
 
@@ -190,7 +192,7 @@ def test_watermark_must_move_together_with_the_jobs(scratch: ScratchServer) -> N
 
     report = run(scratch, work=notes_first)
     assert report.finding is not None
-    assert "never came" in report.finding.message
+    assert "never enqueued" in report.finding.message
 
 
 def test_schedulers_without_shared_ids_run_the_job_twice(scratch: ScratchServer) -> None:

@@ -39,14 +39,16 @@ def test_no_interleaving_releases_a_paid_seat(example: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "wrong"),
+    ("name", "violation"),
     [
         ("seat_that_is_looked_at_first", "ann has paid, and the seat is free"),
         ("payment_that_trusts_the_cancel", "bob has paid, and the seat is paid by ann"),
     ],
 )
 @pytest.mark.extended
-def test_faulty_designs_release_or_sell_a_paid_seat(example: Any, name: str, wrong: str) -> None:
+def test_faulty_designs_release_or_sell_a_paid_seat(
+    example: Any, name: str, violation: str
+) -> None:
     report = run_explorer(getattr(example, name)())
     assert report.finding is not None
-    assert report.finding.message == wrong
+    assert report.finding.message == violation

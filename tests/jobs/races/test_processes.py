@@ -67,23 +67,23 @@ class Queue:
 
     def __init__(self, client: AsyncClient, lease: float) -> None:
         self.client = client
-        made = tasks(client, lease)
-        self.mail, self.plain, self.holds = made["mail"], made["plain"], made["holds"]
-        self.kills = made["kills"]
+        by_name = tasks(client, lease)
+        self.mail, self.plain, self.holds = by_name["mail"], by_name["plain"], by_name["holds"]
+        self.kills = by_name["kills"]
 
-    async def noted(self, list: str) -> list[list[int]]:
-        lines = await self.client.command("LRANGE", f"{self.client.namespace}:{list}", 0, -1)
-        return [[int(word) for word in line.split()] for line in lines]
+    async def records(self, name: str) -> list[list[int]]:
+        lines = await self.client.command("LRANGE", f"{self.client.namespace}:{name}", 0, -1)
+        return [[int(field) for field in line.split()] for line in lines]
 
-    async def wait(self, list: str, count: int) -> list[list[int]]:
+    async def wait(self, name: str, count: int) -> list[list[int]]:
         found: Any = []
 
         async def enough() -> bool:
             nonlocal found
-            found = await self.noted(list)
+            found = await self.records(name)
             return len(found) >= count
 
-        await _until(enough, lambda: (list, count, found))
+        await _until(enough, lambda: (name, count, found))
         return found
 
     async def go(self) -> None:
@@ -99,14 +99,14 @@ async def _until(condition: Callable[[], Any], output: Callable[[], Any]) -> Non
 
 @pytest.fixture
 def start(server_url: str, namespace: str) -> Iterator[Callable[..., WorkerProcess]]:
-    made: list[WorkerProcess] = []
+    workers: list[WorkerProcess] = []
 
-    def item(lease: float, concurrency: int = 10, grace: float = 20.0) -> WorkerProcess:
-        made.append(WorkerProcess(server_url, namespace, lease, concurrency, grace))
-        return made[-1]
+    def launch(lease: float, concurrency: int = 10, grace: float = 20.0) -> WorkerProcess:
+        workers.append(WorkerProcess(server_url, namespace, lease, concurrency, grace))
+        return workers[-1]
 
-    yield item
-    for worker in made:
+    yield launch
+    for worker in workers:
         worker.close()
 
 
@@ -132,7 +132,7 @@ async def test_killed_worker_loses_none_of_a_hundred_jobs(
     assert {(item[2], item[3]) for item in again} == {(0, 1)}
     await jobs.go()
     assert [await item.result(wait=TIMEOUT) for item in handles] == [second.pid] * 100
-    ended = await jobs.noted("ended")
+    ended = await jobs.records("ended")
     assert sorted(item[0] for item in ended) == list(range(100))
     assert second.terminate()["done"] == 100
 
@@ -152,12 +152,12 @@ async def test_paused_worker_is_fenced_and_its_job_is_cancelled(
     assert await handle.result(wait=TIMEOUT) == second.pid
     await jobs.client.command("DEL", f"{jobs.client.namespace}:go")
     first.signal(signal.SIGCONT)
-    [result] = await jobs.wait("told", 1)
+    [result] = await jobs.wait("cancelled", 1)
     assert result == [1, first.pid, 1]
     counts = first.terminate()
     assert (counts["lost"], counts["refused"], counts.get("applied", 0)) == (1, 1, 0)
     assert await handle.result() == second.pid
-    assert [item[1] for item in await jobs.noted("ended")] == [second.pid]
+    assert [item[1] for item in await jobs.records("ended")] == [second.pid]
 
 
 @pytest.mark.extended

@@ -63,13 +63,13 @@ async def test_delayed_job_is_not_claimed_before_it_is_due(aclient: AsyncClient)
     async def later() -> None: ...
 
     handle = await later.after(hours=2).send()
-    async with working(mail) as one, working(mail) as two:
-        turns = one.counts["turns"] + two.counts["turns"]
-        await until(lambda: one.counts["turns"] + two.counts["turns"] >= turns + 2)
+    async with working(mail) as first, working(mail) as second:
+        turns = first.counts["turns"] + second.counts["turns"]
+        await until(lambda: first.counts["turns"] + second.counts["turns"] >= turns + 2)
         assert (await handle.status()).state == "due"
         stats = await mail.count()
         assert (stats.due, stats.ready, stats.running) == (1, 0, 0)
-        assert one.counts.get("begun", 0) + two.counts.get("begun", 0) == 0
+        assert first.counts.get("begun", 0) + second.counts.get("begun", 0) == 0
 
 
 async def test_a_short_delay_does_not_wait_for_a_long_one(aclient: AsyncClient) -> None:
@@ -115,8 +115,8 @@ async def test_clocks_of_clients_do_not_matter(
         seconds, micros = await aclient.command("TIME")
         began.append(int(seconds) + int(micros) / 1e6)
 
-    true = time.time
-    monkeypatch.setattr(time, "time", lambda: true() + skew)
+    real_time = time.time
+    monkeypatch.setattr(time, "time", lambda: real_time() + skew)
     seconds, micros = await aclient.command("TIME")
     sent = int(seconds) + int(micros) / 1e6
     far = await note.after(minutes=30).send()
@@ -132,9 +132,9 @@ async def test_only_results_have_a_ttl(aclient: AsyncClient) -> None:
     """A TTL on any other key would drop old jobs."""
     mail = aclient.jobs("x")
 
-    @mail.job(retries=0, key=lambda ends: "k", unique=600.0)
-    async def note(ends: bool) -> None:
-        if not ends:
+    @mail.job(retries=0, key=lambda succeeds: "k", unique=600.0)
+    async def note(succeeds: bool) -> None:
+        if not succeeds:
             raise ValueError
 
     await note.send(True)
@@ -162,11 +162,11 @@ async def test_blocked_event_loop_keeps_its_claims(aclient: AsyncClient) -> None
         renewer = workers[0]._loop._renewer
         before = renewer.counts["renewed"]
 
-        def often() -> bool:
+        def renewed_three_times() -> bool:
             renew_now(workers[0])
             return bool(renewer.counts["renewed"] >= before + 3)
 
-        until_sync(often)  # This blocks the event loop.
+        until_sync(renewed_three_times)  # This blocks the event loop.
         this_job().check()
         return int(renewer.counts["lost"])
 
@@ -189,21 +189,21 @@ async def test_job_longer_than_its_lease_runs_once(
         await go.wait()
 
     handle = await long.send()
-    async with working(mail) as one, working(mail) as two:
+    async with working(mail) as first, working(mail) as second:
         await until(lambda: bool(began))
-        first = one if one._loop.attempts.running else two
+        holder = first if first._loop.attempts.running else second
         for _ in range(3):
             # Shorten the lease, and check that the renewal extends it.
             key = mail.binding.context.keys.claimed
             seconds, _ = await aclient.command("TIME")
             await aclient.command("ZADD", key, "XX", (int(seconds) + 60) * 1000, handle.id)
-            renewed = first._loop._renewer.counts["renewed"]
-            renew_now(first)
-            await until(lambda n=renewed: first._loop._renewer.counts["renewed"] > n)  # type: ignore[misc]
+            renewed = holder._loop._renewer.counts["renewed"]
+            renew_now(holder)
+            await until(lambda n=renewed: holder._loop._renewer.counts["renewed"] > n)  # type: ignore[misc]
             left = float(await aclient.command("ZSCORE", key, handle.id)) / 1000 - int(seconds)
             assert left > 500
-        turns = one.counts["turns"] + two.counts["turns"]
-        await until(lambda: one.counts["turns"] + two.counts["turns"] > turns + 1)
+        turns = first.counts["turns"] + second.counts["turns"]
+        await until(lambda: first.counts["turns"] + second.counts["turns"] > turns + 1)
         go.set()
         await handle.result(wait=LONG)
     assert began == [1]
@@ -244,12 +244,12 @@ async def test_thread_sees_that_its_worker_stops(aclient: AsyncClient) -> None:
     def long() -> str:
         begun.set()
         until_sync(lambda: this_job().lost)
-        return "as far as it came"
+        return "partial result"
 
     handle = await long.send()
     async with working(mail, grace=0):
         await until(begun.is_set)
-    assert await handle.result() == "as far as it came"
+    assert await handle.result() == "partial result"
 
 
 async def test_late_failure_does_not_replace_a_success(aclient: AsyncClient) -> None:
@@ -258,7 +258,7 @@ async def test_late_failure_does_not_replace_a_success(aclient: AsyncClient) -> 
     ran: list[int] = []
 
     @mail.job(lease=600)
-    async def odd() -> str:
+    async def fails_late() -> str:
         ran.append(1)
         if len(ran) == 1:
             try:
@@ -267,7 +267,7 @@ async def test_late_failure_does_not_replace_a_success(aclient: AsyncClient) -> 
                 raise ValueError("too late") from None
         return "second"
 
-    handle = await odd.send()
+    handle = await fails_late.send()
     async with working(mail, concurrency=1) as first:
         await until(lambda: bool(ran))
         await aclient.command("ZADD", mail.binding.context.keys.claimed, "XX", 1, handle.id)
@@ -349,7 +349,7 @@ async def test_lost_replies_neither_lose_nor_repeat_jobs(
             for number in range(60):
                 proxy.fault("reply" if number % 2 else "request", "EVALSHA", "cut")
                 handles.append(await counts.send(number))
-            assert [await one.result(wait=LONG) for one in handles] == [1] * 60
+            assert [await handle.result(wait=LONG) for handle in handles] == [1] * 60
         ran = await plain.command("HGETALL", f"{namespace}:ran")
         assert len(ran) == 60
         stats = await mail.count()
@@ -361,14 +361,14 @@ async def test_waiting_for_a_result_survives_a_lost_reply(
 ) -> None:
     ended = asyncio.Event()
 
-    async def ends() -> int:
+    async def returns_late() -> int:
         await ended.wait()
         return 7
 
     async with AsyncClient.from_url(proxy.url, namespace=aclient.namespace) as client:
-        handle = await client.jobs("x").job(lease=600)(ends).send()
+        handle = await client.jobs("x").job(lease=600)(returns_late).send()
         mail = aclient.jobs("x")
-        mail.job(lease=600)(ends)
+        mail.job(lease=600)(returns_late)
         async with working(mail):
             proxy.fault("reply", "HSET", "cut")
             waiting = asyncio.create_task(handle.result(wait=LONG))
@@ -385,7 +385,7 @@ async def test_cancel_with_a_lost_reply_is_outcome_unknown(
     note = mail.job(result_ttl=0)(lambda: None)
     handles = [await note.after(hours=1).send() for _ in range(3)]
     async with AsyncClient.from_url(proxy.url, namespace=aclient.namespace) as client:
-        first, second, third = (client.jobs("x").handle(one.id) for one in handles)
+        first, second, third = (client.jobs("x").handle(handle.id) for handle in handles)
         assert await first.cancel()
         proxy.fault("reply", "EVALSHA", "cut")
         with pytest.raises(OutcomeUnknown):  # No stored result shows what happened.
@@ -396,7 +396,7 @@ async def test_cancel_with_a_lost_reply_is_outcome_unknown(
             proxy.fault("request", "HELLO", "cut")
         with pytest.raises(OutcomeUnknown):
             await third.cancel()
-    assert {(await one.status()).state for one in handles} == {"gone"}
+    assert {(await handle.status()).state for handle in handles} == {"gone"}
 
 
 async def test_old_result_of_a_reused_id_does_not_confirm_a_send(
@@ -477,10 +477,10 @@ async def test_worker_resumes_after_its_connections_are_cut(
         assert mail.worker().silent == math.inf
         async with working(mail) as worker:
             for n in range(3):
-                looked = worker._loop.last_reply
+                last_reply = worker._loop.last_reply
                 proxy.cut()
                 assert await (await note.send(n)).result(wait=LONG) == n
-                await until(lambda at=looked: worker._loop.last_reply > at)  # type: ignore[misc]
+                await until(lambda at=last_reply: worker._loop.last_reply > at)  # type: ignore[misc]
             assert 0 <= worker.silent < math.inf
             proxy.hold("request")
             proxy.cut()
@@ -643,17 +643,17 @@ async def test_job_claimed_at_the_moment_of_cancellation_is_returned(
     worker = mail.worker()
     task = asyncio.create_task(worker.run(signals=False))
     await until(lambda: worker._loop is not None and worker._loop.last_reply > 0)
-    works = worker._loop
-    assert works is not None
-    begin = works.attempts.start
+    loop = worker._loop
+    assert loop is not None
+    begin = loop.attempts.start
 
     def begin_and_stop(*claim: Any) -> Any:
         job = begin(*claim)
-        works.stop()
-        works.attempts.interrupt()  # This imitates a cancellation in the same loop iteration.
+        loop.stop()
+        loop.attempts.interrupt()  # This imitates a cancellation in the same loop iteration.
         return job
 
-    monkeypatch.setattr(works.attempts, "start", begin_and_stop)
+    monkeypatch.setattr(loop.attempts, "start", begin_and_stop)
     handle = await note.send()
     await task
     status = await handle.status()

@@ -18,8 +18,8 @@ from fencepost import AsyncClient, Client, FenceRefused
 from fencepost.election import AsyncTerm, Term
 
 
-def emit(*words: object) -> None:
-    print(*words, flush=True)
+def emit(*fields: object) -> None:
+    print(*fields, flush=True)
 
 
 def options(ttl: str) -> dict[str, float]:

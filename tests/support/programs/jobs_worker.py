@@ -32,8 +32,8 @@ def tasks(client: AsyncClient, lease: float) -> dict[str, Any]:
     mail: AsyncJobs = client.jobs("x")
     ns = client.namespace
 
-    async def note(list: str, *words: Any) -> None:
-        await client.command("RPUSH", f"{ns}:{list}", " ".join(map(str, words)))
+    async def note(name: str, *fields: Any) -> None:
+        await client.command("RPUSH", f"{ns}:{name}", " ".join(map(str, fields)))
 
     @mail.job(lease=lease)
     async def plain(number: int) -> int:
@@ -55,7 +55,7 @@ def tasks(client: AsyncClient, lease: float) -> dict[str, Any]:
             while not await is_released(client):  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
         except asyncio.CancelledError:
-            await note("told", number, os.getpid(), int(job.lost))
+            await note("cancelled", number, os.getpid(), int(job.lost))
             raise
         await note("ended", number, os.getpid())
         return os.getpid()

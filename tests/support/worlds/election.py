@@ -47,7 +47,7 @@ class Recorder:
     """Work and callbacks that record their calls.
 
     Args:
-        adapter: Selects sync or async work.
+        api: Selects sync or async work.
         fails: The event at which to raise ``Failure``.
         slow: Keep the work running until ``go`` is set.
     """
@@ -125,7 +125,7 @@ async def force_release(api: ElectionAdapter, term: Any) -> None:
 
 
 async def ended(task: asyncio.Task[Any]) -> Any:
-    """The result of a task, or what it raised."""
+    """Wait for a task, and return its result or its exception."""
     [outcome] = await asyncio.gather(task, return_exceptions=True)
     assert not inspect.isawaitable(outcome)
     return outcome

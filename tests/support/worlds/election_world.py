@@ -76,10 +76,10 @@ class SimCandidate:
     async def report(self, leader: Any) -> None: ...
 
     async def begin(self, term: SimTerm) -> None:
-        await self.io.call(self.world.begins, self.io.name, term.attempt)
+        await self.io.call(self.world.start_work, self.io.name, term.attempt)
 
     async def end(self, term: SimTerm) -> None:
-        await self.io.call(self.world.ends, self.io.name, term.attempt)
+        await self.io.call(self.world.stop_work, self.io.name, term.attempt)
 
     async def serve(self, term: SimTerm) -> BaseException | None:
         self.terms -= 1
@@ -88,7 +88,7 @@ class SimCandidate:
         if self.fails:
             error = ValueError(self.fails)
         if self.refused_at and len(self.fences) == 1:
-            error = FenceRefused("a gate", fence=self.refused_at)
+            error = FenceRefused("stale token", fence=self.refused_at)
         await self.end(term)
         return error
 
@@ -128,7 +128,7 @@ class ElectionWorld(LockWorld):
         open_now[name] = open_now.get(name, 0) + (1 if event == "started" else -1)
         self.pairs.state = tuple(sorted(open_now.items()))
 
-    def begins(self, name: str, attempt: str) -> None:
+    def start_work(self, name: str, attempt: str) -> None:
         self.record_callback(name, "started")
         if self.work.state:
             seen = self.seen.state
@@ -137,7 +137,7 @@ class ElectionWorld(LockWorld):
             self.seen.state = dataclasses.replace(seen, both=True, wrong=wrong)
         self.work.state = (*self.work.state, (name, attempt))
 
-    def ends(self, name: str, attempt: str) -> None:
+    def stop_work(self, name: str, attempt: str) -> None:
         self.work.state = tuple(item for item in self.work.state if item != (name, attempt))
         self.record_callback(name, "stopped")
 
@@ -148,7 +148,7 @@ class ElectionWorld(LockWorld):
         tries: int = 3,
         candidate: type[SimCandidate] = SimCandidate,
         after_expiry: bool = False,
-        **more: Any,
+        **options: Any,
     ) -> Actor:
         """Return an actor that campaigns and returns the tokens of its terms.
 
@@ -161,16 +161,16 @@ class ElectionWorld(LockWorld):
                     lambda view: bool(self.seen.state.taken) and self.keys.lock not in view.keys,
                     "gone",
                 )
-            mine = candidate(io, self, terms, tries, **more)
+            instance = candidate(io, self, terms, tries, **options)
             try:
-                await election.run(io, mine, NullWaiter(), 1.0)
+                await election.run(io, instance, NullWaiter(), 1.0)
             except (ValueError, LeaseLost) as error:
                 return type(error).__name__
-            return mine.fences
+            return instance.fences
 
         return actor
 
-    def comes_after(self) -> Actor:
+    def successor(self) -> Actor:
         """Return an actor that campaigns after all others have crashed and the lease has expired."""
         campaigns = self.campaigns(tries=1)
 
@@ -182,11 +182,11 @@ class ElectionWorld(LockWorld):
 
     # Invariants
 
-    def now(self) -> tuple[str, ...]:
+    def working(self) -> tuple[str, ...]:
         """Return the actors whose work is running."""
         return tuple(name for name, _ in self.work.state)
 
-    def wrong(self) -> str:
+    def violation(self) -> str:
         """Return a violation of the invariants that must hold even when leases expire."""
         for name, count in self.pairs.state:
             if count not in (0, 1):
@@ -199,9 +199,9 @@ class ElectionWorld(LockWorld):
             for name, attempt in self.work.state:
                 if held != attempt:
                     return f"{name} is at work and does not hold the lock"
-        return self.wrong() or None
+        return self.violation() or None
 
-    def all_over(self, view: View) -> str | None:
+    def check_final(self, view: View) -> str | None:
         if any(count for _, count in self.pairs.state):
-            return "somebody was started and never stopped: not paired"
+            return "started and stopped are not paired at the end"
         return self.nothing_left(view)

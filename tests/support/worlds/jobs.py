@@ -29,10 +29,12 @@ def make_record(
     return head(lease, priority, crashes, window, key, result_ttl) + pack("task", (1,), {}, 1000)
 
 
-def make_job(id: str, when: str = "+0", **more: Any) -> NewJob:
+def make_job(id: str, when: str = "+0", **options: Any) -> NewJob:
     """Build a job. Options that ``NewJob`` does not have go into its record."""
-    own = {name: more.pop(name) for name in ("moves", "remember", "kept") if name in more}
-    return NewJob(id, when, make_record(**more), **own)
+    job_options = {
+        name: options.pop(name) for name in ("moves", "remember", "kept") if name in options
+    }
+    return NewJob(id, when, make_record(**options), **job_options)
 
 
 def keys_of(client: Any) -> set[bytes]:

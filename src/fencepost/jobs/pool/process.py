@@ -88,8 +88,8 @@ class ChildProcess:
         code = self._process.returncode
         if code is None:
             raise ChildProcessError(f"process {self.pid} closed its connection")
-        how = f"exited with status {code}" if code >= 0 else f"was killed by signal {-code}"
-        raise ChildProcessError(f"process {self.pid} {how}")
+        cause = f"exited with status {code}" if code >= 0 else f"was killed by signal {-code}"
+        raise ChildProcessError(f"process {self.pid} {cause}")
 
     async def wait(self, seconds: float) -> None:
         """Wait up to ``seconds`` for the process to exit, and reap it."""

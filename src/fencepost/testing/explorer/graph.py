@@ -46,7 +46,7 @@ class Graph:
         reporter = ProgressReporter(progress, "graph", self.limit)
         parents: dict[Node, tuple[Node, str] | None] = {self.first: None}
         queue = deque([self.first])
-        ends: set[Any] = set()
+        final_states: set[Any] = set()
         finding, bounded = None, ""
         if self._bound is not None:
             bounded = f"at most {self._bound} preemptions"
@@ -67,7 +67,7 @@ class Graph:
                     finding = Finding(message, _path(parents, node), self.view(node))
                 elif endings and self._ended(node):
                     view = self.view(node)
-                    ends.add(
+                    final_states.add(
                         (view.server.words, tuple((k, repr(v)) for k, v in view.results.items()))
                     )
                 if len(parents) > self.limit and finding is None:
@@ -87,7 +87,7 @@ class Graph:
             bounded_by=bounded,
             seconds=reporter.seconds,
             finding=finding,
-            endings=frozenset(ends),
+            endings=frozenset(final_states),
         )
 
     def _sizes(self, parents: Sized, queue: Sized) -> dict[str, int]:

@@ -344,8 +344,8 @@ class Run:
     def read(self) -> ServerState:
         """Return the server's current state."""
         if self._state is None:
-            words = tuple(self.pipeline.run(self.sandbox.reading))
-            self._state = self.scenario.server._replace(words=words)
+            snapshot = tuple(self.pipeline.run(self.sandbox.reading))
+            self._state = self.scenario.server._replace(words=snapshot)
         return self._state
 
     def view(self) -> View:

@@ -120,7 +120,7 @@ class Reexecution:
         self.reduce = reduce and scenario.preemptions is None
         self._cells = tuple(cell.state for cell in scenario.cells)
         self._path: list[_Choice] = []
-        self._ends: set[Any] = set()
+        self._final_states: set[Any] = set()
 
     def search(self, endings: bool = False, progress: ProgressCallback | None = None) -> Report:
         """Run all schedules."""
@@ -162,7 +162,7 @@ class Reexecution:
             bounded_by=bounded,
             seconds=reporter.seconds,
             finding=finding,
-            endings=frozenset(self._ends),
+            endings=frozenset(self._final_states),
         )
 
     def reset_cells(self) -> None:
@@ -198,7 +198,7 @@ class Reexecution:
                 return Finding(message, " ".join(point.taken for point in self._path), run.view())
             if run.ended and endings:
                 view = run.view()
-                self._ends.add(
+                self._final_states.add(
                     (view.server.words, tuple((k, repr(v)) for k, v in view.results.items()))
                 )
             for option in options:

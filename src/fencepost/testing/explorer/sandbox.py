@@ -81,7 +81,7 @@ class Sandbox:
         return self._call(body, state, keys, arguments)
 
     def _unwrap(self, state: ServerState, call: Call[Any], reply: Any) -> tuple[Any, ServerState]:
-        ok, undeclared, words, *rest = reply
+        ok, undeclared, snapshot, *rest = reply
         if undeclared:
             raise UndeclaredKey(
                 f"{call.verb} used {undeclared.decode()}, which it did not declare: {call}"
@@ -89,7 +89,7 @@ class Sandbox:
         answer = rest[0] if rest else None
         if not ok:
             answer = error_of(_LINE.sub(_body_line, bytes(rest[0]).decode()))
-        return answer, state._replace(words=tuple(words))
+        return answer, state._replace(words=tuple(snapshot))
 
     def put(self, state: ServerState) -> None:
         """Replace the server's data with ``state``, for steps that run outside the sandbox."""
@@ -110,8 +110,8 @@ class Sandbox:
     ) -> Call[Any]:
         run_id, _, replication = state.identity.partition(":")
         head = (state.clock_ms, run_id, replication, state.policy, len(state.words))
-        words = (*head, *state.words, len(keys), *keys, *arguments)
-        return self._script(body)((), words)
+        argv = (*head, *state.words, len(keys), *keys, *arguments)
+        return self._script(body)((), argv)
 
     def _script(self, body: str, raw: bool = False) -> Script[Any]:
         script = self._wrapped.get(body)

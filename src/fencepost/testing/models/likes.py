@@ -149,14 +149,14 @@ class ModelLikes:
         self, batches: Sequence[ItemBatch], now: Sequence[Poisoned]
     ) -> Sequence[Poisoned]:
         """Return earlier dead letters in the batch, whose flusher may have crashed after COMMIT."""
-        given = {
+        changes = {
             (batch.item, entry.user, entry.version) for batch in batches for entry in batch.changes
         }
-        given -= {(entry.item, entry.user, entry.version) for entry in now}
+        changes -= {(entry.item, entry.user, entry.version) for entry in now}
         return [
             entry
             for _, entry in self.state.aside
-            if (entry.item, entry.user, entry.version) in given
+            if (entry.item, entry.user, entry.version) in changes
         ]
 
     def inspect(

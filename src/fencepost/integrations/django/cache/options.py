@@ -34,9 +34,9 @@ class BackendOptions(NamedTuple):
     ignore_exceptions: bool
 
 
-def parse(location: str | Path | Sequence[str], given: Mapping[str, Any]) -> BackendOptions:
+def parse(location: str | Path | Sequence[str], configured: Mapping[str, Any]) -> BackendOptions:
     """Validate ``LOCATION`` and ``OPTIONS``, or raise ``ImproperlyConfigured``."""
-    options = {name.lower(): value for name, value in given.items()}
+    options = {name.lower(): value for name, value in configured.items()}
     for nested in ("connection_pool_kwargs", "redis_client_kwargs"):
         options.update(options.pop(nested, {}))
     options = {name: value for name, value in options.items() if name not in _IGNORED}

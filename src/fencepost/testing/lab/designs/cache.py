@@ -235,7 +235,7 @@ class BaselineCache(CacheDesign):
 
 
 class FencepostCache(CacheDesign):
-    """The same entry, accessed through fencepost's cache protocols."""
+    """One cache entry, accessed through fencepost's cache protocols."""
 
     def __init__(self, stage: Stage, cached: str | None = None) -> None:
         super().__init__(stage)

@@ -43,8 +43,8 @@ class NoPeer(FencepostError):
 def search_paths() -> list[Path]:
     """Return the directories to search for virtual environments."""
     defaults = [Path(__file__).parents[5] / "benches" / ".venvs", Path("benches/.venvs")]
-    given = os.environ.get("FENCEPOST_PEERS")
-    return [Path(given), *defaults] if given else defaults
+    configured = os.environ.get("FENCEPOST_PEERS")
+    return [Path(configured), *defaults] if configured else defaults
 
 
 def python_of(library: str) -> Path:

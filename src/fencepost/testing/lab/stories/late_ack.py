@@ -87,7 +87,7 @@ class _BaselineQueue(Design):
 
 
 class _FencepostQueue(Design):
-    """The same job in a fencepost queue."""
+    """One job in a fencepost queue."""
 
     def __init__(self, stage: Stage) -> None:
         self.port = stage.port
