@@ -151,7 +151,13 @@ PASSING = {("stampede", item) for item in peers.MODULES.keys() - STAMPEDE} | {
 
 def peer_designs(*libraries: str) -> list[Any]:
     return [
-        pytest.param(story, column, id=f"{story.name}:{column.name}")
+        pytest.param(
+            story,
+            column,
+            id=f"{story.name}:{column.name}",
+            # This race waits for real locks to expire.
+            marks=[pytest.mark.extended] if story.name == "stampede" else [],
+        )
         for story in STORIES.values()
         for column in story.peers
         if column.name in libraries
@@ -247,7 +253,7 @@ def page(page_file: Path) -> Iterator[Page]:
 
 
 @pytest.mark.browser
-def test_the_page_steps_with_keys_and_buttons(page: Page) -> None:
+def test_page_steps_through_races_and_switches_theme(page: Page) -> None:
     from playwright.sync_api import expect
 
     cards = page.locator(".card")
@@ -273,13 +279,10 @@ def test_the_page_steps_with_keys_and_buttons(page: Page) -> None:
     expect(page.locator("#at")).to_have_text("step 5 of 14")
     assert page.url.endswith("#rpop-crash/5")
 
-
-@pytest.mark.browser
-def test_the_page_is_light_and_dark(page: Page) -> None:
-    paper = "getComputedStyle(document.body).backgroundColor"
+    background = "getComputedStyle(document.body).backgroundColor"
     colours = []
     for theme in ("light", "dark"):
         page.locator("#theme").click()
         assert page.locator("html").get_attribute("data-theme") == theme
-        colours.append(page.evaluate(paper))
+        colours.append(page.evaluate(background))
     assert colours[0] != colours[1]
