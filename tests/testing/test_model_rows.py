@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
@@ -16,8 +15,7 @@ from fencepost.testing.models.rows import (
     NotSerializable,
     RowLocked,
 )
-from support.require import require
-from support.servers.postgres import PostgresProcess, has_postgres
+from support.servers.postgres import PostgresProcess
 
 if TYPE_CHECKING:
     import psycopg
@@ -152,17 +150,15 @@ class PostgresRows:
 
 
 @pytest.fixture(scope="module")
-def connections() -> Iterator[dict[str, Any]]:
-    require("postgres", has_postgres())
+def connections(postgres: PostgresProcess) -> Iterator[dict[str, Any]]:
     import psycopg
 
-    with PostgresProcess() as postgres, contextlib.ExitStack() as stack:
-        every = {
-            name: stack.enter_context(psycopg.connect(postgres.dsn(), autocommit=True))
-            for name in "ab"
-        }
-        every["a"].execute("CREATE TABLE rows (k text PRIMARY KEY, v text NOT NULL)")
-        yield every
+    url = postgres.create_database()
+    dsn = url.replace("+psycopg", "")
+    with psycopg.connect(dsn, autocommit=True) as a, psycopg.connect(dsn, autocommit=True) as b:
+        a.execute("CREATE TABLE rows (k text PRIMARY KEY, v text NOT NULL)")
+        yield {"a": a, "b": b}
+    postgres.drop_database(url)
 
 
 def run_programs(
@@ -191,7 +187,7 @@ def on_postgres(
     connections: dict[str, Any], isolations: Sequence[str], order: Sequence[str], case: str
 ) -> tuple[list[Any], dict[str, str]]:
     """Return the statement results and final rows from PostgreSQL."""
-    connections["a"].execute("TRUNCATE rows")
+    connections["a"].execute("DELETE FROM rows")
     connections["a"].execute("INSERT INTO rows VALUES ('x', '0'), ('y', '0')")
     answers = run_programs(PostgresRows(connections), isolations, order, case)
     return answers, dict(connections["a"].execute("SELECT k, v FROM rows").fetchall())
