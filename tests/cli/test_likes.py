@@ -218,6 +218,7 @@ def test_flush_runs_until_sigterm(app: str, tmp_path: Path) -> None:
     assert rows(tmp_path) == {1: 2, 2: 1}
 
 
+@pytest.mark.extended
 def test_hung_database_does_not_block_exit(app: str, tmp_path: Path) -> None:
     module = tmp_path / f"{app.partition(':')[0]}.py"
     module.write_text(module.read_text().replace("app.db')", "app.db', busy=3600)"))
@@ -267,6 +268,7 @@ def test_error_is_printed_while_a_database_call_hangs(
     assert (run.returncode, run.stderr[-len(message) :]) == (1, message)
 
 
+@pytest.mark.extended
 def test_flush_logs_failure_and_recovery(app: str, tmp_path: Path) -> None:
     module = tmp_path / f"{app.partition(':')[0]}.py"
     module.write_text(module.read_text().replace("app.db')", "app.db', busy=0.05)"))

@@ -51,6 +51,7 @@ print(fencepost.__file__, len(names))
 """
 
 
+@pytest.mark.extended
 def test_every_module_of_an_installed_wheel_can_be_imported(wheel: Path, tmp_path: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(tmp_path)

@@ -189,6 +189,7 @@ async def test_a_worker_that_is_stopped_drains_first(
     assert (await waiting.status()).state == "ready"
 
 
+@pytest.mark.extended
 async def test_job_is_returned_after_the_grace_period(
     queue: Callable[[float], Queue], start: Callable[..., WorkerProcess]
 ) -> None:
