@@ -101,6 +101,46 @@ def test_every_statement_uses_an_index(store):
     assert [(statement, plan) for statement, plan in plans if SCAN.search(plan)] == []
 
 
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+@pytest.mark.parametrize("id_type", ["text", "varchar(6)", "char(6)"])
+def test_lookups_do_not_scan_the_likes_that_postgres_has_not_analyzed_yet(store, id_type):
+    """The statistics show two likes per item when item 0 goes viral."""
+    with store.engine.begin() as connection:
+        for statement in (
+            "ALTER TABLE activities_likes SET (autovacuum_enabled = off)",
+            f"ALTER TABLE activities_likes ALTER user_id TYPE {id_type}",
+            "CREATE INDEX by_item ON activities_likes (activity_id, liked_at, user_id)",
+            "INSERT INTO activities SELECT n, 10000 FROM generate_series(0, 10000) n",
+            "INSERT INTO activities_likes SELECT n / 2, 'u' || n, now() FROM generate_series(2, 20000) n",
+            "ANALYZE",
+            "INSERT INTO activities_likes SELECT 0, 'v' || n, now() FROM generate_series(1, 10000) n",
+        ):
+            connection.exec_driver_sql(statement)
+    plans, users = record_plans(store.engine), [f"v{n}" for n in range(30)]
+
+    def scans():
+        """Return the plans that do not use the user id to descend the primary key."""
+        lookups = [plan for sql, plan in plans if "activities_likes" in sql and "LIMIT" not in sql]
+        assert lookups
+        return [plan for plan in lookups if not re.search(r"likes_pkey.*\n.*Cond:.*user_id", plan)]
+
+    for count in (3, 30):
+        snapshots = store.snapshot_many([SnapshotRequest(SHARD, 0, u, 0) for u in users[:count]])
+        assert [snapshot.liked for snapshot in snapshots] == [False] + [True] * (count - 1)
+    assert store.snapshot(SHARD, 0, "v1", 0).liked
+    store.likers(0, 20, None, users)
+    unlikes = tuple(Change(user, False, (1, n)) for n, user in enumerate(users, 1))
+    assert store.commit(SHARD, 1, 1, [ItemBatch(0, True, unlikes)]).changed == 29
+    assert scans() == []
+
+    with store.engine.connect() as connection:  # The negative control is a plain IN list.
+        columns = likes_table.c
+        connection.execute(
+            select(likes_table).where(columns.activity_id == 0, columns.user_id.in_(users))
+        )
+    assert len(scans()) == 1
+
+
 def test_control_an_unindexed_query_is_reported_as_a_scan(store):
     plans = record_plans(store.engine)
     with store.engine.connect() as connection:

@@ -32,7 +32,6 @@ from fencepost.likes.sql import mysql, poison
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.foreign_keys import checking_foreign_keys
 from fencepost.likes.sql.lookup import ids_in
-from fencepost.likes.sql.postgres import PostgresBatches
 from fencepost.likes.sql.postgres_single import Claim, SingleStatementFlush
 from fencepost.likes.sql.reads import Reads
 from fencepost.likes.sql.schema import versions
@@ -61,12 +60,11 @@ class Flush:
         self._reads = reads
         self._ids = ids
         self._needs_mysql_check = dialects.is_mysql(tables.dialect)
-        postgres = tables.dialect.name == "postgresql"
-        self._postgres = PostgresBatches(*tables.columns) if postgres else None
+        self._postgres = reads.postgres
         # A set-based statement cannot include values that SQLAlchemy computes for each row.
         self._set_based = not tables.has_python_defaults
         self.single_statement = (
-            SingleStatementFlush(*tables.columns) if postgres and self._set_based else None
+            SingleStatementFlush(*tables.columns) if self._postgres and self._set_based else None
         )
 
     def raise_epoch(self, connection: Connection, shard: ShardId, seen: int, epoch: int) -> bool:

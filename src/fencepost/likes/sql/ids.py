@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 from uuid import UUID
 
-from sqlalchemy import CHAR, BigInteger, Column, Dialect, String, Text, Uuid
+from sqlalchemy import CHAR, BigInteger, Column, Dialect, String, Uuid
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
@@ -110,4 +110,5 @@ def array_element_type(column: Column[Any]) -> TypeEngine[Any]:
     """Return the widest type for an array of ids, so that the cast cannot truncate or reject one."""
     if holds_uuids(column):
         return Uuid()
-    return BigInteger() if column.type.python_type is int else Text()
+    # Unlike TEXT, an unbounded VARCHAR can use the index of a CHAR column.
+    return BigInteger() if column.type.python_type is int else String()

@@ -70,6 +70,19 @@ class PostgresBatches:
         self._statement = select(counted).add_cte(update_counts)
         self._with_versions = self._statement.add_cte(_upsert_versions())
         self._lock_query = _lock_query(item)
+        self._find_query = _find_query(item, like_item, like_user)
+        self._locking_find_query = self._find_query.with_for_update(of=like_item.table)
+
+    def find(
+        self, connection: Connection, pairs: Sequence[tuple[Id, Id]], lock: bool
+    ) -> set[tuple[Id, Id]]:
+        """Return the (item, user) pairs that have a row, and optionally lock those rows."""
+        items, users = zip(*pairs, strict=True)
+        positions = connection.execute(
+            self._locking_find_query if lock else self._find_query,
+            {"items": array_literal(items), "members": array_literal(users)},
+        )
+        return {pairs[position - 1] for position in positions.scalars()}
 
     def lock(
         self, connection: Connection, scope: str, items: Sequence[Id], keys: Sequence[str]
@@ -171,6 +184,21 @@ def write_ctes(
         .cte("moved")
     )
     return changed_rows, update_counts
+
+
+def _find_query(item: Column[Any], like_item: Column[Any], like_user: Column[Any]) -> Any:
+    """Build the query that returns the position of each given pair that has a row.
+
+    The join makes one index lookup per pair. With an IN list, the planner reads all of an item's
+    likes whenever its statistics predate them, which is the case for every item that goes viral.
+    """
+    item_type, user_type = array_element_type(item), array_element_type(like_user)
+    given = (
+        func.unnest(array("items", item_type), array("members", user_type))
+        .table_valued(column("item", item_type), column("member", user_type), with_ordinality="n")
+        .render_derived(name="given")
+    )
+    return select(given.c.n).where(like_item == given.c.item, like_user == given.c.member)
 
 
 def _lock_query(item: Column[Any]) -> Any:

@@ -18,6 +18,7 @@ from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.lists import page
 from fencepost.likes.sql.lookup import equals, ids_in, rows_in
+from fencepost.likes.sql.postgres import PostgresBatches
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.sqlite import NotEncodable, SqliteBatches, is_supported
 from fencepost.likes.sql.tables import LikeTables
@@ -44,6 +45,8 @@ class Reads:
         self._ids = ids
         self._tables = tables
         self.sqlite = SqliteBatches(*tables.columns) if is_supported(tables.dialect, url) else None
+        is_postgres = tables.dialect.name == "postgresql"
+        self.postgres = PostgresBatches(*tables.columns) if is_postgres else None
 
     def snapshot(
         self, connection: Connection, shard: ShardId, item: Id, user: Id | None, full_max: int
@@ -63,8 +66,7 @@ class Reads:
             )
             if len(rows) <= full_max:
                 return Snapshot(epoch, count, tuple(rows), user in rows)
-        likers = select(tables.like_user).where(of_item)
-        liked = user is not None and bool(ids_in(connection, likers, tables.like_user, [user]))
+        liked = user is not None and bool(self.find_likes(connection, [(item, user)]))
         return Snapshot(epoch, count, None, liked)
 
     def snapshot_many(
@@ -130,6 +132,8 @@ class Reads:
     ) -> set[tuple[Id, Id]]:
         """Return the (item, user) pairs that have a row, with an index lookup for each."""
         tables = self._tables
+        if pairs and self.postgres is not None:
+            return self.postgres.find(connection, pairs, lock)
         if pairs and self.sqlite is not None:
             with contextlib.suppress(NotEncodable):
                 return self.sqlite.find(connection, pairs)
@@ -141,7 +145,7 @@ class Reads:
             query = query.with_for_update()
         rows, scattered = [], []
         for item, users in users_of.items():
-            # For `(item, user) IN (...)`, SQLite scans the table and PostgreSQL plans each pair.
+            # For `(item, user) IN (...)`, SQLite scans the table.
             if connection.dialect.name == "sqlite" or len(users) > _FEW_USERS:
                 rows += rows_in(
                     connection,
@@ -168,7 +172,8 @@ class Reads:
             after = Cursor(self._ids.user_id(self._ids.user_key(after.id)), after.at_us)
         column, of_item = tables.like_user, equals(connection, tables.like_item, item)
         rows = page(connection, column, tables.liked_at, of_item, limit, after)
-        return Listed(rows, ids_in(connection, select(column).where(of_item), column, among))
+        liked = self.find_likes(connection, [(item, user) for user in among])
+        return Listed(rows, [user for user in among if (item, user) in liked])
 
     def liked_by(
         self,
@@ -183,7 +188,8 @@ class Reads:
             after = Cursor(self._ids.item_id(self._ids.item_key(after.id)), after.at_us)
         column, of_user = tables.like_item, equals(connection, tables.like_user, user)
         rows = page(connection, column, tables.liked_at, of_user, limit, after)
-        return Listed(rows, ids_in(connection, select(column).where(of_user), column, among))
+        liked = self.find_likes(connection, [(item, user) for item in among])
+        return Listed(rows, [item for item in among if (item, user) in liked])
 
     def existing(self, connection: Connection, items: Sequence[Id]) -> list[Id]:
         tables = self._tables
