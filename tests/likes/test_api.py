@@ -284,10 +284,10 @@ async def test_flusher_brings_everything_to_sql(api: LikesApi) -> None:
                 await api.like(item, user)
         await api.call("unlike", items[0], "u1")
         await until(lambda: all("u2" in rows_of(api.engine, item) for item in items))
+        await until(lambda: stats.passes > 0)
     assert rows_of(api.engine, items[0]) == {"u2"}
     assert rows_of(api.engine, items[1]) == {"u1", "u2"}
     assert drifted(api.engine) == []
-    assert stats.passes > 0
     told = api.likes.stats()
     assert (told["sets"], told["changes"]) == (11, 11)
     assert told["failures"] == 0

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import random
 import secrets
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -40,6 +42,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from fencepost import AsyncClient, Client
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
+from fencepost.likes.protocol.flush import flush_items
 from fencepost.likes.store import Change, Committed, ItemBatch, ShardId, Snapshot
 from fencepost.sql import dialects, transactions
 from fencepost.sql.transactions import transact
@@ -532,13 +535,15 @@ def test_a_statement_that_runs_out_of_time_applied_nothing(
     postgres_url: str, engine: Engine, make_lab: LabMaker
 ) -> None:
     hasty = create_engine(postgres_url, connect_args={"options": "-c statement_timeout=100ms"})
-    lab = make_lab(engine=hasty)
+    lab = make_lab(engine=engine)
+    # Only the blocked flush gets the timeout, because any statement can exceed it on a busy machine.
+    shard = replace(lab.shard, store=SqlLikes(hasty, **TABLES))
     item = lab.item()
     lab.like(item, "u")
     with engine.begin() as other:
         other.execute(select(activities.c.id).with_for_update())
         with pytest.raises(Unavailable, match="statement timeout"):
-            lab.flushed(item)
+            lab.do(lambda io: flush_items(io, shard, lab.known, [str(item)]))
     assert set(lab.journal(item)) == {"uu"}
     lab.holds(item, {"u"})
     hasty.dispose()
@@ -758,9 +763,11 @@ def test_sessions_killed_at_random_lose_and_double_nothing(
             traffic.likes.status(item, "u0")
         with ThreadPoolExecutor(1) as pool:
             killing = pool.submit(kill)
-            while len(killed) < 10:
-                traffic.run(200)
-            over.set()
+            try:
+                while len(killed) < 10 and not killing.done():
+                    traffic.run(200)
+            finally:
+                over.set()
             killing.result()
     traffic.holds(engine)
 
@@ -790,7 +797,9 @@ def test_committed_likes_survive_killed_sessions(
         unknown: list[str] = []
 
         def caller(number: int) -> None:
-            for index in range(12):
+            for index in itertools.count():
+                if index >= 12 and (killed or killing.done()):
+                    return
                 user = f"u{number}-{index}"
                 try:
                     likes.like(1, user, durability="committed")
@@ -801,9 +810,10 @@ def test_committed_likes_survive_killed_sessions(
 
         with ThreadPoolExecutor(9) as pool:
             killing = pool.submit(kill)
-            for done in [pool.submit(caller, number) for number in range(8)]:
-                done.result()
-            over.set()
+            try:
+                list(pool.map(caller, range(8)))
+            finally:
+                over.set()
             killing.result()
         assert killed
         assert acknowledged

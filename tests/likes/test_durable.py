@@ -11,7 +11,6 @@ import threading
 from collections.abc import AsyncIterator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -50,7 +49,7 @@ from support.loops import eager_too
 from support.require import require
 from support.servers.replicas import Pair
 from support.servers.valkey import ServerProcess, find_binary
-from support.until import until
+from support.until import until, until_sync
 from support.worlds.likes import NEVER, TABLES, Actor, Lab, LabMaker, add_item, rows_of
 
 if TYPE_CHECKING:
@@ -424,8 +423,8 @@ def test_threads_share_transactions_one_at_a_time(
             assert store.begun.wait(30)
             others = [pool.submit(caller, f"u{number}") for number in range(15)]
             group = likes._commit_groups[0]
-            while len(group._queue) < 15:
-                assert not first.done()
+            until_sync(lambda: len(group._queue) == 15)
+            assert not first.done()
             store.go.set()
             for one in (first, *others):
                 one.result()
@@ -537,11 +536,11 @@ async def test_group_returns_each_caller_its_own_result(monkeypatch: pytest.Monk
 
 def test_thread_group_passes_leadership_on() -> None:
     sizes: list[int] = []
-    full = threading.Event()
+    begun, full = threading.Event(), threading.Event()
 
     def work(batch: Sequence[int]) -> list[int]:
-        if not sizes:
-            assert full.wait(30)
+        begun.set()
+        assert full.wait(30)
         sizes.append(len(batch))
         if 13 in batch:
             raise Unavailable("no luck")
@@ -549,17 +548,17 @@ def test_thread_group_passes_leadership_on() -> None:
 
     group: GroupCommit[int, int] = GroupCommit(work, 5)
     with ThreadPoolExecutor(14) as pool:
-        asked = [pool.submit(group.join, one, 30.0) for one in range(14)]
-        while len(group._queue) < 13 and not asked[0].done():
-            pass
+        asked = [pool.submit(group.join, 0, 30.0)]
+        assert begun.wait(30)  # Otherwise the first batch could include other threads.
+        asked += [pool.submit(group.join, one, 30.0) for one in range(1, 14)]
+        until_sync(lambda: len(group._queue) == 13)
         full.set()
         for number, one in enumerate(asked):
             if one.exception() is None:
                 assert one.result() == 2 * number
             else:
                 assert isinstance(one.exception(), Unavailable)
-    assert sum(sizes) == 14
-    assert max(sizes) <= 5
+    assert sizes == [1, 5, 5, 3]
 
 
 def test_thread_timeout_does_not_affect_the_group() -> None:
@@ -611,12 +610,13 @@ async def test_control_batches_split_without_linger() -> None:
     assert len(await rounds_of(0.0)) > 30
 
 
-async def test_linger_is_a_fraction_of_the_previous_batch() -> None:
+def test_linger_is_a_fraction_of_the_previous_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fencepost._core.group_commit.monotonic", lambda: 8.0)
     last = _Linger()
-    last.record(expected=10, start=monotonic() - 8.0, linger=0.25)
+    last.record(expected=10, start=0.0, linger=0.25)
     assert last.wait(arrived=10) <= 0
-    assert 1.0 < last.wait(arrived=9) <= 2.1
-    last.record(expected=10, start=monotonic() - 8.0, linger=0.0)
+    assert last.wait(arrived=9) == 2.0
+    last.record(expected=10, start=0.0, linger=0.0)
     assert last.wait(arrived=9) <= 0
 
 
@@ -640,8 +640,7 @@ def test_batch_lingers_for_returning_threads() -> None:
         asked = [pool.submit(caller, 0, 21)]  # The first batch holds only this thread.
         assert begun.wait(30)
         asked += [pool.submit(caller, number, 20) for number in (1, 2, 3)]
-        while len(group._queue) < 3:
-            pass
+        until_sync(lambda: len(group._queue) == 3)
         hold.set()
         for one in asked:
             one.result()

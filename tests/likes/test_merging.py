@@ -79,6 +79,7 @@ async def test_control_unmerged_likes_take_a_call_each(
 
 
 async def test_returning_callers_are_merged_again(likes: AsyncLikes) -> None:
+    likes._pressure.next_poll = float("inf")  # A caller that polls the backlog misses its batch.
     counts = calls_of(likes)
 
     async def clicks(user: str) -> None:

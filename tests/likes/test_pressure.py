@@ -543,16 +543,18 @@ async def test_an_eager_flusher_does_not_wait_for_what_is_due(
         await until(lambda: all(rows_of(engine, item) for item in (1, 2, 3, 4)))
 
 
-async def test_likes_between_polls_send_no_extra_commands(
-    client: AsyncClient, engine: Engine
-) -> None:
-    likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=LikeOptions(shards=1))
-    await likes.like(1, "u")
-    likes._pressure.next_poll = float("inf")
-    before = await client.command("INFO", "commandstats")
-    for number in range(50):
-        await likes.set(1, f"v{number}", liked=True)
-    after = await client.command("INFO", "commandstats")
+async def test_likes_between_polls_send_no_extra_commands(engine: Engine) -> None:
+    with ServerProcess("valkey") as server:  # The statistics count the commands of all clients.
+        async with AsyncClient.from_url(server.url) as client:
+            likes = client.likes(
+                "x", store=SqlLikes(engine, **TABLES), options=LikeOptions(shards=1)
+            )
+            await likes.like(1, "u")
+            likes._pressure.next_poll = float("inf")
+            before = await client.command("INFO", "commandstats")
+            for number in range(50):
+                await likes.set(1, f"v{number}", liked=True)
+            after = await client.command("INFO", "commandstats")
 
     def calls(info: bytes, verb: str) -> int:
         for line in info.decode().splitlines():
@@ -600,11 +602,11 @@ async def test_long_database_outage_loses_nothing(
                     await like_all()
                 assert 15 <= len(answered) <= 20
                 await until(lambda: stats.failures > 0)
-                own.start()
+                await asyncio.to_thread(own.start)
+                await until(lambda: any("recovered" in one.message for one in caplog.records))
                 await until(lambda: likes.stats()["dirty"] == 0)
                 assert (await likes.like(29, "u")).liked
             assert all(rows_of(engine, item) == {"u"} for item in answered)
-            assert any("recovered" in one.message for one in caplog.records)
         engine.dispose()
 
 

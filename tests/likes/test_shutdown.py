@@ -102,16 +102,27 @@ async def test_hung_database_does_not_block_callers(
 async def test_drain_logs_its_failures(
     server_url: str, namespace: str, engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
-    store = Unreachable(engine, **TABLES)
+    class FailsOnce(SqlLikes):
+        failed = False
+
+        def commit(self, *batch: Any) -> Any:
+            if not self.failed:
+                self.failed = True
+                raise Unavailable("the database is on holiday")
+            return super().commit(*batch)
+
+    store = FailsOnce(engine, **TABLES)
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         likes = client.likes("likes", store=store, options=OPTIONS)
         await likes.like(1, "ann")
-        assert await likes.drain(0.1) == 1
+        assert await likes.drain(TIMEOUT) == 0
         assert "on holiday" in caplog.text
     caplog.clear()
+    store.failed = False
     with Client.from_url(server_url, namespace=namespace) as threads:
         of_threads = threads.likes("likes", store=store, options=OPTIONS)
-        assert of_threads.drain(0.1) == 1
+        of_threads.like(1, "bob")
+        assert of_threads.drain(TIMEOUT) == 0
         assert "on holiday" in caplog.text
         assert "on holiday" in of_threads.stats()["last_failure"]
 

@@ -254,6 +254,7 @@ def test_r26_server_fills_up_during_the_outage(namespace: str, tmp_path: Path) -
         common = CommonVariant(lab, lab.item("u1")).warm()
         lab.do(common.click("u3", True))
         crowd(lab, lab.keys.epoch_record, ttl=False)
+        lab.command("CONFIG", "SET", "maxmemory", "3mb")  # Freed buffers must not make room again.
         before = lab.header(item), lab.journal(item)
         for user, liked in (("u9", True), ("u1", False)):
             with pytest.raises(Overloaded, match="out of memory"):

@@ -623,13 +623,14 @@ def test_only_a_complete_load_marks_the_header_full(make_lab: LabMaker) -> None:
     lab.holds(item, {"u1", "u3"}, {"u2", "u9"})
 
 
-def test_max_age_reloads_a_busy_item(make_lab: LabMaker) -> None:
+def test_max_age_reloads_a_busy_item(lab: Lab) -> None:
     """This bounds the time for which direct SQL changes stay invisible."""
-    lab = make_lab(ttl=0.001, max_age=0.001)
     item = lab.item("u1")
-    play = lab.run("a.set a.begin a.snapshot a.fill", a=lab.set(item, "u2", True))
+    lab.like(item, "u2")
+    lab.flushed(item)
+    assert lab.header(item), "a flush keeps a recent header"
     lab.command("HSET", lab.keys.header(str(item)), "#born", 1)  # long ago
-    play.run("a.*")
+    lab.like(item, "u3")
     lab.flushed(item)
     assert lab.header(item) == {}
 

@@ -165,7 +165,9 @@ def made_up(lab: Lab, rate: float) -> list[int]:
     async def come() -> None:
         engine = create_async_engine(lab.engine.url.set(drivername="sqlite+aiosqlite"))
         options = LikeOptions(shards=1, unknown_rate=rate)
-        async with AsyncClient.from_url(lab.client_url, namespace=f"made{rate:.0f}") as client:
+        async with AsyncClient.from_url(
+            lab.client_url, namespace=f"{lab.client.namespace}-api"
+        ) as client:
             likes = client.likes("x", store=Counted(engine, **TABLES), options=options)
             real = [lab.item("u1") for _ in range(5)]
             await likes.check()
@@ -191,7 +193,7 @@ def test_r38_unknown_ids_are_looked_up_in_batches(lab: Lab) -> None:
 
 def test_r38_sync_client_batches_unknown_ids(lab: Lab) -> None:
     options = LikeOptions(shards=1, unknown_rate=0.001)
-    with Client.from_url(lab.client_url, namespace="threads") as client:
+    with Client.from_url(lab.client_url, namespace=f"{lab.client.namespace}-api") as client:
         likes = client.likes("x", store=lab.store, options=options)
         for item in range(1000, 1010):
             with pytest.raises(UnknownItem):
