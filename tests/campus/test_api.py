@@ -300,23 +300,25 @@ async def test_likes_racing_a_delete_stay_404_afterwards(
         assert {each["like_count"] for each in found} == {0}
 
 
-async def test_repeating_an_interrupted_delete_finishes_it(
-    api: httpx.AsyncClient, settings: Settings
-) -> None:
-    await api.put("/api/activities/5/likes/ada")
-    await flushed(api)
-    real = campus(api).likes
-    removed = campus(api).activities.table.remove(5)  # The first delete stopped after this step.
-    assert removed
-    assert (await api.put("/api/activities/5/likes/bob")).status_code == 200  # from the cache
-    check_problem(await api.delete("/api/activities/5"), 404, "not-found")
-    await flushed(api)
-    check_problem(await api.put("/api/activities/5/likes/bob"), 404, "not-found")
-    assert in_sql(settings.data) == {}
-    campus(api).likes = Broken(Unavailable("gone"))
-    check_problem(await api.delete("/api/activities/6"), 503, "unavailable")
-    campus(api).likes = real
-    assert (await api.delete("/api/activities/6")).status_code == 204
+async def test_repeating_an_interrupted_delete_finishes_it(settings: Settings) -> None:
+    # A background flush could notice the missing row before the second delete does.
+    async with open_app(replace(settings, flusher=False)) as api:
+        await api.put("/api/activities/5/likes/ada")
+        await flushed(api)
+        real = campus(api).likes
+        removed = campus(api).activities.table.remove(
+            5
+        )  # The first delete stopped after this step.
+        assert removed
+        assert (await api.put("/api/activities/5/likes/bob")).status_code == 200  # from the cache
+        check_problem(await api.delete("/api/activities/5"), 404, "not-found")
+        await flushed(api)
+        check_problem(await api.put("/api/activities/5/likes/bob"), 404, "not-found")
+        assert in_sql(settings.data) == {}
+        campus(api).likes = Broken(Unavailable("gone"))
+        check_problem(await api.delete("/api/activities/6"), 503, "unavailable")
+        campus(api).likes = real
+        assert (await api.delete("/api/activities/6")).status_code == 204
 
 
 async def test_rejected_delete_has_no_effect(api: httpx.AsyncClient) -> None:
@@ -799,6 +801,11 @@ async def test_metrics_include_backlog_flushes_and_audits(
         await api.put("/api/activities/1/likes/ada")
         assert await campus(api).likes.drain() == 0
         await api.put("/api/activities/1/likes/eve")
+
+        async def backlog_has_aged() -> bool:  # Its age is measured in whole milliseconds.
+            return (await campus(api).likes.backlog()).oldest > 0
+
+        await eventually(backlog_has_aged)
         text = (await api.get("/metrics")).text
     for line in (
         "# TYPE fencepost_likes_flush_seconds histogram",

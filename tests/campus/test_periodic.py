@@ -24,7 +24,7 @@ from fencepost.campus.domain.tables import runs
 from fencepost.errors import FenceRefused
 from fencepost.sql import guards
 from support.process import pause
-from support.until import until
+from support.until import until, until_sync
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -179,7 +179,11 @@ async def test_exactly_one_of_two_services_leads(settings: Settings) -> None:
         await eventually(one_leads)
         await eventually(done)
         [name] = await leaders()
-        assert (await clients[name].get("/healthz")).json()["leader"]
+
+        async def leader_is_named() -> bool:
+            return bool((await clients[name].get("/healthz")).json()["leader"])
+
+        await eventually(leader_is_named)
         gauge = {
             each: series((await api.get("/metrics")).text, "campus_leader")[""]
             for each, api in clients.items()
@@ -216,6 +220,7 @@ async def test_cancellation_waits_for_work_in_a_thread() -> None:
 
 
 def health(process: Serve) -> dict[str, Any]:
+    """Return the body of ``/healthz``, which is a problem document if a probe timed out."""
     with process.client() as client:
         found: dict[str, Any] = client.get("/healthz").json()
         return found
@@ -238,7 +243,7 @@ async def led_by(services: list[Serve], data: Path, beyond: int = 0) -> Serve:
     found: list[Serve] = []
 
     async def leads() -> bool:
-        found[:] = [one for one in services if (await asyncio.to_thread(health, one))["leads"]]
+        found[:] = [one for one in services if (await asyncio.to_thread(health, one)).get("leads")]
         newest = max((row[2] for row in await asyncio.to_thread(written, data)), default=0)
         return len(found) == 1 and newest > beyond
 
@@ -275,7 +280,7 @@ async def test_killed_leader_is_replaced(three: list[Serve], data: Path) -> None
         await led_by(three, data, beyond=before)
     done = written(data)
     in_order(done)
-    assert done[-1][3] == health(three[0])["leader"]  # The only survivor.
+    until_sync(lambda: health(three[0]).get("leader") == done[-1][3])  # The only survivor.
     assert len({row[3] for row in done}) >= 2
     assert len({row[2] for row in done}) >= 3
     assert three[0].stop()[0] == 0
@@ -324,7 +329,7 @@ async def test_leader_paused_during_a_run_is_rejected_by_the_database(
 
         async def has_stepped_down(leader: Serve = leader) -> bool:
             shown = await asyncio.to_thread(health, leader)
-            return not shown["leads"]
+            return shown.get("leads") is False
 
         await eventually(has_stepped_down)
         counted = await asyncio.to_thread(metric, leader, "campus_duty_runs_total")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
@@ -41,15 +42,24 @@ async def make(api: httpx.AsyncClient, **fields: Any) -> int:
     return int(made.json()["id"])
 
 
+async def scheduled_jobs(api: httpx.AsyncClient) -> list[Any]:
+    service = campus(api)
+    return await list_jobs(
+        service.client.port, service.reservations.queue.binding.context, "due", 100
+    )
+
+
 async def settled(api: httpx.AsyncClient) -> None:
-    """Wait until the outbox is empty and no job is ready or running."""
+    """Wait until the outbox is empty and no job is running, ready or about to be due."""
     reservations = campus(api).reservations
 
     async def done() -> bool:
         with reservations._engine.connect() as connection:
             pending = outbox.backlog(connection)[0]
+        # Read in the order in which a job moves. Debouncing briefly delays even an immediate job.
+        imminent = any(job.at < time.time() + 60 for job in await scheduled_jobs(api))
         counts = await reservations.queue.count()
-        return pending == 0 and not counts.ready and not counts.running and not counts.overdue
+        return not (pending or imminent or counts.ready or counts.running)
 
     await eventually(done)
 
@@ -230,10 +240,8 @@ def test_reminder_uses_wall_clock_time_across_dst() -> None:
 
 async def reminders_of(api: httpx.AsyncClient) -> list[float]:
     """Return the due times of the scheduled reminder jobs."""
-    reservations = campus(api).reservations
     await settled(api)
-    found = await list_jobs(campus(api).client.port, reservations.queue.binding.context, "due", 100)
-    return [entry.at for entry in found if entry.task == "remind"]
+    return [job.at for job in await scheduled_jobs(api) if job.task == "remind"]
 
 
 RULE = {"zone": "America/New_York", "days": 1, "at": "18:00"}

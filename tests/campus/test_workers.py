@@ -37,6 +37,7 @@ def test_workers_share_likes_and_metrics_and_drain_on_ctrl_c(serve, tmp_path):
     for paused in workers_of(process):
         paused.suspend()  # The other worker must accept the connection.
         try:
+            until_sync(lambda paused=paused: paused.status() == psutil.STATUS_STOPPED)
             httpx.get(f"{process.url}/problems/full", timeout=60).raise_for_status()
         finally:
             paused.resume()
@@ -46,7 +47,7 @@ def test_workers_share_likes_and_metrics_and_drain_on_ctrl_c(serve, tmp_path):
         series = r'campus_requests_total{.*/problems/.*worker="(\d)"} 1.0'
         return re.findall(series, text) == ["0", "1"]
 
-    until_sync(both_counted)
+    until_sync(both_counted, interval=0.05)
     for user in range(6):
         like(process, user)
     os.killpg(process.pid, signal.SIGINT)
