@@ -6,11 +6,11 @@ import os
 import random
 import re
 import signal
-import sqlite3
 import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -19,17 +19,18 @@ from robustness.faults import (
     APP_FAULTS,
     FAULTS,
     EmptyServer,
-    Fault,
     LockDatabase,
     Planned,
     fault_pairs,
     plan,
 )
-from robustness.fleet import Fleet, eventually
+from robustness.fleet import Fleet
 from robustness.machine import Clock
 from robustness.model import Mark, Op
-from robustness.test_robustness import run
+from robustness.test_robustness import run, traffic, validate_fleet
 from robustness.validate import FinalState, Validation, validate_run
+from support.require import require
+from support.servers.valkey import find_binary
 
 LIKE = Op(1, "u", True, "ok", True)
 UNLIKE = Op(1, "u", False, "ok", False)
@@ -105,39 +106,28 @@ def test_plan_is_seeded_and_covers_all_faults() -> None:
     assert paired == set(FAULTS)
 
 
-class DropJournal(Fault):
-    """Delete unflushed journal entries without declaring data loss."""
-
-    def inject(self, fleet: Fleet) -> None:
-        for worker in fleet.flushers:
-            worker.pause()
-
-    def heal(self, fleet: Fleet) -> None:
-        eventually(lambda: len(fleet.command("KEYS", "*}:P:*")) > 3, "the journal has entries")
-        fleet.command("DEL", *fleet.command("KEYS", "*}:P:*"))
-        for worker in fleet.flushers:
-            worker.send_signal(signal.SIGCONT)
-
-
-class InsertForeignRow(Fault):
-    """Insert a like row directly in SQL."""
-
-    def inject(self, fleet: Fleet) -> None:
-        connection: sqlite3.Connection = fleet.sql()
-        connection.execute(
-            "INSERT INTO activities_likes (activity_id, user_id) VALUES (?, 'stranger')",
-            (fleet.items[0],),
-        )
-        connection.close()
-
-
 @pytest.mark.extended
 @pytest.mark.timeout(300)
 def test_run_detects_dropped_journal_and_foreign_row(tmp_path: Path) -> None:
-    # Drop the journal last, because later clicks would repair the loss.
-    sabotage = [InsertForeignRow, DropJournal]
-    found = run(tmp_path, 1, [(Planned(kind(random.Random(1)), 0.5),) for kind in sabotage])
-    report = "\n".join(found.violations)
+    require("valkey", find_binary("valkey") is not None)
+    with Fleet(tmp_path) as fleet:
+        with closing(fleet.sql()) as connection:
+            connection.execute(
+                "INSERT INTO activities_likes (activity_id, user_id) VALUES (?, 'stranger')",
+                (fleet.items[0],),
+            )
+        for worker in fleet.flushers:
+            worker.pause()
+        with traffic(fleet, seed=1) as clients:
+            clients.wait_for_progress(30)
+            clients.stop()
+        # Drop the journal only now, because later clicks would repair the loss.
+        fleet.command("DEL", *fleet.command("KEYS", "*}:P:*"))
+        for worker in fleet.flushers:
+            worker.send_signal(signal.SIGCONT)
+        fleet.drain()
+        fleet.stop()
+        report = "\n".join(validate_fleet(fleet, clients, "").violations)
     assert re.search("an acknowledged like is not in SQL|an unliked like is in SQL", report), report
     assert "a row without a request" in report
     assert re.search(r"like_count of item \d+ is", report)
