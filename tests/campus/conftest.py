@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import threading
 from contextlib import ExitStack
 from dataclasses import replace
@@ -11,7 +12,11 @@ import pytest
 
 from campus.provider import Provider
 from campus.running import Serve, open_app
+from fencepost.campus.domain.tables import open_engine
+from fencepost.campus.health import SCHEMAS
 from fencepost.campus.settings import Settings
+from fencepost.campus.startup import open_data
+from fencepost.sql import migrations
 from support.require import require
 from support.servers.valkey import find_binary
 
@@ -36,9 +41,21 @@ def each_database(settings: Settings, database_url: str) -> Settings:
     return replace(settings, database=database_url)
 
 
+@pytest.fixture(scope="session")
+def migrated_database(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A SQLite file with empty tables. Copying it is much faster than running migrations."""
+    settings = Settings(data=tmp_path_factory.mktemp("migrated"))
+    engine = open_engine(settings)
+    migrations.upgrade(engine, *SCHEMAS)
+    engine.dispose()
+    return settings.sqlite_path
+
+
 @pytest.fixture
-async def api(settings: Settings) -> AsyncIterator[httpx.AsyncClient]:
+async def api(settings: Settings, migrated_database: Path) -> AsyncIterator[httpx.AsyncClient]:
     """A client of a campus in this process, which holds the sample activities."""
+    open_data(settings)
+    shutil.copy(migrated_database, settings.sqlite_path)
     async with open_app(settings) as client:
         yield client
 

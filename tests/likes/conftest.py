@@ -9,10 +9,22 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
 import pytest
+import sqlalchemy
 
 from fencepost import AsyncClient, Client
 from fencepost.likes import LikeOptions, SqlLikes
-from support.worlds.likes import NEVER, TABLES, Lab, LabMaker, add_item, lab_maker, open_database
+from fencepost.likes.sql import schema
+from fencepost.sql import fence
+from support.worlds.likes import (
+    NEVER,
+    TABLES,
+    Lab,
+    LabMaker,
+    add_item,
+    lab_maker,
+    metadata,
+    open_database,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,6 +40,39 @@ def engine(tmp_path: Path) -> Iterator[Engine]:
     add_item(engine, 1)
     yield engine
     engine.dispose()
+
+
+@pytest.fixture(scope="session")
+def reused_engines() -> Iterator[dict[str, Engine]]:
+    engines: dict[str, Engine] = {}
+    yield engines
+    for engine in engines.values():
+        engine.dispose()
+
+
+@pytest.fixture
+def emptied_database(request, reused_engines):
+    """A function from "postgres" or "mariadb" to the URL of a database with empty like tables.
+
+    The database is reused, because creating one takes longer than most tests. Dropped tables are
+    created again. A test that alters tables or starts a flusher needs ``database_url`` instead.
+    """
+
+    def empty(kind: str) -> str:
+        if kind not in reused_engines:
+            url = request.getfixturevalue(kind).create_database()
+            reused_engines[kind] = sqlalchemy.create_engine(url, pool_pre_ping=True)
+        engine = reused_engines[kind]
+        tables = [*metadata.sorted_tables, *fence.SCHEMA.tables, *schema.SCHEMA.tables]
+        if {table.name for table in tables} - set(sqlalchemy.inspect(engine).get_table_names()):
+            metadata.create_all(engine)
+            SqlLikes(engine, **TABLES).create_tables()
+        with engine.begin() as connection:
+            for table in tables:
+                connection.execute(table.delete())
+        return str(engine.url)
+
+    return empty
 
 
 @pytest.fixture

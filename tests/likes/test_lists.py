@@ -16,16 +16,17 @@ from fencepost._core.port import run_sync
 from fencepost.errors import Refused
 from fencepost.likes import LikeOptions, Likes, Page, SqlLikes
 from fencepost.likes.protocol.lists import hint
-from support.worlds.likes import NEVER, TABLES, activities, likes_table, metadata, open_database
+from support.worlds.likes import NEVER, TABLES, activities, likes_table, open_database
 
 ITEMS = range(1, 13)
+# For tests of code that runs before or without a list query.
+only_sqlite = pytest.mark.parametrize("engine", ["sqlite"], indirect=True)
 
 
 @pytest.fixture(params=["sqlite", "postgres", "mariadb"])
-def engine(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Engine]:
+def engine(tmp_path: Path, request: pytest.FixtureRequest, emptied_database) -> Iterator[Engine]:
     if request.param != "sqlite":
-        engine = create_engine(request.getfixturevalue(f"{request.param}_url"))
-        metadata.create_all(engine)
+        engine = create_engine(emptied_database(request.param))
     else:
         engine = open_database(tmp_path / "lists.db")
     with engine.begin() as connection:
@@ -37,7 +38,6 @@ def engine(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Engine]:
 @pytest.fixture
 def likes(client: Client, engine: Engine) -> Likes:
     store = SqlLikes(engine, **TABLES)
-    store.create_tables()
     options = LikeOptions(shards=4, hints=True, flush_delay=NEVER)
     return client.likes("lists", store=store, options=options)
 
@@ -109,12 +109,14 @@ def test_control_liked_by_without_hints_needs_a_flush(client: Client, likes: Lik
     assert plain.liked_by("ann").items == [4]
 
 
+@only_sqlite
 def test_like_succeeds_when_its_hint_fails(client: Client, likes: Likes) -> None:
     client.command("SET", likes._hint("ann"), "somebody else's")
     assert likes.like(1, "ann").changed
     assert likes.status(1, "ann").liked
 
 
+@only_sqlite
 def test_old_hints_of_an_active_user_are_trimmed(client: Client, likes: Likes) -> None:
     key = likes._hint("ann")
     run_sync(client.port.all(hint(key, "1", time.time() - 61)))
@@ -174,12 +176,14 @@ def test_unliked_item_is_never_listed(likes: Likes, engine: Engine) -> None:
 
 
 @pytest.mark.parametrize("limit", [0, -1, 1001, "x"])
+@only_sqlite
 def test_wrong_limits_are_refused(likes: Likes, limit: int) -> None:
     with pytest.raises(Refused, match="limit"):
         likes.likers(1, limit=limit)
 
 
 @pytest.mark.parametrize("cursor", ["", "x", "WzFd", "bnVsbA", "é"])
+@only_sqlite
 def test_invalid_cursors_are_rejected(likes: Likes, cursor: str) -> None:
     with pytest.raises(Refused, match="cursor"):
         likes.liked_by("ann", after=cursor)

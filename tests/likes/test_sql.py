@@ -41,7 +41,6 @@ from support.worlds.likes import (
     add_item,
     count_of,
     drifted,
-    metadata,
     open_database,
     rows_of,
 )
@@ -71,7 +70,6 @@ class Store:
         url = where
         if isinstance(where, str):
             self.engine = create_engine(url)
-            metadata.create_all(self.engine)
         else:
             url = f"sqlite:///{where}?timeout=0.05"
             self.engine = open_database(where, busy=0.05)
@@ -104,20 +102,17 @@ class Store:
 async def open_store(kind: str, where: Path | str) -> Store:
     """A store whose shard is open."""
     store = Store(kind, where)
-    await store.call("create_tables")
     assert await store.call("epoch", SHARD) == 0
     assert await store.call("raise_epoch", SHARD, 0, 1)
     return store
 
 
 @pytest.fixture(params=KINDS)
-async def store(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Store]:
+async def store(
+    request: pytest.FixtureRequest, tmp_path: Path, emptied_database
+) -> AsyncIterator[Store]:
     database = request.param.partition("-")[0]
-    where = (
-        tmp_path / "likes.db"
-        if database == "sqlite"
-        else request.getfixturevalue(f"{database}_url")
-    )
+    where = tmp_path / "likes.db" if database == "sqlite" else emptied_database(database)
     opened = await open_store(request.param, where)
     yield opened
     await opened.close()

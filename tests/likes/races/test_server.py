@@ -397,7 +397,7 @@ def test_r45_read_from_a_replica(pair: Pair, namespace: str, tmp_path: Path) -> 
         assert lab.seen(item, "me") == LikeStatus(True, 2)
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")  # A new cluster takes two seconds to accept commands.
 def slotted() -> Iterator[ServerProcess]:
     """A server in cluster mode that holds all slots: it refuses keys of several slots in one call."""
     require("valkey", find_binary("valkey") is not None)
@@ -409,8 +409,7 @@ def slotted() -> Iterator[ServerProcess]:
         Client.from_url(server.unix_url) as client,
     ):
         assert client.command("CLUSTER", "ADDSLOTSRANGE", 0, 16383) == b"OK"
-        while b"cluster_state:ok" not in client.command("CLUSTER", "INFO"):
-            pass
+        until_sync(lambda: b"cluster_state:ok" in client.command("CLUSTER", "INFO"), interval=0.02)
         yield server
 
 

@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import itertools
+import sqlite3
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from pathlib import Path
 from typing import Any, Self
@@ -66,6 +68,16 @@ TABLES: dict[str, Any] = {
 }
 
 
+@functools.cache
+def _empty_database() -> bytes:
+    """Return a SQLite file with all tables. Copying it is much faster than running migrations."""
+    with contextlib.closing(sqlite3.connect(":memory:")) as connection:
+        engine = create_engine("sqlite://", creator=lambda: connection)
+        metadata.create_all(engine)
+        SqlLikes(engine, **TABLES).create_tables()
+        return connection.serialize()
+
+
 def open_database(path: Path, busy: float = 10.0) -> Engine:
     """A SQLite file with the application's tables and fencepost's.
 
@@ -73,15 +85,16 @@ def open_database(path: Path, busy: float = 10.0) -> Engine:
         path: The file.
         busy: Seconds that a transaction waits for another one.
     """
+    with contextlib.suppress(FileExistsError), open(path, "xb") as file:
+        file.write(_empty_database())
     engine = create_engine(f"sqlite:///{path}", connect_args={"timeout": busy})
 
     @event.listens_for(engine, "connect")
     def _quick(connection: Any, _record: object) -> None:
-        connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA synchronous = OFF")  # Tests need not survive a power loss.
+        connection.execute("PRAGMA journal_mode = WAL")
 
-    metadata.create_all(engine)
-    SqlLikes(engine, **TABLES).create_tables()
+    engine.connect().close()  # Switch the file to WAL before another engine opens it.
     return engine
 
 
