@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from fencepost.likes.api import AsyncLikes, Likes
+from fencepost.likes.aio import AsyncLikes
 from fencepost.likes.base import DURABILITIES, AuditReport, Backlog, Durability
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol.audit import Difference
 from fencepost.likes.protocol.lists import Page
 from fencepost.likes.protocol.state import FlushReport, LikeResult, LikeStatus
 from fencepost.likes.store import LikeStore
+from fencepost.likes.sync import Likes
 
 if TYPE_CHECKING:
     from fencepost.likes.sql.store import AsyncSqlLikes, SqlLikes

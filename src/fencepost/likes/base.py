@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -16,6 +17,7 @@ from fencepost._core import commands, keys, validate
 from fencepost._core.group_commit import copy_error
 from fencepost._core.port import Port
 from fencepost._core.sampling import Sampler
+from fencepost._core.validate import Duration
 from fencepost.errors import Denied, FencepostError, Overloaded, Refused
 from fencepost.journal.background import Work
 from fencepost.journal.backpressure import Backpressure, Level, read_level
@@ -46,6 +48,13 @@ ItemT = TypeVar("ItemT", int, str, UUID)
 Durability = Literal["behind", "replicated", "committed"]
 """Where a change must be stored before the call returns. See ``AsyncLikes.set``."""
 DURABILITIES: Final = ("behind", "replicated", "committed")
+MAX_GROUP: Final = 1000  # Callers that share one commit, load or opening of a shard.
+LINGER: Final = 0.25  # The fraction of a commit's duration that the next one waits for callers.
+
+
+def time_limit(name: str, value: Duration) -> float:
+    """Return a limit in seconds. A negative one, such as an overrun deadline, counts as 0."""
+    return max(0, validate.seconds(name, value, -math.inf))
 
 
 class LikesBase(ABC):

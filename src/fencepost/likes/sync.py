@@ -1,0 +1,338 @@
+"""The like API for threads."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from fencepost._context import SyncContext
+from fencepost._core.group_commit import GroupCommit
+from fencepost._core.port import run_sync
+from fencepost._core.validate import Duration
+from fencepost.journal.background import in_a_thread
+from fencepost.journal.flusher import FlushStats, drain_all, log_unflushed
+from fencepost.journal.protocol import ShardEpoch
+from fencepost.likes.backlog import Backlog, read_backlog
+from fencepost.likes.base import LINGER, MAX_GROUP, Durability, ItemT, LikesBase, time_limit
+from fencepost.likes.options import LikeOptions
+from fencepost.likes.protocol.audit import AuditReport
+from fencepost.likes.protocol.bulk import load_for_callers
+from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult
+from fencepost.likes.protocol.flush import FlushReport
+from fencepost.likes.protocol.lists import Page
+from fencepost.likes.protocol.load import LoadRequest, LoadResult
+from fencepost.likes.protocol.state import LikeResult, LikeStatus
+from fencepost.likes.store import Id, LikeStore, Poisoned
+
+A = TypeVar("A")
+R = TypeVar("R")
+_THREAD_WAIT: Final = 3600.0  # Threads effectively wait as long as the database driver does.
+
+
+def _thread_group(
+    work: Callable[[Sequence[A]], Awaitable[Sequence[R]]], linger: float = 0.0
+) -> GroupCommit[A, R]:
+    return GroupCommit(lambda batch: run_sync(work(batch)), MAX_GROUP, linger)
+
+
+class Likes(LikesBase):
+    """Likes for one kind of item, cached in Redis and saved to SQL. Use ``Client.likes``.
+
+    An instance can be shared between threads.
+
+    Args:
+        client: The client whose server and namespace are used.
+        name: Identifies the like cache in Redis and in the database.
+        store: ``SqlLikes`` or your own ``LikeStore``.
+        options: Sizes, timeouts and limits. The default is ``LikeOptions()``.
+    """
+
+    def __init__(
+        self,
+        client: SyncContext,
+        name: str,
+        *,
+        store: LikeStore,
+        options: LikeOptions | None = None,
+    ) -> None:
+        super().__init__(client, name, store=store, options=options)
+        self._io, self._client = client.port, client
+        shards = range(self.options.shards)
+        self._commit_groups = [
+            _thread_group(partial(self._commit_group, self._io, number), LINGER)
+            for number in shards
+        ]
+        self._open_groups = [
+            _thread_group(partial(self._open_group, self._io, number)) for number in shards
+        ]
+        self._load_groups = [
+            _thread_group(partial(load_for_callers, self._io))
+            for _ in range(self.options.max_loads)
+        ]
+
+    def check(self) -> None:
+        """Connect and verify the setup. Call this when the application starts.
+
+        Creating a like cache does no I/O, so problems would otherwise appear on first use. This
+        also logs a warning if Redis may have lost likes, and discards the cached state if the
+        database was restored from a backup.
+
+        Raises:
+            Refused: The server's eviction policy is unsafe, or it cannot do ``replicated="aof"``.
+            ConfigMismatch: The number of shards, the database or the journal format is wrong.
+            Unavailable: The database or the server could not be reached.
+        """
+        run_sync(self._check(self._io))
+
+    def set(
+        self, item: Id, user: Id, *, liked: bool, durability: Durability = "behind"
+    ) -> LikeResult:
+        """Set whether a user likes an item. Repeating the call changes nothing.
+
+        Args:
+            item: The item id, in the type of its column.
+            user: The user id, in the type of its column.
+            liked: True to like the item, False to unlike it.
+            durability: ``"behind"`` returns once Redis has the change, and a flusher saves it
+                later. ``"replicated"`` also waits for replicas or the disk, as set in
+                ``LikeOptions``. ``"committed"`` waits for SQL, sharing a transaction with
+                concurrent callers. A call that changes nothing waits in the same way.
+
+        Returns:
+            The user's state, the new count, and whether the call changed anything.
+
+        Raises:
+            UnknownItem: The item does not exist.
+            Refused: An id has the wrong type, is empty or exceeds 200 bytes. Or the database
+                rejected a ``"committed"`` change, which was then undone in the cache.
+            Unavailable: The server or the database could not be reached. Nothing was applied.
+            Overloaded: The server is full, the backlog is at its limit, or every attempt met a
+                conflict. Nothing was applied.
+            OutcomeUnknown: The reply was lost or the wait timed out. It is safe to call again.
+        """
+        return run_sync(self._set(self._io, item, user, liked, durability))
+
+    def like(self, item: Id, user: Id, *, durability: Durability = "behind") -> LikeResult:
+        """Add a user's like to an item, unless it exists. Return the new state and count.
+
+        ``durability`` selects when the call returns: once the change is in Redis (``"behind"``), on
+        its replicas or its disk (``"replicated"``), or in SQL (``"committed"``).
+
+        Raises:
+            UnknownItem: The item does not exist.
+            Refused: An id is invalid, or the database rejected a ``"committed"`` change.
+            Unavailable, Overloaded: Nothing was applied.
+            OutcomeUnknown: The change may have been applied. It is safe to call again.
+        """
+        return run_sync(self._set(self._io, item, user, True, durability))
+
+    def unlike(self, item: Id, user: Id, *, durability: Durability = "behind") -> LikeResult:
+        """Remove a user's like from an item, if it exists. Return the new state and count.
+
+        ``durability`` selects when the call returns: once the change is in Redis (``"behind"``), on
+        its replicas or its disk (``"replicated"``), or in SQL (``"committed"``).
+
+        Raises:
+            UnknownItem: The item does not exist.
+            Refused: An id is invalid, or the database rejected a ``"committed"`` change.
+            Unavailable, Overloaded: Nothing was applied.
+            OutcomeUnknown: The change may have been applied. It is safe to call again.
+        """
+        return run_sync(self._set(self._io, item, user, False, durability))
+
+    def status(self, item: Id, user: Id | None = None) -> LikeStatus:
+        """Return an item's like count and whether ``user`` likes it, including pending changes.
+
+        Raises:
+            UnknownItem: The item does not exist.
+            Refused: An id is invalid.
+            Unavailable, OutcomeUnknown, Overloaded: The read failed. No like was changed.
+        """
+        return run_sync(self._status(self._io, item, user))
+
+    def status_many(
+        self, items: Iterable[ItemT], user: Id | None = None
+    ) -> dict[ItemT, LikeStatus]:
+        """Return each item's like count and whether ``user`` likes it, in the given order.
+
+        Cached items take one round trip in total, and the others are loaded together. Items that do
+        not exist are omitted.
+        """
+        return run_sync(self._status_many(self._io, items, user))
+
+    def likers(self, item: Id, limit: int = 50, after: str | None = None) -> Page[Id]:
+        """Return a page of the users who like an item, newest first.
+
+        Pending likes are prepended to the first page, which can therefore exceed ``limit``. If the
+        item has more than 2,000 pending changes, only its rows are listed. With ``liked_at=None``
+        the order is by id, and a pending like can appear again on a later page.
+
+        Args:
+            item: The item id.
+            limit: The number of rows, from 1 to 1,000.
+            after: The ``after`` cursor of the previous page, or None for the first page.
+
+        Raises:
+            Refused: The id, the limit or the cursor is invalid.
+            Unavailable: The database or the server could not be reached.
+        """
+        return run_sync(self._likers(self._io, item, limit, after))
+
+    def liked_by(
+        self, user: Id, limit: int = 50, after: str | None = None, *, pending: bool = False
+    ) -> Page[Id]:
+        """Return a page of the items that a user likes, newest first.
+
+        Items that the user has unliked are never listed, so a page can be shorter than ``limit``.
+        A new like appears after its flush, unless ``pending`` or ``LikeOptions.hints`` is set.
+
+        Args:
+            user: The user id.
+            limit: The number of rows, from 1 to 1,000.
+            after: The ``after`` cursor of the previous page, or None for the first page.
+            pending: Prepend unflushed likes to the first page, in approximate order. This searches
+                the journals of about 2,000 recently changed items at most.
+
+        Raises:
+            Refused: The id, the limit or the cursor is invalid.
+            Unavailable: The database or the server could not be reached.
+        """
+        return run_sync(self._liked_by(self._io, user, limit, after, pending))
+
+    def invalidate(self, item: Id) -> None:
+        """Drop an item from the cache. Call this after changing its rows directly in SQL.
+
+        Pending changes are kept, and are flushed before the item is loaded again.
+        """
+        run_sync(self._invalidate(self._io, item))
+
+    def invalidate_all(self) -> None:
+        """Drop every item from the cache, for example after a bulk change or a restore in SQL.
+
+        Pending changes are kept. This is safe under traffic, but it scans all keys on the server.
+        """
+        run_sync(self._invalidate_all(self._io))
+
+    def forget_item(self, item: Id, remove: Callable[[], Any] | None = None) -> None:
+        """Delete an item with its likes, its pending changes and its dead letters.
+
+        If the database rejects the deletion, its error propagates and all likes are kept.
+
+        Args:
+            item: The item id.
+            remove: A function that deletes the item and its like rows, and commits. It should lock
+                or delete the item's row first, to exclude flushes. By default the store does this.
+
+        Raises:
+            Unavailable, Overloaded: Nothing was applied.
+            OutcomeUnknown: The item may be deleted but still cached. Call again to finish.
+        """
+        run_sync(self._forget_item(self._io, item, remove))
+
+    def forget_user(self, user: Id) -> int:
+        """Remove a user's likes and dead letters from the cache and SQL. Return the likes removed.
+
+        Block the user's requests first, because a like that arrives during the call may remain.
+
+        Raises:
+            Unavailable, Overloaded: Nothing was changed.
+            OutcomeUnknown: Some likes may remain. Call again to remove and count the rest.
+            Refused: The database rejected some deletions. All other likes were removed.
+        """
+        return run_sync(self._forget_user(self._io, user))
+
+    def poison(self, limit: int = 100) -> list[Poisoned]:
+        """Return up to ``limit`` changes that the database rejected, newest first.
+
+        These dead letters were undone in the cache and are never retried. Fix the cause, repeat the
+        changes, and delete their rows from ``fencepost_like_poison``.
+        """
+        return run_sync(self._poison(self._io, limit))
+
+    def audit(
+        self, sample: int | None = None, *, progress: Callable[[int], None] | None = None
+    ) -> AuditReport:
+        """Report differences between cached likes, rows and counts. This is safe under traffic.
+
+        Args:
+            sample: Check this many random items, and about as many with pending changes. None checks
+                all items.
+            progress: Called with the number of items checked so far.
+
+        Raises:
+            Unavailable: The database or the server could not be reached.
+            Overloaded: Every attempt to read an item conflicted with a flush.
+        """
+        return run_sync(self._audit(self._io, sample, False, progress))
+
+    def repair(
+        self, sample: int | None = None, *, progress: Callable[[int], None] | None = None
+    ) -> AuditReport:
+        """Set wrong counts to their number of rows, and drop wrong cached state.
+
+        This is safe under traffic. The report lists the differences found before the repair.
+
+        Args:
+            sample: Check this many random items, and about as many with pending changes. None checks
+                all items.
+            progress: Called with the number of items checked so far.
+
+        Raises:
+            Unavailable: The database or the server could not be reached.
+            Overloaded: Every attempt to read an item conflicted with a flush.
+        """
+        return run_sync(self._audit(self._io, sample, True, progress))
+
+    def backlog(self) -> Backlog:
+        """Return the number of unflushed items and changes, and the age of the oldest."""
+        return run_sync(read_backlog(self._io, self._shards))
+
+    def drain(self, within: Duration = 10.0) -> int:
+        """Flush all pending changes now. Return the number of items left after ``within``.
+
+        A database call that hangs is not interrupted. Set timeouts in the driver.
+        """
+        return run_sync(self._drain(time_limit("within", within)))
+
+    @contextlib.contextmanager
+    def flusher(self, *, drain: Duration = 5.0) -> Iterator[FlushStats[FlushReport]]:
+        """Save changes to SQL in a background thread while the ``with`` block runs.
+
+        Any number of processes can run a flusher. Failures are logged and retried.
+
+        Args:
+            drain: How long to flush when the block exits. Anything left is logged and stays in the
+                journal for the next flusher.
+        """
+        limit = time_limit("drain", drain)
+        try:
+            with in_a_thread(self.name, self._flush_loop(self._io)):
+                yield self._flush_stats
+        finally:
+            run_sync(log_unflushed(self._shards[0], self._drain(limit)))
+
+    def _drain(self, within: float) -> Awaitable[int]:
+        flush = partial(self._flush, self._io)
+        return drain_all(self._io, self._shards, flush, self._flush_stats, within)
+
+    async def _join_open(self, number: int) -> ShardEpoch | None:
+        return self._open_groups[number].join(None, _THREAD_WAIT)
+
+    async def _join_load(self, requests: Sequence[LoadRequest]) -> Sequence[LoadResult]:
+        return self._load_groups[self._load_group_index(requests)].join(requests, _THREAD_WAIT)
+
+    async def _join_commit(self, number: int, request: ChangeRequest) -> ChangeResult:
+        return self._commit_groups[number].join(request, self.options.commit_wait)
+
+    def _on_new_epoch(self, number: int) -> None:
+        self._io.spawn(self._report_losses(self._io, number))
+
+    async def _check_replication(self, number: int) -> None:
+        key = self._shards[number].keys.barrier
+        self._client.barrier(self._replication, key).ready(key)
+
+    async def _wait_for_replication(self, number: int, server: str) -> None:
+        key = self._shards[number].keys.barrier
+        self._client.barrier(self._replication, key).confirm(server, key)
