@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import httpx2
 from authlib.common.errors import AuthlibBaseError
-from authlib.integrations.starlette_client import OAuth
+from authlib.integrations.starlette_client import OAuth, StarletteOAuth2App
 from itsdangerous import BadData, URLSafeTimedSerializer
 from joserfc.errors import JoseError
 
@@ -40,7 +40,7 @@ class Provider:
         self._issuer = str(settings.oidc_issuer).rstrip("/")
         self._signer = URLSafeTimedSerializer(secret, salt="campus.sign-in")
         self._throttle = Throttle("OpenID Connect sign-in")
-        self._client: Any = OAuth().register(
+        self._client: StarletteOAuth2App = OAuth().register(
             "provider",
             client_id=settings.oidc_client_id,
             client_secret=settings.oidc_client_secret,
@@ -56,9 +56,7 @@ class Provider:
         """Redirect to the provider, and keep the flow's state in a short-lived signed cookie."""
         await self._discover()
         request.scope["session"] = {}  # Authlib stores the state, nonce and PKCE verifier here.
-        response: Response = await self._client.authorize_redirect(
-            request, request.url_for("oidc_callback")
-        )
+        response = await self._client.authorize_redirect(request, request.url_for("oidc_callback"))
         response.set_cookie(
             _FLOW_COOKIE,
             self._signer.dumps(request.session),
