@@ -6,6 +6,7 @@ import shutil
 import threading
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import pytest
@@ -16,6 +17,7 @@ from fencepost.campus.domain.tables import open_engine
 from fencepost.campus.health import SCHEMAS
 from fencepost.campus.settings import Settings
 from fencepost.campus.startup import open_data
+from fencepost.likes import LikeOptions
 from fencepost.sql import migrations
 from support.require import require
 from support.servers.valkey import find_binary
@@ -52,8 +54,12 @@ def migrated_database(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-async def api(settings: Settings, migrated_database: Path) -> AsyncIterator[httpx.AsyncClient]:
+async def api(
+    settings: Settings, migrated_database: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[httpx.AsyncClient]:
     """A client of a campus in this process, which holds the sample activities."""
+    # Opening the default 16 shards is half of a start-up. Tests without this fixture use them.
+    monkeypatch.setattr("fencepost.campus.connections.LikeOptions", partial(LikeOptions, shards=2))
     open_data(settings)
     shutil.copy(migrated_database, settings.sqlite_path)
     async with open_app(settings) as client:
