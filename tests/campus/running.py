@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from fencepost.campus.settings import Settings
 
 BASE = "http://localhost"
-SOON = 60.0
+TIMEOUT = 60.0
 
 
 @asynccontextmanager
@@ -50,9 +50,9 @@ def campus(api: httpx.AsyncClient) -> Any:
 
 async def eventually(check: Callable[[], Awaitable[bool]]) -> None:
     """Wait until ``check()`` holds."""
-    deadline = time.monotonic() + SOON
+    deadline = time.monotonic() + TIMEOUT
     while not await check():
-        assert time.monotonic() < deadline, f"never came true: {check}"
+        assert time.monotonic() < deadline, f"timed out waiting for {check}"
         await asyncio.sleep(0.01)
 
 
@@ -80,10 +80,10 @@ class Forms(HTMLParser):
             self.buttons[self._action] = given
 
 
-def heart(page: str, activity: int) -> tuple[str | None, int | None]:
+def like_state(page: str, activity: int) -> tuple[str | None, int | None]:
     """Return a like button's ``aria-pressed`` and count, or None for an unknown value."""
     found = re.search(rf'<form class="like" id="like-{activity}".*?</form>', page, re.S)
-    assert found, f"no heart of {activity} in {page}"
+    assert found, f"no like button for {activity} in {page}"
     pressed = re.search(r'aria-pressed="(\w+)"', found[0])
     count = re.search(r'class="count"[^>]*>([\d,?]+)<', found[0])
     assert count
@@ -135,7 +135,7 @@ class Serve:
 
     def wait(self) -> tuple[int, str, str]:
         """Wait for the process and return its exit code, stdout and stderr."""
-        output, errors = self._process.communicate(timeout=SOON)
+        output, errors = self._process.communicate(timeout=TIMEOUT)
         unregister_child(self._process)
         self.output += output
         return self._process.returncode, self.output, errors

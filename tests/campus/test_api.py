@@ -70,12 +70,16 @@ async def make(api: httpx.AsyncClient, **fields: Any) -> int:
 async def test_created_activity_is_at_its_location(api: httpx.AsyncClient) -> None:
     response = await api.post("/api/activities", json=NEW)
     assert response.status_code == 201
-    made = response.json()
-    assert made["starts_at"] == "2026-03-01T17:30:00Z"
-    assert (made["title"], made["place"], made["capacity"]) == ("Chess evening", "Café Turing", 32)
-    assert made["like_count"] == 0
+    created = response.json()
+    assert created["starts_at"] == "2026-03-01T17:30:00Z"
+    assert (created["title"], created["place"], created["capacity"]) == (
+        "Chess evening",
+        "Café Turing",
+        32,
+    )
+    assert created["like_count"] == 0
     found = await api.get(response.headers["location"])
-    assert found.json() == made
+    assert found.json() == created
 
 
 @pytest.mark.parametrize(
@@ -110,14 +114,14 @@ async def test_invalid_field_is_named_and_nothing_is_created(
     before = (await api.get("/api/activities")).json()
     response = await api.post("/api/activities", json=NEW | {field: value})
     problem = check_problem(response, 422, "invalid-input")
-    assert [each["field"] for each in problem["errors"]] == [field]
+    assert [error["field"] for error in problem["errors"]] == [field]
     assert field in problem["detail"]
     assert (await api.get("/api/activities")).json() == before
 
 
 async def test_all_invalid_fields_are_reported_together(api: httpx.AsyncClient) -> None:
     problem = check_problem(await api.post("/api/activities", json={}), 422, "invalid-input")
-    named = {each["field"] for each in problem["errors"]}
+    named = {error["field"] for error in problem["errors"]}
     assert named == {"title", "place", "starts_at", "capacity"}
 
 
@@ -207,7 +211,7 @@ async def test_pagination_lists_each_activity_once_newest_first(
 @pytest.mark.extended
 async def test_invalid_url_parameter_is_422(api: httpx.AsyncClient, url: str, field: str) -> None:
     problem = check_problem(await api.get(url), 422, "invalid-input")
-    assert [each["field"] for each in problem["errors"]] == [field]
+    assert [error["field"] for error in problem["errors"]] == [field]
 
 
 async def test_unknown_path_is_404_and_wrong_method_lists_allowed_ones(
@@ -215,9 +219,9 @@ async def test_unknown_path_is_404_and_wrong_method_lists_allowed_ones(
 ) -> None:
     check_problem(await api.get("/api/activities/4711"), 404, "not-found")
     check_problem(await api.get("/api/nothing"), 404, "not-found")
-    wrong = await api.delete("/api/activities")
-    check_problem(wrong, 405, "method-not-allowed")
-    assert set(wrong.headers["allow"].split(", ")) == {"GET", "HEAD", "POST"}
+    response = await api.delete("/api/activities")
+    check_problem(response, 405, "method-not-allowed")
+    assert set(response.headers["allow"].split(", ")) == {"GET", "HEAD", "POST"}
 
 
 async def test_delete_removes_activity_and_likes_everywhere(
@@ -236,7 +240,9 @@ async def test_delete_removes_activity_and_likes_everywhere(
     check_problem(await api.delete(like + "ada"), 404, "not-found")
     check_problem(await api.get(like.rstrip("/")), 404, "not-found")
     check_problem(await api.delete(f"/api/activities/{item}"), 404, "not-found")
-    assert item not in [each["id"] for page in await pages(api, "/api/activities") for each in page]
+    assert item not in [
+        entry["id"] for page in await pages(api, "/api/activities") for entry in page
+    ]
     for user in ("ada", "bob", "eve"):
         assert (await api.get(f"/api/users/{user}/likes")).json()["items"] == []
     await flushed(api)
@@ -253,7 +259,7 @@ async def test_delete_drops_unflushed_likes(settings: Settings) -> None:
         assert (await api.delete("/api/activities/5")).status_code == 204
         assert (await campus(api).likes.backlog()).items == 1
         liked = (await api.get("/api/users/ada/likes")).json()["items"]
-        assert [each["id"] for each in liked] == [6]
+        assert [entry["id"] for entry in liked] == [6]
         await flushed(api)
         assert (await campus(api).likes.audit()).differences == ()
     assert in_sql(settings.data) == {6: (1, 1)}
@@ -263,7 +269,7 @@ async def test_delete_drops_unflushed_likes(settings: Settings) -> None:
 async def test_likes_racing_a_delete_stay_404_afterwards(
     each_database: Settings,
 ) -> None:
-    async with open_app(each_database) as one, open_app(each_database) as two:
+    async with open_app(each_database) as first, open_app(each_database) as second:
         for item in (3, 4, 5):
             counts: dict[int, int] = {}
 
@@ -281,23 +287,23 @@ async def test_likes_racing_a_delete_stay_404_afterwards(
 
             clicks = [
                 asyncio.create_task(click(api, f"u{number}", item, counts))
-                for number, api in enumerate((one, two) * 4)
+                for number, api in enumerate((first, second) * 4)
             ]
             while counts.get(200, 0) < 40:
-                await one.get("/healthz")
+                await first.get("/healthz")
             responses = await asyncio.gather(
-                *(api.delete(f"/api/activities/{item}") for api in (one, two))
+                *(api.delete(f"/api/activities/{item}") for api in (first, second))
             )
             assert {response.status_code for response in responses} <= {204, 404}
             assert 204 in [response.status_code for response in responses]
             await asyncio.gather(*clicks)
-            check_problem(await two.get(f"/api/activities/{item}"), 404, "not-found")
-        await flushed(one)
-        report = await campus(two).likes.audit()
+            check_problem(await second.get(f"/api/activities/{item}"), 404, "not-found")
+        await flushed(first)
+        report = await campus(second).likes.audit()
         assert report.differences == ()
-        found = (await one.get("/api/activities", params={"limit": 100})).json()["items"]
-        assert {each["id"] for each in found} == set(range(1, 13)) - {3, 4, 5}
-        assert {each["like_count"] for each in found} == {0}
+        found = (await first.get("/api/activities", params={"limit": 100})).json()["items"]
+        assert {entry["id"] for entry in found} == set(range(1, 13)) - {3, 4, 5}
+        assert {entry["like_count"] for entry in found} == {0}
 
 
 async def test_repeating_an_interrupted_delete_finishes_it(settings: Settings) -> None:
@@ -346,7 +352,7 @@ async def test_like_and_unlike_are_idempotent(api: httpx.AsyncClient) -> None:
     assert (await api.delete(like)).json() == {"liked": False, "like_count": 1, "changed": True}
     assert (await api.delete(like)).json() == {"liked": False, "like_count": 1, "changed": False}
     feed = (await api.get("/api/activities", params={"user": "ada"})).json()["items"]
-    assert {each["liked"] for each in feed} == {False}
+    assert {entry["liked"] for entry in feed} == {False}
 
 
 async def test_liked_is_null_without_a_user(api: httpx.AsyncClient) -> None:
@@ -390,19 +396,19 @@ async def test_create_clears_negative_entries_under_concurrent_likes(
 ) -> None:
     next_id = await make(api) + 1
     like = f"/api/activities/{next_id}/likes/"
-    made = asyncio.Event()
+    created = asyncio.Event()
 
-    async def ask(user: str) -> None:
-        while not made.is_set():
+    async def keep_liking(user: str) -> None:
+        while not created.is_set():
             assert (await api.put(like + user)).status_code in (404, 200)
         assert (await api.put(like + user)).status_code == 200
 
-    asking = [asyncio.create_task(ask(user)) for user in ("ada", "bob", "eve")]
+    likers = [asyncio.create_task(keep_liking(user)) for user in ("ada", "bob", "eve")]
     for _ in range(5):
         check_problem(await api.put(like + "dan"), 404, "not-found")
     assert await make(api) == next_id
-    made.set()
-    await asyncio.gather(*asking)
+    created.set()
+    await asyncio.gather(*likers)
     assert (await api.get(f"/api/activities/{next_id}")).json()["like_count"] == 3
 
 
@@ -462,13 +468,13 @@ async def test_unsupported_durability_is_422(
         for send in (api.put, api.delete):
             response = await send("/api/activities/1/likes/ada", params={"durability": value})
             problem = check_problem(response, 422, "invalid-input")
-            assert [each["field"] for each in problem["errors"]] == ["durability"]
+            assert [error["field"] for error in problem["errors"]] == ["durability"]
             for name in ("behind", "replicated", "committed"):
                 assert name in problem["detail"]
     campus(api).likes = Broken(Refused("no WAITAOF at 10.0.0.1"))
     response = await api.put("/api/activities/1/likes/ada?durability=replicated")
     problem = check_problem(response, 422, "invalid-input")
-    assert [each["field"] for each in problem["errors"]] == ["durability"]
+    assert [error["field"] for error in problem["errors"]] == ["durability"]
     assert "10.0.0.1" not in response.text
 
 
@@ -500,7 +506,7 @@ async def test_likers_are_listed_once_newest_first(api: httpx.AsyncClient) -> No
     await flushed(api)
     found = await pages(api, "/api/activities/1/likes", limit=2)
     assert [len(page) for page in found] == [2, 2, 2]
-    listed = [each["user"] for page in found for each in page]
+    listed = [entry["user"] for page in found for entry in page]
     assert listed == [user for user in reversed(users) if user != "user 3"]
 
 
@@ -511,9 +517,9 @@ async def test_liked_activities_are_listed_once_newest_first(api: httpx.AsyncCli
         await flushed(api)
     await api.delete("/api/activities/7/likes/ada")
     await flushed(api)
-    found = [each for page in await pages(api, "/api/users/ada/likes", limit=2) for each in page]
-    assert [each["id"] for each in found] == [5, 2, 9, 4]
-    assert {(each["liked"], each["like_count"]) for each in found} == {(True, 2)}
+    found = [entry for page in await pages(api, "/api/users/ada/likes", limit=2) for entry in page]
+    assert [entry["id"] for entry in found] == [5, 2, 9, 4]
+    assert {(entry["liked"], entry["like_count"]) for entry in found} == {(True, 2)}
     assert (await api.get("/api/activities/5?user=ada")).json() == found[0]
 
 
@@ -525,7 +531,7 @@ async def test_like_lists_include_unflushed_changes(settings: Settings) -> None:
         await api.delete("/api/activities/1/likes/bob")
         likers = (await api.get("/api/activities/1/likes")).json()
         assert likers == {"items": [{"user": "eve"}, {"user": "ada"}], "next": None}
-        ids = [each["id"] for each in (await api.get("/api/users/ada/likes")).json()["items"]]
+        ids = [entry["id"] for entry in (await api.get("/api/users/ada/likes")).json()["items"]]
         assert ids == [2, 1]
         assert (await api.get("/api/users/bob/likes")).json() == {"items": [], "next": None}
 
@@ -543,11 +549,11 @@ async def test_new_likes_do_not_shift_later_pages(
         ("/api/activities/9/likes", ["u4", "u3"], ["u2", "u1"], "/api/activities/9/likes/new"),
     ):
         page = (await api.get(url, params={"limit": 2})).json()
-        assert [each.get("id", each.get("user")) for each in page["items"]] == first
+        assert [entry.get("id", entry.get("user")) for entry in page["items"]] == first
         await api.put(add)
         await flushed(api)
         below = (await api.get(url, params={"limit": 2, "after": page["next"]})).json()
-        assert [each.get("id", each.get("user")) for each in below["items"]] == rest
+        assert [entry.get("id", entry.get("user")) for entry in below["items"]] == rest
         assert below["next"] is None
 
 
@@ -562,11 +568,11 @@ async def test_fully_unliked_page_is_empty_but_has_a_cursor(
         for item in (3, 4):
             await api.delete(f"/api/activities/{item}/likes/ada")
         found = await pages(api, "/api/users/ada/likes", limit=2)
-        assert [[each["id"] for each in page] for page in found] == [[], [2, 1]]
+        assert [[entry["id"] for entry in page] for page in found] == [[], [2, 1]]
 
 
-def forged(*what: object) -> str:
-    return base64.urlsafe_b64encode(json.dumps(what).encode()).rstrip(b"=").decode()
+def forged(*parts: object) -> str:
+    return base64.urlsafe_b64encode(json.dumps(parts).encode()).rstrip(b"=").decode()
 
 
 @pytest.mark.extended
@@ -580,7 +586,7 @@ async def test_forged_cursor_is_422(each_database: Settings) -> None:
             for url in ("/api/activities/1/likes", "/api/users/ada/likes"):
                 response = await api.get(url, params={"after": cursor})
                 problem = check_problem(response, 422, "invalid-input")
-                assert [each["field"] for each in problem["errors"]] == ["after"], cursor
+                assert [error["field"] for error in problem["errors"]] == ["after"], cursor
         # One list does not accept the other's cursors.
         for url, other in (("/api/activities/1/likes", 7), ("/api/users/ada/likes", "ada")):
             response = await api.get(url, params={"after": forged(1, other)})
@@ -623,18 +629,18 @@ async def test_several_services_start_concurrently(settings: Settings, database_
     settings = replace(settings, database=database_url)
     async with AsyncExitStack() as stack:
         opening = [stack.enter_async_context(open_app(settings)) for _ in range(4)]
-        one, two, *_ = await asyncio.gather(*opening)
-        assert len((await one.get("/api/activities?limit=100")).json()["items"]) == 12
-        item = await make(one)
+        first, second, *_ = await asyncio.gather(*opening)
+        assert len((await first.get("/api/activities?limit=100")).json()["items"]) == 12
+        item = await make(first)
         assert item == 13
-        assert (await two.put(f"/api/activities/{item}/likes/ada")).json()["changed"]
-        assert not (await one.put(f"/api/activities/{item}/likes/ada")).json()["changed"]
-        await two.put(f"/api/activities/{item}/likes/bob")
-        assert (await one.delete(f"/api/activities/{item}/likes/ada")).json()["like_count"] == 1
-        shown = (await two.get(f"/api/activities/{item}?user=ada")).json()
+        assert (await second.put(f"/api/activities/{item}/likes/ada")).json()["changed"]
+        assert not (await first.put(f"/api/activities/{item}/likes/ada")).json()["changed"]
+        await second.put(f"/api/activities/{item}/likes/bob")
+        assert (await first.delete(f"/api/activities/{item}/likes/ada")).json()["like_count"] == 1
+        shown = (await second.get(f"/api/activities/{item}?user=ada")).json()
         assert (shown["liked"], shown["like_count"]) == (False, 1)
         assert shown["starts_at"] == "2026-03-01T17:30:00Z"
-        check_problem(await two.put("/api/activities/4711/likes/ada"), 404, "not-found")
+        check_problem(await second.put("/api/activities/4711/likes/ada"), 404, "not-found")
     engine = create_engine(database_url)
     with engine.connect() as connection:
         rows = connection.execute(select(activities_likes.c.user_id)).scalars().all()
@@ -748,8 +754,8 @@ async def test_cross_site_write_is_rejected(
     response = await api.put("/api/activities/1/likes/ada", headers=headers)
     check_problem(response, 403, "forbidden")
     assert (await api.get("/api/activities/1")).json()["like_count"] == 0
-    own = {"Origin": BASE, "Sec-Fetch-Site": "same-origin"}
-    assert (await api.put("/api/activities/1/likes/ada", headers=own)).status_code == 200
+    same_origin = {"Origin": BASE, "Sec-Fetch-Site": "same-origin"}
+    assert (await api.put("/api/activities/1/likes/ada", headers=same_origin)).status_code == 200
 
 
 @pytest.mark.parametrize(

@@ -86,26 +86,26 @@ class Visitor:
         # Until the script has loaded, submitting a form navigates.
         self.page.wait_for_load_state("load")
 
-    def later(self) -> None:
+    def skip_to_next_poll(self) -> None:
         """Advance the page's clock to its next poll."""
         self.page.clock.fast_forward(PULSE_MS)
 
-    def heart(self, item: int) -> Locator:
+    def like_button(self, item: int) -> Locator:
         return self.page.locator(f"#heart-{item}")
 
-    def sees(self, item: int, liked: bool | None, count: str) -> None:
-        """Wait until the heart shows this."""
+    def wait_for_like(self, item: int, liked: bool | None, count: str) -> None:
+        """Wait until the like button shows the given state and count."""
         pressed = {True: "true", False: "false"}
         if liked is None:
-            expect(self.heart(item)).to_have_attribute("data-state", "unknown")
+            expect(self.like_button(item)).to_have_attribute("data-state", "unknown")
         else:
-            expect(self.heart(item)).to_have_attribute("aria-pressed", pressed[liked])
-        expect(self.heart(item).locator(".count")).to_have_text(count)
+            expect(self.like_button(item)).to_have_attribute("aria-pressed", pressed[liked])
+        expect(self.like_button(item).locator(".count")).to_have_text(count)
 
-    def shows(self, item: int, liked: bool, count: str) -> None:
-        """The heart shows this now, without waiting."""
-        assert self.heart(item).get_attribute("aria-pressed") == str(liked).lower()
-        assert self.heart(item).locator(".count").inner_text() == count
+    def assert_like(self, item: int, liked: bool, count: str) -> None:
+        """Assert the like button's state and count, without waiting."""
+        assert self.like_button(item).get_attribute("aria-pressed") == str(liked).lower()
+        assert self.like_button(item).locator(".count").inner_text() == count
 
 
 @pytest.fixture
@@ -171,17 +171,17 @@ def test_last_unlike_survives_reloads(
 ) -> None:
     with visit(java_script_enabled=script) as visitor:
         visitor.sign_in(f"ada {script}")
-        visitor.sees(item, False, "0")
+        visitor.wait_for_like(item, False, "0")
         for _ in range(rounds):
-            visitor.heart(item).click()
-            visitor.sees(item, True, "1")
+            visitor.like_button(item).click()
+            visitor.wait_for_like(item, True, "1")
             visitor.page.reload()
-            visitor.shows(item, True, "1")
-            visitor.heart(item).click()
-            visitor.sees(item, False, "0")
+            visitor.assert_like(item, True, "1")
+            visitor.like_button(item).click()
+            visitor.wait_for_like(item, False, "0")
             for _ in range(2):
                 visitor.page.reload()
-                visitor.shows(item, False, "0")
+                visitor.assert_like(item, False, "0")
         assert in_api(service, item, f"ada {script}") == (False, 0)
 
 
@@ -191,31 +191,31 @@ def test_like_from_elsewhere_appears_without_a_reload(
 ) -> None:
     with visit(clock=True) as visitor, service.client() as client:
         visitor.sign_in("ada")
-        visitor.sees(item, False, "0")
+        visitor.wait_for_like(item, False, "0")
         client.put(f"/api/activities/{item}/likes/bob")
-        visitor.later()
-        visitor.sees(item, False, "1")
+        visitor.skip_to_next_poll()
+        visitor.wait_for_like(item, False, "1")
         client.put(f"/api/activities/{item}/likes/ada")
-        visitor.later()
-        visitor.sees(item, True, "2")
+        visitor.skip_to_next_poll()
+        visitor.wait_for_like(item, True, "2")
         client.delete(f"/api/activities/{item}/likes/ada")
-        visitor.later()
-        visitor.sees(item, False, "1")
+        visitor.skip_to_next_poll()
+        visitor.wait_for_like(item, False, "1")
 
 
 @pytest.mark.extended
 def test_sign_out_reaches_every_tab(visit: Callable[..., Any], item: int) -> None:
     with visit(clock=True) as visitor:
         visitor.sign_in("ada")
-        visitor.heart(item).click()
-        visitor.sees(item, True, "1")
+        visitor.like_button(item).click()
+        visitor.wait_for_like(item, True, "1")
         other = visitor.page.context.new_page()
         other.goto(visitor.service.url)
         other.get_by_role("button", name="Sign out").click()
         expect(other.get_by_text("Signed out.")).to_be_visible()
-        visitor.later()
+        visitor.skip_to_next_poll()
         expect(visitor.page.get_by_label("Your name")).to_be_visible()
-        visitor.sees(item, False, "1")
+        visitor.wait_for_like(item, False, "1")
 
 
 @pytest.mark.extended
@@ -224,8 +224,10 @@ def test_rapid_clicks_converge_on_the_server_state(visit: Callable[..., Any], it
         visitor.sign_in("ada")
         for _ in range(3):
             for _ in range(4):
-                visitor.heart(item).dblclick(no_wait_after=True)
-            visitor.heart(item).evaluate("heart => { for (let n = 0; n < 7; n++) heart.click() }")
+                visitor.like_button(item).dblclick(no_wait_after=True)
+            visitor.like_button(item).evaluate(
+                "heart => { for (let n = 0; n < 7; n++) heart.click() }"
+            )
             expect(visitor.page.locator(".htmx-request")).to_have_count(0)
             agree(visitor, item, "ada")
 
@@ -237,22 +239,22 @@ def test_reload_during_a_click_converges_on_the_server_state(
     with visit(allow_errors=True) as visitor:
         visitor.sign_in("ada")
         for _ in range(5):
-            visitor.heart(item).evaluate("heart => heart.click()")
+            visitor.like_button(item).evaluate("heart => heart.click()")
             visitor.page.reload()
-            expect(visitor.heart(item)).to_have_attribute("aria-pressed", re.compile("."))
+            expect(visitor.like_button(item)).to_have_attribute("aria-pressed", re.compile("."))
         agree(visitor, item, "ada")
 
 
 def agree(visitor: Visitor, item: int, user: str) -> None:
     """Wait until the page shows what the server has."""
-    heart = visitor.heart(item)
+    heart = visitor.like_button(item)
     deadline = time.monotonic() + 30
     while True:
         pressed, count = heart.get_attribute("aria-pressed"), heart.locator(".count").inner_text()
         liked, likes = in_api(visitor.service, item, user)
         if (pressed, count) == (str(liked).lower(), str(likes)):
             return
-        assert time.monotonic() < deadline, f"{pressed} {count} in the page, {liked} {likes} there"
+        assert time.monotonic() < deadline, f"{pressed} {count} in the page, {liked} {likes} in API"
 
 
 def test_like_button_works_by_keyboard_and_keeps_focus(
@@ -260,11 +262,11 @@ def test_like_button_works_by_keyboard_and_keeps_focus(
 ) -> None:
     with visit() as visitor:
         visitor.sign_in("ada")
-        visitor.heart(item).focus()
+        visitor.like_button(item).focus()
         for liked, count in ((True, "1"), (False, "0"), (True, "1")):
             visitor.page.keyboard.press("Enter")
-            visitor.sees(item, liked, count)
-            expect(visitor.heart(item)).to_be_focused()
+            visitor.wait_for_like(item, liked, count)
+            expect(visitor.like_button(item)).to_be_focused()
 
 
 PRESS_AT_ONCE = """async item => {
@@ -289,7 +291,7 @@ def test_click_right_after_a_swap_does_not_navigate(
         if settles is not None:
             visitor.page.evaluate("ms => { htmx.config.defaultSettleDelay = ms }", settles)
         visitor.page.evaluate(PRESS_AT_ONCE, item)
-        visitor.sees(item, False, "0")
+        visitor.wait_for_like(item, False, "0")
         visitor.page.wait_for_load_state("load")
         assert visitor.page.evaluate("window.mark ?? ''") == ("" if settles else "this page")
 
@@ -298,13 +300,13 @@ def test_click_right_after_a_swap_does_not_navigate(
 def test_like_state_is_unknown_while_offline(visit: Callable[..., Any], item: int) -> None:
     with visit(allow_errors=True) as visitor:
         visitor.sign_in("ada")
-        visitor.sees(item, False, "0")
+        visitor.wait_for_like(item, False, "0")
         visitor.page.context.set_offline(True)
-        visitor.heart(item).click()
-        visitor.sees(item, None, "?")
+        visitor.like_button(item).click()
+        visitor.wait_for_like(item, None, "?")
         expect(visitor.page.locator("#offline")).to_be_visible()
         visitor.page.context.set_offline(False)
-        visitor.sees(item, False, "0")
+        visitor.wait_for_like(item, False, "0")
         expect(visitor.page.locator("#offline")).to_be_hidden()
 
 
@@ -331,11 +333,11 @@ def test_outage_notice_disappears_after_recovery(visit: Callable[..., Any], tmp_
                 visitor.sign_in("ada")
                 server.pause()
                 visitor.page.reload()
-                visitor.sees(12, None, "?")
+                visitor.wait_for_like(12, None, "?")
                 expect(visitor.page.get_by_text("can’t be shown right now")).to_be_visible()
                 server.resume()
-                visitor.later()
-                visitor.sees(12, False, "0")
+                visitor.skip_to_next_poll()
+                visitor.wait_for_like(12, False, "0")
                 expect(visitor.page.get_by_text("can’t be shown right now")).to_have_count(0)
         finally:
             service.kill()
@@ -347,17 +349,17 @@ def test_load_more_adds_cards_with_working_buttons(
 ) -> None:
     with visit(clock=True) as visitor:
         visitor.sign_in("ada")
-        expect(visitor.heart(1)).to_have_count(0)
-        while visitor.heart(1).count() == 0:
+        expect(visitor.like_button(1)).to_have_count(0)
+        while visitor.like_button(1).count() == 0:
             shown = visitor.page.locator(".card").count()
             visitor.page.get_by_text("Load more").click()
             expect(visitor.page.locator(".card").nth(shown)).to_be_attached()
-        visitor.heart(1).click()
-        visitor.sees(1, True, "1")
+        visitor.like_button(1).click()
+        visitor.wait_for_like(1, True, "1")
         with service.client() as client:
             client.put("/api/activities/1/likes/bob")
-        visitor.later()
-        visitor.sees(1, True, "2")
+        visitor.skip_to_next_poll()
+        visitor.wait_for_like(1, True, "2")
         cards = visitor.page.locator(".card")
         ids = cards.evaluate_all("all => all.map(each => each.id)")
         assert len(ids) == len(set(ids))
@@ -373,7 +375,7 @@ def test_activity_can_be_added(visit: Callable[..., Any]) -> None:
         page.get_by_label("Seats available").fill("many")
         page.get_by_role("button", name="Add activity").click()
         expect(page.get_by_text("must be an integer")).to_be_visible()
-        visitor.faults.clear()  # the browser itself notes that the answer was 422
+        visitor.faults.clear()  # The browser logs the 422 response as an error.
         page.get_by_label("Seats available").fill("12")
         page.get_by_role("button", name="Add activity").click()
         expect(page.get_by_role("heading", name="<i>Soup</i> & song")).to_be_visible()
@@ -390,20 +392,20 @@ def test_deleted_activity_leaves_every_open_page(
         service.client() as client,
     ):
         client.put(f"/api/activities/{item}/likes/ada")
-        for each in (visitor, other):
-            each.sign_in("ada")
-            each.sees(item, True, "1")
+        for person in (visitor, other):
+            person.sign_in("ada")
+            person.wait_for_like(item, True, "1")
         page = visitor.page
         page.locator(f"#activity-{item}").get_by_role("link", name="Delete").click()
         expect(page.get_by_role("heading", name="Delete this activity?")).to_be_visible()
         page.get_by_role("link", name="Cancel").click()
-        visitor.sees(item, True, "1")
+        visitor.wait_for_like(item, True, "1")
         page.locator(f"#activity-{item}").get_by_role("link", name="Delete").click()
         page.get_by_role("button", name="Delete").click()
         expect(page.get_by_text("The activity was deleted")).to_be_visible()
-        expect(visitor.heart(item)).to_have_count(0)
-        other.later()
-        expect(other.heart(item)).to_have_count(0)
+        expect(visitor.like_button(item)).to_have_count(0)
+        other.skip_to_next_poll()
+        expect(other.like_button(item)).to_have_count(0)
         assert client.get(f"/api/activities/{item}").status_code == 404
 
 
@@ -427,16 +429,16 @@ def test_edited_activity_keeps_its_likes(
         page.get_by_role("button", name="Save").click()
         expect(page.get_by_text("Must not be empty")).to_be_visible()
         expect(page.get_by_label("Where")).to_have_value("<b>Cellar</b>")
-        visitor.faults.clear()  # the browser itself notes that the answer was 422
+        visitor.faults.clear()  # The browser logs the 422 response as an error.
         page.get_by_label("What").fill("Tea in the cellar")
         page.get_by_role("button", name="Save").click()
         expect(page.get_by_text("Your changes were saved.")).to_be_visible()
         card = page.locator(f"#activity-{item}")
         expect(card.get_by_role("heading")).to_have_text("Tea in the cellar")
         expect(card.locator(".place")).to_have_text("<b>Cellar</b>")
-        visitor.sees(item, True, "1")
-        visitor.heart(item).click()
-        visitor.sees(item, False, "0")
+        visitor.wait_for_like(item, True, "1")
+        visitor.like_button(item).click()
+        visitor.wait_for_like(item, False, "0")
         page.reload()
         expect(card.get_by_role("heading")).to_have_text("Tea in the cellar")
         assert client.get(f"/api/activities/{item}").json()["place"] == "<b>Cellar</b>"
@@ -457,10 +459,10 @@ def test_my_likes_lists_and_paginates(visit: Callable[..., Any], service: Serve)
         expect(page.locator(".card")).to_have_count(13)
         shown = page.locator(".card").evaluate_all("all => all.map(each => each.id)")
         assert shown == [f"activity-{item}" for item in reversed(items)]
-        visitor.heart(items[0]).click()
-        visitor.sees(items[0], False, "0")  # The card stays, so a mistake can be undone.
+        visitor.like_button(items[0]).click()
+        visitor.wait_for_like(items[0], False, "0")  # The card stays, so a mistake can be undone.
         page.reload()
-        expect(visitor.heart(items[-1])).to_have_attribute("aria-pressed", "true")
+        expect(visitor.like_button(items[-1])).to_have_attribute("aria-pressed", "true")
         page.get_by_text("Load more").click()
         expect(page.locator(".card")).to_have_count(12)
 
@@ -469,8 +471,8 @@ def make_upcoming(service: Serve, capacity: int = 9) -> int:
     """An activity that has not begun."""
     new = {"title": "Tea on the roof", "place": "Roof", "starts_at": "2199-05-01T16:00Z"}
     with service.client() as client:
-        made = client.post("/api/activities", json={**new, "capacity": capacity})
-    return int(made.json()["id"])
+        created = client.post("/api/activities", json={**new, "capacity": capacity})
+    return int(created.json()["id"])
 
 
 @pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
@@ -526,7 +528,7 @@ def test_impossible_reminder_is_reported_at_its_field(
         expect(page.get_by_label("At", exact=True)).to_be_focused()
         expect(page.get_by_label("At", exact=True)).to_have_value("23:59")
         expect(page.get_by_label("Remind me")).to_have_value("0")
-        visitor.faults.clear()  # the browser itself notes that the answer was 422
+        visitor.faults.clear()  # The browser logs the 422 response as an error.
 
 
 @pytest.mark.extended
@@ -539,8 +541,8 @@ def test_page_reports_an_expired_hold(visit: Callable[..., Any], tmp_path: Path)
             visitor.sign_in("joan")
             visitor.page.goto(f"{service.url}/activities/{item}/seat")
             visitor.page.get_by_role("button", name="Hold a seat").click()
-            let_go = visitor.page.get_by_text("the seat was released")
-            expect(let_go).to_be_visible(timeout=60_000)
+            released = visitor.page.get_by_text("the seat was released")
+            expect(released).to_be_visible(timeout=60_000)
             expect(visitor.page.get_by_role("button", name="Hold a seat")).to_be_enabled()
     finally:
         service.kill()
@@ -578,8 +580,8 @@ def test_phone_layout_needs_no_horizontal_scrolling(
         visitor.page.goto(visitor.service.url)
         assert overflow(visitor.page) == 0
         visitor.sign_in("W" * 64)
-        visitor.heart(item).click()
-        visitor.sees(item, True, "1")
+        visitor.like_button(item).click()
+        visitor.wait_for_like(item, True, "1")
         seat = f"/activities/{make_upcoming(service)}/seat"
         visitor.page.goto(visitor.service.url + seat)
         visitor.page.get_by_role("button", name="Hold a seat").click()

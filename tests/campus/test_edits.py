@@ -36,14 +36,14 @@ WHOLE = {
     "capacity": 16,
 }
 BROWSERS = 50
-SOON = 60.0
+TIMEOUT = 60.0
 
 
 def relax_timeouts(catalogue: Catalogue) -> None:
     """Raise the caches' timeouts, so that a slow machine cannot fail a test."""
     for cache in (catalogue.details, catalogue.board):
         for limit in ("wait", "lease", "load_limit"):
-            object.__setattr__(cache.options, limit, SOON)
+            object.__setattr__(cache.options, limit, TIMEOUT)
         # A load delayed for seconds would trigger random early refreshes.
         object.__setattr__(cache.options, "beta", 0.0)
 
@@ -109,7 +109,7 @@ async def test_invalid_update_changes_nothing(
     before = await shown(api, 5)
     response = await api.request(method, "/api/activities/5", json=body)
     assert response.status_code == 422
-    assert sorted(each["field"] for each in response.json()["errors"]) == sorted(fields)
+    assert sorted(error["field"] for error in response.json()["errors"]) == sorted(fields)
     assert await shown(api, 5) == before
 
 
@@ -117,8 +117,8 @@ async def test_misdirected_or_cross_site_update_is_rejected(api: httpx.AsyncClie
     before = await shown(api, 5)
     assert (await api.patch("/api/activities/4711", json={"title": "x"})).status_code == 404
     assert (await api.get("/api/activities/4711")).status_code == 404
-    wrong = await api.patch("/api/activities/5", content=b"title=x")
-    assert (wrong.status_code, wrong.headers["accept-patch"]) == (415, "application/json")
+    not_json = await api.patch("/api/activities/5", content=b"title=x")
+    assert (not_json.status_code, not_json.headers["accept-patch"]) == (415, "application/json")
     for headers in ({"Sec-Fetch-Site": "cross-site"}, {"Origin": "https://evil.example"}):
         for method in ("PUT", "PATCH"):
             response = await api.request(method, "/api/activities/5", json=WHOLE, headers=headers)
@@ -147,14 +147,14 @@ async def test_edit_form_updates_an_activity(page: httpx.AsyncClient) -> None:
     await sign_in(page)
     assert "/activities/12/edit" in Forms((await page.get("/")).text).links
     await page.put("/api/activities/12", json=WHOLE)
-    asked = await page.get("/activities/12/edit")
-    form = Forms(asked.text).forms["/activities/12/edit"]
+    edit_page = await page.get("/activities/12/edit")
+    form = Forms(edit_page.text).forms["/activities/12/edit"]
     assert (form["title"], form["place"], form["capacity"]) == (
         "Chess night",
         "Café Lovelace",
         "16",
     )
-    assert "/#activity-12" in Forms(asked.text).links
+    assert "/#activity-12" in Forms(edit_page.text).links
     for _ in range(2):  # A repeat has no further effect.
         done = await page.post("/activities/12/edit", data=form | {"place": "<Roof> & sky"})
         assert (done.status_code, done.url.path, done.url.fragment) == (200, "/", "activity-12")
@@ -171,7 +171,7 @@ async def test_edit_form_updates_an_activity(page: httpx.AsyncClient) -> None:
 async def test_edit_returns_to_the_original_list(page: httpx.AsyncClient) -> None:
     await sign_in(page)
     await page.put("/api/activities/5/likes/ada")
-    found = [each for each in Forms((await page.get("/likes")).text).links if "edit" in each]
+    found = [link for link in Forms((await page.get("/likes")).text).links if "edit" in link]
     assert found == ["/activities/5/edit?from=likes"]
     form = Forms((await page.get(found[0])).text).forms["/activities/5/edit"]
     done = await page.post("/activities/5/edit", data=form | {"title": "Other"})
@@ -199,10 +199,10 @@ async def test_invalid_edit_form_keeps_its_values(
 
 async def test_edit_needs_sign_in_and_csrf_token(page: httpx.AsyncClient) -> None:
     before = (await page.get("/api/activities/12")).json()
-    nobody = await page.get("/activities/12/edit")
-    assert nobody.url.fragment == "sign-in"
-    assert "Sign in to edit" in nobody.text
-    csrf = Forms(nobody.text).forms["/sign-in"]["csrf"]
+    anonymous = await page.get("/activities/12/edit")
+    assert anonymous.url.fragment == "sign-in"
+    assert "Sign in to edit" in anonymous.text
+    csrf = Forms(anonymous.text).forms["/sign-in"]["csrf"]
     typed = {"title": "x", "place": "y", "starts_at": "2026-03-02T20:15", "capacity": "3"}
     assert (
         "Sign in to" in (await page.post("/activities/12/edit", data=typed | {"csrf": csrf})).text
@@ -223,8 +223,10 @@ async def test_edit_needs_sign_in_and_csrf_token(page: httpx.AsyncClient) -> Non
     assert (await page.get("/api/activities/12")).json() == before
     assert (await page.get("/activities/4711/edit")).status_code == 404
     assert (await page.post("/activities/4711/edit", data=form)).status_code == 404
-    own = {"Origin": BASE, "Sec-Fetch-Site": "same-origin"}
-    assert (await page.post("/activities/12/edit", data=form, headers=own)).status_code == 200
+    same_origin = {"Origin": BASE, "Sec-Fetch-Site": "same-origin"}
+    assert (
+        await page.post("/activities/12/edit", data=form, headers=same_origin)
+    ).status_code == 200
     assert (await page.get("/api/activities/12")).json()["title"] == "x"
 
 
@@ -235,36 +237,36 @@ async def test_update_is_immediately_visible_in_other_services(
     api: httpx.AsyncClient, settings: Settings
 ) -> None:
     async with open_app(settings) as other:
-        for each in (api, other):
-            relax_timeouts(campus(each).activities)
-            await shown(each, 5)  # This caches the activity.
+        for service in (api, other):
+            relax_timeouts(campus(service).activities)
+            await shown(service, 5)  # This caches the activity.
         update_sql_directly(other, 5, title="Uncached")
         assert (await shown(api, 5))["title"] != "Uncached"  # This is a cache hit.
         assert (await shown(other, 5))["title"] != "Uncached"
-        for number, (one, two) in enumerate(((api, other), (other, api)) * 5):
+        for number, (editor, reader) in enumerate(((api, other), (other, api)) * 5):
             title = f"Title {number}"
-            await one.patch("/api/activities/5", json={"title": title})
-            assert (await shown(two, 5))["title"] == title
-            assert (await shown(one, 5))["title"] == title
-        made = (await api.post("/api/activities", json=WHOLE)).json()["id"]
-        await shown(other, made)
-        assert (await other.delete(f"/api/activities/{made}")).status_code == 204
-        for each in (api, other):
-            assert (await each.get(f"/api/activities/{made}")).status_code == 404
-            board = (await each.get("/api/activities?limit=100")).json()["items"]
-            assert made not in [one["id"] for one in board]
+            await editor.patch("/api/activities/5", json={"title": title})
+            assert (await shown(reader, 5))["title"] == title
+            assert (await shown(editor, 5))["title"] == title
+        created = (await api.post("/api/activities", json=WHOLE)).json()["id"]
+        await shown(other, created)
+        assert (await other.delete(f"/api/activities/{created}")).status_code == 204
+        for service in (api, other):
+            assert (await service.get(f"/api/activities/{created}")).status_code == 404
+            board = (await service.get("/api/activities?limit=100")).json()["items"]
+            assert created not in [activity["id"] for activity in board]
 
 
 class Statements:
-    """Records the services' SQL statements, and blocks each one until ``go`` returns True."""
+    """Records the services' SQL statements, and blocks each one until ``proceed`` returns True."""
 
-    def __init__(self, *services: Any, go: Callable[[int], bool] = lambda count: True) -> None:
+    def __init__(self, *services: Any, proceed: Callable[[int], bool] = lambda count: True) -> None:
         self.seen: list[str] = []
-        self._go, self._changed = go, threading.Condition()
-        self._engines = [each.activities.table._engine for each in services]
+        self._proceed, self._changed = proceed, threading.Condition()
+        self._engines = [service.activities.table._engine for service in services]
 
     def arrived(self) -> None:
-        """Make blocked statements check ``go`` again."""
+        """Make blocked statements check ``proceed`` again."""
         with self._changed:
             self._changed.notify_all()
 
@@ -272,7 +274,7 @@ class Statements:
         with self._changed:
             self.seen.append(statement)
             self._changed.notify_all()
-            assert self._changed.wait_for(lambda: self._go(len(self.seen)), SOON)
+            assert self._changed.wait_for(lambda: self._proceed(len(self.seen)), TIMEOUT)
 
     def __enter__(self) -> Statements:
         for engine in self._engines:
@@ -290,27 +292,29 @@ async def test_paused_reader_cannot_cache_the_old_value(
     """A reader pauses between its SELECT and its cache write while another service edits."""
     for through_cache in (True, False):
         async with open_app(settings) as other:
-            for each in (api, other):
-                relax_timeouts(campus(each).activities)
+            for service in (api, other):
+                relax_timeouts(campus(service).activities)
             await api.patch("/api/activities/5", json={"title": "Old"})
             await campus(api).activities.details.invalidate("5")
-            read, go = threading.Event(), threading.Event()
+            read, proceed = threading.Event(), threading.Event()
             table = campus(other).activities.table
 
-            def slow(number: int, get: Any = table.get, read: Any = read, go: Any = go) -> Any:
+            def slow(
+                number: int, get: Any = table.get, read: Any = read, proceed: Any = proceed
+            ) -> Any:
                 row = get(number)
                 read.set()
-                assert go.wait(SOON)
+                assert proceed.wait(TIMEOUT)
                 return row
 
             table.get = slow
             reading = asyncio.create_task(other.get("/api/activities/5"))
-            await asyncio.to_thread(read.wait, SOON)
+            await asyncio.to_thread(read.wait, TIMEOUT)
             if through_cache:
                 await api.patch("/api/activities/5", json={"title": "New"})
             else:  # Negative control: a plain SQL update does not fence the reader.
                 update_sql_directly(api, 5, title="New")
-            go.set()
+            proceed.set()
             del table.get
             assert (await reading).status_code == 200
             after = (await api.get("/api/activities/5")).json()["title"]
@@ -416,7 +420,7 @@ async def test_fifty_concurrent_reloads_of_an_expired_entry_cost_one_read(
         # These clients use no TLS, and loading CA certificates fifty times is slow.
         browsers = [
             await stack.enter_async_context(
-                httpx.AsyncClient(base_url=services[number % 2][1], timeout=SOON, verify=False)
+                httpx.AsyncClient(base_url=services[number % 2][1], timeout=TIMEOUT, verify=False)
             )
             for number in range(BROWSERS)
         ]
@@ -427,7 +431,7 @@ async def test_fifty_concurrent_reloads_of_an_expired_entry_cost_one_read(
         with Statements(
             *(service for service, _ in services),
             # Block reads until every request has arrived and enough reads overlap.
-            go=lambda count: requests >= BROWSERS and count >= cost.concurrent,
+            proceed=lambda count: requests >= BROWSERS and count >= cost.concurrent,
         ) as statements:
             responses = await asyncio.gather(*(browser.get(path) for browser in browsers))
         assert [response.status_code for response in responses] == [200] * BROWSERS

@@ -42,7 +42,7 @@ async def test_viral_activity_is_reported_within_two_merges_and_stays_consistent
 ) -> None:
     data = tmp_path / "data"
     services: list[Serve] = [serve("--data", str(data), "--hot", "5") for _ in range(2)]
-    urls = [await asyncio.to_thread(lambda one=one: one.url) for one in services]
+    urls = [await asyncio.to_thread(lambda service=service: service.url) for service in services]
     liked: dict[int, set[str]] = {}
     stopping, answered = False, 0
 
@@ -65,11 +65,11 @@ async def test_viral_activity_is_reported_within_two_merges_and_stays_consistent
             (likers.add if want else likers.discard)(user)
 
     async with (
-        httpx.AsyncClient(base_url=urls[0], timeout=60, limits=LIMITS) as one,
-        httpx.AsyncClient(base_url=urls[1], timeout=60, limits=LIMITS) as other,
+        httpx.AsyncClient(base_url=urls[0], timeout=60, limits=LIMITS) as client_a,
+        httpx.AsyncClient(base_url=urls[1], timeout=60, limits=LIMITS) as client_b,
     ):
-        clients = [one, other]
-        listed = (await send(one, "GET", "/api/activities"))[0]["items"]
+        clients = [client_a, client_b]
+        listed = (await send(client_a, "GET", "/api/activities"))[0]["items"]
         items = [item["id"] for item in listed]
         before = [await hot(client) for client in clients]
         assert not any(item["hot_since"] for report in before for item in report["items"])
@@ -104,7 +104,9 @@ async def test_viral_activity_is_reported_within_two_merges_and_stays_consistent
 
             async def batched() -> bool:
                 reports = [await hot(client) for client in clients]
-                return all(one["likes_together"] and one["services"] == 2 for one in reports)
+                return all(
+                    report["likes_together"] and report["services"] == 2 for report in reports
+                )
 
             await eventually(batched)
             stopping = True

@@ -120,12 +120,12 @@ async def test_callback_works_once_and_only_in_the_browser_that_started_it(api, 
     cookies, api.cookies = api.cookies, None
     assert (await api.get(url)).status_code == 403
     api.cookies = cookies
-    for wrong in (
+    for bad_url in (
         f"{url}x",
         "/auth/callback",
         "/auth/callback?error=denied&error_description=%00é",
     ):
-        assert (await api.get(wrong)).status_code == 403
+        assert (await api.get(bad_url)).status_code == 403
     assert [(await api.get(url)).status_code for _ in range(2)] == [303, 403]
 
 

@@ -90,7 +90,11 @@ def violations(value: Any, schema: dict[str, Any], where: str = "it") -> Iterato
 
 
 def described() -> set[tuple[str, str]]:
-    return {(method.upper(), path) for path, each in document()["paths"].items() for method in each}
+    return {
+        (method.upper(), path)
+        for path, methods in document()["paths"].items()
+        for method in methods
+    }
 
 
 def test_document_matches_the_router() -> None:
@@ -109,7 +113,7 @@ def test_every_operation_is_fully_described() -> None:
         for operation in methods.values():
             names.append(operation["operationId"])
             assert operation["summary"]
-            given = {each["name"] for each in operation["parameters"] if each["in"] == "path"}
+            given = {param["name"] for param in operation["parameters"] if param["in"] == "path"}
             assert given == {part[1:-1] for part in path.split("/") if part.startswith("{")}
             assert any(status.startswith("2") for status in operation["responses"])
             assert "500" in operation["responses"]
@@ -129,7 +133,9 @@ def references(node: Any) -> Iterator[str]:
 
 def test_references_and_schemas_match() -> None:
     schemas = document()["components"]["schemas"]
-    found = {each.removeprefix("#/components/schemas/") for each in references(document())}
+    found = {
+        reference.removeprefix("#/components/schemas/") for reference in references(document())
+    }
     assert found == set(schemas)
 
 
@@ -155,7 +161,9 @@ def test_examples_match_their_schemas() -> None:
     [{"id": "12"}, {"id": 0}, {"liked": "yes"}, {"title": ""}, {"more": 1}, {"capacity": None}],
 )
 def test_schema_check_rejects_invalid_values(change: dict[str, Any]) -> None:
-    good = next(each for _, each, schema in examples() if schema["$ref"].endswith("/Activity"))
+    good = next(
+        example for _, example, schema in examples() if schema["$ref"].endswith("/Activity")
+    )
     bad = copy.deepcopy(good) | change
     assert list(violations(bad, {"$ref": "#/components/schemas/Activity"}))
 
@@ -163,14 +171,14 @@ def test_schema_check_rejects_invalid_values(change: dict[str, Any]) -> None:
 async def test_real_responses_match_the_document(api: httpx.AsyncClient) -> None:
     new = document()["paths"]["/api/activities"]["post"]["requestBody"]["content"]
     example = new["application/json"]["example"]
-    made = await api.post("/api/activities", json=example)
-    like = f"/api/activities/{made.json()['id']}/likes/ada"
+    created = await api.post("/api/activities", json=example)
+    like = f"/api/activities/{created.json()['id']}/likes/ada"
     for user in ("bob", "eve"):
         for item in (1, 2):
             await api.put(f"/api/activities/{item}/likes/{user}")
     assert await api.app.state.campus.likes.drain(60) == 0  # type: ignore[attr-defined]
     responses = {
-        "Activity": [made, await api.get(made.headers["location"] + "?user=ada")],
+        "Activity": [created, await api.get(created.headers["location"] + "?user=ada")],
         "Like": [await api.put(like), await api.put(like), await api.delete(like)],
         "ActivityPage": [
             await api.get("/api/activities?user=ada&limit=3"),
@@ -188,8 +196,8 @@ async def test_real_responses_match_the_document(api: httpx.AsyncClient) -> None
             await api.post("/healthz"),
         ],
     }
-    for name, each in responses.items():
-        for response in each:
+    for name, group in responses.items():
+        for response in group:
             schema = {"$ref": f"#/components/schemas/{name}"}
             assert list(violations(response.json(), schema, str(response.url))) == []
     assert (await api.get("/openapi.json")).json() == document()

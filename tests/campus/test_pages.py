@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import httpx
 import pytest
 
-from campus.running import BASE, Forms, campus, heart, open_app
+from campus.running import BASE, Forms, campus, like_state, open_app
 from campus.test_api import Broken, flushed, make
 from fencepost.campus.web import render
 from fencepost.campus.web.render import STATIC
@@ -64,16 +64,16 @@ async def likes_of(page: httpx.AsyncClient, item: int) -> int:
 
 
 async def test_sign_in_like_reload_and_unlike_without_javascript(page: httpx.AsyncClient) -> None:
-    assert heart((await page.get("/")).text, 12) == ("false", 0)
+    assert like_state((await page.get("/")).text, 12) == ("false", 0)
     welcome = await sign_in(page, "Ada  Lovelace ")
     assert "Ada Lovelace" in welcome.text
     liked = await submit(page, "/activities/12/like")
     assert liked.status_code == 200
     assert liked.history[0].status_code == 303
-    assert heart(liked.text, 12) == ("true", 1)
-    assert heart((await page.get("/")).text, 12) == ("true", 1)
-    assert heart((await submit(page, "/activities/12/like")).text, 12) == ("false", 0)
-    assert heart((await page.get("/")).text, 12) == ("false", 0)
+    assert like_state(liked.text, 12) == ("true", 1)
+    assert like_state((await page.get("/")).text, 12) == ("true", 1)
+    assert like_state((await submit(page, "/activities/12/like")).text, 12) == ("false", 0)
+    assert like_state((await page.get("/")).text, 12) == ("false", 0)
 
 
 async def test_like_form_is_idempotent(
@@ -83,7 +83,7 @@ async def test_like_form_is_idempotent(
     form = Forms((await page.get("/")).text).forms["/activities/12/like"]
     for _ in range(2):
         shown = await page.post("/activities/12/like", data=form)
-        assert heart(shown.text, 12) == ("true", 1)
+        assert like_state(shown.text, 12) == ("true", 1)
 
 
 async def test_like_buttons_follow_the_signed_in_user(
@@ -92,9 +92,9 @@ async def test_like_buttons_follow_the_signed_in_user(
     await sign_in(page)
     await submit(page, "/activities/12/like")
     out = await submit(page, "/sign-out")
-    assert heart(out.text, 12) == ("false", 1)
+    assert like_state(out.text, 12) == ("false", 1)
     assert "/sign-in" in Forms(out.text).forms
-    assert heart((await sign_in(page)).text, 12) == ("true", 1)
+    assert like_state((await sign_in(page)).text, 12) == ("true", 1)
 
 
 async def test_anonymous_like_redirects_to_sign_in(page: httpx.AsyncClient) -> None:
@@ -117,13 +117,13 @@ async def test_load_more_reaches_every_activity(page: httpx.AsyncClient) -> None
     found = re.search(r'href="(/\?after=\w+)"', first)
     assert found
     second = (await page.get(found[1])).text
-    ids = [int(each) for each in re.findall(r'id="activity-(\d+)"', first + second)]
+    ids = [int(number) for number in re.findall(r'id="activity-(\d+)"', first + second)]
     assert ids == list(range(12, 0, -1))
     assert "Load more" not in second
     await sign_in(page)
     form = Forms((await page.get(found[1])).text).forms["/activities/1/like"]
     liked = await page.post("/activities/1/like", data=form)
-    assert heart(liked.text, 1) == ("true", 1)  # back on the page that was left
+    assert like_state(liked.text, 1) == ("true", 1)  # back on the page that was left
 
 
 async def test_board_lists_upcoming_activities_first(each_database: Settings) -> None:
@@ -154,7 +154,7 @@ async def test_form_creates_an_activity(page: httpx.AsyncClient) -> None:
     assert "on the board" in shown.text
     assert shown.url.fragment == "activity-13"
     assert "16:00" in shown.text
-    assert heart(shown.text, 13) == ("false", 0)
+    assert like_state(shown.text, 13) == ("false", 0)
 
 
 def test_etc_utc_is_shown_as_utc(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -182,12 +182,12 @@ async def test_forms_use_campus_time_in_summer_and_winter(
         shown = await submit(page, "/activities", new)
         assert "Campus time, Europe/Berlin" in shown.text
         assert "<span>16:00</span>" in shown.text
-        made = (await page.get(f"/api/activities/{item}")).json()
-        assert made["starts_at"] == f"{typed[:11]}{hour}:00:00Z"
+        created = (await page.get(f"/api/activities/{item}")).json()
+        assert created["starts_at"] == f"{typed[:11]}{hour}:00:00Z"
         assert f'value="{typed}"' in (await page.get(f"/activities/{item}/edit")).text
     await submit(page, "/activities", {**new, "starts_at": "2026-12-01T16:00-05:00"})
-    made = (await page.get("/api/activities/15")).json()
-    assert made["starts_at"] == "2026-12-01T21:00:00Z"  # An explicit offset is kept.
+    created = (await page.get("/api/activities/15")).json()
+    assert created["starts_at"] == "2026-12-01T21:00:00Z"  # An explicit offset is kept.
 
 
 async def test_double_submit_creates_one_activity(page: httpx.AsyncClient) -> None:
@@ -202,14 +202,14 @@ async def test_double_submit_creates_one_activity(page: httpx.AsyncClient) -> No
     await page.delete("/api/activities/13")
     back = await page.post("/activities", data=form)  # "Back", after it was deleted
     assert back.url.fragment == "activity-16"
-    assert heart(back.text, 16) == ("false", 0)
+    assert like_state(back.text, 16) == ("false", 0)
 
 
 async def test_invalid_form_keeps_its_values(
     page: httpx.AsyncClient,
 ) -> None:
-    wrong = {"title": "", "place": "Roof", "starts_at": "soon", "capacity": "many"}
-    shown = await submit(page, "/activities", wrong)
+    invalid = {"title": "", "place": "Roof", "starts_at": "soon", "capacity": "many"}
+    shown = await submit(page, "/activities", invalid)
     assert shown.status_code == 422
     for name in ("title", "starts_at", "capacity"):
         assert f'id="h-{name}"' in shown.text
@@ -251,12 +251,12 @@ async def test_my_likes_lists_only_the_visitors_likes(
     assert "/likes" in Forms((await page.get("/")).text).links
     my_likes = (await page.get("/likes")).text
     assert re.findall(r'id="activity-(\d+)"', my_likes) == ["7", "12", "3"]
-    assert heart(my_likes, 7) == ("true", 1)
+    assert like_state(my_likes, 7) == ("true", 1)
     form = Forms(my_likes).forms["/activities/12/like"]
     assert (form["liked"], form["from"]) == ("0", "likes")
-    less = await page.post("/activities/12/like", data=form)
-    assert less.url.path == "/likes"
-    assert re.findall(r'id="activity-(\d+)"', less.text) == ["7", "3"]
+    unliked = await page.post("/activities/12/like", data=form)
+    assert unliked.url.path == "/likes"
+    assert re.findall(r'id="activity-(\d+)"', unliked.text) == ["7", "3"]
 
 
 async def test_load_more_reaches_every_liked_activity(page: httpx.AsyncClient) -> None:
@@ -270,18 +270,18 @@ async def test_load_more_reaches_every_liked_activity(page: httpx.AsyncClient) -
     )
     assert found
     second = (await page.get(found[1])).text
-    ids = [int(each) for each in re.findall(r'id="activity-(\d+)"', first + second)]
+    ids = [int(number) for number in re.findall(r'id="activity-(\d+)"', first + second)]
     assert ids == list(range(1, 13))
     assert "Load more" not in second
     more = (await page.get(found[2], headers=HTMX)).text
     assert "<html" not in more
     assert set(Forms(more).forms) == {"/activities/11/like", "/activities/12/like"}
     form = Forms(second).forms["/activities/11/like"]
-    less = await page.post("/activities/11/like", data=form)
-    assert str(less.url).startswith(f"{BASE}{found[1]}")  # back on the page that was left
-    assert re.findall(r'id="activity-(\d+)"', less.text) == ["12"]
-    wrong = await page.get("/likes?after=nonsense")
-    assert wrong.status_code == 422
+    unliked = await page.post("/activities/11/like", data=form)
+    assert str(unliked.url).startswith(f"{BASE}{found[1]}")  # back on the page that was left
+    assert re.findall(r'id="activity-(\d+)"', unliked.text) == ["12"]
+    rejected = await page.get("/likes?after=nonsense")
+    assert rejected.status_code == 422
 
 
 # -- deleting
@@ -294,12 +294,12 @@ async def test_delete_asks_for_confirmation(
     assert not [link for link in Forms((await page.get("/")).text).links if "delete" in link]
     await sign_in(page)
     assert "/activities/12/delete" in Forms((await page.get("/")).text).links
-    asked = await page.get("/activities/12/delete")
-    assert "Metropolis" in asked.text
-    assert "its 1 like " in asked.text
-    assert "/#activity-12" in Forms(asked.text).links
+    confirmation = await page.get("/activities/12/delete")
+    assert "Metropolis" in confirmation.text
+    assert "its 1 like " in confirmation.text
+    assert "/#activity-12" in Forms(confirmation.text).links
     assert await likes_of(page, 12) == 1  # asking did nothing
-    form = Forms(asked.text).forms["/activities/12/delete"]
+    form = Forms(confirmation.text).forms["/activities/12/delete"]
     assert (await page.post("/activities/12/delete", data=form | {"csrf": "x"})).status_code == 403
     assert await likes_of(page, 12) == 1
     for _ in range(2):  # A repeat has no further effect.
@@ -316,12 +316,12 @@ async def test_delete_returns_to_the_original_list(page: httpx.AsyncClient) -> N
     await sign_in(page)
     for item in (5, 12):
         await page.put(f"/api/activities/{item}/likes/ada")
-    found = [each for each in Forms((await page.get("/likes")).text).links if "delete" in each]
+    found = [link for link in Forms((await page.get("/likes")).text).links if "delete" in link]
     assert set(found) == {f"/activities/{item}/delete?from=likes" for item in (5, 12)}
-    asked = await page.get("/activities/5/delete?from=likes")
-    assert "/likes#activity-5" in Forms(asked.text).links
+    confirmation = await page.get("/activities/5/delete?from=likes")
+    assert "/likes#activity-5" in Forms(confirmation.text).links
     gone = await page.post(
-        "/activities/5/delete", data=Forms(asked.text).forms["/activities/5/delete"]
+        "/activities/5/delete", data=Forms(confirmation.text).forms["/activities/5/delete"]
     )
     assert gone.url.path == "/likes"
     assert re.findall(r'id="activity-(\d+)"', gone.text) == ["12"]
@@ -344,7 +344,7 @@ async def test_anonymous_visitor_cannot_delete(page: httpx.AsyncClient) -> None:
 async def test_htmx_like_returns_only_its_button(page: httpx.AsyncClient) -> None:
     await sign_in(page)
     response = await submit(page, "/activities/12/like", headers=HTMX)
-    assert heart(response.text, 12) == ("true", 1)
+    assert like_state(response.text, 12) == ("true", 1)
     assert "<html" not in response.text
 
 
@@ -356,8 +356,8 @@ async def test_poll_returns_only_changed_buttons(page: httpx.AsyncClient) -> Non
     await page.put("/api/activities/10/likes/ada")
     fresh = (await page.get("/pulse", params={"seen": seen}, headers=HTMX)).text
     assert set(Forms(fresh).forms) == {"/activities/11/like", "/activities/10/like"}
-    assert heart(fresh, 11) == ("false", 1)
-    assert heart(fresh, 10) == ("true", 1)
+    assert like_state(fresh, 11) == ("false", 1)
+    assert like_state(fresh, 10) == ("true", 1)
     seen = [form["seen"] for form in Forms(fresh).forms.values()]
     assert (await page.get("/pulse", params={"seen": seen}, headers=HTMX)).status_code == 204
 
@@ -409,7 +409,7 @@ async def test_failed_htmx_like_shows_unknown_state_and_a_notice(
     assert response.status_code == 503
     assert response.headers["hx-retarget"] == "#notice"
     assert "may or may not have been saved" in response.text
-    assert heart(response.text, 12) == (None, None)
+    assert like_state(response.text, 12) == (None, None)
 
 
 # -- security
@@ -460,8 +460,8 @@ async def test_cross_site_form_is_rejected(
     response = await submit(page, "/activities/12/like", headers=headers)
     assert response.status_code == 403
     assert await likes_of(page, 12) == 0
-    own = {"Origin": BASE, "Sec-Fetch-Site": "same-origin"}
-    assert (await submit(page, "/activities/12/like", headers=own)).status_code == 200
+    same_origin = {"Origin": BASE, "Sec-Fetch-Site": "same-origin"}
+    assert (await submit(page, "/activities/12/like", headers=same_origin)).status_code == 200
     assert await likes_of(page, 12) == 1
 
 
@@ -517,13 +517,13 @@ async def test_access_token_protects_every_page(settings: Settings) -> None:
         csrf = Forms(closed).forms["/sign-in"]["csrf"]
         for action in ("/activities/12/like", "/activities/12/delete", "/activities"):
             assert (await page.post(action, data={"csrf": csrf})).status_code == 401
-        wrong = await sign_in(page, token="open says me")
-        assert wrong.status_code == 403
-        assert 'id="h-token"' in wrong.text
-        assert "Metropolis" not in wrong.text
+        rejected = await sign_in(page, token="open says me")
+        assert rejected.status_code == 403
+        assert 'id="h-token"' in rejected.text
+        assert "Metropolis" not in rejected.text
         opened = await sign_in(page, token="open sesame")
         assert "Metropolis" in opened.text
-        assert heart((await submit(page, "/activities/12/like")).text, 12) == ("true", 1)
+        assert like_state((await submit(page, "/activities/12/like")).text, 12) == ("true", 1)
         out = await submit(page, "/sign-out")
         assert "Metropolis" in out.text  # the token is asked for once
         cookie = page.cookies["campus"]
@@ -574,20 +574,20 @@ async def test_likes_are_shown_as_unknown_while_redis_is_down(
         async with open_app(replace(settings, url=server.url)) as client:
             page = as_browser(client)
             await sign_in(page)
-            assert heart((await submit(page, "/activities/12/like")).text, 12) == ("true", 1)
+            assert like_state((await submit(page, "/activities/12/like")).text, 12) == ("true", 1)
             form = Forms((await page.get("/")).text).forms["/activities/12/like"]
             server.kill()
             shown = await page.get("/")
             assert shown.status_code == 200
             assert "can’t be shown right now" in shown.text
-            assert heart(shown.text, 12) == (None, None)
+            assert like_state(shown.text, 12) == (None, None)
             assert "disabled" in Forms(shown.text).buttons["/activities/12/like"]
             failed = await page.post("/activities/12/like", data=form | {"liked": "0"})
             assert failed.status_code == 503
             assert failed.headers["content-type"].startswith("text/html")
             assert "unavailable" in failed.text
             pulse = await page.get("/pulse", params={"seen": "12.1.1"}, headers=HTMX)
-            assert heart(pulse.text, 12) == (None, None)
+            assert like_state(pulse.text, 12) == (None, None)
 
 
 @pytest.mark.extended
@@ -614,7 +614,7 @@ async def test_request_makes_at_most_one_failing_redis_call(
             for path, status in shown.items():
                 response = await page.get(path)
                 assert response.status_code == status, path
-                assert not any(each.stats().get("server_failures") for each in caches), path
+                assert not any(cache.stats().get("server_failures") for cache in caches), path
 
 
 async def fail_in(settings: Settings, error: Exception, before: Callable[[], None]) -> None:
@@ -627,11 +627,11 @@ async def fail_in(settings: Settings, error: Exception, before: Callable[[], Non
 async def test_shutdown_does_not_hide_the_original_exception(settings: Settings) -> None:
     """Otherwise failed assertions and late start-up errors would be swallowed."""
     with ServerProcess("valkey") as server:
-        ours = replace(settings, url=server.url)
+        private_server = replace(settings, url=server.url)
         with pytest.raises(Unavailable, match="mine"):
-            await fail_in(ours, Unavailable("mine"), lambda: None)
+            await fail_in(private_server, Unavailable("mine"), lambda: None)
         with pytest.raises(ZeroDivisionError):
-            await fail_in(ours, ZeroDivisionError(), server.kill)
+            await fail_in(private_server, ZeroDivisionError(), server.kill)
 
 
 async def test_errors_are_html_for_browsers_and_json_otherwise(page: httpx.AsyncClient) -> None:
@@ -662,8 +662,8 @@ async def test_failed_like_page_reports_that_nothing_changed(page: httpx.AsyncCl
 
 def test_vendored_files_match_their_manifest() -> None:
     vendored: dict[str, dict[str, Any]] = json.loads((STATIC / "vendored.json").read_text())
-    ours = {"campus.css", "campus.js", "icon.svg", "vendored.json"}
-    assert {path.name for path in STATIC.iterdir()} == ours | vendored.keys()
+    own_files = {"campus.css", "campus.js", "icon.svg", "vendored.json"}
+    assert {path.name for path in STATIC.iterdir()} == own_files | vendored.keys()
     for name, entry in vendored.items():
         assert hashlib.sha256((STATIC / name).read_bytes()).hexdigest() == entry["sha256"], name
         assert entry["name"]
@@ -689,6 +689,6 @@ async def test_only_versioned_static_urls_are_immutable(
 
 async def test_sign_in_link_reaches_the_form_from_every_page(api: httpx.AsyncClient) -> None:
     for path in ("/", "/hot"):
-        [link] = [one for one in Forms((await api.get(path)).text).links if "#sign-in" in one]
+        [link] = [href for href in Forms((await api.get(path)).text).links if "#sign-in" in href]
         assert 'id="sign-in"' in (await api.get(link)).text
         assert link.partition("#")[0] == "/"

@@ -83,10 +83,12 @@ async def test_digest_counts_only_its_period(settings: Settings) -> None:
         assert await campus.likes.drain(60) == 0
         now = datetime.now(UTC)
         with campus.engine.connect() as connection:
-            made = periodic.digest(connection, now - timedelta(hours=1), now + timedelta(hours=1))
+            current = periodic.digest(
+                connection, now - timedelta(hours=1), now + timedelta(hours=1)
+            )
             past = periodic.digest(connection, now - timedelta(hours=2), now - timedelta(hours=1))
-    most = [{"id": 2, "likes": 3}, {"id": 1, "likes": 2}]
-    assert made == {"likes": 5, "activities": 12, "most_liked": most}
+    most_liked = [{"id": 2, "likes": 3}, {"id": 1, "likes": 2}]
+    assert current == {"likes": 5, "activities": 12, "most_liked": most_liked}
     assert past == {"likes": 0, "activities": 0, "most_liked": []}
 
 
@@ -162,8 +164,8 @@ async def test_failed_run_is_counted_and_retried(
 
 async def test_exactly_one_of_two_services_leads(settings: Settings) -> None:
     quick = replace(settings, duties=True, digest_every=0.2, audit_every=0.2, audit_sample=5)
-    async with open_app(quick) as one, open_app(quick) as two:
-        clients = {"one": one, "two": two}
+    async with open_app(quick) as first, open_app(quick) as second:
+        clients = {"one": first, "two": second}
 
         async def leaders() -> list[str]:
             return [
@@ -174,7 +176,7 @@ async def test_exactly_one_of_two_services_leads(settings: Settings) -> None:
             return len(await leaders()) == 1
 
         async def done() -> bool:
-            return {row["duty"] for row in rows(campus_of(one))} == {"digest", "audit"}
+            return {row["duty"] for row in rows(campus_of(first))} == {"digest", "audit"}
 
         await eventually(one_leads)
         await eventually(done)
@@ -185,11 +187,11 @@ async def test_exactly_one_of_two_services_leads(settings: Settings) -> None:
 
         await eventually(leader_is_named)
         gauge = {
-            each: series((await api.get("/metrics")).text, "campus_leader")[""]
-            for each, api in clients.items()
+            label: series((await api.get("/metrics")).text, "campus_leader")[""]
+            for label, api in clients.items()
         }
         assert gauge == {"one": float(name == "one"), "two": float(name == "two")}
-        terms = {row["fence"] for row in rows(campus_of(one))}
+        terms = {row["fence"] for row in rows(campus_of(first))}
         assert len(terms) == 1
     with closing(sqlite3.connect(settings.sqlite_path)) as connection:
         results = [row[0] for row in connection.execute("SELECT result FROM campus_runs")]
@@ -198,10 +200,10 @@ async def test_exactly_one_of_two_services_leads(settings: Settings) -> None:
 
 async def test_cancellation_waits_for_work_in_a_thread() -> None:
     """A leader may resign only after its work has stopped, and threads cannot be cancelled."""
-    go, events = threading.Event(), []
+    proceed, events = threading.Event(), []
 
     def work() -> None:
-        go.wait()
+        proceed.wait()
         events.append("ended")
 
     task = asyncio.create_task(run_to_completion(work))
@@ -209,7 +211,7 @@ async def test_cancellation_waits_for_work_in_a_thread() -> None:
         await asyncio.sleep(0)
         task.cancel()
     assert not task.done()
-    go.set()
+    proceed.set()
     with pytest.raises(asyncio.CancelledError):
         await task
     assert events == ["ended"]
@@ -243,7 +245,11 @@ async def led_by(services: list[Serve], data: Path, beyond: int = 0) -> Serve:
     found: list[Serve] = []
 
     async def leads() -> bool:
-        found[:] = [one for one in services if (await asyncio.to_thread(health, one)).get("leads")]
+        found[:] = [
+            service
+            for service in services
+            if (await asyncio.to_thread(health, service)).get("leads")
+        ]
         newest = max((row[2] for row in await asyncio.to_thread(written, data)), default=0)
         return len(found) == 1 and newest > beyond
 
@@ -265,8 +271,8 @@ def data(tmp_path: Path) -> Path:
 @pytest.fixture
 async def three(serve: Callable[..., Serve]) -> list[Serve]:
     services = [serve(*QUICK) for _ in range(3)]
-    for each in services:
-        await asyncio.to_thread(lambda each=each: each.url)
+    for service in services:
+        await asyncio.to_thread(lambda service=service: service.url)
     return services
 
 
@@ -310,7 +316,7 @@ async def test_leader_paused_during_a_run_is_rejected_by_the_database(
     refused = 0
     while not refused:  # it may have been stopped between two runs
         leader = await led_by(three, data)
-        others = [one for one in three if one is not leader]
+        others = [service for service in three if service is not leader]
         with closing(sqlite3.connect(data / "campus.sqlite3", isolation_level=None)) as other:
             other.execute("PRAGMA busy_timeout = 30000")
             other.execute("BEGIN IMMEDIATE")  # from here on no run can end
@@ -336,6 +342,6 @@ async def test_leader_paused_during_a_run_is_rejected_by_the_database(
         refused = int(sum(n for labels, n in counted.items() if 'verdict="refused"' in labels))
     in_order(written(data))
     assert len({row[2] for row in written(data)}) >= 2
-    for each in three:
-        each.send_signal(signal.SIGTERM)
-    assert [(await asyncio.to_thread(each.wait))[0] for each in three] == [0, 0, 0]
+    for service in three:
+        service.send_signal(signal.SIGTERM)
+    assert [(await asyncio.to_thread(service.wait))[0] for service in three] == [0, 0, 0]

@@ -38,8 +38,8 @@ def rows(api: httpx.AsyncClient, table: Any) -> list[Any]:
 
 async def make(api: httpx.AsyncClient, **fields: Any) -> int:
     new = {"title": "Chess", "place": "Café Turing", "starts_at": TOMORROW.isoformat()}
-    made = await api.post("/api/activities", json=new | {"capacity": 2} | fields)
-    return int(made.json()["id"])
+    created = await api.post("/api/activities", json=new | {"capacity": 2} | fields)
+    return int(created.json()["id"])
 
 
 async def scheduled_jobs(api: httpx.AsyncClient) -> list[Any]:
@@ -87,8 +87,8 @@ async def test_seat_is_held_confirmed_and_cancelled(api: httpx.AsyncClient) -> N
     for _ in range(2):
         assert (await api.delete(f"{url}/ada")).status_code == 204
     assert (await api.put(f"{url}/eve")).status_code == 200
-    over = await api.put(f"{url}/ada/confirmation")
-    assert (over.status_code, over.json()["type"]) == (409, "/problems/hold-over")
+    expired = await api.put(f"{url}/ada/confirmation")
+    assert (expired.status_code, expired.json()["type"]) == (409, "/problems/hold-over")
     for method, path in (("PUT", "4711/seats/ada"), ("GET", "4711/seats"), ("PUT", "x/seats/ada")):
         response = await api.request(method, f"/api/activities/{path}")
         assert response.status_code == (422 if "x/" in path else 404)
@@ -174,7 +174,7 @@ async def test_lowering_capacity_during_concurrent_holds_never_overbooks(
             url = f"/api/activities/{item}"
 
             async def lower(url: str = url) -> None:
-                """Step by step, while others take seats."""
+                """Lower the capacity in steps while users hold seats."""
                 for capacity in (7, 6, 5, 4, 3, 2, 1):
                     await api.patch(url, json={"capacity": capacity})
 
@@ -217,7 +217,7 @@ async def test_counting_without_the_lock_overbooks(
             if codes[200] > 1:
                 await settled(api)
                 return
-    raise AssertionError("the lock is not missed")
+    raise AssertionError("no overbooking occurred without the lock")
 
 
 # -- reminders
@@ -231,8 +231,8 @@ def test_reminder_uses_wall_clock_time_across_dst() -> None:
         (
             ReminderRule("America/New_York", 0, "02:30"),
             "2026-03-08 07:30",
-        ),  # jumped over: 03:30 there
-        (ReminderRule("Asia/Tokyo", 1, "18:00"), "2026-03-08 09:00"),  # there it begins on the 9th
+        ),  # DST skips 02:30, so it is due at 03:30.
+        (ReminderRule("Asia/Tokyo", 1, "18:00"), "2026-03-08 09:00"),  # It starts on the 9th there.
         (ReminderRule("UTC", 30, "00:00"), "2026-02-06 00:00"),
     ):
         assert f"{rule.due(starts):%Y-%m-%d %H:%M}" == due
@@ -270,7 +270,7 @@ async def test_reminder_follows_rescheduling_and_deletion(api: httpx.AsyncClient
 async def test_reminder_is_delivered_once_per_start_time(api: httpx.AsyncClient) -> None:
     item = await make(api, capacity=10)
     url = f"/api/activities/{item}"
-    past = {"zone": "UTC", "days": 30, "at": "00:00"}  # so it comes at once
+    past = {"zone": "UTC", "days": 30, "at": "00:00"}  # This is already due.
     later = {"zone": "UTC", "days": 0, "at": f"{TOMORROW:%H:%M}"}
     for user in ("eve", "max"):
         assert (await api.put(f"{url}/reminders/{user}", json=later)).status_code == 200
@@ -296,7 +296,7 @@ async def test_later_reminder_time_rearms_a_delivered_reminder(
 ) -> None:
     item = await make(api)
     url = f"/api/activities/{item}/reminders/ada"
-    past = {"zone": "UTC", "days": 30, "at": "00:00"}  # so it comes at once
+    past = {"zone": "UTC", "days": 30, "at": "00:00"}  # This is already due.
     await api.put(url, json=past)
     await settled(api)
     assert [row.user_id for row in rows(api, notices)] == ["ada"]

@@ -21,7 +21,7 @@ import pytest
 from click.testing import CliRunner
 from sqlalchemy import create_engine
 
-from campus.running import Forms, Serve, eventually, heart, in_sql
+from campus.running import Forms, Serve, eventually, in_sql, like_state
 from fencepost import AsyncClient, Unavailable
 from fencepost.campus.auth.secret import load_secret
 from fencepost.campus.connections import open_likes, open_store
@@ -84,33 +84,36 @@ def one_line(code: int, output: str, errors: str) -> str:
 
 @pytest.mark.extended
 def test_two_processes_share_one_data_directory(serve: Start) -> None:
-    one, two = serve(), serve()  # both start at once: tables, key and samples are made once
-    with one.client() as first, two.client() as second:
+    service_a, service_b = (
+        serve(),
+        serve(),
+    )  # both start at once: tables, key and samples are made once
+    with service_a.client() as first, service_b.client() as second:
         assert ids(first) == ids(second) == list(range(12, 0, -1))
         assert put(first, 12, "ada") == {"liked": True, "like_count": 1, "changed": True}
         assert put(second, 12, "ada") == {"liked": True, "like_count": 1, "changed": False}
         assert put(second, 12, "bob")["like_count"] == 2
         shown = first.get("/api/activities/12", params={"user": "bob"}).json()
         assert (shown["liked"], shown["like_count"]) == (True, 2)
-        made = second.post(
+        created = second.post(
             "/api/activities",
             json={"title": "T", "place": "P", "starts_at": "2026-01-01T00:00Z", "capacity": 1},
         ).json()
-        place = f"/api/activities/{made['id']}"
-        assert first.get(place).json()["title"] == "T"
+        path = f"/api/activities/{created['id']}"
+        assert first.get(path).json()["title"] == "T"
         for changer, other, title in ((second, first, "U"), (first, second, "V")):
-            assert changer.patch(place, json={"title": title}).status_code == 200
-            for each in (changer, other):
-                assert each.get(place).json()["title"] == title
-                assert each.get("/api/activities").json()["items"][0]["title"] == title
-        # on the disk of the server that both share
+            assert changer.patch(path, json={"title": title}).status_code == 200
+            for client in (changer, other):
+                assert client.get(path).json()["title"] == title
+                assert client.get("/api/activities").json()["items"][0]["title"] == title
+        # On the shared embedded server, "replicated" means synced to disk.
         safe = first.put("/api/activities/11/likes/ada", params={"durability": "replicated"})
         assert safe.json() == {"liked": True, "like_count": 1, "changed": True}
-        # a session that one signed is good for the other
+        # Each process accepts the other's session cookie.
         form = Forms(first.get("/").text).forms["/sign-in"]
         first.post("/sign-in", data=form | {"name": "ada"})
         second.cookies = first.cookies
-        assert heart(second.get("/").text, 12) == ("true", 2)
+        assert like_state(second.get("/").text, 12) == ("true", 2)
 
 
 @pytest.mark.parametrize(("query", "seconds"), [("", "5"), ("?connect_timeout=60", "60")])
@@ -157,8 +160,8 @@ async def test_startup_retries_while_the_database_is_locked(
 def test_concurrent_clients_of_two_processes_end_in_their_last_state(
     serve: Start, data: Path
 ) -> None:
-    one, two = serve(), serve()
-    urls = [one.url, two.url]
+    service_a, service_b = serve(), serve()
+    urls = [service_a.url, service_b.url]
 
     def click(user: int) -> bool:
         """Like and unlike through random processes, and return the final state."""
@@ -175,11 +178,11 @@ def test_concurrent_clients_of_two_processes_end_in_their_last_state(
     with ThreadPoolExecutor(12) as threads:
         final_states = dict(enumerate(threads.map(click, range(24))))
     count = sum(final_states.values())
-    with one.client() as client:
+    with service_a.client() as client:
         for user, liked in final_states.items():
             shown = client.get("/api/activities/7", params={"user": f"u{user}"}).json()
             assert (shown["liked"], shown["like_count"]) == (liked, count)
-    assert one.stop()[0] == two.stop()[0] == 0
+    assert service_a.stop()[0] == service_b.stop()[0] == 0
     assert in_sql(data) == {7: (count, count)}
 
 
@@ -325,8 +328,10 @@ async def test_likes_acknowledged_before_a_kill_reach_sql_after_restart(
     expected = {1: 5, 2: 10, 3: 10, 4: 10}
     with after.client() as client:
         shown = client.get("/api/activities", params={"user": "u0", "limit": 100}).json()["items"]
-        assert {each["id"]: each["like_count"] for each in shown if each["like_count"]} == expected
-        assert not any(each["liked"] for each in shown)
+        assert {
+            activity["id"]: activity["like_count"] for activity in shown if activity["like_count"]
+        } == expected
+        assert not any(activity["liked"] for activity in shown)
 
     async def written() -> bool:
         found = await asyncio.to_thread(in_sql, data)

@@ -70,8 +70,8 @@ class LikesApi:
         self.client = client
         self.likes: Any = client.likes("likes", store=store, options=LikeOptions(**options))
 
-    async def call(self, verb: str, *args: Any, **named: Any) -> Any:
-        function = getattr(self.likes, verb)
+    async def call(self, method: str, *args: Any, **named: Any) -> Any:
+        function = getattr(self.likes, method)
         if inspect.iscoroutinefunction(function):
             return await function(*args, **named)
         return await asyncio.to_thread(function, *args, **named)
@@ -107,9 +107,9 @@ class LikesApi:
             counts[0] += 1
             return run(call)
 
-        def counting_all(calls: Sequence[Any], *how: Any) -> Any:
+        def counting_all(calls: Sequence[Any], *options: Any) -> Any:
             counts[1] += 1
-            return all_(calls, *how)
+            return all_(calls, *options)
 
         port._run, port._all = counting_run, counting_all
         return counts
@@ -172,18 +172,18 @@ async def test_last_unlike_is_visible_immediately_and_stays(api: LikesApi) -> No
 
 
 async def test_item_that_does_not_exist(api: LikesApi) -> None:
-    for verb, args in (("like", (404, "u1")), ("status", (404, "u1")), ("status", (404,))):
+    for method, args in (("like", (404, "u1")), ("status", (404, "u1")), ("status", (404,))):
         with pytest.raises(UnknownItem, match="404"):
-            await api.call(verb, *args)
+            await api.call(method, *args)
 
 
 async def test_two_clients_see_each_others_changes(make_api: MakeApi) -> None:
-    one, other = make_api(), make_api()
-    item = add_item(one.engine, 1)
-    await one.like(item, "u1")
+    first, other = make_api(), make_api()
+    item = add_item(first.engine, 1)
+    await first.like(item, "u1")
     assert await other.status(item, "u1") == LikeStatus(True, 1)
     assert await other.call("unlike", item, "u1") == LikeResult(False, 0, True)
-    assert await one.status(item, "u1") == LikeStatus(False, 0)
+    assert await first.status(item, "u1") == LikeStatus(False, 0)
 
 
 async def test_first_callers_share_the_opening_of_a_shard(
@@ -194,9 +194,9 @@ async def test_first_callers_share_the_opening_of_a_shard(
     store = type(api.likes._store)
     raise_epoch = store.raise_epoch
 
-    def counted(self: Any, place: Any, seen: int, epoch: int) -> Any:
+    def counted(self: Any, shard_id: Any, seen: int, epoch: int) -> Any:
         raised.append(epoch)
-        return raise_epoch(self, place, seen, epoch)
+        return raise_epoch(self, shard_id, seen, epoch)
 
     monkeypatch.setattr(store, "raise_epoch", counted)
     item = add_item(api.engine, 1)
@@ -241,7 +241,7 @@ async def test_warm_feed_is_one_pipeline(api: LikesApi) -> None:
     assert counts == [1, 1]
 
 
-async def test_feed_keeps_its_order_and_leaves_out_what_does_not_exist(api: LikesApi) -> None:
+async def test_feed_keeps_its_order_and_omits_missing_items(api: LikesApi) -> None:
     for number in (3, 1, 2):
         add_item(api.engine, number, *(["u1"] if number == 2 else []))
     for _ in range(2):  # cold, then warm with tombstones
@@ -263,8 +263,8 @@ async def test_feed_is_reloaded_after_data_loss(api: LikesApi) -> None:
 
 
 async def wipe(api: LikesApi) -> None:
-    async def command(*words: str) -> Any:
-        reply = api.client.command(*words)
+    async def command(*args: str) -> Any:
+        reply = api.client.command(*args)
         return await reply if inspect.isawaitable(reply) else reply
 
     keys = await keys_like(command, f"{{{api.client.namespace}:*")
@@ -276,7 +276,7 @@ async def wipe(api: LikesApi) -> None:
 # -- flushers
 
 
-async def test_flusher_brings_everything_to_sql(api: LikesApi) -> None:
+async def test_flusher_saves_all_changes(api: LikesApi) -> None:
     items = [add_item(api.engine, number) for number in range(1, 6)]
     async with api.flusher() as stats:
         for item in items:
@@ -288,9 +288,9 @@ async def test_flusher_brings_everything_to_sql(api: LikesApi) -> None:
     assert rows_of(api.engine, items[0]) == {"u2"}
     assert rows_of(api.engine, items[1]) == {"u1", "u2"}
     assert drifted(api.engine) == []
-    told = api.likes.stats()
-    assert (told["sets"], told["changes"]) == (11, 11)
-    assert told["failures"] == 0
+    counters = api.likes.stats()
+    assert (counters["sets"], counters["changes"]) == (11, 11)
+    assert counters["failures"] == 0
     backlog = await api.call("backlog")
     assert (backlog.items, backlog.oldest) == (0, 0.0)
 
@@ -360,21 +360,21 @@ async def test_flusher_logs_a_failure_once_and_recovers(
             await until(lambda: stats.failures >= 2)
             lock.close()
             await until(lambda: rows_of(api.engine, item) == {"u1"})
-    told = [one for one in caplog.records if "flush failed" in one.message]
-    assert len(told) == 1
+    failures = [record for record in caplog.records if "flush failed" in record.message]
+    assert len(failures) == 1
     assert "locked" in stats.last_failure
 
 
 async def test_deleted_item_does_not_block_the_flush_of_others(api: LikesApi) -> None:
-    gone, there = add_item(api.engine, 1), add_item(api.engine, 2)
-    await api.like(gone, "u1")
-    await api.like(there, "u1")
-    delete_item(api.engine, gone)
+    deleted, existing = add_item(api.engine, 1), add_item(api.engine, 2)
+    await api.like(deleted, "u1")
+    await api.like(existing, "u1")
+    delete_item(api.engine, deleted)
     async with api.flusher():
-        await until(lambda: rows_of(api.engine, there) == {"u1"})
+        await until(lambda: rows_of(api.engine, existing) == {"u1"})
         await until(lambda: api.likes.stats()["orphans"] == 1)
     with pytest.raises(UnknownItem):
-        await api.status(gone, "u1")
+        await api.status(deleted, "u1")
 
 
 async def test_several_flushers_in_one_process(make_api: MakeApi) -> None:
@@ -411,7 +411,7 @@ async def test_unreachable_server_raises_unavailable(tmp_path: Path, namespace: 
     engine.dispose()
 
 
-# -- many at once
+# -- concurrency
 
 
 def test_threads_click_one_item(server_url: str, namespace: str, tmp_path: Path) -> None:
@@ -425,9 +425,9 @@ def test_threads_click_one_item(server_url: str, namespace: str, tmp_path: Path)
         likes = client.likes("likes", store=SqlLikes(engine, **TABLES), options=options)
 
         def clicks(seed: int) -> None:
-            dice = random.Random(seed)
+            rng = random.Random(seed)
             for _ in range(40):
-                user, liked = f"u{dice.randrange(4)}", dice.random() < 0.5
+                user, liked = f"u{rng.randrange(4)}", rng.random() < 0.5
                 result = likes.set(item, user, liked=liked)
                 assert 0 <= result.count <= 4
                 if result.changed:
@@ -456,18 +456,20 @@ def test_processes_click_while_flushers_are_killed(
     engine = open_database(path)
     database = f"sqlite:///{path}"
     items = [add_item(engine, number) for number in range(1, 7)]
-    dice = random.Random(7)
-    clickers = [click(server_url, namespace, database, who, 80, items) for who in "abc"]
+    rng = random.Random(7)
+    clickers = [
+        click(server_url, namespace, database, user_prefix, 80, items) for user_prefix in "abc"
+    ]
     with flushing(server_url, namespace, database, 2) as flushers:
         for flusher in flushers:
             # Kill the flusher at a random point.
             with contextlib.suppress(subprocess.TimeoutExpired):
-                clickers[0].wait(dice.random() * 0.3)
+                clickers[0].wait(rng.random() * 0.3)
             flusher.send_signal(signal.SIGKILL)
     truth: dict[str, bool] = {}
-    for one in clickers:
-        out, _ = one.communicate(timeout=TIMEOUT)
-        assert one.returncode == 0
+    for clicker in clickers:
+        out, _ = clicker.communicate(timeout=TIMEOUT)
+        assert clicker.returncode == 0
         truth |= json.loads(out)
     with Client.from_url(server_url, namespace=namespace) as client:
         likes = client.likes(NAME, store=SqlLikes(engine, **TABLES), options=OPTIONS)
@@ -486,11 +488,11 @@ def test_processes_click_while_flushers_are_killed(
 
 
 def click(
-    url: str, namespace: str, database: str, who: str, count: int, items: list[int]
+    url: str, namespace: str, database: str, user_prefix: str, count: int, items: list[int]
 ) -> subprocess.Popen[str]:
-    words = [url, namespace, database, who, str(count), *map(str, items)]
+    args = [url, namespace, database, user_prefix, str(count), *map(str, items)]
     return subprocess.Popen(
-        [sys.executable, "-m", "support.programs.likes_clicks", *words],
+        [sys.executable, "-m", "support.programs.likes_clicks", *args],
         cwd=TESTS,
         stdout=subprocess.PIPE,
         text=True,

@@ -39,12 +39,12 @@ def auditor(lab: Lab, item: int, *, repair: bool = False) -> Actor:
 
 
 def kinds(found: Sequence[Difference]) -> list[str]:
-    return [one.kind for one in found]
+    return [difference.kind for difference in found]
 
 
 def warmed(lab: Lab, *users: str) -> int:
     item = lab.item(*users)
-    lab.seen(item)
+    lab.read(item)
     return item
 
 
@@ -53,14 +53,14 @@ class WithoutFence(SqlLikes):
 
     def inspect(
         self,
-        place: ShardId,
+        shard_id: ShardId,
         epoch: int,
         fence: int | None,
         item: Id,
         users: Sequence[Id],
         repair: bool,
     ) -> Inspected:
-        return super().inspect(place, epoch, None, item, users, repair)
+        return super().inspect(shard_id, epoch, None, item, users, repair)
 
 
 def flushed_between(lab: Lab) -> list[Difference]:
@@ -68,7 +68,7 @@ def flushed_between(lab: Lab) -> list[Difference]:
     item = warmed(lab, "u1")
     play = lab.run("a.inspect", a=auditor(lab, item))
     lab.like(item, "u2")
-    lab.flushed(item)
+    lab.flush_now(item)
     play.run("a.*")
     found: list[Difference] = play.result("a")
     return found
@@ -91,7 +91,7 @@ def test_flusher_with_an_earlier_claim_must_claim_again(lab: Lab) -> None:
     play.run("f.commit")
     assert play.waits_at("f") == "claim"
     play.run("f.*")
-    lab.holds(item, {"u1", "u2"})
+    lab.assert_likers(item, {"u1", "u2"})
 
 
 def test_pending_changes_are_not_differences(lab: Lab) -> None:
@@ -119,7 +119,7 @@ def test_direct_row_changes_are_found_and_repaired(lab: Lab) -> None:
     assert (found[0].expected, found[0].found) == ("u1: False", "True")
     assert kinds(lab.do(auditor(lab, item, repair=True))) == ["heart"]
     assert lab.do(auditor(lab, item)) == []
-    lab.holds(item, {"u2", "x", "u3"})
+    lab.assert_likers(item, {"u2", "x", "u3"})
 
 
 @pytest.mark.parametrize("pending", [False, True], ids=["clean", "dirty"])
@@ -140,7 +140,7 @@ def test_direct_count_change_is_found_and_repaired(lab: Lab) -> None:
     assert kinds(lab.do(auditor(lab, item))) == ["rows"]
     assert kinds(lab.do(auditor(lab, item, repair=True))) == ["rows"]
     assert lab.do(auditor(lab, item)) == []
-    lab.holds(item, {"u1"})
+    lab.assert_likers(item, {"u1"})
 
 
 def test_load_in_progress_cannot_undo_a_repair(
@@ -154,7 +154,7 @@ def test_load_in_progress_cannot_undo_a_repair(
     play = lab.run("s.hmget s.begin s.snapshot", s=lab.status(item, "u1"))
     assert kinds(lab.do(auditor(lab, item, repair=True))) == ["rows"]
     play.run("s.*")
-    lab.shows(item, {"u1", "u2"})
+    lab.assert_visible(item, {"u1", "u2"})
 
 
 def test_wrong_cached_state_is_found_and_repaired(lab: Lab) -> None:
@@ -162,7 +162,7 @@ def test_wrong_cached_state_is_found_and_repaired(lab: Lab) -> None:
     lab.command("HSET", lab.keys.header(str(item)), field_of("u1"), "0")
     assert "heart" in kinds(lab.do(auditor(lab, item, repair=True)))
     assert lab.do(auditor(lab, item)) == []
-    lab.holds(item, {"u1"})
+    lab.assert_likers(item, {"u1"})
 
 
 def test_outdated_journal_is_reported(lab: Lab) -> None:
@@ -170,9 +170,9 @@ def test_outdated_journal_is_reported(lab: Lab) -> None:
     lab.like(item, "u2")
     old = lab.journal(item)
     lab.unlike(item, "u2")
-    lab.flushed(item)
-    for who, version in old.items():
-        lab.command("HSET", lab.keys.journal(str(item)), who, version)
+    lab.flush_now(item)
+    for user_field, version in old.items():
+        lab.command("HSET", lab.keys.journal(str(item)), user_field, version)
     assert "superseded" in kinds(lab.do(auditor(lab, item)))
 
 
@@ -184,7 +184,7 @@ def test_unscheduled_changes_are_reported_and_scheduled(lab: Lab) -> None:
     assert lab.rows(item) == {"u1"}  # No flusher would find it.
     assert kinds(lab.do(auditor(lab, item))) == ["stranded"]
     assert lab.do(auditor(lab, item)) == []
-    lab.holds(item, {"u1", "u2"})
+    lab.assert_likers(item, {"u1", "u2"})
 
 
 def test_lost_journal_is_reported(lab: Lab) -> None:
@@ -193,8 +193,8 @@ def test_lost_journal_is_reported(lab: Lab) -> None:
     lab.delete(lab.keys.journal(str(item)))
     found = lab.do(auditor(lab, item, repair=True))
     assert kinds(found) == ["count", "heart"]
-    assert all("lost the item's journal" in one.explanation for one in found)
-    lab.shows(item, {"u1"}, {"u2"})
+    assert all("lost the item's journal" in difference.explanation for difference in found)
+    lab.assert_visible(item, {"u1"}, {"u2"})
 
 
 @pytest.mark.parametrize("pending", [False, True], ids=["clean", "dirty"])
@@ -219,13 +219,15 @@ def test_sample_includes_random_and_dirty_items(
         for item in range(1, 31):
             likes.like(item, "ann")
         delete_item(engine, 30)
-        told: list[int] = []
-        some = likes.audit(sample=5, progress=told.append)
-        assert 5 <= some.items <= 10
-        assert told == list(range(1, some.items + 1))
+        progress: list[int] = []
+        sampled = likes.audit(sample=5, progress=progress.append)
+        assert 5 <= sampled.items <= 10
+        assert progress == list(range(1, sampled.items + 1))
         report = likes.audit()
-        assert report.items == 40, "those that are there, and the one that only its journal knows"
-        assert {(one.item, one.kind) for one in report.differences} >= {(30, "orphan")}
+        assert report.items == 40, "39 items in SQL, and one that is only in the journal"
+        assert {(difference.item, difference.kind) for difference in report.differences} >= {
+            (30, "orphan")
+        }
     engine.dispose()
 
 
@@ -233,6 +235,6 @@ def test_sample_includes_random_and_dirty_items(
 def test_invalid_sample_size_is_rejected(server_url: str, engine: Engine, number: Any) -> None:
     with Client.from_url(server_url) as client:
         likes = client.likes("likes", store=SqlLikes(engine, **TABLES))
-        for ask in (likes.audit, likes.repair, likes.poison):
+        for method in (likes.audit, likes.repair, likes.poison):
             with pytest.raises(Refused, match=r"sample|limit"):
-                ask(number)
+                method(number)

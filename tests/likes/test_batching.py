@@ -77,14 +77,14 @@ async def test_concurrent_loads_are_bounded_and_fail_separately(open_likes, engi
     running, concurrency = [], []
 
     class Store(SqlLikes):  # The inherited snapshot_many must not bypass this override.
-        def snapshot(self, place, item, *args):
+        def snapshot(self, shard_id, item, *args):
             running.append(item)
             concurrency.append(len(running))
             time.sleep(0.002)
             running.remove(item)
             if item == 99:
                 raise ZeroDivisionError
-            return super().snapshot(place, item, *args)
+            return super().snapshot(shard_id, item, *args)
 
     items = add_items(engine, range(2, 40))
     likes = open_likes(Store(engine, **TABLES), max_loads=2)

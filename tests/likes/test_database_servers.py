@@ -123,9 +123,9 @@ def test_flush_writes_rows_and_count(lab: Lab) -> None:
     lab.unlike(item, "u1")
     lab.like(item, "u4")
     lab.unlike(item, "u4")
-    report = lab.flushed(item)
+    report = lab.flush_now(item)
     assert (report.entries, report.changed) == (3, 2)
-    lab.holds(item, {"u2", "u3"}, {"u1", "u4"})
+    lab.assert_likers(item, {"u2", "u3"}, {"u1", "u4"})
 
 
 def test_many_items_go_in_one_transaction_each_with_its_own_delta(lab: Lab) -> None:
@@ -139,7 +139,7 @@ def test_many_items_go_in_one_transaction_each_with_its_own_delta(lab: Lab) -> N
     lab.do(lab.flush(*items))
     assert len(sent) == 1, "one statement, which commits by itself"
     for item, likers in zip(items, ({"b", "z"}, {"z"}, {"z"}), strict=True):
-        lab.holds(item, likers)
+        lab.assert_likers(item, likers)
 
 
 @on_both
@@ -152,7 +152,7 @@ def test_batch_changes_limits_a_transaction(make_lab: LabMaker, engine: Engine) 
     reports = [lab.do(lab.flush(*items)).entries for _ in range(4)]
     assert reports == [4, 4, 1, 0]
     for item in items:
-        lab.holds(item, {"u0", "u1", "u2"})
+        lab.assert_likers(item, {"u0", "u1", "u2"})
 
 
 def test_repeating_a_committed_batch_changes_nothing(engine: Engine) -> None:
@@ -211,19 +211,19 @@ def test_control_read_then_write_hits_a_duplicate_key(
     assert any(isinstance(error, IntegrityError) for error in seen)
 
 
-own = MetaData()
-own_items = Table(
+defaults_metadata = MetaData()
+defaults_items = Table(
     "things",
-    own,
+    defaults_metadata,
     Column("id", Integer, primary_key=True),
     Column("like_count", Integer, nullable=False, default=0),
     Column("updated_at", String(40), onupdate=lambda: "just now"),
 )
-own_likes = Table(
+defaults_likes = Table(
     "thing_likes",
-    own,
+    defaults_metadata,
     Column("id", String(32), primary_key=True, default=lambda: secrets.token_hex(16)),
-    Column("activity_id", ForeignKey(own_items.c.id), nullable=False),
+    Column("activity_id", ForeignKey(defaults_items.c.id), nullable=False),
     Column("user_id", String(64), nullable=False),
     Column("liked_at", DateTime),
     Column("source", String(10), nullable=False, default="web"),
@@ -232,52 +232,54 @@ own_likes = Table(
 
 
 @pytest.fixture
-def own_store(postgres_url: str) -> Iterator[SqlLikes]:
+def defaults_store(postgres_url: str) -> Iterator[SqlLikes]:
     """A store at epoch 1 on tables with Python-side defaults and one item."""
     engine = create_engine(postgres_url, connect_args={"options": "-c timezone=Asia/Tokyo"})
-    own.create_all(engine)
-    store = SqlLikes(engine, item=own_items.c.id, count=own_items.c.like_count, likes=own_likes)
+    defaults_metadata.create_all(engine)
+    store = SqlLikes(
+        engine, item=defaults_items.c.id, count=defaults_items.c.like_count, likes=defaults_likes
+    )
     store.create_tables()
     store.epoch(SHARD)
     store.raise_epoch(SHARD, 0, 1)
     with engine.begin() as connection:
-        connection.execute(insert(own_items).values(id=1))
+        connection.execute(insert(defaults_items).values(id=1))
     yield store
     engine.dispose()
 
 
-def test_python_side_defaults_are_applied(own_store: SqlLikes) -> None:
-    done = own_store.commit(SHARD, 1, 1, [batch(1, ("a", True, 1), ("b", True, 2))])
+def test_python_side_defaults_are_applied(defaults_store: SqlLikes) -> None:
+    done = defaults_store.commit(SHARD, 1, 1, [batch(1, ("a", True, 1), ("b", True, 2))])
     assert (done.changed, done.poison) == (2, ())
-    assert own_store.commit(SHARD, 1, 2, [batch(1, ("a", False, 3))]).changed == 1
-    with own_store.engine.connect() as connection:
-        assert connection.execute(select(own_items)).all() == [(1, 1, "just now")]
-        ((_, _, user, at, source),) = connection.execute(select(own_likes)).all()
+    assert defaults_store.commit(SHARD, 1, 2, [batch(1, ("a", False, 3))]).changed == 1
+    with defaults_store.engine.connect() as connection:
+        assert connection.execute(select(defaults_items)).all() == [(1, 1, "just now")]
+        ((_, _, user, at, source),) = connection.execute(select(defaults_likes)).all()
     assert (user, source) == ("b", "web")
     assert abs(datetime.now(UTC).replace(tzinfo=None) - at) < timedelta(hours=1)
 
 
 @pytest.mark.parametrize("liked", [True, False])
 def test_concurrent_writer_is_not_counted_twice_with_python_side_defaults(
-    own_store: SqlLikes, liked: bool
+    defaults_store: SqlLikes, liked: bool
 ) -> None:
     """Another transaction makes the same change as the flush."""
-    before = own_store.commit(SHARD, 1, 1, [batch(1, ("both", not liked, 1))]).changed
+    before = defaults_store.commit(SHARD, 1, 1, [batch(1, ("both", not liked, 1))]).changed
     changes = [batch(1, ("both", liked, 2), ("ours", True, 3))]
     with ThreadPoolExecutor(1) as pool:
-        with own_store.engine.begin() as other:
+        with defaults_store.engine.begin() as other:
             if liked:
-                other.execute(insert(own_likes).values(activity_id=1, user_id="both"))
+                other.execute(insert(defaults_likes).values(activity_id=1, user_id="both"))
             else:
-                other.execute(delete(own_likes))
-            running = pool.submit(own_store.commit, SHARD, 1, 2, changes)
-            wait_for_lock(own_store.engine, running)
+                other.execute(delete(defaults_likes))
+            running = pool.submit(defaults_store.commit, SHARD, 1, 2, changes)
+            wait_for_lock(defaults_store.engine, running)
         assert running.result().changed == 1
-    with own_store.engine.connect() as connection:
-        assert set(connection.execute(select(own_likes.c.user_id)).scalars()) == (
+    with defaults_store.engine.connect() as connection:
+        assert set(connection.execute(select(defaults_likes.c.user_id)).scalars()) == (
             {"both", "ours"} if liked else {"ours"}
         )
-        assert connection.execute(select(own_items.c.like_count)).scalar() == before + 1
+        assert connection.execute(select(defaults_items.c.like_count)).scalar() == before + 1
 
 
 class Base(DeclarativeBase):
@@ -294,7 +296,7 @@ class SongLike(Base):
     __tablename__ = "song_likes"
     song: Mapped[int] = mapped_column("activity_id", primary_key=True)
     user: Mapped[str] = mapped_column("user_id", primary_key=True)
-    why: Mapped[str | None]
+    message: Mapped[str | None]
 
 
 def test_orm_classes_are_accepted_as_tables(postgres_url: str) -> None:
@@ -364,7 +366,7 @@ FENCE_UNCHANGED = (
 
 
 @on_both
-def test_a_flush_that_waited_for_another_one_sees_what_that_wrote(engine: Engine) -> None:
+def test_flush_sees_the_rows_of_the_flush_that_blocked_it(engine: Engine) -> None:
     """Its snapshot predates the wait, so it must fall back and read again."""
     done = behind_another_flush(engine, opened(engine))
     assert (done.changed, done.skipped) == (1, 0)
@@ -394,7 +396,7 @@ def behind_a_writer(engine: Engine, store: SqlLikes) -> Committed:
 
 
 @on_both
-def test_a_flush_that_waited_for_a_writer_sees_what_that_wrote(engine: Engine) -> None:
+def test_flush_sees_the_rows_of_the_writer_that_blocked_it(engine: Engine) -> None:
     assert behind_a_writer(engine, opened(engine)).changed == 2
     assert rows_of(engine, 1) == {"u"}
     assert not drifted(engine)
@@ -531,13 +533,13 @@ def test_serialization_failure_is_retried(engine: Engine) -> None:
     assert count_of(engine, 1) == 11
 
 
-def test_a_statement_that_runs_out_of_time_applied_nothing(
+def test_statement_timeout_applies_nothing(
     postgres_url: str, engine: Engine, make_lab: LabMaker
 ) -> None:
-    hasty = create_engine(postgres_url, connect_args={"options": "-c statement_timeout=100ms"})
+    limited = create_engine(postgres_url, connect_args={"options": "-c statement_timeout=100ms"})
     lab = make_lab(engine=engine)
     # Only the blocked flush gets the timeout, because any statement can exceed it on a busy machine.
-    shard = replace(lab.shard, store=SqlLikes(hasty, **TABLES))
+    shard = replace(lab.shard, store=SqlLikes(limited, **TABLES))
     item = lab.item()
     lab.like(item, "u")
     with engine.begin() as other:
@@ -545,25 +547,25 @@ def test_a_statement_that_runs_out_of_time_applied_nothing(
         with pytest.raises(Unavailable, match="statement timeout"):
             lab.do(lambda io: flush_items(io, shard, lab.known, [str(item)]))
     assert set(lab.journal(item)) == {"uu"}
-    lab.holds(item, {"u"})
-    hasty.dispose()
+    lab.assert_likers(item, {"u"})
+    limited.dispose()
 
 
 @pytest.mark.parametrize(
-    ("options", "why"),
+    ("options", "message"),
     [("-c default_transaction_read_only=on", "read-only"), ("-c role=pg_monitor", "permission")],
 )
 def test_read_only_database_is_unavailable(
-    postgres_url: str, engine: Engine, options: str, why: str
+    postgres_url: str, engine: Engine, options: str, message: str
 ) -> None:
     """A replica's URL, or a user without rights."""
     opened(engine)
     add_item(engine, 1)
     reader = create_engine(postgres_url, connect_args={"options": options})
     store = SqlLikes(reader, **TABLES)
-    with pytest.raises(Unavailable, match=why):
+    with pytest.raises(Unavailable, match=message):
         store.commit(SHARD, 1, 1, [batch(1, ("u", True, 1))])
-    with pytest.raises(Unavailable, match=why):
+    with pytest.raises(Unavailable, match=message):
         store.raise_epoch(SHARD, 1, 2)
     reader.dispose()
 
@@ -600,7 +602,7 @@ def test_a_session_killed_before_its_commit_is_tried_again(engine: Engine) -> No
 
 
 @pytest.mark.parametrize(("when", "applied"), [("before", 0), ("after", 1)])
-def test_a_reply_to_commit_that_is_lost_is_unknown(
+def test_lost_commit_reply_is_an_unknown_outcome(
     when: Any, applied: int, postgres: PostgresProcess, postgres_url: str, engine: Engine
 ) -> None:
     add_item(engine, 1)
@@ -629,9 +631,9 @@ def test_a_flush_whose_connection_breaks_is_sent_again_and_not_doubled(
         lab.unlike(item, "a")
         before = cutter.commits
         cutter.cut(when)
-        assert lab.flushed(item).changed == (2 if when == "before" else 0)
+        assert lab.flush_now(item).changed == (2 if when == "before" else 0)
         assert cutter.commits == before + 2
-        lab.holds(item, {"u"}, {"a"})
+        lab.assert_likers(item, {"u"}, {"a"})
         cut_off.dispose()
 
 
@@ -648,10 +650,10 @@ def test_flush_without_any_reply_is_unknown_and_applied_once(
         for _ in range(transactions._TRIES):
             cutter.cut(when)
         with pytest.raises(OutcomeUnknown) as raised:
-            lab.flushed(item)
+            lab.flush_now(item)
         assert "nothing was applied" not in str(raised.value)
         assert set(lab.journal(item)) == {"uu", "ua"}, "nothing left the journal"
-        lab.holds(item, {"u"}, {"a"})
+        lab.assert_likers(item, {"u"}, {"a"})
         cut_off.dispose()
 
 
@@ -689,13 +691,13 @@ class Traffic:
 
     def _work(self, number: int, threads: int, changes: int) -> None:
         rng = random.Random(f"{self._seed} {number}")
-        mine = self.users[number::threads]
+        own_users = self.users[number::threads]
         for _ in range(changes // threads):
-            item, user, liked = rng.choice(self.items), rng.choice(mine), rng.random() < 0.6
+            item, user, liked = rng.choice(self.items), rng.choice(own_users), rng.random() < 0.6
             self.likes.set(item, user, liked=liked)
             self.acknowledged[item, user] = liked
 
-    def holds(self, engine: Engine) -> None:
+    def assert_consistent(self, engine: Engine) -> None:
         """Drain the journal and check rows, counts and cache against the acknowledged states."""
         for _ in range(5):
             with contextlib.suppress(Unavailable, OutcomeUnknown):
@@ -726,16 +728,16 @@ def traffic(server_url: str, namespace: str, engine: Engine) -> Iterator[Traffic
 
 @pytest.mark.extended
 @on_both
-def test_flushers_in_several_processes_count_right(
+def test_flushers_in_several_processes_keep_counts_exact(
     traffic: Traffic, server_url: str, namespace: str, database_url: str, engine: Engine
 ) -> None:
     with flushing(server_url, namespace, database_url, processes=2):
         traffic.run(800)
-    traffic.holds(engine)
+    traffic.assert_consistent(engine)
 
 
 @pytest.mark.extended
-def test_sessions_killed_at_random_lose_and_double_nothing(
+def test_killed_sessions_neither_lose_nor_duplicate_likes(
     traffic: Traffic,
     server_url: str,
     namespace: str,
@@ -743,12 +745,12 @@ def test_sessions_killed_at_random_lose_and_double_nothing(
     postgres_url: str,
     engine: Engine,
 ) -> None:
-    over = threading.Event()
+    stop = threading.Event()
     killed: list[Any] = []
 
     def kill() -> None:
         rng = random.Random(2)
-        while not over.is_set():
+        while not stop.is_set():
             sessions = postgres.execute(
                 f"SELECT pid FROM pg_stat_activity WHERE datname = '{engine.url.database}' "
                 "AND xact_start IS NOT NULL"  # in the middle of a transaction
@@ -767,19 +769,19 @@ def test_sessions_killed_at_random_lose_and_double_nothing(
                 while len(killed) < 10 and not killing.done():
                     traffic.run(200)
             finally:
-                over.set()
+                stop.set()
             killing.result()
-    traffic.holds(engine)
+    traffic.assert_consistent(engine)
 
 
 def test_committed_likes_survive_killed_sessions(
     server_url: str, namespace: str, postgres: PostgresProcess, engine: Engine
 ) -> None:
-    over = threading.Event()
+    stop = threading.Event()
     killed: list[Any] = []
 
     def kill() -> None:
-        while not over.is_set() and len(killed) < 6:  # Stop eventually, so that some succeed.
+        while not stop.is_set() and len(killed) < 6:  # Stop eventually, so that some succeed.
             killed.extend(
                 postgres.execute(
                     "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
@@ -813,13 +815,11 @@ def test_committed_likes_survive_killed_sessions(
             try:
                 list(pool.map(caller, range(8)))
             finally:
-                over.set()
+                stop.set()
             killing.result()
         assert killed
         assert acknowledged
-        assert set(acknowledged) <= rows_of(engine, 1), (
-            "nothing was flushed but for those who waited"
-        )
+        assert set(acknowledged) <= rows_of(engine, 1), "an acknowledged like is not in SQL"
         for _ in range(5):
             with contextlib.suppress(Unavailable, OutcomeUnknown):
                 if likes.drain(30.0) == 0:
@@ -835,8 +835,8 @@ def test_committed_likes_survive_killed_sessions(
 )
 def test_flushing_resumes_after_a_database_crash(server_url, namespace, name, installed, process):
     require(name, installed())
-    with process() as own, Client.from_url(server_url, namespace=namespace) as client:
-        url = own.create_database()
+    with process() as database, Client.from_url(server_url, namespace=namespace) as client:
+        url = database.create_database()
         engine = prepared(url)
         likes = client.likes(NAME, store=SqlLikes(engine, **TABLES), options=OPTIONS)
         for item in range(1, 9):
@@ -847,14 +847,14 @@ def test_flushing_resumes_after_a_database_crash(server_url, namespace, name, in
         with flushing(server_url, namespace, url, processes=2):
             for _ in range(2):
                 traffic.run(200)
-                own.kill()
-                traffic.run(200)  # the likes go on
-                own.start()
-            traffic.holds(engine)
+                database.kill()
+                traffic.run(200)  # Likes succeed while the database is down.
+                database.start()
+            traffic.assert_consistent(engine)
         engine.dispose()
 
 
-# -- what a column can't hold
+# -- column limits
 
 
 strict = MetaData()
@@ -938,8 +938,8 @@ def test_a_forked_child_has_connections_of_its_own(engine: Engine) -> None:
             return str(connection.execute(backend).scalar()).encode()
 
     transact(engine, lambda connection: connection.execute(backend), write=False)
-    mine = pid()
-    theirs = in_child(pid)
-    assert theirs.isdigit(), theirs
-    assert theirs != mine
-    assert pid() == mine
+    parent_pid = pid()
+    child_pid = in_child(pid)
+    assert child_pid.isdigit(), child_pid
+    assert child_pid != parent_pid
+    assert pid() == parent_pid

@@ -65,9 +65,9 @@ def committed(lab: Lab, item: int, user: str, liked: bool) -> Actor:
     """Return an actor that commits in a group of one."""
 
     async def actor(io: Port) -> Any:
-        async def join(wanted: ChangeRequest) -> ChangeResult:
-            verdicts, _, _ = await commit_group(io, lab.shard, lab.known, [wanted])
-            return verdicts[0]
+        async def join(request: ChangeRequest) -> ChangeResult:
+            results, _, _ = await commit_group(io, lab.shard, lab.known, [request])
+            return results[0]
 
         result, _ = await set_committed(io, lab.shard, lab.known, str(item), user, liked, join)
         return result
@@ -77,7 +77,7 @@ def committed(lab: Lab, item: int, user: str, liked: bool) -> Actor:
 
 def warm(lab: Lab, *users: str) -> int:
     item = lab.item(*users)
-    lab.seen(item)
+    lab.read(item)
     return item
 
 
@@ -88,7 +88,7 @@ def test_committed_like_is_in_sql_on_return(lab: Lab) -> None:
     assert lab.rows(item) == set()
     play.run("a.commit a.ack")
     assert (play.result("a").changed, lab.rows(item)) == (True, {"u"})
-    lab.holds(item, {"u"})
+    lab.assert_likers(item, {"u"})
 
 
 def test_repeated_like_waits_for_the_pending_one(lab: Lab) -> None:
@@ -105,34 +105,37 @@ def test_repeated_like_under_backpressure_does_not_read_sql(lab: Lab) -> None:
     item = warm(lab, "u")
     lab.like(item, "v")
 
-    def group(sure: bool) -> Actor:
-        wanted = [ChangeRequest(str(item), user, True, sure) for user in ("u", "v")[: 2 - sure]]
-        return lambda io: commit_group(io, lab.shard, lab.known, wanted)
+    def group(must_commit: bool) -> Actor:
+        requests = [
+            ChangeRequest(str(item), user, True, must_commit)
+            for user in ("u", "v")[: 2 - must_commit]
+        ]
+        return lambda io: commit_group(io, lab.shard, lab.known, requests)
 
-    play = lab.play(sure=group(True), hasty=group(False))
-    play.run("sure.set hasty.set_many")
-    assert play.result("hasty")[0][0].outcome is Outcome.APPLIED
+    play = lab.play(must_commit=group(True), no_wait=group(False))
+    play.run("must_commit.set no_wait.set_many")
+    assert play.result("no_wait")[0][0].outcome is Outcome.APPLIED
     # This commits v's like, which was in the same claim.
-    play.run("sure.claim sure.commit sure.ack")
-    assert play.waits_at("sure") == "snapshot"
-    play.run("sure.snapshot")
-    assert play.result("sure")[0][0].outcome is Outcome.DONE
+    play.run("must_commit.claim must_commit.commit must_commit.ack")
+    assert play.waits_at("must_commit") == "snapshot"
+    play.run("must_commit.snapshot")
+    assert play.result("must_commit")[0][0].outcome is Outcome.DONE
 
 
 def test_control_repeated_like_that_does_not_wait_is_not_in_sql(lab: Lab) -> None:
     item = warm(lab)
     lab.like(item, "u")
 
-    def hasty(io: Port) -> Any:
-        async def join(wanted: ChangeRequest) -> ChangeResult:
+    def no_wait(io: Port) -> Any:
+        async def join(request: ChangeRequest) -> ChangeResult:
             (applied,), _, _ = await set_all(
-                io, lab.shard, lab.known, [dataclasses.replace(wanted, must_commit=False)]
+                io, lab.shard, lab.known, [dataclasses.replace(request, must_commit=False)]
             )
             return dataclasses.replace(DONE, result=applied.result)
 
         return set_committed(io, lab.shard, lab.known, str(item), "u", True, join)
 
-    play = lab.run("b.set", b=hasty)
+    play = lab.run("b.set", b=no_wait)
     assert play.result("b")[0].liked
     assert lab.rows(item) == set()
 
@@ -141,7 +144,7 @@ def test_missing_entry_succeeds_if_the_row_matches(lab: Lab) -> None:
     item = warm(lab)
     play = lab.play(a=committed(lab, item, "u", True))
     play.run("a.set")
-    lab.flushed(item)  # Another flusher commits it first.
+    lab.flush_now(item)  # Another flusher commits it first.
     play.run("a.claim a.ack a.claim a.ack a.snapshot")
     assert play.result("a").changed
     assert lab.rows(item) == {"u"}
@@ -165,7 +168,7 @@ def test_missing_entry_is_unknown_if_the_row_differs(lab: Lab) -> None:
 def test_control_treating_a_missing_entry_as_committed_loses_the_like(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(durable, "classify", lambda shard, one, version, flush: DONE)
+    monkeypatch.setattr(durable, "classify", lambda shard, request, version, flush: DONE)
     item = warm(lab)
     play = lab.play(a=committed(lab, item, "u", True))
     play.run("a.set")
@@ -175,7 +178,7 @@ def test_control_treating_a_missing_entry_as_committed_loses_the_like(
     assert lab.rows(item) == set()
 
 
-def go_back_to(lab: Lab, item: int, user: str, version: str) -> None:
+def restore_journal_entry(lab: Lab, item: int, user: str, version: str) -> None:
     """Restore an older journal, as a failover can."""
     lab.command("HSET", lab.keys.journal(str(item)), field_of(user), version)
     lab.command("ZADD", lab.keys.due, 0, str(item))
@@ -185,7 +188,7 @@ def test_older_entry_of_the_user_does_not_confirm_the_change(lab: Lab) -> None:
     item = warm(lab)
     play = lab.play(a=committed(lab, item, "u", True))
     play.run("a.set")
-    go_back_to(lab, item, "u", "0:1.0")
+    restore_journal_entry(lab, item, "u", "0:1.0")
     play.run("a.claim a.commit a.ack a.claim a.ack a.snapshot a.poison")
     with pytest.raises(OutcomeUnknown):
         play.result("a")
@@ -199,7 +202,7 @@ def test_control_older_entry_confirms_without_a_version_check(
     item = warm(lab)
     play = lab.play(a=committed(lab, item, "u", True))
     play.run("a.set")
-    go_back_to(lab, item, "u", "0:1.0")
+    restore_journal_entry(lab, item, "u", "0:1.0")
     play.run("a.claim a.commit a.ack")
     assert play.result("a").liked
     assert lab.rows(item) == set()
@@ -211,8 +214,8 @@ def old_journal_after(lab: Lab) -> set[str]:
     lab.unlike(item, "u")
     lab.do(committed(lab, item, "u", True))
     assert lab.rows(item) == {"u"}
-    go_back_to(lab, item, "u", "0:1.1")
-    lab.flushed(item)
+    restore_journal_entry(lab, item, "u", "0:1.1")
+    lab.flush_now(item)
     return lab.rows(item)
 
 
@@ -221,12 +224,12 @@ def test_an_old_journal_never_undoes_what_was_committed(lab: Lab) -> None:
 
 
 def test_control_old_journal_undoes_a_commit_without_item_versions(make_lab: LabMaker) -> None:
-    class Forgetful(SqlLikes):
-        def commit(self, place, epoch, fence, batches):
+    class WithoutItemVersions(SqlLikes):
+        def commit(self, shard_id, epoch, fence, batches):
             partial = [dataclasses.replace(batch, whole=False) for batch in batches]
-            return super().commit(place, epoch, fence, partial)
+            return super().commit(shard_id, epoch, fence, partial)
 
-    lab = make_lab(store=lambda engine: Forgetful(engine, **TABLES))
+    lab = make_lab(store=lambda engine: WithoutItemVersions(engine, **TABLES))
     assert old_journal_after(lab) == set()
 
 
@@ -251,7 +254,7 @@ def test_row_deleted_directly_in_sql_is_written_again(lab: Lab) -> None:
         connection.execute(text("DELETE FROM activities_likes"))
         connection.execute(text("UPDATE activities SET like_count = 0"))
     assert lab.do(committed(lab, item, "u", True)).changed
-    lab.holds(item, {"u"})
+    lab.assert_likers(item, {"u"})
 
 
 def test_a_superseded_change_is_done_when_the_newer_one_is(lab: Lab) -> None:
@@ -261,18 +264,18 @@ def test_a_superseded_change_is_done_when_the_newer_one_is(lab: Lab) -> None:
     lab.unlike(item, "u")
     play.run("a.claim a.commit a.ack")
     assert play.result("a").liked
-    lab.holds(item, set(), {"u"})
+    lab.assert_likers(item, set(), {"u"})
 
 
 def test_script_resent_after_the_claim_is_not_mistaken_for_a_loss(lab: Lab) -> None:
     item = warm(lab)
     lab.like(item, "v")
-    wanted = [ChangeRequest(str(item), user, True) for user in ("u1", "u2")]
+    requests = [ChangeRequest(str(item), user, True) for user in ("u1", "u2")]
     lab.command("SCRIPT", "FLUSH")
     # Only the claim script is cached.
     lab.do(lambda io: protocol.flush_items(io, lab.shard, lab.known, ["404"]))
-    verdicts, _, _ = lab.do(lambda io: commit_group(io, lab.shard, lab.known, wanted))
-    assert [one.outcome for one in verdicts] == [Outcome.DONE] * 2
+    results, _, _ = lab.do(lambda io: commit_group(io, lab.shard, lab.known, requests))
+    assert [result.outcome for result in results] == [Outcome.DONE] * 2
     assert lab.rows(item) == {"u1", "u2", "v"}
 
 
@@ -282,10 +285,10 @@ def test_a_commit_whose_reply_is_lost_is_unknown_and_not_doubled(lab: Lab) -> No
     play.run("a.set a.claim a.commit!lost")
     with pytest.raises(OutcomeUnknown, match="not confirmed by SQL"):
         play.result("a")
-    lab.holds(item, {"u"})
+    lab.assert_likers(item, {"u"})
 
 
-def refuse_nobody(lab: Lab) -> None:
+def reject_user_nobody(lab: Lab) -> None:
     with lab.engine.begin() as connection:
         connection.execute(
             text(
@@ -296,30 +299,30 @@ def refuse_nobody(lab: Lab) -> None:
 
 
 def test_rejection_in_another_flush_reaches_the_caller(lab: Lab) -> None:
-    refuse_nobody(lab)
+    reject_user_nobody(lab)
     item = warm(lab)
     play = lab.play(a=committed(lab, item, "nobody", True))
     play.run("a.set")
-    assert lab.flushed(item).poison == 1
+    assert lab.flush_now(item).poison == 1
     play.run("a.claim a.ack a.claim a.ack a.snapshot a.poison")
     with pytest.raises(Refused, match="not you"):
         play.result("a")
-    assert not lab.seen(item, "nobody").liked
+    assert not lab.read(item, "nobody").liked
 
 
 def test_rejected_caller_waits_until_the_cache_is_invalidated(lab: Lab) -> None:
     """The other callers are released at COMMIT."""
-    refuse_nobody(lab)
+    reject_user_nobody(lab)
     item = warm(lab)
-    told: list[list[Any]] = []
-    wanted = [ChangeRequest(str(item), user, True) for user in ("nobody", "u")]
-    verdicts, _, _ = lab.do(
+    released: list[list[Any]] = []
+    requests = [ChangeRequest(str(item), user, True) for user in ("nobody", "u")]
+    results, _, _ = lab.do(
         lambda io: commit_group(
-            io, lab.shard, lab.known, wanted, lambda said: told.append([*map(bool, said)])
+            io, lab.shard, lab.known, requests, lambda early: released.append([*map(bool, early)])
         )
     )
-    assert [one.outcome for one in verdicts] == [Outcome.REFUSED, Outcome.DONE]
-    assert told == [[False, True]]
+    assert [result.outcome for result in results] == [Outcome.REFUSED, Outcome.DONE]
+    assert released == [[False, True]]
 
 
 def test_long_journal_is_flushed_until_the_change_is_committed(make_lab: LabMaker) -> None:
@@ -334,36 +337,36 @@ def test_long_journal_is_flushed_until_the_change_is_committed(make_lab: LabMake
 def test_more_items_than_a_transaction_holds(make_lab: LabMaker) -> None:
     lab = make_lab(batch_items=2)
     items = [warm(lab) for _ in range(5)]
-    wanted = [ChangeRequest(str(item), "u", True) for item in items]
-    verdicts, report, _ = lab.do(lambda io: commit_group(io, lab.shard, lab.known, wanted))
-    assert ([one.outcome for one in verdicts], report.changed) == ([Outcome.DONE] * 5, 5)
+    requests = [ChangeRequest(str(item), "u", True) for item in items]
+    results, report, _ = lab.do(lambda io: commit_group(io, lab.shard, lab.known, requests))
+    assert ([result.outcome for result in results], report.changed) == ([Outcome.DONE] * 5, 5)
 
 
 # Committed: the public APIs
 
 
-class Watched(SqlLikes):
+class BlockingStore(SqlLikes):
     """A store that counts concurrent commits and can block them."""
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine, **TABLES)
-        self.commits = self.running = self.most = 0
+        self.commits = self.running = self.peak = 0
         self.begun = threading.Event()
-        self.go = threading.Event()
-        self.go.set()
+        self.unblocked = threading.Event()
+        self.unblocked.set()
         self._guard = threading.Lock()
 
     def commit(
-        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, shard_id: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         with self._guard:
             self.commits += 1
             self.running += 1
-            self.most = max(self.most, self.running)
+            self.peak = max(self.peak, self.running)
         self.begun.set()
-        assert self.go.wait(30)
+        assert self.unblocked.wait(30)
         try:
-            return super().commit(place, epoch, fence, batches)
+            return super().commit(shard_id, epoch, fence, batches)
         finally:
             with self._guard:
                 self.running -= 1
@@ -381,10 +384,10 @@ ONE_SHARD = LikeOptions(shards=1)
 async def test_callers_share_transactions_one_at_a_time(
     client: AsyncClient, engine: Engine
 ) -> None:
-    store = Watched(engine)
+    store = BlockingStore(engine)
     likes = client.likes("x", store=store, options=ONE_SHARD)
     await likes.status(1)
-    store.go.clear()
+    store.unblocked.clear()
 
     async def caller(user: str) -> None:
         await likes.like(1, user, durability="committed")
@@ -394,9 +397,9 @@ async def test_callers_share_transactions_one_at_a_time(
     await asyncio.to_thread(store.begun.wait)
     others = [asyncio.create_task(caller(f"u{number}")) for number in range(63)]
     await until(lambda: waiting_in(likes) == 63)
-    store.go.set()
+    store.unblocked.set()
     await asyncio.gather(first, *others)
-    assert (store.commits, store.most) == (2, 1)
+    assert (store.commits, store.peak) == (2, 1)
     assert (await likes.status(1)).count == 64
 
 
@@ -408,11 +411,11 @@ def waiting_in(likes: Any) -> int:
 def test_threads_share_transactions_one_at_a_time(
     server_url: str, namespace: str, engine: Engine
 ) -> None:
-    store = Watched(engine)
+    store = BlockingStore(engine)
     with Client.from_url(server_url, namespace=namespace) as client:
         likes = client.likes("x", store=store, options=ONE_SHARD)
         likes.status(1)
-        store.go.clear()
+        store.unblocked.clear()
 
         def caller(user: str) -> None:
             likes.like(1, user, durability="committed")
@@ -425,27 +428,27 @@ def test_threads_share_transactions_one_at_a_time(
             group = likes._commit_groups[0]
             until_sync(lambda: len(group._queue) == 15)
             assert not first.done()
-            store.go.set()
-            for one in (first, *others):
-                one.result()
-        assert (store.commits, store.most) == (2, 1)
+            store.unblocked.set()
+            for future in (first, *others):
+                future.result()
+        assert (store.commits, store.peak) == (2, 1)
         assert likes.status(1).count == 16
 
 
 async def test_cancelled_caller_does_not_affect_its_group(
     client: AsyncClient, engine: Engine
 ) -> None:
-    store = Watched(engine)
+    store = BlockingStore(engine)
     likes = client.likes("x", store=store, options=ONE_SHARD)
     await likes.status(1)
-    store.go.clear()
+    store.unblocked.clear()
     leaver = asyncio.create_task(likes.like(1, "leaver", durability="committed"))
     await asyncio.to_thread(store.begun.wait)
     stayer = asyncio.create_task(likes.like(1, "stayer", durability="committed"))
     leaver.cancel()
     with pytest.raises(asyncio.CancelledError):
         await leaver
-    store.go.set()
+    store.unblocked.set()
     assert (await stayer).liked
     assert rows_of(engine, 1) == {"leaver", "stayer"}
 
@@ -453,34 +456,34 @@ async def test_cancelled_caller_does_not_affect_its_group(
 async def test_hung_database_times_out_with_an_unknown_outcome(
     client: AsyncClient, engine: Engine
 ) -> None:
-    store = Watched(engine)
+    store = BlockingStore(engine)
     likes = client.likes("x", store=store, options=LikeOptions(shards=1, commit_wait=1))
     await likes.status(1)
-    store.go.clear()
+    store.unblocked.clear()
     with pytest.raises(OutcomeUnknown, match=r"^applied in the cache.*did not finish"):
         await likes.like(1, "u", durability="committed")
-    store.go.set()
+    store.unblocked.set()
     assert await likes.drain() == 0
     assert rows_of(engine, 1) == {"u"}
 
 
 async def test_unreachable_database_loses_nothing(client: AsyncClient, engine: Engine) -> None:
-    class Away(Watched):
-        away = False
+    class Unreachable(BlockingStore):
+        unreachable = False
 
         def commit(self, *args: Any) -> Committed:
-            if self.away:
+            if self.unreachable:
                 raise Unavailable("the database is down")
             return super().commit(*args)
 
-    store = Away(engine)
+    store = Unreachable(engine)
     likes = client.likes("x", store=store, options=ONE_SHARD)
     await likes.status(1)
-    store.away = True
+    store.unreachable = True
     with pytest.raises(OutcomeUnknown, match="the database is down"):
         await likes.like(1, "u", durability="committed")
     assert (await likes.status(1, "u")).liked
-    store.away = False
+    store.unreachable = False
     assert (await likes.like(1, "u", durability="committed")).changed is False
     assert rows_of(engine, 1) == {"u"}
 
@@ -491,25 +494,25 @@ async def test_failed_commit_reports_that_the_cache_has_the_change(
     likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=ONE_SHARD)
     await likes.status(1, "u")
 
-    def away(*_: Any) -> None:
+    def unreachable(*_: Any) -> None:
         raise sqlite3.OperationalError("unable to open database file")
 
-    event.listen(engine, "do_connect", away)
+    event.listen(engine, "do_connect", unreachable)
     engine.dispose()  # Open connections would keep working.
-    with pytest.raises(OutcomeUnknown) as told:
+    with pytest.raises(OutcomeUnknown) as raised:
         await likes.like(1, "u", durability="committed")
-    event.remove(engine, "do_connect", away)
-    assert str(told.value).startswith("applied in the cache")
-    assert "unable to open database file" in str(told.value)
+    event.remove(engine, "do_connect", unreachable)
+    assert str(raised.value).startswith("applied in the cache")
+    assert "unable to open database file" in str(raised.value)
     assert await likes.drain() == 0
     assert rows_of(engine, 1) == {"u"}
 
 
 async def test_unknown_durability_is_rejected(client: AsyncClient, engine: Engine) -> None:
     likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=ONE_SHARD)
-    for wrong in ("", "sure", None, "Committed"):
+    for invalid in ("", "must_commit", None, "Committed"):
         with pytest.raises(Refused, match="durability"):
-            await likes.set(1, "u", liked=True, durability=wrong)  # type: ignore[arg-type]
+            await likes.set(1, "u", liked=True, durability=invalid)  # type: ignore[arg-type]
     assert not (await likes.status(1, "u")).liked
 
 
@@ -520,17 +523,17 @@ async def test_unknown_durability_is_rejected(client: AsyncClient, engine: Engin
 async def test_group_returns_each_caller_its_own_result(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work(batch: Sequence[int]) -> list[int]:
         if 13 in batch:
-            raise Unavailable("no luck")
-        return [2 * one for one in batch]
+            raise Unavailable("the batch failed")
+        return [2 * number for number in batch]
 
     group: AsyncGroupCommit[int, int] = AsyncGroupCommit(work, 2)
-    assert await asyncio.gather(*(group.join(one, 5) for one in range(7))) == [
-        2 * one for one in range(7)
+    assert await asyncio.gather(*(group.join(number, 5) for number in range(7))) == [
+        2 * number for number in range(7)
     ]
     errors = await asyncio.gather(
         group.join(13, 5), group.join(14, 5), group.join(15, 5), return_exceptions=True
     )
-    assert [type(one) for one in errors] == [Unavailable, Unavailable, int]
+    assert [type(error) for error in errors] == [Unavailable, Unavailable, int]
     assert errors[0] is not errors[1]
 
 
@@ -543,21 +546,21 @@ def test_thread_group_passes_leadership_on() -> None:
         assert full.wait(30)
         sizes.append(len(batch))
         if 13 in batch:
-            raise Unavailable("no luck")
-        return [2 * one for one in batch]
+            raise Unavailable("the batch failed")
+        return [2 * number for number in batch]
 
     group: GroupCommit[int, int] = GroupCommit(work, 5)
     with ThreadPoolExecutor(14) as pool:
-        asked = [pool.submit(group.join, 0, 30.0)]
+        futures = [pool.submit(group.join, 0, 30.0)]
         assert begun.wait(30)  # Otherwise the first batch could include other threads.
-        asked += [pool.submit(group.join, one, 30.0) for one in range(1, 14)]
+        futures += [pool.submit(group.join, number, 30.0) for number in range(1, 14)]
         until_sync(lambda: len(group._queue) == 13)
         full.set()
-        for number, one in enumerate(asked):
-            if one.exception() is None:
-                assert one.result() == 2 * number
+        for number, future in enumerate(futures):
+            if future.exception() is None:
+                assert future.result() == 2 * number
             else:
-                assert isinstance(one.exception(), Unavailable)
+                assert isinstance(future.exception(), Unavailable)
     assert sizes == [1, 5, 5, 3]
 
 
@@ -637,13 +640,13 @@ def test_batch_lingers_for_returning_threads() -> None:
             assert group.join(number, 30.0) == number
 
     with ThreadPoolExecutor(4) as pool:
-        asked = [pool.submit(caller, 0, 21)]  # The first batch holds only this thread.
+        futures = [pool.submit(caller, 0, 21)]  # The first batch holds only this thread.
         assert begun.wait(30)
-        asked += [pool.submit(caller, number, 20) for number in (1, 2, 3)]
+        futures += [pool.submit(caller, number, 20) for number in (1, 2, 3)]
         until_sync(lambda: len(group._queue) == 3)
         hold.set()
-        for one in asked:
-            one.result()
+        for future in futures:
+            future.result()
     assert sizes == [1] + [4] * 20
 
 
@@ -652,12 +655,12 @@ async def test_early_result_releases_its_caller() -> None:
     hold = asyncio.Event()
 
     async def work(batch: Sequence[int]) -> list[int]:
-        group.deliver_early([-one if one < 10 else None for one in batch])
+        group.deliver_early([-number if number < 10 else None for number in batch])
         await hold.wait()
         return list(batch)
 
     group: AsyncGroupCommit[int, int] = AsyncGroupCommit(work, 100, 1.0)
-    first, other = (asyncio.create_task(group.join(one, 30)) for one in (1, 11))
+    first, other = (asyncio.create_task(group.join(number, 30)) for number in (1, 11))
     assert await first == -1
     assert not other.done()
     hold.set()
@@ -688,7 +691,7 @@ async def test_timeout_does_not_scan_the_queue() -> None:
     (waiting,) = group._loops.values()
     waiting.queue = Queue(waiting.queue)
     late = await asyncio.gather(*(group.join(n, 0.01) for n in range(50)), return_exceptions=True)
-    assert {type(one) for one in late} <= {NotStarted, TimeoutError}
+    assert {type(error) for error in late} <= {NotStarted, TimeoutError}
     assert Queue.seen == 0
     hold.set()
     assert await first == 0
@@ -712,28 +715,28 @@ async def test_each_caller_has_its_own_timeout() -> None:
         return list(batch)
 
     group: AsyncGroupCommit[int, int] = AsyncGroupCommit(work, 100)
-    patient = asyncio.create_task(group.join(1, 60.0))
+    long_wait = asyncio.create_task(group.join(1, 60.0))
     await asyncio.sleep(0)
-    hasty = [asyncio.create_task(group.join(one, 0.01)) for one in (2, 3)]
-    found = await asyncio.gather(*hasty, return_exceptions=True)
-    assert all(isinstance(one, TimeoutError) for one in found)
-    assert not patient.done()
+    short_waits = [asyncio.create_task(group.join(number, 0.01)) for number in (2, 3)]
+    found = await asyncio.gather(*short_waits, return_exceptions=True)
+    assert all(isinstance(error, TimeoutError) for error in found)
+    assert not long_wait.done()
     hold.set()
-    assert await patient == 1
+    assert await long_wait == 1
     assert await group.join(4, 60.0) == 4
     hold.clear()
-    same = [asyncio.create_task(group.join(one, 60.0)) for one in (5, 6)]
+    same = [asyncio.create_task(group.join(number, 60.0)) for number in (5, 6)]
     await asyncio.sleep(0)
     (waiting,) = group._loops.values()
-    assert len(waiting.deadlines) == 2, "those who were answered are forgotten"
+    assert len(waiting.deadlines) == 2, "deadlines of finished callers are removed"
     hold.set()
     assert await asyncio.gather(*same) == [5, 6]
 
     other: AsyncGroupCommit[int, int] = AsyncGroupCommit(work, 100)
     hold.clear()
-    late = [asyncio.create_task(other.join(one, 0.01)) for one in (7, 8)]
+    late = [asyncio.create_task(other.join(number, 0.01)) for number in (7, 8)]
     found = await asyncio.gather(*late, return_exceptions=True)
-    assert all(isinstance(one, TimeoutError) for one in found)
+    assert all(isinstance(error, TimeoutError) for error in found)
     hold.set()
 
 
@@ -786,10 +789,10 @@ def test_thread_timeout_before_the_batch_raises_not_started() -> None:
 async def test_likes_that_time_out_in_the_queue_are_not_applied(
     client: AsyncClient, engine: Engine
 ) -> None:
-    store = Watched(engine)
+    store = BlockingStore(engine)
     likes = client.likes("x", store=store, options=LikeOptions(shards=1, commit_wait=0.2))
     await likes.status(1)
-    store.go.clear()
+    store.unblocked.clear()
     first = asyncio.create_task(likes.like(1, "first", durability="committed"))
     await asyncio.to_thread(store.begun.wait)
     with pytest.raises(Overloaded, match="Nothing was applied"):
@@ -797,7 +800,7 @@ async def test_likes_that_time_out_in_the_queue_are_not_applied(
     with pytest.raises(OutcomeUnknown):
         await first
     assert [(await likes.status(1, user)).liked for user in ("first", "late")] == [True, False]
-    store.go.set()
+    store.unblocked.set()
     assert await likes.drain() == 0
     assert rows_of(engine, 1) == {"first"}
 
@@ -805,9 +808,9 @@ async def test_likes_that_time_out_in_the_queue_are_not_applied(
 def test_group_makes_one_call_per_item(lab: Lab) -> None:
     """A user's changes keep their order, and uncached items are reported separately."""
     items = [warm(lab), warm(lab), lab.item(), 404]
-    wanted = [ChangeRequest(str(items[0]), f"u{n}", True) for n in range(300)]
-    wanted += [ChangeRequest(str(items[1]), "u", True), ChangeRequest(str(items[1]), "u", False)]
-    wanted += [ChangeRequest(str(item), "u", True) for item in items[2:]]
+    requests = [ChangeRequest(str(items[0]), f"u{n}", True) for n in range(300)]
+    requests += [ChangeRequest(str(items[1]), "u", True), ChangeRequest(str(items[1]), "u", False)]
+    requests += [ChangeRequest(str(item), "u", True) for item in items[2:]]
     calls: list[int] = []
     port = lab.port
 
@@ -819,13 +822,13 @@ def test_group_makes_one_call_per_item(lab: Lab) -> None:
             calls.append(len(sent))
             return await port.all(sent, return_exceptions)
 
-    said, _, _ = run_sync(set_all(Counting(), lab.shard, lab.known, wanted))  # type: ignore[arg-type]
+    results, _, _ = run_sync(set_all(Counting(), lab.shard, lab.known, requests))  # type: ignore[arg-type]
     assert calls == [6]  # One pipeline. 300 users need two calls, and the claim is last.
-    assert [one.result.count for one in said if one.result] == [*range(1, 301), 1, 0]
-    assert [one.outcome for one in said[-2:]] == [Outcome.COLD, Outcome.COLD]
+    assert [result.result.count for result in results if result.result] == [*range(1, 301), 1, 0]
+    assert [result.outcome for result in results[-2:]] == [Outcome.COLD, Outcome.COLD]
 
 
-async def test_an_item_that_fails_fails_for_its_own_callers_alone(
+async def test_failing_item_affects_only_its_own_callers(
     client: AsyncClient, engine: Engine
 ) -> None:
     """The error may say that nothing was applied, which is false for the other items."""
@@ -835,13 +838,18 @@ async def test_an_item_that_fails_fails_for_its_own_callers_alone(
         add_item(engine, item)
     await likes.status_many((51, 52))
     await client.command("SET", likes._shards[0].keys.journal("52"), "no journal")
-    wanted = [(51, "ann"), (52, "bob"), (51, "cid"), (52, "dan")]
-    told = await asyncio.gather(
-        *(likes.like(item, user, durability="committed") for item, user in wanted),
+    requests = [(51, "ann"), (52, "bob"), (51, "cid"), (52, "dan")]
+    results = await asyncio.gather(
+        *(likes.like(item, user, durability="committed") for item, user in requests),
         return_exceptions=True,
     )
-    assert [type(one) for one in told] == [LikeResult, ServerError, LikeResult, ServerError]
-    assert told[1] is not told[3]
+    assert [type(result) for result in results] == [
+        LikeResult,
+        ServerError,
+        LikeResult,
+        ServerError,
+    ]
+    assert results[1] is not results[3]
     assert (rows_of(engine, 51), rows_of(engine, 52)) == ({"ann", "cid"}, set())
 
 
@@ -852,12 +860,12 @@ async def test_group_commit_reopens_the_shard_after_a_server_change(
     await likes.status(1)
     known = likes._known[0]
     assert known is not None
-    likes._known[0] = dataclasses.replace(known, server="who was there before")
-    wanted = [likes.like(1, user, durability="committed") for user in ("bob", "cid")]
-    assert all(one.changed for one in await asyncio.gather(*wanted))
+    likes._known[0] = dataclasses.replace(known, server="the previous server")
+    requests = [likes.like(1, user, durability="committed") for user in ("bob", "cid")]
+    assert all(result.changed for result in await asyncio.gather(*requests))
 
 
-async def test_a_caller_is_answered_at_the_commit_and_not_at_the_acknowledgement(
+async def test_caller_returns_at_commit_before_the_acknowledgement(
     client: AsyncClient, engine: Engine
 ) -> None:
     """If the acknowledgement never happens, the next flush skips the committed change."""
@@ -866,11 +874,11 @@ async def test_a_caller_is_answered_at_the_commit_and_not_at_the_acknowledgement
     begun, hold = asyncio.Event(), asyncio.Event()
     send = likes._io._all
 
-    async def slowly(calls: Any, *how: Any) -> Any:
+    async def slowly(calls: Any, *options: Any) -> Any:
         if any(call.verb == "ack" for call in calls):
             begun.set()
             await hold.wait()
-        return await send(calls, *how)
+        return await send(calls, *options)
 
     likes._io._all = slowly  # type: ignore[method-assign, assignment]
     assert (await likes.like(1, "u", durability="committed")).changed
@@ -892,8 +900,8 @@ def pair() -> Iterator[Pair]:
         yield pair
 
 
-FROZEN = LikeOptions(shards=1, replicated_wait=0.2)
-PATIENT = LikeOptions(shards=1, replicated_wait=20.0)
+SHORT_WAIT = LikeOptions(shards=1, replicated_wait=0.2)
+LONG_WAIT = LikeOptions(shards=1, replicated_wait=20.0)
 
 
 def naive_wait(server: ServerProcess) -> bytes:
@@ -911,24 +919,24 @@ async def test_frozen_replica_gives_an_unknown_outcome(
     url = pair.primary.unix_url
     async with AsyncClient.from_url(url, namespace=namespace) as client:
         store = SqlLikes(engine, **TABLES)
-        patient = client.likes("x", store=store, options=PATIENT)
-        hasty = client.likes("x", store=store, options=FROZEN)
-        assert (await patient.like(1, "a", durability="replicated")).changed
+        long_wait = client.likes("x", store=store, options=LONG_WAIT)
+        short_wait = client.likes("x", store=store, options=SHORT_WAIT)
+        assert (await long_wait.like(1, "a", durability="replicated")).changed
         pair.replica.pause()
         for user in ("b", "b"):  # A repeated like waits too.
             with pytest.raises(OutcomeUnknown, match="replica"):
-                await hasty.like(1, user, durability="replicated")
-        assert (await hasty.status(1, "b")).liked
-        assert naive_wait(pair.primary) == b":1\r\n", "the control: a frozen replica has it all"
+                await short_wait.like(1, user, durability="replicated")
+        assert (await short_wait.status(1, "b")).liked
+        assert naive_wait(pair.primary) == b":1\r\n", "control: WAIT on another connection succeeds"
         waiting = asyncio.gather(
-            *(patient.like(1, f"u{n}", durability="replicated") for n in range(50))
+            *(long_wait.like(1, f"u{n}", durability="replicated") for n in range(50))
         )
-        while (await hasty.status(1)).count < 52:  # Wait until the primary has them all.
+        while (await short_wait.status(1)).count < 52:  # Wait until the primary has them all.
             pass
         assert not waiting.done()
         pair.replica.resume()
-        assert all(one.changed for one in await waiting)
-        assert (await hasty.status(1)).count == 52
+        assert all(result.changed for result in await waiting)
+        assert (await short_wait.status(1)).count == 52
 
 
 def test_frozen_replica_gives_threads_an_unknown_outcome(
@@ -936,25 +944,25 @@ def test_frozen_replica_gives_threads_an_unknown_outcome(
 ) -> None:
     with Client.from_url(pair.primary.unix_url, namespace=namespace) as client:
         store = SqlLikes(engine, **TABLES)
-        patient = client.likes("x", store=store, options=PATIENT)
-        hasty = client.likes("x", store=store, options=FROZEN)
-        assert patient.like(1, "a", durability="replicated").changed
+        long_wait = client.likes("x", store=store, options=LONG_WAIT)
+        short_wait = client.likes("x", store=store, options=SHORT_WAIT)
+        assert long_wait.like(1, "a", durability="replicated").changed
         pair.replica.pause()
         with pytest.raises(OutcomeUnknown, match="replica"):
-            hasty.like(1, "b", durability="replicated")
+            short_wait.like(1, "b", durability="replicated")
         with ThreadPoolExecutor(8) as pool:
-            asked = [
-                pool.submit(patient.like, 1, f"u{n}", durability="replicated") for n in range(8)
+            futures = [
+                pool.submit(long_wait.like, 1, f"u{n}", durability="replicated") for n in range(8)
             ]
             pair.replica.resume()
-            assert all(one.result().changed for one in asked)
+            assert all(future.result().changed for future in futures)
 
 
 async def test_replication_wait_does_not_block_other_calls(
     pair: Pair, engine: Engine, namespace: str
 ) -> None:
     async with AsyncClient.from_url(pair.primary.unix_url, namespace=namespace) as client:
-        likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=PATIENT)
+        likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=LONG_WAIT)
         await likes.like(1, "a", durability="replicated")
         pair.replica.pause()
         waiting = asyncio.create_task(likes.like(1, "b", durability="replicated"))
@@ -967,9 +975,7 @@ async def test_replication_wait_does_not_block_other_calls(
         assert (await waiting).changed
 
 
-async def test_a_server_that_changed_meanwhile_confirms_nothing(
-    server_url: str, namespace: str
-) -> None:
+async def test_barrier_fails_after_a_server_change(server_url: str, namespace: str) -> None:
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         barrier = client.barrier(ReplicationRequirement(1, "memory", 0.01), namespace)
         with pytest.raises(OutcomeUnknown, match="changed"):
@@ -996,13 +1002,13 @@ async def test_like_synced_to_disk_survives_a_crash(
             likes = client.likes("x", store=store, options=options)
             return await likes.like(1, "u", durability="replicated")
 
-    with ServerProcess("valkey") as without, Client.from_url(without.url) as look:
+    with ServerProcess("valkey") as without, Client.from_url(without.url) as admin:
         with pytest.raises(Refused, match="append-only file"):
             await like(without.url)
-        assert look.command("KEYS", "*:P:*") == [], "nothing was liked"
+        assert admin.command("KEYS", "*:P:*") == [], "nothing was liked"
     with ServerProcess("valkey", aof="always") as server:
         assert (await like(server.url)).changed
-        server.kill()  # whatever it had not made durable is gone
+        server.kill()  # Only the append-only file survives.
         server.start()
         with Client.from_url(server.url, namespace=namespace) as client:
             assert client.likes("x", store=SqlLikes(engine, **TABLES), options=options).drain() == 0
@@ -1055,7 +1061,7 @@ async def test_check_rejects_aof_durability_without_server_support(
         ([b"appendfsync", b"always"], [1, 1], False),
         (ServerError("NOPERM"), [1, 1], True),
     ],
-    ids=["it lies", "honest", "always", "nobody may ask"],
+    ids=["premature", "correct", "always", "CONFIG denied"],
 )
 def test_premature_waitaof_reply_is_detected(policy: Any, synced: list[int], refused: bool) -> None:
     """With one fsync per second, two consecutive writes cannot both be synced at once.
@@ -1063,15 +1069,15 @@ def test_premature_waitaof_reply_is_detected(policy: Any, synced: list[int], ref
     Valkey 9.1 and Redis 7.4.0 report that they are (redis/redis#13793).
     """
     barrier = Barrier(lambda: None, WireOptions(), ReplicationRequirement(0, "aof", 1.0))  # type: ignore[arg-type, return-value]
-    said = itertools.chain([0], synced)
+    replies = itertools.chain([0], synced)
 
-    async def ask(packed: bytes) -> Any:
+    async def send(packed: bytes) -> Any:
         if b"CONFIG" in packed:
             return policy
-        return [next(said), 0] if b"WAITAOF" in packed else b"OK"
+        return [next(replies), 0] if b"WAITAOF" in packed else b"OK"
 
     with pytest.raises(Refused, match="appendfsync always") if refused else nullcontext():
-        run_sync(barrier._verify_waitaof(ask, ServerInfo("x", (9, 1), 3), "k"))
+        run_sync(barrier._verify_waitaof(send, ServerInfo("x", (9, 1), 3), "k"))
     assert barrier._verified == (set() if refused else {"x"})
 
 
@@ -1092,7 +1098,7 @@ async def test_check_rejects_a_wrong_shard_count_or_eviction_policy(
         client.likes("y", store=store).check()
 
 
-def test_options_that_cannot_work_are_refused() -> None:
-    for wrong in ({"replicas": 0}, {"replicated": "tape"}, {"replicas": -1, "replicated": "aof"}):
+def test_invalid_replication_options_are_rejected() -> None:
+    for invalid in ({"replicas": 0}, {"replicated": "tape"}, {"replicas": -1, "replicated": "aof"}):
         with pytest.raises(Refused):
-            LikeOptions(**wrong)  # type: ignore[arg-type]
+            LikeOptions(**invalid)  # type: ignore[arg-type]

@@ -20,8 +20,8 @@ from support.worlds.likes import (
     Lab,
     LabMaker,
     activities,
-    goes_wrong,
     likes_table,
+    must_fail,
     open_database,
 )
 
@@ -53,11 +53,11 @@ def test_control_rows_before_the_journal(lab: Lab) -> None:
 
     async def leave(io: Any) -> None:
         rows = (await io.call(lab.store.liked_by, "u1", 10, None)).rows
-        owed = await users.pending_items(io, lab.shard, "u1")
+        pending = await users.pending_items(io, lab.shard, "u1")
         removal = users.UserRemoval([lab.shard], [lab.known], "u1")
-        await removal.remove(io, [*owed, *(str(row.id) for row in rows)])
+        await removal.remove(io, [*pending, *(str(row.id) for row in rows)])
 
-    with goes_wrong():
+    with must_fail():
         remove_during_flush(lab, leave)
 
 
@@ -68,7 +68,7 @@ def test_unlike_behind_a_long_journal_is_flushed(make_lab: LabMaker) -> None:
         lab.like(item, user)
     assert lab.do(leaving(lab)) == 1
     assert "u1" not in lab.rows(item)
-    lab.holds(item, {"u2", "u3", "u4", "u5"}, {"u1"})
+    lab.assert_likers(item, {"u2", "u3", "u4", "u5"}, {"u1"})
 
 
 def test_control_one_flush_may_miss_the_users_change(make_lab: LabMaker) -> None:
@@ -76,18 +76,18 @@ def test_control_one_flush_may_miss_the_users_change(make_lab: LabMaker) -> None
     item = lab.item("u1")
     lab.like(item, "u2")
     lab.unlike(item, "u1")
-    lab.flushed(item)
+    lab.flush_now(item)
     assert "u1" in lab.rows(item)
 
 
 def test_row_inserted_directly_in_sql_is_removed(lab: Lab) -> None:
     item = lab.item("u2")
-    lab.shows(item, {"u2"}, {"u1"})
+    lab.assert_visible(item, {"u2"}, {"u1"})
     with lab.engine.begin() as connection:
         connection.execute(insert(likes_table), {"activity_id": item, "user_id": "u1"})
     assert lab.do(leaving(lab)) == 1
     assert lab.rows(item) == {"u2"}
-    lab.shows(item, {"u2"}, {"u1"})
+    lab.assert_visible(item, {"u2"}, {"u1"})
 
 
 def reject_with_trigger(lab: Lab, change: str) -> None:
@@ -131,14 +131,14 @@ def test_pending_like_is_found_among_many_dirty_items(
 ) -> None:
     """The shard has more dirty items than one ZSCAN page."""
     engine = open_database(tmp_path / "leaving.db")
-    many = range(1, 1_102)
+    items = range(1, 1_102)
     with engine.begin() as connection:
-        connection.execute(insert(activities), [{"id": n, "like_count": 0} for n in many])
+        connection.execute(insert(activities), [{"id": n, "like_count": 0} for n in items])
     options = LikeOptions(shards=1, flush_delay=NEVER)
     with Client.from_url(server_url, namespace=namespace) as client:
         likes = client.likes("leaving", store=SqlLikes(engine, **TABLES), options=options)
-        for item in many:
-            likes.like(item, "bob" if item != many[-1] else "ann")
+        for item in items:
+            likes.like(item, "bob" if item != items[-1] else "ann")
         assert likes.forget_user("ann") == 1
-        assert not likes.status(many[-1], "ann").liked
+        assert not likes.status(items[-1], "ann").liked
     engine.dispose()

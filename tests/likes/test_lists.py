@@ -42,17 +42,17 @@ def likes(client: Client, engine: Engine) -> Likes:
     return client.likes("lists", store=store, options=options)
 
 
-def walk(ask: Callable[..., Page[Any]]) -> list[Any]:
+def walk(read_page: Callable[..., Page[Any]]) -> list[Any]:
     """Return all pages of a list, with a bound in case the cursor loops."""
     found: list[Any] = []
     after = None
     for _ in range(20):
-        page = ask(limit=5, after=after)
+        page = read_page(limit=5, after=after)
         found += page.items
         after = page.after
         if after is None:
             return found
-    raise AssertionError(f"it goes on and on: {found}")
+    raise AssertionError(f"pagination does not end: {found}")
 
 
 def test_likers_are_newest_first_including_pending_ones(likes: Likes) -> None:
@@ -92,10 +92,10 @@ def test_liked_by_looks_up_all_hints_in_one_query(likes: Likes, engine: Engine) 
     """The other two queries read the rows with a timestamp and those without one."""
     for item in (1, 2, 3, 4):
         likes.like(item, "ann")
-    asked: list[str] = []
-    event.listen(engine, "before_cursor_execute", lambda *seen: asked.append(seen[2]))
+    statements: list[str] = []
+    event.listen(engine, "before_cursor_execute", lambda *seen: statements.append(seen[2]))
     assert likes.liked_by("ann").items == [4, 3, 2, 1]
-    selects = [one for one in asked if one.startswith("SELECT")]
+    selects = [statement for statement in statements if statement.startswith("SELECT")]
     assert len(selects) == 3, selects
 
 
@@ -111,7 +111,7 @@ def test_control_liked_by_without_hints_needs_a_flush(client: Client, likes: Lik
 
 @only_sqlite
 def test_like_succeeds_when_its_hint_fails(client: Client, likes: Likes) -> None:
-    client.command("SET", likes._hint("ann"), "somebody else's")
+    client.command("SET", likes._hint("ann"), "wrong type")
     assert likes.like(1, "ann").changed
     assert likes.status(1, "ann").liked
 
@@ -125,7 +125,7 @@ def test_old_hints_of_an_active_user_are_trimmed(client: Client, likes: Likes) -
 
 
 def test_item_liked_again_is_listed_once(likes: Likes) -> None:
-    """Its row is still there, on a later page: it does not lead the first one too."""
+    """Its old row is on a later page, so the pending like must not appear on the first."""
     for item in ITEMS:
         likes.like(item, "ann")
     likes.drain()

@@ -47,14 +47,14 @@ async def test_changes_lost_to_flushall_are_reported(store: SqlLikes) -> None:
             await likes.like(1, "ann")
             await likes.like(1, "bob")
             await likes.like(2, "ann")
-            await likes.drain()  # so far it is in SQL, and can't be lost
+            await likes.drain()  # These three likes are now safe in SQL.
             await likes.like(1, "cid")
             await likes.unlike(2, "ann")
             await likes.like(3, "ann")
             await client.command("FLUSHALL")
-            assert (await likes.status(1, "cid")).count == 2, "SQL is what counts now"
+            assert (await likes.status(1, "cid")).count == 2, "the item is reloaded from SQL"
             await asyncio.gather(*likes._reports)
-            assert [(one.count, set(one.items)) for one in lost_in(events)] == [
+            assert [(event.count, set(event.items)) for event in lost_in(events)] == [
                 (3, {"1", "2", "3"})
             ]
             assert likes.stats()["lost"] == 3
@@ -96,10 +96,10 @@ async def test_superseded_changes_are_not_reported(
         AsyncClient.from_url(server_url, namespace=namespace) as other,
     ):
         likes = client.likes("activities", store=store, options=SLOW)
-        theirs = other.likes("activities", store=store, options=SLOW)
+        other_likes = other.likes("activities", store=store, options=SLOW)
         await likes.like(1, "ann")
-        await theirs.unlike(1, "ann")
-        await theirs.drain()
+        await other_likes.unlike(1, "ann")
+        await other_likes.drain()
         await client.command("DEL", likes._shards[0].keys.epoch_record)
         assert not (await likes.status(1, "ann")).liked
         await likes.like(2, "ann")
@@ -118,4 +118,4 @@ def test_sync_client_reports_losses(store: SqlLikes) -> None:
         client.command("FLUSHALL")
         assert likes.status(1, "ann").count == 0
         until_sync(lambda: bool(lost_in(events)))
-        assert [(one.count, one.items) for one in lost_in(events)] == [(1, ("1",))]
+        assert [(event.count, event.items) for event in lost_in(events)] == [(1, ("1",))]

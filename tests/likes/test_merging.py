@@ -50,10 +50,10 @@ def calls_of(likes: AsyncLikes, lost: str = "") -> Counter[str]:
 
     async def counting(call: Any) -> Any:
         counts[call.verb] += 1
-        answer = await run(call)
+        reply = await run(call)
         if call.verb == lost:
             raise OutcomeUnknown("the reply was lost")
-        return answer
+        return reply
 
     port._run = counting  # type: ignore[method-assign]
     return counts
@@ -62,8 +62,8 @@ def calls_of(likes: AsyncLikes, lost: str = "") -> Counter[str]:
 async def test_concurrent_likes_take_two_calls_and_get_distinct_counts(likes: AsyncLikes) -> None:
     counts = calls_of(likes)
     results = await asyncio.gather(*(likes.like(1, f"u{n}") for n in range(50)))
-    assert [one.count for one in results] == list(range(2, 52))
-    assert all(one.changed and one.liked for one in results)
+    assert [result.count for result in results] == list(range(2, 52))
+    assert all(result.changed and result.liked for result in results)
     assert counts == {"set": 1, "set_many": 1}  # the first does not wait for the others
     stats = likes.stats()
     assert (stats["merged"], stats["merges"], stats["changes"]) == (49, 1, 50)
@@ -83,8 +83,8 @@ async def test_returning_callers_are_merged_again(likes: AsyncLikes) -> None:
     counts = calls_of(likes)
 
     async def clicks(user: str) -> None:
-        for turn in range(6):
-            assert (await likes.set(1, user, liked=turn % 2 == 0)).changed
+        for click in range(6):
+            assert (await likes.set(1, user, liked=click % 2 == 0)).changed
 
     await asyncio.gather(*(clicks(f"u{n}") for n in range(20)))
     assert (await likes.status(1)).count == 1
@@ -92,9 +92,9 @@ async def test_returning_callers_are_merged_again(likes: AsyncLikes) -> None:
 
 
 async def test_the_same_user_twice_in_a_tick(likes: AsyncLikes) -> None:
-    wanted = [("bob", True), ("ann", False), ("bob", True), ("ann", True), ("bob", False)]
-    results = await asyncio.gather(*(likes.set(1, user, liked=liked) for user, liked in wanted))
-    assert [(one.changed, one.count) for one in results] == [
+    changes = [("bob", True), ("ann", False), ("bob", True), ("ann", True), ("bob", False)]
+    results = await asyncio.gather(*(likes.set(1, user, liked=liked) for user, liked in changes))
+    assert [(result.changed, result.count) for result in results] == [
         (True, 2),
         (True, 1),
         (False, 1),
@@ -108,9 +108,9 @@ async def test_the_same_user_twice_in_a_tick(likes: AsyncLikes) -> None:
 async def test_repeated_like_in_a_batch_gets_the_same_version(
     likes: AsyncLikes,
 ) -> None:
-    wanted = [("cid", True), ("bob", True), ("bob", True)]
+    changes = [("cid", True), ("bob", True), ("bob", True)]
     _, first, again = await asyncio.gather(
-        *(likes.set(1, user, liked=liked) for user, liked in wanted)
+        *(likes.set(1, user, liked=liked) for user, liked in changes)
     )
     assert first.version == again.version != ""
 
@@ -118,7 +118,7 @@ async def test_repeated_like_in_a_batch_gets_the_same_version(
 async def test_items_do_not_mix(likes: AsyncLikes) -> None:
     counts = calls_of(likes)
     results = await asyncio.gather(*(likes.like(1 + n % 2, f"u{n}") for n in range(20)))
-    assert [one.count for one in results] == [2 + n // 2 for n in range(20)]
+    assert [result.count for result in results] == [2 + n // 2 for n in range(20)]
     assert counts == {"set": 2, "set_many": 2}
 
 
@@ -126,13 +126,15 @@ async def test_concurrent_committed_likes_reach_sql(likes: AsyncLikes, engine: E
     results = await asyncio.gather(
         *(likes.like(1, f"u{n}", durability="committed") for n in range(30))
     )
-    assert all(one.changed for one in results)
+    assert all(result.changed for result in results)
     assert rows_of(engine, 1) == {"ann", *(f"u{n}" for n in range(30))}
 
 
 async def test_each_caller_gets_unknown_item(likes: AsyncLikes) -> None:
-    told = await asyncio.gather(*(likes.like(9, f"u{n}") for n in range(5)), return_exceptions=True)
-    assert [type(one) for one in told] == [UnknownItem] * 5
+    results = await asyncio.gather(
+        *(likes.like(9, f"u{n}") for n in range(5)), return_exceptions=True
+    )
+    assert [type(result) for result in results] == [UnknownItem] * 5
 
 
 async def test_lost_reply_is_unknown_for_every_caller_and_safe_to_retry(
@@ -143,8 +145,8 @@ async def test_lost_reply_is_unknown_for_every_caller_and_safe_to_retry(
         *(likes.like(1, f"u{n}") for n in range(5)), return_exceptions=True
     )
     assert not isinstance(first, BaseException)
-    assert [type(one) for one in others] == [OutcomeUnknown] * 4
-    assert len({id(one) for one in others}) == 4  # each has a traceback of its own
+    assert [type(error) for error in others] == [OutcomeUnknown] * 4
+    assert len({id(error) for error in others}) == 4  # each has a traceback of its own
     for n in range(1, 5):
         assert not (await likes.like(1, f"u{n}")).changed
     assert (await likes.status(1)).count == 6
@@ -154,9 +156,14 @@ async def test_cancelled_caller_does_not_affect_the_batch(likes: AsyncLikes) -> 
     tasks = [asyncio.ensure_future(likes.like(1, f"u{n}")) for n in range(5)]
     await asyncio.sleep(0)  # All callers have joined, and the batch is not sent yet.
     tasks[2].cancel()
-    told = await asyncio.gather(*tasks, return_exceptions=True)
-    assert isinstance(told[2], asyncio.CancelledError)
-    assert [one.count for one in told if not isinstance(one, BaseException)] == [2, 3, 4, 5]
+    results = await asyncio.gather(*tasks, return_exceptions=True)
+    assert isinstance(results[2], asyncio.CancelledError)
+    assert [result.count for result in results if not isinstance(result, BaseException)] == [
+        2,
+        3,
+        4,
+        5,
+    ]
     assert not (await likes.status(1, "u2")).liked
 
 
@@ -165,5 +172,5 @@ async def test_large_batch_is_split(likes: AsyncLikes) -> None:
     results = await asyncio.gather(
         *(likes.like(1, f"u{n}") for n in range(2 * MAX_CHANGES_PER_CALL + 1))
     )
-    assert [one.count for one in results] == list(range(2, 2 * MAX_CHANGES_PER_CALL + 3))
+    assert [result.count for result in results] == list(range(2, 2 * MAX_CHANGES_PER_CALL + 3))
     assert counts == {"set": 1, "set_many": 2}

@@ -53,7 +53,7 @@ class Machine(RuleBasedStateMachine):
     def begin(self, first: set[str]) -> None:
         self.item = self.lab.item(*sorted(first))
         self.truth = set(first)
-        self.standing: list[Play] = []
+        self.paused: list[Play] = []
 
     # -- users
 
@@ -66,38 +66,38 @@ class Machine(RuleBasedStateMachine):
         assert result.count == len(self.truth)
 
     @rule(user=users)
-    def change_mind(self, user: str) -> None:
+    def toggle(self, user: str) -> None:
         self.click(user, user not in self.truth)
 
     @rule(user=users)
-    def look(self, user: str) -> None:
-        assert self.lab.seen(self.item, user) == LikeStatus(user in self.truth, len(self.truth))
+    def read(self, user: str) -> None:
+        assert self.lab.read(self.item, user) == LikeStatus(user in self.truth, len(self.truth))
 
-    # -- flushers and readers, by the step
+    # -- flushers and readers that run step by step
 
     @rule(steps=st.integers(0, 2))
-    def bring_a_flusher(self, steps: int) -> None:
-        self.bring(self.lab.flush(self.item), steps)
+    def start_flusher(self, steps: int) -> None:
+        self.start(self.lab.flush(self.item), steps)
 
     @rule(user=users, steps=st.integers(0, 3))
-    def bring_a_reader(self, user: str, steps: int) -> None:
-        self.bring(self.lab.status(self.item, user), steps)
+    def start_reader(self, user: str, steps: int) -> None:
+        self.start(self.lab.status(self.item, user), steps)
 
-    def bring(self, actor: Actor, steps: int) -> None:
-        self.standing.append(self.lab.play(a=actor))
-        self.step(self.standing[-1], steps)
+    def start(self, actor: Actor, steps: int) -> None:
+        self.paused.append(self.lab.play(a=actor))
+        self.step(self.paused[-1], steps)
 
-    @precondition(lambda self: self.standing)
-    @rule(which=st.integers(0, 5), steps=st.integers(1, 4))
-    def go_on(self, which: int, steps: int) -> None:
-        if self.standing:
-            self.step(self.standing[which % len(self.standing)], steps)
+    @precondition(lambda self: self.paused)
+    @rule(index=st.integers(0, 5), steps=st.integers(1, 4))
+    def resume(self, index: int, steps: int) -> None:
+        if self.paused:
+            self.step(self.paused[index % len(self.paused)], steps)
 
     def step(self, play: Play, steps: int) -> None:
         for _ in range(steps):
             step = play.waits_at("a")
             if step is None:
-                self.standing.remove(play)
+                self.paused.remove(play)
                 play.result("a")
                 break
             play.run(f"a.{step}")
@@ -105,22 +105,22 @@ class Machine(RuleBasedStateMachine):
 
     @rule(user=users, steps=st.integers(1, 3))
     def flush_around_a_change(self, user: str, steps: int) -> None:
-        self.bring_a_flusher(steps)
-        self.change_mind(user)
-        self.go_on(-1, 9)
+        self.start_flusher(steps)
+        self.toggle(user)
+        self.resume(-1, 9)
 
     @rule(user=users, steps=st.integers(1, 2))
     def undo_a_change_during_its_flush(self, user: str, steps: int) -> None:
-        self.change_mind(user)
+        self.toggle(user)
         self.flush_around_a_change(user, steps)
         assert self.lab.drain() == 0
         assert self.lab.rows(self.item) == self.truth
 
     @rule(user=users, steps=st.integers(1, 3))
     def read_around_a_change(self, user: str, steps: int) -> None:
-        self.bring_a_reader(user, steps)
-        self.change_mind(user)
-        self.go_on(-1, 9)
+        self.start_reader(user, steps)
+        self.toggle(user)
+        self.resume(-1, 9)
 
     @rule(user=users, liked=st.booleans(), fault=st.sampled_from(["lost", "dropped", "cut"]))
     def click_with_lost_reply(self, user: str, liked: bool, fault: str) -> None:
@@ -147,10 +147,10 @@ class Machine(RuleBasedStateMachine):
         play.run("a.*")
         assert drifted(self.lab.engine) == []
 
-    @precondition(lambda self: self.standing)
-    @rule(which=st.integers(0, 5), fault=st.sampled_from(["lost", "cut", "crash"]))
-    def fail(self, which: int, fault: str) -> None:
-        play = self.standing.pop(which % len(self.standing))
+    @precondition(lambda self: self.paused)
+    @rule(index=st.integers(0, 5), fault=st.sampled_from(["lost", "cut", "crash"]))
+    def fail(self, index: int, fault: str) -> None:
+        play = self.paused.pop(index % len(self.paused))
         step = play.waits_at("a")
         if step is not None:
             play.run("a.crash" if fault == "crash" else f"a.{step}!{fault} a.*")
@@ -162,7 +162,7 @@ class Machine(RuleBasedStateMachine):
         """Expire keys that have a TTL."""
         item = str(self.item)
         for key in (self.lab.keys.header(item), self.lab.keys.tokens(item)):
-            if self.lab.life(key) > 0:
+            if self.lab.pttl(key) > 0:
                 self.lab.delete(key)
 
     @rule(part=st.sampled_from(["H", "G", "E"]))
@@ -181,24 +181,24 @@ class Machine(RuleBasedStateMachine):
         self.lab.open()
         self.truth = self.lab.rows(self.item)
 
-    # -- what always holds
+    # -- invariants
 
     @invariant()
     def dirty_stays(self) -> None:
         """A header with pending changes has no TTL."""
         item = str(getattr(self, "item", 0))
         if self.lab.command("HLEN", self.lab.keys.journal(item)):
-            assert self.lab.life(self.lab.keys.header(item)) < 0
+            assert self.lab.pttl(self.lab.keys.header(item)) < 0
 
     def teardown(self) -> None:
         if not hasattr(self, "item"):
             return
         self.lab.open()
-        self.lab.shows(self.item, self.truth, USERS)
+        self.lab.assert_visible(self.item, self.truth, USERS)
         assert self.lab.drain() == 0
         assert self.lab.rows(self.item) == self.truth
         assert count_of(self.lab.engine, self.item) == len(self.truth)
-        self.lab.shows(self.item, self.truth, USERS)
+        self.lab.assert_visible(self.item, self.truth, USERS)
 
 
 class Unreliable(Lab):
@@ -208,9 +208,9 @@ class Unreliable(Lab):
     def failing(self, when: str) -> Iterator[None]:
         """Each transaction ends in an error: undone (``before``), or committed (``after``)."""
 
-        def broken(place: ShardId, *args: Any) -> Committed:
+        def broken(shard_id: ShardId, *args: Any) -> Committed:
             if when == "after":
-                commit(place, *args)
+                commit(shard_id, *args)
                 raise OutcomeUnknown("the reply to COMMIT was lost")
             raise Unavailable("the database undid it")
 
@@ -267,12 +267,12 @@ def engine(request: pytest.FixtureRequest, kind: str) -> Iterator[Engine]:
 def test_likes_are_sets_on_database_servers(
     server_url: str, namespace: str, tmp_path: Path, engine: Engine, variant: int
 ) -> None:
-    some = VARIANTS[variant : variant + 1]
+    variants = VARIANTS[variant : variant + 1]
     run(
         server_url,
         namespace,
         tmp_path,
-        some,
+        variants,
         engine=engine,
         max_examples=8,
         stateful_step_count=20,
@@ -291,9 +291,9 @@ def test_likes_are_sets_in_long_runs(
     request: pytest.FixtureRequest,
 ) -> None:
     engine = request.getfixturevalue("engine") if kind == "postgres" else None
-    some = VARIANTS[variant : variant + 1]
+    variants = VARIANTS[variant : variant + 1]
     bounds = {"max_examples": 300, "stateful_step_count": 40, "derandomize": False}
-    run(server_url, namespace, tmp_path, some, engine=engine, **bounds)
+    run(server_url, namespace, tmp_path, variants, engine=engine, **bounds)
 
 
 @pytest.mark.parametrize(
@@ -304,7 +304,7 @@ def test_likes_are_sets_in_long_runs(
         ("set", "redis.call('PERSIST', header)", ""),
         ("fill", "HSETNX", "HSET"),
     ],
-    ids=["exact ack", "dirty", "persist", "known stays"],
+    ids=["exact ack", "dirty", "persist", "no overwrite"],
 )
 @pytest.mark.extended
 def test_control_model_detects_each_missing_guard(

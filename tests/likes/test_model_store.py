@@ -15,7 +15,7 @@ from sqlalchemy.pool import StaticPool
 from fencepost.likes import SqlLikes
 from fencepost.likes.store import Change, Committed, Inspected, ItemBatch, Poisoned, ShardId
 from fencepost.testing.models.likes import ModelLikes
-from likes.explored.world import Objecting
+from likes.explored.world import RejectsUser3
 
 metadata = MetaData()
 items_table = Table(
@@ -132,13 +132,13 @@ CALLS = st.one_of(
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(calls=st.lists(st.tuples(st.sampled_from(SHARDS), CALLS), max_size=12))
-@pytest.mark.parametrize("store", [ModelLikes, Objecting])
+@pytest.mark.parametrize("store", [ModelLikes, RejectsUser3])
 def test_model_store_matches_sql_store(
     store: type[ModelLikes], calls: list[tuple[ShardId, Any]], engine: Engine
 ) -> None:
     real, model = sql_store(engine), store(FIRST)
     reset(engine)
-    if store is Objecting:
+    if store is RejectsUser3:
         with engine.begin() as connection:
             connection.exec_driver_sql(
                 "CREATE TRIGGER IF NOT EXISTS reject BEFORE INSERT ON things_likes FOR EACH ROW "

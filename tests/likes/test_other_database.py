@@ -57,9 +57,9 @@ def test_wrong_database_is_rejected_while_changes_are_pending(
 def test_control_wrong_database_loses_pending_changes(
     client: Client, engines: tuple[Engine, Engine], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def look_away(*_: Any) -> None: ...
+    async def skip_check(*_: Any) -> None: ...
 
-    monkeypatch.setattr(protocol, "_check_same_source", look_away)
+    monkeypatch.setattr(protocol, "_check_same_source", skip_check)
     right, wrong = (likes_in(client, engine) for engine in engines)
     right.like(1, "ann")
     assert wrong.drain() == 0
@@ -84,8 +84,8 @@ def test_concurrent_first_opening_is_not_mistaken_for_a_wrong_database(
     """The caller read epoch 0, and then another process opened the shard and added a like."""
     lab.like(lab.item(), "u1")
     epochs = iter((0, 1))
-    monkeypatch.setattr(lab.store, "epoch", lambda place: next(epochs))
-    assert lab.do(lab.opener()) is None, "it looks again"
+    monkeypatch.setattr(lab.store, "epoch", lambda shard_id: next(epochs))
+    assert lab.do(lab.opener()) is None, "the caller must retry"
 
 
 def test_one_database_keeps_two_namespaces_apart(
@@ -94,8 +94,8 @@ def test_one_database_keeps_two_namespaces_apart(
     """With shared item versions, one namespace's flush would make the other's look outdated."""
     database, _ = engines
     with Client.from_url(server_url, namespace=f"{namespace}-2") as second:
-        one, other = likes_in(client, database), likes_in(second, database)
-        one.like(1, "ann")
+        first, other = likes_in(client, database), likes_in(second, database)
+        first.like(1, "ann")
         other.like(1, "bob")
-        assert (other.drain(), one.drain()) == (0, 0)
+        assert (other.drain(), first.drain()) == (0, 0)
         assert rows_of(database, 1) == {"ann", "bob"}

@@ -83,7 +83,7 @@ STRICT: dict[str, Any] = {
     "like_user": "member",
     "liked_at": None,
 }
-PLACE = ShardId("likes:x", 0, 1)
+SHARD = ShardId("likes:x", 0, 1)
 
 
 @pytest.fixture(params=["sqlite", "postgres"])
@@ -105,8 +105,8 @@ def strict(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
 
 def opened(engine: Engine) -> SqlLikes:
     store = SqlLikes(engine, **STRICT)
-    store.epoch(PLACE)
-    assert store.raise_epoch(PLACE, 0, 1)
+    store.epoch(SHARD)
+    assert store.raise_epoch(SHARD, 0, 1)
     return store
 
 
@@ -116,7 +116,9 @@ def likes_of(engine: Engine) -> set[tuple[int, str]]:
         rows = {(item, user) for item, user in found}
         counts = {row.id: row.likes for row in connection.execute(select(items))}
     for item, count in counts.items():
-        assert count == sum(one == item for one, _ in rows), f"item {item} counts {count}"
+        assert count == sum(liked_item == item for liked_item, _ in rows), (
+            f"item {item} counts {count}"
+        )
     return rows
 
 
@@ -134,19 +136,19 @@ GOOD = {(item, user) for item, user in MIXED if user.startswith("u")}
 
 def test_rejected_row_does_not_block_its_batch(strict: Engine) -> None:
     store = opened(strict)
-    done = store.commit(PLACE, 1, 1, batches(*MIXED))
+    done = store.commit(SHARD, 1, 1, batches(*MIXED))
     assert likes_of(strict) == GOOD
-    assert (done.changed, {(one.item, one.user) for one in done.poison}) == (
+    assert (done.changed, {(letter.item, letter.user) for letter in done.poison}) == (
         5,
         {(1, "nobody"), (3, "no one")},
     )
-    kept = store.poison(PLACE, 10)
-    assert {(one.item, one.user, one.liked) for one in kept} == {
+    kept = store.poison(SHARD, 10)
+    assert {(letter.item, letter.user, letter.liked) for letter in kept} == {
         (1, "nobody", True),
         (3, "no one", True),
     }
-    assert all("foreign key" in one.reason.lower() for one in kept)
-    assert len(store.poison(PLACE, 1)) == 1
+    assert all("foreign key" in letter.reason.lower() for letter in kept)
+    assert len(store.poison(SHARD, 1)) == 1
 
 
 def test_control_batch_fails_without_row_isolation(
@@ -155,15 +157,15 @@ def test_control_batch_fails_without_row_isolation(
     monkeypatch.setattr(failures, "is_row_error", lambda error: False)
     store = opened(strict)
     with pytest.raises(Unavailable, match=r"(?i)foreign key"):
-        store.commit(PLACE, 1, 1, batches(*MIXED))
+        store.commit(SHARD, 1, 1, batches(*MIXED))
     assert likes_of(strict) == set()
 
 
 def test_repeated_rejection_is_stored_once(strict: Engine) -> None:
     store = opened(strict)
     for fence in (1, 2):
-        store.commit(PLACE, 1, fence, batches(*MIXED, whole=False))
-    assert len(store.poison(PLACE, 10)) == 2
+        store.commit(SHARD, 1, fence, batches(*MIXED, whole=False))
+    assert len(store.poison(SHARD, 10)) == 2
     assert likes_of(strict) == GOOD
 
 
@@ -171,19 +173,19 @@ def test_rejected_row_next_to_an_already_committed_item(strict: Engine) -> None:
     """The first item was committed by a flusher that died before acknowledging it."""
     store = opened(strict)
     known = batches((1, "u0"))
-    store.commit(PLACE, 1, 1, known)
+    store.commit(SHARD, 1, 1, known)
     refused = ItemBatch(2, True, (Change("nobody", True, (1, 2)),))
-    done = store.commit(PLACE, 1, 2, [*known, refused])
-    assert [(one.item, one.user) for one in done.poison] == [(2, "nobody")]
+    done = store.commit(SHARD, 1, 2, [*known, refused])
+    assert [(letter.item, letter.user) for letter in done.poison] == [(2, "nobody")]
     assert likes_of(strict) == {(1, "u0")}
 
 
 def test_dead_letters_are_bounded(strict: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sql_poison, "KEPT_MAX", 1)
     store = opened(strict)
-    done = store.commit(PLACE, 1, 1, batches(*MIXED))
-    assert sorted(one.kept for one in done.poison) == [False, True]
-    assert len(store.poison(PLACE, 10)) == 1
+    done = store.commit(SHARD, 1, 1, batches(*MIXED))
+    assert sorted(letter.kept for letter in done.poison) == [False, True]
+    assert len(store.poison(SHARD, 10)) == 1
     assert likes_of(strict) == GOOD
 
 
@@ -207,13 +209,13 @@ def test_trigger_error_is_dead_lettered_but_a_missing_table_is_not(postgres_url:
             )
         )
     opened(engine)
-    done = store.commit(PLACE, 1, 1, batches((1, "u0"), (1, "banned")))
-    assert [one.reason.partition(" CONTEXT")[0] for one in done.poison] == ["not you"]
+    done = store.commit(SHARD, 1, 1, batches((1, "u0"), (1, "banned")))
+    assert [letter.reason.partition(" CONTEXT")[0] for letter in done.poison] == ["not you"]
     with engine.begin() as connection:
         connection.execute(text("DROP TABLE item_likes"))
     with pytest.raises(Exception, match="item_likes"):
-        store.commit(PLACE, 1, 2, batches((2, "-"), (2, "-"), (1, "u0")))
-    assert len(store.poison(PLACE, 10)) == 1, "it is not the row's fault: nothing is set aside"
+        store.commit(SHARD, 1, 2, batches((2, "-"), (2, "-"), (1, "u0")))
+    assert len(store.poison(SHARD, 10)) == 1, "a missing table dead-letters nothing"
     engine.dispose()
 
 
@@ -230,8 +232,8 @@ def test_deferred_constraint_violation_is_dead_lettered(postgres_url: str) -> No
             )
         )
     SqlLikes(engine, **STRICT).create_tables()
-    done = opened(engine).commit(PLACE, 1, 1, batches((1, "u0"), (1, "nobody")))
-    assert ([one.user for one in done.poison], likes_of(engine)) == (["nobody"], {(1, "u0")})
+    done = opened(engine).commit(SHARD, 1, 1, batches((1, "u0"), (1, "nobody")))
+    assert ([letter.user for letter in done.poison], likes_of(engine)) == (["nobody"], {(1, "u0")})
     engine.dispose()
 
 
@@ -244,12 +246,12 @@ def test_rejected_change_is_undone_in_the_cache(strict_lab: Lab, strict: Engine)
     lab = strict_lab
     for _, user in MIXED:
         lab.like(1, user)
-    assert lab.seen(1).count == len(MIXED)
-    report = lab.flushed(1)
+    assert lab.read(1).count == len(MIXED)
+    report = lab.flush_now(1)
     assert (report.entries, report.changed, report.poison) == (7, 5, 2)
     assert lab.journal(1) == {}
-    assert lab.seen(1, "nobody").liked is False
-    assert lab.seen(1).count == 5
+    assert lab.read(1, "nobody").liked is False
+    assert lab.read(1).count == 5
     assert len(likes_of(strict)) == 5
 
 
@@ -260,7 +262,7 @@ def test_change_stays_in_the_journal_when_dead_letters_are_full(
     monkeypatch.setattr(sql_poison, "KEPT_MAX", 0)
     lab.like(1, "nobody")
     lab.like(1, "u1")
-    lab.flushed(1)
+    lab.flush_now(1)
     assert set(lab.journal(1)) == {"unobody"}
     assert likes_of(strict) == {(1, "u1")}
     with strict.begin() as connection:
@@ -293,7 +295,7 @@ def test_flusher_crash_leaves_no_rejected_like_in_the_cache(strict_lab: Lab, don
     lab.like(1, "u1")
     lab.run(f"{done} f.crash", f=lab.flush(1))
     assert lab.drain() == 0
-    lab.shows(1, {"u1"}, {"nobody"})
+    lab.assert_visible(1, {"u1"}, {"nobody"})
 
 
 @pytest.mark.parametrize("done", ["f.claim f.commit", "f.claim f.commit f.invalidate"])
@@ -314,13 +316,13 @@ def test_item_with_a_stuck_change_stays_usable(
     monkeypatch.setattr(sql_poison, "KEPT_MAX", 1)
     for user in ("nobody", "no one", "u1"):
         lab.like(1, user)
-    lab.flushed(1)
+    lab.flush_now(1)
     assert len(lab.journal(1)) == 1
-    assert lab.seen(1, "u1").liked
+    assert lab.read(1, "u1").liked
     assert lab.like(1, "u2").changed
     lab.lose_header(1)
     with pytest.raises(Overloaded, match=r"poison\(\)"):
-        lab.seen(1, "u1")
+        lab.read(1, "u1")
 
 
 def test_forgetting_deletes_dead_letters(server_url: str, namespace: str, strict: Engine) -> None:
@@ -328,7 +330,7 @@ def test_forgetting_deletes_dead_letters(server_url: str, namespace: str, strict
         raise Unavailable("the database is down")
 
     def refused() -> set[tuple[Any, Any]]:
-        return {(one.item, one.user) for one in likes.poison()}
+        return {(letter.item, letter.user) for letter in likes.poison()}
 
     with Client.from_url(server_url, namespace=namespace) as client:
         store = SqlLikes(strict, **STRICT)
@@ -359,8 +361,8 @@ def test_repeated_rejections_are_logged_once(
     for item in (1, 2, 3):
         for user in ("nobody", "no one"):
             lab.like(item, user)
-        assert lab.flushed(item).entries == 2
-    (line,) = [one for one in caplog.records if one.name == "fencepost.likes"]
+        assert lab.flush_now(item).entries == 2
+    (line,) = [record for record in caplog.records if record.name == "fencepost.likes"]
     assert line.levelno == logging.WARNING
     assert "2 in this flush" in line.getMessage()
     assert message in line.getMessage()
@@ -377,27 +379,27 @@ async def test_one_refused_row_fails_its_caller_only(
         likes = client.likes("x", store=store, options=LikeOptions(shards=1))
         await likes.status(1)
         names = [*(f"u{number}" for number in range(10)), "nobody"]
-        told = await asyncio.gather(
+        results = await asyncio.gather(
             *(likes.like(1, name, durability="committed") for name in names),
             return_exceptions=True,
         )
-        refused = told.pop()
+        refused = results.pop()
         assert isinstance(refused, Refused), refused
         assert "dead-lettered" in str(refused)
-        assert all(one.changed for one in told if not isinstance(one, BaseException))
+        assert all(result.changed for result in results if not isinstance(result, BaseException))
         assert len(likes_of(strict)) == 10
         assert (await likes.status(1, "nobody")).liked is False
         assert (await likes.status(1)).count == 10
-        assert [(one.item, one.user) for one in await likes.poison()] == [(1, "nobody")]
+        assert [(letter.item, letter.user) for letter in await likes.poison()] == [(1, "nobody")]
         assert likes.stats()["poison"] == 1
-    assert [one.user for one in events if isinstance(one, SetAside)] == ["nobody"]
+    assert [emitted.user for emitted in events if isinstance(emitted, SetAside)] == ["nobody"]
 
 
 # -- pressure
 
 
-def test_levels() -> None:
-    seen = Backpressure(LikeOptions(max_dirty=100, max_age_dirty=60.0), 2)
+def test_backpressure_level_follows_backlog_size_and_age() -> None:
+    backpressure = Backpressure(LikeOptions(max_dirty=100, max_age_dirty=60.0), 2)
     levels = []
     for items, age in (
         (0, 0),
@@ -410,23 +412,23 @@ def test_levels() -> None:
         (1, 45),
         (1, 60),
     ):
-        seen.record(0, items, 1000.0 - age)
-        seen.update_level(1000.0)
-        levels.append(seen.level.value)
+        backpressure.record(0, items, 1000.0 - age)
+        backpressure.update_level(1000.0)
+        levels.append(backpressure.level.value)
     assert levels == [0, 0, 1, 2, 3, 0, 1, 2, 3]
-    seen.record(0, 0, None)
-    seen.record(1, 5, 999.0)
-    seen.update_level(1000.0)
-    assert (seen.level, seen.dirty, seen.oldest) == (Level.CALM, 5, 1.0)
+    backpressure.record(0, 0, None)
+    backpressure.record(1, 5, 999.0)
+    backpressure.update_level(1000.0)
+    assert (backpressure.level, backpressure.dirty, backpressure.oldest) == (Level.CALM, 5, 1.0)
 
 
 def test_many_shards_are_polled_in_rotation() -> None:
-    seen = Backpressure(LikeOptions(), 70)
-    assert [len(seen.next_shards()) for _ in range(4)] == [32, 32, 6, 32]
+    backpressure = Backpressure(LikeOptions(), 70)
+    assert [len(backpressure.next_shards()) for _ in range(4)] == [32, 32, 6, 32]
 
 
 @pytest.fixture
-def always_look(monkeypatch: pytest.MonkeyPatch) -> None:
+def poll_every_call(monkeypatch: pytest.MonkeyPatch) -> None:
     """Poll the backlog on every call."""
     monkeypatch.setattr(pressure, "POLL_INTERVAL", 0.0)
 
@@ -446,7 +448,7 @@ async def client(server_url: str, namespace: str) -> AsyncIterator[AsyncClient]:
         yield client
 
 
-@pytest.mark.usefixtures("always_look")
+@pytest.mark.usefixtures("poll_every_call")
 async def test_likes_are_rejected_at_the_limit_and_resume_below_it(
     client: AsyncClient, engine: Engine
 ) -> None:
@@ -462,21 +464,21 @@ async def test_likes_are_rejected_at_the_limit_and_resume_below_it(
     options = LikeOptions(shards=2, max_dirty=4, flush_delay=NEVER)
     likes = client.likes("x", store=store, options=options)
     for item in range(1, 5):
-        assert (await likes.like(item, "u")).changed, "the fourth would have joined a commit"
+        assert (await likes.like(item, "u")).changed, "a failed commit does not fail the like"
     with pytest.raises(Overloaded, match="4 items are pending") as caught:
         await likes.like(5, "u")
     assert caught.value.retry_after > 0
     with pytest.raises(Overloaded):
         await likes.like(5, "u", durability="committed")
     assert not (await likes.status(5, "u")).liked
-    assert (await likes.status(4, "u")).liked, "who only looks is not refused"
+    assert (await likes.status(4, "u")).liked, "reads are not rejected"
     store.unreachable = False
     assert await likes.drain() == 0
     assert (await likes.like(5, "u")).changed
     assert all(rows_of(engine, item) == {"u"} for item in range(1, 5))
 
 
-@pytest.mark.usefixtures("always_look")
+@pytest.mark.usefixtures("poll_every_call")
 async def test_under_pressure_callers_wait_for_their_commits(
     client: AsyncClient, engine: Engine
 ) -> None:
@@ -490,15 +492,15 @@ async def test_under_pressure_callers_wait_for_their_commits(
     assert rows_of(engine, 1) == set()
 
 
-@pytest.mark.usefixtures("always_look")
+@pytest.mark.usefixtures("poll_every_call")
 async def test_like_succeeds_when_its_backpressure_wait_times_out(
     client: AsyncClient, engine: Engine
 ) -> None:
-    answers = threading.Event()
+    unblock = threading.Event()
 
     class Hanging(SqlLikes):
         def commit(self, *batch: Any) -> Any:
-            assert answers.wait(TIMEOUT)
+            assert unblock.wait(TIMEOUT)
             return super().commit(*batch)
 
     options = LikeOptions(shards=1, max_dirty=4, flush_delay=NEVER, commit_wait=1)
@@ -508,12 +510,12 @@ async def test_like_succeeds_when_its_backpressure_wait_times_out(
     try:
         assert await likes.like(4, "u") == LikeResult(liked=True, count=1, changed=True)
     finally:
-        answers.set()
+        unblock.set()
     assert await likes.drain() == 0
     assert rows_of(engine, 4) == {"u"}
 
 
-@pytest.mark.usefixtures("always_look")
+@pytest.mark.usefixtures("poll_every_call")
 async def test_backlog_age_triggers_rejection(client: AsyncClient, engine: Engine) -> None:
     options = LikeOptions(shards=1, max_age_dirty=0.01, flush_delay=NEVER, commit_wait=0.001)
     likes = client.likes("x", store=SqlLikes(engine, **TABLES), options=options)
@@ -527,8 +529,8 @@ async def test_backlog_age_triggers_rejection(client: AsyncClient, engine: Engin
         await again()
 
 
-@pytest.mark.usefixtures("always_look")
-async def test_an_eager_flusher_does_not_wait_for_what_is_due(
+@pytest.mark.usefixtures("poll_every_call")
+async def test_flusher_ignores_flush_delay_under_backpressure(
     client: AsyncClient, engine: Engine
 ) -> None:
     options = LikeOptions(shards=1, max_dirty=8, flush_delay=NEVER)
@@ -577,8 +579,8 @@ async def test_long_database_outage_loses_nothing(
     require("postgres", has_postgres())
     monkeypatch.setattr(pressure, "POLL_INTERVAL", 0.0)
     caplog.set_level(logging.INFO, "fencepost.likes")
-    with PostgresProcess() as own:
-        engine = create_engine(own.create_database())
+    with PostgresProcess() as database:
+        engine = create_engine(database.create_database())
         metadata.create_all(engine)
         for item in range(1, 30):
             add_item(engine, item)
@@ -589,24 +591,24 @@ async def test_long_database_outage_loses_nothing(
             likes = client.likes("x", store=store, options=options)
             for item in range(1, 30):
                 await likes.status(item)
-            own.kill()
-            answered = []
+            database.kill()
+            acknowledged = []
             async with likes.flusher(drain=20.0) as stats:
 
                 async def like_all() -> None:
                     for item in range(1, 30):
                         await likes.like(item, "u")
-                        answered.append(item)
+                        acknowledged.append(item)
 
                 with pytest.raises(Overloaded):
                     await like_all()
-                assert 15 <= len(answered) <= 20
+                assert 15 <= len(acknowledged) <= 20
                 await until(lambda: stats.failures > 0)
-                await asyncio.to_thread(own.start)
-                await until(lambda: any("recovered" in one.message for one in caplog.records))
+                await asyncio.to_thread(database.start)
+                await until(lambda: any("recovered" in record.message for record in caplog.records))
                 await until(lambda: likes.stats()["dirty"] == 0)
                 assert (await likes.like(29, "u")).liked
-            assert all(rows_of(engine, item) == {"u"} for item in answered)
+            assert all(rows_of(engine, item) == {"u"} for item in acknowledged)
         engine.dispose()
 
 
@@ -645,7 +647,7 @@ def full_lab(url: str, tmp_path: Path, **options: Any) -> tuple[Lab, int]:
     return lab, item
 
 
-def test_a_full_server_refuses_likes_whole_and_lets_the_journal_drain(
+def test_full_server_rejects_likes_atomically_and_still_drains(
     small: ServerProcess, tmp_path: Path
 ) -> None:
     lab, item = full_lab(small.url, tmp_path)
@@ -674,6 +676,6 @@ def test_control_a_full_server_rejects_a_claim_without_allow_oom(
     lab, item = full_lab(small.url, tmp_path, scripts=dataclasses.replace(SCRIPTS, claim=claim))
     with lab:
         with pytest.raises(Overloaded):
-            lab.flushed(item)
+            lab.flush_now(item)
         assert lab.rows(item) == {"a"}
         lab.command("FLUSHALL")

@@ -17,7 +17,7 @@ from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
 from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.testing import Play, SimPort
-from support.worlds.likes import Actor, Lab, LabMaker, drifted, field, goes_wrong, without
+from support.worlds.likes import Actor, Lab, LabMaker, drifted, field, must_fail, without
 
 FAULTS = ("lost", "cut", "crash")
 Scene = Callable[[Lab], tuple[int, Actor]]
@@ -28,7 +28,7 @@ Scene = Callable[[Lab], tuple[int, Actor]]
 
 def warm_set(lab: Lab) -> tuple[int, Actor]:
     item = lab.item("u1")
-    lab.seen(item)
+    lab.read(item)
     return item, lab.set(item, "u2", True)
 
 
@@ -111,11 +111,11 @@ def steps_of(lab: Lab, scene: Scene) -> list[str]:
     play = lab.play(a=actor)
     play.run("a.*")
     play.result("a")
-    return [word.removeprefix("a.") for word in str(play).split()]
+    return [step.removeprefix("a.") for step in str(play).split()]
 
 
 def run_with_fault(play: Play, at: int, fault: str) -> str | None:
-    """Run an actor ``a`` with one fault before or in its step number ``at``; the step it hit."""
+    """Run actor ``a`` with a fault at step number ``at``. Return the name of that step."""
     for number in range(200):
         step = play.waits_at("a")
         if step is None:
@@ -126,7 +126,7 @@ def run_with_fault(play: Play, at: int, fault: str) -> str | None:
         play.run("a.crash" if fault == "crash" else f"a.{step}!{fault}")
         play.run("a.*")
         return step
-    raise AssertionError(f"no end: {play}")
+    raise AssertionError(f"the actor does not finish: {play}")
 
 
 def heal(lab: Lab) -> None:
@@ -153,23 +153,23 @@ def test_click_with_a_fault_at_every_step(lab: Lab, scene: Scene, want: bool, fa
         item, actor = scene(lab)
         play = lab.play(a=actor)
         assert run_with_fault(play, at, fault) == name
-        told = outcome(play)
+        result = outcome(play)
         lab.open()
-        shown = lab.seen(item, "u2").liked
-        if isinstance(told, protocol.LikeResult):
+        shown = lab.read(item, "u2").liked
+        if isinstance(result, protocol.LikeResult):
             assert shown is want, play
-        elif isinstance(told, Unavailable):
+        elif isinstance(result, Unavailable):
             assert shown is not want, play
-        elif isinstance(told, OutcomeUnknown):
+        elif isinstance(result, OutcomeUnknown):
             assert shown is (want if at == len(steps) - 1 else not want), play
             lab.do(lab.set(item, "u2", want))  # Retrying is safe.
             shown = want
         else:
-            assert told is None
+            assert result is None
             assert shown is not want, play
         likers = {"u1"} | ({"u2"} if shown else set())
         heal(lab)
-        lab.holds(item, likers, {"u1", "u2"})
+        lab.assert_likers(item, likers, {"u1", "u2"})
 
 
 @pytest.mark.parametrize("fault", FAULTS)
@@ -182,11 +182,11 @@ def test_other_protocols_with_a_fault_at_every_step(lab: Lab, scene: Scene, faul
         item, actor = scene(lab)
         play = lab.play(a=actor)
         assert run_with_fault(play, at, fault) == name
-        told = outcome(play)
-        if isinstance(told, LikeStatus):
-            assert told == LikeStatus(True, 1)
+        result = outcome(play)
+        if isinstance(result, LikeStatus):
+            assert result == LikeStatus(True, 1)
         lab.open()
-        lab.holds(item, {"u1"}, {"u2"})
+        lab.assert_likers(item, {"u1"}, {"u2"})
 
 
 def test_control_fault_exposes_an_ack_without_version_check(make_lab: LabMaker) -> None:
@@ -196,19 +196,19 @@ def test_control_fault_exposes_an_ack_without_version_check(make_lab: LabMaker) 
     play = lab.run("a.claim a.commit", a=actor)
     lab.unlike(item, "u1")
     play.run("a.ack")
-    with goes_wrong():
-        lab.holds(item, set(), {"u1", "u2"})
+    with must_fail():
+        lab.assert_likers(item, set(), {"u1", "u2"})
 
 
 def test_lost_reply_of_a_commit_is_repeated_with_the_same_result(lab: Lab) -> None:
-    """COMMIT's reply is lost, and nobody else came between: the next flush finds the rows there."""
+    """The reply to COMMIT is lost, so the next flush finds the rows already written."""
     item, actor = flushing(lab)
     play = lab.run("a.claim a.commit!lost", a=actor)
     with pytest.raises(OutcomeUnknown):
         play.result("a")
     assert lab.rows(item) == {"u1"}
-    assert lab.flushed(item).changed == 0
-    lab.holds(item, {"u1"}, {"u2"})
+    assert lab.flush_now(item).changed == 0
+    lab.assert_likers(item, {"u1"}, {"u2"})
 
 
 def test_acks_share_one_pipeline(lab: Lab) -> None:
@@ -220,7 +220,7 @@ def test_acks_share_one_pipeline(lab: Lab) -> None:
     with pytest.raises(OutcomeUnknown):
         play.result("a")
     for item in items:
-        lab.holds(item, {"u1", "u2"})
+        lab.assert_likers(item, {"u1", "u2"})
 
 
 # -- all orders
@@ -277,10 +277,10 @@ def play_every_order(lab: Lab, prepare: Callable[[], int], cast: Cast, likers: s
         try:
             for name in actors:
                 play.result(name)
-            lab.shows(item, likers, {"u1", "u2"})
+            lab.assert_visible(item, likers, {"u1", "u2"})
             assert lab.drain() == 0
             assert lab.rows(item) == likers
-            lab.shows(item, likers, {"u1", "u2"})
+            lab.assert_visible(item, likers, {"u1", "u2"})
         except AssertionError as error:
             error.add_note(f"the schedule: {play}")
             raise
@@ -291,14 +291,14 @@ def play_every_order(lab: Lab, prepare: Callable[[], int], cast: Cast, likers: s
 
 
 def dirty_item(lab: Lab) -> int:
-    """SQL: u2. Then u1 likes, and nothing is flushed."""
+    """Return an item with u2's like in SQL and u1's like pending."""
     item = lab.item("u2")
     lab.like(item, "u1")
     return item
 
 
 def losing(lab: Lab, item: int) -> Actor:
-    """The header is lost at some moment."""
+    """Return an actor that deletes the item's header."""
     return lambda io: io.run(commands.raw("DEL", lab.keys.header(str(item))))
 
 
@@ -322,7 +322,7 @@ def test_two_flushers_and_an_unlike_in_every_order(lab: Lab) -> None:
 
 def test_two_flushers_control(make_lab: LabMaker) -> None:
     exact = "stored[n] == ARGV[i + 2 * n - 1]"
-    with goes_wrong():
+    with must_fail():
         two_flushers(make_lab(scripts=without("ack", exact, "true")))
 
 
@@ -367,7 +367,7 @@ def test_loader_and_flusher_control(make_lab: LabMaker) -> None:
     """Some order fails if neither begin nor fill checks the journal."""
     scripts = without("begin", "redis.call('HLEN', journal) > 0", "false")
     blind = without("fill", "  if not clean then return {'DIRTY'} end\n  if field", "  if field")
-    with goes_wrong():
+    with must_fail():
         loader_and_flusher(make_lab(scripts=dataclasses.replace(scripts, fill=blind.fill)))
 
 
@@ -380,29 +380,29 @@ def test_paused_flusher_resumes_after_all_is_done(lab: Lab) -> None:
     play = lab.run("paused.claim", paused=lab.flush(item))
     for liked in (False, True, False):
         lab.do(lab.set(item, "u1", liked))
-        lab.flushed(item)
+        lab.flush_now(item)
     play.run("paused.commit paused.claim paused.ack")
     assert play.result("paused").entries == 0
-    lab.holds(item, {"u2"}, {"u1"})
+    lab.assert_likers(item, {"u2"}, {"u1"})
 
 
 def test_paused_flusher_resumes_before_its_ack(lab: Lab) -> None:
     """The entries that it acknowledges late are gone or have newer versions."""
     item = dirty_item(lab)
     play = lab.run("paused.claim paused.commit", paused=lab.flush(item))
-    lab.flushed(item)
+    lab.flush_now(item)
     lab.unlike(item, "u1")
     play.run("paused.ack")
-    lab.holds(item, {"u2"}, {"u1"})
+    lab.assert_likers(item, {"u2"}, {"u1"})
 
 
 def test_flushers_that_die_one_after_the_other(lab: Lab) -> None:
-    """Each claims and dies: fences grow, nothing else changes."""
+    """Each flusher crashes after its claim, which only increments the fencing token."""
     item = dirty_item(lab)
     for _ in range(5):
         lab.run("f.claim f.crash", f=lab.flush(item))
     assert lab.epoch_record()["f"] == "5"
-    lab.holds(item, {"u1", "u2"})
+    lab.assert_likers(item, {"u1", "u2"})
 
 
 def test_change_during_a_flush_is_saved_by_the_next(lab: Lab) -> None:
@@ -412,7 +412,7 @@ def test_change_during_a_flush_is_saved_by_the_next(lab: Lab) -> None:
     play.run("f.commit f.ack")
     assert (play.result("f").entries, lab.rows(item)) == (1, {"u1", "u2"})
     assert set(lab.journal(item)) == {field("u3")}
-    lab.holds(item, {"u1", "u2", "u3"})
+    lab.assert_likers(item, {"u1", "u2", "u3"})
 
 
 def test_drain_flushes_long_journals_in_parts(make_lab: LabMaker) -> None:

@@ -126,7 +126,9 @@ async def test_invalidate_all_handles_a_restore_that_a_later_flush_has_hidden(op
 
 @pytest.mark.parametrize("name", ["*", "[a]", "H", "é:H:\\"])
 def test_invalidate_all_affects_only_its_own_like_cache(client, engine, name):
-    own, other = (client.likes(each, store=SqlLikes(engine, **TABLES)) for each in (name, "a"))
+    own, other = (
+        client.likes(cache_name, store=SqlLikes(engine, **TABLES)) for cache_name in (name, "a")
+    )
     for _ in range(2):
         assert own.status(1) == other.status(1)
         own.invalidate_all()
@@ -170,7 +172,7 @@ def test_journal_without_a_format_field_opens_at_the_same_epoch(lab):
     lab.like(item, "ann")
     assert lab.command("HDEL", lab.keys.epoch_record, "v") == 1
     assert lab.open() == epoch
-    lab.holds(item, {"ann"})
+    lab.assert_likers(item, {"ann"})
 
 
 def restricted(old, new):
@@ -186,7 +188,7 @@ def test_journal_works_when_scripts_cannot_identify_the_server(make_lab, missing
     lab = make_lab(scripts=restricted(missing, "'ABSENT'"))
     item = lab.item("ann")
     lab.like(item, "bob")
-    lab.holds(item, {"ann", "bob"})
+    lab.assert_likers(item, {"ann", "bob"})
 
 
 def test_unsafe_eviction_is_rejected_without_info_in_scripts(tmp_path):

@@ -66,7 +66,7 @@ class Application:
         engine: The database.
         item: The type of a post's id.
         user: The type of a user's id.
-        *more: Other parts of the table of likes.
+        *more: Further columns and indexes of the likes table.
     """
 
     def __init__(
@@ -179,7 +179,7 @@ class Guid(TypeDecorator[uuid.UUID]):
 @pytest.mark.parametrize(
     ("kind", "id_type"),
     [(Uuid(), uuid.UUID), (Uuid(as_uuid=False), str), (Guid(), uuid.UUID)],
-    ids=["objects", "text", "a type of one's own"],
+    ids=["objects", "text", "custom type"],
 )
 def test_ids_may_be_uuids(client: Client, engine: Engine, kind: Any, id_type: Any) -> None:
     app = Application(engine, kind, kind)
@@ -200,7 +200,7 @@ def test_a_uuid_is_one_user_however_it_is_written(client: Client, engine: Engine
         likes.like(1, "ann")
 
 
-def test_text_that_a_column_would_lengthen_is_refused(postgres_url: str) -> None:
+def test_id_that_a_char_column_would_pad_is_rejected(postgres_url: str) -> None:
     """CHAR pads 'ann' with spaces, which would be a different user."""
     engine = create_engine(postgres_url)
     store = Application(engine, Integer, CHAR(8)).store()
@@ -242,24 +242,24 @@ def test_psycopg2_row_errors_are_dead_lettered(client: Client, postgres_url: str
 # -- construction
 
 
-def test_processes_that_start_together_all_find_their_tables(engine: Engine) -> None:
+def test_concurrent_create_tables_calls_all_succeed(engine: Engine) -> None:
     app = Application(engine)
     barrier = threading.Barrier(8)
 
     def start(_: int) -> None:
-        own = create_engine(engine.url)
+        process_engine = create_engine(engine.url)
         try:
-            own.connect().close()
+            process_engine.connect().close()
             barrier.wait()
-            SqlLikes(own, **app.tables()).create_tables()
+            SqlLikes(process_engine, **app.tables()).create_tables()
         finally:
-            own.dispose()
+            process_engine.dispose()
 
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(start, range(8)))
 
 
-def test_a_database_that_is_not_known_is_refused_when_the_store_is_made() -> None:
+def test_unsupported_database_is_rejected_on_construction() -> None:
     tables = Application(create_engine("sqlite://")).tables()
     with pytest.raises(Refused, match="mssql"):
         LikeTables(mssql.dialect(), **tables)
@@ -268,13 +268,13 @@ def test_a_database_that_is_not_known_is_refused_when_the_store_is_made() -> Non
 async def test_an_engine_of_the_other_kind_is_refused(tmp_path: Path) -> None:
     tables = Application(create_engine(f"sqlite:///{tmp_path}/app.db")).tables()
     asynchronous = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/app.db")
-    wrong: Any = asynchronous
-    for value in (wrong, create_engine(asynchronous.url)):
+    mismatched: Any = asynchronous
+    for value in (mismatched, create_engine(asynchronous.url)):
         with pytest.raises(Refused, match="use AsyncSqlLikes"):
             SqlLikes(value, **tables)
-    wrong = create_engine(f"sqlite:///{tmp_path}/app.db")
+    mismatched = create_engine(f"sqlite:///{tmp_path}/app.db")
     with pytest.raises(Refused, match="use SqlLikes"):
-        AsyncSqlLikes(wrong, **tables)
+        AsyncSqlLikes(mismatched, **tables)
     await asynchronous.dispose()
 
 
@@ -367,7 +367,7 @@ def test_orm_attributes_are_accepted_as_columns(client: Client, engine: Engine) 
 
 
 @pytest.mark.parametrize(
-    ("change", "why"),
+    ("change", "message"),
     [
         ("ALTER TABLE hearts DROP CONSTRAINT hearts_pkey", "no unique or exclusion constraint"),
         ("ALTER TABLE hearts ALTER user_id TYPE uuid USING NULL", "of type uuid"),
@@ -376,7 +376,7 @@ def test_orm_attributes_are_accepted_as_columns(client: Client, engine: Engine) 
     ids=["no unique pair", "another type", "a view"],
 )
 def test_unusable_tables_are_refused_before_the_first_like(
-    client: Client, postgres_url: str, change: str, why: str
+    client: Client, postgres_url: str, change: str, message: str
 ) -> None:
     engine = create_engine(postgres_url)
     app = Application(engine)
@@ -386,7 +386,7 @@ def test_unusable_tables_are_refused_before_the_first_like(
         connection.execute(text(change))
     likes = likes_of(client, store)
     for call in (likes.check, lambda: likes.like(1, "ann")):
-        with pytest.raises(Refused, match=why):
+        with pytest.raises(Refused, match=message):
             call()
     assert likes.backlog().items == 0
     engine.dispose()

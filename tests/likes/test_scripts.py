@@ -24,7 +24,7 @@ from support.worlds.likes import Lab, LabMaker, altered, delete_item, field, lab
 if TYPE_CHECKING:
     from pathlib import Path
 
-Words = tuple[str | int, ...]
+Arguments = tuple[str | int, ...]
 ELSEWHERE = "0" * 40 + ":" + "0" * 40  # an identity that no server has
 
 
@@ -53,8 +53,8 @@ class Calls:
         return SCRIPTS.set(self.all[:5], args)
 
     def set_many(self, *changes: tuple[str, str]) -> Call[Any]:
-        words = [word for user, want in changes for word in (field(user), want)]
-        return SCRIPTS.set_many(self.all[:5], (self.epoch, self.item, 250, *words))
+        args = [arg for user, want in changes for arg in (field(user), want)]
+        return SCRIPTS.set_many(self.all[:5], (self.epoch, self.item, 250, *args))
 
     def begin(self, user: str = "u1", token: str = "t1") -> Call[Any]:
         keys = (self.epoch_record, self.header, self.journal, self.due_list, self.tokens)
@@ -65,14 +65,14 @@ class Calls:
         self,
         *states: str,
         token: str = "t1",
-        of: str = "#",
+        token_field: str = "#",
         count: str = "0",
         full: str = "1",
         epoch: str | None = None,
     ) -> Call[Any]:
         keys = (self.epoch_record, self.header, self.journal, self.tokens)
         at = epoch or self.epoch
-        args: Words = (at, token, of, count, full, 60_000, 5_000, json.dumps(states))
+        args: Arguments = (at, token, token_field, count, full, 60_000, 5_000, json.dumps(states))
         return SCRIPTS.fill(keys, args)
 
     def look(self, server: str | None = None) -> Call[Any]:
@@ -89,7 +89,7 @@ class Calls:
         return SCRIPTS.claim((self.epoch_record, self.due_list, self.journal), args)
 
     def ack(self, *entries: str, gone: str = "0") -> Call[Any]:
-        args: Words = (
+        args: Arguments = (
             self.epoch,
             self.item,
             gone,
@@ -120,7 +120,7 @@ class Calls:
         self.epoch = "99"
         return self
 
-    def ask(self, call: Call[Any]) -> Any:
+    def run(self, call: Call[Any]) -> Any:
         return run_sync(self.lab.port.run(call))
 
 
@@ -133,7 +133,7 @@ def cold(lab: Lab) -> Calls:
 
 def warm(lab: Lab) -> Calls:
     item = lab.item("u1")
-    lab.seen(item)
+    lab.read(item)
     return Calls(lab, item)
 
 
@@ -149,17 +149,17 @@ def headless(lab: Lab) -> Calls:
     return calls
 
 
-def buried(lab: Lab) -> Calls:
+def tombstoned(lab: Lab) -> Calls:
     calls = cold(lab)
     delete_item(lab.engine, int(calls.item))
     with pytest.raises(UnknownItem):
-        lab.seen(int(calls.item))
+        lab.read(int(calls.item))
     return calls
 
 
 def begun(lab: Lab) -> Calls:
     calls = cold(lab)
-    assert calls.ask(calls.begin()) == s.Token("t1", "#")
+    assert calls.run(calls.begin()) == s.Token("t1", "#")
     return calls
 
 
@@ -170,8 +170,8 @@ def begun_and_headless(lab: Lab) -> Calls:
     return calls
 
 
-def begun_and_buried(lab: Lab) -> Calls:
-    calls = buried(lab)
+def begun_and_tombstoned(lab: Lab) -> Calls:
+    calls = tombstoned(lab)
     lab.command("HSET", calls.tokens, "#", "t1")
     return calls
 
@@ -183,18 +183,18 @@ def entry(calls: Calls, user: str) -> tuple[str, str]:
 Case = tuple[str, str, Callable[[Lab], Calls], Callable[[Calls], Call[Any]], Callable[[Any], bool]]
 
 
-def kind(of: type) -> Callable[[Any], bool]:
-    return lambda reply: isinstance(reply, of)
+def kind(reply_type: type) -> Callable[[Any], bool]:
+    return lambda reply: isinstance(reply, reply_type)
 
 
-def shut(prepare: Callable[[Lab], Calls]) -> Callable[[Lab], Calls]:
+def closed_shard(prepare: Callable[[Lab], Calls]) -> Callable[[Lab], Calls]:
     return lambda lab: prepare(lab).close_shard()
 
 
 CASES: list[Case] = [
-    ("set", "CLOSED", shut(warm), lambda c: c.set(), lambda r: r == s.Closed("1")),
+    ("set", "CLOSED", closed_shard(warm), lambda c: c.set(), lambda r: r == s.Closed("1")),
     ("set", "COLD", cold, lambda c: c.set(), kind(s.Cold)),
-    ("set", "COLD", buried, lambda c: c.set(), kind(s.Cold)),
+    ("set", "COLD", tombstoned, lambda c: c.set(), kind(s.Cold)),
     ("set", "SAME", warm, lambda c: c.set("u1"), lambda r: r == s.Same(1, "")),
     ("set", "SAME", dirty, lambda c: c.set("u2"), lambda r: r == s.Same(2, "1:1.1")),
     ("set", "DONE", warm, lambda c: c.set("u2"), lambda r: r == s.Done(2, "1:1.1")),
@@ -209,12 +209,12 @@ CASES: list[Case] = [
     (
         "set_many",
         "answers",
-        shut(warm),
+        closed_shard(warm),
         lambda c: c.set_many(("u1", "1"), ("u2", "0")),
         lambda r: r == [s.Closed("1")],
     ),
-    ("begin", "CLOSED", shut(warm), lambda c: c.begin(), kind(s.Closed)),
-    ("begin", "GONE", buried, lambda c: c.begin(), kind(s.Gone)),
+    ("begin", "CLOSED", closed_shard(warm), lambda c: c.begin(), kind(s.Closed)),
+    ("begin", "GONE", tombstoned, lambda c: c.begin(), kind(s.Gone)),
     ("begin", "DIRTY", headless, lambda c: c.begin(), kind(s.Dirty)),
     ("begin", "TOKEN", cold, lambda c: c.begin(), lambda r: r == s.Token("t1", "#")),
     ("begin", "TOKEN", warm, lambda c: c.begin("u7"), lambda r: r == s.Token("t1", field("u7"))),
@@ -238,7 +238,7 @@ CASES: list[Case] = [
     ("open", "OTHER", warm, lambda c: c.open("7", 8), lambda r: r == s.EpochConflict("1")),
     ("due", "wait_ms", warm, lambda c: c.due(), lambda r: r == s.Due(-1, ())),
     ("due", "wait_ms", dirty, lambda c: c.due(), lambda r: 0 <= r.wait_ms <= 250 or r.items),
-    ("claim", "CLOSED", shut(dirty), lambda c: c.claim(), kind(s.Closed)),
+    ("claim", "CLOSED", closed_shard(dirty), lambda c: c.claim(), kind(s.Closed)),
     (
         "claim",
         "CLAIMED",
@@ -246,15 +246,15 @@ CASES: list[Case] = [
         lambda c: c.claim(),
         lambda r: r.fence == 1 and r.journals == (Journal(True, ((field("u2"), "1:1.1"),)),),
     ),
-    ("ack", "CLOSED", shut(dirty), lambda c: c.ack(), kind(s.Closed)),
+    ("ack", "CLOSED", closed_shard(dirty), lambda c: c.ack(), kind(s.Closed)),
     ("ack", "GONE", dirty, lambda c: c.ack(*entry(c, "u2"), gone="1"), kind(s.Gone)),
     ("ack", "ACKED", dirty, lambda c: c.ack(*entry(c, "u2")), lambda r: r.left == 0),
     ("ack", "ACKED", dirty, lambda c: c.ack(field("u2"), "1:1.9"), lambda r: r.left == 1),
     ("ack", "ACKED", headless, lambda c: c.ack(*entry(c, "u2")), lambda r: r == s.Acked(0, 0)),
-    ("ack", "ACKED", buried, lambda c: c.ack(), lambda r: r.left == 0),
-    ("inspect", "CLOSED", shut(dirty), lambda c: c.inspect(), kind(s.Closed)),
+    ("ack", "ACKED", tombstoned, lambda c: c.ack(), lambda r: r.left == 0),
+    ("inspect", "CLOSED", closed_shard(dirty), lambda c: c.inspect(), kind(s.Closed)),
     ("inspect", "INSPECTED", dirty, lambda c: c.inspect(), lambda r: r.fence == 1),
-    ("forget", "CLOSED", shut(dirty), lambda c: c.forget(), kind(s.Closed)),
+    ("forget", "CLOSED", closed_shard(dirty), lambda c: c.forget(), kind(s.Closed)),
     ("forget", "GONE", dirty, lambda c: c.forget(), kind(s.Gone)),
     ("invalidate", "INVALIDATED", dirty, lambda c: c.invalidate(), lambda r: r is not None),
     ("evict", "EVICTED", dirty, lambda c: c.evict("u1", "u2"), lambda r: r is not None),
@@ -262,7 +262,7 @@ CASES: list[Case] = [
 
 
 def all_scripts() -> dict[str, Script[Any]]:
-    return {one.name: getattr(SCRIPTS, one.name) for one in dataclasses.fields(SCRIPTS)}
+    return {script.name: getattr(SCRIPTS, script.name) for script in dataclasses.fields(SCRIPTS)}
 
 
 def test_every_reply_of_every_contract_has_a_case() -> None:
@@ -282,16 +282,16 @@ class Confined:
         self.admin: Any = redis.Redis(unix_socket_path=str(server.socket))
         self.socket = str(server.socket)
 
-    def ask(self, call: Call[Any], identity: str) -> Any:
+    def run(self, call: Call[Any], identity: str) -> Any:
         keys = [f"%RW~{key}" for key in call.keys]
         self.admin.execute_command(
             "ACL", "SETUSER", self.name, "reset", "on", ">pw", "+@all", *keys
         )
-        link: Any = redis.Redis(
+        connection: Any = redis.Redis(
             unix_socket_path=self.socket, username=self.name, password="pw", protocol=3
         )
-        with link:
-            return link.execute_command(*call.words(identity, whole=True))
+        with connection:
+            return connection.execute_command(*call.words(identity, whole=True))
 
     def close(self) -> None:
         self.admin.execute_command("ACL", "DELUSER", self.name)
@@ -306,7 +306,7 @@ def confined(server: ServerProcess, namespace: str) -> Iterator[Confined]:
 
 
 @pytest.mark.parametrize(
-    ("verb", "reply", "prepare", "make", "right"),
+    ("verb", "reply", "prepare", "make", "is_expected"),
     CASES,
     ids=[f"{number:02d}-{verb}-{reply}" for number, (verb, reply, *_) in enumerate(CASES)],
 )
@@ -317,7 +317,7 @@ def test_each_reply_uses_only_declared_keys(
     reply: str,
     prepare: Callable[[Lab], Calls],
     make: Callable[[Calls], Call[Any]],
-    right: Callable[[Any], bool],
+    is_expected: Callable[[Any], bool],
 ) -> None:
     lab = make_lab(flush_delay=0)
     calls = prepare(lab)
@@ -325,22 +325,22 @@ def test_each_reply_uses_only_declared_keys(
     assert call.verb == verb
     if reply == "error":
         with pytest.raises(redis.ResponseError) as refused:
-            confined.ask(call, lab.known.server)
-        assert right(resp.error_of(str(refused.value)))
+            confined.run(call, lab.known.server)
+        assert is_expected(resp.error_of(str(refused.value)))
         return
-    raw = confined.ask(call, lab.known.server)
+    raw = confined.run(call, lab.known.server)
     first = raw.split()[0] if isinstance(raw, bytes) else raw[0]
-    said = first if isinstance(first, bytes) else b""
-    assert reply in ("epoch", "wait_ms", "answers") or said.decode() == reply
-    assert right(call.parse(raw)), call.parse(raw)
+    code = first if isinstance(first, bytes) else b""
+    assert reply in ("epoch", "wait_ms", "answers") or code.decode() == reply
+    assert is_expected(call.parse(raw)), call.parse(raw)
 
 
 def test_control_undeclared_key_is_detected(make_lab: LabMaker, confined: Confined) -> None:
     lab = make_lab()
     calls = warm(lab)
-    thief = altered(SCRIPTS.invalidate, "DEL', header, tokens", f"DEL', '{calls.journal}', tokens")
+    mutant = altered(SCRIPTS.invalidate, "DEL', header, tokens", f"DEL', '{calls.journal}', tokens")
     with pytest.raises(redis.ResponseError, match="key"):
-        confined.ask(thief((calls.header, calls.tokens)), lab.known.server)
+        confined.run(mutant((calls.header, calls.tokens)), lab.known.server)
 
 
 # -- all or nothing
@@ -356,7 +356,7 @@ def test_set_changes_nothing_if_a_key_has_the_wrong_type(lab: Lab, part: str, wa
     before = lab.dump()
     user = "u2" if want == "1" else "u1"
     with pytest.raises(ServerError, match="WRONGTYPE"):
-        calls.ask(calls.set(user, want))
+        calls.run(calls.set(user, want))
     assert lab.dump() == before
 
 
@@ -367,30 +367,30 @@ def test_control_set_without_type_checks_fails_midway(lab: Lab) -> None:
     call = calls.set("u2")
     before = lab.dump()
     with pytest.raises(ServerError, match="WRONGTYPE"):
-        calls.ask(script(call.keys, call.args))
+        calls.run(script(call.keys, call.args))
     assert lab.dump() != before
 
 
 @pytest.mark.parametrize(
-    ("part", "look"),
+    ("part", "type_check"),
     [
         ("journal", "redis.call('HLEN', journal)"),
         ("since", "redis.call('ZSCORE', since, item)"),
     ],
 )
-def test_control_each_type_check_of_set_is_needed(lab: Lab, part: str, look: str) -> None:
+def test_control_each_type_check_of_set_is_needed(lab: Lab, part: str, type_check: str) -> None:
     calls = warm(lab)
     lab.delete(calls.due_list)
     lab.command("SET", getattr(calls, part), "foreign")
-    script = altered(SCRIPTS.set, look, "")
+    script = altered(SCRIPTS.set, type_check, "")
     call = calls.set("u2")
     before = lab.dump()
     with pytest.raises(ServerError, match="WRONGTYPE"):
-        calls.ask(script(call.keys, call.args))
+        calls.run(script(call.keys, call.args))
     assert lab.dump() != before
 
 
-HALVES = [
+MULTI_KEY_WRITES = [
     ("set_many", "answers"),
     ("begin", "DIRTY"),
     ("fill", "GONE"),
@@ -403,7 +403,7 @@ HALVES = [
 ]
 
 
-def half_done(make_lab: LabMaker, change: Callable[[Call[Any]], Call[Any]]) -> set[str]:
+def partial_writers(make_lab: LabMaker, change: Callable[[Call[Any]], Call[Any]]) -> set[str]:
     """Return the scripts that write something before failing on a key of the wrong type.
 
     Increments of the epoch record's counters are harmless and ignored.
@@ -412,7 +412,7 @@ def half_done(make_lab: LabMaker, change: Callable[[Call[Any]], Call[Any]]) -> s
     writing = {  # the others have tests of their own, or write to one key
         (verb, reply): (prepare, make)
         for verb, reply, prepare, make, _ in reversed(CASES)
-        if (verb, reply) in HALVES
+        if (verb, reply) in MULTI_KEY_WRITES
     }
     for (verb, _), (prepare, make) in writing.items():
         for number in range(1, len(make(prepare(lab)).keys)):
@@ -431,22 +431,24 @@ def half_done(make_lab: LabMaker, change: Callable[[Call[Any]], Call[Any]]) -> s
 
 
 def test_no_script_fails_midway_on_a_wrong_key_type(make_lab: LabMaker) -> None:
-    assert half_done(make_lab, lambda call: call) == set()
+    assert partial_writers(make_lab, lambda call: call) == set()
 
 
 def test_control_scripts_fail_midway_without_type_checks(make_lab: LabMaker) -> None:
-    looks = {
+    type_checks = {
         "ack": "redis.call('ZSCORE', due, item)",
         "forget": "redis.call('ZSCORE', list, item)",
         "evict": "redis.call('HLEN', journal)",
     }
 
     def blind(call: Call[Any]) -> Call[Any]:
-        if call.verb not in looks:
+        if call.verb not in type_checks:
             return call
-        return altered(getattr(SCRIPTS, call.verb), looks[call.verb], "")(call.keys, call.args)
+        return altered(getattr(SCRIPTS, call.verb), type_checks[call.verb], "")(
+            call.keys, call.args
+        )
 
-    assert half_done(make_lab, blind) == set(looks)
+    assert partial_writers(make_lab, blind) == set(type_checks)
 
 
 @pytest.fixture(scope="module")
@@ -458,7 +460,7 @@ def full_server() -> Iterator[ServerProcess]:
 
 
 @pytest.fixture
-def cramped(full_server: ServerProcess, namespace: str, tmp_path: Path) -> Iterator[Lab]:
+def oom_lab(full_server: ServerProcess, namespace: str, tmp_path: Path) -> Iterator[Lab]:
     """A lab on a server that the test can fill."""
     with lab_maker(full_server.url, namespace, tmp_path) as make:
         lab = make(flush_delay=0)
@@ -470,53 +472,53 @@ def fill_up(lab: Lab) -> None:
     lab.command("CONFIG", "SET", "maxmemory", 1)
 
 
-def test_out_of_memory_refuses_changes_whole(cramped: Lab) -> None:
+def test_out_of_memory_rejects_changes_atomically(oom_lab: Lab) -> None:
     """Likes and loads fail atomically. A call that changes nothing still succeeds."""
-    calls, cold_item = dirty(cramped), cramped.item("u1")
-    other = Calls(cramped, cold_item)
-    before = cramped.dump()
-    fill_up(cramped)
+    calls, cold_item = dirty(oom_lab), oom_lab.item("u1")
+    other = Calls(oom_lab, cold_item)
+    before = oom_lab.dump()
+    fill_up(oom_lab)
     for call in (calls.set("u3"), calls.set("u1", "0"), other.begin(), calls.begin("u9")):
         with pytest.raises(Overloaded):
-            calls.ask(call)
-    assert calls.ask(calls.set("u2")) == s.Same(2, "1:1.1")
-    assert cramped.seen(int(calls.item), "u1").count == 2
-    assert cramped.dump() == before
+            calls.run(call)
+    assert calls.run(calls.set("u2")) == s.Same(2, "1:1.1")
+    assert oom_lab.read(int(calls.item), "u1").count == 2
+    assert oom_lab.dump() == before
 
 
-def test_out_of_memory_does_not_stop_the_flush(cramped: Lab) -> None:
+def test_out_of_memory_does_not_stop_the_flush(oom_lab: Lab) -> None:
     """Only a flush can free the journal's memory."""
-    calls = dirty(cramped)
+    calls = dirty(oom_lab)
     item = int(calls.item)
-    fill_up(cramped)
-    assert calls.ask(calls.due()).items == (calls.item,)
-    assert cramped.flushed(item).changed == 1
-    assert cramped.rows(item) == {"u1", "u2"}
-    assert cramped.journal(item) == {}
-    cramped.is_clean(item)
+    fill_up(oom_lab)
+    assert calls.run(calls.due()).items == (calls.item,)
+    assert oom_lab.flush_now(item).changed == 1
+    assert oom_lab.rows(item) == {"u1", "u2"}
+    assert oom_lab.journal(item) == {}
+    oom_lab.assert_clean(item)
 
 
-def test_out_of_memory_does_not_stop_a_partial_flush(cramped: Lab) -> None:
-    calls = dirty(cramped)
-    cramped.like(int(calls.item), "u3")
-    fill_up(cramped)
-    assert calls.ask(calls.ack(*entry(calls, "u2"))).left == 1
-    assert calls.ask(calls.ack(*entry(calls, "u3"), gone="1")) == s.Gone()
+def test_out_of_memory_does_not_stop_a_partial_flush(oom_lab: Lab) -> None:
+    calls = dirty(oom_lab)
+    oom_lab.like(int(calls.item), "u3")
+    fill_up(oom_lab)
+    assert calls.run(calls.ack(*entry(calls, "u2"))).left == 1
+    assert calls.run(calls.ack(*entry(calls, "u3"), gone="1")) == s.Gone()
 
 
-def test_shard_opens_when_out_of_memory(cramped: Lab) -> None:
+def test_shard_opens_when_out_of_memory(oom_lab: Lab) -> None:
     """A closed shard could not be flushed."""
-    item = int(dirty(cramped).item)
-    cramped.delete(cramped.keys.epoch_record)
-    fill_up(cramped)
-    assert cramped.open().epoch == "2"
-    assert cramped.flushed(item).changed == 1
+    item = int(dirty(oom_lab).item)
+    oom_lab.delete(oom_lab.keys.epoch_record)
+    fill_up(oom_lab)
+    assert oom_lab.open().epoch == "2"
+    assert oom_lab.flush_now(item).changed == 1
 
 
 @pytest.mark.parametrize("verb", ["open", "claim"])
-def test_out_of_memory_control(cramped: Lab, verb: str) -> None:
+def test_out_of_memory_control(oom_lab: Lab, verb: str) -> None:
     """Without both the allow-oom flag and a leading delete, a full server rejects the script."""
-    calls = dirty(cramped)
+    calls = dirty(oom_lab)
     makers: dict[str, Callable[[], Call[Any]]] = {
         "open": lambda: calls.open("1", 2),
         "claim": calls.claim,
@@ -524,12 +526,12 @@ def test_out_of_memory_control(cramped: Lab, verb: str) -> None:
     call = makers[verb]()
     script = altered(getattr(SCRIPTS, verb), "'HDEL'", "'HGET'")
     plain = Script(dataclasses.replace(script.contract, flags=()), script.plain, script.parse)
-    fill_up(cramped)
+    fill_up(oom_lab)
     with pytest.raises(Overloaded):
-        calls.ask(plain(call.keys, call.args))
+        calls.run(plain(call.keys, call.args))
 
 
-# -- how long keys live
+# -- TTLs
 
 
 def test_times_to_live(make_lab: LabMaker) -> None:
@@ -537,16 +539,16 @@ def test_times_to_live(make_lab: LabMaker) -> None:
     lab = make_lab(ttl=100, load_limit=10, missing_ttl=7)
     calls = warm(lab)
     item = int(calls.item)
-    assert 90_000 < lab.life(calls.header) <= 100_000
-    assert 10_000 < lab.life(calls.tokens) <= 20_000
+    assert 90_000 < lab.pttl(calls.header) <= 100_000
+    assert 10_000 < lab.pttl(calls.tokens) <= 20_000
     lab.like(item, "u2")
     for key in (calls.header, calls.journal, calls.due_list, calls.since, calls.epoch_record):
-        assert lab.life(key) == -1
-    lab.flushed(item)
-    assert 90_000 < lab.life(calls.header) <= 100_000
+        assert lab.pttl(key) == -1
+    lab.flush_now(item)
+    assert 90_000 < lab.pttl(calls.header) <= 100_000
     with pytest.raises(UnknownItem):
-        lab.seen(404)
-    assert 0 < lab.life(lab.keys.header("404")) <= 7_000
+        lab.read(404)
+    assert 0 < lab.pttl(lab.keys.header("404")) <= 7_000
 
 
 def test_header_of_a_partly_flushed_item_does_not_expire(make_lab: LabMaker) -> None:
@@ -554,21 +556,21 @@ def test_header_of_a_partly_flushed_item_does_not_expire(make_lab: LabMaker) -> 
     item = lab.item("u1")
     lab.like(item, "u2")
     lab.like(item, "u3")
-    assert lab.flushed(item).entries == 1
-    assert lab.life(lab.keys.header(str(item))) == -1
-    assert lab.flushed(item).entries == 1
-    assert lab.life(lab.keys.header(str(item))) > 0
+    assert lab.flush_now(item).entries == 1
+    assert lab.pttl(lab.keys.header(str(item))) == -1
+    assert lab.flush_now(item).entries == 1
+    assert lab.pttl(lab.keys.header(str(item))) > 0
 
 
-def test_pair_load_does_not_renew_a_header(make_lab: LabMaker) -> None:
+def test_user_load_does_not_renew_a_header(make_lab: LabMaker) -> None:
     """Otherwise a busy item would never be reloaded."""
     lab = make_lab(full_max=0)
     item = lab.item("u1")
-    lab.seen(item)
+    lab.read(item)
     header = lab.keys.header(str(item))
     lab.command("PEXPIRE", header, 50_000)
-    assert lab.seen(item, "u1").liked
-    assert 0 < lab.life(header) <= 50_000
+    assert lab.read(item, "u1").liked
+    assert 0 < lab.pttl(header) <= 50_000
 
 
 def test_age_of_the_oldest_change_is_kept(make_lab: LabMaker) -> None:
@@ -576,8 +578,8 @@ def test_age_of_the_oldest_change_is_kept(make_lab: LabMaker) -> None:
     lab = make_lab(flush_delay=0)
     calls = dirty(lab)
     since = lab.command("ZSCORE", calls.since, calls.item)
-    calls.ask(calls.claim())
-    assert calls.ask(calls.due()).items == ()  # pushed
+    calls.run(calls.claim())
+    assert calls.run(calls.due()).items == ()  # The claim postponed the item.
     lab.like(int(calls.item), "u3")
     assert lab.command("ZSCORE", calls.since, calls.item) == since
 
@@ -585,32 +587,32 @@ def test_age_of_the_oldest_change_is_kept(make_lab: LabMaker) -> None:
 # -- large numbers: Lua's own conversion keeps 14 digits
 
 
-@pytest.mark.parametrize("start", [10**15, 2**53 - 10], ids=["16 digits", "the last that count"])
+@pytest.mark.parametrize("start", [10**15, 2**53 - 10], ids=["16 digits", "near 2**53"])
 def test_sequences_of_sixteen_digits_do_not_collide(lab: Lab, start: int) -> None:
     calls = warm(lab)
     lab.command("HSET", calls.epoch_record, "s", start, "f", start)
-    versions = [calls.ask(calls.set(user)).version for user in ("u2", "u3")]
+    versions = [calls.run(calls.set(user)).version for user in ("u2", "u3")]
     assert versions == [f"1:1.{start + 1}", f"1:1.{start + 2}"]
-    assert calls.ask(calls.claim()).fence == start + 1
-    assert calls.ask(calls.inspect()).fence == start + 2
-    lab.holds(int(calls.item), {"u1", "u2", "u3"})
+    assert calls.run(calls.claim()).fence == start + 1
+    assert calls.run(calls.inspect()).fence == start + 2
+    lab.assert_likers(int(calls.item), {"u1", "u2", "u3"})
 
 
 def test_lua_concatenation_would_make_sequences_collide(lab: Lab) -> None:
     calls = warm(lab)
     lab.command("HSET", calls.epoch_record, "s", 10**15)
-    careful = "string.format('%s:%s.%d', want, epoch, seq)"
-    script = altered(SCRIPTS.set, careful, "want .. ':' .. epoch .. '.' .. seq")
+    exact = "string.format('%s:%s.%d', want, epoch, seq)"
+    script = altered(SCRIPTS.set, exact, "want .. ':' .. epoch .. '.' .. seq")
     calls_of = [calls.set("u2"), calls.set("u3")]
-    versions = [calls.ask(script(call.keys, call.args)).version for call in calls_of]
+    versions = [calls.run(script(call.keys, call.args)).version for call in calls_of]
     assert versions[0] == versions[1]
 
 
 def test_counts_of_sixteen_digits_are_exact(lab: Lab) -> None:
     calls = warm(lab)
     lab.command("HSET", calls.header, "#n", 10**15 + 1)
-    assert calls.ask(calls.set("u1")).count == 10**15 + 1
-    assert calls.ask(calls.set("u2")).count == 10**15 + 2
+    assert calls.run(calls.set("u1")).count == 10**15 + 1
+    assert calls.run(calls.set("u2")).count == 10**15 + 2
 
 
 # -- due and claim
@@ -622,8 +624,8 @@ def test_due_lists_the_earliest_items_and_the_next_due_time(lab: Lab) -> None:
         lab.command("ZADD", calls.due_list, score, item)
     soon = int(lab.command("TIME")[0]) * 1000 + 50_000
     lab.command("ZADD", calls.due_list, soon, "later")
-    assert calls.ask(calls.due(2)).items == ("i3", "i1")
-    found = calls.ask(calls.due())
+    assert calls.run(calls.due(2)).items == ("i3", "i1")
+    found = calls.run(calls.due())
     assert found.items == ("i3", "i1", "i2")
     assert 0 < found.wait_ms <= 51_000
 
@@ -632,18 +634,18 @@ def test_due_treats_an_impossibly_late_time_as_overdue(lab: Lab) -> None:
     """This happens after the server's clock is set back."""
     calls = warm(lab)
     now = int(lab.command("TIME")[0]) * 1000
-    for away, item in ((50_000, "later"), (10**9, "i2"), (10**8, "i1")):
-        lab.command("ZADD", calls.due_list, now + away, item)
-    assert calls.ask(calls.due()).items == ("i1", "i2")
-    assert calls.ask(calls.due(1)).items == ("i1",)
+    for offset_ms, item in ((50_000, "later"), (10**9, "i2"), (10**8, "i1")):
+        lab.command("ZADD", calls.due_list, now + offset_ms, item)
+    assert calls.run(calls.due()).items == ("i1", "i2")
+    assert calls.run(calls.due(1)).items == ("i1",)
 
 
 def test_due_gives_ten_thousand_items(lab: Lab) -> None:
     """That is more than Lua's unpack() can return."""
     calls = warm(lab)
-    scores: list[str | int] = [word for item in range(10_000) for word in (item, f"i{item}")]
+    scores: list[str | int] = [arg for item in range(10_000) for arg in (item, f"i{item}")]
     lab.command("ZADD", calls.due_list, *scores)
-    assert len(calls.ask(calls.due(10_000)).items) == 10_000
+    assert len(calls.run(calls.due(10_000)).items) == 10_000
 
 
 @pytest.mark.parametrize("entries", [10, 2_000], ids=["packed", "hashed"])
@@ -652,7 +654,7 @@ def test_claim_takes_a_bounded_part_of_a_long_journal(lab: Lab, entries: int) ->
     calls = warm(lab)
     for number in range(entries):
         lab.command("HSET", calls.journal, f"u{number}", f"1:1.{number}")
-    (journal,) = calls.ask(calls.claim(limit=4)).journals
+    (journal,) = calls.run(calls.claim(limit=4)).journals
     assert 0 < len(journal.entries) <= 4
     assert not journal.whole
     assert lab.command("HLEN", calls.journal) == entries  # nothing is removed
@@ -660,7 +662,7 @@ def test_claim_takes_a_bounded_part_of_a_long_journal(lab: Lab, entries: int) ->
 
 def test_claim_of_a_clean_item_schedules_nothing(lab: Lab) -> None:
     calls = warm(lab)
-    assert calls.ask(calls.claim()).journals == (Journal(True, ()),)
+    assert calls.run(calls.claim()).journals == (Journal(True, ()),)
     assert lab.command("ZSCORE", calls.due_list, calls.item) is None
 
 
@@ -700,9 +702,9 @@ def test_resending_changes_nothing(
     calls = prepare(lab)
     call = make(calls)
     assert call.resend
-    calls.ask(call)
+    calls.run(call)
     once = lab.dump()
-    calls.ask(call)
+    calls.run(call)
     assert lab.dump() == once
 
 
@@ -713,7 +715,7 @@ def test_set_is_not_resent(lab: Lab) -> None:
 
 def test_evict_keeps_pending_states_and_metadata(lab: Lab) -> None:
     calls = dirty(lab)
-    calls.ask(SCRIPTS.evict((calls.header, calls.journal), ("#n", "#e", "uu1", "uu2")))
+    calls.run(SCRIPTS.evict((calls.header, calls.journal), ("#n", "#e", "uu1", "uu2")))
     header = lab.header(int(calls.item))
     assert header.keys() == {"#e", "#n", "#born", "uu2"}
-    lab.holds(int(calls.item), {"u1", "u2"})
+    lab.assert_likers(int(calls.item), {"u1", "u2"})

@@ -35,10 +35,10 @@ class Hanging(SqlLikes):
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine, **TABLES)
-        self.answers = threading.Event()
+        self.unblocked = threading.Event()
 
     def commit(self, *batch: Any) -> Any:
-        assert self.answers.wait(TIMEOUT)
+        assert self.unblocked.wait(TIMEOUT)
         return super().commit(*batch)
 
 
@@ -46,7 +46,7 @@ class Unreachable(SqlLikes):
     """A store whose commits always fail."""
 
     def commit(self, *batch: Any) -> Any:
-        raise Unavailable("the database is on holiday")
+        raise Unavailable("the database is down for maintenance")
 
 
 async def test_hung_database_does_not_block_shutdown(
@@ -62,7 +62,7 @@ async def test_hung_database_does_not_block_shutdown(
                 async with likes.flusher(drain=0.05):
                     pass
         finally:
-            store.answers.set()
+            store.unblocked.set()
         assert "1 items are still in the journal" in caplog.text
         assert await likes.drain(TIMEOUT) == 0
         assert rows_of(engine, 1) == {"ann"}
@@ -84,7 +84,7 @@ async def test_hung_database_does_not_block_callers(
         with engine.begin() as other:
             other.execute(text("LOCK TABLE activities, activities_likes"))
             async with asyncio.timeout(TIMEOUT):
-                for asked in (
+                for call in (
                     lambda: likes.status(1, "ann"),
                     lambda: likes.status_many([1], "ann"),
                     lambda: likes.like(1, "ann"),
@@ -93,7 +93,7 @@ async def test_hung_database_does_not_block_callers(
                     lambda: likes.liked_by("ann"),
                 ):
                     with pytest.raises(Unavailable, match="load_limit"):
-                        await asked()
+                        await call()
     await asynchronous.dispose()
     assert rows_of(engine, 1) == set()
     engine.dispose()
@@ -108,7 +108,7 @@ async def test_drain_logs_its_failures(
         def commit(self, *batch: Any) -> Any:
             if not self.failed:
                 self.failed = True
-                raise Unavailable("the database is on holiday")
+                raise Unavailable("the database is down for maintenance")
             return super().commit(*batch)
 
     store = FailsOnce(engine, **TABLES)
@@ -116,21 +116,21 @@ async def test_drain_logs_its_failures(
         likes = client.likes("likes", store=store, options=OPTIONS)
         await likes.like(1, "ann")
         assert await likes.drain(TIMEOUT) == 0
-        assert "on holiday" in caplog.text
+        assert "down for maintenance" in caplog.text
     caplog.clear()
     store.failed = False
-    with Client.from_url(server_url, namespace=namespace) as threads:
-        of_threads = threads.likes("likes", store=store, options=OPTIONS)
-        of_threads.like(1, "bob")
-        assert of_threads.drain(TIMEOUT) == 0
-        assert "on holiday" in caplog.text
-        assert "on holiday" in of_threads.stats()["last_failure"]
+    with Client.from_url(server_url, namespace=namespace) as sync_client:
+        sync_likes = sync_client.likes("likes", store=store, options=OPTIONS)
+        sync_likes.like(1, "bob")
+        assert sync_likes.drain(TIMEOUT) == 0
+        assert "down for maintenance" in caplog.text
+        assert "down for maintenance" in sync_likes.stats()["last_failure"]
 
 
 def test_busy_shard_does_not_starve_the_drain_of_others(
     server_url: str, namespace: str, engine: Engine
 ) -> None:
-    """With each commit comes another like, until the last shard is in SQL."""
+    """Each commit adds a like to the first shard until the second shard has been flushed."""
     busy, calm = add_item(engine, 4), 1
     assert [shard_number(str(item), 2) for item in (busy, calm)] == [0, 1]
 
@@ -186,8 +186,8 @@ async def test_failed_final_drain_does_not_hide_the_blocks_exception(
             async with client.likes("likes", store=store, options=OPTIONS).flusher():
                 await client.aclose()
                 raise ZeroDivisionError
-        threads = Client.from_url(server_url, namespace=namespace)
-        with threads.likes("likes", store=store, options=OPTIONS).flusher():
-            threads.close()
+        sync_client = Client.from_url(server_url, namespace=namespace)
+        with sync_client.likes("likes", store=store, options=OPTIONS).flusher():
+            sync_client.close()
             raise ZeroDivisionError
     assert "is not known" in caplog.text

@@ -365,7 +365,7 @@ NO_AUTOCOMMIT = (
 )
 
 
-def test_a_driver_that_is_never_without_a_transaction(tmp_path: Path) -> None:
+def test_driver_that_always_keeps_a_transaction_open(tmp_path: Path) -> None:
     engine = create_engine(f"sqlite:///{tmp_path / 't.db'}", connect_args=NO_AUTOCOMMIT)
 
     def add(connection: Any, fails: bool = False) -> None:
@@ -505,8 +505,8 @@ def odd_tables(user: Any) -> tuple[Table, Table, dict[str, Any]]:
     return songs, hearts, tables
 
 
-def test_other_names_other_types_and_a_count_that_was_never_set(tmp_path: Path) -> None:
-    """Text for items, numbers for users, no time, NULL for the count."""
+def test_custom_column_names_and_types_with_a_null_count(tmp_path: Path) -> None:
+    """Item ids are strings, user ids are integers, the count is NULL and likes have no timestamp."""
     songs, hearts, tables = odd_tables(BigInteger)
     engine = create_engine(f"sqlite:///{tmp_path}/odd.db")
     songs.metadata.create_all(engine)

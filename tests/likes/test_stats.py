@@ -57,7 +57,7 @@ async def test_loads_flushes_and_flush_time_are_counted(
     assert likes.stats()["flushes"] == 0
     assert await likes.drain() == 0
     stats = likes.stats()
-    (flushed,) = [one for one in events if isinstance(one, Flushed)]
+    (flushed,) = [event for event in events if isinstance(event, Flushed)]
     assert (stats["flushes"], stats["entries"], stats["changed"]) == (1, 2, 2)
     assert stats["flush_seconds"] == flushed.seconds > 0
     assert stats["flush_buckets"][FLUSH_BUCKETS[-1]] == 1
@@ -79,7 +79,7 @@ async def test_flush_before_a_load_is_counted(likes: AsyncLikes, events: list[Ev
     await likes._client.command("DEL", likes._shards[0].keys.header("1"))
     assert (await likes.status(1, "bob")).count == 2
     assert likes.stats()["dirty_drains"] == 1
-    assert [one.item for one in events if isinstance(one, DirtyDrain)] == ["1"]
+    assert [event.item for event in events if isinstance(event, DirtyDrain)] == ["1"]
 
 
 async def test_a_refused_flush_is_counted(likes: AsyncLikes, events: list[Event]) -> None:
@@ -90,7 +90,10 @@ async def test_a_refused_flush_is_counted(likes: AsyncLikes, events: list[Event]
     shard.store.commit(shard.shard_id, epoch, 3, [])  # type: ignore[unused-coroutine]
     assert await likes.drain() == 0
     assert likes.stats()["flush_refused"] == 2  # Tokens 1 and 2 were rejected.
-    assert [one.reason for one in events if isinstance(one, FlushRefused)] == ["fence", "fence"]
+    assert [event.reason for event in events if isinstance(event, FlushRefused)] == [
+        "fence",
+        "fence",
+    ]
 
 
 async def test_differences_of_audits_are_counted(likes: AsyncLikes, engine: Engine) -> None:
@@ -110,10 +113,10 @@ def test_flush_histogram_is_cumulative() -> None:
     assert hook.listener is not None
     for seconds in (0.0005, 0.001, 0.3, 60.0):
         hook.listener(Flushed("x", 0, 1, 1, 1, 0, seconds))
-    told = counters.as_dict()
-    assert told["flushes"] == 4
-    assert told["flush_seconds"] == pytest.approx(60.3015)
-    assert told["flush_buckets"][0.001] == 2
-    assert told["flush_buckets"][0.25] == 2
-    assert told["flush_buckets"][0.5] == 3
-    assert told["flush_buckets"][5.0] == 3
+    stats = counters.as_dict()
+    assert stats["flushes"] == 4
+    assert stats["flush_seconds"] == pytest.approx(60.3015)
+    assert stats["flush_buckets"][0.001] == 2
+    assert stats["flush_buckets"][0.25] == 2
+    assert stats["flush_buckets"][0.5] == 3
+    assert stats["flush_buckets"][5.0] == 3

@@ -17,7 +17,7 @@ from typing import Any
 import httpx
 import pytest
 
-from campus.running import SOON, Serve, eventually
+from campus.running import TIMEOUT, Serve, eventually
 from robustness.test_robustness import SEED
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
@@ -127,7 +127,7 @@ async def run(
     deployment.running = [await asyncio.to_thread(deployment.start) for _ in range(services)]
     deployment.up.set()
     limits = httpx.Limits(max_connections=64)
-    async with httpx.AsyncClient(timeout=SOON, limits=limits) as http:
+    async with httpx.AsyncClient(timeout=TIMEOUT, limits=limits) as http:
         activities = []
         for number in range(items):
             new = {"title": f"Nr. {number}", "place": "x", "capacity": CAPACITY}

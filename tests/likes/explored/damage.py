@@ -22,7 +22,9 @@ from likes.explored.world import IDENTITY, LikesWorld, Protocol
 LIKE, UNLIKE = True, False
 
 
-def also(scenario: Scenario, check: Check, *cells: Cell[Any], **observe: Observer) -> Scenario:
+def with_invariant(
+    scenario: Scenario, check: Check, *cells: Cell[Any], **observe: Observer
+) -> Scenario:
     """Add an invariant to a scenario."""
     before = scenario.invariant
     assert before is not None
@@ -43,7 +45,7 @@ def wrong_key_type(**options: Any) -> Scenario:
         await io.run(commands.raw("DEL", w.keys.since))
         return await w.heal(io)
 
-    scenario = w.scenario(s=w.sets((1, 1, UNLIKE)), t=w.together((2, LIKE)), x=writes)
+    scenario = w.scenario(s=w.sets((1, 1, UNLIKE)), t=w.merged((2, LIKE)), x=writes)
     scenario.heal = heal
     scenario.allowed = (FencepostError, ServerError)  # Callers get WRONGTYPE.
     return scenario
@@ -73,10 +75,10 @@ def due_time_lost_for_several(**options: Any) -> Scenario:
     w = LikesWorld(**options)
 
     async def put(
-        io: Port, shard: Shard, known: ShardEpoch, item: str, who: str, want: str
+        io: Port, shard: Shard, known: ShardEpoch, item: str, user_field: str, want: str
     ) -> SetReply:
-        (answer,) = await protocol.send_changes(io, shard, known, item, [(who, want)])
-        return answer
+        (reply,) = await protocol.send_changes(io, shard, known, item, [(user_field, want)])
+        return reply
 
     scenario = w.scenario({"x": delete(w.keys.due)}, s=w.sets((1, 1, UNLIKE), (1, 1, LIKE)))
     scenario.heal = clicks_again(w, put)
@@ -88,20 +90,20 @@ def drain_dies(**options: Any) -> Scenario:
     w, found = LikesWorld(**options), Cell(False)
 
     def check(view: View) -> str | None:
-        waits = view.value(w.keys.journal("1")) and "1" not in view.value(w.keys.due, {})
-        return "a load found a journal, and it is not due" if found.state and waits else None
+        stranded = view.value(w.keys.journal("1")) and "1" not in view.value(w.keys.due, {})
+        return "a load found a journal and scheduled no flush" if found.state and stranded else None
 
-    def begun(name: str, call: Any, answer: Any) -> None:
-        found.state = found.state or isinstance(answer, Dirty)
+    def begun(name: str, call: Any, reply: Any) -> None:
+        found.state = found.state or isinstance(reply, Dirty)
 
-    def deleted(name: str, call: Any, answer: Any) -> None:
-        w.on_loss(name, call, answer)
+    def deleted(name: str, call: Any, reply: Any) -> None:
+        w.on_loss(name, call, reply)
         found.state = False
 
     lost = {"x": delete(w.keys.due), "y": delete(w.keys.header("1"))}
     scenario = w.scenario(lost, s=w.sets((1, 1, UNLIKE)), d=w.status(1))
     scenario.heal = clicks_again(w)
-    return also(scenario, check, found, begin=begun, delete=deleted)
+    return with_invariant(scenario, check, found, begin=begun, delete=deleted)
 
 
 def tombstoned(**options: Any) -> Scenario:
@@ -117,49 +119,55 @@ def tombstoned_and_reopened(**options: Any) -> Scenario:
 
 
 def _tombstoned(w: LikesWorld, environment: Mapping[str, Move], **more: Protocol) -> Scenario:
-    buried = Cell(False)
+    has_tombstone = Cell(False)
 
     def check(view: View) -> str | None:
         header, epoch = (
             view.value(w.keys.header("1"), {}),
             view.value(w.keys.epoch_record, {}).get("e"),
         )
-        stands = "#gone" in header and header["#e"] == epoch
-        return None if stands or not buried.state else f"no tombstone that counts: {header}"
+        valid = "#gone" in header and header["#e"] == epoch
+        return None if valid or not has_tombstone.state else f"no valid tombstone: {header}"
 
-    def lost(name: str, call: Any, answer: Any) -> None:
-        w.on_loss(name, call, answer)
-        buried.state = False
+    def lost(name: str, call: Any, reply: Any) -> None:
+        w.on_loss(name, call, reply)
+        has_tombstone.state = False
 
-    def opened(name: str, call: Any, answer: Any) -> None:
-        buried.state = buried.state and not isinstance(answer, Opened)  # A new epoch voids it.
+    def opened(name: str, call: Any, reply: Any) -> None:
+        has_tombstone.state = has_tombstone.state and not isinstance(
+            reply, Opened
+        )  # A new epoch voids it.
 
-    def forgot(name: str, call: Any, answer: Any) -> None:
-        buried.state = buried.state or isinstance(answer, Gone)
+    def forgot(name: str, call: Any, reply: Any) -> None:
+        has_tombstone.state = has_tombstone.state or isinstance(reply, Gone)
 
-    def begun(name: str, call: Any, answer: Any) -> None:
-        if buried.state and isinstance(answer, Token):
-            w.truth.state = w.truth.state._replace(wrong="SQL is asked for an item that is gone")
+    def begun(name: str, call: Any, reply: Any) -> None:
+        if has_tombstone.state and isinstance(reply, Token):
+            w.truth.state = w.truth.state._replace(violation="a tombstoned item is being loaded")
 
     actors = {"s": w.sets((1, 2, LIKE)), "f": w.flush(), "k": w.forget(), **more}
     scenario = w.scenario(environment, **actors)
-    return also(scenario, check, buried, forget=forgot, begin=begun, delete=lost, open=opened)
+    return with_invariant(
+        scenario, check, has_tombstone, forget=forgot, begin=begun, delete=lost, open=opened
+    )
 
 
 def found_gone(**options: Any) -> Scenario:
     """An item is deleted directly in SQL. No like succeeds once a flush has noticed."""
     w, found = LikesWorld(**options), Cell(False)
 
-    def acked(name: str, call: Any, answer: Any) -> None:
+    def acked(name: str, call: Any, reply: Any) -> None:
         found.state = found.state or call.args[2] == "1"
 
-    def liked(name: str, call: Any, answer: Any) -> None:
-        w.on_set(name, call, answer)
-        if found.state and isinstance(answer, Done):
-            w.truth.state = w.truth.state._replace(wrong="liked what a flush had found gone")
+    def liked(name: str, call: Any, reply: Any) -> None:
+        w.on_set(name, call, reply)
+        if found.state and isinstance(reply, Done):
+            w.truth.state = w.truth.state._replace(
+                violation="liked an item that a flush found deleted"
+            )
 
     users = {"s": w.sets((1, 2, LIKE)), "t": w.sets((1, 3, LIKE))}
-    return also(
+    return with_invariant(
         w.scenario(f=w.flush(), k=w.delete_item(), **users),
         lambda view: None,
         found,
@@ -187,23 +195,26 @@ def _created_late(w: LikesWorld, environment: Mapping[str, Move]) -> Scenario:
     def make() -> None:
         w.store.put_item(1, ItemRow(0, frozenset()))
 
-    def filled(name: str, call: Any, answer: Any) -> None:
-        seen.state = seen.state or isinstance(answer, Filled)
+    def filled(name: str, call: Any, reply: Any) -> None:
+        seen.state = seen.state or isinstance(reply, Filled)
 
     def check(view: View) -> str | None:
-        gone, owed = "#gone" in view.value(w.keys.header("1"), {}), view.value(w.keys.journal("1"))
-        if gone and owed:
-            return f"an item is said to be gone, and its changes wait: {owed}"
-        return "an item that was seen is said to be gone" if gone and seen.state else None
+        gone, pending = (
+            "#gone" in view.value(w.keys.header("1"), {}),
+            view.value(w.keys.journal("1")),
+        )
+        if gone and pending:
+            return f"a tombstoned item has pending changes: {pending}"
+        return "a loaded item has a tombstone" if gone and seen.state else None
 
-    def lost(name: str, call: Any, answer: Any) -> None:
+    def lost(name: str, call: Any, reply: Any) -> None:
         seen.state = False
 
     async def makes(io: SimPort) -> None:
         await io.call(make)
 
     scenario = w.scenario(environment, d=w.status(1), s=w.sets((1, 2, LIKE)), k=makes)
-    return also(scenario, check, seen, fill=filled, delete=lost)
+    return with_invariant(scenario, check, seen, fill=filled, delete=lost)
 
 
 def grown_old(**options: Any) -> Scenario:
@@ -211,8 +222,8 @@ def grown_old(**options: Any) -> Scenario:
     w = LikesWorld(**{"items": {1: (1, 9)}, "ttl": 60, "max_age": 900, **options})
     header = w.keys.header("1")
 
-    def acked(name: str, call: Any, answer: Any) -> None:
-        if isinstance(answer, Acked) and not answer.left:
+    def acked(name: str, call: Any, reply: Any) -> None:
+        if isinstance(reply, Acked) and not reply.left:
             w.truth.state = w.truth.state._replace(outside=False)
 
     old = ("HSET", header, "#e", 1, "#n", 1, "#born", 1, "u1", 1, "#full", 1)
@@ -227,18 +238,18 @@ def always_busy(**options: Any) -> Scenario:
     """Likes arrive during every flush. The backlog's age must still advance."""
     w, read = LikesWorld(**options), Cell(0)
 
-    def acked(name: str, call: Any, answer: Any) -> None:
-        if isinstance(answer, Acked) and answer.left and call.args[3]:
+    def acked(name: str, call: Any, reply: Any) -> None:
+        if isinstance(reply, Acked) and reply.left and call.args[3]:
             read.state = int(call.args[3])
 
     def check(view: View) -> str | None:
         since = view.value(w.keys.since, {}).get("1")
         late = since is not None and since < read.state
-        return f"waits since {since}, and all of that was flushed" if late else None
+        return f"dirty since {since}, but those changes were flushed" if late else None
 
     users = w.sets((1, 1, UNLIKE), (1, 1, LIKE), (1, 1, UNLIKE))
     scenario = w.scenario({"t": tick(10)}, s=users, f=w.flush())
-    return also(scenario, check, read, ack=acked)
+    return with_invariant(scenario, check, read, ack=acked)
 
 
 def more_than_a_batch(**options: Any) -> Scenario:
@@ -282,9 +293,9 @@ def another_server(**options: Any) -> Scenario:
 
     def healed(view: View) -> str | None:
         noticed = view.server.greeted == view.server.identity
-        asked = view.results["heal"]
+        loaded_or_flushed = view.results["heal"]
         return (
-            "a load or a flush took another server for its own" if asked and not noticed else None
+            "a load or a flush missed the failover" if loaded_or_flushed and not noticed else None
         )
 
     scenario = w.scenario({"x": failover(hidden=True)}, s=w.sets((1, 2, LIKE)), f=w.flush())
@@ -320,7 +331,7 @@ def overtaken_opener(**options: Any) -> Scenario:
 
 
 def overtaken_in_sql(**options: Any) -> Scenario:
-    """An opener was overtaken before it raised the epoch; then FLUSHALL, and an old flusher ends late."""
+    """A delayed attempt to raise the epoch races with FLUSHALL and a slow flusher."""
     w = LikesWorld(**options)
 
     async def opens(io: SimPort) -> None:

@@ -42,31 +42,31 @@ class PartsCount(ModelLikes):
     """A store that advances the item version after a partial batch."""
 
     def remembers(self, row: ItemRow, batch: ItemBatch) -> Version:
-        return max(row.version, *(one.version for one in batch.changes), (0, 0))
+        return max(row.version, *(change.version for change in batch.changes), (0, 0))
 
 
 class ChangesCount(ModelLikes):
     """A store that counts requested changes instead of changed rows."""
 
     def moves(self, before: Set[Id], after: Set[Id], fresh: Sequence[Change]) -> int:
-        return sum(1 if one.liked else -1 for one in fresh)
+        return sum(1 if change.liked else -1 for change in fresh)
 
 
-class AnybodyRaises(ModelLikes):
+class UnconditionalRaise(ModelLikes):
     """A store that raises the epoch without comparing it."""
 
-    def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
-        return super().raise_epoch(place, self.epoch(place), epoch)
+    def raise_epoch(self, shard_id: ShardId, seen: int, epoch: int) -> bool:
+        return super().raise_epoch(shard_id, self.epoch(shard_id), epoch)
 
 
 class EpochStays(ModelLikes):
     """A store that keeps the epoch when a shard is reopened."""
 
-    def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
+    def raise_epoch(self, shard_id: ShardId, seen: int, epoch: int) -> bool:
         return (
-            self.epoch(place) == seen
-            if self.epoch(place)
-            else super().raise_epoch(place, seen, epoch)
+            self.epoch(shard_id) == seen
+            if self.epoch(shard_id)
+            else super().raise_epoch(shard_id, seen, epoch)
         )
 
 
@@ -128,7 +128,7 @@ MUTANTS = [
         (("cached[4] or (cached[3] and '0')", "cached[4] or (cached[2] and '0')"),),
     ),
     Mutant(
-        "set decides what it does not know",
+        "set changes an uncached state",
         "user_load_during_flush sparse",
         "set",
         (("if not state then return", "if not count then return"),),
@@ -147,7 +147,7 @@ MUTANTS = [
         (("redis.call('ZADD', since, 'NX', at, item)", ""),),
     ),
     Mutant(
-        "set without an order",
+        "set reuses sequence numbers",
         "back_and_forth",
         "set",
         (("redis.call('HINCRBY', opening, 's', 1)", "1"),),
@@ -217,7 +217,7 @@ MUTANTS = [
         (("if not state then", "if false then"),),
     ),
     Mutant(
-        "set_many forgets what one of them just did",
+        "set_many ignores earlier changes in its batch",
         "together",
         "set_many",
         (("states[user] or cached", "cached"),),
@@ -229,7 +229,7 @@ MUTANTS = [
         (("elseif state == want then", "elseif false then"),),
     ),
     Mutant(
-        "set_many without an order",
+        "set_many reuses sequence numbers",
         "together_and_alone",
         "set_many",
         (("redis.call('HINCRBY', opening, 's', #users) - #users", "0"),),
@@ -298,7 +298,7 @@ MUTANTS = [
         ),
     ),
     Mutant(
-        "begin gives a pair token where the header is lost",
+        "begin issues a user token without a header",
         "last_unlike",
         "begin",
         (("field = '#'", ""),),
@@ -317,7 +317,7 @@ MUTANTS = [
         (("if redis.call('HGET', tokens, field) ~= token then return {'REFUSED'} end", ""),),
     ),
     Mutant(
-        "a pair makes a header",
+        "a single-user load creates a header",
         "forgotten sparse",
         "fill",
         (("if field ~= '#' then return {'REFUSED'} end", ""),),
@@ -329,7 +329,7 @@ MUTANTS = [
         (("'HSETNX', header, states[i]", "'HSET', header, states[i]"),),
     ),
     Mutant(
-        "fill takes some likers for all",
+        "fill marks a partial load as full",
         "two_users sparse",
         "fill",
         (("if full == '1' then", "if true then"),),
@@ -356,7 +356,7 @@ MUTANTS = [
         (("redis.call('HINCRBY', opening, 'f', 1)", "tonumber(redis.call('HGET', opening, 'f'))"),),
     ),
     Mutant(
-        "claim calls a part whole",
+        "claim marks a partial read as whole",
         "flushers_part_by_part",
         "claim",
         (("return 0, found", "return 1, found"),),
@@ -374,16 +374,19 @@ MUTANTS = [
         (("  redis.call('HDEL', tokens, unpack(users))\n", ""),),
     ),
     Mutant(
-        "ack removes what is newer",
+        "ack removes newer entries",
         "back_and_forth",
         "ack",
         (("if stored[n] == ARGV[i + 2 * n - 1] then", "if true then"),),
     ),
     Mutant(
-        "ack cleans what is left", "back_and_forth", "ack", (("if left > 0 then", "if false then"),)
+        "ack treats a dirty item as clean",
+        "back_and_forth",
+        "ack",
+        (("if left > 0 then", "if false then"),),
     ),
     Mutant(
-        "ack leaves the header for ever",
+        "ack sets no TTL",
         "back_and_forth",
         "ack",
         (("redis.call('PEXPIRE', header, ttl_ms)", ""),),
@@ -421,13 +424,13 @@ MUTANTS = [
     ),
     # open
     Mutant(
-        "open over somebody else's record",
+        "open overwrites a newer epoch record",
         "overtaken_opener",
         "open",
         (("if current ~= seen then", "if false then"),),
     ),
     Mutant(
-        "fill takes the shard's epoch for its own",
+        "fill ignores the epoch of its snapshot",
         "late_opener sparse",
         "fill",
         (("local epoch, token, field = ARGV[1]", OWN_EPOCH),),
@@ -440,7 +443,7 @@ MUTANTS = [
     ),
     # Eviction, invalidation and deletion
     Mutant(
-        "evict takes the header's own fields",
+        "evict removes metadata fields",
         "evicted_blindly",
         "evict",
         (("ARGV[i]:sub(1, 1) ~= '#' and ", ""),),
@@ -483,9 +486,11 @@ MUTANTS = [
     Mutant("an audit reads under any fence", "lost_reply_of_inspect", model=AnyFence),
     Mutant("SQL takes any version", "fails_over", model=AnyVersion),
     Mutant("a failover undoes what was committed", "committed_and_failed_over", model=AnyVersion),
-    Mutant("SQL notes a part as the whole", "flushers_part_by_part", model=PartsCount),
+    Mutant(
+        "SQL advances the version after a partial batch", "flushers_part_by_part", model=PartsCount
+    ),
     Mutant("SQL counts changes, not rows", "flushers_part_by_part", model=ChangesCount),
-    Mutant("SQL raises the epoch for anybody", "overtaken_in_sql", model=AnybodyRaises),
+    Mutant("SQL raises the epoch unconditionally", "overtaken_in_sql", model=UnconditionalRaise),
     Mutant("SQL does not raise the epoch", "emptied_twice", model=EpochStays),
 ]
 
@@ -516,12 +521,12 @@ NO_GUARD = {
     (
         "set",
         "count = string.format('%d', count + (want == '1' and 1 or -1))",
-    ): "what a like is",
+    ): "computes the new count",
     (
         "set",
         "if not scheduled then",
-    ): "saves writes of a dirty item; each that it holds is cut above",
-    ("begin", "if not cached[2] then"): "header or pair: both sides are cut above",
+    ): "an optimization; each write in the block has a mutant",
+    ("begin", "if not cached[2] then"): "both branches have mutants",
     (
         "set_many",
         "if not cached[2] then return {{'COLD'}} end",
@@ -530,10 +535,10 @@ NO_GUARD = {
         "set_many",
         "answers[n] = {'SAME', count, versions[user] or redis.call('HGET', journal, user) or ''}",
     ): "formats a reply",
-    ("set_many", "count = count + (want == '1' and 1 or -1)"): "what a like is",
-    ("set_many", "if #journal_args > 0 then"): "HSET wants a field at least",
-    ("fill", "if count == '' then"): "tombstone or header: both sides are cut above",
-    ("fill", "if not cached then"): "header or pair: both sides are cut above",
+    ("set_many", "count = count + (want == '1' and 1 or -1)"): "computes the new count",
+    ("set_many", "if #journal_args > 0 then"): "HSET needs at least one field",
+    ("fill", "if count == '' then"): "both branches have mutants",
+    ("fill", "if not cached then"): "both branches have mutants",
     ("inspect", "local listed = redis.call('ZSCORE', due, item) and 1 or 0"): "formats a reply",
     (
         "inspect",
@@ -542,18 +547,18 @@ NO_GUARD = {
     (
         "due",
         "if #items < limit then",
-    ): "a bound; what is not due is flushed early, which is harmless",
+    ): "a bound; an early flush is harmless",
     ("due", "local wait_ms = later[2] and later[2] - at or -1"): "how long to sleep",
     (
         "claim",
         "if redis.call('HLEN', journal) <= left then return 1, redis.call('HGETALL', journal) end",
-    ): "a bound; that a part is not called whole is cut above",
+    ): "a bound; the flag for partial reads has a mutant",
     ("claim", "while #found == 0 and left > 0 do"): "a bound",
     ("claim", "if cursor == '0' then break end"): "a bound",
     (
         "ack",
         "if #done > 0 then redis.call('HDEL', journal, unpack(done)) end",
-    ): "HDEL wants a field at least",
+    ): "HDEL needs at least one field",
 }
 
 
@@ -561,12 +566,12 @@ def branches() -> list[tuple[str, str]]:
     """Return (script, line) for every line with a condition."""
     found = []
     for field in fields(SCRIPTS):
-        places = [resources.files(f"fencepost.{part}") for part in ("likes", "journal")]
-        files = [place.joinpath("lua", f"{field.name}.lua") for place in places]
+        packages = [resources.files(f"fencepost.{part}") for part in ("likes", "journal")]
+        files = [package.joinpath("lua", f"{field.name}.lua") for package in packages]
         (text,) = [file.read_text("utf-8") for file in files if file.is_file()]
         lines = [line.strip() for line in text.splitlines()]
-        decides = [line for line in lines if re.search(r"\b(if|and|or)\b", line.split("--")[0])]
-        found += [(field.name, line) for line in decides]
+        conditions = [line for line in lines if re.search(r"\b(if|and|or)\b", line.split("--")[0])]
+        found += [(field.name, line) for line in conditions]
     return found
 
 

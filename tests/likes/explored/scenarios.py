@@ -16,7 +16,7 @@ from fencepost.testing import (
     tick,
 )
 from likes.explored import damage
-from likes.explored.world import LikesWorld, Objecting
+from likes.explored.world import LikesWorld, RejectsUser3
 
 LIKE, UNLIKE = True, False
 
@@ -91,7 +91,7 @@ def flushers_part_by_part(**options: Any) -> Scenario:
 
 
 def flusher_dies(**options: Any) -> Scenario:
-    """A flusher dies at any step, another goes on, a reader loads."""
+    """One of two flushers crashes at any step."""
     w = LikesWorld(**options)
     return w.scenario(
         {"x": expiry()},
@@ -124,14 +124,14 @@ def lost_reply_and_reader(**options: Any) -> Scenario:
     )
 
 
-LIFE = frozenset(("forget", "invalidate", "evict"))
+MAINTENANCE_SCRIPTS = frozenset(("forget", "invalidate", "evict"))
 
 
 def lost_reply_of_forget(**options: Any) -> Scenario:
     """Writing the tombstone fails and is retried."""
     w = LikesWorld(**options)
     return w.scenario(
-        faults=Faults(times=1, on=LIFE),
+        faults=Faults(times=1, on=MAINTENANCE_SCRIPTS),
         s=w.sets((1, 2, LIKE)),
         f=w.flush(),
         k=w.forget(tries=2),
@@ -142,7 +142,10 @@ def lost_reply_of_invalidate(**options: Any) -> Scenario:
     """The invalidation after a direct SQL write fails and is retried."""
     w = LikesWorld(**options)
     return w.scenario(
-        faults=Faults(times=1, on=LIFE), o=w.outside(9, tries=2), d=w.status(1), f=w.flush()
+        faults=Faults(times=1, on=MAINTENANCE_SCRIPTS),
+        o=w.outside(9, tries=2),
+        d=w.status(1),
+        f=w.flush(),
     )
 
 
@@ -150,7 +153,7 @@ def lost_reply_of_evict(**options: Any) -> Scenario:
     """An eviction fails and is retried."""
     w = LikesWorld(**options)
     return w.scenario(
-        faults=Faults(times=1, on=LIFE),
+        faults=Faults(times=1, on=MAINTENANCE_SCRIPTS),
         s=w.sets((1, 1, UNLIKE)),
         d=w.status(1),
         e=w.evict(1, tries=2),
@@ -208,19 +211,19 @@ def emptied(**options: Any) -> Scenario:
 
 
 def emptied_twice(**options: Any) -> Scenario:
-    """FLUSHALL twice, while users go on."""
+    """FLUSHALL runs twice during likes and flushes."""
     w = LikesWorld(**options)
     return w.scenario({"x": flush_all(2)}, s=w.sets((1, 2, LIKE), (1, 2, UNLIKE)), f=w.flush(2))
 
 
 def slow_opener(**options: Any) -> Scenario:
-    """A shard that was never opened: openers race, FLUSHALL comes between, an old flusher ends late."""
+    """Callers open a new shard concurrently with FLUSHALL and a slow flusher."""
     w = LikesWorld(**{"opened": False, "full": False, **options})
     return w.scenario({"x": flush_all()}, d=w.status(1), s=w.sets((1, 2, LIKE)), f=w.flush())
 
 
 def late_opener(**options: Any) -> Scenario:
-    """FLUSHALL, and an opener of an older epoch is the first to come; an old flusher ends late."""
+    """After FLUSHALL, a delayed caller writes an old epoch record while a flush is in flight."""
     w = LikesWorld(**{"full": False, **options})
     return w.scenario({"x": flush_all()}, o=w.late_opener(), s=w.sets((1, 2, LIKE)), f=w.flush())
 
@@ -382,17 +385,17 @@ def committed_and_failed_over(**options: Any) -> Scenario:
 
 def committed_refused_and_failed_over(**options: Any) -> Scenario:
     """SQL rejects one of two committed likes, and a failover happens."""
-    w = LikesWorld(**{"model": Objecting, **options})
+    w = LikesWorld(**{"model": RejectsUser3, **options})
     return w.scenario({"x": failover()}, c=w.commits(1, 2, LIKE), d=w.commits(1, 3, LIKE))
 
 
 def committed_with_a_rejected_row(**options: Any) -> Scenario:
     """SQL rejects one of two committed likes, possibly in another flusher's batch."""
-    w = LikesWorld(**{"model": Objecting, **options})
+    w = LikesWorld(**{"model": RejectsUser3, **options})
     scenario = w.scenario(
         {"x": expiry()}, c=w.commits(1, 2, LIKE), d=w.commits(1, 3, LIKE), f=w.flush()
     )
-    scenario.final = w.forgot_what_was_refused
+    scenario.final = w.no_rejected_like_is_cached
     return scenario
 
 
@@ -400,7 +403,7 @@ def together(**options: Any) -> Scenario:
     """A merged call with repeated users races with flushes and expiries."""
     w = LikesWorld(**options)
     return w.scenario(
-        {"x": expiry()}, t=w.together((1, UNLIKE), (2, LIKE), (1, LIKE), (2, LIKE)), f=w.flush(2)
+        {"x": expiry()}, t=w.merged((1, UNLIKE), (2, LIKE), (1, LIKE), (2, LIKE)), f=w.flush(2)
     )
 
 
@@ -408,7 +411,7 @@ def together_and_alone(**options: Any) -> Scenario:
     """A merged call that may change nothing races with another process."""
     w = LikesWorld(**{"items": {1: (1, 2)}, **options})
     return w.scenario(
-        {"x": expiry()}, t=w.together((2, LIKE), (1, LIKE)), s=w.sets((1, 2, UNLIKE)), f=w.flush()
+        {"x": expiry()}, t=w.merged((2, LIKE), (1, LIKE)), s=w.sets((1, 2, UNLIKE)), f=w.flush()
     )
 
 
@@ -416,7 +419,7 @@ def together_and_lost(**options: Any) -> Scenario:
     """A merged call fails, loses its reply or is resent, and is retried."""
     w = LikesWorld(**options)
     return w.scenario(
-        faults=Faults(times=1), t=w.together((1, UNLIKE), (2, LIKE), tries=2), f=w.flush(tries=2)
+        faults=Faults(times=1), t=w.merged((1, UNLIKE), (2, LIKE), tries=2), f=w.flush(tries=2)
     )
 
 
@@ -426,7 +429,7 @@ def together_and_opening_lost(**options: Any) -> Scenario:
     return w.scenario(
         {"x": delete(w.keys.epoch_record)},
         s=w.sets((1, 1, UNLIKE)),
-        t=w.together((1, LIKE), (2, LIKE)),
+        t=w.merged((1, LIKE), (2, LIKE)),
         f=w.flush(),
     )
 
@@ -436,12 +439,12 @@ def together_on_an_older_header(**options: Any) -> Scenario:
     w = LikesWorld(**options)
     header = w.keys.header("1")
     older = [("HSET", header, "#e", 0, "#n", 5, "u1", 1), ("PEXPIRE", header, 3_600_000)]
-    return w.scenario(setup=older, t=w.together((1, LIKE), (2, LIKE), looks=False), f=w.flush())
+    return w.scenario(setup=older, t=w.merged((1, LIKE), (2, LIKE), load_first=False), f=w.flush())
 
 
 SCENARIOS: dict[str, Callable[..., Scenario]] = {
-    one.__name__: one
-    for one in (
+    scenario.__name__: scenario
+    for scenario in (
         same_user,
         two_users,
         last_unlike,

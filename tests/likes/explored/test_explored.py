@@ -50,23 +50,23 @@ every_mutant = pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mut
         for name, kind in CASES
         if kind == "full" or name not in TWINS
     ],
-    ids=lambda word: word,
+    ids=lambda value: value,
 )
 def test_every_order(name: str, kind: str, scratch: ScratchServer) -> None:
     explore(SCENARIOS[name](full=kind == "full"), server=scratch, limit=SLICE).check()
 
 
 @pytest.mark.explore
-@pytest.mark.parametrize(("name", "kind"), CASES, ids=lambda word: word)
+@pytest.mark.parametrize(("name", "kind"), CASES, ids=lambda value: value)
 def test_every_order_to_the_end(name: str, kind: str, scratch: ScratchServer) -> None:
     scenario = SCENARIOS[name](full=kind == "full")
     report = explore(scenario, server=scratch, limit=STATES, walks=WALKS)
     print(f"\n{name} {kind}: {report}")
     report.check()
     if not report.complete:  # Also run every complete schedule that has few preemptions.
-        few = explore(replace(scenario, preemptions=PREEMPTIONS), server=scratch, limit=STATES)
-        print(few)
-        few.check()
+        bounded = explore(replace(scenario, preemptions=PREEMPTIONS), server=scratch, limit=STATES)
+        print(bounded)
+        bounded.check()
 
 
 # Mutants
@@ -81,12 +81,12 @@ def test_explorer_catches_each_mutant(mutant: Mutant, scratch: ScratchServer) ->
 
 
 def test_every_script_condition_has_a_mutant_or_a_reason() -> None:
-    there = set(branches())
-    cut = set().union(*(cut_by(one.verb, one.cuts) for one in MUTANTS))
-    assert there - cut - NO_GUARD.keys() == set()
-    assert NO_GUARD.keys() - there == set()  # No entry is obsolete.
+    conditions = set(branches())
+    cut = set().union(*(cut_by(mutant.verb, mutant.cuts) for mutant in MUTANTS))
+    assert conditions - cut - NO_GUARD.keys() == set()
+    assert NO_GUARD.keys() - conditions == set()  # No entry is obsolete.
     assert NO_GUARD.keys() & cut == set()
-    assert len(there) > 50
+    assert len(conditions) > 50
 
 
 @every_mutant
@@ -103,35 +103,39 @@ def test_counterexample_fails_only_with_its_mutant(mutant: Mutant, scratch: Scra
 # Mutants of the Python code
 
 
-def _assumes_absent_is_committed(shard: Any, one: ChangeRequest, version: str, flush: Flush) -> Any:
-    verdict = classify(shard, one, version, flush)
-    absent = field_of(one.user) not in dict(flush.journals[one.item].entries)
-    return DONE if verdict is not None and absent else verdict
+def _assumes_absent_is_committed(
+    shard: Any, request: ChangeRequest, version: str, flush: Flush
+) -> Any:
+    result = classify(shard, request, version, flush)
+    absent = field_of(request.user) not in dict(flush.journals[request.item].entries)
+    return DONE if result is not None and absent else result
 
 
-def _takes_any_entry_for_ours(shard: Any, one: ChangeRequest, version: str, flush: Flush) -> Any:
-    there = field_of(one.user) in dict(flush.journals[one.item].entries)
-    return DONE if there and not flush.done.orphans else classify(shard, one, version, flush)
+def _ignores_entry_version(shard: Any, request: ChangeRequest, version: str, flush: Flush) -> Any:
+    in_journal = field_of(request.user) in dict(flush.journals[request.item].entries)
+    return (
+        DONE if in_journal and not flush.done.orphans else classify(shard, request, version, flush)
+    )
 
 
-def _overlooks_what_was_refused(shard: Any, one: ChangeRequest, version: str, flush: Flush) -> Any:
-    return classify(shard, one, version, replace(flush, done=replace(flush.done, poison=())))
+def _ignores_dead_letters(shard: Any, request: ChangeRequest, version: str, flush: Flush) -> Any:
+    return classify(shard, request, version, replace(flush, done=replace(flush.done, poison=())))
 
 
 @pytest.mark.parametrize(
-    ("wrong", "name"),
+    ("mutated", "name"),
     [
         (_assumes_absent_is_committed, "committed_and_journal_lost"),
-        (_takes_any_entry_for_ours, "committed_and_failed_over"),
-        (_overlooks_what_was_refused, "committed_with_a_rejected_row"),
-        (_overlooks_what_was_refused, "committed_refused_and_failed_over"),
+        (_ignores_entry_version, "committed_and_failed_over"),
+        (_ignores_dead_letters, "committed_with_a_rejected_row"),
+        (_ignores_dead_letters, "committed_refused_and_failed_over"),
     ],
 )
 @pytest.mark.extended
 def test_control_assuming_a_commit(
-    wrong: Callable[..., Any], name: str, scratch: ScratchServer, monkeypatch: pytest.MonkeyPatch
+    mutated: Callable[..., Any], name: str, scratch: ScratchServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(durable, "classify", wrong)
+    monkeypatch.setattr(durable, "classify", mutated)
     finding = explore(SCENARIOS[name](), server=scratch, limit=100_000).finding
     assert finding is not None
     assert "is in SQL" in finding.message

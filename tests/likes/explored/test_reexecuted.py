@@ -30,7 +30,7 @@ from support.worlds.likes import TABLES, activities, likes_table, metadata
 KEYS = like_shard("t", "n", 0)
 SCOPE = "likes:n:000"
 UNLIKE, LIKE = False, True
-FAR = 4_000_000_000_000  # ms: no header of these runs is old
+FAR = 4_000_000_000_000  # A future time in ms, so that no header reaches max_age.
 
 
 class Database:
@@ -53,7 +53,7 @@ class Database:
         """Make the current contents the state to reset to."""
         self.first = self._driver.serialize()
 
-    def begin_again(self) -> None:
+    def reset(self) -> None:
         # SQLite 3.40 can crash if a connection that has used json_each() is deserialized into.
         with contextlib.closing(sqlite3.connect(":memory:")) as source:
             source.deserialize(self.first)
@@ -78,7 +78,7 @@ class World:
         self.store, self.known = store, known
         options = LikeOptions(shards=1)
         self.shard = Shard("n", KEYS, ShardId("likes:n", 0, 1), store, options, scripts=scripts)
-        self.endings: set[Any] = set()
+        self.final_states: set[Any] = set()
         self.acknowledged = Cell(frozenset({"1"}))  # The acknowledged likers.
 
     def likers(self) -> frozenset[str]:
@@ -86,9 +86,9 @@ class World:
 
     def sets(self, user: str, *wanted: bool) -> Any:
         async def work(io: SimPort) -> tuple[bool, ...]:
-            changed, knows = [], self.known
+            changed, epoch = [], self.known
             for liked in wanted:
-                result, knows = await protocol.set_like(io, self.shard, knows, "1", user, liked)
+                result, epoch = await protocol.set_like(io, self.shard, epoch, "1", user, liked)
                 changed.append(result.changed)
             return tuple(changed)
 
@@ -102,8 +102,8 @@ class World:
         while await protocol.dirty_items(io, self.shard):
             await protocol.flush_items(io, self.shard, self.known, ["1"])
 
-    def _on_set(self, name: str, call: Any, answer: Any) -> None:
-        if isinstance(answer, Done):
+    def _on_set(self, name: str, call: Any, reply: Any) -> None:
+        if isinstance(reply, Done):
             user, liked = {call.args[2][1:]}, call.args[3] == "1"
             self.acknowledged.state = (
                 self.acknowledged.state | user if liked else self.acknowledged.state - user
@@ -111,12 +111,12 @@ class World:
 
     def scenario(self, **actors: Any) -> Scenario:
         def final(view: View) -> None:
-            self.endings.add((tuple(view.results.items()), self.likers()))
+            self.final_states.add((tuple(view.results.items()), self.likers()))
 
         def healed(view: View) -> str | None:
             acknowledged = self.acknowledged.state
             if self.likers() != acknowledged:
-                return f"SQL has {sorted(self.likers())}, users were told {sorted(acknowledged)}"
+                return f"SQL has {sorted(self.likers())}, the acknowledged likers are {sorted(acknowledged)}"
             count = view.value(KEYS.header("1"), {}).get("#n")
             return None if count == str(len(acknowledged)) else f"the cache counts {count}"
 
@@ -164,7 +164,7 @@ class Real(World):
         return self.database.likers()
 
     def scenario(self, **actors: Any) -> Scenario:
-        return replace(super().scenario(**actors), reset=self.database.begin_again)
+        return replace(super().scenario(**actors), reset=self.database.reset)
 
 
 def actors_of(world: World, clients: Sequence[tuple[str, tuple[bool, ...]]], flushers: int) -> Any:
@@ -190,8 +190,8 @@ def test_real_sqlite_reaches_the_same_states_as_the_model(
     graph = explore(model.scenario(**actors_of(model, clients, flushers)), server=scratch)
     assert whole.check().complete
     assert graph.check().complete
-    assert real.endings == model.endings
-    assert len(real.endings) > 1
+    assert real.final_states == model.final_states
+    assert len(real.final_states) > 1
     real.database.engine.dispose()
 
 
@@ -206,6 +206,6 @@ def test_control_ack_without_version_check_fails_on_real_sqlite(
     scenario = world.scenario(**actors_of(world, clients, flushers))
     finding = search(scenario, server=scratch).finding
     assert finding is not None
-    assert "users were told" in finding.message
+    assert "the acknowledged likers are" in finding.message
     if isinstance(world, Real):
         world.database.engine.dispose()

@@ -34,7 +34,7 @@ class Truth(NamedTuple):
     likes: frozenset[tuple[int, int]]
     lost: bool = False
     acknowledged: tuple[tuple[tuple[int, int], bool], ...] = ()
-    wrong: str = ""
+    violation: str = ""
     deleted: bool = False
     forgotten: bool = False
     committed: tuple[
@@ -55,22 +55,22 @@ class Witness(ModelLikes):
     undone: Cell[str]
 
     def commit(
-        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, shard_id: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
-        done = super().commit(place, epoch, fence, batches)
+        done = super().commit(shard_id, epoch, fence, batches)
         newest = dict(self.applied.state)
         for batch in batches if not done.refused else ():
-            for one in batch.changes:
-                pair, row = (batch.item, one.user), self.state.item(batch.item)
-                if row is None or one.version >= newest.get(pair, (0, 0)):
-                    newest[pair] = one.version
-                elif (one.user in row.likers) == one.liked and not done.skipped:
-                    self.undone.state = f"{one} came after {newest[pair]}"
+            for change in batch.changes:
+                pair, row = (batch.item, change.user), self.state.item(batch.item)
+                if row is None or change.version >= newest.get(pair, (0, 0)):
+                    newest[pair] = change.version
+                elif (change.user in row.likers) == change.liked and not done.skipped:
+                    self.undone.state = f"{change} came after {newest[pair]}"
         self.applied.state = tuple(sorted(newest.items()))
         return done
 
 
-class Objecting(ModelLikes):
+class RejectsUser3(ModelLikes):
     """A store with a constraint that user 3 does not meet."""
 
     def objects(self, item: Any, change: Any) -> str:
@@ -115,7 +115,7 @@ class LikesWorld:
         keys = like_shard("t", "n", 0)
         rounds = options.pop("rounds", 3)
         settings = LikeOptions(**{"shards": 1, "full_max": 100 if full else 0, **options})
-        as_it_runs = replace(settings)
+        production_options = replace(settings)
         # Fewer attempts keep the state space small, and giving up is a valid outcome.
         object.__setattr__(settings, "rounds", rounds)
         self.shard = Shard(
@@ -126,7 +126,7 @@ class LikesWorld:
             settings,
             scripts=scripts,
         )
-        self.recovery_shard = replace(self.shard, options=as_it_runs)
+        self.recovery_shard = replace(self.shard, options=production_options)
         self.keys = keys
         self.known = ShardEpoch("1", IDENTITY) if opened else None
         self.opened = opened
@@ -159,10 +159,10 @@ class LikesWorld:
 
         return work
 
-    def together(
-        self, *wanted: tuple[int, bool], item: int = 1, tries: int = 1, looks: bool = True
+    def merged(
+        self, *wanted: tuple[int, bool], item: int = 1, tries: int = 1, load_first: bool = True
     ) -> Protocol:
-        """Several callers that share one merged call. ``looks`` loads the item first."""
+        """Several callers that share one merged call. ``load_first`` loads the item first."""
         changes = [(field_of(str(user)), "1" if liked else "0") for user, liked in wanted]
 
         async def reply(answer: Any) -> Any:
@@ -172,9 +172,9 @@ class LikesWorld:
             answers: Sequence[Any] = ()
             for left in reversed(range(tries)):
                 try:
-                    if looks:
-                        who = str(wanted[0][0])
-                        await protocol.status(io, self.shard, self.known, str(item), who)
+                    if load_first:
+                        user_key = str(wanted[0][0])
+                        await protocol.status(io, self.shard, self.known, str(item), user_key)
                     answers = await protocol.send_changes(
                         io, self.shard, self.known or ShardEpoch("", ""), str(item), changes
                     )
@@ -204,8 +204,10 @@ class LikesWorld:
         async def work(io: SimPort) -> Any:
             for left in reversed(range(tries)):
                 try:
-                    who = None if user is None else str(user)
-                    result, _ = await protocol.status(io, self.shard, self.known, str(item), who)
+                    user_key = None if user is None else str(user)
+                    result, _ = await protocol.status(
+                        io, self.shard, self.known, str(item), user_key
+                    )
                     return (result.liked, result.count)
                 except (OutcomeUnknown, Unavailable):
                     if not left:
@@ -268,7 +270,7 @@ class LikesWorld:
         """An audit, which must find no differences."""
 
         def alarm() -> None:
-            self.truth.state = self.truth.state._replace(wrong="an audit gave a false alarm")
+            self.truth.state = self.truth.state._replace(violation="an audit gave a false alarm")
 
         async def work(io: SimPort) -> int:
             for left in reversed(range(tries)):
@@ -291,11 +293,11 @@ class LikesWorld:
 
         def acknowledged() -> None:
             truth, row = self.truth.state, self.store.state.item(item)
-            there = row is not None and user in row.likers
+            has_row = row is not None and user in row.likers
             refused = liked and pair in dict(self.store.state.aside)
-            if ((pair in truth.likes) == liked or refused) and liked != there:
+            if ((pair in truth.likes) == liked or refused) and liked != has_row:
                 truth = truth._replace(
-                    wrong=f"told that {pair}={liked} is in SQL, which says {there}"
+                    violation=f"confirmed that {pair}={liked} is in SQL, which has {has_row}"
                 )
             elif (pair in truth.likes) == liked:
                 committed = tuple(sorted({**dict(truth.committed), pair: liked}.items()))
@@ -303,9 +305,9 @@ class LikesWorld:
             self.truth.state = truth
 
         async def work(io: SimPort) -> bool:
-            async def join(one: durable.ChangeRequest) -> durable.ChangeResult:
-                verdicts, _, _ = await durable.commit_group(io, self.shard, self.known, [one])
-                return verdicts[0]
+            async def join(request: durable.ChangeRequest) -> durable.ChangeResult:
+                results, _, _ = await durable.commit_group(io, self.shard, self.known, [request])
+                return results[0]
 
             result, _ = await durable.set_committed(
                 io, self.shard, self.known, str(item), str(user), liked, join
@@ -414,7 +416,7 @@ class LikesWorld:
     def _on_commit(self, name: str, call: Any, done: Any) -> None:
         """Remove dead-lettered likes from the truth. The cache is invalidated next."""
         if done.poison:
-            truth, gone = self.truth.state, {(one.item, one.user) for one in done.poison}
+            truth, gone = self.truth.state, {(letter.item, letter.user) for letter in done.poison}
             self.truth.state = truth._replace(likes=truth.likes - gone, outside=True)
 
     def on_set(self, name: str, call: Any, answer: Any) -> None:
@@ -423,29 +425,29 @@ class LikesWorld:
     def _on_set_many(self, name: str, call: Any, answers: Any) -> None:
         changes = list(zip(call.args[3::2], call.args[4::2], strict=True))
         answers = answers if len(answers) == len(changes) else answers * len(changes)
-        for (who, want), answer in zip(changes, answers, strict=True):
-            self._was_set(int(call.args[1]), int(who[1:]), want == "1", answer)
+        for (user_field, want), answer in zip(changes, answers, strict=True):
+            self._was_set(int(call.args[1]), int(user_field[1:]), want == "1", answer)
 
     def _was_set(self, item: int, user: int, liked: bool, answer: Any) -> None:
         truth = self.truth.state
         pair = (item, user)
         if isinstance(answer, Done):
             likes = truth.likes | {pair} if liked else truth.likes - {pair}
-            committed = tuple(one for one in truth.committed if one[0] != pair)
+            committed = tuple(entry for entry in truth.committed if entry[0] != pair)
             truth = truth._replace(likes=likes, committed=committed)
         elif isinstance(answer, Same) and not truth.exempt and (pair in truth.likes) != liked:
             truth = truth._replace(
-                wrong=f"told {pair} was {liked} before, truth {sorted(truth.likes)}"
+                violation=f"replied that {pair} was already {liked}, truth {sorted(truth.likes)}"
             )
         if isinstance(answer, (Done, Same)) and truth.lost:
             truth = truth._replace(
                 acknowledged=tuple(sorted({**dict(truth.acknowledged), pair: liked}.items()))
             )
         if isinstance(answer, (Done, Same)) and not truth.exempt:
-            count = sum(one == item for one, _ in truth.likes)
+            count = sum(liked_item == item for liked_item, _ in truth.likes)
             if answer.count != count:
                 truth = truth._replace(
-                    wrong=f"told a count of {answer.count}, truth {sorted(truth.likes)}"
+                    violation=f"returned a count of {answer.count}, truth {sorted(truth.likes)}"
                 )
         self.truth.state = truth
 
@@ -455,15 +457,15 @@ class LikesWorld:
             return
         if fields[2] is not None:  # a tombstone
             return
-        item, who = int(call.args[1].rpartition(":")[2]), call.args[6:]
+        item, user_fields = int(call.args[1].rpartition(":")[2]), call.args[6:]
         reply = protocol.read_header(fields, ShardEpoch("1", IDENTITY), str(item))
         if reply is None:
             return
-        liked = bool(who) and (item, int(who[0][1:])) in truth.likes
-        count = sum(one == item for one, _ in truth.likes)
+        liked = bool(user_fields) and (item, int(user_fields[0][1:])) in truth.likes
+        count = sum(liked_item == item for liked_item, _ in truth.likes)
         if (reply.liked, reply.count) != (liked, count):
             self.truth.state = truth._replace(
-                wrong=f"{name} read {reply}, truth {sorted(truth.likes)}"
+                violation=f"{name} read {reply}, truth {sorted(truth.likes)}"
             )
 
     def on_journal_lost(self, name: str, call: Any, answer: Any) -> None:
@@ -484,7 +486,7 @@ class LikesWorld:
                 continue
             if record.get("id") != view.server.identity:
                 continue
-            likers = {user for one, user in likes if one == item}
+            likers = {user for liked_item, user in likes if liked_item == item}
             if "#n" not in header:
                 return f"a header without a count: {header}"
             if int(header["#n"]) != len(likers):
@@ -513,16 +515,16 @@ class LikesWorld:
 
     def invariant(self, view: View) -> str | None:
         truth = self.truth.state
-        if truth.wrong or self.undone.state:
-            return truth.wrong or self.undone.state
+        if truth.violation or self.undone.state:
+            return truth.violation or self.undone.state
         if truth.deleted or truth.outside:
             return None
-        if wrong := self.headers(view, self.expected_likes(view)):
-            return f"cache against SQL and journal: {wrong}"
+        if violation := self.headers(view, self.expected_likes(view)):
+            return f"cache against SQL and journal: {violation}"
         if truth.lost:
             return None
-        if wrong := self.headers(view, truth.likes):
-            return f"cache: {wrong}"
+        if violation := self.headers(view, truth.likes):
+            return f"cache: {violation}"
         for item in self.items:
             header = view.keys.get(self.keys.header(str(item)))
             journal = view.keys.get(self.keys.journal(str(item)))
@@ -537,13 +539,13 @@ class LikesWorld:
             if str(item) not in view.value(self.keys.due, {}):
                 return f"item {item} is dirty and not due: nobody would flush it"
             if str(item) not in view.value(self.keys.since, {}):
-                return f"item {item} is dirty and nobody knows since when"
+                return f"item {item} is dirty and has no dirty time"
         record = view.keys.get(self.keys.epoch_record)
         if record is not None and record.volatile:
-            return "the opening record can expire"
+            return "the epoch record can expire"
         return None
 
-    def forgot_what_was_refused(self, view: View) -> str | None:
+    def no_rejected_like_is_cached(self, view: View) -> str | None:
         """Check that the cache no longer shows a rejected like."""
         if self.truth.state.outside and view.value(self.keys.header("1")):
             return f"the cache still shows what SQL refused: {view.value(self.keys.header('1'))}"
@@ -597,17 +599,19 @@ class LikesWorld:
             if (item, user) in dict(tables.aside):
                 continue
             if ((item, user) in rows) != liked:
-                return f"told since the loss: {user} on {item} {liked}; SQL has {sorted(rows)}"
+                return (
+                    f"acknowledged after the loss: {user} on {item} {liked}; SQL has {sorted(rows)}"
+                )
         if truth.outside:
             return None
-        if wrong := self.headers(view, rows):
-            return f"cache: {wrong}"
+        if violation := self.headers(view, rows):
+            return f"cache: {violation}"
         if isinstance(view.results["heal"], list):
             return f"audit {view.results['heal']}"
         for item, liked, count in view.results["heal"]:
-            likers = {user for one, user in rows if one == item}
-            there = tables.item(item) is not None
-            if (liked, count) != (1 in likers if there else None, len(likers)):
+            likers = {user for liked_item, user in rows if liked_item == item}
+            exists = tables.item(item) is not None
+            if (liked, count) != (1 in likers if exists else None, len(likers)):
                 return f"a reader saw {liked}, {count}; SQL has {sorted(rows)}"
         return None
 
@@ -622,7 +626,7 @@ class LikesWorld:
         **actors: Protocol,
     ) -> Scenario:
         """Build a scenario with all the invariants of this world."""
-        opening = (
+        epoch_record = (
             [("HSET", self.keys.epoch_record, "e", 1, "f", FENCE, "s", 0, "id", IDENTITY)]
             if self.opened
             else []
@@ -631,7 +635,7 @@ class LikesWorld:
             actors=actors,
             environment=environment or {},
             cells=[self.store, self.truth, self.applied, self.undone],
-            setup=[*opening, *setup],
+            setup=[*epoch_record, *setup],
             faults=faults or Faults(times=0),
             crashes=frozenset(crashes),
             preemptions=preemptions,

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from support.worlds.likes import Actor, Lab
 
 SENTINEL = "~"
-Row = tuple[set[str], int]  # who likes an item, and its like_count
+Row = tuple[set[str], int]  # An item's likers and its like_count.
 
 
 def script(verb: str, keys: tuple[str, ...], text: str) -> Script[Any]:
@@ -113,8 +113,8 @@ class CommonDesign:
         """Whether a user likes it, and how many do."""
 
         async def protocol(io: SimPort) -> tuple[bool, int]:
-            look = _LOOK((self.likers, self._key("C")), (user,))
-            while (found := await io.run(look)) is None:
+            read = _LOOK((self.likers, self._key("C")), (user,))
+            while (found := await io.run(read)) is None:
                 await self._rebuild(io)
             return found[0] == 1, int(found[1])
 
@@ -145,7 +145,7 @@ class CommonDesign:
     # -- the consumer
 
     def consume(self, *, reliable: bool = False, apart: bool = False, blind: bool = False) -> Actor:
-        """Take one event to SQL.
+        """Apply one event to SQL.
 
         Args:
             reliable: Remove the event after it was applied, not before.
@@ -200,8 +200,8 @@ class CommonDesign:
     def _write(self, user: str, liked: bool, count: Any) -> None:
         with self.lab.engine.begin() as connection:
             of_user = (likes_table.c.activity_id == self.item, likes_table.c.user_id == user)
-            there = connection.execute(select(likes_table).where(*of_user)).first()
-            if liked and there is None:
+            row = connection.execute(select(likes_table).where(*of_user)).first()
+            if liked and row is None:
                 connection.execute(insert(likes_table).values(activity_id=self.item, user_id=user))
             elif not liked:
                 connection.execute(delete(likes_table).where(*of_user))

@@ -63,13 +63,13 @@ class CommonVariant(CommonDesign):
     # -- rebuilds in pieces
 
     def rebuild_in_chunks(self, size: int) -> Actor:
-        """Fill the set chunk by chunk where readers look."""
+        """Fill the live set chunk by chunk."""
 
         async def protocol(io: SimPort) -> None:
             rows = await io.call(self.select)
             await io.run(_COUNTED((self.counter,), (str(len(rows)),)))
-            for some in _chunks([SENTINEL, *sorted(rows)], size):
-                await io.run(_CHUNK((self.likers,), some))
+            for chunk in _chunks([SENTINEL, *sorted(rows)], size):
+                await io.run(_CHUNK((self.likers,), chunk))
 
         return protocol
 
@@ -78,8 +78,8 @@ class CommonVariant(CommonDesign):
 
         async def protocol(io: SimPort) -> None:
             rows = await io.call(self.select)
-            for some in _chunks([SENTINEL, *sorted(rows)], size):
-                await io.run(_CHUNK((self.staging,), some))
+            for chunk in _chunks([SENTINEL, *sorted(rows)], size):
+                await io.run(_CHUNK((self.staging,), chunk))
             await io.run(_SWAP((self.staging, self.likers)))
             await io.run(_COUNTED((self.counter,), (str(len(rows)),)))
 
@@ -91,9 +91,11 @@ class CommonVariant(CommonDesign):
         """Read the state from the set, and a missing count from SQL."""
 
         async def protocol(io: SimPort) -> tuple[bool, int]:
-            heart = await io.run(_SISMEMBER((self.likers,), (user,)))
+            is_member = await io.run(_SISMEMBER((self.likers,), (user,)))
             count = await io.run(_COUNT((self.counter,)))
-            return heart == 1, int(count) if count is not None else (await io.call(self.read))[1]
+            return is_member == 1, int(count) if count is not None else (await io.call(self.read))[
+                1
+            ]
 
         return protocol
 
@@ -125,9 +127,9 @@ class CommonVariant(CommonDesign):
         async def protocol(io: SimPort) -> tuple[bool, int]:
             while await io.run(_EXISTS((self.likers,))) == 0:
                 await self._rebuild(io)
-            heart = await io.run(_SISMEMBER((self.likers,), (user,)))
+            is_member = await io.run(_SISMEMBER((self.likers,), (user,)))
             count = await io.run(_COUNT((self.counter,)))
-            return heart == 1, int(count or 0)
+            return is_member == 1, int(count or 0)
 
         return protocol
 
@@ -146,7 +148,7 @@ class CommonVariant(CommonDesign):
         return protocol
 
     def consume_or_requeue(self) -> Actor:
-        """Take one event; put it back at the end where it fails."""
+        """Apply one event, and append it to the queue again if that fails."""
 
         async def protocol(io: SimPort) -> None:
             event = await io.run(self._pop())
@@ -162,7 +164,7 @@ class CommonVariant(CommonDesign):
         return script("pop", ("queue",), "return redis.call('LPOP', KEYS[1])")((self.queue,))
 
     def queued(self) -> list[str]:
-        """The events that wait, the oldest first."""
+        """Return the queued events, oldest first."""
         return [event.decode() for event in self.lab.command("LRANGE", self.queue, 0, -1)]
 
 

@@ -19,158 +19,165 @@ COLD_SET = "{0}.set {0}.begin {0}.snapshot {0}.fill {0}.set"
 COLD_STATUS = "{0}.hmget {0}.begin {0}.snapshot {0}.fill {0}.hmget"
 
 
-def told(lines: str, *names: str) -> str:
-    """Substitute actor names into a schedule."""
-    return lines.format(*names)
-
-
 def warmed(lab: Lab, *users: str) -> int:
     """An item that these users like, with its header in the cache."""
     item = lab.item(*users)
-    lab.seen(item)
+    lab.read(item)
     return item
 
 
 def r4(lab: Lab) -> None:
+    """The older of two loads fills last."""
     item = lab.item("u1")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
     lab.like(item, "u2")
-    lab.flushed(item)
+    lab.flush_now(item)
     lab.lose_header(item)
     play.run("a.fill")
-    lab.shows(item, {"u1", "u2"})
+    lab.assert_visible(item, {"u1", "u2"})
 
 
 def r5(lab: Lab) -> None:
+    """A load fills after one of its likers has unliked."""
     item = lab.item("u1", "u2")
-    schedule = f"a.hmget a.begin a.snapshot {told(COLD_SET, 'u1')} a.fill a.hmget"
+    schedule = f"a.hmget a.begin a.snapshot {COLD_SET.format('u1')} a.fill a.hmget"
     lab.run(schedule, a=lab.status(item, "u2"), u1=lab.set(item, "u1", False))
-    lab.holds(item, {"u2"}, {"u1"})
+    lab.assert_likers(item, {"u2"}, {"u1"})
 
 
 def r8(lab: Lab) -> None:
+    """A like leaves the journal after a load has read SQL."""
     item = lab.item("u2")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u2"))
     lab.like(item, "u1")  # The load's snapshot lacks this pending like.
-    lab.flushed(item)  # Now the journal lacks it too.
+    lab.flush_now(item)  # Now the journal lacks it too.
     lab.lose_header(item)
     play.run("a.fill")
-    lab.shows(item, {"u1", "u2"})
+    lab.assert_visible(item, {"u1", "u2"})
 
 
 def r24(lab: Lab) -> None:
+    """A stalled flusher commits after another has saved a later change."""
     item = warmed(lab, "u2")
     lab.like(item, "u1")
     play = lab.run("zombie.claim", zombie=lab.flush(item))
     lab.unlike(item, "u1")
-    lab.flushed(item)  # Another flusher commits the entire journal.
+    lab.flush_now(item)  # Another flusher commits the entire journal.
     play.run("zombie.commit zombie.*")
-    lab.holds(item, {"u2"}, {"u1"})
+    lab.assert_likers(item, {"u2"}, {"u1"})
 
 
 def r31(lab: Lab) -> None:
+    """Sequence numbers restart after the server loses its data."""
     item = warmed(lab, "u1")
     for liked in (False, True, False, True):
         lab.do(lab.set(item, "u1", liked))
-    lab.flushed(item)
+    lab.flush_now(item)
     lab.flushall()
     lab.open()
     assert lab.epoch_record()["s"] == "0"
     lab.like(item, "u2")  # Sequence numbers have restarted at 1.
-    lab.flushed(item)
+    lab.flush_now(item)
     assert lab.rows(item) == {"u1", "u2"}
-    lab.holds(item, {"u1", "u2"})
+    lab.assert_likers(item, {"u1", "u2"})
 
 
 def r32(lab: Lab) -> None:
+    """A batch that was claimed before a data loss is committed after it."""
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
     play = lab.run("old.claim", old=lab.flush(item))
     lab.flushall()
     lab.open()  # The unlike was lost, so SQL's state is now the correct one.
-    lab.shows(item, {"u1"})
+    lab.assert_visible(item, {"u1"})
     play.run("old.commit old.*")
-    lab.shows(item, {"u1"})
-    lab.holds(item, {"u1"})
+    lab.assert_visible(item, {"u1"})
+    lab.assert_likers(item, {"u1"})
 
 
 def r36(lab: Lab) -> None:
+    """A user's like is flushed and evicted during a load of that user's state."""
     item = lab.item("u8", "u9")
-    lab.seen(item)  # The header has the count and no user states.
+    lab.read(item)  # The header has the count and no user states.
     play = lab.run("a.set a.begin a.snapshot", a=lab.set(item, "u1", True))
     assert lab.tokens(item).keys() == {"#", field("u1")}
     assert lab.like(item, "u1").count == 3  # the other device
-    lab.flushed(item)
+    lab.flush_now(item)
     lab.lose_header(item)
-    lab.seen(item)  # Reload the header without u1.
+    lab.read(item)  # Reload the header without u1.
     play.run("a.fill a.*")
     assert play.result("a").changed is False
     assert play.result("a").count == 3
-    lab.holds(item, {"u1", "u8", "u9"})
+    lab.assert_likers(item, {"u1", "u8", "u9"})
 
 
 def r41(lab: Lab) -> None:
+    """Changes cancel out while an earlier one is being flushed."""
     item = warmed(lab, "u2")
     lab.like(item, "u1")
     play = lab.run("f.claim", f=lab.flush(item))
     for liked in (False, True, False):
         lab.do(lab.set(item, "u1", liked))
     play.run("f.commit f.ack")
-    lab.holds(item, {"u2"}, {"u1"})
+    lab.assert_likers(item, {"u2"}, {"u1"})
 
 
 def r42(lab: Lab) -> None:
+    """A like is acknowledged after the same user has unliked."""
     item = warmed(lab, "u2")
     lab.like(item, "u1")
     play = lab.run("f.claim f.commit", f=lab.flush(item))
     lab.unlike(item, "u1")
     play.run("f.ack")
-    lab.holds(item, {"u2"}, {"u1"})
+    lab.assert_likers(item, {"u2"}, {"u1"})
 
 
 def dirty(lab: Lab) -> None:
+    """The header is lost while changes are pending."""
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
     lab.like(item, "u2")
     lab.lose_header(item)
-    lab.shows(item, {"u2"}, {"u1"})
-    lab.holds(item, {"u2"}, {"u1"})
+    lab.assert_visible(item, {"u2"}, {"u1"})
+    lab.assert_likers(item, {"u2"}, {"u1"})
 
 
 class Unfenced(SqlLikes):
     """A store without fencing tokens or item versions."""
 
     def commit(
-        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, shard_id: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         forgetful = [dataclasses.replace(batch, whole=False) for batch in batches]
-        return super().commit(place, self.epoch(place), 2**62, forgetful)
+        return super().commit(shard_id, self.epoch(shard_id), 2**62, forgetful)
 
 
 def unfenced(engine: Engine) -> LikeStore:
     return Unfenced(engine, **TABLES)
 
 
-class OneTimeline(SqlLikes):
+class VersionsWithoutEpoch(SqlLikes):
     """A store that ignores the epoch in versions."""
 
     def commit(
-        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, shard_id: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         plain = [
             dataclasses.replace(
                 batch,
-                changes=tuple(one._replace(version=(1, one.version[1])) for one in batch.changes),
+                changes=tuple(
+                    change._replace(version=(1, change.version[1])) for change in batch.changes
+                ),
             )
             for batch in batches
         ]
-        return super().commit(place, epoch, fence, plain)
+        return super().commit(shard_id, epoch, fence, plain)
 
 
 class AnyEpoch(SqlLikes):
     """A store that accepts commits from any epoch."""
 
     def commit(
-        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, shard_id: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
-        return super().commit(place, self.epoch(place), fence + 1000, batches)
+        return super().commit(shard_id, self.epoch(shard_id), fence + 1000, batches)

@@ -27,8 +27,8 @@ from support.worlds.likes import (
     count_of,
     delete_item,
     field,
-    goes_wrong,
     lab_maker,
+    must_fail,
     open_database,
     rows_of,
 )
@@ -45,7 +45,7 @@ def test_r19_taken_then_crashed(lab: Lab) -> None:
     lab.like(item, "u2")
     lab.run("f.claim f.crash", f=lab.flush(item))
     assert set(lab.journal(item)) == {field("u2")}
-    lab.holds(item, {"u1", "u2"})
+    lab.assert_likers(item, {"u1", "u2"})
 
 
 def test_r19_control(lab: Lab) -> None:
@@ -62,8 +62,8 @@ def test_r20_applied_then_crashed_before_the_ack(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     lab.run("f.claim f.commit f.crash", f=lab.flush(item))
-    assert lab.flushed(item).changed == 0
-    lab.holds(item, {"u1", "u2"})
+    assert lab.flush_now(item).changed == 0
+    lab.assert_likers(item, {"u1", "u2"})
 
 
 def test_r20_control(lab: Lab) -> None:
@@ -85,7 +85,7 @@ def test_r21_one_user_in_two_consumers(lab: Lab) -> None:
     assert play.waits_at("f") == "claim"  # It retries with a new token.
     assert lab.rows(item) == {"u2"}
     play.run("g.ack f.claim f.ack")
-    lab.holds(item, {"u2"}, {"u1"})
+    lab.assert_likers(item, {"u2"}, {"u1"})
 
 
 def test_r21_control(lab: Lab) -> None:
@@ -105,9 +105,9 @@ def test_r22_retry_reorders(lab: Lab) -> None:
     with pytest.raises(Unavailable):
         play.result("f")
     lab.unlike(item, "u1")
-    lab.flushed(item)
+    lab.flush_now(item)
     assert lab.rows(item) == {"u2"}
-    lab.holds(item, {"u2"}, {"u1"})
+    lab.assert_likers(item, {"u2"}, {"u1"})
 
 
 def test_r22_control(lab: Lab) -> None:
@@ -127,14 +127,14 @@ def test_r23_batch_split_by_kind(lab: Lab) -> None:
     item = warmed(lab, "u1", "u3")
     for user, liked in (("u2", True), ("u2", False), ("u1", False), ("u1", True), ("u3", False)):
         lab.do(lab.set(item, user, liked))
-    assert {who: entry[0] for who, entry in lab.journal(item).items()} == {
+    assert {user_field: entry[0] for user_field, entry in lab.journal(item).items()} == {
         field("u1"): "1",
         field("u2"): "0",
         field("u3"): "0",
     }
-    lab.flushed(item)
+    lab.flush_now(item)
     assert lab.rows(item) == {"u1"}
-    lab.holds(item, {"u1"}, {"u2", "u3"})
+    lab.assert_likers(item, {"u1"}, {"u2", "u3"})
 
 
 def test_r23_control(lab: Lab) -> None:
@@ -151,7 +151,7 @@ def test_r24_zombie_flusher(lab: Lab) -> None:
 
 
 def test_r24_control_without_the_fence(make_lab: LabMaker) -> None:
-    with goes_wrong():
+    with must_fail():
         r24(make_lab(store=unfenced))
 
 
@@ -162,12 +162,12 @@ def test_r24_control_without_the_fence(make_lab: LabMaker) -> None:
 FULL = ("--maxmemory", "4mb", "--maxmemory-samples", "64", "--maxmemory-policy")
 
 
-def crowd(lab: Lab, key: str, ttl: bool) -> None:
+def fill_memory(lab: Lab, key: str, ttl: bool) -> None:
     """Write unrelated values until ``key`` is evicted or the server is full."""
     for number in range(200_000):
-        words = ("EX", 3600) if ttl else ()
+        expiry = ("EX", 3600) if ttl else ()
         try:
-            lab.command("SET", f"{lab.keys.tag}:crowd{number}", "x" * 1000, *words)
+            lab.command("SET", f"{lab.keys.tag}:crowd{number}", "x" * 1000, *expiry)
         except Overloaded:
             return
         # EXISTS does not refresh the key's LRU time.
@@ -186,7 +186,7 @@ def test_r25_journal_evicted_or_trimmed(namespace: str, tmp_path: Path) -> None:
         for number in range(500):
             lab.like(item, f"v{number}")
         lab.unlike(item, "u1")
-        crowd(lab, lab.keys.header(clean), ttl=True)
+        fill_memory(lab, lab.keys.header(clean), ttl=True)
         assert lab.header(clean) == {}  # evicted
         assert len(lab.journal(item)) == 501
         assert lab.drain() == 0
@@ -211,9 +211,9 @@ def test_r25_control(namespace: str, tmp_path: Path) -> None:
         for number in range(500):
             lab.do(common.click(f"v{number}", True))
         lab.command("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
-        crowd(lab, common.queue, ttl=False)
+        fill_memory(lab, common.queue, ttl=False)
         assert common.queued() == []
-        assert common.select() == {"u1"}  # wrong: 500 likes will never come into SQL
+        assert common.select() == {"u1"}  # wrong: 500 likes will never reach SQL
 
 
 # Database outages
@@ -222,23 +222,23 @@ def test_r25_control(namespace: str, tmp_path: Path) -> None:
 def test_r26_database_is_down_for_long(lab: Lab) -> None:
     """The journal keeps one entry per user, however often each user clicks."""
     item = warmed(lab, "u0")
-    for turn in range(40):
+    for round_number in range(40):
         for number in range(5):
-            lab.do(lab.set(item, f"u{number}", turn % 2 == 0))
-        if turn % 10 == 0:
+            lab.do(lab.set(item, f"u{number}", round_number % 2 == 0))
+        if round_number % 10 == 0:
             play = lab.run("f.claim f.commit!cut", f=lab.flush(item))
             with pytest.raises(Unavailable):
                 play.result("f")
     assert len(lab.journal(item)) == 5
-    assert lab.flushed(item).entries == 5
-    lab.holds(item, set(), {f"u{number}" for number in range(5)})
+    assert lab.flush_now(item).entries == 5
+    lab.assert_likers(item, set(), {f"u{number}" for number in range(5)})
 
 
 def test_r26_control(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item("u0")).warm()
-    for turn in range(40):
+    for round_number in range(40):
         for number in range(5):
-            lab.do(common.click(f"u{number}", turn % 2 == 0))
+            lab.do(common.click(f"u{number}", round_number % 2 == 0))
     assert len(common.queued()) == 199  # The queue has one event per click.
 
 
@@ -253,7 +253,7 @@ def test_r26_server_fills_up_during_the_outage(namespace: str, tmp_path: Path) -
         lab.like(item, "u2")
         common = CommonVariant(lab, lab.item("u1")).warm()
         lab.do(common.click("u3", True))
-        crowd(lab, lab.keys.epoch_record, ttl=False)
+        fill_memory(lab, lab.keys.epoch_record, ttl=False)
         lab.command("CONFIG", "SET", "maxmemory", "3mb")  # Freed buffers must not make room again.
         before = lab.header(item), lab.journal(item)
         for user, liked in (("u9", True), ("u1", False)):
@@ -291,16 +291,16 @@ def strict(tmp_path: Path) -> Iterator[Engine]:
 def test_r27_poison_event(make_lab: LabMaker, strict: Engine) -> None:
     """The pending likes of a deleted item are counted and dropped without blocking the batch."""
     lab = make_lab(engine=strict)
-    gone, there = warmed(lab, "u1"), warmed(lab, "u1")
-    for item in (gone, there):
+    deleted, existing = warmed(lab, "u1"), warmed(lab, "u1")
+    for item in (deleted, existing):
         lab.like(item, "u2")
-    delete_item(lab.engine, gone)
-    report = lab.do(lab.flush(gone, there))
+    delete_item(lab.engine, deleted)
+    report = lab.do(lab.flush(deleted, existing))
     assert (report.orphans, report.changed) == (1, 1)
-    assert lab.do(lab.flush(gone, there)).entries == 0
+    assert lab.do(lab.flush(deleted, existing)).entries == 0
     with pytest.raises(UnknownItem):
-        lab.seen(gone, "u2")
-    lab.holds(there, {"u1", "u2"})
+        lab.read(deleted, "u2")
+    lab.assert_likers(existing, {"u1", "u2"})
 
 
 def test_r27_control(make_lab: LabMaker, strict: Engine) -> None:
@@ -342,7 +342,7 @@ def test_r28_deploy_in_the_middle_of_a_flush(
             lock.exec_driver_sql("BEGIN IMMEDIATE")
             for item in items:
                 likes.unlike(item, "u1")
-            until_sync(lambda: fences() > before)  # it has read, and waits for the lock
+            until_sync(lambda: fences() > before)  # The flusher has claimed a batch.
             worker.send_signal(signal.SIGTERM)
             assert worker.wait(30) == -signal.SIGTERM
             lock.exec_driver_sql("ROLLBACK")

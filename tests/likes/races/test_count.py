@@ -8,7 +8,7 @@ from fencepost.likes.protocol.state import LikeStatus
 from likes.races.common_design import CommonDesign
 from likes.races.common_variants import CommonVariant
 from likes.races.schedules import warmed
-from support.worlds.likes import Lab, LabMaker, drifted, goes_wrong, without
+from support.worlds.likes import Lab, LabMaker, drifted, must_fail, without
 
 TEN = [f"u{number:02}" for number in range(10)]
 
@@ -19,8 +19,8 @@ def test_r11_count_expires_alone(lab: Lab) -> None:
     for user in ("x", "y", "z"):
         lab.like(item, user)
     assert lab.command("HDEL", lab.keys.header(str(item)), "#n") == 1
-    assert lab.seen(item, "x") == LikeStatus(True, 13)
-    lab.holds(item, {*TEN, "x", "y", "z"}, {"w"})
+    assert lab.read(item, "x") == LikeStatus(True, 13)
+    lab.assert_likers(item, {*TEN, "x", "y", "z"}, {"w"})
 
 
 def test_r11_control(lab: Lab) -> None:
@@ -28,7 +28,7 @@ def test_r11_control(lab: Lab) -> None:
     for user in ("x", "y", "z"):
         lab.do(common.click(user, True))
     lab.delete(common.counter)
-    assert lab.do(common.details_with_sql_fallback("x")) == (True, 10)  # wrong: 13 hearts are full
+    assert lab.do(common.details_with_sql_fallback("x")) == (True, 10)  # wrong: 13 users like it
 
 
 def stale_fallback(lab: Lab) -> None:
@@ -37,11 +37,11 @@ def stale_fallback(lab: Lab) -> None:
     play = lab.run("a.set a.begin a.snapshot", a=lab.set(item, "w", True))
     for user in ("x", "y", "z"):
         lab.like(item, user)
-    lab.flushed(item)
+    lab.flush_now(item)
     lab.lose_header(item)
     play.run("a.fill a.*")
     assert play.result("a").count == 14
-    lab.holds(item, {*TEN, "w", "x", "y", "z"})
+    lab.assert_likers(item, {*TEN, "w", "x", "y", "z"})
 
 
 def test_r12_stale_fallback(lab: Lab) -> None:
@@ -51,7 +51,7 @@ def test_r12_stale_fallback(lab: Lab) -> None:
 
 def test_r12_control_without_the_token(make_lab: LabMaker) -> None:
     guard = "if redis.call('HGET', tokens, field) ~= token then return {'REFUSED'} end"
-    with goes_wrong():
+    with must_fail():
         stale_fallback(make_lab(scripts=without("fill", guard)))
 
 
@@ -78,10 +78,10 @@ def test_r13_count_and_set_from_two_readings(make_lab: LabMaker, full_max: int) 
             if step == moment:
                 moment = ""
                 lab.like(item, "u2")
-                lab.flushed(item)
+                lab.flush_now(item)
             play.run(f"a.{step}")
         assert play.result("a") == LikeStatus(True, 2)
-        lab.holds(item, {"u1", "u2"}, {"u3"})
+        lab.assert_likers(item, {"u1", "u2"}, {"u3"})
 
 
 def test_r13_control(lab: Lab) -> None:
@@ -101,7 +101,7 @@ def test_r14_double_count_through_a_partial_set(lab: Lab) -> None:
         again = lab.like(item, "u09")
         assert (again.changed, again.count) == (False, 10)
         play.run(f"a.{step}")
-    lab.holds(item, TEN)
+    lab.assert_likers(item, TEN)
 
 
 def test_r14_control(lab: Lab) -> None:
@@ -119,7 +119,7 @@ def test_r15_negative_count(lab: Lab) -> None:
     lab.lose_header(item)
     result = lab.unlike(item, "u1")
     assert (result.changed, result.count) == (True, 0)
-    lab.holds(item, set(), {"u1"})
+    lab.assert_likers(item, set(), {"u1"})
 
 
 def test_r15_control(lab: Lab) -> None:
@@ -140,7 +140,7 @@ def test_r16_crash_between_row_and_count(lab: Lab, crash_before: str) -> None:
     assert play.waits_at("f") == crash_before
     play.run("f.crash")
     assert drifted(lab.engine) == []
-    lab.holds(item, {"u1", "u2"})
+    lab.assert_likers(item, {"u1", "u2"})
 
 
 def test_r16_control(lab: Lab) -> None:
@@ -163,7 +163,7 @@ def test_r17_the_same_change_applied_twice(make_lab: LabMaker, whole: bool) -> N
     assert play.result("f").changed == 1
     assert play.result("g").changed == 0
     assert drifted(lab.engine) == []
-    lab.holds(item, {"u1", "u2"} if whole else {"u2"})
+    lab.assert_likers(item, {"u1", "u2"} if whole else {"u2"})
 
 
 def test_r17_control(lab: Lab) -> None:
@@ -190,7 +190,7 @@ def test_r18_overlapping_flushers(lab: Lab, schedule: str) -> None:
     lab.like(item, "u2")
     lab.unlike(item, "u1")
     lab.run(schedule, f=lab.flush(item), g=lab.flush(item))
-    lab.holds(item, {"u2"}, {"u1"})
+    lab.assert_likers(item, {"u2"}, {"u1"})
 
 
 def test_r18_control(lab: Lab) -> None:

@@ -20,7 +20,6 @@ from likes.races.common_design import CommonDesign
 from likes.races.schedules import (
     COLD_STATUS,
     dirty,
-    told,
     warmed,
 )
 from support.require import require
@@ -34,8 +33,8 @@ from support.worlds.likes import (
     delete_item,
     drifted,
     field,
-    goes_wrong,
     lab_maker,
+    must_fail,
     without,
 )
 
@@ -53,7 +52,7 @@ def test_last_unlike_is_not_a_miss(lab: Lab) -> None:
     assert play.result("u1").count == 0
     assert play.result("page") == LikeStatus(False, 0)
     assert lab.rows(item) == {"u1"}  # nothing was flushed
-    lab.holds(item, set(), {"u1", "u2"})
+    lab.assert_likers(item, set(), {"u1", "u2"})
 
 
 def test_last_unlike_is_not_a_miss_when_the_header_is_lost(lab: Lab) -> None:
@@ -67,21 +66,21 @@ def test_last_unlike_is_not_a_miss_when_the_header_is_lost(lab: Lab) -> None:
     )
     play.run("page.begin page.snapshot page.fill page.hmget")
     assert play.result("page") == LikeStatus(False, 0)
-    lab.holds(item, set(), {"u1"})
+    lab.assert_likers(item, set(), {"u1"})
 
 
 def test_last_unlike_does_not_expire(lab: Lab) -> None:
     """A header with a change that is not in SQL has no time to live; a flushed one has."""
     item = warmed(lab, "u1")
     header = lab.keys.header(str(item))
-    assert lab.life(header) > 0
+    assert lab.pttl(header) > 0
     lab.unlike(item, "u1")
-    assert lab.life(header) == -1
-    lab.flushed(item)
-    assert lab.life(header) > 0
+    assert lab.pttl(header) == -1
+    lab.flush_now(item)
+    assert lab.pttl(header) > 0
     assert lab.header(item)["#n"] == "0"
     assert lab.header(item)["#full"] == "1"
-    lab.shows(item, set(), {"u1"})
+    lab.assert_visible(item, set(), {"u1"})
 
 
 def test_last_unlike_comes_back_without_a_sentinel(lab: Lab) -> None:
@@ -96,7 +95,7 @@ def test_last_unlike_comes_back_without_a_sentinel(lab: Lab) -> None:
 
 
 def test_header_lost_while_dirty_is_flushed_by_the_reader(lab: Lab) -> None:
-    """The reader of a dirty item without a header brings the journal to SQL itself, then loads."""
+    """The reader of a dirty item without a header flushes the journal before it loads."""
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
     lab.lose_header(item)
@@ -117,7 +116,7 @@ def test_header_lost_while_dirty_control(make_lab: LabMaker) -> None:
             "  if field ~= '#'",
         ).fill,
     )
-    with goes_wrong():
+    with must_fail():
         dirty(make_lab(scripts=scripts))
 
 
@@ -129,17 +128,17 @@ def test_header_lost_between_begin_and_fill(lab: Lab) -> None:
     lab.lose_header(item)
     play.run("a.fill a.claim a.commit a.ack a.hmget a.*")
     assert play.result("a") == LikeStatus(False, 0)
-    lab.holds(item, set(), {"u1"})
+    lab.assert_likers(item, set(), {"u1"})
 
 
 def test_setter_of_a_dirty_item_without_header_flushes_it(lab: Lab) -> None:
-    """A click, too, goes through: flush, load, then the change."""
+    """The like flushes the item, loads it and then applies its change."""
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
     lab.lose_header(item)
     result = lab.like(item, "u1")
     assert (result.changed, result.count) == (True, 1)
-    lab.holds(item, {"u1"})
+    lab.assert_likers(item, {"u1"})
 
 
 def test_two_readers_of_a_dirty_item_without_header(lab: Lab) -> None:
@@ -154,10 +153,10 @@ def test_two_readers_of_a_dirty_item_without_header(lab: Lab) -> None:
     )
     play.run("a.* b.*")
     assert play.result("a") == play.result("b") == LikeStatus(False, 0)
-    lab.holds(item, set(), {"u1"})
+    lab.assert_likers(item, set(), {"u1"})
 
 
-# -- keys lost alone
+# -- loss of single keys
 
 
 @pytest.mark.parametrize("pending", [True, False], ids=["dirty", "clean"])
@@ -167,14 +166,14 @@ def test_key_lost_alone_changes_nothing(lab: Lab, part: str, pending: bool) -> N
     item = warmed(lab, "u1", "u2")
     lab.unlike(item, "u1")
     if not pending:
-        lab.flushed(item)
+        lab.flush_now(item)
     key = {
         "E": lab.keys.epoch_record,
         "H": lab.keys.header(str(item)),
         "G": lab.keys.tokens(str(item)),
     }
     lab.delete(key[part])
-    lab.holds(item, {"u2"}, {"u1"})
+    lab.assert_likers(item, {"u2"}, {"u1"})
 
 
 def test_epoch_record_lost_during_a_flush(lab: Lab) -> None:
@@ -187,7 +186,7 @@ def test_epoch_record_lost_during_a_flush(lab: Lab) -> None:
     assert int(lab.epoch_record()["e"]) == int(lab.known.epoch) + 1
     play.run("old.commit old.*")
     lab.open()
-    lab.holds(item, {"u1"})
+    lab.assert_likers(item, {"u1"})
 
 
 def test_incomplete_epoch_record_starts_a_new_epoch(lab: Lab) -> None:
@@ -205,9 +204,9 @@ def test_journal_lost_alone(lab: Lab) -> None:
     lab.like(item, "u2")
     lab.delete(lab.keys.journal(str(item)))
     assert lab.drain() == 0
-    lab.is_clean(item)
+    lab.assert_clean(item)
     lab.lose_header(item)
-    lab.shows(item, {"u1"}, {"u2"})
+    lab.assert_visible(item, {"u1"}, {"u2"})
     assert drifted(lab.engine) == []
 
 
@@ -219,7 +218,7 @@ def test_due_times_lost_alone(lab: Lab) -> None:
     assert lab.drain() == 0
     assert lab.rows(item) == {"u1"}
     assert lab.like(item, "u2").changed is False
-    lab.holds(item, {"u1", "u2"})
+    lab.assert_likers(item, {"u1", "u2"})
 
 
 def test_due_times_lost_during_a_partial_flush(make_lab: LabMaker) -> None:
@@ -231,7 +230,7 @@ def test_due_times_lost_during_a_partial_flush(make_lab: LabMaker) -> None:
     play = lab.run("f.claim f.commit", f=lab.flush(item))
     lab.delete(lab.keys.due, lab.keys.since)
     play.run("f.ack")
-    lab.holds(item, {"u1", "u2"})
+    lab.assert_likers(item, {"u1", "u2"})
 
 
 def test_due_times_lost_and_header_lost(lab: Lab) -> None:
@@ -239,10 +238,10 @@ def test_due_times_lost_and_header_lost(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     lab.delete(lab.keys.due, lab.keys.since, lab.keys.header(str(item)))
-    lab.holds(item, {"u1", "u2"})
+    lab.assert_likers(item, {"u1", "u2"})
 
 
-# -- all is lost
+# -- loss of all keys
 
 
 def test_everything_lost_between_claim_and_commit(lab: Lab) -> None:
@@ -253,7 +252,7 @@ def test_everything_lost_between_claim_and_commit(lab: Lab) -> None:
     lab.flushall()
     play.run("f.commit f.ack")
     assert play.result("f").changed == 1
-    lab.holds(item, {"u1", "u2"})
+    lab.assert_likers(item, {"u1", "u2"})
 
 
 def test_flushers_from_before_and_after_a_total_loss(lab: Lab) -> None:
@@ -265,7 +264,7 @@ def test_flushers_from_before_and_after_a_total_loss(lab: Lab) -> None:
     lab.like(item, "u3")
     play.add(new=lab.flush(item))
     play.run("new.claim old.commit new.commit new.ack old.*")
-    lab.holds(item, {"u1", "u3"})
+    lab.assert_likers(item, {"u1", "u3"})
 
 
 def test_slow_opener_cannot_restore_an_old_epoch(lab: Lab) -> None:
@@ -291,29 +290,29 @@ def test_slow_opener_cannot_restore_an_old_epoch(lab: Lab) -> None:
     assert reader.result("r") == LikeStatus(True, 2)
     play.run("old.*")
     lab.open()
-    lab.holds(item, {"u1", "u2"})
+    lab.assert_likers(item, {"u1", "u2"})
 
 
-class Claiming(SqlLikes):
+class MislabelledSnapshots(SqlLikes):
     """A store that labels each snapshot with the server's epoch."""
 
-    epoch_there = 0
+    server_epoch = 0
 
-    def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
+    def snapshot(self, shard_id: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
         return dataclasses.replace(
-            super().snapshot(place, item, user, full_max), epoch=self.epoch_there
+            super().snapshot(shard_id, item, user, full_max), epoch=self.server_epoch
         )
 
 
 def test_slow_opener_control_fill_without_its_epoch(make_lab: LabMaker) -> None:
-    lab = make_lab(store=lambda engine: Claiming(engine, **TABLES))
+    lab = make_lab(store=lambda engine: MislabelledSnapshots(engine, **TABLES))
     store = lab.store
-    assert isinstance(store, Claiming)
-    store.epoch_there = 1
+    assert isinstance(store, MislabelledSnapshots)
+    store.server_epoch = 1
     item = warmed(lab, "u1")
     lab.flushall()
     play = lab.run("slow.epoch slow.look slow.raise_epoch", slow=lab.opener())
-    store.epoch_there = 3
+    store.server_epoch = 3
     assert lab.open().epoch == "3"
     lab.like(item, "u2")
     play.add(old=lab.flush(item))
@@ -321,18 +320,18 @@ def test_slow_opener_control_fill_without_its_epoch(make_lab: LabMaker) -> None:
     lab.flushall()
     play.run("slow.open")
     lab.known = play.result("slow")
-    store.epoch_there = 2  # The mislabelled snapshot is accepted.
-    assert lab.seen(item, "u2") == LikeStatus(False, 1)
+    store.server_epoch = 2  # The mislabelled snapshot is accepted.
+    assert lab.read(item, "u2") == LikeStatus(False, 1)
     play.run("old.commit")
     assert lab.rows(item) == {"u1", "u2"}
-    assert lab.seen(item, "u2") == LikeStatus(False, 1)  # wrong, for a whole time to live
+    assert lab.read(item, "u2") == LikeStatus(False, 1)  # wrong, for a whole time to live
 
 
 def test_snapshot_of_an_older_epoch_fills_nothing(lab: Lab) -> None:
     """The load's token survives into a new epoch, but its snapshot is still rejected."""
     item = lab.item("u1")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
-    lab.delete(lab.keys.epoch_record)  # alone: the tokens stay
+    lab.delete(lab.keys.epoch_record)  # The load tokens survive.
     before = lab.known
     lab.open()
     assert lab.tokens(item)
@@ -367,7 +366,7 @@ def test_opener_crashes_between_sql_and_server(lab: Lab) -> None:
     play.run("f.claim f.commit f.ack")
     assert play.result("f").changed == 1
     lab.open()
-    lab.holds(item, {"u1", "u2"})
+    lab.assert_likers(item, {"u1", "u2"})
 
 
 def test_journal_that_survived_is_flushed_under_the_new_epoch(lab: Lab) -> None:
@@ -379,7 +378,7 @@ def test_journal_that_survived_is_flushed_under_the_new_epoch(lab: Lab) -> None:
     lab.unlike(item, "u3")
     assert lab.rows(item) == {"u1", "u2", "u3"}
     assert lab.journal(item) == {field("u3"): "0:2.1"}
-    lab.holds(item, {"u1", "u2"}, {"u3"})
+    lab.assert_likers(item, {"u1", "u2"}, {"u3"})
 
 
 def test_old_journal_that_comes_back_is_skipped(lab: Lab) -> None:
@@ -389,7 +388,7 @@ def test_old_journal_that_comes_back_is_skipped(lab: Lab) -> None:
     old = lab.journal(item)
     lab.unlike(item, "u2")
     lab.like(item, "u3")
-    lab.flushed(item)
+    lab.flush_now(item)
     lab.delete(lab.keys.epoch_record)
     lab.command("HSET", lab.keys.journal(str(item)), field("u2"), old[field("u2")])
     lab.command("ZADD", lab.keys.due, 0, str(item))
@@ -397,7 +396,7 @@ def test_old_journal_that_comes_back_is_skipped(lab: Lab) -> None:
     assert lab.drain() == 0
     assert lab.rows(item) == {"u1", "u3"}
     assert drifted(lab.engine) == []
-    lab.holds(item, {"u1", "u3"}, {"u2"})
+    lab.assert_likers(item, {"u1", "u3"}, {"u2"})
 
 
 # -- another server
@@ -417,11 +416,11 @@ def test_server_restarts(namespace: str, tmp_path: Path, empty: bool) -> None:
         play = lab.run("old.claim", old=lab.flush(item))
         server.restart(empty=empty)
         survived = {"u1"} if empty else {"u1", "u2"}
-        assert lab.seen(item, "u2") == LikeStatus(not empty, len(survived))
+        assert lab.read(item, "u2") == LikeStatus(not empty, len(survived))
         assert int(lab.epoch_record()["e"]) == int(lab.known.epoch) + 1
         play.run("old.commit old.*")
         lab.open()
-        lab.holds(item, survived, {"u2", "u3"})
+        lab.assert_likers(item, survived, {"u2", "u3"})
 
 
 def test_server_that_evicts_anything_is_refused(namespace: str, tmp_path: Path) -> None:
@@ -444,22 +443,22 @@ def test_server_that_evicts_anything_is_refused(namespace: str, tmp_path: Path) 
 
 
 def test_unknown_item_leaves_only_a_tombstone(lab: Lab) -> None:
-    for ask in (lab.set(404, "u1", True), lab.status(404, "u1")):
+    for actor in (lab.set(404, "u1", True), lab.status(404, "u1")):
         with pytest.raises(UnknownItem):
-            lab.do(ask)
+            lab.do(actor)
         assert lab.all_keys() == {"E", "H:404"}
         assert lab.header(404) == {"#gone": "1", "#e": lab.known.epoch}
-        assert 0 < lab.life(lab.keys.header("404")) <= 5000
+        assert 0 < lab.pttl(lab.keys.header("404")) <= 5000
     assert lab.epoch_record()["s"] == "0"
 
 
 def test_item_created_later_is_found_once_its_tombstone_expires(lab: Lab) -> None:
     with pytest.raises(UnknownItem):
-        lab.seen(1, "u1")
+        lab.read(1, "u1")
     item = lab.item("u1")
     assert item == 1
     lab.lose_header(item)
-    lab.shows(item, {"u1"})
+    lab.assert_visible(item, {"u1"})
 
 
 def test_tombstone_is_not_resurrected_by_a_late_ack(lab: Lab) -> None:
@@ -470,28 +469,28 @@ def test_tombstone_is_not_resurrected_by_a_late_ack(lab: Lab) -> None:
     delete_item(lab.engine, item)
     play.run("g.commit g.ack")
     assert play.result("g").orphans == 1
-    before = lab.life(lab.keys.header(str(item)))
+    before = lab.pttl(lab.keys.header(str(item)))
     assert lab.header(item)["#gone"] == "1"
     play.run("f.ack")
     assert lab.header(item) == {"#gone": "1", "#e": lab.known.epoch}
-    assert 0 < lab.life(lab.keys.header(str(item))) <= before
+    assert 0 < lab.pttl(lab.keys.header(str(item))) <= before
     with pytest.raises(UnknownItem):
-        lab.seen(item)
+        lab.read(item)
     assert lab.drain() == 0
 
 
 def test_item_deleted_with_changes_pending(lab: Lab) -> None:
-    """Its changes are counted as orphaned and dropped; other items of the batch go on."""
-    gone, there = warmed(lab, "u1"), warmed(lab, "u1")
-    lab.like(gone, "u2")
-    lab.like(there, "u2")
-    delete_item(lab.engine, gone)
-    report = lab.do(lab.flush(gone, there))
+    """Its changes are counted as orphaned and dropped; the rest of the batch is saved."""
+    deleted, existing = warmed(lab, "u1"), warmed(lab, "u1")
+    lab.like(deleted, "u2")
+    lab.like(existing, "u2")
+    delete_item(lab.engine, deleted)
+    report = lab.do(lab.flush(deleted, existing))
     assert (report.orphans, report.changed) == (1, 1)
     with pytest.raises(UnknownItem):
-        lab.seen(gone, "u2")
-    assert lab.journal(gone) == {}
-    lab.holds(there, {"u1", "u2"})
+        lab.read(deleted, "u2")
+    assert lab.journal(deleted) == {}
+    lab.assert_likers(existing, {"u1", "u2"})
 
 
 def recreated(lab: Lab) -> None:
@@ -519,7 +518,7 @@ def test_control_late_ack_drops_the_recreated_items_journal(make_lab: LabMaker) 
         "if gone == '1' then redis.call('DEL', header, tokens) end",
         "if gone == '1' then left = 0 redis.call('DEL', header, tokens, journal) end",
     )
-    with goes_wrong():
+    with must_fail():
         recreated(make_lab(scripts=whole))
 
 
@@ -531,7 +530,7 @@ def test_user_load_finds_that_a_cached_item_was_deleted(make_lab: LabMaker, pend
         lab.like(item, "u5")
     delete_item(lab.engine, item)
     with pytest.raises(UnknownItem):
-        lab.seen(item, "u2")
+        lab.read(item, "u2")
     assert lab.journal(item) == {}
 
 
@@ -540,7 +539,7 @@ def test_late_load_does_not_tombstone_a_new_item(lab: Lab) -> None:
     item = lab.item("u1")
     assert item == 1
     play.add(b=lab.status(item, "u1"))
-    play.run(f"{told(COLD_STATUS, 'b')} a.fill a.hmget")
+    play.run(f"{COLD_STATUS.format('b')} a.fill a.hmget")
     assert play.result("a") == play.result("b") == LikeStatus(True, 1)
 
 
@@ -554,8 +553,8 @@ def test_another_number_of_shards_is_refused(lab: Lab) -> None:
         run_sync(protocol.open_shard(lab.port, other))
 
 
-@pytest.mark.parametrize("ask", ["set", "status", "flush"])
-def test_shard_that_never_stays_open_is_overloaded(make_lab: LabMaker, ask: str) -> None:
+@pytest.mark.parametrize("operation", ["set", "status", "flush"])
+def test_shard_that_never_stays_open_is_overloaded(make_lab: LabMaker, operation: str) -> None:
     lab = make_lab(rounds=4, flush_delay=0.5)
     item = lab.item("u1")
     actors = {
@@ -563,7 +562,7 @@ def test_shard_that_never_stays_open_is_overloaded(make_lab: LabMaker, ask: str)
         "status": lab.status(item, "u1"),
         "flush": lab.flush(item),
     }
-    play = lab.play(a=actors[ask])
+    play = lab.play(a=actors[operation])
     for _ in range(40):
         step = play.waits_at("a")
         if step is None:
@@ -589,18 +588,18 @@ def test_load_whose_token_is_always_revoked_is_overloaded(make_lab: LabMaker) ->
     assert str(play).count("fill") == 4
 
 
-def test_pair_loads_of_others_survive_a_flush(make_lab: LabMaker) -> None:
+def test_loads_of_other_users_survive_a_flush(make_lab: LabMaker) -> None:
     """A flush revokes only its own users' tokens. Otherwise loads of a busy item would starve."""
     lab = make_lab(full_max=0)
     item = warmed(lab, "u1", "u2")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u2"))
     lab.like(item, "u3")
-    lab.flushed(item)
+    lab.flush_now(item)
     play.run("a.fill a.hmget")
     assert play.result("a") == LikeStatus(True, 3)
 
 
-def test_header_filled_by_a_pair_is_refused(make_lab: LabMaker) -> None:
+def test_single_user_load_cannot_create_a_header(make_lab: LabMaker) -> None:
     """The header expires during a single user's load, whose count may be out of date."""
     lab = make_lab(full_max=0)
     item = warmed(lab, "u1")
@@ -616,22 +615,22 @@ def test_only_a_complete_load_marks_the_header_full(make_lab: LabMaker) -> None:
     lab = make_lab(full_max=1)
     item = warmed(lab, "u1", "u2", "u3")
     assert "#full" not in lab.header(item)
-    assert lab.seen(item, "u9") == LikeStatus(False, 3)
+    assert lab.read(item, "u9") == LikeStatus(False, 3)
     assert lab.header(item)[field("u9")] == "0"
-    lab.shows(item, {"u1", "u2", "u3"}, {"u9"})
+    lab.assert_visible(item, {"u1", "u2", "u3"}, {"u9"})
     assert lab.unlike(item, "u2").count == 2
-    lab.holds(item, {"u1", "u3"}, {"u2", "u9"})
+    lab.assert_likers(item, {"u1", "u3"}, {"u2", "u9"})
 
 
 def test_max_age_reloads_a_busy_item(lab: Lab) -> None:
     """This bounds the time for which direct SQL changes stay invisible."""
     item = lab.item("u1")
     lab.like(item, "u2")
-    lab.flushed(item)
+    lab.flush_now(item)
     assert lab.header(item), "a flush keeps a recent header"
     lab.command("HSET", lab.keys.header(str(item)), "#born", 1)  # long ago
     lab.like(item, "u3")
-    lab.flushed(item)
+    lab.flush_now(item)
     assert lab.header(item) == {}
 
 
@@ -639,10 +638,10 @@ def test_count_of_a_full_item_is_the_number_of_its_likers(lab: Lab) -> None:
     """The count column was wrong from the start, and the rows take precedence."""
     item = lab.item("u1", "u2")
     CommonDesign(lab, item).write_count(7)
-    lab.shows(item, {"u1", "u2"})
+    lab.assert_visible(item, {"u1", "u2"})
     lab.like(item, "u3")
-    lab.flushed(item)
-    assert count_of(lab.engine, item) == 8  # moved by what changed, nothing else
+    lab.flush_now(item)
+    assert count_of(lab.engine, item) == 8  # The flush adds only its delta.
 
 
 def test_invalid_options() -> None:

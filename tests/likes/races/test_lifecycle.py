@@ -19,8 +19,8 @@ from support.worlds.likes import (
     activities,
     delete_item,
     drifted,
-    goes_wrong,
     likes_table,
+    must_fail,
     rows_of,
     without,
 )
@@ -41,7 +41,7 @@ def item_deleted(lab: Lab) -> None:
     lab.like(item, "u3")
     lab.do(forget(lab, item))
     with pytest.raises(UnknownItem):
-        lab.seen(item, "u1")
+        lab.read(item, "u1")
     assert lab.journal(item) == {}
     play.run("f.commit f.ack")
     assert lab.drain() == 0
@@ -61,10 +61,10 @@ def deleted_under_a_reader(lab: Lab, rest: str) -> None:
     item = warmed(lab, "u1")
     play = lab.run("k.claim", k=forget(lab, item))
     lab.lose_header(item)
-    assert lab.seen(item, "u1") == LikeStatus(True, 1), "it is there until SQL has deleted it"
+    assert lab.read(item, "u1") == LikeStatus(True, 1), "it is there until SQL has deleted it"
     play.run(f"k.remove_item {rest}")
     with pytest.raises(UnknownItem):
-        lab.seen(item, "u1")
+        lab.read(item, "u1")
 
 
 def test_r39_item_loaded_during_its_deletion(lab: Lab) -> None:
@@ -88,7 +88,7 @@ def test_r39_control_of_the_common_design(lab: Lab) -> None:
 
 def test_r39_control_without_the_tombstone(make_lab: LabMaker) -> None:
     scripts = without("forget", "redis.call('DEL', header, journal, tokens)\n", "")
-    with goes_wrong():
+    with must_fail():
         item_deleted(make_lab(scripts=scripts))
 
 
@@ -107,7 +107,7 @@ def test_r40_outside_writer(lab: Lab) -> None:
     item = write_directly(lab)
     lab.do(lambda io: lifecycle.invalidate(io, lab.shard, str(item)))
     assert len(lab.journal(item)) == 1
-    lab.holds(item, {"u2"}, {"u1"})
+    lab.assert_likers(item, {"u2"}, {"u1"})
     assert drifted(lab.engine) == []
 
 
@@ -121,12 +121,12 @@ def test_r40_a_load_from_before_the_write_fills_nothing(lab: Lab) -> None:
     lab.do(lambda io: lifecycle.invalidate(io, lab.shard, str(item)))
     play.run("a.fill a.*")
     assert play.result("a") == LikeStatus(False, 0)
-    lab.holds(item, set(), {"u1"})
+    lab.assert_likers(item, set(), {"u1"})
 
 
 def test_r40_control_without_invalidate(lab: Lab) -> None:
     item = write_directly(lab)
-    assert lab.seen(item, "u1") == LikeStatus(True, 2)  # wrong, up to its time to live
+    assert lab.read(item, "u1") == LikeStatus(True, 2)  # wrong, up to its time to live
 
 
 def test_r40_control_invalidate_drops_pending_changes(make_lab: LabMaker) -> None:
@@ -134,8 +134,8 @@ def test_r40_control_invalidate_drops_pending_changes(make_lab: LabMaker) -> Non
     lab = make_lab()
     item = write_directly(lab)
     lab.delete(lab.keys.header(str(item)), lab.keys.journal(str(item)))
-    with goes_wrong():
-        lab.holds(item, {"u2"}, {"u1"})
+    with must_fail():
+        lab.assert_likers(item, {"u2"}, {"u1"})
 
 
 def test_r41_elision(lab: Lab) -> None:
@@ -146,7 +146,7 @@ def test_r41_elision(lab: Lab) -> None:
 def test_r41_control_drop_what_is_undone(make_lab: LabMaker) -> None:
     keep = "redis.call('HSET', journal, user, version)"
     drop = f"if redis.call('HGET', journal, user) then redis.call('HDEL', journal, user) else {keep} end"
-    with goes_wrong():
+    with must_fail():
         r41(make_lab(scripts=without("set", keep, drop)))
 
 
@@ -158,7 +158,7 @@ def test_r42_late_ack_of_an_older_entry(lab: Lab) -> None:
 def test_r42_control_ack_by_user(make_lab: LabMaker) -> None:
     exact = "stored[n] == ARGV[i + 2 * n - 1]"
     any_entry = "stored[n]"
-    with goes_wrong():
+    with must_fail():
         r42(make_lab(scripts=without("ack", exact, any_entry)))
 
 
@@ -174,7 +174,7 @@ def test_r43_retry_after_timeout(lab: Lab) -> None:
             play.result("a")
         again = lab.like(item, "u2")
         assert (again.liked, again.changed) == (True, fault == "dropped")
-        lab.holds(item, {"u1", "u2"})
+        lab.assert_likers(item, {"u1", "u2"})
 
 
 def test_r43_control_a_toggle(lab: Lab) -> None:
@@ -192,7 +192,7 @@ def test_r43_control_a_toggle(lab: Lab) -> None:
     with pytest.raises(OutcomeUnknown):
         play.result("a")
     lab.do(toggle)
-    assert lab.seen(item, "u2") == LikeStatus(False, 1)  # wrong: one click, and no heart
+    assert lab.read(item, "u2") == LikeStatus(False, 1)  # wrong: the retry removed the like
 
 
 def test_r44_requests_that_overtake_each_other(lab: Lab) -> None:
@@ -204,7 +204,7 @@ def test_r44_requests_that_overtake_each_other(lab: Lab) -> None:
     play.run("f.claim like.set f.commit f.ack")
     assert play.result("unlike").changed is True
     assert play.result("like").changed is True
-    lab.holds(item, {"u1", "u2"})
+    lab.assert_likers(item, {"u1", "u2"})
 
 
 def test_r44_control(lab: Lab) -> None:

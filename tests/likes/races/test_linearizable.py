@@ -39,15 +39,15 @@ def model(*users: str) -> Model[Likers]:
 
 
 async def click(
-    likes: Any, history: History, dice: random.Random, items: tuple[int, ...], times: int
+    likes: Any, history: History, rng: random.Random, items: tuple[int, ...], times: int
 ) -> None:
     """One client: sets and reads at random; now and then it is cancelled in the middle."""
     for _ in range(times):
-        item, user, liked = dice.choice(items), dice.choice(USERS), dice.random() < 0.5
+        item, user, liked = rng.choice(items), rng.choice(USERS), rng.random() < 0.5
         with contextlib.suppress(TimeoutError):
-            if dice.random() < 0.6:
+            if rng.random() < 0.6:
                 with history.call(item, ("set", user, liked)) as call:
-                    async with asyncio.timeout(0 if dice.random() < 0.1 else 30):
+                    async with asyncio.timeout(0 if rng.random() < 0.1 else 30):
                         result = await likes.set(item, user, liked=liked)
                     call.answered((result.changed, result.count))
             else:
@@ -60,7 +60,7 @@ async def record(
     url: str, namespace: str, path: Path, seed: int, full: bool, scripts: Scripts
 ) -> History:
     """Record four clients on three items, with a flusher and very short TTLs."""
-    engine, dice, history = open_database(path), random.Random(seed), History()
+    engine, rng, history = open_database(path), random.Random(seed), History()
     items = tuple(add_item(engine, number, "u1") for number in (1, 2, 3))
     options = LikeOptions(
         shards=2,
@@ -75,12 +75,12 @@ async def record(
     clients = [AsyncClient.from_url(url, namespace=namespace) for _ in range(4)]
     try:
         likes = [client.likes("l", store=store, options=options) for client in clients]
-        for one in likes:
-            one._shards[:] = [replace(shard, scripts=scripts) for shard in one._shards]
+        for api in likes:
+            api._shards[:] = [replace(shard, scripts=scripts) for shard in api._shards]
         async with likes[0].flusher(), asyncio.TaskGroup() as group:
-            for one in likes:
+            for api in likes:
                 for _ in range(2):
-                    group.create_task(click(one, history, random.Random(dice.random()), items, 12))
+                    group.create_task(click(api, history, random.Random(rng.random()), items, 12))
     finally:
         for client in clients:
             await client.aclose()
@@ -96,8 +96,8 @@ async def test_concurrent_likes_are_linearizable(
 ) -> None:
     history = await record(server_url, namespace, tmp_path / "db", seed, full, SCRIPTS)
     assert len(history.calls) == 4 * 2 * 12
-    why = check(history.calls, model("u1"))
-    assert why is None, str(why)
+    violation = check(history.calls, model("u1"))
+    assert violation is None, str(violation)
 
 
 async def test_control_treating_uncached_as_not_liked_is_not_linearizable(
@@ -120,6 +120,6 @@ async def test_control_treating_uncached_as_not_liked_is_not_linearizable(
                 result = await likes.set(item, user, liked=liked)
                 call.answered((result.changed, result.count))
     engine.dispose()
-    why = check(history.calls, model("u1", "u2"))
-    assert why is not None
-    assert "('set', 'u2', False) -> (False, 2)" in str(why)
+    violation = check(history.calls, model("u1", "u2"))
+    assert violation is not None
+    assert "('set', 'u2', False) -> (False, 2)" in str(violation)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from fencepost.likes.protocol import lists
 from likes.test_protocol import every_order
-from support.worlds.likes import Lab, goes_wrong
+from support.worlds.likes import Lab, must_fail
 
 if TYPE_CHECKING:
     from fencepost.likes import Page
@@ -21,8 +21,8 @@ async def rows_first(io: Any, lab: Lab, item: int) -> Page[Any]:
     """A wrong implementation that reads the rows before the journal."""
     rows = (await io.call(lab.store.likers, item, 3, None)).rows
     pending = await lists.overlay(io, lab.shard, str(item))
-    there = {row.id for row in rows}
-    new = [user for user, liked in pending.items() if liked and user not in there]
+    in_sql = {row.id for row in rows}
+    new = [user for user, liked in pending.items() if liked and user not in in_sql]
     return lists.Page([*new, *(row.id for row in rows[:2])], lists.write_cursor(rows[1]))
 
 
@@ -30,14 +30,14 @@ async def in_two_readings(io: Any, lab: Lab, item: int) -> Page[Any]:
     """A wrong implementation that looks up pending likes separately from the page."""
     pending = await lists.overlay(io, lab.shard, str(item))
     new = [user for user, liked in pending.items() if liked]
-    there = (await io.call(lab.store.likers, item, 1, None, new)).there
+    in_sql = (await io.call(lab.store.likers, item, 1, None, new)).there
     rows = (await io.call(lab.store.likers, item, 3, None)).rows
-    there += [row.id for row in rows]
-    found = [user for user in new if user not in there]
+    in_sql += [row.id for row in rows]
+    found = [user for user in new if user not in in_sql]
     return lists.Page([*found, *(row.id for row in rows[:2])], lists.write_cursor(rows[1]))
 
 
-def list_during_flush(lab: Lab, ask: Any) -> int:
+def list_during_flush(lab: Lab, read_page: Any) -> int:
     """List likers during a flush, and return the number of interleavings.
 
     SQL has u1, u2 and u3. u1 has unliked and liked again, and the pending likes exceed a page.
@@ -49,7 +49,7 @@ def list_during_flush(lab: Lab, ask: Any) -> int:
         lab.unlike(item, "u1")
         for user in ("u1", *new):
             lab.like(item, user)
-        play = lab.play(r=lambda io: ask(io, lab, item), f=lab.flush(item))
+        play = lab.play(r=lambda io: read_page(io, lab, item), f=lab.flush(item))
         while waiting := [name for name in ("r", "f") if play.waits_at(name) is not None]:
             name = choose(waiting)
             play.run(f"{name}.{play.waits_at(name)}")
@@ -67,10 +67,10 @@ def test_each_liker_is_listed_once_in_every_order(lab: Lab) -> None:
 
 
 def test_control_rows_first(lab: Lab) -> None:
-    with goes_wrong():
+    with must_fail():
         list_during_flush(lab, rows_first)
 
 
 def test_control_two_readings(lab: Lab) -> None:
-    with goes_wrong():
+    with must_fail():
         list_during_flush(lab, in_two_readings)

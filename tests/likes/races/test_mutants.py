@@ -19,7 +19,7 @@ from fencepost.likes.protocol.state import LikeStatus
 from fencepost.likes.scripts import SCRIPTS, Scripts
 from likes.races import schedules
 from likes.races.schedules import warmed
-from support.worlds.likes import TABLES, Lab, LabMaker, altered, drifted, field, goes_wrong
+from support.worlds.likes import TABLES, Lab, LabMaker, altered, drifted, field, must_fail
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -35,7 +35,7 @@ ELSEWHERE = "0" * 40 + ":" + "0" * 40
 def dirty_never_expires(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.unlike(item, "u1")
-    assert lab.life(lab.keys.header(str(item))) == -1
+    assert lab.pttl(lab.keys.header(str(item))) == -1
 
 
 def lost_between_begin_and_fill(lab: Lab) -> None:
@@ -44,17 +44,17 @@ def lost_between_begin_and_fill(lab: Lab) -> None:
     lab.unlike(item, "u1")
     lab.lose_header(item)
     play.run("a.fill")
-    lab.shows(item, set(), {"u1"})
+    lab.assert_visible(item, set(), {"u1"})
 
 
 def pair_without_header(lab: Lab) -> None:
     item = warmed(lab, "u1")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
     lab.like(item, "u3")
-    lab.flushed(item)
+    lab.flush_now(item)
     lab.lose_header(item)
     play.run("a.fill")
-    lab.shows(item, {"u1", "u3"})
+    lab.assert_visible(item, {"u1", "u3"})
 
 
 def older_copy(lab: Lab) -> int:
@@ -62,7 +62,7 @@ def older_copy(lab: Lab) -> int:
     item = warmed(lab, "u1")
     before = lab.dump()
     lab.like(item, "u2")
-    lab.flushed(item)
+    lab.flush_now(item)
     lab.flushall()
     for key, (value, expires) in before.items():
         lab.command("RESTORE", f"{lab.keys.tag}:{key}", 60_000 if expires else 0, value)
@@ -75,7 +75,7 @@ def failover_loses_a_suffix(lab: Lab) -> None:
     item = older_copy(lab)
     assert lab.unlike(item, "u2").changed
     lab.open()
-    lab.holds(item, {"u1"}, {"u2"})
+    lab.assert_likers(item, {"u1"}, {"u2"})
 
 
 def failover_noticed_by_another(lab: Lab) -> None:
@@ -83,7 +83,7 @@ def failover_noticed_by_another(lab: Lab) -> None:
     lab.open()  # Another process opens the shard. The old header remains.
     assert lab.header(item)["#e"] != lab.known.epoch
     assert lab.unlike(item, "u2").changed
-    lab.holds(item, {"u1"}, {"u2"})
+    lab.assert_likers(item, {"u1"}, {"u2"})
 
 
 def older_snapshot(lab: Lab) -> None:
@@ -102,7 +102,7 @@ def older_snapshot(lab: Lab) -> None:
     play.run("old.commit")
     reader.run("r.*")
     assert lab.rows(item) == {"u1", "u2"}
-    lab.shows(item, {"u1", "u2"})
+    lab.assert_visible(item, {"u1", "u2"})
 
 
 def old_journal_comes_back(lab: Lab) -> None:
@@ -110,7 +110,7 @@ def old_journal_comes_back(lab: Lab) -> None:
     lab.like(item, "u2")
     old = lab.journal(item)[field("u2")]
     lab.unlike(item, "u2")
-    lab.flushed(item)
+    lab.flush_now(item)
     lab.delete(lab.keys.epoch_record, lab.keys.header(str(item)))
     lab.command("HSET", lab.keys.journal(str(item)), field("u2"), old)
     lab.command("ZADD", lab.keys.due, 0, str(item))
@@ -119,18 +119,18 @@ def old_journal_comes_back(lab: Lab) -> None:
     assert lab.rows(item) == {"u1"}
 
 
-def zombie_with_a_part(lab: Lab) -> None:
+def late_partial_flush(lab: Lab) -> None:
     """Partial batches store no item version, so only the fencing token rejects the late flush."""
     item = warmed(lab, "u2")
     lab.like(item, "u1")
     lab.like(item, "u3")
     play = lab.run("zombie.claim", zombie=lab.flush(item))
     lab.unlike(item, "u1")
-    lab.flushed(item)
+    lab.flush_now(item)
     play.run("zombie.commit")
     assert "u1" not in lab.rows(item)
     play.run("zombie.*")
-    lab.holds(item, {"u2", "u3"}, {"u1"})
+    lab.assert_likers(item, {"u2", "u3"}, {"u1"})
 
 
 def due_list_lost(lab: Lab) -> None:
@@ -155,7 +155,7 @@ def due_list_lost_with_the_header(lab: Lab) -> None:
 def evicted_liker(lab: Lab) -> None:
     item = warmed(lab, "u1", "u2")
     evict(lab, item, "u1")
-    assert lab.seen(item, "u1") == LikeStatus(True, 2)
+    assert lab.read(item, "u1") == LikeStatus(True, 2)
     assert lab.unlike(item, "u1").changed
 
 
@@ -163,8 +163,8 @@ def evicted_while_dirty(lab: Lab) -> None:
     item = warmed(lab, "u1", "u2")
     lab.unlike(item, "u1")
     evict(lab, item, "u1")
-    assert lab.seen(item, "u1") == LikeStatus(False, 1)
-    lab.holds(item, {"u2"}, {"u1"})
+    assert lab.read(item, "u1") == LikeStatus(False, 1)
+    lab.assert_likers(item, {"u2"}, {"u1"})
 
 
 def evict(lab: Lab, item: int, user: str) -> None:
@@ -175,14 +175,14 @@ def evict(lab: Lab, item: int, user: str) -> None:
 def invalidated_load(lab: Lab) -> None:
     item = lab.item("u1")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
-    write_past(lab, item)
+    insert_directly(lab, item)
     keys = (lab.keys.header(str(item)), lab.keys.tokens(str(item)))
     run_sync(lab.port.run(lab.shard.scripts.invalidate(keys)))
     play.run("a.fill")
-    lab.shows(item, {"u1", "outside"})
+    lab.assert_visible(item, {"u1", "outside"})
 
 
-def write_past(lab: Lab, item: int) -> None:
+def insert_directly(lab: Lab, item: int) -> None:
     with lab.engine.begin() as connection:
         likes, items = TABLES["likes"], TABLES["item"].table
         connection.execute(likes.insert().values(activity_id=item, user_id="outside"))
@@ -190,36 +190,36 @@ def write_past(lab: Lab, item: int) -> None:
         connection.execute(items.update().where(items.c.id == item).values(more))
 
 
-# -- stores without a rule
+# -- stores that lack a safety check
 
 
 class Fenceless(SqlLikes):
     """Ignores fencing tokens."""
 
     def commit(
-        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, shard_id: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
-        return super().commit(place, epoch, 2**62, batches)
+        return super().commit(shard_id, epoch, 2**62, batches)
 
 
-class Forgetful(SqlLikes):
+class WithoutItemVersions(SqlLikes):
     """Does not remember which version was flushed last."""
 
     def commit(
-        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, shard_id: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         parts = [dataclasses.replace(batch, whole=False) for batch in batches]
-        return super().commit(place, epoch, fence, parts)
+        return super().commit(shard_id, epoch, fence, parts)
 
 
-class Believing(SqlLikes):
-    """Takes every batch for a whole one."""
+class PartialAsWhole(SqlLikes):
+    """Treats a partial batch as the item's entire journal."""
 
     def commit(
-        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+        self, shard_id: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         wholes = [dataclasses.replace(batch, whole=True) for batch in batches]
-        return super().commit(place, epoch, fence, wholes)
+        return super().commit(shard_id, epoch, fence, wholes)
 
 
 def parts_in_two_flushes(lab: Lab) -> None:
@@ -227,7 +227,7 @@ def parts_in_two_flushes(lab: Lab) -> None:
     for user in ("u3", "u2", "u1"):
         lab.like(item, user)
     lab.like(item, "u4")
-    lab.unlike(item, "u3")  # the oldest place in the journal, the newest version
+    lab.unlike(item, "u3")  # The journal's first entry now has the newest version.
     lab.drain()
     assert lab.rows(item) == {"u1", "u2", "u4"}
     assert drifted(lab.engine) == []
@@ -284,17 +284,17 @@ MUTANTS = [
         ),
     ),
     Mutant(
-        "fill looks at the journal again",
+        "fill checks the journal again",
         lost_between_begin_and_fill,
         (("fill", "  if not clean then return {'DIRTY'} end\n  if field", "  if field"),),
     ),
     Mutant(
-        "a pair does not make a header",
+        "a single-user load creates no header",
         pair_without_header,
         (("fill", "if field ~= '#' then return {'REFUSED'} end", ""),),
         options=SPARSE,
     ),
-    Mutant("fill keeps what is known", schedules.r5, (("fill", "HSETNX", "HSET"),)),
+    Mutant("fill keeps cached states", schedules.r5, (("fill", "HSETNX", "HSET"),)),
     Mutant(
         "a dirty header never expires",
         dirty_never_expires,
@@ -312,7 +312,7 @@ MUTANTS = [
         (("look", "whole and record[2] or ''", "whole and server or ''"),),
     ),
     Mutant(
-        "a header of an older epoch counts for nothing",
+        "a header of an older epoch is ignored",
         failover_noticed_by_another,
         (("set", EPOCH_OF_HEADER, "if false then"),),
     ),
@@ -321,15 +321,15 @@ MUTANTS = [
         older_snapshot,
         (("fill", "local refusal", "epoch = redis.call('HGET', opening, 'e')\nlocal refusal"),),
     ),
-    Mutant("SQL skips outdated changes", old_journal_comes_back, store=Forgetful),
+    Mutant("SQL skips outdated changes", old_journal_comes_back, store=WithoutItemVersions),
     Mutant(
-        "only a whole batch is remembered",
+        "only a whole batch advances the item version",
         parts_in_two_flushes,
-        store=Believing,
+        store=PartialAsWhole,
         options=ONE_BY_ONE,
     ),
-    Mutant("SQL refuses an older fence", zombie_with_a_part, store=Fenceless, options=ONE_BY_ONE),
-    Mutant("versions carry their epoch", schedules.r31, store=schedules.OneTimeline),
+    Mutant("SQL refuses an older fence", late_partial_flush, store=Fenceless, options=ONE_BY_ONE),
+    Mutant("versions carry their epoch", schedules.r31, store=schedules.VersionsWithoutEpoch),
     Mutant(
         "every change of a user is a new entry",
         schedules.r41,
@@ -353,7 +353,7 @@ MUTANTS = [
         (("begin", "redis.call('ZADD', due, 'NX', now() + delay_ms, item)", ""),),
     ),
     Mutant(
-        "evict stops claiming to know all",
+        "evict clears the full flag",
         evicted_liker,
         (("evict", "redis.call('HDEL', header, '#full')", ""),),
     ),
@@ -368,7 +368,7 @@ MUTANTS = [
         (("invalidate", "redis.call('DEL', header, tokens)", "redis.call('DEL', header)"),),
     ),
 ]
-named = pytest.mark.parametrize("mutant", MUTANTS, ids=[one.guard for one in MUTANTS])
+named = pytest.mark.parametrize("mutant", MUTANTS, ids=[mutant.guard for mutant in MUTANTS])
 
 
 @named
@@ -384,5 +384,5 @@ def test_schedule_fails_without_the_check(make_lab: LabMaker, mutant: Mutant) ->
         store=(lambda engine: store(engine, **TABLES)) if store else None,
         **dict(mutant.options),
     )
-    with goes_wrong():
+    with must_fail():
         mutant.schedule(lab)

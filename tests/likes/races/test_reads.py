@@ -17,21 +17,21 @@ from fencepost.likes.store import Id, ShardId, Snapshot
 from likes.races.common_design import SENTINEL, CommonDesign
 from likes.races.common_variants import CommonVariant
 from likes.races.schedules import r36, warmed
-from support.worlds.likes import NEVER, TABLES, Lab, LabMaker, goes_wrong, without
+from support.worlds.likes import NEVER, TABLES, Lab, LabMaker, must_fail, without
 
 
 def test_r33_uncached_item_is_loaded(lab: Lab) -> None:
     item = lab.item("u1")
-    assert lab.seen(item, "u1") == LikeStatus(True, 1)
+    assert lab.read(item, "u1") == LikeStatus(True, 1)
     assert lab.like(item, "u1").changed is False
-    lab.holds(item, {"u1"}, {"u2"})
+    lab.assert_likers(item, {"u1"}, {"u2"})
 
 
 def test_r33_uncached_user_of_a_large_item_is_loaded(make_lab: LabMaker) -> None:
     lab = make_lab(full_max=1)
     item = lab.item("u1", "u2")
-    assert lab.seen(item, "u3") == LikeStatus(False, 2)
-    assert lab.seen(item, "u1") == LikeStatus(True, 2)
+    assert lab.read(item, "u3") == LikeStatus(False, 2)
+    assert lab.read(item, "u1") == LikeStatus(True, 2)
 
 
 def test_r33_control(lab: Lab) -> None:
@@ -47,7 +47,7 @@ def test_r34_like_on_a_cold_set_creates_it(lab: Lab) -> None:
     assert lab.journal(item) == {}
     play.run("a.begin a.snapshot a.fill a.set")
     assert play.result("a").count == 2
-    lab.holds(item, {"u1", "u9"}, {"u2"})
+    lab.assert_likers(item, {"u1", "u9"}, {"u2"})
 
 
 def test_r34_control(lab: Lab) -> None:
@@ -81,7 +81,7 @@ def test_r35_expiry_between_two_reads(lab: Lab, lost_before: str) -> None:
     lab.delete(lab.keys.header(str(item)))
     play.run("a.*")
     assert play.result("a") == LikeStatus(True, 1)
-    lab.holds(item, {"u1"}, {"u2"})
+    lab.assert_likers(item, {"u1"}, {"u2"})
 
 
 def test_r35_control(lab: Lab) -> None:
@@ -99,7 +99,7 @@ def test_r36_pair_hint_is_stale(make_lab: LabMaker) -> None:
 
 def test_r36_control_ack_keeps_the_users_token(make_lab: LabMaker) -> None:
     scripts = without("ack", "  redis.call('HDEL', tokens, unpack(users))\n")
-    with goes_wrong():
+    with must_fail():
         r36(make_lab(full_max=0, scripts=scripts))
 
 
@@ -124,14 +124,14 @@ def test_r37_sentinel_leaks(lab: Lab) -> None:
             likes.unlike(item, user)
         assert likes.status(item, odd[-1]) == LikeStatus(True, 1)
         assert likes.drain() == 0
-    assert lab.life(lab.keys.header(str(item))) > 0  # refreshed by unlikes as by likes
+    assert lab.pttl(lab.keys.header(str(item))) > 0  # refreshed by unlikes as by likes
 
 
 def test_r37_control(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item("u1")).warm()
     assert lab.command("SCARD", common.likers) == 2  # wrong: one likes it
     assert SENTINEL.encode() in lab.command("SMEMBERS", common.likers)  # wrong
-    assert lab.do(common.details(SENTINEL))[0] is True  # wrong: a user of that name does not
+    assert lab.do(common.details(SENTINEL))[0] is True  # wrong: no such user likes it
 
 
 @pytest.mark.extended
@@ -139,30 +139,30 @@ def test_r38_unknown_items(lab: Lab) -> None:
     """Each nonexistent item leaves only a short-lived tombstone."""
     for number in range(1000, 1500):
         with pytest.raises(UnknownItem):
-            lab.seen(number, "u1")
+            lab.read(number, "u1")
         with pytest.raises(UnknownItem):
             lab.like(number + 500, "u1")
     keys = lab.all_keys()
     assert keys == {"E"} | {f"H:{number}" for number in range(1000, 2000)} & keys
-    lives = [lab.life(lab.keys.header(str(number))) for number in range(1990, 2000)]
-    assert all(life == -2 or 0 < life <= 5000 for life in lives)
+    ttls = [lab.pttl(lab.keys.header(str(number))) for number in range(1990, 2000)]
+    assert all(ttl == -2 or 0 < ttl <= 5000 for ttl in ttls)
     assert lab.epoch_record()["s"] == "0"
 
 
-def made_up(lab: Lab, rate: float) -> list[int]:
+def read_unknown_ids(lab: Lab, rate: float) -> list[int]:
     """Read many made-up ids and some real ones. Return the number of items per SQL query."""
-    asked: list[int] = []
+    query_sizes: list[int] = []
 
     class Counted(AsyncSqlLikes):
-        async def snapshot(self, place: ShardId, item: Id, *more: Any) -> Snapshot:
-            asked.append(1)
-            return await super().snapshot(place, item, *more)
+        async def snapshot(self, shard_id: ShardId, item: Id, *more: Any) -> Snapshot:
+            query_sizes.append(1)
+            return await super().snapshot(shard_id, item, *more)
 
         async def existing(self, items: Sequence[Id]) -> list[Id]:
-            asked.append(len(items))
+            query_sizes.append(len(items))
             return await super().existing(items)
 
-    async def come() -> None:
+    async def read_all() -> None:
         engine = create_async_engine(lab.engine.url.set(drivername="sqlite+aiosqlite"))
         options = LikeOptions(shards=1, unknown_rate=rate)
         async with AsyncClient.from_url(
@@ -171,24 +171,24 @@ def made_up(lab: Lab, rate: float) -> list[int]:
             likes = client.likes("x", store=Counted(engine, **TABLES), options=options)
             real = [lab.item("u1") for _ in range(5)]
             await likes.check()
-            come = [*range(1000, 1100), *real, *range(1100, 1200)]
-            told = await asyncio.gather(
-                *(likes.status(item, "u1") for item in come), return_exceptions=True
+            item_ids = [*range(1000, 1100), *real, *range(1100, 1200)]
+            results = await asyncio.gather(
+                *(likes.status(item, "u1") for item in item_ids), return_exceptions=True
             )
-            for item, answer in zip(come, told, strict=True):
+            for item, result in zip(item_ids, results, strict=True):
                 if item in real:
-                    assert answer == LikeStatus(True, 1)
+                    assert result == LikeStatus(True, 1)
                 else:
-                    assert isinstance(answer, UnknownItem)
+                    assert isinstance(result, UnknownItem)
         await engine.dispose()
 
-    asyncio.run(come())
-    return asked
+    asyncio.run(read_all())
+    return query_sizes
 
 
 def test_r38_unknown_ids_are_looked_up_in_batches(lab: Lab) -> None:
     """Above ``unknown_rate``, ids are checked in batches. Existing items still load."""
-    assert len(made_up(lab, 1)) < 60
+    assert len(read_unknown_ids(lab, 1)) < 60
 
 
 def test_r38_sync_client_batches_unknown_ids(lab: Lab) -> None:
@@ -204,12 +204,15 @@ def test_r38_sync_client_batches_unknown_ids(lab: Lab) -> None:
 
 @pytest.mark.extended
 def test_r38_control_without_a_rate(lab: Lab) -> None:
-    asked = made_up(lab, 1e9)
-    assert (set(asked), len(asked) >= 205) == ({1}, True)  # each asked SQL, and left a key
+    query_sizes = read_unknown_ids(lab, 1e9)
+    assert (set(query_sizes), len(query_sizes) >= 205) == (
+        {1},
+        True,
+    )  # One query per id.
 
 
 def test_r38_control(lab: Lab) -> None:
     for number in range(1000, 1100):
         assert lab.do(CommonDesign(lab, number).details("u1")) == (False, 0)
     sets = [CommonDesign(lab, number).likers for number in range(1000, 1100)]
-    assert {lab.life(name) for name in sets} == {-1}  # wrong: a set each, for ever
+    assert {lab.pttl(name) for name in sets} == {-1}  # wrong: a set each, for ever

@@ -11,8 +11,8 @@ from fencepost.likes import SqlLikes
 from fencepost.likes.protocol.state import LikeStatus
 from likes.races.common_design import CommonDesign
 from likes.races.common_variants import CommonVariant
-from likes.races.schedules import COLD_SET, COLD_STATUS, r4, r5, r8, told, warmed
-from support.worlds.likes import TABLES, Lab, LabMaker, field, goes_wrong, open_database, without
+from likes.races.schedules import COLD_SET, COLD_STATUS, r4, r5, r8, warmed
+from support.worlds.likes import TABLES, Lab, LabMaker, field, must_fail, open_database, without
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -30,9 +30,9 @@ def test_r1_expiry_with_a_queued_unlike(lab: Lab) -> None:
     item = warmed(lab, "u1", "u2")
     lab.unlike(item, "u1")
     lab.lose_header(item)
-    assert lab.seen(item, "u2") == LikeStatus(True, 1)
-    assert lab.seen(item, "u1") == LikeStatus(False, 1)
-    lab.holds(item, {"u2"}, {"u1"})
+    assert lab.read(item, "u2") == LikeStatus(True, 1)
+    assert lab.read(item, "u1") == LikeStatus(False, 1)
+    lab.assert_likers(item, {"u2"}, {"u1"})
 
 
 def test_r1_control(lab: Lab) -> None:
@@ -50,10 +50,10 @@ def test_r2_expiry_with_a_queued_like(lab: Lab) -> None:
     item = warmed(lab, "u1")
     lab.like(item, "u3")
     lab.lose_header(item)
-    assert lab.seen(item, "u3") == LikeStatus(True, 2)
+    assert lab.read(item, "u3") == LikeStatus(True, 2)
     again = lab.like(item, "u3")
     assert (again.changed, again.count) == (False, 2)
-    lab.holds(item, {"u1", "u3"})
+    lab.assert_likers(item, {"u1", "u3"})
 
 
 def test_r2_control(lab: Lab) -> None:
@@ -70,10 +70,10 @@ def test_r2_control(lab: Lab) -> None:
 def test_r3_snapshot_then_write_then_fill(lab: Lab) -> None:
     """A reads SQL; B loads and u2 likes; A's late fill merges, it does not overwrite."""
     item = lab.item("u1")
-    schedule = f"a.hmget a.begin a.snapshot {told(COLD_SET, 'u2')} a.fill a.hmget"
+    schedule = f"a.hmget a.begin a.snapshot {COLD_SET.format('u2')} a.fill a.hmget"
     play = lab.run(schedule, a=lab.status(item, "u1"), u2=lab.set(item, "u2", True))
     assert play.result("a") == LikeStatus(True, 2)
-    lab.holds(item, {"u1", "u2"})
+    lab.assert_likers(item, {"u1", "u2"})
 
 
 def test_r3_control(lab: Lab) -> None:
@@ -94,17 +94,17 @@ def test_r4_newer_load_wins_over_an_older_one(lab: Lab) -> None:
     item = lab.item("u1")
     play = lab.run("a.hmget a.begin a.snapshot", a=lab.status(item, "u1"))
     lab.like(item, "u2")
-    lab.flushed(item)
+    lab.flush_now(item)
     lab.lose_header(item)
     play.add(b=lab.status(item, "u2"))
-    play.run(f"{told(COLD_STATUS, 'b')} a.fill a.hmget")
+    play.run(f"{COLD_STATUS.format('b')} a.fill a.hmget")
     assert play.result("a") == play.result("b") == LikeStatus(True, 2)
-    lab.holds(item, {"u1", "u2"})
+    lab.assert_likers(item, {"u1", "u2"})
 
 
 def test_r4_control_without_the_token(make_lab: LabMaker) -> None:
     guard = "if redis.call('HGET', tokens, field) ~= token then return {'REFUSED'} end"
-    with goes_wrong():
+    with must_fail():
         r4(make_lab(scripts=without("fill", guard)))
 
 
@@ -125,7 +125,7 @@ def test_r5_fill_onto_a_newer_set(lab: Lab) -> None:
 
 
 def test_r5_control_fill_overwrites(make_lab: LabMaker) -> None:
-    with goes_wrong():
+    with must_fail():
         r5(make_lab(scripts=without("fill", "HSETNX", "HSET")))
 
 
@@ -147,8 +147,8 @@ def test_r6_chunked_fill_seen_half_way(lab: Lab, seen_after: str) -> None:
         header = lab.header(item)
         assert not header or {field(user) for user in MANY} <= header.keys()
         if step == seen_after:
-            assert lab.seen(item, LAST) == LikeStatus(True, len(MANY))
-    lab.holds(item, MANY, {"u999"})
+            assert lab.read(item, LAST) == LikeStatus(True, len(MANY))
+    lab.assert_likers(item, MANY, {"u999"})
 
 
 def test_r6_control(lab: Lab) -> None:
@@ -168,15 +168,15 @@ def test_r7_rebuild_dies_half_way(lab: Lab, crash_before: str) -> None:
     play.run("a.crash")
     assert lab.header(item) == {}
     if crash_before != "begin":
-        assert lab.life(lab.keys.tokens(str(item))) > 0
-    assert lab.seen(item, LAST) == LikeStatus(True, len(MANY))
-    lab.holds(item, MANY, {"u999"})
+        assert lab.pttl(lab.keys.tokens(str(item))) > 0
+    assert lab.read(item, LAST) == LikeStatus(True, len(MANY))
+    lab.assert_likers(item, MANY, {"u999"})
 
 
 def test_r7_control(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item(*MANY))
     lab.run("a.select a.counted a.chunk a.crash", a=common.rebuild_in_chunks(100))
-    assert lab.life(common.likers) == -1  # wrong: believed complete, for ever
+    assert lab.pttl(common.likers) == -1  # wrong: believed complete, for ever
     assert lab.do(common.details(LAST))[0] is False
 
 
@@ -186,7 +186,7 @@ def test_r8_overlay_aba(lab: Lab) -> None:
 
 
 def test_r8_control_ack_keeps_the_header_token(make_lab: LabMaker) -> None:
-    with goes_wrong():
+    with must_fail():
         r8(make_lab(scripts=without("ack", "redis.call('HDEL', tokens, '#')\n")))
 
 
@@ -195,15 +195,15 @@ class LaggingReads(SqlLikes):
 
     copy: SqlLikes
 
-    def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
-        return self.copy.snapshot(place, item, user, full_max)
+    def snapshot(self, shard_id: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
+        return self.copy.snapshot(shard_id, item, user, full_max)
 
 
 def flushed_and_reloaded(lab: Lab, item: int) -> None:
     lab.like(item, "u2")
-    lab.flushed(item)
+    lab.flush_now(item)
     lab.lose_header(item)
-    lab.shows(item, {"u1", "u2"})
+    lab.assert_visible(item, {"u1", "u2"})
 
 
 def test_r9_rebuild_from_a_lagging_replica(lab: Lab) -> None:
@@ -223,8 +223,8 @@ def test_r9_control(make_lab: LabMaker, tmp_path: Path) -> None:
     assert isinstance(store, LaggingReads)
     replica = open_database(tmp_path / "replica.db")
     store.copy = SqlLikes(replica, **TABLES)
-    lab.seen(item)
-    with goes_wrong():
+    lab.read(item)
+    with must_fail():
         flushed_and_reloaded(lab, item)  # u2's like has vanished
     replica.dispose()
 
@@ -239,7 +239,7 @@ def test_r10_staging_evicted(lab: Lab, lost_before: str) -> None:
     lab.delete(lab.keys.header(str(item)), lab.keys.tokens(str(item)))
     play.run("a.*")
     assert play.result("a") == LikeStatus(True, len(MANY))
-    lab.holds(item, MANY, {"u999"})
+    lab.assert_likers(item, MANY, {"u999"})
 
 
 def test_r10_control(lab: Lab) -> None:
@@ -263,8 +263,8 @@ def test_the_sentinel_passes_the_last_unlike_and_fails_r1_r2_r3_and_r25(lab: Lab
     assert common.select() == {"u1"}  # Nothing was flushed.
     lab.do(common.consume())
     assert lab.do(common.details("u1")) == (False, 0)
-    for goes_wrong_with_it in (test_r1_control, test_r2_control, test_r3_control):
-        goes_wrong_with_it(lab)
+    for control in (test_r1_control, test_r2_control, test_r3_control):
+        control(lab)
     evicted = CommonVariant(lab, lab.item()).warm()
     assert lab.do(evicted.click("u1", True)) is True
     lab.delete(evicted.queue)

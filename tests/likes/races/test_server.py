@@ -20,7 +20,7 @@ from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.state import LikeStatus
 from fencepost.observe import Event, LikesLost, ShardOpened
 from likes.races.common_design import CommonDesign
-from likes.races.schedules import AnyEpoch, OneTimeline, r31, r32, warmed
+from likes.races.schedules import AnyEpoch, VersionsWithoutEpoch, r31, r32, warmed
 from support.require import require
 from support.servers.replicas import Pair
 from support.servers.valkey import ServerProcess, find_binary, free_port
@@ -33,8 +33,8 @@ from support.worlds.likes import (
     add_item,
     drifted,
     field,
-    goes_wrong,
     lab_maker,
+    must_fail,
     open_database,
     rows_of,
     without,
@@ -83,7 +83,7 @@ async def test_r29_restart_without_its_data(engine: Engine) -> None:
             assert await likes.status(3, "bob") == LikeStatus(True, 2)
             assert (await likes.like(1, "bob")).changed  # the second click counts, once
             assert await likes.drain() == 0
-    lost = [(one.count, set(one.items)) for one in events if isinstance(one, LikesLost)]
+    lost = [(event.count, set(event.items)) for event in events if isinstance(event, LikesLost)]
     assert lost == [(2, {"1", "2"})]
     assert likes.stats()["lost"] == 2
     assert drifted(engine) == []
@@ -121,7 +121,7 @@ class Lost:
         pair.fall_behind()
         lab.like(self.item, "cid")
         lab.like(self.item, "bob")
-        lab.flushed(self.item)
+        lab.flush_now(self.item)
         lab.like(self.item, "dan")
         assert lab.rows(self.item) == {"ann", "bob", "cid"}
 
@@ -142,10 +142,10 @@ def test_r30_failover_loses_a_suffix(pair: Pair, namespace: str, tmp_path: Path)
         assert lab.header(item)["#full"] == "1"
         assert field("bob") not in lab.header(item)
         assert lab.journal(item) == {field("cid"): "0:1.1"}
-        assert lab.seen(item, "bob") == LikeStatus(True, 3)
+        assert lab.read(item, "bob") == LikeStatus(True, 3)
         assert lab.like(item, "bob").changed is False
         lab.open()
-        lab.holds(item, {"ann", "bob", "cid"}, {"dan"})
+        lab.assert_likers(item, {"ann", "bob", "cid"}, {"dan"})
         assert drifted(lab.engine) == []
 
 
@@ -157,7 +157,7 @@ def test_r30_control_without_the_identity(pair: Pair, namespace: str, tmp_path: 
         history = pair.ask_replica("INFO", "replication")["master_replid"]
         lab.command("HSET", lab.keys.epoch_record, "id", f"{run_id}:{history}")
         lab.open()
-        assert lab.seen(item, "bob") == LikeStatus(False, 1)  # wrong: SQL has bob, and cid
+        assert lab.read(item, "bob") == LikeStatus(False, 1)  # wrong: SQL has bob, and cid
         assert lab.like(item, "bob").changed is True  # wrong
 
 
@@ -179,7 +179,7 @@ def test_r30_the_epoch_is_raised_in_sql_first(pair: Pair, namespace: str, tmp_pa
         assert int(lab.epoch_record()["e"]) == int(before["e"]) + 1
         lab.known = play.result("o")
         zombie.run("f.*")
-        lab.holds(item, {"cid"}, {"ann"})  # the unlike was replicated, and is not lost
+        lab.assert_likers(item, {"cid"}, {"ann"})  # the unlike was replicated, and is not lost
 
 
 async def test_r30_client_follows_the_failover_and_reports_the_loss(
@@ -203,9 +203,9 @@ async def test_r30_client_follows_the_failover_and_reports_the_loss(
         assert await likes.status(2, "ann") == LikeStatus(True, 1)
         assert await likes.status(3, "eve") == LikeStatus(True, 2)
         assert await likes.drain() == 0
-    lost = [(one.count, set(one.items)) for one in events if isinstance(one, LikesLost)]
+    lost = [(event.count, set(event.items)) for event in events if isinstance(event, LikesLost)]
     assert lost == [(2, {"1", "2"})]
-    assert [one.epoch for one in events if isinstance(one, ShardOpened)] == [1, 2]
+    assert [event.epoch for event in events if isinstance(event, ShardOpened)] == [1, 2]
     assert rows_of(engine, 1) == {"ann", "bob", "cid"}
     assert rows_of(engine, 2) == {"ann"}
     assert rows_of(engine, 3) == {"ann", "eve"}
@@ -239,11 +239,11 @@ def test_r30_surviving_old_primary_writes_nothing(
                 )
             )
             batch = flush.read_batch(shard.store, str(item), claimed.journals[0])
-            assert [one.user for one in batch.changes] == ["bob"]
+            assert [change.user for change in batch.changes] == ["bob"]
             done = lab.store.commit(shard.shard_id, int(known.epoch), claimed.fence, [batch])
             assert done.refused == "epoch"  # type: ignore[union-attr]
         assert lab.rows(item) == {"ann"}
-        lab.holds(item, {"ann"}, {"bob"})
+        lab.assert_likers(item, {"ann"}, {"bob"})
 
 
 # -- versions and clocks
@@ -255,8 +255,8 @@ def test_r31_version_counter_regresses(lab: Lab) -> None:
 
 
 def test_r31_control_versions_without_epoch(make_lab: LabMaker) -> None:
-    with goes_wrong():
-        r31(make_lab(store=lambda engine: OneTimeline(engine, **TABLES)))
+    with must_fail():
+        r31(make_lab(store=lambda engine: VersionsWithoutEpoch(engine, **TABLES)))
 
 
 def test_r32_flush_from_the_old_timeline(lab: Lab) -> None:
@@ -265,7 +265,7 @@ def test_r32_flush_from_the_old_timeline(lab: Lab) -> None:
 
 
 def test_r32_control_without_the_epoch(make_lab: LabMaker) -> None:
-    with goes_wrong():
+    with must_fail():
         r32(make_lab(store=lambda engine: AnyEpoch(engine, **TABLES)))
 
 
@@ -278,8 +278,8 @@ class Clock:
         found = subprocess.run(
             ["faketime", "-f", "+0s", "env"], capture_output=True, text=True, check=True
         )
-        words = [line.partition("=") for line in found.stdout.splitlines()]
-        (preload,) = (value for name, _, value in words if name == "LD_PRELOAD")
+        variables = [line.partition("=") for line in found.stdout.splitlines()]
+        (preload,) = (value for name, _, value in variables if name == "LD_PRELOAD")
         self.server = home / "server"
         self.server.write_text(
             f"#!/bin/sh\nexport LD_PRELOAD='{preload}' FAKETIME_TIMESTAMP_FILE='{self._file}'\n"
@@ -306,22 +306,22 @@ DAY = 86_400
 
 
 def clock_steps_back(lab: Lab, clock: Clock) -> int:
-    """Likes before and after the server's clock goes back by a day; the item."""
+    """Change likes before and after the server's clock goes back a day. Return the item."""
     item = warmed(lab, "u1")
     lab.like(item, "u2")
     lab.unlike(item, "u1")
-    acknowledge = int(lab.command("TIME")[0])
+    before = int(lab.command("TIME")[0])
     clock.step(-DAY)
-    until_sync(lambda: int(lab.command("TIME")[0]) < acknowledge - DAY + 600)
+    until_sync(lambda: int(lab.command("TIME")[0]) < before - DAY + 600)
     lab.like(item, "u3")
     lab.like(item, "u1")
     seqs = [int(entry.partition(".")[2]) for _, entry in sorted(lab.journal(item).items())]
-    assert seqs == [4, 1, 3]  # of u1, u2, u3: in the order in which they came
+    assert seqs == [4, 1, 3]  # For u1, u2 and u3. They follow the order of arrival.
     return item
 
 
 def due_in(lab: Lab) -> tuple[str, ...]:
-    """What a flusher would flush now."""
+    """Return the items that are due now."""
     return run_sync(lab.port.run(read_due(lab.shard))).items
 
 
@@ -334,11 +334,11 @@ def test_r31_clock_steps_back(clock: Clock, namespace: str, tmp_path: Path) -> N
         lab = make(claim_time=2.0)
         item = clock_steps_back(lab, clock)
         assert due_in(lab) == (str(item),)
-        lab.flushed(item)
+        lab.flush_now(item)
         assert lab.rows(item) == {"u1", "u2", "u3"}
         lab.unlike(item, "u2")
-        lab.flushed(item)
-        lab.holds(item, {"u1", "u3"}, {"u2"})
+        lab.flush_now(item)
+        lab.assert_likers(item, {"u1", "u3"}, {"u2"})
 
 
 def test_r31_clock_steps_back_before_a_restart(
@@ -352,19 +352,21 @@ def test_r31_clock_steps_back_before_a_restart(
         lab = make()
         item = warmed(lab, "u1")
         lab.like(item, "u2")
-        lab.flushed(item)
+        lab.flush_now(item)
         lab.like(item, "u3")
         before = int(lab.epoch_record()["e"])
         clock.step(-DAY)
         server.restart()
-        assert lab.seen(item, "u3") == LikeStatus(True, 3)
+        assert lab.read(item, "u3") == LikeStatus(True, 3)
         lab.open()
         assert int(lab.epoch_record()["e"]) == before + 1
         lab.unlike(item, "u2")
-        lab.holds(item, {"u1", "u3"}, {"u2"})
+        lab.assert_likers(item, {"u1", "u3"}, {"u2"})
 
 
-def test_r31_control_late_taken_for_early(clock: Clock, namespace: str, tmp_path: Path) -> None:
+def test_r31_control_without_the_overdue_check(
+    clock: Clock, namespace: str, tmp_path: Path
+) -> None:
     """Without the check for impossible due times, the flush would be a day late."""
     scripts = without("due", "if #items < limit then", "if false then")
     with (
@@ -387,18 +389,18 @@ def test_r45_read_from_a_replica(pair: Pair, namespace: str, tmp_path: Path) -> 
         pair.fall_behind()
         lab.like(item, "me")
         header = lab.keys.header(str(item))
-        # The control: what a read of the replica would have said.
+        # Negative control: the replica has a complete header without the like.
         assert pair.ask_replica("HGET", header, field("me")) is None
         assert pair.ask_replica("HGET", header, "#full") == b"1"
         with Client.from_url(pair.replica.unix_url, namespace=namespace) as lost:
             likes = lost.likes("likes", store=lab.store, options=SLOW)
             with pytest.raises(Unavailable, match="replica"):
                 likes.status(item, "me")
-        assert lab.seen(item, "me") == LikeStatus(True, 2)
+        assert lab.read(item, "me") == LikeStatus(True, 2)
 
 
 @pytest.fixture(scope="module")  # A new cluster takes two seconds to accept commands.
-def slotted() -> Iterator[ServerProcess]:
+def cluster_node() -> Iterator[ServerProcess]:
     """A server in cluster mode that holds all slots: it refuses keys of several slots in one call."""
     require("valkey", find_binary("valkey") is not None)
     bus = str(free_port())  # The default, the port plus 10,000, may be out of range.
@@ -414,30 +416,30 @@ def slotted() -> Iterator[ServerProcess]:
 
 
 def test_r46_keys_in_different_slots(
-    slotted: ServerProcess, namespace: str, tmp_path: Path
+    cluster_node: ServerProcess, namespace: str, tmp_path: Path
 ) -> None:
     """Each script uses one slot, and the shards are spread over many."""
-    with lab_maker(slotted.unix_url, namespace, tmp_path) as make:
+    with lab_maker(cluster_node.unix_url, namespace, tmp_path) as make:
         lab = make(pairs_max=120, full_max=10)
         item = warmed(lab, "u1", "u2")
         lab.like(item, "u3")
         lab.unlike(item, "u1")
-        lab.seen(item, "u9")
+        lab.read(item, "u9")
         keys = lab.keys
         names = [keys.epoch_record, keys.due, keys.since]
-        names += [of(str(item)) for of in (keys.header, keys.journal, keys.tokens)]
+        names += [key_of(str(item)) for key_of in (keys.header, keys.journal, keys.tokens)]
         assert len({lab.command("CLUSTER", "KEYSLOT", name) for name in names}) == 1
-        lab.holds(item, {"u2", "u3"}, {"u1"})
+        lab.assert_likers(item, {"u2", "u3"}, {"u1"})
         tags = [like_shard(namespace, "likes", number).epoch_record for number in range(256)]
         assert len({lab.command("CLUSTER", "KEYSLOT", tag) for tag in tags}) > 200
 
 
-def test_r46_control(slotted: ServerProcess, namespace: str, tmp_path: Path) -> None:
+def test_r46_control(cluster_node: ServerProcess, namespace: str, tmp_path: Path) -> None:
     class Scattered(CommonDesign):
         def _key(self, part: str) -> str:
             return f"{self.lab.client.namespace}:{part}:{self.item}"  # no hash tag
 
-    with lab_maker(slotted.unix_url, namespace, tmp_path) as make:
+    with lab_maker(cluster_node.unix_url, namespace, tmp_path) as make:
         lab = make()
         common = Scattered(lab, lab.item("u1"))
         with pytest.raises(Refused, match="CROSSSLOT"):
@@ -452,7 +454,7 @@ def test_r47_user_index_in_another_slot(engine: Engine, server_url: str, namespa
         likes.like(1, "bob")
         likes.status(2)
         shard, known = likes._shards[0], likes._known[0]
-        run_sync(protocol.set_like(client.port, shard, known, "2", "bob", True))  # and dies
+        run_sync(protocol.set_like(client.port, shard, known, "2", "bob", True))  # No hint follows.
         assert likes.liked_by("bob").items == [1]  # at worst it is missing until its flush
         assert likes.status(2, "bob").liked
         assert likes.drain() == 0

@@ -1,6 +1,6 @@
 """Likes and unlikes at random, and prints each user's last acknowledged state as JSON.
 
-Usage: ``python -m support.programs.likes_clicks URL NAMESPACE DATABASE WHO COUNT ITEM...``. No
+Usage: ``python -m support.programs.likes_clicks URL NAMESPACE DATABASE PREFIX COUNT ITEM...``. No
 other process uses the same users.
 """
 
@@ -18,14 +18,20 @@ from support.programs.likes_worker import NAME, OPTIONS
 from support.worlds.likes import TABLES
 
 
-def main(url: str, namespace: str, database: str, who: str, count: int, items: list[int]) -> None:
-    dice = random.Random(who)
+def main(
+    url: str, namespace: str, database: str, user_prefix: str, count: int, items: list[int]
+) -> None:
+    rng = random.Random(user_prefix)
     engine = create_engine(database)
     truth: dict[str, bool] = {}
     with Client.from_url(url, namespace=namespace, budget=20.0) as client:
         likes = client.likes(NAME, store=SqlLikes(engine, **TABLES), options=OPTIONS)
         for _ in range(count):
-            item, user, liked = dice.choice(items), f"{who}{dice.randrange(5)}", dice.random() < 0.6
+            item, user, liked = (
+                rng.choice(items),
+                f"{user_prefix}{rng.randrange(5)}",
+                rng.random() < 0.6,
+            )
             result = likes.set(item, user, liked=liked)
             assert result.liked is liked
             assert result.changed is (truth.get(f"{item} {user}", False) is not liked)
@@ -35,5 +41,5 @@ def main(url: str, namespace: str, database: str, who: str, count: int, items: l
 
 
 if __name__ == "__main__":
-    url, namespace, database, who, count, *items = sys.argv[1:]
-    main(url, namespace, database, who, int(count), [int(item) for item in items])
+    url, namespace, database, user_prefix, count, *items = sys.argv[1:]
+    main(url, namespace, database, user_prefix, int(count), [int(item) for item in items])

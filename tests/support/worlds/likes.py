@@ -3,7 +3,7 @@
 Example:
     item = lab.item("u1", "u2")
     lab.run("a.set b.hmget", a=lab.set(item, "u1", False), b=lab.status(item, "u2"))
-    lab.holds(item, {"u2"})
+    lab.assert_likers(item, {"u2"})
 """
 
 from __future__ import annotations
@@ -145,19 +145,19 @@ def drifted(engine: Engine) -> list[Any]:
 
 
 def altered(script: Script[Any], old: str, new: str = "") -> Script[Any]:
-    """Return a script mutant. A missing pattern raises PlayError, so ``goes_wrong`` rejects it."""
+    """Return a script mutant. A missing pattern raises PlayError, so ``must_fail`` rejects it."""
     if script.plain.count(old) != 1:
         raise PlayError(f"{script.contract.verb}: {old!r} must occur exactly once")
     return script.with_text(script.plain.replace(old, new))
 
 
-def without(verb: str, old: str, new: str = "") -> Scripts:
+def without(name: str, old: str, new: str = "") -> Scripts:
     """Return the like scripts with one of them mutated."""
-    return dataclasses.replace(SCRIPTS, **{verb: altered(getattr(SCRIPTS, verb), old, new)})
+    return dataclasses.replace(SCRIPTS, **{name: altered(getattr(SCRIPTS, name), old, new)})
 
 
 @contextlib.contextmanager
-def goes_wrong() -> Iterator[None]:
+def must_fail() -> Iterator[None]:
     """Assert that the block fails an assertion. An unplayable schedule does not count."""
     try:
         yield
@@ -277,11 +277,11 @@ class Lab:
     def unlike(self, item: int, user: str) -> Any:
         return self.do(self.set(item, user, False))
 
-    def seen(self, item: int, user: str | None = None) -> LikeStatus:
+    def read(self, item: int, user: str | None = None) -> LikeStatus:
         found: LikeStatus = self.do(self.status(item, user))
         return found
 
-    def flushed(self, item: int) -> Any:
+    def flush_now(self, item: int) -> Any:
         return self.do(self.flush(item))
 
     def draining(self, until: float) -> Actor:
@@ -307,8 +307,8 @@ class Lab:
 
     # Server state
 
-    def command(self, *words: str | bytes | int | float) -> Any:
-        return self.client.command(*words)
+    def command(self, *args: str | bytes | int | float) -> Any:
+        return self.client.command(*args)
 
     def delete(self, *keys: str) -> int:
         """Delete keys, and return how many existed."""
@@ -338,7 +338,7 @@ class Lab:
         )
         return {field.decode(): value.decode() for field, value in pairs}
 
-    def life(self, key: str) -> int:
+    def pttl(self, key: str) -> int:
         """Return the key's PTTL."""
         return int(self.command("PTTL", key))
 
@@ -358,7 +358,7 @@ class Lab:
         """Return each key's serialized value and whether it has a TTL."""
         full = {key: f"{self.keys.tag}:{key}" for key in self.all_keys()}
         return {
-            key: (self.command("DUMP", name), self.life(name) >= 0) for key, name in full.items()
+            key: (self.command("DUMP", name), self.pttl(name) >= 0) for key, name in full.items()
         }
 
     # Assertions
@@ -366,29 +366,33 @@ class Lab:
     def rows(self, item: int) -> Keys:
         return rows_of(self.engine, item)
 
-    def shows(self, item: int, likers: Collection[str], others: Collection[str] = ()) -> None:
+    def assert_visible(
+        self, item: int, likers: Collection[str], others: Collection[str] = ()
+    ) -> None:
         """Assert that readers see exactly these likers."""
         for user in sorted({*likers, *others}):
             want = LikeStatus(user in likers, len(likers))
-            assert self.seen(item, user) == want, f"{user}: {self.seen(item, user)} is not {want}"
+            assert self.read(item, user) == want, f"{user}: {self.read(item, user)} is not {want}"
 
-    def holds(self, item: int, likers: Collection[str], others: Collection[str] = ()) -> None:
+    def assert_likers(
+        self, item: int, likers: Collection[str], others: Collection[str] = ()
+    ) -> None:
         """Assert the likers in the cache, in SQL after a drain, and after a reload."""
-        self.shows(item, likers, others)
+        self.assert_visible(item, likers, others)
         assert self.drain() == 0
         assert self.rows(item) == set(likers)
         assert count_of(self.engine, item) == len(likers)
-        self.shows(item, likers, others)
+        self.assert_visible(item, likers, others)
         self.lose_header(item)
-        self.shows(item, likers, others)
-        self.is_clean(item)
+        self.assert_visible(item, likers, others)
+        self.assert_clean(item)
 
-    def is_clean(self, item: int) -> None:
+    def assert_clean(self, item: int) -> None:
         """Assert that nothing is pending and that the header will expire."""
         assert self.journal(item) == {}
         for waiting in (self.keys.due, self.keys.since):
             assert self.command("ZSCORE", waiting, str(item)) is None
-        assert self.life(self.keys.header(str(item))) != -1, "a clean header that never expires"
+        assert self.pttl(self.keys.header(str(item))) != -1, "a clean header that never expires"
 
     # Cleanup
 

@@ -241,7 +241,7 @@ class PeriodicTasks:
         )
         return result
 
-    async def _audit(self, _start: datetime, _on_term_ended: datetime) -> Result:
+    async def _audit(self, _start: datetime, _end: datetime) -> Result:
         report = await self._likes.audit(self._sample)
         found = [
             f"{difference.item} {difference.kind}: {difference.explanation}"

@@ -63,14 +63,14 @@ class Maintenance:
             )
             for item, count in counts.items()
         }
-        wrong = [
+        corrections = [
             {"p_item": item, "p_count": result.rows}
             for item, result in results.items()
             if result.rows != result.count
         ]
-        if repair and wrong:
+        if repair and corrections:
             of_item = update(tables.items).where(tables.item == bindparam("p_item"))
-            connection.execute(of_item.values({tables.count: bindparam("p_count")}), wrong)
+            connection.execute(of_item.values({tables.count: bindparam("p_count")}), corrections)
         return [results.get(item, Inspected()) for item in users]
 
     def remove_item(self, connection: Connection, item: Id) -> int:
