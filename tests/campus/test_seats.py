@@ -56,6 +56,8 @@ async def settled(api: httpx.AsyncClient) -> None:
     async def done() -> bool:
         with reservations._engine.connect() as connection:
             pending = outbox.backlog(connection)[0]
+        if pending:
+            reservations.relay.wake()  # Otherwise an edit waits for the relay's next poll.
         # Read in the order in which a job moves. Debouncing briefly delays even an immediate job.
         imminent = any(job.at < time.time() + 60 for job in await scheduled_jobs(api))
         counts = await reservations.queue.count()
