@@ -5,11 +5,13 @@ from __future__ import annotations
 import gc
 import random
 import threading
+import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -46,7 +48,6 @@ def plant(cache, key, value, original=None):
     near = near_of(cache)
     result = original or Result.from_stored(unpacked(packed(0)), "hit", 0.0)
     result = msgspec.structs.replace(result, value=value, payload=cache._codec.encode(value))
-    near.on_invalidate = lambda names: None  # A late invalidation would remove the value.
     near.entries.set(
         key, NearEntry(result, cache._codec if near.options.values == "shared" else None)
     )
@@ -64,17 +65,36 @@ def track_through(client, url):
     client.track = track
 
 
+def drain_invalidations(cache: Any, client: Client) -> None:
+    """Wait until the near cache has processed the invalidations of all finished writes.
+
+    One server sends invalidations in order, so this writes a marker key and waits for its own.
+    """
+    near, marker = near_of(cache), cache._context.entry(uuid.uuid4().hex)
+    deliver, delivered = near.on_invalidate, set()
+
+    def record(names):
+        deliver(names)
+        delivered.update(names or ())
+
+    until_sync(lambda: near.listening)
+    with mock.patch.object(near, "on_invalidate", record):
+        client.command("SET", marker, "")
+        until_sync(lambda: marker in delivered)
+
+
+def read_until_stored(cache: Cache[Any], key: str) -> Any:
+    """Read a key until it is in the near cache. A late invalidation may still remove it."""
+    values = []
+    until_sync(lambda: values.append(cache.get(key, lambda: 1)) or key in near_of(cache).entries)
+    return values[-1]
+
+
 def warm(cache: Cache[Any], key: str) -> Any:
-    """Read a key until it is in the near cache."""
-    found = None
-
-    def held() -> bool:
-        nonlocal found
-        found = cache.get(key, lambda: 1)
-        return key in near_of(cache).entries
-
-    until_sync(held)
-    return found
+    """Put a key into the near cache and return its value, leaving no invalidation in flight."""
+    cache.get(key, lambda: 1)  # Starts tracking and publishes a missing entry.
+    drain_invalidations(cache, cache._client)
+    return read_until_stored(cache, key)
 
 
 def test_near_hit_skips_the_server_and_sees_remote_changes(
@@ -108,7 +128,7 @@ def test_invalidations_arrive_from_every_cluster_node(
     mine, other = client.cache("products", near=LONG), open_client(cluster.url).cache("products")
     keys = [f"k{number}" for number in range(30)]
     for key in keys:
-        warm(mine, key)
+        read_until_stored(mine, key)
     for key in keys:
         other.set(key, 2)
     owners = {key: cluster.owner(slot_of(mine._context.entry(key))) for key in keys}
@@ -136,6 +156,7 @@ async def test_async_near_cache_stores_and_invalidates(
         assert set(values) == {1}
         await mine.set("k", 3)
         assert await mine.get("k", lambda: 1) == 3
+        drain_invalidations(mine, open_client())
         plant(mine, "k", "wrong")
         assert await mine.get("k", lambda: 1) == "wrong"
         assert await mine.get("k", lambda: 1, consistency="server") == 3
@@ -253,13 +274,12 @@ def test_reply_that_arrives_after_its_invalidation_is_not_stored(
         if control:
             mine._local.near = Unreserved(near)  # type: ignore[assignment]
         near.entries.delete("k")
-        drops = near.drops
         proxy.hold("reply", "GET")
         with ThreadPoolExecutor(1) as pool:
             reading = pool.submit(mine.get, "k", lambda: 0)
             proxy.wait(lambda: proxy.waiting > 0)
             other.set("k", 2)
-            until_sync(lambda: near.drops > drops)
+            drain_invalidations(mine, other._client)
             proxy.release("reply")
             assert reading.result() == 1  # The read began before the write.
         held = near.get("k")
@@ -274,8 +294,9 @@ def test_unresponsive_tracking_connection_is_replaced(server: ServerProcess) -> 
         tracker.start()
         try:
             until_sync(lambda: near.listening)
+            losses = near.losses
             proxy.hold("reply", "PING")
-            until_sync(lambda: near.losses == 1)
+            until_sync(lambda: near.losses > losses)
             proxy.release("reply")
             until_sync(lambda: near.listening)
         finally:
@@ -391,8 +412,7 @@ def test_negative_and_tagged_entries_are_not_stored(
         cache.get("none", lambda: None)
         cache.get("tagged", lambda: 1, tags=["t"])
         cache.get("tagged by its loader", lambda: Loaded(1, tags=("t",)))
-    # The invalidation for this client's own publication may arrive late.
-    until_sync(lambda: (warm(cache, "plain"), set(near_of(cache).entries._table) == {"plain"})[1])
+    assert set(near_of(cache).entries._table) == {"plain"}
     with pytest.raises(Refused):
         cache.get("", lambda: 1)
 
@@ -404,9 +424,8 @@ def test_values_are_copied_unless_they_may_be_shared(
     for values in ("copied", "shared"):
         near = NearOptions(ttl=3600.0, values=values)  # type: ignore[arg-type]
         cache: Any = client.cache(values, near=near)
-        until_sync(
-            lambda cache=cache: (cache.get("k", lambda: [1]), "k" in near_of(cache).entries)[1]
-        )
+        cache.set("k", [1])
+        warm(cache, "k")
         first, second = cache.get("k", lambda: [1]), cache.get("k", lambda: [1])
         assert first == second == [1]
         assert (first is second) == (values == "shared")
@@ -512,7 +531,6 @@ def test_every_kind_of_read_uses_the_near_cache(
         ):
             put()
             assert read() == 1
-        del near_of(cache).on_invalidate
         other.set("k", 3)
         until_sync(lambda cache=cache: cache.peek("k").value == 3)
 
@@ -579,12 +597,6 @@ def test_every_kind_of_read_reserves_before_it_stores(
         other.set("k", 1)
         reader = mine.reader(lambda key: 0)
 
-        def settle() -> None:
-            """Wait for all earlier invalidations, which arrive in order."""
-            warm(mine, "other")
-            other.set("other", 1)
-            until_sync(lambda: "other" not in near.entries)
-
         def read() -> Any:
             match way:
                 case "get":
@@ -598,18 +610,16 @@ def test_every_kind_of_read_reserves_before_it_stores(
                     return mine.get_many(["k"], dict)["k"]
             return reader("k")
 
-        settle()
-        drops = near.drops
+        warm(mine, "other")
         proxy.hold("reply", "GET")
         with ThreadPoolExecutor(1) as pool:
             reading = pool.submit(read)
             proxy.wait(lambda: proxy.waiting > 0)
             other.set("k", 2)
-            until_sync(lambda: near.drops > drops)
+            drain_invalidations(mine, other._client)
             proxy.release("reply")
             assert reading.result() == 1
         assert "k" not in near.entries
-        settle()
         assert read() == 2
         assert "k" in near.entries
         other.set("k", 3)
@@ -635,6 +645,7 @@ async def test_reader_reads_as_get_does(
         near = near_of(cache)
         while "a" not in near.entries:
             await read("a")
+        drain_invalidations(cache, open_client())
         plant(cache, "a", "here")
         assert await read("a") == "here"
         with pytest.raises(Refused):
