@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
@@ -37,3 +38,24 @@ def open_client(namespace: str, server_url: str) -> Iterator[Callable[..., Clien
         yield lambda url=server_url, **more: stack.enter_context(
             Client.from_url(url, namespace=namespace, **more)
         )
+
+
+@pytest.fixture
+def expire_load(kind: str, monkeypatch: pytest.MonkeyPatch) -> Callable[[CacheAdapter, str], Any]:
+    """Return a function that makes the load of a key reach ``load_limit`` immediately."""
+    scopes: list[asyncio.Timeout] = []
+    real = asyncio.timeout
+
+    def timeout(limit: float) -> asyncio.Timeout:
+        scopes.append(real(limit))
+        return scopes[-1]
+
+    monkeypatch.setattr(asyncio, "timeout", timeout)
+
+    def now(api: CacheAdapter, key: str) -> None:
+        if kind == "threads":
+            api.cache._flights._by_name[key].state.load.until = 0.001
+        else:
+            scopes[-1].reschedule(0)
+
+    return now

@@ -17,7 +17,7 @@ from fencepost.cache import (
     Missing,
     NearOptions,
 )
-from fencepost.errors import ClientClosed, Refused, WaitTimeout
+from fencepost.errors import ClientClosed, Refused
 from support.adapters.cache import (
     Loader,
     Make,
@@ -218,9 +218,8 @@ async def test_failed_load_keeps_nothing_alive(make: Make, kind: str) -> None:
         gc.collect()
         return seen[0]() is None
 
-    # The loop keeps a cancelled timer until it is due, so the limits are short.
-    api, seen = make(lease=0.02, load_limit=0.05), []
-    with contextlib.suppress(KeyError, WaitTimeout):
+    api, seen = make(lease=600, load_limit=600, remember=600), []
+    with contextlib.suppress(KeyError):
         await api.get("k", load)
     await until(gone)
 

@@ -95,11 +95,11 @@ def test_hot_key_is_read_from_all_copies_until_it_cools(
     assert reports == [HotRead("p", "hot", "copied"), HotRead("p", "hot", "")]
 
 
-def test_copies_have_different_slots(open_client: Callable[..., Client]) -> None:
-    client = open_client()
-    cache: Any = client.cache("p", hot=LONG)
-    names = (*cache._local.router.copy_keys("k"), cache._context.entry("k"))
-    assert len({client.command("CLUSTER", "KEYSLOT", name) for name in names}) == len(names)
+def test_copies_have_different_slots(server_url: str) -> None:
+    with Client.from_url(server_url) as client:  # Slots can collide under a random namespace.
+        cache: Any = client.cache("p", hot=LONG)
+        names = (*cache._local.router.copy_keys("k"), cache._context.entry("k"))
+        assert len({client.command("CLUSTER", "KEYSLOT", name) for name in names}) == len(names)
 
 
 @pytest.mark.extended

@@ -8,7 +8,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,7 @@ import pytest
 from fencepost import Client
 from fencepost.errors import Overloaded, Refused, Unavailable, WaitTimeout
 from fencepost.lock import Lease
-from support.adapters.cache import CacheAdapter, Loader, Make, both_apis
+from support.adapters.cache import CacheAdapter, Loader, Make, both_apis, only_async
 from support.servers.proxy import Proxy
 from support.servers.valkey import ServerProcess
 from support.until import until
@@ -149,17 +148,20 @@ async def test_cancelled_load_releases_its_permit(server_url: str, namespace: st
     await api.close()
 
 
+@only_async
 async def test_thread_that_takes_too_long_keeps_its_permit(
-    server_url: str, namespace: str, make_async: Make
+    make: Make, expire_load: Callable[[CacheAdapter, str], None]
 ) -> None:
     """The thread cannot be stopped and is still using the source."""
-    api = make_async(max_loads_total=1, lease=0.2, load_limit=0.2)
-    semaphore = api.cache._context.limiter._semaphore
-    semaphore.options = replace(semaphore.options, ttl=60, max_hold=3600)  # Prevents expiry.
+    api = make(max_loads_total=1)
     stuck = Loader("threads", "late", held=True)
+    reading = asyncio.ensure_future(api.get("a", stuck.load))
+    await stuck.wait_began()
+    expire_load(api, "a")
     with pytest.raises(WaitTimeout, match="took longer"):
-        await api.get("a", stuck.load)
+        await reading
     assert await permits_in_use(api) == 1
+    api.cache._context.limiter._timeout = 0.01
     with pytest.raises(Overloaded, match="max_loads_total"):
         await api.get("b", lambda: "no room")
     stuck.go.set()
@@ -167,19 +169,6 @@ async def test_thread_that_takes_too_long_keeps_its_permit(
         pass
     api.cache._context.limiter._timeout = 60
     assert await api.get("b", lambda: "room") == "room"
-
-
-@pytest.fixture
-async def make_async(server_url: str, namespace: str) -> Any:
-    made: list[CacheAdapter] = []
-
-    def create(**options: Any) -> CacheAdapter:
-        made.append(CacheAdapter("async", server_url, namespace, **options))
-        return made[-1]
-
-    yield create
-    for api in made:
-        await api.close()
 
 
 # -- server failures

@@ -75,9 +75,13 @@ async def test_stale_values_are_opt_in(make: Make, kind: str) -> None:
 
 
 @both_apis
-async def test_failed_refresh_does_not_extend_the_deadline(make: Make, kind: str) -> None:
+async def test_failed_refresh_does_not_extend_the_deadline(
+    make: Make, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     seen: list[Any] = []
     api, loader = make(stale=600, observe=seen.append), Loader(kind, OSError("down"))
+    now = api.client.port.now()
+    monkeypatch.setattr(api.client.port, "now", lambda: now)
     await put(api, "k", "old", age=5)
     await api.command("PEXPIRE", api.key("k").entry, 50_000)
     assert await api.get("k", loader.load) == "old"
@@ -99,6 +103,7 @@ async def test_background_refresh_failure_is_logged_once(
             answer = await getattr(api, verb)(asked, loader.load)
             assert answer == ("old" if verb == "get" else {key: "old"})
             await until(lambda api=api, key=key: api.cache._failures.backing_off(key, 0))
+            await until(lambda api=api: not api.cache._flights._by_name)
         (record,) = [item for item in caplog.records if item.name == "fencepost.cache"]
         assert "'k'" in record.getMessage()
         assert "no request here" in caplog.text
@@ -147,9 +152,9 @@ async def test_soft_limit_waits_a_moment_for_a_fresh_value(make: Make, kind: str
 async def test_early_refresh_is_triggered_at_random(
     make: Make, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """XFetch: with a load of 10 s and 20 s left, -ln(1 - chance) must be above 2."""
+    """XFetch: with a load of 1000 s and 2000 s left, -ln(1 - chance) must be above 2."""
     api, loader = make(beta=1.0), Loader(kind, "new")
-    await put(api, "k", "old", age=-20, cost_ms=10_000)
+    await put(api, "k", "old", age=-2_000, cost_ms=1_000_000)
     monkeypatch.setattr(type(api.client.port), "chance", lambda self: 0.85)
     assert await api.get("k", loader.load) == "old"
     assert loader.calls == 0

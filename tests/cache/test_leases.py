@@ -51,19 +51,6 @@ async def test_finished_load_leaves_no_lease(make: Make, kind: str) -> None:
     assert await api.command("EXISTS", api.key("m").lease) == 0
 
 
-@pytest.fixture
-def expire_load(kind: str) -> Callable[[CacheAdapter, str], Any]:
-    """Return a function that makes the load of a key reach ``load_limit`` immediately."""
-
-    def now(api: CacheAdapter, key: str) -> None:
-        if kind == "threads":
-            api.cache._flights._by_name[key].state.load.until = 0.001
-        else:
-            api.cache._flights.find(key).state.load.stop()
-
-    return now
-
-
 @only_async
 async def test_load_limit_expires_by_the_clock(make: Make, kind: str) -> None:
     with pytest.raises(WaitTimeout, match="load_limit"):

@@ -40,7 +40,7 @@ async def test_max_loads_limits_concurrent_loads(make: Make, kind: str) -> None:
 @pytest.mark.parametrize("total", [None, 1])
 async def test_nested_load_shares_the_outer_slot(make: Make, kind: str, total: int | None) -> None:
     """Otherwise outer loads could occupy every slot and deadlock."""
-    limits = {"max_loads": 1, "max_loads_total": total, "load_limit": 2, "lease": 1}
+    limits = {"max_loads": 1, "max_loads_total": total}
     api, part = make(**limits), Loader(kind, "part")
     far, parts = make("far", **limits), Loader(kind, {"m": "many"})
 

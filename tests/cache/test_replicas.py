@@ -45,6 +45,12 @@ def pair(shared: Pair) -> Iterator[Pair]:
     shared.follow_again()
 
 
+@pytest.fixture(autouse=True)
+def _long_replica_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give replicas the whole call timeout. A slow reply would send later reads to the primary."""
+    monkeypatch.setattr("fencepost.wire.options._REPLICA_TIMEOUT", LONG)
+
+
 class Reader(CacheAdapter):
     """A cache that reads hot keys from replicas and checks replicas only when the test requests it."""
 

@@ -191,8 +191,7 @@ async def test_waiter_wakes_when_the_owner_fails(make: Make, kind: str) -> None:
     await loader.wait_began()
     waiter, mine = make(), Loader(kind, "mine")
     waiting = asyncio.ensure_future(waiter.entry("k", mine.load))
-    while not await waiter.command("EXISTS", waiter.key("k").lease):
-        pass
+    await listening(owner, "k")
     loader.go.set()
     with pytest.raises(KeyError):
         await owning

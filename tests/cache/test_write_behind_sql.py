@@ -20,6 +20,7 @@ from fencepost.errors import ConfigMismatch, FencepostError, Superseded
 from fencepost.journal.protocol import ShardId
 from fencepost.sql.gate import AsyncSqlGate, SqlGate
 from support.process import SteppedProcess, pause
+from support.until import until_sync
 from support.worlds.behind_sql import OPTIONS, metadata, rows_of, save_in, save_rows
 
 
@@ -131,8 +132,9 @@ def test_missing_gate_argument_is_reported(
     gate = SqlGate(engine)
     writes = client.cache("rows", **OPTIONS).behind(lambda batch: save_rows(engine, gate, batch))
     writes.set("k", "new")
-    assert writes.drain(0.1) == 1
-    assert "gate=" in caplog.text
+    with writes.flusher(drain=0):
+        until_sync(lambda: "gate=" in caplog.text)
+    assert writes.waiting().values == 1
 
 
 async def test_gate_of_an_async_engine(tmp_path: Path, server_url: str, namespace: str) -> None:
