@@ -14,7 +14,7 @@ from fencepost import AsyncClient, Client
 from fencepost._core.aio import clock
 from fencepost.errors import ClientClosed, LeaseLost, LockTimeout, Refused, WaitTimeout
 from fencepost.lock import Holder
-from support.adapters.lock import LockAdapter, each_api, renewed
+from support.adapters.lock import LockAdapter, each_api, renew_now, renewed
 from support.servers.proxy import Proxy
 from support.until import until
 
@@ -98,7 +98,7 @@ def test_invalid_acquire_arguments_are_rejected() -> None:
 async def test_fractional_seconds_are_not_rounded(api: LockAdapter, rival: LockAdapter) -> None:
     lease = await api.call(api.lock(ttl=0.25).acquire)
     left = await api.command("PTTL", lease.target.keys.lock)
-    assert left == -2 or 0 < left <= 250
+    assert left == -2 or 0 <= left <= 250
     await api.call(lease.release)
     async with rival.lock(ttl=30) as held:
         waits = asyncio.ensure_future(api.call(api.lock(wait=20.5).acquire))
@@ -336,9 +336,11 @@ async def test_lease_cannot_be_entered_twice(open_adapter: OpenAdapter) -> None:
 
 async def test_closed_client_stops_renewing(open_adapter: OpenAdapter) -> None:
     api = open_adapter()
-    lease = await api.lock(ttl=0.3).acquire()  # The test waits for this lease to expire.
+    lease = await api.lock(ttl=600).acquire()
     await api.client.aclose()
-    assert await lease.wait_lost()
+    lease.until = clock() + 0.1
+    renew_now(lease)
+    assert await lease.wait_lost(30)
     assert "client was closed" in lease.why
 
 

@@ -31,7 +31,7 @@ from fencepost.lock.quorum import protocol
 from support.adapters.lock import LockAdapter, QuorumAdapter, renew_now, renewed
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
-from support.until import until
+from support.until import TIMEOUT, until
 
 each_api = pytest.mark.parametrize("kind", ["async", "threads"])
 Open = Callable[..., QuorumAdapter]
@@ -86,6 +86,14 @@ def end_quarantine(server: ServerProcess, namespace: str) -> None:
         client.command("HSET", incarnation_key(namespace), "since", 0)
 
 
+async def until_all_vote(api: QuorumAdapter, **options: Any) -> None:
+    """Run rounds until every server is admitted. A single round waits only for a majority."""
+    async with asyncio.timeout(TIMEOUT):
+        while not all(status.votes for status in await api.call(api.client.status)):
+            lease = await api.call(api.lock("other", wait=60, **options).acquire)
+            await api.call(lease.release)
+
+
 # Validation
 
 
@@ -119,13 +127,14 @@ async def test_two_addresses_of_one_server_are_rejected(open_quorum: Open, kind:
                 with pytest.raises(Refused, match=twins):
                     await api.call(request)
             for server in servers:  # Initialize each server separately.
-                async with AsyncQuorum([server.url], namespace="twins") as item:
+                async with AsyncQuorum([server.url], namespace="twins", patience=20) as item:
                     await item.init()
             # A round can end before both reply.
             with pytest.raises(Refused, match=twins):  # noqa: PT012
-                for _ in range(3):
-                    lease = await api.call(api.lock().acquire)
-                    await api.call(lease.release)
+                async with asyncio.timeout(TIMEOUT):
+                    while True:
+                        lease = await api.call(api.lock().acquire)
+                        await api.call(lease.release)
             await api.settled()
             await until_nothing_is_left(api)
         finally:
@@ -140,7 +149,7 @@ async def test_server_without_info_does_not_vote(
         with Client.from_url(server.url) as client:
             client.command("ACL", "SETUSER", "shy", "on", ">p", "~*", "&*", "+@all", "-info")
     urls = [server.url.replace("unix://", "unix://shy:p@") for server in three]
-    async with AsyncQuorum.from_urls(urls, namespace=namespace) as quorum:
+    async with AsyncQuorum.from_urls(urls, namespace=namespace, patience=20) as quorum:
         with pytest.raises(Refused, match="forbids INFO"):
             await quorum.lock("x").try_acquire()
 
@@ -169,7 +178,7 @@ async def test_new_quorum_votes_after_max_ttl(
     lease = await api.call(api.lock(ttl=0.3, wait=60).acquire)
     assert lease.fence > 10**15
     await api.call(lease.release)
-    assert all(item.votes for item in await api.call(api.client.status))
+    await until_all_vote(api, ttl=0.3)
 
 
 async def test_clients_must_agree_on_max_ttl(three: list[ServerProcess], open_quorum: Open) -> None:
@@ -219,8 +228,9 @@ async def test_quorum_lock_has_the_single_server_api(
 
 async def until_nothing_is_left(api: QuorumAdapter) -> None:
     """Wait until no server stores a holder or a waiter."""
-    while await api.left():  # noqa: ASYNC110  # noqa: ASYNC110
-        await asyncio.sleep(0)
+    async with asyncio.timeout(TIMEOUT):
+        while await api.left():  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
 
 
 @each_api
@@ -228,8 +238,7 @@ async def test_a_waiter_is_woken_by_a_majority(
     three: list[ServerProcess], open_quorum: Open, kind: str
 ) -> None:
     api, holder = open_quorum(three, kind), open_quorum(three)
-    await api.init()
-    lease = await holder.lock().acquire()
+    lease = await acquire_everywhere(holder, three)
     waiting = asyncio.create_task(api.call(api.lock(wait=60).acquire))
     with Client.from_url(three[0].url) as client:
         queue = api.lock()._target.keys.queue
@@ -268,13 +277,13 @@ async def test_random_cancels_leave_nothing_behind_at_any_server(
     monkeypatch: pytest.MonkeyPatch,
     undone: bool,
 ) -> None:
-    api, rng = open_quorum(three), random.Random(7)
+    api, rng = open_quorum(three, max_ttl=600), random.Random(7)
     await api.init()
     if not undone:
         monkeypatch.setattr(LockBase, "_undo", lambda *_: None)
 
     async def once(name: str) -> None:
-        async with api.lock(name, ttl=20):
+        async with api.lock(name, ttl=600):  # A leaked lock must not expire during the test.
             await asyncio.sleep(0)
 
     for number in range(150):
@@ -295,8 +304,8 @@ async def test_renewal_after_release_does_not_recreate_the_lock(
     three: list[ServerProcess], open_quorum: Open, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     api = open_quorum(three, kind)
-    await api.init()
-    lease = await api.call(api.lock().acquire)
+    lease = await acquire_everywhere(api, three)
+    monkeypatch.setattr(api.renewer, "clean_up", lambda *_: None)  # It would hide the result.
     transport, due, given_back = api.renewer._transport, threading.Event(), threading.Event()
     maintain = transport.maintain
 
@@ -310,6 +319,7 @@ async def test_renewal_after_release_does_not_recreate_the_lock(
     renew_now(lease)
     await until(due.is_set)
     assert await api.call(lease.release)
+    await until_nothing_is_left(api)  # The release waited only for a majority.
     given_back.set()
     # Wait until the delayed renewal has been rejected.
     await until(lambda: api.renewer.counts["lost"] == 1)
@@ -375,7 +385,7 @@ async def test_renewal_restores_a_minority_but_cleans_up_after_a_loss(three, ope
 async def test_closed_quorum_raises_client_closed(
     three: list[ServerProcess], open_quorum: Open
 ) -> None:
-    quorum = AsyncQuorum.from_urls([server.url for server in three])
+    quorum = AsyncQuorum.from_urls([server.url for server in three], patience=20)
     lock = quorum.lock("x")
     await quorum.init()
     lease = await lock.acquire()
@@ -488,7 +498,8 @@ async def test_server_that_lost_its_aof_tail_is_quarantined(
         assert incarnation(servers[0], namespace)["open"] == "1"  # The record alone looks healthy.
         with pytest.raises((Unavailable, LockTimeout)):
             await rival.lock().acquire(wait=0)
-        assert incarnation(servers[0], namespace)["open"] == "0"
+        # The other two servers can decide the round before this one has seen it.
+        await until(lambda: incarnation(servers[0], namespace)["open"] == "0")
         assert lease.remaining() > 0
         await lease.release()
 
@@ -498,8 +509,7 @@ async def test_server_with_appendfsync_always_skips_quarantine(
 ) -> None:
     with some_servers(3, aof="always") as servers:
         api = open_quorum(servers)
-        await api.init()
-        lease = await api.lock().acquire()
+        lease = await acquire_everywhere(api, servers)
         for server in servers:
             server.restart()
         await renewed(lease)
@@ -553,10 +563,7 @@ async def test_restarted_server_learns_the_highest_fence(
     disposable[0].restart(empty=True)
     assert not (await api.client.status())[0].votes  # The first request starts the quarantine.
     end_quarantine(disposable[0], namespace)
-    for _ in range(20):  # Its reply may arrive after the round, and then counts in the next one.
-        await (await api.lock("other").acquire(wait=60)).release()
-        if (await api.client.status())[0].votes:
-            break
+    await until_all_vote(api)
     assert int(incarnation(disposable[0], namespace)["high"]) >= ahead
 
 
@@ -599,7 +606,7 @@ def test_invalid_after_restart_options_are_rejected() -> None:
 GIVES_UP_AND_ENDS = """
 import sys
 from fencepost import Quorum
-quorum = Quorum.from_urls(sys.argv[2:], namespace=sys.argv[1])
+quorum = Quorum.from_urls(sys.argv[2:], namespace=sys.argv[1], patience=20)
 leases = [quorum.lock(name, ttl=20).acquire() for name in "xyz"]
 for lease in leases:
     lease._abandon()
@@ -607,7 +614,7 @@ for lease in leases:
 FORKS = """
 import os, sys
 from fencepost import Quorum
-quorum = Quorum.from_urls(sys.argv[2:], namespace=sys.argv[1])
+quorum = Quorum.from_urls(sys.argv[2:], namespace=sys.argv[1], patience=20)
 with quorum.lock("x") as lease:
     with quorum.lock("y"):
         pass  # Start the threads before the fork.

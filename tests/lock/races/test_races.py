@@ -514,6 +514,7 @@ async def test_waiters_share_one_subscription_per_lock(
     assert subscriber.connections == 1
 
 
+@pytest.mark.usefixtures("no_polling")
 async def test_fair_lock_serves_in_arrival_order(open_adapter: OpenAdapter) -> None:
     apis = [open_adapter("async"), open_adapter("threads"), open_adapter("async")]
     held = await apis[0].lock(fair=True).acquire()
