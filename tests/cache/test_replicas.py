@@ -296,7 +296,7 @@ def several(request: pytest.FixtureRequest) -> Iterator[str]:
     with (
         ClusterProcess(replicas=True)
         if request.param == "cluster"
-        else SentinelDeployment() as servers
+        else SentinelDeployment(stable=True) as servers
     ):
         yield servers.url
 

@@ -131,23 +131,29 @@ async def test_tcp_and_unix_lead_to_the_same_server(connect, own_server: ServerP
     assert await connect(own_server.unix_url).command("GET", "n") == b"3"
 
 
-@every_api
-async def test_unreachable_server_is_named_in_error(connect, closed_port, tmp_path):
-    for url in (f"redis://127.0.0.1:{closed_port}", f"unix://{tmp_path}/s"):
+async def assert_unavailable(connect, *urls):
+    """Connect to the URLs concurrently, and check that each error names its server."""
+
+    async def check(url):
         with pytest.raises(Unavailable, match=url):
             await connect(url, budget=1).command("PING")
 
+    await asyncio.gather(*map(check, urls))
+
 
 @every_api
-@pytest.mark.parametrize("error", [socket.gaierror("unknown name"), UnicodeError("label too long")])
-async def test_failed_name_lookup_is_unavailable(connect, monkeypatch, error):
-    def fail(*_, **__):
-        raise error
+async def test_unreachable_server_is_named_in_error(connect, closed_port, tmp_path):
+    await assert_unavailable(connect, f"redis://127.0.0.1:{closed_port}", f"unix://{tmp_path}/s")
+
+
+@every_api
+async def test_failed_name_lookup_is_unavailable(connect, monkeypatch):
+    def fail(*args, **_):
+        raise UnicodeError("label too long") if "long" in args else socket.gaierror("unknown name")
 
     monkeypatch.setattr(type(asyncio.get_running_loop()), "getaddrinfo", fail)
     monkeypatch.setattr(socket, "getaddrinfo", fail)
-    with pytest.raises(Unavailable, match="redis://host"):
-        await connect("redis://host", budget=0.5).command("PING")
+    await assert_unavailable(connect, "redis://unknown", "redis://long")
 
 
 @pytest.fixture
@@ -174,7 +180,8 @@ async def test_next_address_of_host_is_tried_when_first_hangs(
     """This happens when a host has an IPv6 address without a route."""
 
     def find(host: str, port: int, **_: Any) -> Any:
-        hosts = (unresponsive_host, "127.0.0.1") if host == "several.example" else (host,)
+        # The addresses share the timeout, so the first one gets 0.2 s of it.
+        hosts = (unresponsive_host, *["127.0.0.1"] * 99) if host == "several.example" else (host,)
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (item, port)) for item in hosts]
 
     async def find_async(_: Any, host: str, port: int, **__: Any) -> Any:
@@ -182,7 +189,7 @@ async def test_next_address_of_host_is_tried_when_first_hangs(
 
     monkeypatch.setattr(type(asyncio.get_running_loop()), "getaddrinfo", find_async)
     monkeypatch.setattr(socket, "getaddrinfo", find)
-    api = connect(f"redis://several.example:{own_server.port}", budget=1.0)
+    api = connect(f"redis://several.example:{own_server.port}", budget=20)
     assert await api.command("PING") == b"PONG"
 
 

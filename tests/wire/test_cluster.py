@@ -294,17 +294,21 @@ async def test_removed_node_is_disconnected_once_idle(
         return {await answer(key) for key in keys}
 
     assert await answers() == {None}
+    endpoint._refresher.close(LONG)  # From here on, only this test changes the slot map.
+    endpoint.refresh()
     nodes, ranges = transport.nodes, endpoint.ranges
-    endpoint.refresh_soon = lambda: None  # type: ignore[method-assign]  # The map is what this test says.
+    nodes.next_for(commands.get("any"), endpoint, None)
     assert await answers() == {None}
     assert len(nodes.by_address) == 3
     gone = ranges[0].primary
+    # A node has several ranges if an earlier test has migrated slots.
+    remaining = tuple(span for span in ranges if span.primary != gone)
     left: Any = nodes.by_address[gone]
     assert left.connected
 
     def without() -> None:
         """Remove the first node from the slot map and make the router apply it."""
-        endpoint.ranges = ranges[1:]
+        endpoint.ranges = remaining
         nodes.next_for(commands.get("any"), endpoint, None)
 
     busy = left._pool
@@ -317,7 +321,7 @@ async def test_removed_node_is_disconnected_once_idle(
     nodes.next_for(commands.get("any"), endpoint, None)
     assert await answers() == {None}
     without()
-    assert set(nodes.by_address) == {item.primary for item in ranges[1:]}
+    assert set(nodes.by_address) == {item.primary for item in remaining}
     assert not left.connected
     assert ended
     assert await answers() == {None}  # The other nodes redirect to it.
@@ -489,9 +493,14 @@ async def test_slot_migrates_key_by_key(connect, cluster: ClusterProcess, namesp
     assert await api.command("GET", stays) == stays[-1:].encode()
     with pytest.raises(ServerError, match="ASK"):
         await single.command("GET", gone)
+
     # A script whose keys are split between nodes waits for the migration to finish.
+    def refusals() -> int:
+        return sum(_count(cluster, node, "TRYAGAIN") for node in (source, target))
+
+    before = refusals()
     both_keys = asyncio.create_task(api.run(WHO([gone, stays], [SERVER])))
-    await until(lambda: b"errorstat_TRYAGAIN" in _errors(cluster, source, target))
+    await until(lambda: refusals() > before)
     assert not both_keys.done()
     cluster.end_move(slot, source, target)
     _, answered = await both_keys

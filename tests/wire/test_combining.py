@@ -257,12 +257,14 @@ def test_greenlets_never_join_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def client(server_url: str, namespace: str) -> Iterator[Client]:
-    with Client.from_url(server_url, namespace=namespace, max_connections=2) as client:
+    with Client.from_url(
+        server_url, namespace=namespace, max_connections=2, budget=TIMEOUT
+    ) as client:
         yield client
 
 
 def test_threads_get_own_replies_while_connections_are_killed(
-    client: Client, namespace: str
+    client: Client, namespace: str, server_url: str
 ) -> None:
     """There are far more threads than connections."""
     for number in range(40):
@@ -284,11 +286,13 @@ def test_threads_get_own_replies_while_connections_are_killed(
             right += 1
         return right
 
-    with ThreadPoolExecutor(40) as pool:
+    with ThreadPoolExecutor(40) as pool, Client.from_url(server_url, budget=TIMEOUT) as admin:
         reading = [pool.submit(reads, number) for number in range(40)]
-        for _ in range(25):
-            client.command("CLIENT", "KILL", "TYPE", "normal")
-        cutting.clear()
+        try:
+            for _ in range(25):
+                admin.command("CLIENT", "KILL", "TYPE", "normal")
+        finally:
+            cutting.clear()
         assert all(item.result(TIMEOUT) for item in reading)
     assert is_idle(client._server._combiner)
 

@@ -10,7 +10,6 @@ import threading
 import warnings
 from typing import TYPE_CHECKING, Any
 
-import psutil
 import pytest
 import uvloop
 
@@ -35,18 +34,26 @@ if TYPE_CHECKING:
     from support.servers.proxy import Proxy
 
 
+def open_descriptors() -> set[tuple[str, int]]:
+    """Return the number and inode of each open file descriptor."""
+    descriptors = set()
+    for name in os.listdir("/dev/fd"):
+        with contextlib.suppress(OSError):
+            descriptors.add((name, os.fstat(int(name)).st_ino))
+    return descriptors
+
+
 @contextlib.contextmanager
 def assert_no_leaks() -> Iterator[None]:
     """Fail if the block leaks a descriptor or causes a warning."""
     gc.collect()
-    process = psutil.Process()
-    before = process.num_fds()
+    before = open_descriptors()
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         yield
         gc.collect()
     assert [str(warning.message) for warning in caught] == []
-    assert process.num_fds() == before
+    assert open_descriptors() <= before  # An earlier test's thread may have closed its own.
 
 
 # -- closed

@@ -225,8 +225,11 @@ async def test_timeout_applies_after_idle_period(
         proxy.release("reply")
 
 
-async def test_blocked_loop_reads_socket_before_timing_out(proxy: Proxy) -> None:
+async def test_blocked_loop_reads_socket_before_timing_out(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An expired deadline is checked twice, because the reply may already have arrived."""
+    monkeypatch.setattr("fencepost.wire.aio.connection._GRACE", 30.0)
     async with AsyncClient.from_url(proxy.url, budget=60) as client:
         await client.command("PING")
         connection = client.transport()._pool.connection

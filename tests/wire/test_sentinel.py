@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 def watched(request: pytest.FixtureRequest) -> Iterator[SentinelDeployment]:
     binary = getattr(request, "param", "valkey")
     require(binary, find_binary(binary) is not None)
-    with SentinelDeployment(binary) as watched:
+    with SentinelDeployment(binary, stable=True) as watched:
         yield watched
 
 
@@ -96,7 +96,7 @@ def test_a_quorum_takes_no_sentinels() -> None:
 
 def test_quorum_init_works_through_sentinel(watched: SentinelDeployment) -> None:
     """As on a new server: ``fencepost quorum init URL``."""
-    with Quorum([watched.url]) as item:
+    with Quorum([watched.url], patience=LONG) as item:
         assert [standing.votes for standing in item.init()] == [True]
     with (
         Client.from_url(watched.url, budget=LONG) as client,
@@ -134,7 +134,7 @@ async def test_a_dead_primary_is_replaced_and_found(connect, watched: SentinelDe
     first.kill()  # One of three may be gone.
     counting = [asyncio.create_task(count()) for _ in range(4)]
     await until(lambda: answered >= 20)
-    watched.primary.kill()
+    watched.kill_primary()
     await asyncio.gather(*counting)
     assert answered >= 4 * 39  # Each lost one at most.
     assert b"tcp_port:%d" % watched.pair.replica.port in await api.command("INFO", "server")
@@ -208,7 +208,7 @@ async def test_features_survive_sentinel_failover(
     try:
         await features.core()
         await features.likes(durability="replicated")
-        watched.primary.kill()
+        watched.kill_primary()
         await features.core()
     finally:
         await features.close()

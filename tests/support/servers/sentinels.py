@@ -10,15 +10,23 @@ import redis
 
 from support.servers.replicas import Pair
 from support.servers.valkey import ServerProcess, free_port
+from support.until import until_sync
 
 SERVICE = "main"
 _DOWN_MS = 300
 
 
 class SentinelDeployment:
-    """A Sentinel deployment that is ready once it is entered as a context manager."""
+    """A Sentinel deployment that is ready once it is entered as a context manager.
 
-    def __init__(self, binary: str = "valkey") -> None:
+    Args:
+        binary: A name that ``find_binary`` accepts.
+        stable: Tolerate an unresponsive primary until ``kill_primary`` is called. Otherwise a stall
+            of 0.3 s starts a failover.
+    """
+
+    def __init__(self, binary: str = "valkey", *, stable: bool = False) -> None:
+        self._down_ms = 60_000 if stable else _DOWN_MS
         self._binary = binary
         self.pair = Pair(binary)
         self.sentinels: list[ServerProcess] = []
@@ -33,12 +41,19 @@ class SentinelDeployment:
         hosts = ",".join(f"127.0.0.1:{sentinel.port}" for sentinel in self.sentinels)
         return f"redis+sentinel://{hosts}/{SERVICE}"
 
+    def kill_primary(self) -> None:
+        """Kill the initial primary, and make the sentinels notice it quickly."""
+        self.primary.kill()
+        for sentinel in self.sentinels:
+            with redis.Redis(port=sentinel.port or 0) as client:
+                client.sentinel_set(SERVICE, "down-after-milliseconds", _DOWN_MS)
+
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as stack:
             stack.enter_context(self.pair)
             common = (
                 f"sentinel monitor {SERVICE} 127.0.0.1 {self.primary.port} 2\n"
-                f"sentinel down-after-milliseconds {SERVICE} {_DOWN_MS}\n"
+                f"sentinel down-after-milliseconds {SERVICE} {self._down_ms}\n"
                 f"sentinel failover-timeout {SERVICE} 3000\n"
                 f"sentinel known-replica {SERVICE} 127.0.0.1 {self.pair.replica.port}\n"
             )
@@ -54,7 +69,7 @@ class SentinelDeployment:
                 sentinel = ServerProcess(self._binary, "--sentinel", port=port, config=config)
                 self.sentinels.append(stack.enter_context(sentinel))
             for sentinel in self.sentinels:
-                _wait_for_peers(sentinel)
+                _wait_for_replica(sentinel)
             self._stack = stack.pop_all()
         return self
 
@@ -62,9 +77,7 @@ class SentinelDeployment:
         self._stack.close()
 
 
-def _wait_for_peers(sentinel: ServerProcess) -> None:
+def _wait_for_replica(sentinel: ServerProcess) -> None:
+    """Wait until the sentinel has read the replica's INFO. It cannot promote the replica earlier."""
     with redis.Redis(port=sentinel.port or 0) as client:
-        while True:
-            state = client.sentinel_masters()[SERVICE]
-            if state["num-other-sentinels"] == 2 and state["num-slaves"] == 1:
-                return
+        until_sync(lambda: client.sentinel_slaves(SERVICE)[0]["runid"], interval=0.005)
