@@ -231,6 +231,7 @@ async def test_late_waiter_does_not_time_out_with_the_first(
     make: Make, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Callers in one process share a wait, but each keeps its own deadline."""
+    monkeypatch.setattr(refresh, "RECHECK", 0.01)
     owner, api = make(), make(wait=60)
     theirs, mine = Loader(kind, held=True), Loader(kind, "mine")
     owning = asyncio.ensure_future(owner.get("k", theirs.load))

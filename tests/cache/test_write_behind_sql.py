@@ -244,8 +244,10 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_failure_at_each_sql_step_loses_no_acknowledged_write(engine, client, fault):
+def test_failure_at_each_sql_step_loses_no_acknowledged_write(engine, client, fault, monkeypatch):
     """Fails each statement and commit in turn, from opening the shard to saving the batch."""
+    sleep = client.port.sleep
+    monkeypatch.setattr(client.port, "sleep", lambda seconds: sleep(seconds / 50))
     gate, countdown = SqlGate(engine), -1
 
     def fail_once(connection, *args):

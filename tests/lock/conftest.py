@@ -66,3 +66,9 @@ def no_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable polling and waiter expiry, so that only a notification can wake a waiter."""
     monkeypatch.setattr(protocol, "WAITER_TTL", 600.0)
     monkeypatch.setattr(protocol, "_WAITER_TTL_MS", 600_000)
+
+
+@pytest.fixture
+def fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make waiters poll every 50 ms. Their queue entries keep the usual TTL."""
+    monkeypatch.setattr(protocol, "WAITER_TTL", 0.15)

@@ -91,7 +91,7 @@ async def test_short_lease_expires_while_a_long_one_is_held(mine: LockAdapter) -
     """All blocks of a loop share one timer, which must follow the earliest deadline."""
     async with mine.lock("long", ttl=600):
         with pytest.raises(LeaseLost):  # noqa: PT012
-            async with mine.lock("short", ttl=0.5) as lease:
+            async with mine.lock("short", ttl=0.2) as lease:
                 lease._renewer.drop(lease)  # Only the timer can now detect the expiry.
                 await asyncio.Event().wait()
     assert cancels() == 0

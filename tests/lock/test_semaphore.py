@@ -156,7 +156,7 @@ async def test_permit_renewal_and_force_release(api: LockAdapter, rival: LockAda
 
 @each_api
 async def test_permit_of_dead_holder_expires(api: LockAdapter, rival: LockAdapter) -> None:
-    mine = api.client.semaphore("x", permits=2, ttl=0.5)
+    mine = api.client.semaphore("x", permits=2, ttl=0.2)
     dead = await api.call(mine.acquire)
     dead._renewer.drop(dead)  # Stop its renewal.
     alive = await rival.client.semaphore("x", permits=2, ttl=600).acquire()

@@ -433,6 +433,7 @@ def test_a_waiter_never_sleeps_beyond_the_holders_lease(left_ms: int, ahead: int
     assert poll_delay(Busy(left_ms, "b", 5, ahead), left=0.002) <= 0.002
 
 
+@pytest.mark.usefixtures("fast_polling")
 @each_api
 async def test_waiter_polls_when_notifications_are_lost(
     api: LockAdapter, rival: LockAdapter, monkeypatch: pytest.MonkeyPatch
@@ -731,6 +732,7 @@ async def test_documented_acl_is_sufficient(open_adapter: OpenAdapter) -> None:
         await admin.close()
 
 
+@pytest.mark.usefixtures("fast_polling")
 @each_api
 async def test_lock_works_when_acl_forbids_the_channel(
     kind: str, namespace: str, open_adapter: OpenAdapter

@@ -24,7 +24,11 @@ class Pair:
     """A primary and a replica, which are in sync once the context manager is entered."""
 
     def __init__(self, binary: str = "valkey") -> None:
-        quick = ("--repl-diskless-sync-delay", "0", "--repl-ping-replica-period", "1")
+        quick = (
+            # After a diskless sync, the primary waits up to 1 s for the first acknowledgement.
+            *("--repl-diskless-sync", "no", "--rdb-del-sync-files", "yes"),
+            *("--repl-ping-replica-period", "1"),
+        )
         self.primary = ServerProcess(binary, *quick, port=0)
         follow = ("--replicaof", "127.0.0.1", str(self.primary.port))
         self.replica = ServerProcess(binary, *follow, port=0)
