@@ -115,6 +115,7 @@ def test_forked_child_does_not_release_the_parents_lock(
     until_sync(lambda: client.lock("x").locked_by() is None)
 
 
+@pytest.mark.extended
 def test_lock_of_killed_holder_expires(client: Client, hold: Callable[..., Holder]) -> None:
     holder = hold(1.0)
     holder.process.kill()

@@ -74,6 +74,7 @@ def start(server_url: str, namespace: str) -> Iterator[Start]:
         process.close()
 
 
+@pytest.mark.extended
 def test_permits_of_killed_holder_expire(client: Client, start: Start) -> None:
     holder = start()
     fences = [int(holder.command("take")) for _ in range(2)]

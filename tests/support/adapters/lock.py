@@ -24,7 +24,11 @@ if TYPE_CHECKING:
 
 each_api = pytest.mark.parametrize(
     ("anyio_backend", "kind"),
-    [(ASYNCIO, "async"), (UVLOOP, "async"), (ASYNCIO, "threads")],
+    [
+        (ASYNCIO, "async"),
+        pytest.param(UVLOOP, "async", marks=pytest.mark.extended),
+        (ASYNCIO, "threads"),
+    ],
     ids=["asyncio", "uvloop", "threads"],
 )
 
