@@ -80,21 +80,21 @@ async def test_load_that_publishes_during_the_scan_is_cleared(make, monkeypatch,
 
 
 def test_clear_reaches_every_cluster_node_and_near_cache(cluster, open_client):
-    here, there = (
+    local, remote = (
         open_client(cluster.url).cache("products", ttl=3600, near=NearOptions(ttl=3600))
         for _ in range(2)
     )
     keys = range(30)
-    here.set_many(dict.fromkeys(keys, 1))
-    for cache in (here, there):
+    local.set_many(dict.fromkeys(keys, 1))
+    for cache in (local, remote):
         until_sync(
             lambda cache=cache: (
                 cache.get_many(keys, pytest.fail) and cache.stats()["near"]["entries"] == 30
             )
         )
-    here.clear()
-    assert not any(map(here.peek, keys))
-    until_sync(lambda: not any(map(there.peek, keys)))
+    local.clear()
+    assert not any(map(local.peek, keys))
+    until_sync(lambda: not any(map(remote.peek, keys)))
 
 
 def test_clear_keeps_unsaved_writes(open_client):

@@ -119,9 +119,9 @@ def test_on_a_cluster_a_hot_key_is_read_from_several_nodes(
         before = gets()
         for _ in range(300):
             assert cache.get("hot", lambda: 2) == 1
-        count_reads = [now - then for now, then in zip(gets(), before, strict=True)]
-        assert sum(n > 0 for n in count_reads) > 1, (
-            count_reads
+        reads = [now - then for now, then in zip(gets(), before, strict=True)]
+        assert sum(n > 0 for n in reads) > 1, (
+            reads
         )  # The chance that all 16 slots are on one node is 1 in 14 million.
         # Control: a cold key is read from one node.
         cache.get("cold", lambda: 1)
@@ -169,15 +169,15 @@ def test_newly_hot_key_does_not_read_older_copies(
     open_client: Callable[..., Client],
 ) -> None:
     """This process changes the key just before it becomes hot, while other processes' copies exist."""
-    other, mine = open_client(), open_client()
-    theirs, cache = other.cache("p", hot=LONG), mine.cache("p", hot=LONG)
+    other, client = open_client(), open_client()
+    other_cache, cache = other.cache("p", hot=LONG), client.cache("p", hot=LONG)
     other.hotkeys.start(COUNT)
-    hot(other, theirs)
+    hot(other, other_cache)
     cache.set("hot", 2)
-    mine.hotkeys.start(COUNT)
+    client.hotkeys.start(COUNT)
     for _ in range(100):
         assert cache.get("hot", lambda: 3) == 2
-    merge(mine)
+    merge(client)
     assert cache.get("hot", lambda: 3) == 2
 
 
@@ -265,7 +265,7 @@ async def late(io: Port, clock: Cell[int]) -> None:
 def scenario(*, naive: bool = False) -> Scenario:
     clock, replaced = Cell(100), Cell(0)
 
-    async def lays(io: Port) -> None:
+    async def copier(io: Port) -> None:
         if naive:
             await late(io, clock)
         else:
@@ -274,7 +274,7 @@ def scenario(*, naive: bool = False) -> Scenario:
     async def changes(io: Port) -> None:
         await io.run(commands.raw("SET", ENTRY, "new"))
 
-    async def passes(io: Port) -> None:
+    async def advances_time(io: Port) -> None:
         for _ in range(3):
             await io.call(tick)
 
@@ -292,11 +292,11 @@ def scenario(*, naive: bool = False) -> Scenario:
         value, _, end = (raw or "").partition("@")
         old = value == "old" and 0 < await io.call(replaced.get) <= began - TTL
         if raw and int(end) > began and old:
-            return f"read at {began} what was replaced {TTL} before, or more"
+            return f"read at {began} a value that was replaced at least {TTL} ms earlier"
         return None
 
     return Scenario(
-        actors={"a": lays, "w": changes, "t": passes, "r": reads},
+        actors={"a": copier, "w": changes, "t": advances_time, "r": reads},
         cells=[clock, replaced],
         setup=[("SET", ENTRY, "old")],
         observe={"set": was_set},

@@ -229,9 +229,9 @@ async def test_key_and_tag_functions_receive_all_arguments(make: Make, kind: str
         assert call.key(*args, **kwargs) == "4/10/en"
     assert (await cache.peek("4/10/en")).tags == ("shop:4", "limit:10")
     assert cache.count["loads"] == 1
-    for wrong in ({"key": lambda shop: str(shop)}, {"tags": lambda shop: [str(shop)]}):
+    for invalid in ({"key": lambda shop: str(shop)}, {"tags": lambda shop: [str(shop)]}):
         with pytest.raises(Refused, match=r"all arguments of .*goods.* does not take them"):
-            cache.cached(**wrong)(goods if kind == "async" else goods_now)
+            cache.cached(**invalid)(goods if kind == "async" else goods_now)
 
 
 @every_api

@@ -102,10 +102,10 @@ def test_permit_is_released_when_no_thread_can_start(
         cache = client.cache("products", max_loads_total=1)
 
         def load() -> str:
-            def none_left(thread: threading.Thread) -> None:
+            def fail_to_start(thread: threading.Thread) -> None:
                 raise RuntimeError("can't start new thread")
 
-            monkeypatch.setattr(threading.Thread, "start", none_left)
+            monkeypatch.setattr(threading.Thread, "start", fail_to_start)
             return "v"
 
         assert cache.get("a", load) == "v"
@@ -117,7 +117,7 @@ def test_permit_is_released_when_no_thread_can_start(
 def test_failure_to_request_a_permit_releases_the_lease(
     server_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def none_left(thread: threading.Thread) -> None:
+    def fail_to_start(thread: threading.Thread) -> None:
         if thread.name == "fencepost-lease-renewer":
             raise RuntimeError("can't start new thread")
         start(thread)
@@ -125,7 +125,7 @@ def test_failure_to_request_a_permit_releases_the_lease(
     start = threading.Thread.start
     with Client.from_url(server_url, namespace=namespace) as client:
         cache = client.cache("products", max_loads_total=1)
-        monkeypatch.setattr(threading.Thread, "start", none_left)
+        monkeypatch.setattr(threading.Thread, "start", fail_to_start)
         with pytest.raises(RuntimeError, match="can't start"):
             cache.get("a", lambda: "v")
         assert client.command("EXISTS", cache._context.keys("a").lease) == 0
@@ -199,11 +199,11 @@ def test_permit_release_does_not_wait_for_an_unresponsive_server(
 ) -> None:
     answered, in_time, release = threading.Event(), [], Lease.release
 
-    def silent(lease: Lease) -> bool:
+    def delayed_release(lease: Lease) -> bool:
         in_time.append(answered.wait(30))
         return release(lease)
 
-    monkeypatch.setattr(Lease, "release", silent)
+    monkeypatch.setattr(Lease, "release", delayed_release)
     assert open_client().cache("products", max_loads_total=1).get("k", lambda: "v") == "v"
     answered.set()
     while not in_time:
@@ -221,10 +221,10 @@ async def test_on_down_raise_applies_to_the_permit(
         api = CacheAdapter(kind, proxy.url, namespace, max_loads_total=1, on_down="raise")
         await api.command("PING")
 
-        def gone(*_: Any, **__: Any) -> Any:
-            raise Unavailable("a test says so")
+        def fail(*_: Any, **__: Any) -> Any:
+            raise Unavailable("simulated outage")
 
-        api.cache._context.limiter._semaphore._admit = gone
+        api.cache._context.limiter._semaphore._admit = fail
         with pytest.raises(Unavailable):
             await api.get("k", loader.load)
         assert loader.calls == 0
@@ -242,15 +242,15 @@ def test_invalid_max_loads_total_is_rejected(bad: Any) -> None:
 LOADS = """
 import sys
 from fencepost import Client
-url, namespace, total, me, hangs = sys.argv[1:]
+url, namespace, total, index, hangs = sys.argv[1:]
 client = Client.from_url(url, namespace=namespace)
 options = {"max_loads_total": int(total)} if int(total) else {}
 cache = client.cache("products", lease=1.0 if hangs else 20.0, **options)
-most = 0
+peak = 0
 
 def load():
-    global most
-    most = max(most, client.command("INCR", f"{namespace}:loading"))
+    global peak
+    peak = max(peak, client.command("INCR", f"{namespace}:loading"))
     if hangs == "hangs":
         print("loading", flush=True)
         sys.stdin.read()
@@ -260,8 +260,8 @@ def load():
 print("ready", flush=True)
 sys.stdin.readline()
 for n in range(40):
-    cache.get(f"{me}:{n}", load)
-print(most, flush=True)
+    cache.get(f"{index}:{n}", load)
+print(peak, flush=True)
 """
 
 
@@ -270,10 +270,10 @@ def spawn(server_url: str, namespace: str) -> Iterator[Callable[..., subprocess.
     made: list[subprocess.Popen[str]] = []
 
     def create(total: int, index: int, hangs: str = "") -> subprocess.Popen[str]:
-        words = [server_url, namespace, str(total), str(index), hangs]
+        arguments = [server_url, namespace, str(total), str(index), hangs]
         made.append(
             subprocess.Popen(
-                [sys.executable, "-c", LOADS, *words],
+                [sys.executable, "-c", LOADS, *arguments],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
@@ -305,15 +305,15 @@ def resume(process: subprocess.Popen[str]) -> None:
 @pytest.mark.extended
 def test_processes_never_load_more_at_once_than_their_total(spawn: Any, total: int) -> None:
     """Each loader counts concurrent loads. The control without a limit sees more than one."""
-    most: list[int] = []
-    while not most or (not total and max(most) < 2):
-        processes = [spawn(total, len(most) + n) for n in range(2)]
+    peaks: list[int] = []
+    while not peaks or (not total and max(peaks) < 2):
+        processes = [spawn(total, len(peaks) + n) for n in range(2)]
         for process in processes:
             assert read_line(process) == "ready"
         for process in processes:
             resume(process)
-        most += [int(read_line(process)) for process in processes]
-    assert max(most) == 1 if total else max(most) >= 2
+        peaks += [int(read_line(process)) for process in processes]
+    assert max(peaks) == 1 if total else max(peaks) >= 2
 
 
 @pytest.mark.extended

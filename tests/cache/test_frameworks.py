@@ -22,7 +22,7 @@ def test_background_threads_close_their_django_connections(
     server_url: str, namespace: str, tmp_path: Path
 ) -> None:
     """Django closes connections after each request, but refresh and flusher threads serve none."""
-    made: list[Any] = []
+    connections: list[Any] = []
 
     def load(*_: object) -> int:
         with connection.cursor() as cursor:
@@ -33,7 +33,7 @@ def test_background_threads_close_their_django_connections(
     def in_background(client: Client) -> None:
         cache = client.cache("c", stale=600)
         assert cache.get("k", load, ttl=0.001) == 42  # Loads in the caller's thread.
-        until_sync(lambda: cache.get("k", load) == 42 and len(made) == 2)
+        until_sync(lambda: cache.get("k", load) == 42 and len(connections) == 2)
 
     def in_flusher(client: Client) -> None:
         writes = client.cache("d", shards=1, on_down="raise").behind(load)
@@ -51,15 +51,17 @@ def test_background_threads_close_their_django_connections(
         database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "x.db")}
         settings.configure(DATABASES={"default": database})
         django.setup()
-        connection_created.connect(lambda connection, **_: made.append(connection), weak=False)
+        connection_created.connect(
+            lambda connection, **_: connections.append(connection), weak=False
+        )
         with Client.from_url(server_url, namespace=namespace) as client:
             in_background(client)
             in_flusher(client)
             asyncio.run(on_loop())
-            mine, *others = made
+            foreground, *others = connections
             assert len(others) == 3
-            until_sync(lambda: all(one.connection is None for one in others))
-            assert mine.connection is not None  # a request may be using it
+            until_sync(lambda: all(other.connection is None for other in others))
+            assert foreground.connection is not None  # a request may be using it
         return b"closed"
 
     assert in_child(work).decode() == "closed"

@@ -99,8 +99,8 @@ async def test_background_refresh_failure_is_logged_once(
         api, loader = make(stale=600), Loader(kind, RuntimeError("no request here"))
         for key in ("k", "l"):
             await put(api, key, "old", age=5)
-            asked = key if verb == "get" else [key]
-            answer = await getattr(api, verb)(asked, loader.load)
+            argument = key if verb == "get" else [key]
+            answer = await getattr(api, verb)(argument, loader.load)
             assert answer == ("old" if verb == "get" else {key: "old"})
             await until(lambda api=api, key=key: api.cache._failures.backing_off(key, 0))
             await until(lambda api=api: not api.cache._flights._by_name)
@@ -185,8 +185,8 @@ async def test_freshness_uses_the_server_clock(make: Make, kind: str) -> None:
     api = make()
     await api.command("PING")
     seconds, micros = await api.command("TIME")
-    theirs = int(seconds) * 1000 + int(micros) / 1000
-    assert api.client.port.server_ms() == pytest.approx(theirs, abs=1_000)
+    server_ms = int(seconds) * 1000 + int(micros) / 1000
+    assert api.client.port.server_ms() == pytest.approx(server_ms, abs=1_000)
 
 
 @both_apis

@@ -116,13 +116,13 @@ async def test_bulk_loader_cannot_add_tags(make: Make, kind: str) -> None:
 @both_apis
 async def test_uncached_bulk_load_is_recorded(make: Make, kind: str) -> None:
     owner, api = make(), make(wait=0, on_timeout="load")
-    theirs = Loader(kind, held=True)
-    owning = asyncio.ensure_future(owner.get("a", theirs.load))
-    await theirs.wait_began()
+    owner_loader = Loader(kind, held=True)
+    owning = asyncio.ensure_future(owner.get("a", owner_loader.load))
+    await owner_loader.wait_began()
     assert await api.get_many(["a"], Loader(kind, {"a": "mine"}).load) == {"a": "mine"}
     assert [event.verdict for event in (await api.explain("a")).refreshes] == ["unpublished"]
     assert api.count["unpublished"] == 1
-    theirs.go.set()
+    owner_loader.go.set()
     assert await owning == "v"
 
 

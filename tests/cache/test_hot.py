@@ -18,7 +18,7 @@ from support.worlds.hot import COUNT, merge
 LONG = HotOptions(near=NearOptions(ttl=3600.0, values="shared"))
 
 
-def held(cache: Any) -> set[str]:
+def near_keys(cache: Any) -> set[str]:
     return {key for key in ("hot", "cold") if key in cache._local.near.entries}
 
 
@@ -31,40 +31,40 @@ def test_key_enters_and_leaves_the_near_cache_with_events(
     client.hotkeys.start(COUNT)
     for _ in range(100):
         cache.get("hot", lambda: 1)
-    assert held(cache) == set()
+    assert near_keys(cache) == set()
     cache.get("cold", lambda: 1)
     merge(client)
 
-    def is_held() -> bool:
+    def is_stored() -> bool:
         cache.get("hot", lambda: 1)
         cache.get("cold", lambda: 1)
-        return "hot" in held(cache)
+        return "hot" in near_keys(cache)
 
-    until_sync(is_held)
-    assert held(cache) == {"hot"}
+    until_sync(is_stored)
+    assert near_keys(cache) == {"hot"}
     assert [event for event in events if isinstance(event, HotHeld)] == [HotHeld("p", "hot", True)]
     client.hotkeys.stop()
-    assert held(cache) == set()
+    assert near_keys(cache) == set()
     assert [event.held for event in events if isinstance(event, HotHeld)] == [True, False]
     cache.get("hot", lambda: 1)
-    assert held(cache) == set()
+    assert near_keys(cache) == set()
 
 
 def test_remote_change_invalidates_a_hot_key(
     open_client: Callable[..., Client],
 ) -> None:
-    mine = open_client()
-    cache, other = mine.cache("p", hot=LONG), open_client().cache("p")
-    mine.hotkeys.start(COUNT)
+    client = open_client()
+    cache, other = client.cache("p", hot=LONG), open_client().cache("p")
+    client.hotkeys.start(COUNT)
     for _ in range(100):
         cache.get("hot", lambda: 1)
-    merge(mine)
+    merge(client)
 
-    def is_held() -> bool:
+    def is_stored() -> bool:
         cache.get("hot", lambda: 1)
-        return "hot" in held(cache)
+        return "hot" in near_keys(cache)
 
-    until_sync(is_held)
+    until_sync(is_stored)
     other.set("hot", 2)
     until_sync(lambda: cache.get("hot", lambda: 1) == 2)
 

@@ -88,8 +88,10 @@ async def test_lost_lease_stops_its_load(make: Make, kind: str) -> None:
     loader.go.set()
     entry = await reading
     assert (entry.value, entry.published) == ("new", True)
-    rejected = [one for one in (await api.explain("k")).refreshes if one.verdict == "rejected"]
-    assert [one.reason for one in rejected] == ["invalidated"]
+    rejected = [
+        refresh for refresh in (await api.explain("k")).refreshes if refresh.verdict == "rejected"
+    ]
+    assert [refresh.reason for refresh in rejected] == ["invalidated"]
     assert 0 < rejected[0].read_began < rejected[0].read_ended
 
 

@@ -44,15 +44,15 @@ async def test_nested_load_shares_the_outer_slot(make: Make, kind: str, total: i
     api, part = make(**limits), Loader(kind, "part")
     far, parts = make("far", **limits), Loader(kind, {"m": "many"})
 
-    async def whole() -> Any:
+    async def outer() -> Any:
         value = await far.cache.get("k", lambda: api.cache.get("part", part.load))
         return [value, await api.cache.get_many(["m"], parts.load)]
 
-    def whole_in_a_thread() -> Any:
+    def outer_sync() -> Any:
         value = far.cache.get("k", lambda: api.cache.get("part", part.load))
         return [value, api.cache.get_many(["m"], parts.load)]
 
-    load = whole if kind == "async" else whole_in_a_thread
+    load = outer if kind == "async" else outer_sync
     assert await api.get("whole", load) == ["part", {"m": "many"}]
 
 
@@ -66,34 +66,32 @@ async def test_queued_load_owns_no_lease_that_could_block_a_running_load(
     near, far, queued = Loader(kind, "near"), Loader(kind, "far"), Loader(kind, "late")
     began, go = threading.Event(), threading.Event()
 
-    async def whole() -> Any:
+    async def outer() -> Any:
         began.set()
         await until(go.is_set)
         return [await api.get("near", near.load), await api.get_many(["far"], far.load)]
 
-    def whole_in_a_thread() -> Any:
+    def outer_sync() -> Any:
         began.set()
         go.wait()
         return [api.cache.get("near", near.load), api.cache.get_many(["far"], far.load)]
 
     far.value = {"far": "far"}
-    reading = asyncio.ensure_future(
-        api.get("whole", whole if kind == "async" else whole_in_a_thread)
-    )
+    reading = asyncio.ensure_future(api.get("whole", outer if kind == "async" else outer_sync))
     await until(began.is_set)
     waiting = [
         asyncio.ensure_future(api.get("near", queued.load)),
         asyncio.ensure_future(api.get_many(["far"], queued.load)),
     ]
-    taken = Loader(kind, held=True)
-    elsewhere = asyncio.ensure_future(other.get("taken", taken.load))
-    await taken.wait_began()
+    blocker = Loader(kind, held=True)
+    elsewhere = asyncio.ensure_future(other.get("taken", blocker.load))
+    await blocker.wait_began()
     waiting.append(asyncio.ensure_future(other.get("far", queued.load)))
     await until(lambda: len(queued_loads(api)) == 2 and len(queued_loads(other)) == 1)
     assert not any([await api.command("EXISTS", api.key(key).lease) for key in ("near", "far")])
     go.set()
     assert await reading == ["near", {"far": "far"}]
-    taken.go.set()
+    blocker.go.set()
     assert await asyncio.gather(elsewhere, *waiting) == ["v", "near", {"far": "far"}, "far"]
     assert (near.calls, far.calls, queued.calls) == (1, 1, 0)
 
@@ -112,12 +110,12 @@ async def test_background_refresh_from_a_loader_needs_its_own_slot(make: Make, k
     api, part, go = make(max_loads=1, stale=600), Loader(kind, "new"), asyncio.Event()
     await put(api, "part", "old", age=5)
 
-    async def whole() -> Any:
+    async def outer() -> Any:
         value = await api.get("part", part.load)
         await go.wait()
         return value
 
-    caller = asyncio.ensure_future(api.get("whole", whole))
+    caller = asyncio.ensure_future(api.get("whole", outer))
     slots = api.cache._context.limiter._loops
     await until(lambda: any(loop_slots.queue for loop_slots in slots.values()))
     assert part.calls == 0

@@ -100,20 +100,20 @@ def warm(cache: Cache[Any], key: str) -> Any:
 def test_near_hit_skips_the_server_and_sees_remote_changes(
     server_url: str, open_client: Callable[..., Client]
 ) -> None:
-    mine = open_client(server_url).cache("products", near=LONG)
+    cache = open_client(server_url).cache("products", near=LONG)
     other = open_client(server_url).cache("products")
-    assert warm(mine, "k") == 1
-    before = mine.stats()["hits"]
+    assert warm(cache, "k") == 1
+    before = cache.stats()["hits"]
     for _ in range(10):
-        assert mine.get("k", lambda: 2) == 1
-    assert mine.stats()["hits"] == before
+        assert cache.get("k", lambda: 2) == 1
+    assert cache.stats()["hits"] == before
     for value in (5, 6, 7):
         other.set("k", value)
-        until_sync(lambda value=value: mine.get("k", lambda: 0) == value)
-        warm(mine, "k")
+        until_sync(lambda value=value: cache.get("k", lambda: 0) == value)
+        warm(cache, "k")
     other.invalidate("k")
-    until_sync(lambda: mine.get("k", lambda: 8) == 8)
-    assert mine.stats()["near"]["drops"] >= 4
+    until_sync(lambda: cache.get("k", lambda: 8) == 8)
+    assert cache.stats()["near"]["drops"] >= 4
 
 
 @pytest.mark.parametrize("control", [False, True], ids=["real", "control"])
@@ -125,16 +125,16 @@ def test_invalidations_arrive_from_every_cluster_node(
     client = open_client(cluster.url)
     if control:
         track_through(client, cluster.nodes[0].url)
-    mine, other = client.cache("products", near=LONG), open_client(cluster.url).cache("products")
+    cache, other = client.cache("products", near=LONG), open_client(cluster.url).cache("products")
     keys = [f"k{number}" for number in range(30)]
     for key in keys:
-        read_until_stored(mine, key)
+        read_until_stored(cache, key)
     for key in keys:
         other.set(key, 2)
-    owners = {key: cluster.owner(slot_of(mine._context.entry(key))) for key in keys}
+    owners = {key: cluster.owner(slot_of(cache._context.entry(key))) for key in keys}
     invalidated = [key for key in keys if not control or owners[key] == 0]
-    until_sync(lambda: all(mine.get(key, lambda: 0) == 2 for key in invalidated))
-    assert [key for key in keys if mine.get(key, lambda: 0) == 1] == [
+    until_sync(lambda: all(cache.get(key, lambda: 0) == 2 for key in invalidated))
+    assert [key for key in keys if cache.get(key, lambda: 0) == 1] == [
         key for key in keys if key not in invalidated
     ]
     assert set(owners.values()) == {0, 1, 2}
@@ -145,21 +145,21 @@ async def test_async_near_cache_stores_and_invalidates(
 ) -> None:
     other = open_client(server_url).cache("products")
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
-        mine = client.cache("products", near=LONG)
-        near = near_of(mine)
+        cache = client.cache("products", near=LONG)
+        near = near_of(cache)
         values = []
         while "k" not in near.entries:
-            values.append(await mine.get("k", lambda: 1))
+            values.append(await cache.get("k", lambda: 1))
         other.set("k", 2)
         await until(lambda: "k" not in near.entries)
-        assert await mine.get("k", lambda: 1) == 2
+        assert await cache.get("k", lambda: 1) == 2
         assert set(values) == {1}
-        await mine.set("k", 3)
-        assert await mine.get("k", lambda: 1) == 3
-        drain_invalidations(mine, open_client())
-        plant(mine, "k", "wrong")
-        assert await mine.get("k", lambda: 1) == "wrong"
-        assert await mine.get("k", lambda: 1, consistency="server") == 3
+        await cache.set("k", 3)
+        assert await cache.get("k", lambda: 1) == 3
+        drain_invalidations(cache, open_client())
+        plant(cache, "k", "wrong")
+        assert await cache.get("k", lambda: 1) == "wrong"
+        assert await cache.get("k", lambda: 1, consistency="server") == 3
     assert not near.listening
     assert len(near.entries) == 0
 
@@ -201,28 +201,28 @@ def test_disconnect_empties_the_cache_and_tracking_resumes(
 ) -> None:
     """In redisson#4653 and #5208, entries outlived the subscription."""
     with Proxy(server) as proxy:
-        mine = open_client(proxy.url).cache("products", near=LONG)
+        cache = open_client(proxy.url).cache("products", near=LONG)
         other = open_client(server.url).cache("products")
-        near = near_of(mine)
+        near = near_of(cache)
         for round_ in range(1, 4):
             for number in range(20):
-                warm(mine, str(number))
+                warm(cache, str(number))
             proxy.cut()
             until_sync(lambda round_=round_: near.losses == round_)
             until_sync(lambda: near.listening)
             assert len(near.entries) == 0
             other.set("3", round_ * 100)
-            warm(mine, "3")
-            until_sync(lambda round_=round_: mine.get("3", lambda: 0) == round_ * 100)
+            warm(cache, "3")
+            until_sync(lambda round_=round_: cache.get("3", lambda: 0) == round_ * 100)
 
 
 def test_concurrent_invalidations_do_not_block_reads(
     server_url: str, open_client: Callable[..., Client]
 ) -> None:
     """In redis-py#3600, a read hung when its invalidation arrived on another connection."""
-    mine = open_client(server_url).cache("products", near=LONG)
+    cache = open_client(server_url).cache("products", near=LONG)
     other = open_client(server_url).cache("products")
-    warm(mine, "0")
+    warm(cache, "0")
     stop = threading.Event()
 
     def write() -> None:
@@ -233,7 +233,7 @@ def test_concurrent_invalidations_do_not_block_reads(
 
     def read(seed: int) -> int:
         rng = random.Random(seed)
-        return sum(mine.get(str(rng.randrange(5)), lambda: 0) is not None for _ in range(400))
+        return sum(cache.get(str(rng.randrange(5)), lambda: 0) is not None for _ in range(400))
 
     writer = threading.Thread(target=write)
     writer.start()
@@ -251,7 +251,7 @@ class Unreserved:
     def __init__(self, near: NearCache) -> None:
         self._near = near
 
-    def store(self, key: str, reservation: object, value: Any, asked: float, fresh: float) -> bool:
+    def store(self, key: str, reservation: object, value: Any, sent: float, ttl: float) -> bool:
         self._near.entries.set(key, value)
         return True
 
@@ -267,24 +267,24 @@ def test_reply_that_arrives_after_its_invalidation_is_not_stored(
     with Proxy(server) as proxy:
         client = open_client(proxy.url)
         track_through(client, server.url)
-        mine = client.cache("products", near=LONG)
+        cache = client.cache("products", near=LONG)
         other = open_client(server.url).cache("products")
-        near = near_of(mine)
-        warm(mine, "k")
+        near = near_of(cache)
+        warm(cache, "k")
         if control:
-            mine._local.near = Unreserved(near)  # type: ignore[assignment]
+            cache._local.near = Unreserved(near)  # type: ignore[assignment]
         near.entries.delete("k")
         proxy.hold("reply", "GET")
         with ThreadPoolExecutor(1) as pool:
-            reading = pool.submit(mine.get, "k", lambda: 0)
+            reading = pool.submit(cache.get, "k", lambda: 0)
             proxy.wait(lambda: proxy.waiting > 0)
             other.set("k", 2)
-            drain_invalidations(mine, other._client)
+            drain_invalidations(cache, other._client)
             proxy.release("reply")
             assert reading.result() == 1  # The read began before the write.
-        held = near.get("k")
-        assert (held.result.value if held else None) == (1 if control else None)
-        assert mine.get("k", lambda: 0, consistency="server") == 2
+        entry = near.get("k")
+        assert (entry.result.value if entry else None) == (1 if control else None)
+        assert cache.get("k", lambda: 0, consistency="server") == 2
 
 
 def test_unresponsive_tracking_connection_is_replaced(server: ServerProcess) -> None:
@@ -332,21 +332,21 @@ def trackers(client: Client) -> list[str]:
 def test_without_resp3_changes_come_as_messages(
     restricted: ServerProcess, open_client: Callable[..., Client]
 ) -> None:
-    mine = open_client(as_user(restricted, "old")).cache("products", near=LONG)
+    cache = open_client(as_user(restricted, "old")).cache("products", near=LONG)
     other_client = open_client(restricted.url)
     other = other_client.cache("products")
-    near = near_of(mine)
-    assert warm(mine, "k") == 1
+    near = near_of(cache)
+    assert warm(cache, "k") == 1
     other.set("k", 2)
-    until_sync(lambda: mine.get("k", lambda: 0) == 2)
-    warm(mine, "k")
+    until_sync(lambda: cache.get("k", lambda: 0) == 2)
+    warm(cache, "k")
     # Kill the redirecting connection. The subscribed connection is not notified.
     (tracking,) = trackers(other_client)
     other_client.command("CLIENT", "KILL", "ID", tracking)
     until_sync(lambda: near.losses == 1)
     until_sync(lambda: near.listening)
     other.set("k", 3)
-    until_sync(lambda: mine.get("k", lambda: 0) == 3)
+    until_sync(lambda: cache.get("k", lambda: 0) == 3)
 
 
 def test_near_cache_degrades_with_one_warning_without_tracking(restricted, open_client, caplog):
@@ -393,11 +393,11 @@ def test_flushall_empties_the_near_cache(
     restricted: ServerProcess, open_client: Callable[..., Client]
 ) -> None:
     client = open_client(restricted.url)
-    mine = client.cache("products", near=LONG)
-    warm(mine, "k")
+    cache = client.cache("products", near=LONG)
+    warm(cache, "k")
     client.command("FLUSHALL")
-    until_sync(lambda: len(near_of(mine).entries) == 0)
-    assert mine.get("k", lambda: 9) == 9
+    until_sync(lambda: len(near_of(cache).entries) == 0)
+    assert cache.get("k", lambda: 9) == 9
 
 
 # -- entries and values
@@ -436,10 +436,10 @@ def test_ttl_counts_from_the_request() -> None:
     near = NearCache(NearOptions(ttl=5.0), lambda key: key, now=lambda: now)
     near.on_connect()
     reservation = near.reserve("k")
-    asked = now
+    sent = now
     now += 3
     assert reservation is not None
-    assert near.store("k", reservation, "v", asked, ttl=60.0)
+    assert near.store("k", reservation, "v", sent, ttl=60.0)
     now += 1.9
     assert near.get("k") == "v"
     now += 0.2
@@ -461,12 +461,12 @@ def test_concurrent_first_reads_start_one_tracker() -> None:
         near = NearCache(LONG, lambda key: key, lambda started=started: started.append(1))
         barrier = threading.Barrier(4)
 
-        def ask(near: NearCache = near, barrier: threading.Barrier = barrier) -> None:
+        def reserve(near: NearCache = near, barrier: threading.Barrier = barrier) -> None:
             barrier.wait()
             near.reserve("k")
 
         with ThreadPoolExecutor(4) as pool:
-            for item in [pool.submit(ask) for _ in range(4)]:
+            for item in [pool.submit(reserve) for _ in range(4)]:
                 item.result()
         assert started == [1]
 
@@ -583,40 +583,40 @@ def test_all_reads_of_a_reader_have_its_tags(
         assert found.tags == ("shop",)
 
 
-@pytest.mark.parametrize("way", ["get", "entry", "peek", "get_many", "reader"])
+@pytest.mark.parametrize("method", ["get", "entry", "peek", "get_many", "reader"])
 def test_every_kind_of_read_reserves_before_it_stores(
-    server: ServerProcess, open_client: Callable[..., Client], way: str
+    server: ServerProcess, open_client: Callable[..., Client], method: str
 ) -> None:
     """A reply that is delayed past its invalidation is not stored. The next reply is."""
     with Proxy(server) as proxy:
         client = open_client(proxy.url)
         track_through(client, server.url)
-        mine = client.cache("products", near=LONG)
+        cache = client.cache("products", near=LONG)
         other = open_client(server.url).cache("products")
-        near = near_of(mine)
+        near = near_of(cache)
         other.set("k", 1)
-        reader = mine.reader(lambda key: 0)
+        reader = cache.reader(lambda key: 0)
 
         def read() -> Any:
-            match way:
+            match method:
                 case "get":
-                    return mine.get("k", lambda: 0)
+                    return cache.get("k", lambda: 0)
                 case "entry":
-                    return mine.entry("k", lambda: 0).value
+                    return cache.entry("k", lambda: 0).value
                 case "peek":
-                    found = mine.peek("k")
+                    found = cache.peek("k")
                     return found and found.value
                 case "get_many":
-                    return mine.get_many(["k"], dict)["k"]
+                    return cache.get_many(["k"], dict)["k"]
             return reader("k")
 
-        warm(mine, "other")
+        warm(cache, "other")
         proxy.hold("reply", "GET")
         with ThreadPoolExecutor(1) as pool:
             reading = pool.submit(read)
             proxy.wait(lambda: proxy.waiting > 0)
             other.set("k", 2)
-            drain_invalidations(mine, other._client)
+            drain_invalidations(cache, other._client)
             proxy.release("reply")
             assert reading.result() == 1
         assert "k" not in near.entries
@@ -630,18 +630,18 @@ async def test_reader_reads_as_get_does(
     server_url: str, namespace: str, open_client: Callable[..., Client]
 ) -> None:
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
-        asked: list[str] = []
+        loaded: list[str] = []
 
         async def load(key: str) -> str:
-            asked.append(key)
+            loaded.append(key)
             return key.upper()
 
         for name, options in (("far", None), ("near", LONG)):
             cache: Any = client.cache(name, near=options)
             read = cache.reader(load)
             assert [await read(key) for key in ("a", "b", "a")] == ["A", "B", "A"]
-            assert asked == ["a", "b"]
-            asked.clear()
+            assert loaded == ["a", "b"]
+            loaded.clear()
         near = near_of(cache)
         while "a" not in near.entries:
             await read("a")
@@ -710,17 +710,17 @@ def stale_reads(
     keys = [f"k{number}" for number in range(20)]
     source = dict.fromkeys(keys, 0)
     done: dict[str, list[tuple[float, int]]] = {key: [] for key in keys}
-    wrong = reads = 0
+    outdated = reads = 0
     stop = threading.Event()
     with Proxy(server) as proxy:
         client = open_client(server.url)
         track_through(client, proxy.url)
-        mine = client.cache("products", near=NearOptions(ttl=ttl, values="shared"))
+        cache = client.cache("products", near=NearOptions(ttl=ttl, values="shared"))
         other = open_client(server.url).cache("products")
-        reader = mine.reader(lambda key: source[key])
+        reader = cache.reader(lambda key: source[key])
 
-        def ask(key: str) -> Any:
-            return mine.get(key, lambda: source[key])
+        def get(key: str) -> Any:
+            return cache.get(key, lambda: source[key])
 
         def write() -> None:
             rng = random.Random(1)
@@ -738,7 +738,7 @@ def stale_reads(
             while not stop.is_set():
                 key = rng.choice(keys)
                 began = clock()
-                value: Any = ask(key) if rng.random() < 0.5 else reader(key)
+                value: Any = get(key) if rng.random() < 0.5 else reader(key)
                 seen += 1
                 for ended, number in reversed(done[key]):
                     if ended < began - ttl:
@@ -750,21 +750,21 @@ def stale_reads(
             writing = pool.submit(write)
             for seen, stale in [item.result() for item in [pool.submit(read, n) for n in (1, 2)]]:
                 reads += seen
-                wrong += stale
+                outdated += stale
             writing.result()
-        near = near_of(mine)
+        near = near_of(cache)
         until_sync(lambda: near.listening)
-        until_sync(lambda: all(mine.get(key, lambda: -1) == source[key] for key in keys))
-        return reads, wrong, near.stats()
+        until_sync(lambda: all(cache.get(key, lambda: -1) == source[key] for key in keys))
+        return reads, outdated, near.stats()
 
 
 @pytest.mark.extended
 def test_no_read_is_staler_than_its_bound(
     server: ServerProcess, open_client: Callable[..., Client]
 ) -> None:
-    reads, wrong, counts = stale_reads(server, open_client, 3_000, ttl=0.3)
+    reads, outdated, counts = stale_reads(server, open_client, 3_000, ttl=0.3)
     assert reads > 0
-    assert wrong == 0
+    assert outdated == 0
     assert counts["drops"] > 0
     assert counts["losses"] > 0
 
@@ -773,7 +773,7 @@ def test_no_read_is_staler_than_its_bound(
 def test_no_read_is_staler_than_its_bound_over_100_000_writes(
     server: ServerProcess, open_client: Callable[..., Client]
 ) -> None:
-    reads, wrong, counts = stale_reads(server, open_client, 100_000, ttl=0.3)
+    reads, outdated, counts = stale_reads(server, open_client, 100_000, ttl=0.3)
     assert reads > 10_000
-    assert wrong == 0
+    assert outdated == 0
     assert counts["losses"] > 5

@@ -60,9 +60,9 @@ async def test_on_rejected_without_a_stale_value_raises(make: Make, kind: str, p
 
 
 @both_apis
-@pytest.mark.parametrize("what", ["invalidated", "writing"])
+@pytest.mark.parametrize("reason", ["invalidated", "writing"])
 async def test_on_rejected_raise_applies_to_get_and_get_many(
-    make: Make, kind: str, what: str
+    make: Make, kind: str, reason: str
 ) -> None:
     api, other = make(on_rejected="raise", rounds=1), make()
     single, many = Loader(kind, "mine", held=True), Loader(kind, {"k": "mine"}, held=True)
@@ -72,7 +72,7 @@ async def test_on_rejected_raise_applies_to_get_and_get_many(
     ):
         save = Loader(kind, held=True)
         writing = asyncio.ensure_future(other.write_through("k", "new", save.load))
-        if what == "writing":
+        if reason == "writing":
             await save.wait_began()
         else:
             save.go.set()
@@ -80,12 +80,12 @@ async def test_on_rejected_raise_applies_to_get_and_get_many(
             await other.invalidate("k")
         reading = asyncio.ensure_future(read)
         await loader.wait_began()
-        if what == "invalidated":
+        if reason == "invalidated":
             await other.invalidate("k")
         loader.go.set()
         with pytest.raises(RefreshRejected) as caught:
             await reading
-        assert caught.value.reason == what
+        assert caught.value.reason == reason
         save.go.set()
         await writing
         await other.invalidate("k")

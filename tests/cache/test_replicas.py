@@ -172,18 +172,18 @@ async def test_disconnected_replica_is_not_used_beyond_the_lag_limit(
 @both_apis
 async def test_control_without_the_lag_check_returns_an_old_value(pair: Pair, opened: Open) -> None:
     """Both readers have an advanced clock, and only one checks the heartbeat."""
-    api, careless, other = (opened(pair.url) for _ in range(3))
-    for reader in (api, careless):
+    api, control, other = (opened(pair.url) for _ in range(3))
+    for reader in (api, control):
         await reader.heat()
     await api.settle()
     pair.fall_behind()
     await other.set("hot", 2)
-    for reader in (api, careless):
+    for reader in (api, control):
         assert await reader.read() == 1  # within the bound
         reader.cache._local.router._replicas.now = lambda: clock() + LONG + 1
-    careless.cache._local.router._replicas.lag = math.inf
+    control.cache._local.router._replicas.lag = math.inf
     assert await api.read() == 2
-    assert await careless.read() == 1
+    assert await control.read() == 1
 
 
 def stop(pair: Pair) -> None:
@@ -194,15 +194,15 @@ def end(pair: Pair) -> None:
     pair.replica.kill()
 
 
-@pytest.mark.parametrize("trouble", [stop, end])
+@pytest.mark.parametrize("fault", [stop, end])
 @both_apis
 @pytest.mark.extended
 async def test_primary_serves_reads_when_the_replica_fails(
-    pair: Pair, opened: Open, trouble: Callable[[Pair], None]
+    pair: Pair, opened: Open, fault: Callable[[Pair], None]
 ) -> None:
     api = opened(pair.url)
     await api.heat()
-    trouble(pair)
+    fault(pair)
     before = api.replica_reads
     assert await api.read() == 1
     await api.merge()
@@ -241,16 +241,16 @@ async def test_read_in_flight_during_a_write_does_not_restore_the_old_value(
     """The read caches the old header after the write, and the key is then routed again."""
     api = opened(pair.url)
     await api.heat()
-    known = api.cache._local.headers["hot"]
-    before, there = known.snapshot, known.addresses
+    header = api.cache._local.headers["hot"]
+    before, addresses = header.snapshot, header.addresses
     pair.fall_behind()
     await api.set("hot", 2)
     await api.merge()
-    known = api.cache._local.headers["hot"]
-    known.snapshot, known.addresses = before, there
+    header = api.cache._local.headers["hot"]
+    header.snapshot, header.addresses = before, addresses
     assert await api.read() == 2
     # Control: accept a heartbeat from before the write.
-    known.snapshot, known.addresses, known.first_heartbeat = before, there, 0.0
+    header.snapshot, header.addresses, header.first_heartbeat = before, addresses, 0.0
     assert await api.read() == 1
 
 
@@ -280,8 +280,8 @@ async def test_primary_without_replicas_serves_reads(server_url: str, opened: Op
 
 @both_apis
 @pytest.mark.extended
-async def test_replicas_of_the_keys_own_node_are_found(several: str, opened: Open) -> None:
-    api = opened(several)
+async def test_replicas_of_the_keys_own_node_are_found(replicated_url: str, opened: Open) -> None:
+    api = opened(replicated_url)
     await api.heat()
     before = api.replica_reads
     for _ in range(50):
@@ -290,7 +290,7 @@ async def test_replicas_of_the_keys_own_node_are_found(several: str, opened: Ope
 
 
 @pytest.fixture(scope="module", params=["cluster", "sentinel"])
-def several(request: pytest.FixtureRequest) -> Iterator[str]:
+def replicated_url(request: pytest.FixtureRequest) -> Iterator[str]:
     """The URL of several servers that have replicas."""
     require("valkey", find_binary("valkey") is not None)
     with (

@@ -196,13 +196,15 @@ async def test_detach_applies_to_flights_on_every_event_loop():
         await until(done.is_set)
         return {}
 
-    here = asyncio.ensure_future(flights.share("k", work, None))
-    value = asyncio.ensure_future(asyncio.to_thread(asyncio.run, flights.share("k", work, None)))
+    on_this_loop = asyncio.ensure_future(flights.share("k", work, None))
+    on_other_loop = asyncio.ensure_future(
+        asyncio.to_thread(asyncio.run, flights.share("k", work, None))
+    )
     await until(lambda: len(flights._tasks) == 2)
     flights.detach("k")
     assert not flights._by_name
     done.set()
-    assert await asyncio.gather(here, value) == [({}, True)] * 2
+    assert await asyncio.gather(on_this_loop, on_other_loop) == [({}, True)] * 2
 
 
 @only_threads
@@ -326,14 +328,14 @@ async def test_read_after_a_tag_invalidation_ignores_the_earlier_load(
 ) -> None:
     """Neither a publication nor an intact lease proves that the tags are still valid."""
     api, other = make(coalesce=coalesce), make()
-    theirs, loader = Loader(kind, "theirs", held=True), Loader(kind, "old", held=True)
+    owner_loader, loader = Loader(kind, "theirs", held=True), Loader(kind, "old", held=True)
     owning = (
-        asyncio.ensure_future(other.get("k", theirs.load, tags=["g"]))
+        asyncio.ensure_future(other.get("k", owner_loader.load, tags=["g"]))
         if coalesce == "process"
         else None
     )
     if owning is not None:
-        await theirs.wait_began()
+        await owner_loader.wait_began()
     before = asyncio.ensure_future(api.get("k", loader.load, tags=["g"]))
     await loader.wait_began()
     await api.invalidate_tags("g")
@@ -342,7 +344,7 @@ async def test_read_after_a_tag_invalidation_ignores_the_earlier_load(
     await joined(api, "k", 1)
     loader.go.set()
     assert (await before, await after) == ("old", "new")
-    theirs.go.set()
+    owner_loader.go.set()
     if owning is not None:
         await owning
 

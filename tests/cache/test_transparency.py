@@ -210,12 +210,12 @@ def test_control_without_the_origin_another_client_gets_the_wrong_result(open_cl
 
 def test_invalidation_reaches_a_client_that_decorated_in_another_order(open_client):
     first, second = open_client().cache("c"), open_client().cache("c")
-    here = {name: first.cached()(closure(name)) for name in "ab"}
-    there = {name: second.cached()(closure(name)) for name in "ba"}
+    readers = {name: first.cached()(closure(name)) for name in "ab"}
+    invalidators = {name: second.cached()(closure(name)) for name in "ba"}
     for name in "ab":
-        here[name](1)
-        there[name].invalidate(1)
-        assert first.peek(here[name].key(1)) is None
+        readers[name](1)
+        invalidators[name].invalidate(1)
+        assert first.peek(readers[name].key(1)) is None
 
 
 def test_closures_over_different_objects_get_private_keys(client, caplog):

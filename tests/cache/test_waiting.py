@@ -112,33 +112,33 @@ async def listening(api: CacheAdapter, key: str) -> None:
 
 @pytest.mark.usefixtures("no_polling")
 @both_apis
-@pytest.mark.parametrize("how", ["publish", "fail", "invalidate", "set", "write"])
-async def test_waiter_is_notified_when_a_lease_ends(make: Make, kind: str, how: str) -> None:
-    patient = {"lease": 600, "load_limit": 600, "remember": 600, "wait": 600}
-    owner, waiter = make(**patient), make(**patient)
-    value = KeyError("k") if how == "fail" else "theirs"
-    loader, mine = Loader(kind, value, held=True), Loader(kind, "mine")
+@pytest.mark.parametrize("ending", ["publish", "fail", "invalidate", "set", "write"])
+async def test_waiter_is_notified_when_a_lease_ends(make: Make, kind: str, ending: str) -> None:
+    long_limits = {"lease": 600, "load_limit": 600, "remember": 600, "wait": 600}
+    owner, waiter = make(**long_limits), make(**long_limits)
+    value = KeyError("k") if ending == "fail" else "theirs"
+    loader, waiter_loader = Loader(kind, value, held=True), Loader(kind, "mine")
     owning = asyncio.ensure_future(owner.entry("k", loader.load))
     await loader.wait_began()
-    waiting = asyncio.ensure_future(waiter.entry("k", mine.load))
+    waiting = asyncio.ensure_future(waiter.entry("k", waiter_loader.load))
     await listening(owner, "k")
     scripts_run = await calls_of_scripts(owner)
-    if how in ("publish", "fail"):
+    if ending in ("publish", "fail"):
         loader.go.set()
-    elif how == "invalidate":
-        await make(**patient).invalidate("k")
-    elif how == "set":
-        await make(**patient).set("k", "set")
+    elif ending == "invalidate":
+        await make(**long_limits).invalidate("k")
+    elif ending == "set":
+        await make(**long_limits).set("k", "set")
     else:
-        await make(**patient).write_through("k", "set", Loader(kind).load)
+        await make(**long_limits).write_through("k", "set", Loader(kind).load)
     entry = await waiting
     # Its load may overlap the write.
     values = {"publish": {"theirs"}, "set": {"set"}, "write": {"set", "mine"}}
-    assert entry.value in values.get(how, {"mine"})
+    assert entry.value in values.get(ending, {"mine"})
     assert await calls_of_scripts(owner) - scripts_run <= 20
     loader.go.set()
     await asyncio.gather(owning, return_exceptions=True)
-    assert how == "write" or mine.calls == (how in ("fail", "invalidate"))
+    assert ending == "write" or waiter_loader.calls == (ending in ("fail", "invalidate"))
     while (await owner.command("PUBSUB", "NUMSUB", owner.key("k").lease))[1]:
         pass
 
@@ -146,8 +146,8 @@ async def test_waiter_is_notified_when_a_lease_ends(make: Make, kind: str, how: 
 @pytest.mark.usefixtures("no_polling")
 @both_apis
 async def test_get_many_is_notified_when_a_lease_ends(make: Make, kind: str) -> None:
-    patient = {"lease": 600, "load_limit": 600, "remember": 600, "wait": 600}
-    owner, waiter = make(**patient), make(**patient)
+    long_limits = {"lease": 600, "load_limit": 600, "remember": 600, "wait": 600}
+    owner, waiter = make(**long_limits), make(**long_limits)
     loader, many = Loader(kind, "theirs", held=True), Loader(kind, {"m": "mine"})
     owning = asyncio.ensure_future(owner.get("k", loader.load))
     await loader.wait_began()
@@ -189,8 +189,8 @@ async def test_waiter_wakes_when_the_owner_fails(make: Make, kind: str) -> None:
     owner, loader = make(), Loader(kind, KeyError("k"), held=True)
     owning = asyncio.ensure_future(owner.get("k", loader.load))
     await loader.wait_began()
-    waiter, mine = make(), Loader(kind, "mine")
-    waiting = asyncio.ensure_future(waiter.entry("k", mine.load))
+    waiter, waiter_loader = make(), Loader(kind, "mine")
+    waiting = asyncio.ensure_future(waiter.entry("k", waiter_loader.load))
     await listening(owner, "k")
     loader.go.set()
     with pytest.raises(KeyError):
@@ -233,23 +233,23 @@ async def test_late_waiter_does_not_time_out_with_the_first(
     """Callers in one process share a wait, but each keeps its own deadline."""
     monkeypatch.setattr(refresh, "RECHECK", 0.01)
     owner, api = make(), make(wait=60)
-    theirs, mine = Loader(kind, held=True), Loader(kind, "mine")
-    owning = asyncio.ensure_future(owner.get("k", theirs.load))
-    await theirs.wait_began()
+    owner_loader, waiter_loader = Loader(kind, held=True), Loader(kind, "mine")
+    owning = asyncio.ensure_future(owner.get("k", owner_loader.load))
+    await owner_loader.wait_began()
     now, ahead, callers = api.cache._io.now, [0.0], []
     monkeypatch.setattr(api.cache._io, "now", lambda: now() + ahead[0])
     for others, seconds in enumerate((0.0, 10.0, 45.0, 50.0)):
         ahead[0] = seconds
-        callers.append(asyncio.ensure_future(api.entry("k", mine.load)))
+        callers.append(asyncio.ensure_future(api.entry("k", waiter_loader.load)))
         await joined(api, "k", others)
     ahead[0] = 61.0
     for early in callers[:2]:
         with pytest.raises(WaitTimeout, match="another caller"):
             await early
-    theirs.go.set()
+    owner_loader.go.set()
     assert [(await late).value for late in callers[2:]] == ["v", "v"]
     assert await owning == "v"
-    assert mine.calls == 0
+    assert waiter_loader.calls == 0
 
 
 @both_apis
@@ -257,12 +257,12 @@ async def test_callers_that_time_out_share_one_load(make: Make, kind: str) -> No
     api, slow = make(wait=0.001, on_timeout="load"), Loader(kind, "slow", held=True)
     first = asyncio.ensure_future(api.get("k", slow.load))
     await slow.wait_began()
-    mine = Loader(kind, "mine", held=True)
-    callers = [asyncio.ensure_future(api.get("k", mine.load)) for _ in range(20)]
-    await mine.wait_began()
+    waiter_loader = Loader(kind, "mine", held=True)
+    callers = [asyncio.ensure_future(api.get("k", waiter_loader.load)) for _ in range(20)]
+    await waiter_loader.wait_began()
     await joined(api, ("k", "timed out"), 19)
-    mine.go.set()
+    waiter_loader.go.set()
     assert await asyncio.gather(*callers) == ["mine"] * 20
-    assert mine.calls == 1
+    assert waiter_loader.calls == 1
     slow.go.set()
     assert await first == "slow"

@@ -109,14 +109,14 @@ async def test_save_may_be_a_lambda_around_a_coroutine_function(
 
 
 @both_apis
-@pytest.mark.parametrize("how", ["write_through", "write_around"])
-async def test_failed_save_removes_the_entry(make: Make, kind: str, how: str) -> None:
+@pytest.mark.parametrize("method", ["write_through", "write_around"])
+async def test_failed_save_removes_the_entry(make: Make, kind: str, method: str) -> None:
     api, source = make(), Source(kind)
     await api.get("k", source.load)
     source.error = OSError("the database is down")
-    value = (7,) if how == "write_through" else ()
+    value = (7,) if method == "write_through" else ()
     with pytest.raises(OSError, match="down"):
-        await getattr(api, how)("k", *value, source.save)
+        await getattr(api, method)("k", *value, source.save)
     assert await api.peek("k") is None
     assert await api.command("EXISTS", api.key("k").intents) == 0
     assert await api.get("k", source.load) == 0
@@ -269,8 +269,8 @@ async def test_cancelled_writer_leaves_no_older_value(make: Make, kind: str, ver
         return source[0]
 
     assert await api.get("k", load) == "old"
-    words = ("new", save) if verb == "write_through" else (save,)
-    writing = asyncio.create_task(getattr(api, verb)("k", *words))
+    arguments = ("new", save) if verb == "write_through" else (save,)
+    writing = asyncio.create_task(getattr(api, verb)("k", *arguments))
     await saved.wait()
     writing.cancel()
     with pytest.raises(asyncio.CancelledError):

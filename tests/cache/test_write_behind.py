@@ -57,11 +57,11 @@ class Source:
         self.batches.append(batch)
         if self.down is not None:
             raise self.down
-        for writer in batch:
-            if writer.value in self.refuses:
-                raise self.refuses[writer.value]
-        for writer in batch:
-            self.rows[writer.key] = writer.value
+        for entry in batch:
+            if entry.value in self.refuses:
+                raise self.refuses[entry.value]
+        for entry in batch:
+            self.rows[entry.key] = entry.value
 
     @property
     def save(self) -> Callable[[Batch[Any]], Any]:
@@ -138,24 +138,24 @@ MakeWriter = Callable[..., Writer]
 
 @both_apis
 async def test_write_is_read_before_it_is_saved(make_writer: MakeWriter, kind: str) -> None:
-    here, there = make_writer(**LATER), make_writer(**LATER)
-    assert await here.read() == "old"
-    first = await here.set("k", "new")
-    for writer in (here, there):
+    local, remote = make_writer(**LATER), make_writer(**LATER)
+    assert await local.read() == "old"
+    first = await local.set("k", "new")
+    for writer in (local, remote):
         assert await writer.read() == "new"
         assert (await writer.api.peek("k")).value == "new"
         assert await writer.api.get_many(["k"], Loader(kind).load) == {"k": "new"}
-    assert here.source.rows == {"k": "old"}
-    assert await here.set("k", "newer") > first
-    assert await there.read() == "newer"
-    explained = await there.api.explain("k")
+    assert local.source.rows == {"k": "old"}
+    assert await local.set("k", "newer") > first
+    assert await remote.read() == "newer"
+    explained = await remote.api.explain("k")
     assert (explained.state, explained.ends_in) == ("fresh", None)
     assert explained.unsaved > first
-    assert (await here.waiting()).values == 1
-    assert await here.drain() == 0
-    assert here.source.rows == {"k": "newer"}
-    assert (await here.api.explain("k")).unsaved is None
-    assert [(item.key, item.value) for item in here.source.batches[0]] == [("k", "newer")]
+    assert (await local.waiting()).values == 1
+    assert await local.drain() == 0
+    assert local.source.rows == {"k": "newer"}
+    assert (await local.api.explain("k")).unsaved is None
+    assert [(item.key, item.value) for item in local.source.batches[0]] == [("k", "newer")]
 
 
 @both_apis

@@ -121,11 +121,11 @@ PLAIN = Call("incr", ("INCR", "k"), int)
 HARMLESS = Call("get", ("GET", "k"), bytes, resend=True)
 
 
-def classify(call: Call[object], *met: FencepostError, left: float = 60.0) -> RetryAction:
-    trouble = RetryState()
-    for error in met[:-1]:
-        trouble.on_failure(call, error, left=60.0)
-    return trouble.on_failure(call, met[-1], left=left)
+def classify(call: Call[object], *errors: FencepostError, left: float = 60.0) -> RetryAction:
+    state = RetryState()
+    for error in errors[:-1]:
+        state.on_failure(call, error, left=60.0)
+    return state.on_failure(call, errors[-1], left=left)
 
 
 def test_unapplied_call_is_retried() -> None:

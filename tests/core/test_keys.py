@@ -27,8 +27,8 @@ ids = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=300
 @example("{a}b", "a{b}")
 @example("%", "%25")
 @example("a~", "a")
-def test_escape_is_injective(one: str, other: str) -> None:
-    assert (escape(one) == escape(other)) == (one == other)
+def test_escape_is_injective(first: str, second: str) -> None:
+    assert (escape(first) == escape(second)) == (first == second)
 
 
 @given(ids)
@@ -49,8 +49,8 @@ def test_invalid_id_is_rejected(bad: Any) -> None:
 @given(ids, ids)
 @example("x" * 200, "x" * 201)
 @example("é" * 100, "é" * 101)
-def test_shortened_ids_do_not_collide(one: str, other: str) -> None:
-    assert (shorten(one) == shorten(other)) == (one == other)
+def test_shortened_ids_do_not_collide(first: str, second: str) -> None:
+    assert (shorten(first) == shorten(second)) == (first == second)
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"]), min_size=1), st.integers(1, 60))

@@ -37,11 +37,11 @@ async def protocol(io: Any, log: list[str]) -> str:
     log.append(await io.call(lambda text: text, "four"))
     await io.sleep(0)
 
-    async def beside() -> str:
+    async def background() -> str:
         await io.sleep(0)
         return "five"
 
-    log.append(await io.wait(io.spawn(beside())))
+    log.append(await io.wait(io.spawn(background())))
     assert io.token() != io.token()
     assert 0 <= io.chance() < 1
     before = io.now()
@@ -50,7 +50,7 @@ async def protocol(io: Any, log: list[str]) -> str:
     return "done"
 
 
-WORDS = ["one", "two", "three", "four", "five"]
+EXPECTED_LOG = ["one", "two", "three", "four", "five"]
 
 
 def sync_port() -> SyncPort:
@@ -68,7 +68,7 @@ def test_protocol_runs_on_both_ports() -> None:
     assert run_sync(protocol(sync_port(), in_sync)) == "done"
     in_loop: list[str] = []
     assert asyncio.run(protocol(AsyncPort(run, run_all, lambda: 1.0), in_loop)) == "done"
-    assert in_sync == in_loop == WORDS
+    assert in_sync == in_loop == EXPECTED_LOG
 
 
 def test_protocol_that_suspends_is_refused() -> None:
@@ -97,20 +97,20 @@ def test_sync_port_refuses_a_coroutine_function() -> None:
 
 async def test_async_port_runs_a_plain_function_in_a_thread_and_awaits_another() -> None:
     port = AsyncPort(None, None, lambda: 0.0)  # type: ignore[arg-type]
-    here = threading.get_ident()
+    loop_thread = threading.get_ident()
 
-    async def mine() -> int:
+    async def current_thread() -> int:
         return threading.get_ident()
 
-    assert await port.call(threading.get_ident) != here
-    assert await port.call(mine) == here
-    assert await port.call(lambda: mine()) == here
+    assert await port.call(threading.get_ident) != loop_thread
+    assert await port.call(current_thread) == loop_thread
+    assert await port.call(lambda: current_thread()) == loop_thread
 
 
-@pytest.mark.parametrize("of", ["loop", "threads"])
-async def test_a_function_that_raises_stop_iteration_raises(of: str) -> None:
+@pytest.mark.parametrize("kind", ["loop", "threads"])
+async def test_a_function_that_raises_stop_iteration_raises(kind: str) -> None:
     """A future cannot hold StopIteration, so the caller would otherwise hang."""
-    port: Any = AsyncPort(None, None, lambda: 0.0) if of == "loop" else sync_port()  # type: ignore[arg-type]
+    port: Any = AsyncPort(None, None, lambda: 0.0) if kind == "loop" else sync_port()  # type: ignore[arg-type]
     with pytest.raises(RuntimeError, match="raised StopIteration"):
         await port.call(next, iter(()))
 
@@ -147,7 +147,7 @@ def test_spawned_error_is_raised_where_it_is_waited_for() -> None:
 def test_token_is_long_and_new_each_time() -> None:
     tokens = {token() for _ in range(10_000)}
     assert len(tokens) == 10_000
-    assert {len(one) for one in tokens} == {22}
+    assert {len(value) for value in tokens} == {22}
     assert clock() <= clock()
 
 

@@ -254,14 +254,14 @@ async def test_force_released_lease_is_lost_at_next_renewal(
 async def test_check_does_no_io(kind: str, open_adapter: OpenAdapter, proxy: Proxy) -> None:
     api = open_adapter(kind, proxy.url)
     lease = await api.call(api.lock(ttl=30).acquire)
-    asked = len(proxy.requests)
+    requests = len(proxy.requests)
     assert 29 > lease.check(at_least=20) - 1 > 20
     with pytest.raises(LeaseLost, match="at_least"):
         lease.check(at_least=60)
     with pytest.raises(LeaseLost, match="at_least"):
         lease.check(at_least=math.nan)
     assert not lease.lost
-    assert len(proxy.requests) == asked
+    assert len(proxy.requests) == requests
     await api.call(lease.release)
     with pytest.raises(LeaseLost, match="released"):
         lease.check()
@@ -358,8 +358,8 @@ async def test_self_deadlock_is_rejected(open_adapter: OpenAdapter) -> None:
         assert await asyncio.create_task(other())
 
     def block() -> None:
-        mine = threads.lock(wait=math.inf)
-        with mine, pytest.raises(Refused, match="wait for itself"), mine:
+        sync_lock = threads.lock(wait=math.inf)
+        with sync_lock, pytest.raises(Refused, match="wait for itself"), sync_lock:
             pytest.fail("it ran")
 
     await threads.call(block)
@@ -381,9 +381,9 @@ async def test_reentrant_lock_reuses_the_lease(open_adapter: OpenAdapter) -> Non
     assert outer.released
 
     def block() -> bool:
-        mine = threads.lock(reentrant=True)
-        with mine as first:
-            with mine as second:
+        sync_lock = threads.lock(reentrant=True)
+        with sync_lock as first:
+            with sync_lock as second:
                 assert first is second
             assert not first.released
         return first.released

@@ -24,7 +24,7 @@ pytestmark = on_both_loops
 
 
 @pytest.fixture
-def mine(open_adapter: OpenAdapter) -> LockAdapter:
+def holder(open_adapter: OpenAdapter) -> LockAdapter:
     return open_adapter()
 
 
@@ -44,11 +44,11 @@ def cancels() -> int:
 
 
 async def test_block_is_cancelled_when_its_lease_is_lost(
-    mine: LockAdapter, rival: LockAdapter
+    holder: LockAdapter, rival: LockAdapter
 ) -> None:
     seen: list[str] = []
     with pytest.raises(LeaseLost, match="was cancelled") as caught:  # noqa: PT012
-        async with mine.lock() as lease:
+        async with holder.lock() as lease:
             loser = asyncio.create_task(lose(rival, lease))
             try:
                 await asyncio.Event().wait()
@@ -63,10 +63,10 @@ async def test_block_is_cancelled_when_its_lease_is_lost(
 
 
 async def test_block_that_swallows_the_cancel_still_raises_lease_lost(
-    mine: LockAdapter, rival: LockAdapter
+    holder: LockAdapter, rival: LockAdapter
 ) -> None:
     with pytest.raises(LeaseLost, match="before the block finished"):  # noqa: PT012
-        async with mine.lock() as lease:
+        async with holder.lock() as lease:
             loser = asyncio.create_task(lose(rival, lease))
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.Event().wait()
@@ -74,9 +74,9 @@ async def test_block_that_swallows_the_cancel_still_raises_lease_lost(
     assert cancels() == 0
 
 
-async def test_error_from_the_block_is_not_masked(mine: LockAdapter, rival: LockAdapter) -> None:
+async def test_error_from_the_block_is_not_masked(holder: LockAdapter, rival: LockAdapter) -> None:
     with pytest.raises(KeyError, match="mine") as caught:  # noqa: PT012
-        async with mine.lock() as lease:
+        async with holder.lock() as lease:
             loser = asyncio.create_task(lose(rival, lease))
             try:
                 await asyncio.Event().wait()
@@ -87,21 +87,21 @@ async def test_error_from_the_block_is_not_masked(mine: LockAdapter, rival: Lock
     assert cancels() == 0
 
 
-async def test_short_lease_expires_while_a_long_one_is_held(mine: LockAdapter) -> None:
+async def test_short_lease_expires_while_a_long_one_is_held(holder: LockAdapter) -> None:
     """All blocks of a loop share one timer, which must follow the earliest deadline."""
-    async with mine.lock("long", ttl=600):
+    async with holder.lock("long", ttl=600):
         with pytest.raises(LeaseLost):  # noqa: PT012
-            async with mine.lock("short", ttl=0.2) as lease:
+            async with holder.lock("short", ttl=0.2) as lease:
                 lease._renewer.drop(lease)  # Only the timer can now detect the expiry.
                 await asyncio.Event().wait()
     assert cancels() == 0
 
 
 async def test_loss_inside_asyncio_timeout_raises_lease_lost(
-    mine: LockAdapter, rival: LockAdapter
+    holder: LockAdapter, rival: LockAdapter
 ) -> None:
     with pytest.raises(LeaseLost):  # noqa: PT012
-        async with asyncio.timeout(60), mine.lock() as lease:
+        async with asyncio.timeout(60), holder.lock() as lease:
             loser = asyncio.create_task(lose(rival, lease))
             async with asyncio.timeout(60):
                 await asyncio.Event().wait()
@@ -109,20 +109,20 @@ async def test_loss_inside_asyncio_timeout_raises_lease_lost(
     assert cancels() == 0
 
 
-async def test_asyncio_timeout_raises_timeout_error(mine: LockAdapter) -> None:
+async def test_asyncio_timeout_raises_timeout_error(holder: LockAdapter) -> None:
     with pytest.raises(TimeoutError) as caught:
-        async with asyncio.timeout(0.05), mine.lock():
+        async with asyncio.timeout(0.05), holder.lock():
             await asyncio.Event().wait()
     assert not isinstance(caught.value, LockTimeout)
     with pytest.raises(TimeoutError):
-        async with mine.lock(), asyncio.timeout(0.01):
+        async with holder.lock(), asyncio.timeout(0.01):
             await asyncio.Event().wait()
-    await mine.settled()
-    assert await mine.keys() == set()
+    await holder.settled()
+    assert await holder.keys() == set()
     assert cancels() == 0
 
 
-async def test_loss_cancels_an_inner_task_group(mine: LockAdapter, rival: LockAdapter) -> None:
+async def test_loss_cancels_an_inner_task_group(holder: LockAdapter, rival: LockAdapter) -> None:
     ended: list[str] = []
 
     async def child() -> None:
@@ -132,7 +132,7 @@ async def test_loss_cancels_an_inner_task_group(mine: LockAdapter, rival: LockAd
             ended.append("child")
 
     with pytest.raises(LeaseLost):  # noqa: PT012
-        async with mine.lock() as lease:
+        async with holder.lock() as lease:
             loser = asyncio.create_task(lose(rival, lease))
             async with asyncio.TaskGroup() as group:
                 group.create_task(child())
@@ -141,7 +141,9 @@ async def test_loss_cancels_an_inner_task_group(mine: LockAdapter, rival: LockAd
     assert cancels() == 0
 
 
-async def test_outer_task_group_receives_lease_lost(mine: LockAdapter, rival: LockAdapter) -> None:
+async def test_outer_task_group_receives_lease_lost(
+    holder: LockAdapter, rival: LockAdapter
+) -> None:
     ended: list[str] = []
 
     async def sibling() -> None:
@@ -153,7 +155,7 @@ async def test_outer_task_group_receives_lease_lost(mine: LockAdapter, rival: Lo
     with pytest.raises(ExceptionGroup) as caught:  # noqa: PT012
         async with asyncio.TaskGroup() as group:
             group.create_task(sibling())
-            async with mine.lock() as lease:
+            async with holder.lock() as lease:
                 loser = asyncio.create_task(lose(rival, lease))
                 await asyncio.Event().wait()
     await loser
@@ -161,48 +163,48 @@ async def test_outer_task_group_receives_lease_lost(mine: LockAdapter, rival: Lo
     assert ended == ["sibling"]
 
 
-async def test_failing_child_task_releases_the_lock(mine: LockAdapter) -> None:
+async def test_failing_child_task_releases_the_lock(holder: LockAdapter) -> None:
     async def child() -> None:
         raise KeyError("mine")
 
     with pytest.raises(ExceptionGroup) as caught:  # noqa: PT012
-        async with mine.lock(), asyncio.TaskGroup() as group:
+        async with holder.lock(), asyncio.TaskGroup() as group:
             group.create_task(child())
             await asyncio.Event().wait()
     assert [type(item) for item in caught.value.exceptions] == [KeyError]
-    assert await mine.keys() == set()
+    assert await holder.keys() == set()
 
 
-async def test_anyio_task_groups_and_cancel_scopes(mine: LockAdapter, rival: LockAdapter) -> None:
+async def test_anyio_task_groups_and_cancel_scopes(holder: LockAdapter, rival: LockAdapter) -> None:
     with pytest.raises(LeaseLost):  # noqa: PT012
-        async with mine.lock() as lease:
+        async with holder.lock() as lease:
             loser = asyncio.create_task(lose(rival, lease))
             async with anyio.create_task_group() as group:
                 group.start_soon(anyio.sleep_forever)
                 await anyio.sleep_forever()
     await loser
     with anyio.move_on_after(0.02) as scope:
-        async with mine.lock():
+        async with holder.lock():
             await anyio.sleep_forever()
     assert scope.cancelled_caught
     with anyio.CancelScope() as scope:
-        async with mine.lock():
+        async with holder.lock():
             scope.cancel()
             await anyio.sleep_forever()
     assert scope.cancelled_caught
-    await mine.settled()  # The scope also cancels the release, so the renewer finishes it.
-    assert await mine.keys() == set()
+    await holder.settled()  # The scope also cancels the release, so the renewer finishes it.
+    assert await holder.keys() == set()
     assert cancels() == 0
 
 
 async def test_external_cancel_takes_precedence_over_loss(
-    mine: LockAdapter, rival: LockAdapter
+    holder: LockAdapter, rival: LockAdapter
 ) -> None:
     began = asyncio.Event()
     leases: list[Any] = []
 
     async def work() -> None:
-        async with mine.lock() as lease:
+        async with holder.lock() as lease:
             leases.append(lease)
             began.set()
             await asyncio.Event().wait()
@@ -215,7 +217,7 @@ async def test_external_cancel_takes_precedence_over_loss(
         await task
     task = asyncio.create_task(work())
     began.clear()
-    await mine.settled()
+    await holder.settled()
     await began.wait()
     leases[1].lose("simulated loss")
     leases[1]._watchers.clear()
@@ -225,8 +227,8 @@ async def test_external_cancel_takes_precedence_over_loss(
         await task
 
 
-async def test_loss_after_the_block_cancels_nothing(mine: LockAdapter) -> None:
-    async with mine.lock() as lease:
+async def test_loss_after_the_block_cancels_nothing(holder: LockAdapter) -> None:
+    async with holder.lock() as lease:
         pass
     lease.lose("simulated loss")
     for _ in range(3):
@@ -305,14 +307,14 @@ async def test_cancel_during_release_still_releases(
     assert await rival.keys() == set()
 
 
-async def test_cancelled_waiter_leaves_the_queue(mine: LockAdapter, rival: LockAdapter) -> None:
+async def test_cancelled_waiter_leaves_the_queue(holder: LockAdapter, rival: LockAdapter) -> None:
     async with rival.lock():
-        task = asyncio.create_task(mine.lock(wait=60).acquire())
+        task = asyncio.create_task(holder.lock(wait=60).acquire())
         await rival.queued("x", 1)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        await mine.settled()
+        await holder.settled()
         assert await rival.keys() == {"l"}
 
 
@@ -320,16 +322,16 @@ async def cancelled_at_random(
     api: LockAdapter, times: int, seed: int, min_acquired: int = 0
 ) -> None:
     """Cancel at least ``times`` competing tasks, until ``min_acquired`` have acquired a lock."""
-    rng, got = random.Random(seed), 0
+    rng, acquired = random.Random(seed), 0
 
     async def work(name: str) -> None:
-        nonlocal got
+        nonlocal acquired
         async with api.lock(name, wait=60, ttl=30):
-            got += 1
+            acquired += 1
             await asyncio.sleep(0)
 
     done = 0
-    while done < times or got < min_acquired:
+    while done < times or acquired < min_acquired:
         tasks = [asyncio.create_task(work(f"n{n % 3}")) for n in range(10)]
         for _ in range(rng.randrange(12)):
             await asyncio.sleep(0)
@@ -344,21 +346,21 @@ async def cancelled_at_random(
         done += len(tasks)
 
 
-async def test_random_cancels_leave_no_keys(mine: LockAdapter) -> None:
-    await cancelled_at_random(mine, 1000, seed=1, min_acquired=11)
-    await mine.settled()
-    assert await mine.keys() == set()
-    assert mine.renewer.leases() == []
+async def test_random_cancels_leave_no_keys(holder: LockAdapter) -> None:
+    await cancelled_at_random(holder, 1000, seed=1, min_acquired=11)
+    await holder.settled()
+    assert await holder.keys() == set()
+    assert holder.renewer.leases() == []
 
 
 async def test_control_random_cancels_leave_keys_without_cleanup(
-    mine: LockAdapter, monkeypatch: pytest.MonkeyPatch
+    holder: LockAdapter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(AsyncLock, "_undo", lambda *args: None)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(3):  # The tasks soon block on leaked locks.
-            await cancelled_at_random(mine, 300, seed=1)
-    assert await mine.keys() != set()
+            await cancelled_at_random(holder, 300, seed=1)
+    assert await holder.keys() != set()
 
 
 async def test_cleanup_survives_event_loop_shutdown(server_url: str, namespace: str) -> None:

@@ -64,9 +64,9 @@ async def test_overlapping_groups_do_not_deadlock(open_adapter: OpenAdapter) -> 
         await api.call(leases.release)
 
     async with asyncio.TaskGroup() as group:
-        for turn in range(12):
-            names = ("ab", "ba", "bc", "cba", "ca", "b")[turn % 6]
-            group.create_task(worker(apis[turn % 2], *names))
+        for index in range(12):
+            names = ("ab", "ba", "bc", "cba", "ca", "b")[index % 6]
+            group.create_task(worker(apis[index % 2], *names))
     assert await apis[0].keys() == set()
 
 
@@ -102,8 +102,8 @@ async def test_self_deadlock_is_rejected(open_adapter: OpenAdapter) -> None:
                 pytest.fail("it ran")
 
     def block() -> None:
-        mine = threads.client.lock_all(["a", "b"], wait=0)
-        with mine, pytest.raises(Refused, match="wait for itself"), mine:
+        sync_locks = threads.client.lock_all(["a", "b"], wait=0)
+        with sync_locks, pytest.raises(Refused, match="wait for itself"), sync_locks:
             pytest.fail("it ran")
 
     await threads.call(block)

@@ -38,7 +38,7 @@ Open = Callable[..., QuorumAdapter]
 
 
 @contextlib.contextmanager
-def some_servers(
+def start_servers(
     count: int = 3, binary: str = "valkey", **options: Any
 ) -> Iterator[list[ServerProcess]]:
     require(binary, find_binary(binary) is not None)
@@ -49,14 +49,14 @@ def some_servers(
 @pytest.fixture(scope="module")
 def three() -> Iterator[list[ServerProcess]]:
     """Three shared servers. Tests must not stop them."""
-    with some_servers() as servers:
+    with start_servers() as servers:
         yield servers
 
 
 @pytest.fixture
 def disposable() -> Iterator[list[ServerProcess]]:
     """Three servers that a test may kill."""
-    with some_servers() as servers:
+    with start_servers() as servers:
         yield servers
 
 
@@ -106,9 +106,9 @@ def test_invalid_quorum_is_rejected(maker: Any) -> None:
         maker.from_urls(urls[0])
     with pytest.raises(Refused, match="URLs 1 and 3"):
         maker.from_urls([urls[0], urls[1], "redis://H0:6379/1"])
-    for wrong in (0, -1, float("nan"), "1", True):
+    for invalid in (0, -1, float("nan"), "1", True):
         with pytest.raises(Refused, match="max_ttl"):
-            maker.from_urls(urls, max_ttl=wrong)
+            maker.from_urls(urls, max_ttl=invalid)
     quorum = maker.from_urls(urls, max_ttl=5)
     with pytest.raises(Refused, match="max_ttl"):
         quorum.lock("x", ttl=6)
@@ -118,7 +118,7 @@ def test_invalid_quorum_is_rejected(maker: Any) -> None:
 
 @each_api
 async def test_two_addresses_of_one_server_are_rejected(open_quorum: Open, kind: str) -> None:
-    with some_servers(2, port=0) as servers:
+    with start_servers(2, port=0) as servers:
         urls = [servers[0].url, servers[0].unix_url, servers[1].url]
         api = QuorumAdapter(kind, urls, "twins")
         try:
@@ -218,9 +218,9 @@ async def test_quorum_lock_has_the_single_server_api(
     fences = [await api.within(lock, lambda item: item.fence) for _ in range(3)]
     assert fences == sorted(fences)
     assert fences[0] > lease.fence
-    several = await api.call(api.client.lock_all(["b", "a"]).acquire)
-    assert several.fences.keys() == {"a", "b"}
-    await api.call(several.release)
+    leases = await api.call(api.client.lock_all(["b", "a"]).acquire)
+    assert leases.fences.keys() == {"a", "b"}
+    await api.call(leases.release)
     for item in (api, rival):
         await item.settled()
     await until_nothing_is_left(api)
@@ -245,9 +245,9 @@ async def test_a_waiter_is_woken_by_a_majority(
         while not client.command("ZCARD", queue):  # noqa: ASYNC110
             await asyncio.sleep(0)
     await lease.release()
-    taken = await waiting
-    assert taken.fence > lease.fence
-    await api.call(taken.release)
+    successor = await waiting
+    assert successor.fence > lease.fence
+    await api.call(successor.release)
 
 
 async def test_contenders_exclude_each_other(three: list[ServerProcess], open_quorum: Open) -> None:
@@ -306,13 +306,13 @@ async def test_renewal_after_release_does_not_recreate_the_lock(
     api = open_quorum(three, kind)
     lease = await acquire_everywhere(api, three)
     monkeypatch.setattr(api.renewer, "clean_up", lambda *_: None)  # It would hide the result.
-    transport, due, given_back = api.renewer._transport, threading.Event(), threading.Event()
+    transport, due, released = api.renewer._transport, threading.Event(), threading.Event()
     maintain = transport.maintain
 
     def late(renewals: Any, cleanups: Any, within: float) -> list[Any]:
         if renewals:
             due.set()
-            given_back.wait(60)
+            released.wait(60)
         return maintain(renewals, cleanups, within)
 
     monkeypatch.setattr(transport, "maintain", late)
@@ -320,7 +320,7 @@ async def test_renewal_after_release_does_not_recreate_the_lock(
     await until(due.is_set)
     assert await api.call(lease.release)
     await until_nothing_is_left(api)  # The release waited only for a majority.
-    given_back.set()
+    released.set()
     # Wait until the delayed renewal has been rejected.
     await until(lambda: api.renewer.counts["lost"] == 1)
     assert await api.left() == set()
@@ -469,20 +469,20 @@ async def test_server_restarted_empty_admits_no_second_holder(
     end_quarantine(disposable[2], namespace)
     renew_now(lease)
     assert await lease.wait_lost(60)
-    taken = await second.lock().acquire(wait=60)
-    assert taken.fence > lease.fence
+    successor = await second.lock().acquire(wait=60)
+    assert successor.fence > lease.fence
     async with AsyncClient.from_url(disposable[1].url) as resource:
-        await resource.fenced_set("{r}", "new", taken)
+        await resource.fenced_set("{r}", "new", successor)
         with pytest.raises(FenceRefused):
             await resource.fenced_set("{r}", "old", lease)
-    await taken.release()
+    await successor.release()
 
 
 async def test_server_that_lost_its_aof_tail_is_quarantined(
     open_quorum: Open, namespace: str, tmp_path: Path
 ) -> None:
     """A power cut under ``everysec`` keeps the incarnation record but loses the vote."""
-    with some_servers(3, aof="everysec") as servers:
+    with start_servers(3, aof="everysec") as servers:
         api, rival = open_quorum(servers), open_quorum(servers)
         await api.init()
         journal = servers[0].home / "appendonlydir"
@@ -507,7 +507,7 @@ async def test_server_that_lost_its_aof_tail_is_quarantined(
 async def test_server_with_appendfsync_always_skips_quarantine(
     open_quorum: Open, namespace: str
 ) -> None:
-    with some_servers(3, aof="always") as servers:
+    with start_servers(3, aof="always") as servers:
         api = open_quorum(servers)
         lease = await acquire_everywhere(api, servers)
         for server in servers:
@@ -538,7 +538,7 @@ async def test_missing_incarnation_record_starts_quarantine(
 
 @pytest.mark.extended
 async def test_quarantine_works_on_redis(open_quorum: Open, namespace: str) -> None:
-    with some_servers(3, "redis") as servers:
+    with start_servers(3, "redis") as servers:
         api, rival = open_quorum(servers), open_quorum(servers)
         await api.init()
         servers[2].kill()
@@ -572,7 +572,7 @@ async def test_restarted_server_learns_the_highest_fence(
 
 @each_api
 async def test_after_restart_wait_quarantines_a_single_server(namespace: str, kind: str) -> None:
-    with some_servers(1) as [server]:
+    with start_servers(1) as [server]:
         helper = LockAdapter(kind, server.url, namespace)
         client = helper.client
         lock = client.lock("x", ttl=5, after_restart="wait", fair=True)
@@ -603,7 +603,7 @@ def test_invalid_after_restart_options_are_rejected() -> None:
 
 # Processes
 
-GIVES_UP_AND_ENDS = """
+ABANDONS_AND_EXITS = """
 import sys
 from fencepost import Quorum
 quorum = Quorum.from_urls(sys.argv[2:], namespace=sys.argv[1], patience=20)
@@ -636,10 +636,10 @@ with quorum.lock("x") as lease:
 
 
 async def run_in_subprocess(text: str, servers: list[ServerProcess], namespace: str) -> None:
-    words = [sys.executable, "-c", text, namespace, *(server.url for server in servers)]
+    command = [sys.executable, "-c", text, namespace, *(server.url for server in servers)]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     process = await asyncio.create_subprocess_exec(
-        *words, env=environment, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
+        *command, env=environment, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
     )
     result, _ = await asyncio.wait_for(process.communicate(), 60)
     assert process.returncode == 0, result.decode()
@@ -651,7 +651,7 @@ async def test_pending_cleanups_run_on_every_server_at_exit(
     """The interpreter can no longer start threads at that point."""
     api = open_quorum(three)
     await api.init()
-    await run_in_subprocess(GIVES_UP_AND_ENDS, three, namespace)
+    await run_in_subprocess(ABANDONS_AND_EXITS, three, namespace)
     assert await api.left() == set()
 
 

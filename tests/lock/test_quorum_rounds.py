@@ -24,21 +24,21 @@ from fencepost.lock.quorum.tally import decided, poll_delay, renewal_outcome
 from fencepost.lock.scripts import Busy, Lost, Released, Renewed
 from support.worlds.lock import NullWaiter
 
-SILENT = Unavailable("silent")
-MAYBE = OutcomeUnknown("maybe")
+UNAVAILABLE = Unavailable("silent")
+UNKNOWN = OutcomeUnknown("maybe")
 
 
-class Answering:
+class ScriptedFanout:
     """A fan-out port with scripted replies and durations."""
 
     def __init__(self, *rounds: tuple[list[Any], float]) -> None:
         self.at, self.rounds, self.last = 1000.0, list(rounds), ()
-        self.asked: list[list[str]] = []
+        self.sent: list[list[str]] = []
 
     async def each(self, calls: Any, enough: Any, late: Any = None) -> list[Any]:
-        self.asked.append(["" if call is None else call.verb for call in calls])
-        answers, takes = self.rounds.pop(0)
-        self.at += takes
+        self.sent.append(["" if call is None else call.verb for call in calls])
+        answers, duration = self.rounds.pop(0)
+        self.at += duration
         return answers
 
     async def call(self, fn: Any, *args: Any) -> Any:
@@ -69,48 +69,52 @@ def acquire(io: Any, servers: int = 3, **more: Any) -> Grant:
 
 def test_validity_of_a_round_counts_from_before_its_first_request() -> None:
     """Time spent on votes and write-back does not extend the lease."""
-    io = Answering((votes(5, 7, 6), 2.0), ([None, None, Agreed()], 3.0))
+    io = ScriptedFanout((votes(5, 7, 6), 2.0), ([None, None, Agreed()], 3.0))
     assert acquire(io) == Grant(7, 1000.0, 1010.0 - drift(10.0), "a")
-    assert io.asked == [["vote"] * 3, ["agree", "", "agree"]]
+    assert io.sent == [["vote"] * 3, ["agree", "", "agree"]]
     assert io.at == 1005.0
 
 
 def test_fence_stored_on_a_majority_needs_no_second_round() -> None:
-    io = Answering((votes(7, 7, 6), 0.0))
+    io = ScriptedFanout((votes(7, 7, 6), 0.0))
     assert acquire(io).fence == 7
-    assert io.asked == [["vote"] * 3]
+    assert io.sent == [["vote"] * 3]
 
 
 def test_round_slower_than_ttl_is_released() -> None:
-    io = Answering((votes(7, 7, 7), 20.0), ([Released()] * 3, 0.0))
+    io = ScriptedFanout((votes(7, 7, 7), 20.0), ([Released()] * 3, 0.0))
     with pytest.raises(LockTimeout, match="raise ttl"):
         acquire(io)
-    assert io.asked[-1] == ["release"] * 3
+    assert io.sent[-1] == ["release"] * 3
 
 
 def test_round_fails_if_write_back_misses_the_majority() -> None:
-    io = Answering((votes(5, 6, 7), 0.0), ([Lost(), SILENT, None], 0.0), ([Released()] * 3, 0.0))
+    io = ScriptedFanout(
+        (votes(5, 6, 7), 0.0), ([Lost(), UNAVAILABLE, None], 0.0), ([Released()] * 3, 0.0)
+    )
     with pytest.raises(LockTimeout):
         acquire(io)
 
 
 def test_duplicate_server_is_detected_from_votes() -> None:
-    io = Answering(([Vote(7, "same"), Vote(7, "same"), None], 0.0))
+    io = ScriptedFanout(([Vote(7, "same"), Vote(7, "same"), None], 0.0))
     with pytest.raises(Refused, match="addresses 1 and 2"):
         acquire(io)
 
 
 def test_admission_needs_a_majority_of_the_other_servers() -> None:
-    young = Quarantined(0, 0, 9, "s0")
+    quarantined = Quarantined(0, 0, 9, "s0")
     others = [Voting(fence, f"s{n}") for n, fence in enumerate((11, 14, 12), 1)]
     target: Any = quorum_target("t", "x", 5, 30.0)
-    io = Answering(
-        ([young, *others, SILENT], 0.0), ([None] * 5, 0.0), ([Voting(14, "s0"), *[None] * 4], 0.0)
+    io = ScriptedFanout(
+        ([quarantined, *others, UNAVAILABLE], 0.0),
+        ([None] * 5, 0.0),
+        ([Voting(14, "s0"), *[None] * 4], 0.0),
     )
-    assert run_sync(protocol.admit(io, target.requests, [young] + [None] * 4)) == 1
-    assert io.asked == [["status"] * 5, ["config", "", "", "", ""], ["admit", "", "", "", ""]]
-    io = Answering(([young, *others[:2], SILENT, SILENT], 0.0))
-    assert run_sync(protocol.admit(io, target.requests, [young] + [None] * 4)) == 0
+    assert run_sync(protocol.admit(io, target.requests, [quarantined] + [None] * 4)) == 1
+    assert io.sent == [["status"] * 5, ["config", "", "", "", ""], ["admit", "", "", "", ""]]
+    io = ScriptedFanout(([quarantined, *others[:2], UNAVAILABLE, UNAVAILABLE], 0.0))
+    assert run_sync(protocol.admit(io, target.requests, [quarantined] + [None] * 4)) == 0
 
 
 @pytest.mark.parametrize(
@@ -119,8 +123,8 @@ def test_admission_needs_a_majority_of_the_other_servers() -> None:
         ([None] * 5, False),
         ([*votes(1, 2), None, None, None], False),
         ([*votes(1, 2, 3), None, None], True),
-        ([SILENT, SILENT, None, None, None], False),
-        ([SILENT, SILENT, MAYBE, None, None], True),
+        ([UNAVAILABLE, UNAVAILABLE, None, None, None], False),
+        ([UNAVAILABLE, UNAVAILABLE, UNKNOWN, None, None], True),
     ],
 )
 def test_a_round_is_over_when_it_is_won_or_lost(answers: list[Any], over: bool) -> None:
@@ -132,20 +136,20 @@ def kept(servers: int) -> list[Any]:
 
 
 @pytest.mark.parametrize(
-    ("answers", "became"),
+    ("answers", "expected"),
     [
         (kept(5), Renewed()),
-        ([*kept(3), SILENT, Lost()], Renewed(settled=False)),
+        ([*kept(3), UNAVAILABLE, Lost()], Renewed(settled=False)),
         ([*kept(3), Lost(), Lost()], Renewed()),
         ([*kept(2), Joined(), Joined(), Joined()], Lost),
         ([*kept(2), Lost(), Quarantined(9, 0, 0, "s"), Lost()], Lost),
-        ([*kept(2), SILENT, None, Lost()], Unavailable),
+        ([*kept(2), UNAVAILABLE, None, Lost()], Unavailable),
         ([*kept(2), *kept(1), Lost(), Lost()], Lost),  # Two addresses reach the same server.
     ],
 )
-def test_renewal_counts_only_servers_that_kept_the_vote(answers: list[Any], became: Any) -> None:
+def test_renewal_counts_only_servers_that_kept_the_vote(answers: list[Any], expected: Any) -> None:
     found = renewal_outcome(answers, 3)
-    assert found == became if isinstance(became, Renewed) else isinstance(found, became)
+    assert found == expected if isinstance(expected, Renewed) else isinstance(found, expected)
 
 
 def denied(left_ms: int, owner: str = "b") -> Denial:
@@ -159,4 +163,4 @@ def test_waiter_retries_when_a_majority_may_be_free() -> None:
     assert poll_delay(2, [denied(60_000)] * 3, 1, 60.0, 0.5) == WAITER_TTL / 3
     split = [denied(60_000), denied(60_000, "c"), Vote(1, "s")]
     assert 0 < poll_delay(2, split, 1, 60.0, 0.5) < 0.1
-    assert 0 < poll_delay(2, [SILENT, SILENT, denied(1)], 1, 60.0, 0.5) < 1.0
+    assert 0 < poll_delay(2, [UNAVAILABLE, UNAVAILABLE, denied(1)], 1, 60.0, 0.5) < 1.0

@@ -21,18 +21,18 @@ OpenAdapter = Callable[..., LockAdapter]
 
 @each_api
 async def test_many_readers_or_one_writer(api: LockAdapter, rival: LockAdapter) -> None:
-    mine, other = api.client.rwlock("x"), rival.client.rwlock("x")
-    readers = [await api.call(mine.read().acquire), await other.read().acquire()]
-    assert await api.call(mine.write().try_acquire) is None
+    lock, other = api.client.rwlock("x"), rival.client.rwlock("x")
+    readers = [await api.call(lock.read().acquire), await other.read().acquire()]
+    assert await api.call(lock.write().try_acquire) is None
     assert [item.mode for item in await other.holders()] == ["read", "read"]
     for lease in readers:
         await api.call(lease.release)
-    writer = await api.call(mine.write().acquire)
+    writer = await api.call(lock.write().acquire)
     assert writer.fence > max(lease.fence for lease in readers)
     assert writer.weight == 1
     assert await other.read().try_acquire() is None
     assert await other.write().try_acquire() is None
-    [holder] = await api.call(mine.holders)
+    [holder] = await api.call(lock.holders)
     assert (holder.mode, holder.fence) == ("write", writer.fence)
     await api.call(writer.release)
     assert await api.keys() == set()
@@ -52,10 +52,10 @@ async def test_timeout_reports_the_holder(api: LockAdapter, rival: LockAdapter) 
 @pytest.mark.usefixtures("no_polling")
 @each_api
 async def test_waiting_writer_blocks_new_readers(api: LockAdapter, rival: LockAdapter) -> None:
-    mine = api.client.rwlock("x", wait=600, ttl=600)
+    lock = api.client.rwlock("x", wait=600, ttl=600)
     other = rival.client.rwlock("x", wait=600, ttl=600)
     reader = await other.read().acquire()
-    writing = asyncio.ensure_future(api.call(mine.write().acquire))
+    writing = asyncio.ensure_future(api.call(lock.write().acquire))
     await rival.queued_at(reader.target, 1)
     assert await other.read().try_acquire() is None  # Only a reader holds the lock.
     late = asyncio.create_task(other.read().acquire())
@@ -156,15 +156,15 @@ def test_invalid_options_are_rejected(
 
 @each_api
 async def test_force_release_of_reader_or_writer(api: LockAdapter, rival: LockAdapter) -> None:
-    mine, other = api.client.rwlock("x", ttl=600), rival.client.rwlock("x")
-    readers = [await api.call(mine.read().acquire) for _ in range(2)]
-    [taken] = await other.force_release(readers[0].fence)
-    assert (taken.fence, taken.mode) == (readers[0].fence, "read")
+    lock, other = api.client.rwlock("x", ttl=600), rival.client.rwlock("x")
+    readers = [await api.call(lock.read().acquire) for _ in range(2)]
+    [revoked] = await other.force_release(readers[0].fence)
+    assert (revoked.fence, revoked.mode) == (readers[0].fence, "read")
     assert not await api.call(readers[0].release)
     assert await api.call(readers[1].release)
-    await api.call(mine.write().acquire)
-    [taken] = await other.force_release()
-    assert taken.mode == "write"
+    await api.call(lock.write().acquire)
+    [revoked] = await other.force_release()
+    assert revoked.mode == "write"
     assert await other.holders() == ()
 
 
@@ -172,13 +172,13 @@ async def test_force_release_of_reader_or_writer(api: LockAdapter, rival: LockAd
 async def test_random_cancels_leave_no_keys(open_adapter: OpenAdapter) -> None:
     api, rng = open_adapter(), random.Random(2)
     inside = {"read": 0, "write": 0}
-    got = 0
+    acquired = 0
 
     async def work(mode: str) -> None:
-        nonlocal got
+        nonlocal acquired
         async with getattr(api.client.rwlock("x", wait=60, ttl=30), mode)():
             inside[mode] += 1
-            got += 1
+            acquired += 1
             assert inside["write"] <= 1
             assert not (inside["write"] and inside["read"])
             try:
@@ -187,7 +187,7 @@ async def test_random_cancels_leave_no_keys(open_adapter: OpenAdapter) -> None:
                 inside[mode] -= 1
 
     rounds = 0
-    while rounds < 20 or got <= 3:  # Fewer tasks get in per round on a slow machine.
+    while rounds < 20 or acquired <= 3:  # Fewer tasks get in per round on a slow machine.
         rounds += 1
         tasks = [asyncio.create_task(work(rng.choice(("read", "write")))) for _ in range(10)]
         for _ in range(rng.randrange(12)):

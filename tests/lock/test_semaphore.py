@@ -34,13 +34,13 @@ OpenAdapter = Callable[..., LockAdapter]
 
 @each_api
 async def test_holders_are_limited_to_permits(api: LockAdapter, rival: LockAdapter) -> None:
-    mine, other = api.client.semaphore("x", permits=3), rival.client.semaphore("x", permits=3)
-    leases = [await api.call(mine.acquire) for _ in range(2)] + [await other.acquire()]
+    semaphore, other = api.client.semaphore("x", permits=3), rival.client.semaphore("x", permits=3)
+    leases = [await api.call(semaphore.acquire) for _ in range(2)] + [await other.acquire()]
     assert all(isinstance(lease, AsyncLease | Lease) for lease in leases)
     fences = [lease.fence for lease in leases]
     assert fences == sorted(set(fences))
     assert await other.try_acquire() is None
-    assert await api.call(mine.try_acquire) is None
+    assert await api.call(semaphore.try_acquire) is None
     assert await api.call(leases[0].release)
     last = await other.try_acquire()
     assert last is not None
@@ -52,13 +52,16 @@ async def test_holders_are_limited_to_permits(api: LockAdapter, rival: LockAdapt
 
 @each_api
 async def test_weighted_acquire_is_atomic(api: LockAdapter, rival: LockAdapter) -> None:
-    mine, other = api.client.semaphore("x", permits=10), rival.client.semaphore("x", permits=10)
-    six = await api.call(mine.acquire, weight=6)
+    semaphore, other = (
+        api.client.semaphore("x", permits=10),
+        rival.client.semaphore("x", permits=10),
+    )
+    six = await api.call(semaphore.acquire, weight=6)
     assert six.weight == 6
     assert await other.try_acquire(weight=5) is None
     four = await other.acquire(weight=4)
     assert await other.try_acquire() is None
-    holders = await api.call(mine.holders)
+    holders = await api.call(semaphore.holders)
     assert sorted((item.weight, item.fence) for item in holders) == [
         (4, four.fence),
         (6, six.fence),
@@ -66,7 +69,7 @@ async def test_weighted_acquire_is_atomic(api: LockAdapter, rival: LockAdapter) 
     await api.call(six.release)
     assert [item.weight for item in await other.holders()] == [4]
     async with await other.acquire(weight=6):
-        assert await api.call(mine.try_acquire) is None
+        assert await api.call(semaphore.try_acquire) is None
     await four.release()
     assert await api.keys() == set()
 
@@ -98,19 +101,19 @@ def test_invalid_weight_is_rejected(weight: Any) -> None:
 
 @each_api
 async def test_smallest_limit_among_holders_applies(api: LockAdapter, rival: LockAdapter) -> None:
-    few, many = api.client.semaphore("x", permits=2), rival.client.semaphore("x", permits=4)
-    first = await many.acquire(weight=2)
-    assert await api.call(few.try_acquire) is None  # The semaphore is full by its own limit.
-    third = await many.acquire()
+    small, large = api.client.semaphore("x", permits=2), rival.client.semaphore("x", permits=4)
+    first = await large.acquire(weight=2)
+    assert await api.call(small.try_acquire) is None  # The semaphore is full by its own limit.
+    third = await large.acquire()
     await first.release()
-    held = await api.call(few.acquire)  # The limit is now two for every client.
-    assert await many.try_acquire() is None
+    held = await api.call(small.acquire)  # The limit is now two for every client.
+    assert await large.try_acquire() is None
     await third.release()
-    other = await many.acquire()
-    assert await many.try_acquire() is None
+    other = await large.acquire()
+    assert await large.try_acquire() is None
     await api.call(held.release)
-    more = [await many.acquire() for _ in range(3)]  # No holder has the lower limit now.
-    assert await many.try_acquire() is None
+    more = [await large.acquire() for _ in range(3)]  # No holder has the lower limit now.
+    assert await large.try_acquire() is None
     for lease in (other, *more):
         await lease.release()
 
@@ -134,12 +137,12 @@ async def test_timeout_reports_the_holder_that_expires_first(
 
 @each_api
 async def test_permit_renewal_and_force_release(api: LockAdapter, rival: LockAdapter) -> None:
-    mine = api.client.semaphore("x", permits=3, ttl=600)
-    leases = [await api.call(mine.acquire) for _ in range(3)]
+    semaphore = api.client.semaphore("x", permits=3, ttl=600)
+    leases = [await api.call(semaphore.acquire) for _ in range(3)]
     await renewed(leases[0], 2)
     assert not leases[0].lost
-    [taken] = await rival.client.semaphore("x", permits=3).force_release(leases[1].fence)
-    assert taken.fence == leases[1].fence
+    [revoked] = await rival.client.semaphore("x", permits=3).force_release(leases[1].fence)
+    assert revoked.fence == leases[1].fence
     await renewed(leases[1])
     assert leases[1].lost
     with pytest.raises(LeaseLost):
@@ -147,7 +150,7 @@ async def test_permit_renewal_and_force_release(api: LockAdapter, rival: LockAda
     assert not await api.call(leases[1].release)
     both = await rival.client.semaphore("x", permits=3).force_release()
     assert {item.fence for item in both} == {leases[0].fence, leases[2].fence}
-    assert await api.call(mine.holders) == ()
+    assert await api.call(semaphore.holders) == ()
     for lease in leases:
         await api.call(lease.release)
     await api.settled()
@@ -156,8 +159,8 @@ async def test_permit_renewal_and_force_release(api: LockAdapter, rival: LockAda
 
 @each_api
 async def test_permit_of_dead_holder_expires(api: LockAdapter, rival: LockAdapter) -> None:
-    mine = api.client.semaphore("x", permits=2, ttl=0.2)
-    dead = await api.call(mine.acquire)
+    semaphore = api.client.semaphore("x", permits=2, ttl=0.2)
+    dead = await api.call(semaphore.acquire)
     dead._renewer.drop(dead)  # Stop its renewal.
     alive = await rival.client.semaphore("x", permits=2, ttl=600).acquire()
     next_one = await rival.client.semaphore("x", permits=2, wait=60).acquire()
@@ -177,8 +180,8 @@ async def test_notifications_cascade_while_permits_are_free(
     """Releasing three permits admits three waiters, although it notifies only the first."""
     options = {"permits": 3, "fair": True, "wait": 600, "ttl": 600}
     held = await rival.client.semaphore("x", **options).acquire(weight=3)
-    mine = api.client.semaphore("x", **options)
-    waiting = [asyncio.ensure_future(api.call(mine.acquire)) for _ in range(3)]
+    semaphore = api.client.semaphore("x", **options)
+    waiting = [asyncio.ensure_future(api.call(semaphore.acquire)) for _ in range(3)]
     await rival.queued_at(held.target, 3)
     await held.release()
     leases = await asyncio.gather(*waiting)
@@ -265,18 +268,18 @@ async def test_nested_blocks_take_one_permit_each_until_self_deadlock(
 
 async def test_a_decorated_function_holds_a_permit(open_adapter: OpenAdapter) -> None:
     api = open_adapter()
-    inside = most = 0
+    inside = peak = 0
 
     @api.client.semaphore("x", permits=3, wait=60)  # type: ignore[untyped-decorator]
     async def work() -> None:
-        nonlocal inside, most
+        nonlocal inside, peak
         inside += 1
-        most = max(most, inside)
+        peak = max(peak, inside)
         await asyncio.sleep(0)
         inside -= 1
 
     await asyncio.gather(*(work() for _ in range(20)))
-    assert most <= 3
+    assert peak <= 3
     assert await api.keys() == set()
 
 
@@ -321,17 +324,17 @@ def test_full_server_rejects_acquire_but_allows_renew_and_release(namespace: str
 
 @on_both_loops
 async def test_random_cancels_leave_no_keys(open_adapter: OpenAdapter) -> None:
-    api, rng, got = open_adapter(), random.Random(1), 0
+    api, rng, acquired = open_adapter(), random.Random(1), 0
 
     async def work(weight: int) -> None:
-        nonlocal got
+        nonlocal acquired
         semaphore = api.client.semaphore("x", permits=4, wait=60, ttl=30)
         async with await semaphore.acquire(weight=weight):
-            got += 1
+            acquired += 1
             await asyncio.sleep(0)
 
     rounds = 0
-    while rounds < 20 or got <= 3:  # No task gets in while a cleanup is delayed.
+    while rounds < 20 or acquired <= 3:  # No task gets in while a cleanup is delayed.
         rounds += 1
         tasks = [asyncio.create_task(work(rng.randint(1, 4))) for _ in range(10)]
         for _ in range(rng.randrange(12)):

@@ -56,10 +56,10 @@ def require(capability: str, available: bool, why: str = "") -> None:
         why: A reason to show instead of the capability's description.
     """
     __tracebackhide__ = True
-    what = CAPABILITIES[capability]
+    description = CAPABILITIES[capability]
     if available:
         return
-    reason = f"{capability}: {why or f'needs {what}'}"
+    reason = f"{capability}: {why or f'needs {description}'}"
     if capability in required():
         pytest.fail(f"{reason} (promised by FENCEPOST_REQUIRE)", pytrace=False)
     pytest.skip(reason)

@@ -87,13 +87,13 @@ def test_tls_verifies_by_default() -> None:
     assert strict is not None
     assert strict.verify_mode == ssl.CERT_REQUIRED
     assert strict.check_hostname
-    anybody = parse_url("valkeys://h?ssl_check_hostname=false").tls
-    assert anybody is not None
-    assert anybody.verify_mode == ssl.CERT_REQUIRED
-    assert not anybody.check_hostname
-    nothing = parse_url("rediss://h?ssl_cert_reqs=none").tls
-    assert nothing is not None
-    assert nothing.verify_mode == ssl.CERT_NONE
+    any_host = parse_url("valkeys://h?ssl_check_hostname=false").tls
+    assert any_host is not None
+    assert any_host.verify_mode == ssl.CERT_REQUIRED
+    assert not any_host.check_hostname
+    unverified = parse_url("rediss://h?ssl_cert_reqs=none").tls
+    assert unverified is not None
+    assert unverified.verify_mode == ssl.CERT_NONE
 
 
 def test_password_is_never_shown() -> None:

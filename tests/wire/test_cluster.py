@@ -192,8 +192,8 @@ async def test_more_than_a_slice_in_one_batch(
     big = "x" * 100_000
     calls = [commands.raw("SETRANGE", keys[n % 30], 0, f"{n}:{big}") for n in range(90)]
     assert await api.all(calls) == [len(f"{n}:{big}") for n in range(90)]
-    asked = [commands.read("GETRANGE", keys[n % 30], 0, 1) for n in range(3000)]
-    assert await api.all(asked) == [f"{60 + n % 30}".encode() for n in range(3000)]
+    reads = [commands.read("GETRANGE", keys[n % 30], 0, 1) for n in range(3000)]
+    assert await api.all(reads) == [f"{60 + n % 30}".encode() for n in range(3000)]
 
 
 async def test_unsendable_call_in_batch_leaks_no_futures(
@@ -205,14 +205,14 @@ async def test_unsendable_call_in_batch_leaks_no_futures(
     async with AsyncClient.from_url(cluster.url) as client:
         for key in keys:
             await client.command("SET", key, "text")
-        wrong = [commands.raw("INCR", key) for key in keys]
+        failing = [commands.raw("INCR", key) for key in keys]
         elsewhere = Call[Any](
             "get", ("GET", keys[0]), commands.unchanged, only="a server that is gone"
         )
         with pytest.raises(ServerError, match="not an integer"):  # The first error wins.
-            await client.port.all([*wrong, elsewhere])
+            await client.port.all([*failing, elsewhere])
         with pytest.raises(OtherServer):
-            await client.port.all([elsewhere, *wrong])
+            await client.port.all([elsewhere, *failing])
         await client.command("PING")
     gc.collect()
     assert not results
@@ -433,8 +433,8 @@ async def test_unresponsive_node_does_not_disable_cache_on_other_nodes(
         await request(cache.set, name, "cached")
     pausable_cluster.nodes[0].pause()
     try:
-        asking = (request(cache.get, name, lambda: "loaded") for name in [*lost][:FAILURES])
-        assert await asyncio.gather(*asking) == ["loaded"] * FAILURES
+        requests = (request(cache.get, name, lambda: "loaded") for name in [*lost][:FAILURES])
+        assert await asyncio.gather(*requests) == ["loaded"] * FAILURES
         assert cache.stats()["bypassed"]
         expected = {name: "loaded" if name in lost else "cached" for name in names}
         for name in set(names) - lost:
@@ -452,12 +452,12 @@ def _all_loaded(names: list[str]) -> dict[str, str]:
 def test_unresponsive_node_does_not_block_renewals_on_other_nodes(
     pausable_cluster: ClusterProcess,
 ) -> None:
-    here, gone = (
+    healthy, gone = (
         next(name for name in map(str, range(100)) if owner(pausable_cluster, name) == n)
         for n in (0, 1)
     )
     with Client.from_url(pausable_cluster.url, budget=SHORT_TIMEOUT.budget) as client:
-        lost, kept = (client.lock(name, ttl=5.0).acquire() for name in (gone, here))
+        lost, kept = (client.lock(name, ttl=5.0).acquire() for name in (gone, healthy))
         until = kept.until
         pausable_cluster.nodes[1].pause()
         try:

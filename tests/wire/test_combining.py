@@ -100,11 +100,11 @@ def test_identical_reads_share_a_reply(
 ) -> None:
     """The request is sent after all have joined. Each thread gets its own exception."""
     refusal = ServerError("WRONGTYPE it is a list")
-    asked = [pool.submit(combined_read, combiner, item) for item in ["hot", "cold", refusal] * 20]
+    futures = [pool.submit(combined_read, combiner, item) for item in ["hot", "cold", refusal] * 20]
     until_sync(lambda: waiting(combiner) == 60)
     assert not exchange.batches
     end_all(combiner)
-    found = [item.result(TIMEOUT) for item in asked]
+    found = [item.result(TIMEOUT) for item in futures]
     assert [sorted(map(str, batch)) for batch in exchange.batches] == [
         ["WRONGTYPE it is a list", "cold", "hot"]
     ]
@@ -118,10 +118,10 @@ def test_identical_reads_share_a_reply(
 def test_last_thread_of_batch_sends_next_batch(
     combiner: Combiner, exchange: Exchange, pool: ThreadPoolExecutor
 ) -> None:
-    asked = [pool.submit(combined_read, combiner, number) for number in range(300)]
+    futures = [pool.submit(combined_read, combiner, number) for number in range(300)]
     until_sync(lambda: waiting(combiner) == 300)
     end_all(combiner)
-    assert [item.result(TIMEOUT) for item in asked] == list(range(300))
+    assert [item.result(TIMEOUT) for item in futures] == list(range(300))
     assert sorted(map(len, exchange.batches)) == [300 % MAX_BATCH] + [MAX_BATCH] * (
         300 // MAX_BATCH
     )
@@ -147,12 +147,12 @@ def test_newest_batch_goes_first_unless_oldest_is_starving(
 def test_interrupted_sender_wakes_its_batch(
     combiner: Combiner, exchange: Exchange, pool: ThreadPoolExecutor
 ) -> None:
-    asked = [pool.submit(combined_read, combiner, number) for number in range(3)]
+    futures = [pool.submit(combined_read, combiner, number) for number in range(3)]
     until_sync(lambda: waiting(combiner) == 3)
     exchange.error = KeyboardInterrupt()
     with pytest.raises(KeyboardInterrupt):
         end_all(combiner)
-    assert [type(item.result(TIMEOUT)) for item in asked] == [OutcomeUnknown] * 3
+    assert [type(item.result(TIMEOUT)) for item in futures] == [OutcomeUnknown] * 3
     until_sync(lambda: is_idle(combiner))
 
 
@@ -165,12 +165,12 @@ def test_thread_that_leaves_early_blocks_no_others(
     assert leaving is not None
     if when == "before":
         combiner.end(leaving, TIMEOUT)
-    asked = [pool.submit(combined_read, combiner, number) for number in range(3)]
+    futures = [pool.submit(combined_read, combiner, number) for number in range(3)]
     until_sync(lambda: waiting(combiner) == 3 + (when == "after"))
     end_all(combiner)
     if when == "after":
         combiner.end(leaving, TIMEOUT)
-    assert [item.result(TIMEOUT) for item in asked] == [0, 1, 2]
+    assert [item.result(TIMEOUT) for item in futures] == [0, 1, 2]
     until_sync(lambda: is_idle(combiner))
     assert pending_wakeups(leaving) == (when == "after")
     for _ in range(MAX_DIRECT):
@@ -277,14 +277,14 @@ def test_threads_get_own_replies_while_connections_are_killed(
         assert got == f"{number}".encode()
 
     def reads(number: int) -> int:
-        right = 0
-        while cutting.is_set() or right == 0:
+        successes = 0
+        while cutting.is_set() or successes == 0:
             try:
                 read(number)
             except (Unavailable, OutcomeUnknown):
                 continue  # Every attempt lost its connection.
-            right += 1
-        return right
+            successes += 1
+        return successes
 
     with ThreadPoolExecutor(40) as pool, Client.from_url(server_url, budget=TIMEOUT) as admin:
         reading = [pool.submit(reads, number) for number in range(40)]
@@ -309,8 +309,8 @@ def test_threads_time_out_on_frozen_server_and_recover(namespace: str) -> None:
         assert list(pool.map(lambda _: client._server.run_shared(get), range(60))) == [b"v"] * 60
         server.pause()
         try:
-            asked = [pool.submit(client._server.run_shared, get) for _ in range(30)]
-            for item in asked:
+            futures = [pool.submit(client._server.run_shared, get) for _ in range(30)]
+            for item in futures:
                 assert isinstance(item.exception(TIMEOUT), OutcomeUnknown | Unavailable)
         finally:
             server.resume()
@@ -326,10 +326,10 @@ def test_close_wakes_all_threads(proxy: Proxy) -> None:
         client.command("PING")
         proxy.hold("reply", "GET")
         get = commands.get("k")
-        asked = [pool.submit(client._server.run_shared, get) for _ in range(MAX_DIRECT + 30)]
+        futures = [pool.submit(client._server.run_shared, get) for _ in range(MAX_DIRECT + 30)]
         until_sync(lambda: waiting(client._server._combiner) == 30)
         client.close()
-        for item in asked:
+        for item in futures:
             assert isinstance(item.exception(TIMEOUT), OutcomeUnknown | ClientClosed)
 
 

@@ -451,14 +451,14 @@ async def test_close_reaches_connection_of_another_loop(proxy: Proxy) -> None:
 def test_many_threads_share_a_bounded_pool_and_never_mix_replies(
     server_url: str, namespace: str
 ) -> None:
-    wrong: list[Any] = []
+    mismatches: list[Any] = []
     with Client.from_url(server_url, max_connections=4, budget=60) as client:
 
         def work(own_id: int) -> None:
             for number in range(100):
                 text = b"%d:%d" % (own_id, number)
                 if client.command("ECHO", text) != text:
-                    wrong.append(text)
+                    mismatches.append(text)
                 client.command("INCR", namespace)
 
         threads = [threading.Thread(target=work, args=(n,)) for n in range(32)]
@@ -466,6 +466,6 @@ def test_many_threads_share_a_bounded_pool_and_never_mix_replies(
             thread.start()
         for thread in threads:
             thread.join()
-        assert wrong == []
+        assert mismatches == []
         assert client.command("GET", namespace) == b"3200"
         assert len(client._server._pool._all) <= 4

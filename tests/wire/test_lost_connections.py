@@ -176,7 +176,7 @@ async def test_reconnects_to_killed_server_use_backoff(
             await api.command("GET", "k")
         with pytest.raises(Unavailable):
             await api.command("GET", "k")
-        patient = attempts(proxy) - before
+        with_backoff = attempts(proxy) - before
         own_server.start()
         assert await api.command("GET", "k") is None
 
@@ -188,8 +188,8 @@ async def test_reconnects_to_killed_server_use_backoff(
             await api.command("GET", "k")
         with pytest.raises(Unavailable):
             await api.command("GET", "k")
-        assert 1 < patient < 30
-        assert attempts(proxy) - before > 2 * patient
+        assert 1 < with_backoff < 30
+        assert attempts(proxy) - before > 2 * with_backoff
 
 
 async def test_restart_between_calls_is_not_noticed_by_callers(

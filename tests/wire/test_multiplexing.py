@@ -29,34 +29,34 @@ pytestmark = on_both_loops
 
 
 async def cancel_at_random(client: AsyncClient, calls: int, seed: int) -> tuple[int, int]:
-    """Echo numbers and cancel half of the callers; how many got theirs, and how many another's."""
-    dice = random.Random(seed)
-    right = wrong = 0
+    """Echo numbers and cancel half of the callers. Count matching and mismatched replies."""
+    rng = random.Random(seed)
+    matched = mismatched = 0
 
     async def echo(number: int) -> None:
-        nonlocal right, wrong
+        nonlocal matched, mismatched
         reply = await client.command("ECHO", number)
-        right += reply == b"%d" % number
-        wrong += reply != b"%d" % number
+        matched += reply == b"%d" % number
+        mismatched += reply != b"%d" % number
 
     for start in range(0, calls, 200):
         tasks = [asyncio.create_task(echo(n)) for n in range(start, start + 200)]
-        for _ in range(dice.randrange(4)):
+        for _ in range(rng.randrange(4)):
             await asyncio.sleep(0)
-        for task in dice.sample(tasks, 100):
+        for task in rng.sample(tasks, 100):
             task.cancel()
-            if dice.random() < 0.05:
+            if rng.random() < 0.05:
                 await asyncio.sleep(0)
         await asyncio.gather(*tasks, return_exceptions=True)
-    return right, wrong
+    return matched, mismatched
 
 
 @pytest.mark.extended
 async def test_ten_thousand_random_cancels_never_mix_replies(server_url: str) -> None:
     async with AsyncClient.from_url(server_url) as client:
-        right, wrong = await cancel_at_random(client, 20_000, seed=1)
-        assert wrong == 0
-        assert right >= 10_000
+        matched, mismatched = await cancel_at_random(client, 20_000, seed=1)
+        assert mismatched == 0
+        assert matched >= 10_000
         identity = await client.command("CLIENT", "ID")
         assert await client.command("CLIENT", "ID") == identity  # The connection lived through it.
 
@@ -131,9 +131,11 @@ async def test_cancelled_batch_that_keeps_its_requests_is_reported(
         future = send(self, packed)
         if b"INCR" not in packed:
             return future
-        mine = asyncio.get_running_loop().create_future()  # The batch cancels this future instead.
-        future.add_done_callback(lambda done: mine.done() or mine.set_result(done))
-        return mine
+        substitute = (
+            asyncio.get_running_loop().create_future()
+        )  # The batch cancels this future instead.
+        future.add_done_callback(lambda done: substitute.done() or substitute.set_result(done))
+        return substitute
 
     monkeypatch.setattr(AsyncConnection, "send", kept)
     assert any("never retrieved" in item for item in await cancel_a_batch(proxy, namespace))
@@ -183,9 +185,9 @@ async def completion_order(proxy: Proxy) -> list[int]:
 
         async def caller() -> None:
             for _ in range(3):
-                mine = next(tickets)
-                await client.command("ECHO", mine)
-                order.append(mine)
+                ticket = next(tickets)
+                await client.command("ECHO", ticket)
+                order.append(ticket)
 
         callers = [asyncio.create_task(caller()) for _ in range(20)]
         await proxy.seen(lambda: proxy.count("ECHO") == 4)
@@ -259,7 +261,7 @@ async def test_admitted_caller_that_fails_passes_its_permit_on(proxy: Proxy) -> 
         await client.command("PING")
         proxy.hold("reply")
         args: list[Any] = ["first", None, "last"]
-        tasks = [asyncio.create_task(client.command("ECHO", word)) for word in args]
+        tasks = [asyncio.create_task(client.command("ECHO", argument)) for argument in args]
         await until(lambda: client.transport()._pool.queued == 2)
         await proxy.seen(lambda: proxy.waiting == 1)
         proxy.release("reply")

@@ -137,12 +137,12 @@ def test_send_to_slow_reader_respects_deadline(send: Any) -> None:
     size, done = 8 << 20, threading.Event()
 
     def read_slowly() -> int:
-        got = 0
+        received = 0
         with theirs:
-            while some := len(theirs.recv(1 << 16)):
-                got += some
+            while count := len(theirs.recv(1 << 16)):
+                received += count
                 done.wait(0.005)
-        return got
+        return received
 
     reader = Worker(read_slowly)
     connection = Connection(ours, "slow", 0.05)
@@ -170,11 +170,11 @@ def test_unexpected_reply_closes_connection(more: str) -> None:
 
 def test_concurrent_connect_failures_count_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise eight threads would double the backoff eight times."""
-    together = threading.Barrier(8)
+    barrier = threading.Barrier(8)
 
     def refuse(*_: Any) -> Connection:
-        together.wait()
-        raise Unavailable("nobody there")
+        barrier.wait()
+        raise Unavailable("connection refused")
 
     monkeypatch.setattr(pool, "open_connection", refuse)
     with Client.from_url("redis://h") as client:
@@ -207,7 +207,7 @@ def test_discovery_gets_half_of_the_timeout(
 
     def connect(_address: Address, _budget: float, within: float) -> Connection:
         silent(within)
-        raise Unavailable("nobody there")
+        raise Unavailable("connection refused")
 
     monkeypatch.setattr(pool, "monotonic", lambda: now)
     monkeypatch.setattr(pool, "open_connection", connect)

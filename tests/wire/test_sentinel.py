@@ -97,7 +97,7 @@ def test_a_quorum_takes_no_sentinels() -> None:
 def test_quorum_init_works_through_sentinel(watched: SentinelDeployment) -> None:
     """As on a new server: ``fencepost quorum init URL``."""
     with Quorum([watched.url], patience=LONG) as item:
-        assert [standing.votes for standing in item.init()] == [True]
+        assert [status.votes for status in item.init()] == [True]
     with (
         Client.from_url(watched.url, budget=LONG) as client,
         client.lock("x", after_restart="wait", wait=0) as lease,
@@ -174,9 +174,9 @@ async def test_sentinel_misconfiguration_raises_denied(connect, closed_port) -> 
     watch = f"sentinel monitor main 127.0.0.1 {closed_port} 1\nrequirepass secret\n"
     with ServerProcess("valkey", "--sentinel", port=0, config=watch) as sentinel:
         url = f"redis+sentinel://127.0.0.1:{closed_port},127.0.0.1:{sentinel.port}"
-        for wrong in ("/main", "/main?sentinel_password=wrong", "/other?sentinel_password=secret"):
+        for suffix in ("/main", "/main?sentinel_password=wrong", "/other?sentinel_password=secret"):
             with pytest.raises(Denied, match="no primary"):
-                await connect(f"{url}{wrong}").command("PING")
+                await connect(f"{url}{suffix}").command("PING")
 
 
 @every_api

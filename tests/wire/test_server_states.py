@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -21,9 +21,6 @@ from support.until import until
 
 from .clients import every_api
 from .test_scripts import ADD, FLAGGED, WHO
-
-if TYPE_CHECKING:
-    pass
 
 pytestmark = every_api
 
@@ -210,8 +207,8 @@ async def test_server_without_admin_commands_warns_once(
     connect, own_server: ServerProcess, caplog: pytest.LogCaptureFixture
 ) -> None:
     own_server.stop()
-    taken = ("INFO", "CONFIG", "DEBUG", "COMMAND", "WAITAOF", "ACL", "REPLICAOF")
-    own_server.args = tuple(word for name in taken for word in ("--rename-command", name, ""))
+    disabled = ("INFO", "CONFIG", "DEBUG", "COMMAND", "WAITAOF", "ACL", "REPLICAOF")
+    own_server.args = tuple(arg for name in disabled for arg in ("--rename-command", name, ""))
     own_server.start()
     with caplog.at_level(logging.WARNING):
         for _ in range(2):
@@ -226,9 +223,9 @@ async def test_user_without_info_permission_works_with_warning(
     direct = connect(own_server.unix_url)
     await direct.command("ACL", "SETUSER", "shy", "on", ">pw", "~*", "+@all", "-info")
     api = connect(f"redis://shy:pw@127.0.0.1:{own_server.port}")
-    says = WHO.with_text("return {ARGV[1]}")
+    echo = WHO.with_text("return {ARGV[1]}")
     with caplog.at_level(logging.WARNING):
-        assert await api.run(says([], [SERVER])) == [b"?"]
+        assert await api.run(echo([], [SERVER])) == [b"?"]
     assert "forbids INFO" in caplog.text
     assert await api.run(FLAGGED([])) == 1  # The version came from HELLO.
     await direct.command("REPLICAOF", "127.0.0.1", closed_port)

@@ -112,7 +112,7 @@ async def test_cancelled_reader_does_not_affect_others(cache: AsyncCache[Any]) -
 async def test_each_reader_gets_its_own_exception(cache: AsyncCache[Any], namespace: str) -> None:
     server: Any = cache._client.transport()
     await server.run(commands.raw("RPUSH", namespace, "a list"))
-    asked = (server.run_shared(commands.get(namespace)) for _ in range(5))
-    results = await asyncio.gather(*asked, return_exceptions=True)
+    reads = (server.run_shared(commands.get(namespace)) for _ in range(5))
+    results = await asyncio.gather(*reads, return_exceptions=True)
     assert {type(item) for item in results} == {ServerError}
     assert len(set(map(id, results))) == 5

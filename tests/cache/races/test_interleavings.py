@@ -134,9 +134,9 @@ def test_invalidation_during_a_load(stage: Stage) -> None:
     assert play.result("b").value == "new"
     play.run("a.claim")
     assert play.result("a").value == "new"
-    wrong = other(stage, scripts=KEEPS_LEASE)
-    run(wrong)
-    assert wrong.cached == "old"  # The control fails.
+    control = other(stage, scripts=KEEPS_LEASE)
+    run(control)
+    assert control.cached == "old"  # The control fails.
 
 
 # -- FusionCache#535 and #628: tag invalidation during a load
@@ -260,10 +260,10 @@ def test_crashed_loader_blocks_its_key_only_until_the_lease_expires(stage: Stage
 
 def test_lease_is_claimed_again_after_a_slow_reply(stage: Stage) -> None:
     """On an overloaded event loop, the lease could otherwise expire before its first renewal."""
-    taken = stage.ctx.options.lease
+    delay = stage.ctx.options.lease
 
     async def late(io: SimPort) -> Any:
-        io.clock = lambda: taken * stage.client.command("EXISTS", stage.keys.lease)
+        io.clock = lambda: delay * stage.client.command("EXISTS", stage.keys.lease)
         return await stage.reads()(io)
 
     play = stage.play("a.get a.claim a.release a.claim a.load a.publish", a=late)

@@ -29,18 +29,22 @@ def lock_step(state: State, request: tuple[Any, ...], answer: Any) -> State | No
     ``undo`` cleans up after a cancelled call.
     """
     holder, last = state
-    verb, who = request
+    verb, attempt = request
     match verb:
         case "take" if answer is UNKNOWN:
-            return (who, last) if not holder else None
+            return (attempt, last) if not holder else None
         case "take" if answer is None:
             return state if holder else None
         case "take":
-            return (who, answer) if not holder and answer > last else None
+            return (attempt, answer) if not holder and answer > last else None
         case "end":
-            return (("" if holder == who else holder), last) if answer == (holder == who) else None
+            return (
+                (("" if holder == attempt else holder), last)
+                if answer == (holder == attempt)
+                else None
+            )
         case "undo":
-            return ("" if holder == who else holder), last
+            return ("" if holder == attempt else holder), last
         case _:
             return ("", last) if answer == bool(holder) else None
 
@@ -48,41 +52,43 @@ def lock_step(state: State, request: tuple[Any, ...], answer: Any) -> State | No
 MODEL: Model[State] = Model(("", 0), lock_step)
 
 
-async def use(api: LockAdapter, history: History, rng: random.Random, me: str, times: int) -> None:
+async def use(
+    api: LockAdapter, history: History, rng: random.Random, worker: str, times: int
+) -> None:
     """Run one client's random operations and record them."""
     lock = api.lock(ttl=600)
     lock._target = getattr(api, "target", lock._target)
-    for turn in range(times):
-        who = f"{me}.{turn}"
+    for index in range(times):
+        attempt = f"{worker}.{index}"
         if rng.random() < 0.15:
-            with history.call("x", ("steal", who)) as call:
+            with history.call("x", ("steal", attempt)) as call:
                 call.answered(await api.call(lock.force_release) is not None)
             continue
         lease = None
         if api.kind == "async" and rng.random() < 0.25:
-            with history.call("x", ("take", who)) as call:
+            with history.call("x", ("take", attempt)) as call:
                 task = asyncio.create_task(lock.try_acquire())
                 for _ in range(rng.randrange(4)):
                     await asyncio.sleep(0)
                 task.cancel()
-                [got] = await asyncio.gather(task, return_exceptions=True)
-                if not isinstance(got, BaseException):
-                    lease = got
+                [outcome] = await asyncio.gather(task, return_exceptions=True)
+                if not isinstance(outcome, BaseException):
+                    lease = outcome
                     call.answered(lease.fence if lease is not None else None)
-            if isinstance(got, BaseException):
-                with history.call("x", ("undo", who)) as call:
+            if isinstance(outcome, BaseException):
+                with history.call("x", ("undo", attempt)) as call:
                     await api.settled()
                     call.answered(True)
                 continue
         else:
-            with history.call("x", ("take", who)) as call:
+            with history.call("x", ("take", attempt)) as call:
                 lease = await api.call(lock.try_acquire)
                 call.answered(lease.fence if lease is not None else None)
         if lease is None:
             continue
         for _ in range(rng.randrange(3)):
             await asyncio.sleep(0)
-        with history.call("x", ("end", who)) as call:
+        with history.call("x", ("end", attempt)) as call:
             call.answered(await api.call(lease.release))
 
 
@@ -93,9 +99,9 @@ async def record(open_adapter: OpenAdapter, seed: int, scripts: Scripts = SCRIPT
         for number, api in enumerate(apis):
             lock = api.lock()
             api.target = LockTarget("x", lock._target.keys, scripts)  # type: ignore[attr-defined]
-            for twin in range(2):
-                mine = random.Random(rng.random())
-                group.create_task(use(api, history, mine, f"{number}{twin}", 12))
+            for task_number in range(2):
+                worker_rng = random.Random(rng.random())
+                group.create_task(use(api, history, worker_rng, f"{number}{task_number}", 12))
     return history
 
 
@@ -103,8 +109,8 @@ async def record(open_adapter: OpenAdapter, seed: int, scripts: Scripts = SCRIPT
 async def test_lock_history_is_linearizable(open_adapter: OpenAdapter, seed: int) -> None:
     history = await record(open_adapter, seed)
     assert len([call for call in history.calls if call.request[0] == "take"]) > 20
-    why = check(history.calls, MODEL)
-    assert why is None, str(why)
+    violation = check(history.calls, MODEL)
+    assert violation is None, str(violation)
 
 
 NO_HOLDER_CHECK = mutate(SCRIPTS, "acquire", "if holder or overtaken", "if overtaken")

@@ -33,8 +33,8 @@ class Holder:
             cwd=TESTS,
             env={**os.environ, "PYTHONPATH": os.pathsep.join((str(TESTS), *sys.path))},
         )
-        word, fence = self.read_line().split()
-        assert word == "held"
+        message, fence = self.read_line().split()
+        assert message == "held"
         self.fence = int(fence)
 
     def read_line(self) -> str:
@@ -43,13 +43,13 @@ class Holder:
         assert line, "the holder ended"
         return line.strip()
 
-    def send(self, word: str) -> None:
+    def send(self, message: str) -> None:
         assert self.process.stdin is not None
-        self.process.stdin.write(word + "\n")
+        self.process.stdin.write(message + "\n")
         self.process.stdin.flush()
 
-    def command(self, word: str) -> str:
-        self.send(word)
+    def command(self, message: str) -> str:
+        self.send(message)
         return self.read_line()
 
     def close(self) -> None:
@@ -123,7 +123,7 @@ def test_lock_of_killed_holder_expires(client: Client, hold: Callable[..., Holde
         assert lease.fence > holder.fence
 
 
-GIVES_UP_AND_ENDS = """
+ABANDONS_AND_EXITS = """
 import sys
 from fencepost import Client
 client = Client.from_url(sys.argv[1], namespace=sys.argv[2])
@@ -136,7 +136,7 @@ for lease in leases:
 def test_pending_cleanups_run_at_exit(client: Client, server_url: str) -> None:
     """The renewer is a daemon thread, and the program never closes its client."""
     subprocess.run(
-        [sys.executable, "-c", GIVES_UP_AND_ENDS, server_url, client.namespace],
+        [sys.executable, "-c", ABANDONS_AND_EXITS, server_url, client.namespace],
         check=True,
         timeout=100,
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},

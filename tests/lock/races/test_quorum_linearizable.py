@@ -34,15 +34,15 @@ def servers() -> Iterator[list[ServerProcess]]:
 def step(state: State, request: tuple[str, str], answer: object) -> State | None:
     """The sequential model. A split vote can make ``take`` return None although the lock is free."""
     holder, last = state
-    verb, who = request
+    verb, attempt = request
     if verb == "take":
         if answer is None:
             return state
         if answer is UNKNOWN:
-            return state if holder else (who, last)
+            return state if holder else (attempt, last)
         assert isinstance(answer, int)
-        return (who, answer) if not holder and answer > last else None
-    return ("" if holder == who else holder), last
+        return (attempt, answer) if not holder and answer > last else None
+    return ("" if holder == attempt else holder), last
 
 
 MODEL: Model[State] = Model(("", 0), step)
@@ -53,39 +53,39 @@ def acquisitions(history: History) -> int:
 
 
 async def use(
-    api: QuorumAdapter, history: History, rng: random.Random, me: str, times: int
+    api: QuorumAdapter, history: History, rng: random.Random, worker: str, times: int
 ) -> None:
     lock = api.lock(ttl=20)
     lock._target = api.target  # type: ignore[attr-defined]
-    for turn in itertools.count():
-        if turn >= times:
+    for index in itertools.count():
+        if index >= times:
             if acquisitions(history) > 5:
                 return
             await asyncio.sleep(0.01)  # A stalled holder has made most attempts fail.
-        who, lease = f"{me}.{turn}", None
-        cut = api.kind == "async" and rng.random() < 0.25
-        with history.call("x", ("take", who)) as call:
+        attempt, lease = f"{worker}.{index}", None
+        cancel = api.kind == "async" and rng.random() < 0.25
+        with history.call("x", ("take", attempt)) as call:
             task = asyncio.create_task(api.call(lock.try_acquire))
-            if cut:
+            if cancel:
                 for _ in range(rng.randrange(6)):
                     await asyncio.sleep(0)
                 task.cancel()
-            [got] = await asyncio.gather(task, return_exceptions=True)
-            if not isinstance(got, BaseException):
-                lease = got
+            [outcome] = await asyncio.gather(task, return_exceptions=True)
+            if not isinstance(outcome, BaseException):
+                lease = outcome
                 call.answered(None if lease is None else lease.fence)
-            elif isinstance(got, Unavailable):
+            elif isinstance(outcome, Unavailable):
                 call.answered(None)
         if lease is None:
-            if isinstance(got, BaseException):
-                with history.call("x", ("undo", who)) as call:
+            if isinstance(outcome, BaseException):
+                with history.call("x", ("undo", attempt)) as call:
                     await api.settled()
                     call.answered(True)
             continue
         for _ in range(rng.randrange(3)):
             await asyncio.sleep(0)
         # If too few servers reply in time, the release finishes in the background.
-        with history.call("x", ("end", who)) as call, contextlib.suppress(Unavailable):
+        with history.call("x", ("end", attempt)) as call, contextlib.suppress(Unavailable):
             call.answered(await api.call(lease.release))
 
 
@@ -102,9 +102,9 @@ async def record(
                 target = api.lock()._target
                 requests = dataclasses.replace(target.requests, scripts=scripts)
                 api.target = dataclasses.replace(target, requests=requests)  # type: ignore[attr-defined]
-                for twin in range(2):
-                    mine = random.Random(rng.random())
-                    group.create_task(use(api, history, mine, f"{number}{twin}", 10))
+                for task_number in range(2):
+                    worker_rng = random.Random(rng.random())
+                    group.create_task(use(api, history, worker_rng, f"{number}{task_number}", 10))
     finally:
         for api in apis:
             await api.close()
@@ -116,8 +116,8 @@ async def test_quorum_history_is_linearizable(
     servers: list[ServerProcess], namespace: str, seed: int
 ) -> None:
     history = await record(servers, namespace, seed)
-    why = check(history.calls, MODEL)
-    assert why is None, str(why)
+    violation = check(history.calls, MODEL)
+    assert violation is None, str(violation)
 
 
 NO_HOLDER_CHECK = mutate(VOTE_SCRIPTS, "vote", "if holder or overtaken", "if overtaken")

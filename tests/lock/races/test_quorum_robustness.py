@@ -38,8 +38,8 @@ class Watch:
     def __init__(self) -> None:
         self.active: list[Any] = []
         self.greatest = 0
-        self.taken = 0
-        self.wrong: list[str] = []
+        self.acquired = 0
+        self.violations: list[str] = []
 
     def acts(self, lease: Any) -> None:
         """Record a violation if another lease is valid at the same time."""
@@ -47,24 +47,24 @@ class Watch:
             return
         for other in self.active:
             if other is not lease and other.remaining():
-                self.wrong.append(f"{lease!r} overlaps {other!r}")
+                self.violations.append(f"{lease!r} overlaps {other!r}")
 
 
 async def use(
-    api: QuorumAdapter, watch: Watch, scripts: VoteScripts, over: Callable[[], bool]
+    api: QuorumAdapter, watch: Watch, scripts: VoteScripts, finished: Callable[[], bool]
 ) -> None:
     lock = api.lock(ttl=TTL, wait=2)
     requests = dataclasses.replace(lock._target.requests, scripts=scripts)
     lock._target = dataclasses.replace(lock._target, requests=requests)
-    while not over():
+    while not finished():
         before = watch.greatest
         try:
             lease = await api.call(lock.acquire)
         except (Unavailable, LockTimeout):
             continue
-        watch.taken += 1
+        watch.acquired += 1
         if lease.fence <= before:
-            watch.wrong.append(f"{lease!r} has a lower fence than {before}")
+            watch.violations.append(f"{lease!r} has a lower fence than {before}")
         watch.greatest = max(watch.greatest, lease.fence)
         watch.active.append(lease)
         try:
@@ -80,10 +80,12 @@ async def use(
             await api.call(lease.release)
 
 
-async def harm(servers: list[ServerProcess], rng: random.Random, over: Callable[[], bool]) -> int:
+async def disrupt(
+    servers: list[ServerProcess], rng: random.Random, finished: Callable[[], bool]
+) -> int:
     """Disrupt one server at a time. Return the number of disruptions."""
     times = 0
-    while not over():
+    while not finished():
         server = rng.choice(servers)
         times += 1
         match rng.randrange(3):
@@ -103,7 +105,7 @@ async def harm(servers: list[ServerProcess], rng: random.Random, over: Callable[
 
 
 async def run(
-    scripts: VoteScripts, seconds: float, seed: int, until_wrong: bool
+    scripts: VoteScripts, seconds: float, seed: int, until_violation: bool
 ) -> tuple[Watch, int]:
     require("valkey", find_binary("valkey") is not None)
     watch, rng = Watch(), random.Random(seed)
@@ -116,33 +118,33 @@ async def run(
         ]
         end = clock() + seconds
 
-        def over() -> bool:
-            return clock() > end or (until_wrong and bool(watch.wrong))
+        def finished() -> bool:
+            return clock() > end or (until_violation and bool(watch.violations))
 
         try:
             await apis[0].init()
-            harmed, *_ = await asyncio.gather(
-                harm(servers, rng, over),
-                *(use(api, watch, scripts, over) for api in apis for _ in range(2)),
+            disruptions, *_ = await asyncio.gather(
+                disrupt(servers, rng, finished),
+                *(use(api, watch, scripts, finished) for api in apis for _ in range(2)),
             )
         finally:
             for api in apis:
                 await api.close()
-    return watch, harmed
+    return watch, disruptions
 
 
 @pytest.mark.robustness
 @pytest.mark.parametrize("seed", range(3))
 async def test_mutual_exclusion_under_server_failures(seed: int) -> None:
-    watch, harmed = await run(VOTE_SCRIPTS, 20.0, seed, until_wrong=False)
-    assert watch.wrong == []
-    assert watch.taken > 10
-    assert harmed > 10
+    watch, disruptions = await run(VOTE_SCRIPTS, 20.0, seed, until_violation=False)
+    assert watch.violations == []
+    assert watch.acquired > 10
+    assert disruptions > 10
 
 
 @pytest.mark.robustness
 @pytest.mark.timeout(700)
 async def test_control_server_failures_without_quarantine() -> None:
     """Stops at the first overlap, which can take several minutes on a busy machine."""
-    watch, _ = await run(TRUSTS_EMPTY, 600.0, 1, until_wrong=True)
-    assert watch.wrong
+    watch, _ = await run(TRUSTS_EMPTY, 600.0, 1, until_violation=True)
+    assert watch.violations

@@ -170,17 +170,17 @@ async def test_frozen_connection_expires_the_lease_locally_first(
     taking = asyncio.create_task(rival.lock(wait=60).acquire())
     acts: list[float] = []
     trusting: list[float] = []
-    came = 0.0
+    acquired_at = 0.0
     while clock() < began + 4 * ttl or not taking.done():
         if lease.remaining() > 0:
             acts.append(clock())
         trusting.append(clock())
-        if not came and taking.done():
-            came = clock()
+        if not acquired_at and taking.done():
+            acquired_at = clock()
         await asyncio.sleep(0.001)
-    assert max(acts, default=0.0) < came
-    assert lease.until < came  # The lease expired locally before the next holder entered.
-    assert max(trusting) > came
+    assert max(acts, default=0.0) < acquired_at
+    assert lease.until < acquired_at  # The lease expired locally before the next holder entered.
+    assert max(trusting) > acquired_at
     assert lease.lost
     proxy.release("request")
     proxy.release("reply")
@@ -220,7 +220,7 @@ def drive(work: Any, answers: list[Any], each: Callable[[], None] = lambda: None
         return stop.value, steps
 
 
-def asked(**more: Any) -> AcquireRequest:
+def make_request(**more: Any) -> AcquireRequest:
     return AcquireRequest("a", "me", **{"ttl": 10.0, "wait": 5.0, **more})
 
 
@@ -229,7 +229,7 @@ def test_validity_counts_from_before_the_request() -> None:
     slow = Slow(3.0)
     io = SimPort("a", clock=slow)
     grant, _ = drive(
-        protocol.acquire(io, make_target(), asked(), NullWaiter(), AcquireAttempt()),
+        protocol.acquire(io, make_target(), make_request(), NullWaiter(), AcquireAttempt()),
         [Acquired(7)],
         slow.reply,
     )
@@ -242,7 +242,9 @@ def test_expired_grant_is_retried_instead_of_returned() -> None:
     slow = Slow(9.95, 0.5)
     io = SimPort("a", clock=slow)
     grant, steps = drive(
-        protocol.acquire(io, make_target(), asked(wait=60.0), NullWaiter(), AcquireAttempt()),
+        protocol.acquire(
+            io, make_target(), make_request(wait=60.0), NullWaiter(), AcquireAttempt()
+        ),
         [Acquired(7), Acquired(7)],
         slow.reply,
     )
@@ -254,7 +256,11 @@ def test_expired_grant_is_retried_instead_of_returned() -> None:
     with pytest.raises(LockTimeout, match="raise ttl"):
         drive(
             protocol.acquire(
-                SimPort("a", clock=slow), make_target(), asked(wait=0.0), NullWaiter(), progress
+                SimPort("a", clock=slow),
+                make_target(),
+                make_request(wait=0.0),
+                NullWaiter(),
+                progress,
             ),
             [Acquired(7), Acquired(7)],
             slow.reply,
@@ -339,10 +345,10 @@ def test_renewer_stays_alive_while_leases_come_and_go(
 def test_repeated_renewal_errors_are_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    mine = renewer.LeaseRenewer(None, 1.0, Hook(None))
+    lease_renewer = renewer.LeaseRenewer(None, 1.0, Hook(None))
     for _ in range(3):
-        mine._failed([], [], ServerError("MISCONF no space left on device"))
-    assert mine.counts["failed"] == 3
+        lease_renewer._failed([], [], ServerError("MISCONF no space left on device"))
+    assert lease_renewer.counts["failed"] == 3
     assert len(caplog.records) == 1
 
 
@@ -374,9 +380,9 @@ async def test_each_lost_lease_emits_one_event(api: LockAdapter, rival: LockAdap
     def ends() -> list[Any]:
         return [(item.lock, item.fence) for item in events if isinstance(item, LeaseEnded)]
 
-    taken = await api.call(api.lock("taken", ttl=600).acquire)
+    revoked = await api.call(api.lock("taken", ttl=600).acquire)
     await rival.lock("taken").force_release()
-    await renewed(taken)
+    await renewed(revoked)
     await until(lambda: len(ends()) == 1)
     late = await api.call(api.lock("late", ttl=600).acquire)
     late.until = clock()  # Simulate missed renewals.
@@ -384,11 +390,11 @@ async def test_each_lost_lease_emits_one_event(api: LockAdapter, rival: LockAdap
     await until(lambda: len(ends()) == 2)
     kept = await api.call(api.lock("kept", ttl=600).acquire)
     await api.call(kept.release)
-    assert ends() == [("taken", taken.fence), ("late", late.fence)]
+    assert ends() == [("taken", revoked.fence), ("late", late.fence)]
     assert "not renewed" in [item.reason for item in events if isinstance(item, LeaseEnded)][1]
     unnoticed = await api.call(api.lock("unnoticed", ttl=600).acquire)
     await rival.lock("unnoticed").force_release()
-    for lease in (taken, late, unnoticed, unnoticed):
+    for lease in (revoked, late, unnoticed, unnoticed):
         assert not await api.call(lease.release)
     assert [name for name, _ in ends()] == ["taken", "late", "unnoticed"]
 
@@ -416,7 +422,9 @@ def test_waiter_retries_right_after_subscribing() -> None:
     """Otherwise it would miss a release between its first try and the subscription."""
     held = Busy(5000, "b", 5, 0)
     _, steps = drive(
-        protocol.acquire(SimPort("a"), make_target(), asked(), NullWaiter(), AcquireAttempt()),
+        protocol.acquire(
+            SimPort("a"), make_target(), make_request(), NullWaiter(), AcquireAttempt()
+        ),
         [held, held, Acquired(7)],
     )
     assert [step.label for step in steps] == ["acquire", "listen", "acquire", "wait", "acquire"]
@@ -593,15 +601,15 @@ async def test_script_flush(api: LockAdapter, rival: LockAdapter) -> None:
 
 async def test_losing_one_lease_does_not_affect_another(open_adapter: OpenAdapter) -> None:
     api = open_adapter()
-    one, two = [await api.lock(name, ttl=600).acquire() for name in ("one", "two")]
+    first, second = [await api.lock(name, ttl=600).acquire() for name in ("one", "two")]
     await api.lock("one").force_release()
     with api.renewer._lock:
-        renew_now(one)
-        renew_now(two)
-    await until(lambda: one.lost)
-    await renewed(two)
-    assert not two.lost
-    assert await two.release()
+        renew_now(first)
+        renew_now(second)
+    await until(lambda: first.lost)
+    await renewed(second)
+    assert not second.lost
+    assert await second.release()
 
 
 @each_api
@@ -649,11 +657,11 @@ async def test_renewal_error_of_one_lease_does_not_affect_others(
     api: LockAdapter, rival: LockAdapter, caplog: pytest.LogCaptureFixture
 ) -> None:
     leases = [await api.call(api.lock(name, ttl=600).acquire) for name in ("one", "two", "bad")]
-    bad, right = leases[2], leases[2].target
+    bad, original = leases[2], leases[2].target
     refused = mutate(
         SCRIPTS, "renew", "if not whole(ttl_ms)", "if true"
     )  # This script always fails.
-    bad.target = dataclasses.replace(right, scripts=refused)
+    bad.target = dataclasses.replace(original, scripts=refused)
     before = api.renewer.counts["renewed"]
     with api.renewer._lock:
         for lease in leases:
@@ -662,7 +670,7 @@ async def test_renewal_error_of_one_lease_does_not_affect_others(
     await until(lambda: api.renewer.counts["failed"] >= 1)
     assert "positive integer" in caplog.text
     assert not any(lease.lost for lease in leases)
-    bad.target = right
+    bad.target = original
     for lease in leases:
         assert await api.call(lease.release)
 
@@ -718,10 +726,10 @@ async def test_interrupted_release_stops_renewal(
 async def test_documented_acl_is_sufficient(open_adapter: OpenAdapter) -> None:
     require("valkey", find_binary("valkey") is not None)
     docs = "\n".join(page.read_text() for page in Path(__file__).parents[3].glob("docs/*.md"))
-    words = next(line.split() for line in docs.splitlines() if "ACL SETUSER app" in line)
+    acl = next(line.split() for line in docs.splitlines() if "ACL SETUSER app" in line)
     with ServerProcess("valkey") as server:
         admin = open_adapter("async", server.url)
-        await admin.command(*words)
+        await admin.command(*acl)
         url = server.url.replace("unix://", "unix://app:secret@")
         async with AsyncClient.from_url(url) as client:
             async with client.lock_all(["a", "b"]), client.election("e").lead():
@@ -771,7 +779,7 @@ async def test_block_exited_in_another_task_or_thread_releases(open_adapter: Ope
         async for _ in rows():
             break
         async with asyncio.timeout(30):
-            while await api.keys():  # noqa: ASYNC110  # noqa: ASYNC110
+            while await api.keys():  # noqa: ASYNC110
                 await asyncio.sleep(0)
 
     for other in (threads.lock(), threads.client.lock_all(["a", "b"])):
@@ -793,25 +801,25 @@ async def test_generators_driven_by_a_pool_keep_separate_leases(open_adapter: Op
         with lock as lease:
             yield lease
 
-    with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as other:
-        for several in (client.semaphore("s", permits=3), client.rwlock("r").read()):
-            begun = [rows(several) for _ in range(3)]
-            leases = [step(one, each) for each in begun]
-            for each, pool in ((0, other), (2, one), (1, other)):
+    with ThreadPoolExecutor(1) as first_pool, ThreadPoolExecutor(1) as other:
+        for shared in (client.semaphore("s", permits=3), client.rwlock("r").read()):
+            begun = [rows(shared) for _ in range(3)]
+            leases = [step(first_pool, each) for each in begun]
+            for each, pool in ((0, other), (2, first_pool), (1, other)):
                 assert not leases[each].released
                 step(pool, begun[each])
                 assert leases[each].released
 
         # The thread has moved on to other work, so its next caller is a different holder.
-        for alone in (
+        for exclusive in (
             client.lock("a", wait=0, reentrant=True),
             client.lock("b", wait=0),
             client.lock_all(["c", "d"], wait=0),
         ):
-            begun = [rows(alone), rows(alone)]
-            assert step(one, begun[0])
+            begun = [rows(exclusive), rows(exclusive)]
+            assert step(first_pool, begun[0])
             with pytest.raises(LockTimeout):
-                step(one, begun[1])
+                step(first_pool, begun[1])
             step(other, begun[0])
 
 

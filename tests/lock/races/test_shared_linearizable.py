@@ -28,20 +28,20 @@ def share_step(state: State, request: tuple[Any, ...], answer: Any) -> State | N
     number of holders. ``undo`` cleans up after a cancelled call.
     """
     held, last = state
-    verb, who, weight = request
-    mine = (who, weight)
+    verb, attempt, weight = request
+    share = (attempt, weight)
     room = sum(item for _, item in held) + weight <= PERMITS
     match verb:
         case "take" if answer is UNKNOWN:
-            return (held | {mine}, last) if room else None
+            return (held | {share}, last) if room else None
         case "take" if answer is None:
             return None if room else state
         case "take":
-            return (held | {mine}, answer) if room and answer > last else None
+            return (held | {share}, answer) if room and answer > last else None
         case "end":
-            return (held - {mine}, last) if answer == (mine in held) else None
+            return (held - {share}, last) if answer == (share in held) else None
         case "undo":
-            return (held - {mine}, last)
+            return (held - {share}, last)
         case _:
             return (frozenset(), last) if answer == len(held) else None
 
@@ -50,12 +50,12 @@ MODEL: Model[State] = Model((frozenset(), 0), share_step)
 
 
 async def use(
-    api: LockAdapter, history: History, rng: random.Random, me: str, choose_operation: Any
+    api: LockAdapter, history: History, rng: random.Random, worker: str, choose_operation: Any
 ) -> None:
     """Run one client's random operations and record them."""
-    for turn in range(10):
+    for index in range(10):
         weight, take, steal = choose_operation(api, rng)
-        request = (f"{me}.{turn}", weight)
+        request = (f"{worker}.{index}", weight)
         if rng.random() < 0.1:
             with history.call("x", ("steal", *request)) as call:
                 call.answered(len(await api.call(steal)))
@@ -67,13 +67,13 @@ async def use(
                 for _ in range(rng.randrange(4)):
                     await asyncio.sleep(0)
                 task.cancel()
-                [got] = await asyncio.gather(task, return_exceptions=True)
+                [outcome] = await asyncio.gather(task, return_exceptions=True)
             else:
-                got = await api.call(take)
-            if not isinstance(got, BaseException):
-                lease = got
+                outcome = await api.call(take)
+            if not isinstance(outcome, BaseException):
+                lease = outcome
                 call.answered(lease.fence if lease is not None else None)
-        if isinstance(got, BaseException):
+        if isinstance(outcome, BaseException):
             with history.call("x", ("undo", *request)) as call:
                 await api.settled()
                 call.answered(True)
@@ -85,7 +85,7 @@ async def use(
             call.answered(await api.call(lease.release))
 
 
-def of_a_semaphore(scripts: Scripts) -> Callable[..., Any]:
+def semaphore_operations(scripts: Scripts) -> Callable[..., Any]:
     def choose_operation(api: LockAdapter, rng: random.Random) -> Any:
         semaphore = api.client.semaphore("x", permits=PERMITS, ttl=600)
         semaphore._target = replace(semaphore._target, scripts=scripts)
@@ -102,7 +102,7 @@ def of_a_semaphore(scripts: Scripts) -> Callable[..., Any]:
     return choose_operation
 
 
-def of_a_read_write_lock(scripts: Scripts) -> Callable[..., Any]:
+def rwlock_operations(scripts: Scripts) -> Callable[..., Any]:
     """Model a reader as one permit and a writer as all. There are only ``PERMITS`` clients."""
 
     def choose_operation(api: LockAdapter, rng: random.Random) -> Any:
@@ -126,13 +126,13 @@ async def record(
     apis = [open_adapter(api) for api in ("async", "threads", "async", "threads")]
     async with asyncio.TaskGroup() as group:
         for number, api in enumerate(apis):
-            mine = random.Random(rng.random())
-            group.create_task(use(api, history, mine, str(number), kind(scripts)))
+            worker_rng = random.Random(rng.random())
+            group.create_task(use(api, history, worker_rng, str(number), kind(scripts)))
     return history
 
 
 KINDS = pytest.mark.parametrize(
-    "kind", [of_a_semaphore, of_a_read_write_lock], ids=["semaphore", "read/write lock"]
+    "kind", [semaphore_operations, rwlock_operations], ids=["semaphore", "read/write lock"]
 )
 
 
@@ -141,8 +141,8 @@ KINDS = pytest.mark.parametrize(
 async def test_history_is_linearizable(open_adapter: OpenAdapter, seed: int, kind: Any) -> None:
     history = await record(open_adapter, seed, kind)
     assert len([call for call in history.calls if call.request[0] == "take"]) > 20
-    why = check(history.calls, MODEL)
-    assert why is None, str(why)
+    violation = check(history.calls, MODEL)
+    assert violation is None, str(violation)
 
 
 NO_ROOM = mutate(SHARED_SCRIPTS, "acquire", "if used <= room and overtaken", "if overtaken")

@@ -22,9 +22,9 @@ class Process:
     """A process that runs ``support.programs.share_holder``."""
 
     def __init__(self, url: str, namespace: str, kind: str, permits: int, ttl: float) -> None:
-        words = [url, namespace, kind, str(permits), str(ttl)]
+        arguments = [url, namespace, kind, str(permits), str(ttl)]
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "support.programs.share_holder", *words],
+            [sys.executable, "-m", "support.programs.share_holder", *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -32,9 +32,9 @@ class Process:
             env={**os.environ, "PYTHONPATH": os.pathsep.join((str(TESTS), *sys.path))},
         )
 
-    def send(self, word: str) -> None:
+    def send(self, message: str) -> None:
         assert self.process.stdin is not None
-        self.process.stdin.write(word + "\n")
+        self.process.stdin.write(message + "\n")
         self.process.stdin.flush()
 
     def read_line(self) -> list[str]:
@@ -43,8 +43,8 @@ class Process:
         assert line, "the process ended"
         return line.split()
 
-    def command(self, word: str) -> str:
-        self.send(word)
+    def command(self, message: str) -> str:
+        self.send(message)
         return self.read_line()[1]
 
     def signal(self, number: signal.Signals) -> None:
@@ -93,7 +93,7 @@ def test_holder_paused_beyond_ttl_sees_its_permits_lost(client: Client, start: S
     with client.semaphore("x", permits=2, wait=60).acquire(weight=2) as lease:
         holder.send("acts")
         holder.signal(signal.SIGCONT)
-        assert holder.read_line() == ["stand", "0"]
+        assert holder.read_line() == ["valid", "0"]
         lease.check()
         assert [item.fence for item in client.semaphore("x", permits=2).holders()] == [lease.fence]
 
@@ -109,7 +109,7 @@ def test_reader_or_writer_paused_beyond_ttl_sees_its_lease_lost(
     with client.rwlock("x", wait=60).write() as lease:
         holder.send("acts")
         holder.signal(signal.SIGCONT)
-        assert holder.read_line() == ["stand", "0"]
+        assert holder.read_line() == ["valid", "0"]
         lease.check()
 
 
@@ -136,10 +136,10 @@ def test_processes_together_never_exceed_the_permits(
     processes = [start(permits=permits, ttl=60, wait=False) for _ in range(2)]
     for process in processes:
         assert process.read_line() == ["ready"]
-    most: list[Any] = []
-    while not most or (not guarded and max(most) < 2):
+    peaks: list[Any] = []
+    while not peaks or (not guarded and max(peaks) < 2):
         for process in processes:
             process.send("churn 25")
-        most += [int(process.read_line()[1]) for process in processes]
-    assert max(most) <= permits
+        peaks += [int(process.read_line()[1]) for process in processes]
+    assert max(peaks) <= permits
     assert client.semaphore("x", permits=permits).holders() == ()

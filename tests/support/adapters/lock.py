@@ -71,10 +71,10 @@ class LockAdapter:
 
         return await self.call(block)
 
-    async def command(self, *words: Any) -> Any:
+    async def command(self, *arguments: Any) -> Any:
         if self.kind == "async":
-            return await self.client.command(*words)
-        return await self.call(self.client.command, *words)
+            return await self.client.command(*arguments)
+        return await self.call(self.client.command, *arguments)
 
     async def keys(self) -> set[str]:
         """Return the suffixes of the namespace's keys, except token counters and tombstones."""
@@ -89,7 +89,7 @@ class LockAdapter:
     async def queued_at(self, target: Any, count: int) -> None:
         """Wait until the target has ``count`` waiters."""
         queue = target.keys.queue
-        while await self.command("ZCARD", queue) != count:  # noqa: ASYNC110  # noqa: ASYNC110
+        while await self.command("ZCARD", queue) != count:  # noqa: ASYNC110
             await asyncio.sleep(0)
 
     @property

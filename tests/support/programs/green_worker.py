@@ -31,7 +31,7 @@ def load() -> int:
 
 def read() -> list[int | None]:
     readers = [gevent.spawn(cache.get, "k", load) for _ in range(100)]
-    return [one.get() for one in gevent.joinall(readers, raise_error=True)]
+    return [reader.get() for reader in gevent.joinall(readers, raise_error=True)]
 
 
 if when == "late":

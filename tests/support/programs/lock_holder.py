@@ -14,8 +14,8 @@ import sys
 from fencepost import Client, FenceRefused, LeaseLost
 
 
-def emit(*words: object) -> None:
-    print(*words, flush=True)
+def emit(*fields: object) -> None:
+    print(*fields, flush=True)
 
 
 def main(url: str, namespace: str, name: str, ttl: str) -> None:

@@ -14,8 +14,8 @@ from typing import Any
 from fencepost import Client, LeaseLost
 
 
-def emit(*words: object) -> None:
-    print(*words, flush=True)
+def emit(*fields: object) -> None:
+    print(*fields, flush=True)
 
 
 def main(url: str, namespace: str, kind: str, permits: str, ttl: str) -> None:
@@ -27,27 +27,27 @@ def main(url: str, namespace: str, kind: str, permits: str, ttl: str) -> None:
     held = []
     emit("ready")
     for line in sys.stdin:
-        word, _, number = line.strip().partition(" ")
-        match word:
+        command, _, number = line.strip().partition(" ")
+        match command:
             case "take":
                 held.append(lock.acquire())
                 emit("held", held[-1].fence)
             case "acts":
-                stand = 0
+                valid = 0
                 for lease in held:
                     try:
                         lease.check()
-                        stand += 1
+                        valid += 1
                     except LeaseLost:
                         pass
-                emit("stand", stand)
+                emit("valid", valid)
             case "churn":
-                most, counter = 0, f"{namespace}:inside"
+                peak, counter = 0, f"{namespace}:inside"
                 for _ in range(int(number)):
                     with lock:
-                        most = max(most, client.command("INCR", counter))
+                        peak = max(peak, client.command("INCR", counter))
                         client.command("DECR", counter)
-                emit("most", most)
+                emit("peak", peak)
 
 
 if __name__ == "__main__":

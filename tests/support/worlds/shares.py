@@ -65,7 +65,7 @@ class ShareWorld(LockWorld):
             return f"{used} are counted, {out} are out: {kept}"
         if set(ends) != set(shares):
             return f"expiry entries: {sorted(ends)}, holders: {sorted(shares)}"
-        stored = dict(word.split("=") for word in bounds.split())
+        stored = dict(pair.split("=") for pair in bounds.split())
         asked = [permits for _, permits in shares.values()]
         if stored != {item: str(asked.count(item)) for item in asked}:
             return f"bounds are {bounds!r}, asked for were {asked}"
