@@ -245,20 +245,6 @@ def test_concurrent_invalidations_do_not_block_reads(
         writer.join()
 
 
-class Unreserved:
-    """A negative control that stores replies without checking their reservation."""
-
-    def __init__(self, near: NearCache) -> None:
-        self._near = near
-
-    def store(self, key: str, reservation: object, value: Any, sent: float, ttl: float) -> bool:
-        self._near.entries.set(key, value)
-        return True
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._near, name)
-
-
 @pytest.mark.parametrize("control", [False, True], ids=["real", "control"])
 def test_reply_that_arrives_after_its_invalidation_is_not_stored(
     server: ServerProcess, open_client: Callable[..., Client], control: bool
@@ -272,7 +258,8 @@ def test_reply_that_arrives_after_its_invalidation_is_not_stored(
         near = near_of(cache)
         warm(cache, "k")
         if control:
-            cache._local.near = Unreserved(near)  # type: ignore[assignment]
+            # Store replies without checking their reservation.
+            near.store = lambda key, reservation, value, *_: near.entries.set(key, value)
         near.entries.delete("k")
         proxy.hold("reply", "GET")
         with ThreadPoolExecutor(1) as pool:
