@@ -450,6 +450,8 @@ async def test_losing_the_majority_cancels_the_holder(
     assert lease.lost
     with pytest.raises(Unavailable, match="of 3 servers replied"):
         await api.lock("other").acquire(wait=0)
+    for server in disposable[:2]:
+        server.start()  # Closing the quorum waits for its cleanups.
 
 
 async def test_server_restarted_empty_admits_no_second_holder(
@@ -502,6 +504,7 @@ async def test_server_that_lost_its_aof_tail_is_quarantined(
         await until(lambda: incarnation(servers[0], namespace)["open"] == "0")
         assert lease.remaining() > 0
         await lease.release()
+        await asyncio.gather(api.close(), rival.close())  # Cleanups need the servers.
 
 
 async def test_server_with_appendfsync_always_skips_quarantine(
@@ -549,6 +552,7 @@ async def test_quarantine_works_on_redis(open_quorum: Open, namespace: str) -> N
             await rival.lock().acquire(wait=0)
         assert [item.votes for item in await rival.client.status()] == [False, True, False]
         await lease.release()
+        await asyncio.gather(api.close(), rival.close())  # Cleanups need the servers.
 
 
 async def test_restarted_server_learns_the_highest_fence(
