@@ -31,7 +31,8 @@ class Pair:
         )
         self.primary = ServerProcess(binary, *quick, port=0)
         follow = ("--replicaof", "127.0.0.1", str(self.primary.port))
-        self.replica = ServerProcess(binary, *follow, port=0)
+        # Valkey 9 takes a second to notice that a snapshot has been downloaded to disk.
+        self.replica = ServerProcess(binary, *follow, "--repl-diskless-load", "on-empty-db", port=0)
         self._primary_symlink = self.replica.home / "now"
 
     @property
