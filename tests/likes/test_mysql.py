@@ -100,8 +100,9 @@ def test_control_plain_comparison_confuses_two_users(engine, monkeypatch):
     store = make_store(engine)
     like_both(store)
     assert not store.snapshot(SHARD, 1, "ANN", 0).liked
+    assert not store.liked_by("ANN", 10, None).rows
     monkeypatch.setattr(lookup, "_is_collated", lambda *_: False)
-    assert store.snapshot(SHARD, 1, "ANN", 0).liked
+    assert store.liked_by("ANN", 10, None).rows
 
 
 def test_item_in_another_spelling_does_not_exist(engine, open_likes):
