@@ -28,16 +28,16 @@ def script_faults(text: str) -> list[str]:
         return [str(error)]
     code = _code(text)
     length = _opening_length(code)
-    opening, below = code[:length], code[length:]
+    preamble, below = code[:length], code[length:]
     faults = [] if contract.replies else ["its contract lists no reply"]
     for table, names in (("KEYS", contract.keys), ("ARGV", contract.argv)):
         faults += [
-            f"bare {found} below the opening: {line}"
+            f"bare {found} below the preamble: {line}"
             for line in below
             for found in _literal(table, line)
         ]
         repeats = bool(names) and names[-1].endswith("…")
-        taken = {int(found[5:-1]) for line in opening for found in _literal(table, line)}
+        taken = {int(found[5:-1]) for line in preamble for found in _literal(table, line)}
         listed = set(range(1, len(names) - repeats + 1))
         if taken != listed:
             faults.append(f"takes {table} {sorted(taken)}, but its contract lists {names}")

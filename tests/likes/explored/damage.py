@@ -322,8 +322,8 @@ def overtaken_opener(**options: Any) -> Scenario:
     late = replace(w.shard, store=Before(w.store))
 
     async def opens(io: SimPort) -> bool:
-        opening = w.shard.scripts.open((w.keys.epoch_record,), ("", 0, IDENTITY), IDENTITY)
-        await io.run(opening)
+        open_call = w.shard.scripts.open((w.keys.epoch_record,), ("", 0, IDENTITY), IDENTITY)
+        await io.run(open_call)
         result, _ = await protocol.set_like(io, late, ShardEpoch("0", IDENTITY), "1", "2", UNLIKE)
         return result.changed
 

@@ -99,14 +99,14 @@ ELSEWHERE = "if server_changed(server) then"
 OTHER_EPOCH = "if current ~= epoch then return {'CLOSED', current or ''} end"
 DIRTY = "if not clean then return {'DIRTY'} end\n  if field"
 ALL_OF_IT = "redis.call('DEL', header, journal, tokens)"
-OWN_EPOCH = "local epoch, token, field = redis.call('HGET', opening, 'e') or ''"
+OWN_EPOCH = "local epoch, token, field = redis.call('HGET', epoch_record, 'e') or ''"
 
 MUTANTS = [
     # set
-    Mutant("set in a closed shard", "opening_lost", "set", ((OTHER_EPOCH, ""),)),
+    Mutant("set in a closed shard", "epoch_record_lost", "set", ((OTHER_EPOCH, ""),)),
     Mutant(
         "set at any epoch",
-        "opening_lost",
+        "epoch_record_lost",
         "set",
         (("if current ~= epoch", "if not current"),),
     ),
@@ -150,7 +150,7 @@ MUTANTS = [
         "set reuses sequence numbers",
         "back_and_forth",
         "set",
-        (("redis.call('HINCRBY', opening, 's', 1)", "1"),),
+        (("redis.call('HINCRBY', epoch_record, 's', 1)", "1"),),
     ),
     Mutant(
         "set counts the same click twice",
@@ -195,7 +195,7 @@ MUTANTS = [
     ),
     Mutant(
         "set_many in a closed shard",
-        "together_and_opening_lost",
+        "together_and_epoch_record_lost",
         "set_many",
         (("if refusal then return {refusal} end", ""),),
     ),
@@ -232,7 +232,7 @@ MUTANTS = [
         "set_many reuses sequence numbers",
         "together_and_alone",
         "set_many",
-        (("redis.call('HINCRBY', opening, 's', #users) - #users", "0"),),
+        (("redis.call('HINCRBY', epoch_record, 's', #users) - #users", "0"),),
     ),
     Mutant(
         "set_many leaves the TTL",
@@ -259,7 +259,7 @@ MUTANTS = [
         (("if pending and not scheduled then mark_dirty", "if not scheduled then mark_dirty"),),
     ),
     # load
-    Mutant("begin in a closed shard", "opening_lost", "begin", ((REFUSAL, ""),)),
+    Mutant("begin in a closed shard", "epoch_record_lost", "begin", ((REFUSAL, ""),)),
     Mutant("begin on another server", "another_server", "begin", ((ELSEWHERE, "if false then"),)),
     Mutant(
         "begin a load of an item that is gone",
@@ -288,7 +288,7 @@ MUTANTS = [
     ),
     Mutant(
         "begin keeps a header of an older epoch",
-        "opening_lost",
+        "epoch_record_lost",
         "begin",
         (
             (
@@ -341,7 +341,7 @@ MUTANTS = [
         (("redis.call('PEXPIRE', header, ttl_ms)", ""),),
     ),
     # flush
-    Mutant("claim in a closed shard", "opening_lost", "claim", ((REFUSAL, ""),)),
+    Mutant("claim in a closed shard", "epoch_record_lost", "claim", ((REFUSAL, ""),)),
     Mutant("claim on another server", "another_server", "claim", ((ELSEWHERE, "if false then"),)),
     Mutant(
         "claim postpones unread items",
@@ -353,7 +353,12 @@ MUTANTS = [
         "claim without a new fence",
         "flushers_part_by_part",
         "claim",
-        (("redis.call('HINCRBY', opening, 'f', 1)", "tonumber(redis.call('HGET', opening, 'f'))"),),
+        (
+            (
+                "redis.call('HINCRBY', epoch_record, 'f', 1)",
+                "tonumber(redis.call('HGET', epoch_record, 'f'))",
+            ),
+        ),
     ),
     Mutant(
         "claim marks a partial read as whole",
@@ -449,7 +454,7 @@ MUTANTS = [
         (("ARGV[i]:sub(1, 1) ~= '#' and ", ""),),
     ),
     Mutant("forget in a closed shard", "tombstoned_and_reopened", "forget", ((REFUSAL, ""),)),
-    Mutant("inspect in a closed shard", "opening_lost", "inspect", ((REFUSAL, ""),)),
+    Mutant("inspect in a closed shard", "epoch_record_lost", "inspect", ((REFUSAL, ""),)),
     Mutant(
         "evict keeps a header full",
         "evicted",
@@ -498,14 +503,14 @@ MUTANTS = [
 # Conditions that need no mutant, each with the reason
 
 NO_GUARD = {
-    ("ack", "local committed = redis.call('HGET', opening, 'c') or 0"): "a default value",
+    ("ack", "local committed = redis.call('HGET', epoch_record, 'c') or 0"): "a default value",
     (
         "ack",
-        "if tonumber(fence) > tonumber(committed) then redis.call('HSET', opening, 'c', fence) end",
+        "if tonumber(fence) > tonumber(committed) then redis.call('HSET', epoch_record, 'c', fence) end",
     ): "restore detection, whose control is in test_recovery.py",
     (
         "look",
-        "local whole = record[1] and record[2] and record[3] and record[4]",
+        "local complete = record[1] and record[2] and record[3] and record[4]",
     ): "formats a reply",
     (
         "look",
@@ -513,10 +518,10 @@ NO_GUARD = {
     ): "formats a reply",
     (
         "look",
-        "return {record[1] or '', whole and record[2] or '', server, policy, "
+        "return {record[1] or '', complete and record[2] or '', server, policy, "
         "record[5] or '1', tonumber(record[6]) or 0}",
     ): "formats a reply",
-    ("open", "local current = redis.call('HGET', opening, 'e') or ''"): "formats a value",
+    ("open", "local current = redis.call('HGET', epoch_record, 'e') or ''"): "formats a value",
     ("set", "return {'SAME', tonumber(count), pending or ''}"): "formats a reply",
     (
         "set",

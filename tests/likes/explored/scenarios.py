@@ -234,7 +234,7 @@ def first_opening(**options: Any) -> Scenario:
     return w.scenario(s=w.sets((1, 2, LIKE)), d=w.status(1), f=w.flush())
 
 
-def opening_lost(**options: Any) -> Scenario:
+def epoch_record_lost(**options: Any) -> Scenario:
     """Only the epoch record is lost."""
     w = LikesWorld(**options)
     return w.scenario(
@@ -423,7 +423,7 @@ def together_and_lost(**options: Any) -> Scenario:
     )
 
 
-def together_and_opening_lost(**options: Any) -> Scenario:
+def together_and_epoch_record_lost(**options: Any) -> Scenario:
     """The epoch record is lost around a merged call."""
     w = LikesWorld(**options)
     return w.scenario(
@@ -470,7 +470,7 @@ SCENARIOS: dict[str, Callable[..., Scenario]] = {
         slow_opener,
         late_opener,
         first_opening,
-        opening_lost,
+        epoch_record_lost,
         header_lost,
         fails_over,
         fails_over_unseen,
@@ -494,7 +494,7 @@ SCENARIOS: dict[str, Callable[..., Scenario]] = {
         together,
         together_and_alone,
         together_and_lost,
-        together_and_opening_lost,
+        together_and_epoch_record_lost,
         together_on_an_older_header,
         *damage.SCENARIOS,
     )

@@ -31,7 +31,13 @@ COUNTEREXAMPLES = json.loads(Path(__file__).with_name("counterexamples.json").re
 
 # TWINS behave the same whether items are loaded whole or per user.
 CASES = [(name, kind) for name in SCENARIOS for kind in ("full", "sparse")]
-TWINS = ("two_flushers", "several_items", "parts_of_several_items", "opening_lost", "lost_replies")
+TWINS = (
+    "two_flushers",
+    "several_items",
+    "parts_of_several_items",
+    "epoch_record_lost",
+    "lost_replies",
+)
 QUICK = ("last_unlike", "delete_rejected")
 SLICE = 8_000  # States per scenario in ordinary test runs.
 STATES = int(os.environ.get("EXPLORE_STATES", "2000000"))  # each, for `make explore`

@@ -309,7 +309,7 @@ MUTANTS = [
     Mutant(
         "an epoch record belongs to one server",
         failover_loses_a_suffix,
-        (("look", "whole and record[2] or ''", "whole and server or ''"),),
+        (("look", "complete and record[2] or ''", "complete and server or ''"),),
     ),
     Mutant(
         "a header of an older epoch is ignored",
@@ -319,7 +319,13 @@ MUTANTS = [
     Mutant(
         "fill carries the epoch of its snapshot",
         older_snapshot,
-        (("fill", "local refusal", "epoch = redis.call('HGET', opening, 'e')\nlocal refusal"),),
+        (
+            (
+                "fill",
+                "local refusal",
+                "epoch = redis.call('HGET', epoch_record, 'e')\nlocal refusal",
+            ),
+        ),
     ),
     Mutant("SQL skips outdated changes", old_journal_comes_back, store=WithoutItemVersions),
     Mutant(

@@ -1,5 +1,5 @@
 -- defer: count a failed save of one value and schedule its retry.
--- KEYS   opening {shard}:E, journal {shard}:key:j, due {shard}:Q
+-- KEYS   epoch_record {shard}:E, journal {shard}:key:j, due {shard}:Q
 -- ARGV   epoch, key, version, wait_ms
 -- needs: opened, now, allow_oom
 -- flags: allow-oom
@@ -7,12 +7,12 @@
 -- ->     CLOSED epoch
 -- ->     DEFERRED tries
 -- ->     CHANGED           the value was replaced or saved
-local opening, journal, due = KEYS[1], KEYS[2], KEYS[3]
+local epoch_record, journal, due = KEYS[1], KEYS[2], KEYS[3]
 local epoch, key, version, wait_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 
-local refusal = closed(opening, epoch)
+local refusal = closed(epoch_record, epoch)
 if refusal then return refusal end
-allow_oom(opening)
+allow_oom(epoch_record)
 if redis.call('HGET', journal, 'version') ~= version then return {'CHANGED'} end
 redis.call('ZADD', due, now() + wait_ms, key)
 return {'DEFERRED', redis.call('HINCRBY', journal, 'tries', 1)}

@@ -1,19 +1,19 @@
 -- put: store a write-behind value in its entry and in the journal.
--- KEYS   opening {shard}:E, entry {shard}:key:v, lease {shard}:key:l, meta {shard}:key:m,
+-- KEYS   epoch_record {shard}:E, entry {shard}:key:v, lease {shard}:key:l, meta {shard}:key:m,
 --        intents {shard}:key:w, journal {shard}:key:j, due {shard}:Q, since {shard}:D, aside {shard}:X
 -- ARGV   epoch, key, value, fresh_ms, ttl_ms, delay_ms, remember_ms, retried
--- needs: opened, now, whole, newest_revision, notify, revoke
+-- needs: opened, now, valid_ttl, newest_revision, notify, revoke
 -- ->     CLOSED epoch     the shard is not open at this epoch
 -- ->     PUT version      epoch.sequence, which orders the writes
 -- ->     CHANGED          a newer write has replaced the dead letter to retry
-local opening, entry, lease, meta, intents = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
+local epoch_record, entry, lease, meta, intents = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local journal, due, since, aside = KEYS[6], KEYS[7], KEYS[8], KEYS[9]
 local epoch, key, value = ARGV[1], ARGV[2], ARGV[3]
 local fresh_ms, ttl_ms, delay_ms, remember_ms = ARGV[4], ARGV[5], ARGV[6], ARGV[7]
 local retried = ARGV[8]
 
-if not whole(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
-local refusal = closed(opening, epoch)
+if not valid_ttl(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
+local refusal = closed(epoch_record, epoch)
 if refusal then return refusal end
 -- Scripts are not rolled back, so provoke any wrong-type error before the first write.
 local highest, scheduled = newest_revision(entry, meta, '-'), redis.call('ZSCORE', due, key)
@@ -22,7 +22,7 @@ redis.call('HEXISTS', journal, 'version')
 local record = redis.call('HGET', aside, key)
 if retried ~= '' and (record or ''):match('^[^\n]*') ~= retried then return {'CHANGED'} end
 -- A full server rejects only the first write of a script, so this must come first.
-local seq = redis.call('HINCRBY', opening, 's', 1)
+local seq = redis.call('HINCRBY', epoch_record, 's', 1)
 local version = string.format('%s.%.0f', epoch, seq)
 redis.call('HSET', journal, 'version', version, 'entry', value, 'fresh_ms', fresh_ms, 'ttl_ms', ttl_ms)
 redis.call('HDEL', journal, 'tries')

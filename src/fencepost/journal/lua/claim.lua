@@ -1,5 +1,5 @@
 -- claim: take the next fencing token, read the items' journals and postpone their due time.
--- KEYS   opening {shard}:E, due {shard}:Q, journal {shard}:P:{item}…
+-- KEYS   epoch_record {shard}:E, due {shard}:Q, journal {shard}:P:{item}…
 -- ARGV   epoch, server, claim_ms, limit, item…
 -- needs: opened, identity, now, allow_oom
 -- flags: allow-oom
@@ -7,13 +7,13 @@
 -- ->     CLOSED epoch   The shard is not open at this epoch.
 -- ->     CLAIMED fence now_ms {whole user version …}…   One list per item. whole is 1 if the list
 --          is its entire journal. Items beyond the limit get whole = 0 and no entries.
-local opening, due = KEYS[1], KEYS[2]
+local epoch_record, due = KEYS[1], KEYS[2]
 local epoch, server, claim_ms, limit = ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4])
 
-local refusal = closed(opening, epoch)
+local refusal = closed(epoch_record, epoch)
 if refusal then return refusal end
 if server_changed(server) then return {'CLOSED', ''} end
-allow_oom(opening)
+allow_oom(epoch_record)
 
 -- Read up to `limit` entries in total. Acknowledged entries are removed, so successive claims work
 -- through a longer journal.
@@ -31,7 +31,7 @@ end
 
 -- The token and the read must be atomic. Otherwise an older read could commit under a newer token.
 local at = now()
-local reply = {'CLAIMED', redis.call('HINCRBY', opening, 'f', 1), at}
+local reply = {'CLAIMED', redis.call('HINCRBY', epoch_record, 'f', 1), at}
 for i = 3, #KEYS do
   local whole, entries = read(KEYS[i])
   local taken = math.min(#entries, 2 * left)

@@ -1,5 +1,5 @@
 -- ack: remove the committed versions from the journal, and let a clean header expire again.
--- KEYS   opening {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
+-- KEYS   epoch_record {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
 --        since {shard}:D, tokens {shard}:G:{item}
 -- ARGV   epoch, item, gone, claimed_ms, delay_ms, ttl_ms, max_age_ms, gone_ms, fence,
 --        user_and_version…
@@ -9,13 +9,13 @@
 -- ->     CLOSED epoch   The shard is not open at this epoch.
 -- ->     GONE   The item does not exist, and a tombstone was written.
 -- ->     ACKED left fields   The remaining journal entries, and the size of the header.
-local opening, header, journal, due, since, tokens = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5], KEYS[6]
+local epoch_record, header, journal, due, since, tokens = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5], KEYS[6]
 local epoch, item, gone = ARGV[1], ARGV[2], ARGV[3]
 local claimed_ms, delay_ms = ARGV[4], ARGV[5]
 local ttl_ms, max_age_ms, gone_ms = ARGV[6], ARGV[7], ARGV[8]
 local fence = ARGV[9]
 
-local refusal = closed(opening, epoch)
+local refusal = closed(epoch_record, epoch)
 if refusal then return refusal end
 -- Check the types of all keys first. A script that fails midway is not rolled back.
 local cached = redis.call('HMGET', header, '#born', '#gone')
@@ -23,8 +23,8 @@ redis.call('HLEN', journal) redis.call('ZSCORE', due, item) redis.call('ZSCORE',
 -- A load that read SQL before this commit must not fill after it. Loads of other users may.
 redis.call('HDEL', tokens, '#')
 -- If SQL is later found with a lower fencing token, it was restored from a backup.
-local committed = redis.call('HGET', opening, 'c') or 0
-if tonumber(fence) > tonumber(committed) then redis.call('HSET', opening, 'c', fence) end
+local committed = redis.call('HGET', epoch_record, 'c') or 0
+if tonumber(fence) > tonumber(committed) then redis.call('HSET', epoch_record, 'c', fence) end
 for i = 10, #ARGV, 1000 do -- 500 users at a time, because unpack() is limited.
   local users, done = {}, {}
   for j = i, math.min(i + 998, #ARGV), 2 do users[#users + 1] = ARGV[j] end

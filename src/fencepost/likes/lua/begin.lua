@@ -1,5 +1,5 @@
 -- begin: start a load, and return the token that its fill must present.
--- KEYS   opening {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
+-- KEYS   epoch_record {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
 --        tokens {shard}:G:{item}
 -- ARGV   epoch, server, item, user, token, delay_ms, token_ttl_ms
 -- needs: opened, identity, now
@@ -8,11 +8,11 @@
 -- ->     GONE   The item has a tombstone.
 -- ->     DIRTY   The header is missing and changes are pending. Flush first.
 -- ->     TOKEN token field   field is '#' if the whole header must be loaded, or else the user.
-local opening, header, journal, due, tokens = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
+local epoch_record, header, journal, due, tokens = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local epoch, server, item, user = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 local token, delay_ms, token_ttl_ms = ARGV[5], ARGV[6], ARGV[7]
 
-local refusal = closed(opening, epoch)
+local refusal = closed(epoch_record, epoch)
 if refusal then return refusal end
 if server_changed(server) then return {'CLOSED', ''} end
 local cached = redis.call('HMGET', header, '#e', '#n', '#gone')

@@ -1,5 +1,5 @@
 -- fill: cache a snapshot if its token is valid. `states` is a JSON array of users and states.
--- KEYS   opening {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, tokens {shard}:G:{item}
+-- KEYS   epoch_record {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, tokens {shard}:G:{item}
 -- ARGV   epoch, token, field, count, full, ttl_ms, gone_ms, states
 -- needs: opened, now
 -- resend: harmless, cached states are never overwritten
@@ -8,13 +8,13 @@
 -- ->     DIRTY   Changes are pending. Flush first.
 -- ->     GONE   count was empty, so the item does not exist.
 -- ->     FILLED fields   The new size of the header.
-local opening, header, journal, tokens = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
+local epoch_record, header, journal, tokens = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local epoch, token, field = ARGV[1], ARGV[2], ARGV[3]
 local count, full, ttl_ms, gone_ms = ARGV[4], ARGV[5], ARGV[6], ARGV[7]
 local states = ARGV[8]
 states = cjson.decode(states)
 
-local refusal = closed(opening, epoch)
+local refusal = closed(epoch_record, epoch)
 if refusal then return refusal end
 if redis.call('HGET', tokens, field) ~= token then return {'REFUSED'} end
 local cached, clean = redis.call('HGET', header, '#n'), redis.call('HLEN', journal) == 0

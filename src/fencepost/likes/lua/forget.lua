@@ -1,5 +1,5 @@
 -- forget: drop all state of a deleted item, and leave a tombstone.
--- KEYS   opening {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
+-- KEYS   epoch_record {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
 --        since {shard}:D, tokens {shard}:G:{item}
 -- ARGV   epoch, item, gone_ms
 -- needs: opened
@@ -7,10 +7,10 @@
 -- resend: harmless, it renews the tombstone
 -- ->     CLOSED epoch   The shard is not open at this epoch.
 -- ->     GONE
-local opening, header, journal, due, since, tokens = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5], KEYS[6]
+local epoch_record, header, journal, due, since, tokens = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5], KEYS[6]
 local epoch, item, gone_ms = ARGV[1], ARGV[2], ARGV[3]
 
-local refusal = closed(opening, epoch)
+local refusal = closed(epoch_record, epoch)
 if refusal then return refusal end
 for _, list in ipairs({due, since}) do redis.call('ZSCORE', list, item) end -- Check types first.
 redis.call('DEL', header, journal, tokens)

@@ -1,5 +1,5 @@
 -- set: like or unlike an item for one user, if the user's current state is cached.
--- KEYS   opening {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
+-- KEYS   epoch_record {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
 --        since {shard}:D
 -- ARGV   epoch, item, user, want, delay_ms
 -- needs: now
@@ -7,10 +7,10 @@
 -- ->     COLD   The state is not cached, or the item has a tombstone. Start a load.
 -- ->     SAME count version   Nothing changed. version is '' if nothing is pending for the user.
 -- ->     DONE count version   The change is in the journal. This reply is one string, for speed.
-local opening, header, journal, due, since = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
+local epoch_record, header, journal, due, since = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local epoch, item, user, want, delay_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
 
-local current = redis.call('HGET', opening, 'e')
+local current = redis.call('HGET', epoch_record, 'e')
 if current ~= epoch then return {'CLOSED', current or ''} end
 local cached = redis.call('HMGET', header, '#e', '#n', '#full', user)
 if cached[1] and cached[1] ~= epoch then return {'COLD'} end
@@ -26,7 +26,7 @@ count = string.format('%d', count + (want == '1' and 1 or -1))
 -- Check the types of all keys first. A script that fails midway is not rolled back.
 if not scheduled then redis.call('HLEN', journal) redis.call('ZSCORE', since, item) end
 -- A full server rejects only a script's first write, so nothing has changed if this fails.
-local seq = redis.call('HINCRBY', opening, 's', 1)
+local seq = redis.call('HINCRBY', epoch_record, 's', 1)
 local version = string.format('%s:%s.%d', want, epoch, seq)
 redis.call('HSET', journal, user, version)
 redis.call('HSET', header, user, want, '#n', count)

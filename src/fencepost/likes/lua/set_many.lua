@@ -1,15 +1,15 @@
 -- set_many: apply several users' changes to one item in order, as set.lua would.
--- KEYS   opening {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
+-- KEYS   epoch_record {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
 --        since {shard}:D
 -- ARGV   epoch, item, delay_ms, user_and_want…
 -- needs: opened, now, mark_dirty
 -- ->     answers   A reply of set.lua per change, or a single reply that applies to all.
-local opening, header, journal, due, since = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
+local epoch_record, header, journal, due, since = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local epoch, item, delay_ms = ARGV[1], ARGV[2], ARGV[3]
 local users, answers = {}, {}
 for i = 4, #ARGV, 2 do users[#users + 1] = ARGV[i] end
 
-local refusal = closed(opening, epoch)
+local refusal = closed(epoch_record, epoch)
 if refusal then return {refusal} end
 local cached = redis.call('HMGET', header, '#e', '#n', '#full', unpack(users))
 if cached[1] and cached[1] ~= epoch then return {{'COLD'}} end
@@ -17,7 +17,7 @@ if not cached[2] then return {{'COLD'}} end
 -- Check the types of all keys first. A script that fails midway is not rolled back.
 local scheduled = redis.call('ZSCORE', due, item)
 if not scheduled then redis.call('HLEN', journal) redis.call('ZSCORE', since, item) end
-local seq = redis.call('HINCRBY', opening, 's', #users) - #users
+local seq = redis.call('HINCRBY', epoch_record, 's', #users) - #users
 local count, states, versions = tonumber(cached[2]), {}, {}
 local header_args, journal_args, pending = {}, {}, false
 for n, user in ipairs(users) do
