@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
@@ -41,21 +40,13 @@ def open_client(namespace: str, server_url: str) -> Iterator[Callable[..., Clien
 
 
 @pytest.fixture
-def expire_load(kind: str, monkeypatch: pytest.MonkeyPatch) -> Callable[[CacheAdapter, str], Any]:
+def expire_load(kind: str) -> Callable[[CacheAdapter, str], Any]:
     """Return a function that makes the load of a key reach ``load_limit`` immediately."""
-    scopes: list[asyncio.Timeout] = []
-    real = asyncio.timeout
-
-    def timeout(limit: float) -> asyncio.Timeout:
-        scopes.append(real(limit))
-        return scopes[-1]
-
-    monkeypatch.setattr(asyncio, "timeout", timeout)
 
     def now(api: CacheAdapter, key: str) -> None:
         if kind == "threads":
             api.cache._flights._by_name[key].state.load.until = 0.001
         else:
-            scopes[-1].reschedule(0)
+            api.cache._flights.find(key).state.load.stop()
 
     return now
