@@ -109,7 +109,7 @@ def server_url(request: pytest.FixtureRequest) -> str:
 def postgres() -> Iterator[PostgresProcess]:
     """A PostgreSQL server shared by all tests. Do not kill it."""
     require("postgres", has_postgres())
-    with PostgresProcess(deadlock_timeout="100ms") as postgres:
+    with PostgresProcess(deadlock_timeout="100ms", fsync="off") as postgres:
         yield postgres
 
 
