@@ -12,6 +12,7 @@ WORKLOADS = {
     "Lock": {"mode": "async", "callers": 64},
     "Lock, 1 caller": {"mode": "async", "callers": 1},
     "Lock, 1 thread": {"mode": "threads", "callers": 1},
+    "Lock scripts only, 1 thread": {"mode": "threads", "callers": 1, "scripts_only": True},
 }
 
 
