@@ -37,6 +37,7 @@ from fencepost.cache.protocol.behind import Batch
 from fencepost.cache.protocol.context import Loader
 from fencepost.cache.protocol.current_load import LoadContext
 from fencepost.cache.protocol.explain import Explanation, explain
+from fencepost.cache.protocol.lookup import NOT_FOUND
 from fencepost.cache.protocol.write import WriteResult
 from fencepost.cache.write_behind import AsyncWriteBehind
 from fencepost.journal.protocol import Epochs
@@ -125,7 +126,12 @@ class AsyncCache(BulkReads[T], Writes[T]):
         if type(reply) is bytes:
             value = self._fast_hit(header, name, reply, transport.server_ms(), reservation, began)
         if value is None:
-            result = await self._slow_get(name, load, read, reply, reservation, began)
+            found, failure = (
+                (NOT_FOUND, None)
+                if reply is None
+                else await self._evaluate_reply(name, read, reply, reservation, began)
+            )
+            result = await self._read_through(name, load, read, began, found, failure)
             value = result.value
         return value
 

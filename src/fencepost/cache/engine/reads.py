@@ -118,29 +118,27 @@ class Reads(CacheBase[T], ABC):
 
     # Misses
 
-    async def _slow_get(
+    async def _evaluate_reply(
         self,
         key: str,
-        load: Loader,
         read: ReadOptions,
-        reply: bytes | Exception | None,
+        reply: bytes | Exception,
         reservation: object,
-        began: float,
-    ) -> Result:
-        """Continue ``get()`` after a ``GET`` whose reply, or error, was not a fast-path hit."""
-        found: Lookup | None = NOT_FOUND
-        failure = reply if isinstance(reply, Exception) else None
+        sent: float,
+    ) -> tuple[Lookup | None, Exception | None]:
+        """Classify a reply to ``GET`` that was neither a fast-path hit nor a plain miss."""
         if isinstance(reply, bytes):
             try:
-                found = (await evaluate(self._io, self._context, {key: reply}, read, began))[key]
-                self._remember(found, reservation)
+                found = (await evaluate(self._io, self._context, {key: reply}, read, sent))[key]
             except SERVER_FAILURES as error:
-                failure = error
-        if is_wrong_type(failure):
-            found = None  # A full lookup deletes the foreign key.
-        elif failure is not None:
-            self._server_failed(failure, key)
-        return await self._read_through(key, load, read, began, found, failure)
+                reply = error
+            else:
+                self._remember(found, reservation)
+                return found, None
+        if is_wrong_type(reply):
+            return None, None  # A full lookup deletes the foreign key.
+        self._server_failed(reply, key)
+        return NOT_FOUND, reply
 
     async def _read_through(
         self,

@@ -117,7 +117,7 @@ class AsyncFlights:
         flight.task = task = new_task(self._run(flight, work), "fencepost-load")
         self._by_name.setdefault(name, {})[task.get_loop()] = flight
         self._tasks[task] = flight
-        task.add_done_callback(self._finished)
+        task.add_done_callback(self._failed)
         return flight
 
     async def _run(self, flight: _AsyncFlight, work: Work) -> dict[str, Result]:
@@ -125,6 +125,9 @@ class AsyncFlights:
             results = await work(flight.state)
             if flight.background:
                 self.background_cancelled = False
+            # Wake the callers now. The callback would delay them by one event-loop iteration.
+            flight.task.remove_done_callback(self._failed)
+            self._finish(flight)
             return results
         except asyncio.CancelledError:
             self._remove(flight)  # No caller may join during the release.
@@ -138,14 +141,18 @@ class AsyncFlights:
             flight.state.unsubscribe()
             self._remove(flight)
 
-    def _finished(self, task: asyncio.Task[Any]) -> None:
-        flight = self._tasks.pop(task)
+    def _failed(self, task: asyncio.Task[Any]) -> None:
+        flight = self._tasks[task]
         if task.cancelled():
             self._remove(flight)  # The task may have been cancelled before it ran.
             if flight.background and task.cancelling():
                 self.background_cancelled = True
         else:
             task.exception()  # Mark it as retrieved, since there may be no caller.
+        self._finish(flight)
+
+    def _finish(self, flight: _AsyncFlight) -> None:
+        del self._tasks[flight.task]
         for waiter in flight.waiters:
             _wake(waiter)
 

@@ -33,7 +33,7 @@ from fencepost.cache.protocol.load import previous_entry
 from fencepost.cache.protocol.lookup import NOT_FOUND, Lookup, evaluate, still_usable
 from fencepost.cache.protocol.publish import load_and_publish
 from fencepost.cache.protocol.result import Result
-from fencepost.cache.scripts import Value, Wait
+from fencepost.cache.scripts import Wait, Won
 from fencepost.errors import Overloaded, Refused
 
 POLL_BACKOFF: Final = Backoff(0.005, 0.2)
@@ -98,8 +98,7 @@ async def refresh_keys(
             if read.optional:
                 break
             key, reply = next(iter(busy.items()))
-            if unshared := [name for name in busy if not ctx.waits_for(busy[name].owner)]:
-                entries = {name: pending.pop(name) for name in unshared}
+            if entries := _pop_unshared(ctx, pending, busy):
                 results |= await fallback.load_without_waiting(
                     io, ctx, entries, load, read, reply.owner
                 )
@@ -116,6 +115,13 @@ async def refresh_keys(
     finally:
         state.release_slot()
     return results
+
+
+def _pop_unshared(
+    ctx: CacheContext, pending: dict[str, Lookup], busy: Mapping[str, Wait]
+) -> dict[str, Lookup]:
+    """Remove and return the keys whose current load this process does not wait for."""
+    return {key: pending.pop(key) for key, reply in busy.items() if not ctx.waits_for(reply.owner)}
 
 
 async def _claim(
@@ -145,14 +151,15 @@ async def _claim(
         )
     # Record the leases before sending, so that a cancelled claim is released too.
     state.leases, state.renewed_at = tuple(leases), io.now()
+    replies = await run_all(io, calls)
     granted, busy, changed = [], {}, {}
-    for lease, reply in zip(leases, await run_all(io, calls), strict=True):
-        if isinstance(reply, Wait):
-            busy[lease.key] = reply
-        elif isinstance(reply, Value):
-            changed[lease.key] = reply.entry
-        else:
+    for lease, reply in zip(leases, replies, strict=True):
+        if isinstance(reply, Won):
             granted.append(lease)
+        elif isinstance(reply, Wait):
+            busy[lease.key] = reply
+        else:
+            changed[lease.key] = reply.entry
     state.leases = tuple(granted)
     if changed:
         pending |= await evaluate(io, ctx, changed, read, state.renewed_at)
