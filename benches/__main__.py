@@ -77,20 +77,23 @@ def main() -> int:
     for name in options.sections:
         print(name, file=sys.stderr)
         (measure, software), started = SECTIONS[name], time.monotonic()
-        busy = psutil.cpu_percent(0.5) > 25
+        busy, stolen = psutil.cpu_percent(0.5) > 25, environment.stolen_seconds()
         try:
             rows = list(measure(settings))
         except NotInstalled as error:
             print(f"  skipped: {error}", file=sys.stderr)
             continue
+        elapsed = time.monotonic() - started
+        steal = (environment.stolen_seconds() - stolen) / elapsed
         results[name] = {
             "machine": environment.machine() + (", busy with other work" if busy else ""),
             "versions": environment.versions(software),
             "rounds": settings.rounds,
             "seconds": settings.seconds,
+            "steal": steal,
             "rows": rows,
         }
-        print(f"  took {time.monotonic() - started:.0f} s", file=sys.stderr)
+        print(f"  took {elapsed:.0f} s, with {steal:.0%} steal time", file=sys.stderr)
         print(f"\n{tables.render(name, rows)}\n", flush=True)
         if options.json:
             publish.save(options.json, results)

@@ -26,6 +26,11 @@ def machine() -> str:
     return f"{processor}, {psutil.cpu_count()} logical CPUs, {memory:.0f} GiB, {platform.system()}"
 
 
+def stolen_seconds() -> float:
+    """Return how long a virtual machine's average CPU has waited for its host so far."""
+    return getattr(psutil.cpu_times(), "steal", 0.0) / psutil.cpu_count()
+
+
 def versions(names: Iterable[str]) -> list[str]:
     """Return the versions of the software that all sections use, and of ``names``."""
     names = ("Python", "Valkey", "fencepost", "redis", "hiredis", "msgspec", *names)

@@ -39,6 +39,8 @@ def conditions(results: Mapping[str, Row]) -> str:
         f"- Machine{' for ' + ', '.join(names) if len(groups) > 1 else ''}: {setup}."
         for setup, names in groups.items()
     ]
+    steal = max((result.get("steal", 0) for result in results.values()), default=0)
+    lines.append(f"- Steal time: up to {steal:.0%} of the CPU in a section.")
     versions = dict.fromkeys(item for result in results.values() for item in result["versions"])
     return "\n".join([*lines, f"- Versions: {', '.join(versions)}."])
 
