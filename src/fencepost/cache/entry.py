@@ -50,7 +50,7 @@ class Loaded(Generic[T]):
     tags: Iterable[str] = ()
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class Entry(Generic[T]):
     """A cached value and how it was obtained.
 

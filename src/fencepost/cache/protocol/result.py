@@ -56,20 +56,16 @@ class Result(Struct):
 
     def to_entry(self, key: str) -> Entry[Any]:
         """Return the public form of the result."""
-        # Every set() returns an Entry, and the constructor of a frozen dataclass is 3x slower.
-        entry: Entry[Any] = object.__new__(Entry)
-        fields = {
-            "key": key,
-            "value": self.value,
-            "status": "negative" if self.value is None else self.status,
-            "read_began": self.read_began,
-            "fresh_until": self.fresh_until,
-            "revision": self.revision,
-            "published": not self.reason,
-            "reason": self.reason,
-            "tags": self.tags,
-            "token": self.token,
-            "as_of": self.as_of,
-        }
-        object.__setattr__(entry, "__dict__", fields)
-        return entry
+        return Entry(
+            key,
+            self.value,
+            "negative" if self.value is None else self.status,
+            self.read_began,
+            self.fresh_until,
+            self.revision,
+            self.published,
+            self.reason,
+            self.tags,
+            self.token,
+            self.as_of,
+        )
