@@ -38,7 +38,7 @@ class Clock:
         return str(reply[0].decode())
 
     def take(self, attempt: str, share: Any = 1, after_ms: int = 0, **overrides: Any) -> str:
-        self.world.taking(attempt, share)
+        self.world.holder(attempt, share)
         target = self.world.targets[attempt]
         return self.run(
             target.acquire_call(

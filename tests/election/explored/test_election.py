@@ -86,7 +86,7 @@ def test_error_releases_the_term(run: Run, where: str) -> None:
 
 
 def test_whatever_ends_a_term_fences_increase_and_callbacks_are_paired(run: Run) -> None:
-    world = ElectionWorld(alone=False)
+    world = ElectionWorld(check_exclusion=False)
     actors = {
         "a": world.campaigns(),
         "b": world.campaigns(),
@@ -98,7 +98,7 @@ def test_whatever_ends_a_term_fences_increase_and_callbacks_are_paired(run: Run)
 
 @pytest.mark.explore
 def test_campaigns_renewals_an_operator_expiry_lost_replies_and_crashes_at_once(run: Run) -> None:
-    world = ElectionWorld(alone=False)
+    world = ElectionWorld(check_exclusion=False)
     actors = {
         "a": world.campaigns(terms=2),
         "b": world.campaigns(),
@@ -120,14 +120,14 @@ def test_campaigns_renewals_an_operator_expiry_lost_replies_and_crashes_at_once(
 
 
 def test_fences_increase_over_an_empty_restart(run: Run) -> None:
-    world = ElectionWorld(alone=False)
+    world = ElectionWorld(check_exclusion=False)
     actors = {"a": world.campaigns(), "b": world.campaigns()}
     clean(run(world, actors, {"x": empty_restart_a_moment_later()}))
 
 
 def test_fence_refusal_raises_the_floor_of_the_next_term(run: Run) -> None:
     """After an empty restart and a backward clock step, only the resource knows the highest token."""
-    world = ElectionWorld(alone=False)
+    world = ElectionWorld(check_exclusion=False)
     gate = 1_000_000 * 1000 + 70
     actors = {"a": world.campaigns(terms=2, refused_at=gate)}
     events = {"x": restart_empty(), "o": tick(-5)}
@@ -146,7 +146,7 @@ def test_after_a_crash_at_any_step_the_next_one_leads(run: Run) -> None:
     world = ElectionWorld()
 
     def led(view: Any) -> str | None:
-        fences, before = view.results["heal"], world.seen.state.taken
+        fences, before = view.results["heal"], world.history.state.acquisitions
         if not fences:
             return "nobody is elected any more"
         fell = before and fences[0] <= before[-1][1]
@@ -194,7 +194,7 @@ class NoReleaseOnError(SimCandidate):
 class NoCleanup(SimCandidate):
     """Skips the cleanup after a lost reply."""
 
-    undoes = False
+    cleans_up = False
 
 
 @pytest.mark.parametrize(
@@ -239,7 +239,7 @@ def test_control_mutated_script(run: Run, scripts: Scripts, phrases: tuple[str, 
 
 
 def test_control_script_without_floor(run: Run) -> None:
-    world = ElectionWorld(NO_FLOOR, alone=False)
+    world = ElectionWorld(NO_FLOOR, check_exclusion=False)
     gate = 1_000_000 * 1000 + 70
     report = run(
         world,
@@ -252,17 +252,23 @@ def test_control_script_without_floor(run: Run) -> None:
 
 def test_expired_leader_cannot_release_the_next_term(run: Run) -> None:
     for scripts in (SCRIPTS, RELEASES_ANY):
-        world = ElectionWorld(scripts, alone=False)
+        world = ElectionWorld(scripts, check_exclusion=False)
 
-        def robbed(view: Any, world: ElectionWorld = world) -> str | None:
+        def no_stale_release(view: Any, world: ElectionWorld = world) -> str | None:
             """Only a's lease expires, so b must still hold the lock."""
-            at_work = world.working()
-            if world.seen.state.both and at_work == ("b",) and world.keys.lock not in view.keys:
+            working = world.working()
+            if (
+                world.history.state.overlapped
+                and working == ("b",)
+                and world.keys.lock not in view.keys
+            ):
                 return "the term of b was released by a stale holder"
             return None
 
         actors = {"a": world.campaigns(), "b": world.campaigns(after_expiry=True)}
-        report = run(world, actors, {"x": expiry(1, is_lease_key)}, invariant=robbed, final=None)
+        report = run(
+            world, actors, {"x": expiry(1, is_lease_key)}, invariant=no_stale_release, final=None
+        )
         if scripts is SCRIPTS:
             clean(report)
         else:

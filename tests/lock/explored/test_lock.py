@@ -42,17 +42,17 @@ def run(scratch: ScratchServer) -> Run:
         world: LockWorld,
         actors: dict[str, Any],
         environment: dict[str, Move] | None = None,
-        **more: Any,
+        **overrides: Any,
     ) -> Report:
-        limit = more.pop("limit", 300_000)
+        limit = overrides.pop("limit", 300_000)
         scenario = Scenario(
             actors=actors,
             environment=environment or {},
             cells=world.cells,
-            invariant=more.pop("invariant", world.invariant),
-            final=more.pop("final", world.nothing_left),
-            observe=more.pop("observe", world.observe),
-            **more,
+            invariant=overrides.pop("invariant", world.invariant),
+            final=overrides.pop("final", world.no_orphans),
+            observe=overrides.pop("observe", world.observe),
+            **overrides,
         )
         return explore(scenario, server=scratch, limit=limit)
 
@@ -93,18 +93,22 @@ RELEASES_ANY = mutate(
 
 def test_expired_holder_cannot_release_the_next_lease(run: Run) -> None:
     for scripts in (SCRIPTS, RELEASES_ANY):
-        world = LockWorld(scripts, alone=False)
+        world = LockWorld(scripts, check_exclusion=False)
 
-        def robbed(view: Any, world: LockWorld = world) -> str | None:
+        def no_stale_release(view: Any, world: LockWorld = world) -> str | None:
             """Only a's lease expires, so b must still hold the lock."""
-            seen = world.seen.state
-            if seen.both and seen.inside == ("b",) and world.keys.lock not in view.keys:
+            history = world.history.state
+            if (
+                history.overlapped
+                and history.holders == ("b",)
+                and world.keys.lock not in view.keys
+            ):
                 return "the lock of b was released by a stale holder"
             return None
 
         # b starts after a has entered, so the lease that expires is a's.
         actors = {"a": world.holds(), "b": world.holds(after="a")}
-        report = run(world, actors, {"x": expiry(1, is_lease_key)}, invariant=robbed)
+        report = run(world, actors, {"x": expiry(1, is_lease_key)}, invariant=no_stale_release)
         if scripts is SCRIPTS:
             clean(report)
         else:
@@ -115,19 +119,19 @@ def test_expired_holder_cannot_release_the_next_lease(run: Run) -> None:
 
 
 def test_fences_increase_despite_expiry_and_clock_steps(run: Run) -> None:
-    world = LockWorld(alone=False)
+    world = LockWorld(check_exclusion=False)
     actors = {"a": world.holds(), "b": world.holds(), "c": world.holds()}
     clean(run(world, actors, {"x": expiry(2, is_lease_key), "o": tick(-5, 2)}))
 
 
 def test_fences_increase_over_empty_restarts(run: Run) -> None:
-    world = LockWorld(alone=False)
+    world = LockWorld(check_exclusion=False)
     actors = {"a": world.holds(), "b": world.holds(), "c": world.holds()}
     clean(run(world, actors, {"x": empty_restart_a_moment_later(2)}))
 
 
 def test_fences_increase_despite_force_release_and_lost_replies(run: Run) -> None:
-    world = LockWorld(alone=False)
+    world = LockWorld(check_exclusion=False)
     actors = {"a": world.holds(), "b": world.holds(), "op": world.force_releases()}
     faults = Faults(times=2, on=frozenset({"acquire", "release"}))
     clean(run(world, actors, {"x": expiry(1, is_lease_key)}, faults=faults))
@@ -149,7 +153,7 @@ NO_CLOCK = mutate(
 def test_control_fence_without_counter_or_clock(
     run: Run, scripts: Scripts, environment: dict[str, Move]
 ) -> None:
-    world = LockWorld(scripts, alone=False)
+    world = LockWorld(scripts, check_exclusion=False)
     found(run(world, {"a": world.holds(), "b": world.holds()}, environment), "got fence")
 
 
@@ -158,10 +162,10 @@ def test_floor_recovers_from_empty_restart_with_clock_behind(
 ) -> None:
     """Data loss plus a backward clock step can repeat a token. ``floor`` repairs that."""
     back = tick(-5)
-    world = LockWorld(alone=False)
+    world = LockWorld(check_exclusion=False)
     two = {"x": restart_empty(), "o": back}
     found(run(world, {"a": world.holds(), "b": world.holds()}, two), "got fence")
-    world = LockWorld(alone=False)
+    world = LockWorld(check_exclusion=False)
     past = 1_000_000 * 1000 + 50
     report = run(
         world,
@@ -196,7 +200,7 @@ def test_lost_messages_leave_no_keys(run: Run, waits: bool) -> None:
 def test_control_abandoned_attempt_without_cleanup(run: Run) -> None:
     world = LockWorld()
     faults = Faults(times=2, on=frozenset({"acquire"}), kinds=("lost", "dropped"))
-    found(run(world, {"a": world.holds(undoes=False)}, faults=faults), "orphaned holder")
+    found(run(world, {"a": world.holds(cleans_up=False)}, faults=faults), "orphaned holder")
 
 
 @pytest.mark.parametrize("applied", [True, False], ids=["applied", "not applied"])
@@ -205,7 +209,7 @@ def test_cancel_at_every_step_leaves_no_keys(
     scratch: ScratchServer, applied: bool, waits: bool
 ) -> None:
     """Cancel at each await, both before and after the server applies the request."""
-    world = LockWorld(alone=False)
+    world = LockWorld(check_exclusion=False)
     keys, at = world.keys, 0
     while True:
         run_sync(scratch.port.run(commands.raw("FLUSHALL")))
@@ -291,7 +295,7 @@ def test_control_delayed_duplicate_without_tombstone(run: Run, scripts: Scripts)
 
 def test_control_delayed_duplicate_without_cleanup_after_release(run: Run) -> None:
     world = LockWorld()
-    actors = {"a": world.holds(in_doubt=True, undoes=False), "s": world.delayed_request("a.1")}
+    actors = {"a": world.holds(in_doubt=True, cleans_up=False), "s": world.delayed_request("a.1")}
     found(run(world, actors), "orphaned holder")
 
 
@@ -299,7 +303,7 @@ def test_control_delayed_duplicate_without_cleanup_after_release(run: Run) -> No
 
 
 def test_renewal_extends_only_a_held_lease(run: Run) -> None:
-    world = LockWorld(alone=False)
+    world = LockWorld(check_exclusion=False)
     actors = {"a": world.holds(), "k": world.renews("a.1", 2), "b": world.holds()}
     faults = Faults(times=1, on=frozenset({"renew"}))
     clean(run(world, actors, {"x": expiry(1, is_lease_key)}, faults=faults))
@@ -314,7 +318,7 @@ RECREATES = mutate(
 
 
 def test_control_renewal_that_recreates_the_lock(run: Run) -> None:
-    world = LockWorld(RECREATES, alone=False)
+    world = LockWorld(RECREATES, check_exclusion=False)
     actors = {"a": world.holds(), "k": world.renews("a.1")}
     found(run(world, actors, {"x": expiry(1, is_lease_key)}), "orphaned holder")
 
@@ -332,7 +336,7 @@ def test_holder_leaves_the_queue(run: Run) -> None:
 
     def all_served(view: Any) -> str | None:
         unserved = [name for name, item in view.results.items() if not isinstance(item, int)]
-        return world.nothing_left(view) or (f"not served: {unserved}" if unserved else None)
+        return world.no_orphans(view) or (f"not served: {unserved}" if unserved else None)
 
     actors = {name: world.holds(**FAIR) for name in ("a", "b", "c")}
     clean(run(world, actors, invariant=check_state, final=all_served))

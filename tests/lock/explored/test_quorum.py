@@ -37,17 +37,17 @@ def run(scratch: ScratchServer) -> Run:
         world: QuorumWorld,
         actors: dict[str, Any],
         environment: dict[str, Move] | None = None,
-        **more: Any,
+        **overrides: Any,
     ) -> Report:
-        limit = more.pop("limit", 400_000)
+        limit = overrides.pop("limit", 400_000)
         scenario = Scenario(
             actors=actors,
             environment=environment or {},
             cells=world.cells,
             setup=world.setup,
-            invariant=more.pop("invariant", world.invariant),
-            final=more.pop("final", world.nothing_left),
-            **more,
+            invariant=overrides.pop("invariant", world.invariant),
+            final=overrides.pop("final", world.no_orphans),
+            **overrides,
         )
         return explore(scenario, server=scratch, limit=limit)
 
@@ -91,7 +91,7 @@ def test_lost_messages_of_two_holders_leave_no_keys(run: Run, kind: str) -> None
 def test_control_abandoned_attempt_without_cleanup(run: Run) -> None:
     world = QuorumWorld()
     faults = Faults(times=1, kinds=("dropped",), on=frozenset({"release"}))
-    actors = {"a": world.holds(undoes=False), "b": world.holds((2, 1, 0), undoes=False)}
+    actors = {"a": world.holds(cleans_up=False), "b": world.holds((2, 1, 0), cleans_up=False)}
     found(run(world, actors, faults=faults), "orphaned vote")
 
 
@@ -117,7 +117,7 @@ def one_after_the_other(world: QuorumWorld) -> dict[str, Any]:
     """Return two actors, of which the second starts after the first has left."""
 
     def left(view: Any) -> bool:
-        return bool(world.seen.state.taken) and not world.seen.state.inside
+        return bool(world.history.state.acquisitions) and not world.history.state.holders
 
     return {"a": world.holds(), "b": world.holds(after=left)}
 
@@ -142,7 +142,7 @@ def test_control_fence_without_write_back(run: Run, monkeypatch: pytest.MonkeyPa
 
 @DEEP
 def test_write_back_counts_only_servers_that_still_hold_the_vote(run: Run) -> None:
-    world = QuorumWorld(highs=UNEVEN, alone=False)
+    world = QuorumWorld(highs=UNEVEN, check_exclusion=False)
     actors = {"a": world.holds(), "b": world.holds(), "o": world.force_releases(0, 1)}
     faults = cut_one_vote(1)
     clean(run(world, actors, faults=faults))
@@ -214,8 +214,8 @@ def test_delayed_release_does_not_remove_a_later_vote(
             play.run("a.agree a.enter")
         run_sync(scratch.port.run(requests.release("a.1")[0]))  # The delayed release arrives.
         play.run("c.before c.vote c.vote c.vote c.*")
-        assert world.seen.state.wrong == ("" if named else "c overlaps a")
-        assert "c" not in world.seen.state.inside
+        assert world.history.state.violation == ("" if named else "c overlaps a")
+        assert "c" not in world.history.state.holders
     finally:
         play.close()
         scratch.empty()
@@ -224,7 +224,7 @@ def test_delayed_release_does_not_remove_a_later_vote(
 # Server restarts
 
 
-def one_comes_back(world: QuorumWorld) -> dict[str, Any]:
+def actors_around_restart(world: QuorumWorld) -> dict[str, Any]:
     """Return a holder and a competitor."""
     return {"a": world.holds(releases=False), "b": world.holds((2, 1, 0))}
 
@@ -233,15 +233,15 @@ def test_empty_restart_admits_no_second_holder(run: Run) -> None:
     world = QuorumWorld()
     moves = {"x": world.restarts_empty(0)}
     faults = cut_one_vote(1)
-    clean(run(world, one_comes_back(world), moves, faults=faults, final=None))
+    clean(run(world, actors_around_restart(world), moves, faults=faults, final=None))
 
 
 def test_lost_aof_tail_admits_no_second_holder(run: Run) -> None:
     """The incarnation record survives but names the previous process."""
     world = QuorumWorld()
-    moves = {"x": world.loses_its_tail(0)}
+    moves = {"x": world.loses_aof_tail(0)}
     faults = cut_one_vote(1)
-    clean(run(world, one_comes_back(world), moves, faults=faults, final=None))
+    clean(run(world, actors_around_restart(world), moves, faults=faults, final=None))
 
 
 ONLY_EMPTY = mutate(VOTE_SCRIPTS, "vote", "if open and stored[1] == identity then", "if open then")
@@ -257,14 +257,14 @@ TRUSTS_EMPTY = mutate(
     ("scripts", "move"),
     [
         pytest.param(TRUSTS_EMPTY, "restarts_empty", id="empty"),
-        pytest.param(ONLY_EMPTY, "loses_its_tail", id="lost AOF tail"),
+        pytest.param(ONLY_EMPTY, "loses_aof_tail", id="lost AOF tail"),
     ],
 )
 def test_control_restart_without_quarantine(run: Run, scripts: VoteScripts, move: str) -> None:
     world = QuorumWorld(scripts)
     moves = {"x": getattr(world, move)(0)}
     faults = cut_one_vote(1)
-    report = run(world, one_comes_back(world), moves, faults=faults, final=None)
+    report = run(world, actors_around_restart(world), moves, faults=faults, final=None)
     found(report, "overlaps")
 
 
@@ -279,7 +279,7 @@ def stolen_then_forgotten(world: QuorumWorld) -> tuple[dict[str, Any], dict[str,
         "o": world.force_releases(0, 1),
         "b": world.holds(after=free, releases=False),
     }
-    return actors, {"x": world.loses_its_tail(0)}
+    return actors, {"x": world.loses_aof_tail(0)}
 
 
 UNGUARDED = mutate(
@@ -290,14 +290,14 @@ UNGUARDED = mutate(
 @DEEP
 def test_quarantined_server_does_not_renew(run: Run) -> None:
     """Its stored vote may be older than a vote that it lost."""
-    world = QuorumWorld(alone=False)
+    world = QuorumWorld(check_exclusion=False)
     actors, moves = stolen_then_forgotten(world)
     clean(run(world, actors, moves, final=None))
 
 
 @DEEP
 def test_control_quarantined_server_that_renews(run: Run) -> None:
-    world = QuorumWorld(UNGUARDED, alone=False)
+    world = QuorumWorld(UNGUARDED, check_exclusion=False)
     actors, moves = stolen_then_forgotten(world)
     report = run(world, actors, moves, final=None)
     found(report, "was renewed after")
@@ -311,15 +311,15 @@ def test_new_quorum_votes_only_after_max_ttl(run: Run) -> None:
 
     def too_early(view: Any) -> str | None:
         early = view.server.clock_ms < 1_000_000 + 30_000
-        return "an actor acquired the lock" if world.seen.state.taken and early else None
+        return "an actor acquired the lock" if world.history.state.acquisitions and early else None
 
-    world = QuorumWorld(highs=(None, None, None), alone=False)
+    world = QuorumWorld(highs=(None, None, None), check_exclusion=False)
     actors = {"a": world.holds(), "b": world.holds()}
     moves = {"w": world.waits()}
     clean(run(world, actors, moves, invariant=too_early, final=None))
 
     def nobody(view: Any) -> str | None:
-        return "an actor acquired the lock" if world.seen.state.taken else None
+        return "an actor acquired the lock" if world.history.state.acquisitions else None
 
     found(run(world, actors, moves, invariant=nobody, final=None), "an actor acquired the lock")
 
@@ -328,7 +328,7 @@ def test_control_new_quorum_without_quarantine(run: Run) -> None:
     world = QuorumWorld(TRUSTS_EMPTY, highs=(None, None, None))
 
     def nobody(view: Any) -> str | None:
-        return "an actor acquired the lock" if world.seen.state.taken else None
+        return "an actor acquired the lock" if world.history.state.acquisitions else None
 
     found(
         run(world, {"a": world.holds()}, invariant=nobody, final=None), "an actor acquired the lock"
@@ -340,8 +340,8 @@ def test_control_new_quorum_without_quarantine(run: Run) -> None:
 
 def restarted_world(scripts: VoteScripts = VOTE_SCRIPTS) -> QuorumWorld:
     """Servers 0 and 1 issued token 11. Server 0 then restarted empty, and server 2 never saw it."""
-    world = QuorumWorld(scripts, highs=(None, 11, 2), alone=False)
-    world.seen.state = History(taken=(("long ago", 11),))
+    world = QuorumWorld(scripts, highs=(None, 11, 2), check_exclusion=False)
+    world.history.state = History(acquisitions=(("long ago", 11),))
     return world
 
 
@@ -376,10 +376,10 @@ def count_missing_votes(answers: Any, majority: int) -> Any:
     return tally.renewal_outcome(some, majority)
 
 
-def robbed_on_a_majority(world: QuorumWorld) -> dict[str, Any]:
+def force_released_on_majority(world: QuorumWorld) -> dict[str, Any]:
     def free(view: Any) -> bool:
         return all(world.locks[n].lock not in view.keys for n in (0, 1)) and bool(
-            world.seen.state.inside
+            world.history.state.holders
         )
 
     return {
@@ -390,16 +390,16 @@ def robbed_on_a_majority(world: QuorumWorld) -> dict[str, Any]:
 
 
 def test_force_released_lease_is_not_renewed_after_the_next_holder(run: Run) -> None:
-    world = QuorumWorld(alone=False)
-    clean(run(world, robbed_on_a_majority(world), final=None))
+    world = QuorumWorld(check_exclusion=False)
+    clean(run(world, force_released_on_majority(world), final=None))
 
 
 def test_control_renewal_that_counts_missing_votes(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(protocol, "renewal_outcome", count_missing_votes)
-    world = QuorumWorld(alone=False)
-    report = run(world, robbed_on_a_majority(world), final=None)
+    world = QuorumWorld(check_exclusion=False)
+    report = run(world, force_released_on_majority(world), final=None)
     found(report, "was renewed after")
 
 

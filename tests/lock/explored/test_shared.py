@@ -45,17 +45,17 @@ def run(scratch: ScratchServer) -> Run:
         world: ShareWorld,
         actors: dict[str, Any],
         environment: dict[str, Move] | None = None,
-        **more: Any,
+        **overrides: Any,
     ) -> Report:
-        limit = more.pop("limit", 300_000)
+        limit = overrides.pop("limit", 300_000)
         scenario = Scenario(
             actors=actors,
             environment=environment or {},
             cells=world.cells,
-            invariant=more.pop("invariant", world.invariant),
-            final=more.pop("final", world.nothing_left),
-            observe=more.pop("observe", world.observe),
-            **more,
+            invariant=overrides.pop("invariant", world.invariant),
+            final=overrides.pop("final", world.no_orphans),
+            observe=overrides.pop("observe", world.observe),
+            **overrides,
         )
         return explore(scenario, server=scratch, limit=limit)
 
@@ -78,7 +78,7 @@ def test_readers_and_writers_exclude_each_other(run: Run) -> None:
 def test_two_writers_and_a_reader_that_wait(run: Run) -> None:
     world = ShareWorld()
     actors = {
-        name: world.taking(name, side, wait=5.0)
+        name: world.holder(name, side, wait=5.0)
         for name, side in (("a", "write"), ("b", "write"), ("c", "read"))
     }
     clean(run(world, actors))
@@ -89,45 +89,45 @@ def test_smallest_limit_among_holders_is_respected(run: Run) -> None:
     clean(run(world, world.actors(a=(1, 1), b=(1, 3), c=(2, 3))))
 
 
-NO_ROOM = mutate(SHARED_SCRIPTS, "acquire", "if used <= room and overtaken", "if overtaken")
-ONLY_MINE = mutate(
+NO_LIMIT_CHECK = mutate(SHARED_SCRIPTS, "acquire", "if used <= room and overtaken", "if overtaken")
+IGNORES_OTHER_LIMITS = mutate(
     SHARED_SCRIPTS, "acquire", "do room = math.min(room, tonumber(limit)) end", "do end"
 )
 TWICE = mutate(SHARED_SCRIPTS, "acquire", "if held[1] then", "if false then")
 
 
 @pytest.mark.parametrize(
-    ("scripts", "asked"),
+    ("scripts", "requests"),
     [
-        pytest.param(NO_ROOM, {"a": 2, "b": 2}, id="semaphore"),
-        pytest.param(NO_ROOM, {"a": "read", "b": "write"}, id="rwlock"),
-        pytest.param(ONLY_MINE, {"a": (1, 1), "b": (1, 3)}, id="other limits ignored"),
+        pytest.param(NO_LIMIT_CHECK, {"a": 2, "b": 2}, id="semaphore"),
+        pytest.param(NO_LIMIT_CHECK, {"a": "read", "b": "write"}, id="rwlock"),
+        pytest.param(IGNORES_OTHER_LIMITS, {"a": (1, 1), "b": (1, 3)}, id="other limits ignored"),
     ],
 )
 def test_control_acquire_without_limit_check(
-    run: Run, scripts: Scripts, asked: dict[str, Any]
+    run: Run, scripts: Scripts, requests: dict[str, Any]
 ) -> None:
-    permits = 3 if asked["a"] != "read" else None
+    permits = 3 if requests["a"] != "read" else None
     world = ShareWorld(scripts, permits=permits)
-    found(run(world, world.actors(**asked)), "overlaps", "exceed the limit")
+    found(run(world, world.actors(**requests)), "overlaps", "exceed the limit")
 
 
 # Expiry
 
 
 def test_total_matches_holders_despite_expiry(run: Run) -> None:
-    world = ShareWorld(permits=2, alone=False)
+    world = ShareWorld(permits=2, check_exclusion=False)
     clean(run(world, world.actors(a=1, b=1, c=2), {"o": TTL_ENDS}))
 
 
 def test_renewal_and_force_release_race_with_expiry(run: Run) -> None:
-    world = ShareWorld(permits=2, alone=False)
+    world = ShareWorld(permits=2, check_exclusion=False)
     actors = {**world.actors(a=1, b=1), "k": world.renews("a.1", 2), "op": world.force_releases()}
     clean(run(world, actors, {"o": TTL_ENDS}))
 
 
 def test_shared_lock_fences_increase_across_empty_restarts(run: Run) -> None:
-    world = ShareWorld(permits=2, alone=False)
+    world = ShareWorld(permits=2, check_exclusion=False)
     actors = world.actors(a=1, b=1, c=2)
     clean(run(world, actors, {"x": empty_restart_a_moment_later(2)}))
 
@@ -146,7 +146,7 @@ NO_CLOCK = mutate(SHARED_SCRIPTS, "acquire", "now_ms * 1000, tonumber(floor))", 
 def test_control_fence_without_counter_or_clock(
     run: Run, scripts: Scripts, environment: dict[str, Move]
 ) -> None:
-    world = ShareWorld(scripts, permits=2, alone=False)
+    world = ShareWorld(scripts, permits=2, check_exclusion=False)
     found(run(world, world.actors(a=1, b=1), environment), "got fence")
 
 
@@ -156,7 +156,7 @@ def test_evicting_one_of_two_keys_resets_both(run: Run) -> None:
         return key.endswith((":l", ":e"))
 
     for scripts in (SHARED_SCRIPTS, MUTUAL_EXCLUSION):
-        world = ShareWorld(scripts, permits=2, alone=False)
+        world = ShareWorld(scripts, permits=2, check_exclusion=False)
 
         def check_state(view: Any, world: ShareWorld = world) -> str | None:
             kept = {world.keys.lock, world.keys.ends} & set(view.keys)
@@ -193,7 +193,7 @@ MUTUAL_EXCLUSION = mutate(
 def test_lost_messages_leave_no_permits(run: Run, waits: bool) -> None:
     world = ShareWorld(permits=2)
     overrides = {"wait": 5.0} if waits else {}
-    actors = {name: world.taking(name, share, **overrides) for name, share in (("a", 1), ("b", 2))}
+    actors = {name: world.holder(name, share, **overrides) for name, share in (("a", 1), ("b", 2))}
     faults = Faults(
         times=2,
         kinds=("lost", "dropped", "cut"),
@@ -206,7 +206,7 @@ def test_lost_messages_leave_no_permits(run: Run, waits: bool) -> None:
 def test_lost_messages_leave_no_readers_or_writers(run: Run, sides: tuple[str, str]) -> None:
     world = ShareWorld()
     actors = {
-        name: world.taking(name, side, wait=5.0) for name, side in zip("ab", sides, strict=True)
+        name: world.holder(name, side, wait=5.0) for name, side in zip("ab", sides, strict=True)
     }
     faults = Faults(
         times=1,
@@ -259,14 +259,14 @@ def cancelled_at_every_step(
     at, leftover = 0, set[str]()
     while True:
         run_sync(scratch.port.run(commands.raw("FLUSHALL")))
-        world = ShareWorld(scripts, alone=False)
+        world = ShareWorld(scripts, check_exclusion=False)
         if waits:  # The other holder releases after the waiter's second try.
             run_sync(
                 scratch.port.run(
                     world.target.acquire_call(AcquireRequest("other", "other", 10.0, 0.0))
                 )
             )
-        work = world.taking("a", side, wait=5.0)(SimPort("a"))
+        work = world.holder("a", side, wait=5.0)(SimPort("a"))
         steps, answer, cancelled = 0, None, False
         try:
             step = work.send(None)
@@ -295,7 +295,7 @@ def cancelled_at_every_step(
 def test_control_abandoned_attempt_without_cleanup(run: Run) -> None:
     world = ShareWorld(permits=2)
     faults = Faults(times=2, on=frozenset({"acquire_share"}), kinds=("lost", "dropped"))
-    actors = {"a": world.taking("a", 1, undoes=False)}
+    actors = {"a": world.holder("a", 1, cleans_up=False)}
     found(run(world, actors, faults=faults), "orphaned holder")
 
 
@@ -319,9 +319,9 @@ def test_delayed_duplicate_does_not_acquire(run: Run) -> None:
     for scripts in (SHARED_SCRIPTS, IGNORES_TOMBSTONE, WRITES_NO_TOMBSTONE):
         world = ShareWorld(scripts, permits=2)
         actors = {
-            "a": world.taking("a", 1, in_doubt=True),
+            "a": world.holder("a", 1, in_doubt=True),
             "s": world.delayed_request("a.1", 2),
-            "b": world.taking("b", 2),
+            "b": world.holder("b", 2),
         }
         report = run(world, actors)
         if scripts is SHARED_SCRIPTS:
@@ -334,7 +334,7 @@ LEAVES_THE_BOUND = mutate(
     SHARED_SCRIPTS, "release", ", '#bounds', update_limits(found[3], permits, -1))", ")"
 )
 LEAVES_THE_WEIGHT = mutate(SHARED_SCRIPTS, "release", "'#used', used, ")
-WAITS_ON = mutate(
+STAYS_QUEUED = mutate(
     SHARED_SCRIPTS,
     "acquire",
     "  redis.call('ZREM', queue, attempt)\n  redis.call('ZREM', alive, attempt)\n  if room_left",
@@ -347,14 +347,14 @@ WAITS_ON = mutate(
     [
         pytest.param(LEAVES_THE_BOUND, "bounds are", id="limit not removed"),
         pytest.param(LEAVES_THE_WEIGHT, "are counted", id="weight not removed"),
-        pytest.param(WAITS_ON, "orphaned waiter", id="holder stays queued"),
+        pytest.param(STAYS_QUEUED, "orphaned waiter", id="holder stays queued"),
     ],
 )
 def test_control_incomplete_bookkeeping(run: Run, scripts: Scripts, words: str) -> None:
     for variant in (SHARED_SCRIPTS, scripts):
         world = ShareWorld(variant, permits=3)
-        asked = {"a": (1, 2), "b": (1, 3), "c": (3, 3)}
-        report = run(world, {n: world.taking(n, item, wait=5.0) for n, item in asked.items()})
+        requests = {"a": (1, 2), "b": (1, 3), "c": (3, 3)}
+        report = run(world, {n: world.holder(n, item, wait=5.0) for n, item in requests.items()})
         if variant is SHARED_SCRIPTS:
             clean(report)
         else:
@@ -366,20 +366,20 @@ def test_control_incomplete_bookkeeping(run: Run, scripts: Scripts, words: str) 
 
 @pytest.mark.explore
 @pytest.mark.parametrize(
-    ("permits", "asked"),
+    ("permits", "requests"),
     [(2, {"a": 1, "b": 2, "c": 1}), (3, {"a": (2, 2), "b": (1, 3), "c": (3, 3)}), (None, SIDES)],
     ids=["semaphore", "permits that differ", "read/write lock"],
 )
 @pytest.mark.parametrize("moves", ["lost replies", "leases that end", "an operator"])
 def test_three_waiters_with_each_kind_of_fault(
-    run: Run, permits: int | None, asked: dict[str, Any], moves: str
+    run: Run, permits: int | None, requests: dict[str, Any], moves: str
 ) -> None:
-    world = ShareWorld(permits=permits, alone=moves == "lost replies")
-    actors = {name: world.taking(name, share, wait=5.0) for name, share in asked.items()}
-    more: dict[str, Any] = {"limit": 2_000_000}
+    world = ShareWorld(permits=permits, check_exclusion=moves == "lost replies")
+    actors = {name: world.holder(name, share, wait=5.0) for name, share in requests.items()}
+    overrides: dict[str, Any] = {"limit": 2_000_000}
     environment: dict[str, Move] = {}
     if moves == "lost replies":
-        more["faults"] = Faults(
+        overrides["faults"] = Faults(
             times=2,
             kinds=("lost", "dropped", "cut"),
             on=frozenset({"acquire_share", "release_share"}),
@@ -390,4 +390,4 @@ def test_three_waiters_with_each_kind_of_fault(
     else:
         actors["op"] = world.force_releases()
         environment = {"o": TTL_ENDS}
-    clean(run(world, actors, environment, **more))
+    clean(run(world, actors, environment, **overrides))

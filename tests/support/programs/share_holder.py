@@ -42,7 +42,7 @@ def main(url: str, namespace: str, kind: str, permits: str, ttl: str) -> None:
                         pass
                 emit("valid", valid)
             case "churn":
-                peak, counter = 0, f"{namespace}:inside"
+                peak, counter = 0, f"{namespace}:holders"
                 for _ in range(int(number)):
                     with lock:
                         peak = max(peak, client.command("INCR", counter))

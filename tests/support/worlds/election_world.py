@@ -51,7 +51,7 @@ class SimCandidate:
     refused_at: int = 0
     reported_fence: int = 0
     fences: tuple[int, ...] = ()
-    undoes = True
+    cleans_up = True
 
     @property
     def stopping(self) -> bool:
@@ -64,7 +64,7 @@ class SimCandidate:
         try:
             grant = await protocol.acquire(io, target, request, NullWaiter(), progress)
         except (FencepostError, Cancelled):
-            if progress.open and self.undoes:
+            if progress.open and self.cleans_up:
                 await protocol.undo(io, AcquireCleanup(target, request.attempt), tries=4)
             raise
         self.fences = (*self.fences, grant.fence)
@@ -108,17 +108,17 @@ class ElectionWorld(LockWorld):
 
     Args:
         scripts: The lock scripts, possibly mutated.
-        alone: No lease expires, so two leaders are a violation.
+        check_exclusion: Treat two leaders as a violation. Disable it if leases can expire.
     """
 
-    def __init__(self, scripts: Scripts = SCRIPTS, *, alone: bool = True) -> None:
-        super().__init__(scripts, alone=alone)
+    def __init__(self, scripts: Scripts = SCRIPTS, *, check_exclusion: bool = True) -> None:
+        super().__init__(scripts, check_exclusion=check_exclusion)
         self.work: Cell[tuple[tuple[str, str], ...]] = Cell(())
         self.pairs: Cell[tuple[tuple[str, int], ...]] = Cell(())
 
     @property
     def cells(self) -> tuple[Any, ...]:
-        return (self.seen, self.work, self.pairs)
+        return (self.history, self.work, self.pairs)
 
     # Steps
 
@@ -131,10 +131,12 @@ class ElectionWorld(LockWorld):
     def start_work(self, name: str, attempt: str) -> None:
         self.record_callback(name, "started")
         if self.work.state:
-            seen = self.seen.state
+            history = self.history.state
             other = self.work.state[0][0]
-            wrong = seen.wrong or (f"{name} overlaps {other}" if self.alone else "")
-            self.seen.state = dataclasses.replace(seen, both=True, wrong=wrong)
+            violation = history.violation or (
+                f"{name} overlaps {other}" if self.check_exclusion else ""
+            )
+            self.history.state = dataclasses.replace(history, overlapped=True, violation=violation)
         self.work.state = (*self.work.state, (name, attempt))
 
     def stop_work(self, name: str, attempt: str) -> None:
@@ -158,7 +160,9 @@ class ElectionWorld(LockWorld):
         async def actor(io: SimPort) -> Any:
             if after_expiry:
                 await io.until(
-                    lambda view: bool(self.seen.state.taken) and self.keys.lock not in view.keys,
+                    lambda view: (
+                        bool(self.history.state.acquisitions) and self.keys.lock not in view.keys
+                    ),
                     "gone",
                 )
             instance = candidate(io, self, terms, tries, **options)
@@ -191,10 +195,10 @@ class ElectionWorld(LockWorld):
         for name, count in self.pairs.state:
             if count not in (0, 1):
                 return f"started and stopped of {name} are not paired"
-        return self.seen.state.wrong
+        return self.history.state.violation
 
     def check_state(self, view: View) -> str | None:
-        if self.alone:
+        if self.check_exclusion:
             held = view.value(self.keys.lock, "").partition(" ")[0]
             for name, attempt in self.work.state:
                 if held != attempt:
@@ -204,4 +208,4 @@ class ElectionWorld(LockWorld):
     def check_final(self, view: View) -> str | None:
         if any(count for _, count in self.pairs.state):
             return "started and stopped are not paired at the end"
-        return self.nothing_left(view)
+        return self.no_orphans(view)

@@ -44,16 +44,16 @@ class History:
     """The history of a lock.
 
     Args:
-        taken: The attempt and the token of each acquisition, in order.
-        inside: The actors that are in the critical section.
-        both: Whether two actors have overlapped.
-        wrong: The first violation.
+        acquisitions: The attempt and the token of each acquisition, in order.
+        holders: The actors that are in the critical section.
+        overlapped: Whether two actors have overlapped.
+        violation: The first violation.
     """
 
-    taken: tuple[tuple[str, int], ...] = ()
-    inside: tuple[str, ...] = ()
-    both: bool = False
-    wrong: str = ""
+    acquisitions: tuple[tuple[str, int], ...] = ()
+    holders: tuple[str, ...] = ()
+    overlapped: bool = False
+    violation: str = ""
 
 
 class LockWorld:
@@ -61,59 +61,59 @@ class LockWorld:
 
     Args:
         scripts: The lock scripts, possibly mutated.
-        alone: No lease expires, so any overlap is a violation.
+        check_exclusion: Treat any overlap as a violation. Disable it if leases can expire.
     """
 
-    def __init__(self, scripts: Scripts = SCRIPTS, *, alone: bool = True) -> None:
+    def __init__(self, scripts: Scripts = SCRIPTS, *, check_exclusion: bool = True) -> None:
         self.target = make_target(scripts=scripts)
         self.keys = self.target.keys
-        self.alone = alone
-        self.seen = Cell(History())
+        self.check_exclusion = check_exclusion
+        self.history = Cell(History())
 
     @property
     def cells(self) -> tuple[Any, ...]:
-        return (self.seen,)
+        return (self.history,)
 
     @property
     def observe(self) -> dict[str, Any]:
         return {self.target.scripts.acquire.contract.verb: self._acquired}
 
-    def _acquired(self, name: str, call: Any, answer: Any) -> None:
-        if not isinstance(answer, Acquired):
+    def _acquired(self, name: str, call: Any, reply: Any) -> None:
+        if not isinstance(reply, Acquired):
             return
-        attempt, seen = call.args[0], self.seen.state
-        before = dict(seen.taken)
+        attempt, history = call.args[0], self.history.state
+        before = dict(history.acquisitions)
         if attempt in before:
-            if before[attempt] != answer.fence:  # The attempt lost the lock and acquired it again.
-                self._take(attempt, answer.fence)
+            if before[attempt] != reply.fence:  # The attempt lost the lock and acquired it again.
+                self._record_acquisition(attempt, reply.fence)
             return
-        self._take(attempt, answer.fence)
+        self._record_acquisition(attempt, reply.fence)
 
-    def _take(self, attempt: str, fence: int) -> None:
-        seen = self.seen.state
-        wrong = seen.wrong
-        if seen.taken and fence <= seen.taken[-1][1]:
-            wrong = wrong or f"{attempt} got fence {fence} after {seen.taken[-1]}"
-        self.seen.state = dataclasses.replace(
-            seen, taken=(*seen.taken, (attempt, fence)), wrong=wrong
+    def _record_acquisition(self, attempt: str, fence: int) -> None:
+        history = self.history.state
+        violation = history.violation
+        if history.acquisitions and fence <= history.acquisitions[-1][1]:
+            violation = violation or f"{attempt} got fence {fence} after {history.acquisitions[-1]}"
+        self.history.state = dataclasses.replace(
+            history, acquisitions=(*history.acquisitions, (attempt, fence)), violation=violation
         )
 
     # Actors
 
-    def make_request(self, io: SimPort, **more: Any) -> AcquireRequest:
-        settings = {"ttl": 10.0, "wait": 0.0, "overtakes": OVERTAKES, **more}
+    def make_request(self, io: SimPort, **overrides: Any) -> AcquireRequest:
+        settings = {"ttl": 10.0, "wait": 0.0, "overtakes": OVERTAKES, **overrides}
         return AcquireRequest(io.token(), io.name, **settings)
 
-    def conflicts(self, inside: tuple[str, ...], name: str) -> bool:
+    def conflicts(self, holders: tuple[str, ...], name: str) -> bool:
         """Return whether the current holders should exclude ``name``."""
-        return bool(inside)
+        return bool(holders)
 
     def holds(
         self,
         *,
         target: LockTarget | None = None,
         in_doubt: bool = False,
-        undoes: bool = True,
+        cleans_up: bool = True,
         after: str = "",
         **overrides: Any,
     ) -> Actor:
@@ -122,32 +122,37 @@ class LockWorld:
         Args:
             target: Overrides the world's target.
             in_doubt: Start as if an earlier request had got no reply.
-            undoes: Clean up abandoned and doubtful attempts.
+            cleans_up: Clean up abandoned and in-doubt attempts.
             after: Start only once an earlier lease has expired.
             **overrides: Fields of the acquire request.
         """
-        seen = self.seen
+        history = self.history
         target = self.target if target is None else target
 
         def enter(name: str) -> None:
-            state = seen.state
-            both = self.alone and self.conflicts(state.inside, name)
-            wrong = state.wrong or (f"{name} overlaps {state.inside[0]}" if both else "")
-            seen.state = dataclasses.replace(
+            state = history.state
+            conflict = self.check_exclusion and self.conflicts(state.holders, name)
+            violation = state.violation or (
+                f"{name} overlaps {state.holders[0]}" if conflict else ""
+            )
+            history.state = dataclasses.replace(
                 state,
-                inside=(*state.inside, name),
-                both=state.both or bool(state.inside),
-                wrong=wrong,
+                holders=(*state.holders, name),
+                overlapped=state.overlapped or bool(state.holders),
+                violation=violation,
             )
 
         def leave(name: str) -> None:
-            left = tuple(other for other in seen.state.inside if other != name)
-            seen.state = dataclasses.replace(seen.state, inside=left)
+            remaining = tuple(other for other in history.state.holders if other != name)
+            history.state = dataclasses.replace(history.state, holders=remaining)
 
         async def actor(io: SimPort) -> Any:
             if after:
                 await io.until(
-                    lambda view: bool(seen.state.taken) and self.keys.lock not in view.keys, "gone"
+                    lambda view: (
+                        bool(history.state.acquisitions) and self.keys.lock not in view.keys
+                    ),
+                    "gone",
                 )
             request = self.make_request(io, **overrides)
             progress = AcquireAttempt(open=in_doubt, in_doubt=in_doubt)
@@ -155,7 +160,7 @@ class LockWorld:
             try:
                 grant = await protocol.acquire(io, target, request, NullWaiter(), progress)
             except (FencepostError, Cancelled) as error:
-                if progress.open and undoes:
+                if progress.open and cleans_up:
                     await protocol.undo(io, cleanup, tries=3)
                 return type(error).__name__
             try:
@@ -167,7 +172,7 @@ class LockWorld:
                 kept = await protocol.release(io, target, request.attempt, AcquireAttempt(), int)
             except (FencepostError, Cancelled):
                 kept, progress.in_doubt = True, True
-            if progress.in_doubt and undoes:
+            if progress.in_doubt and cleans_up:
                 await protocol.undo(io, cleanup, tries=3)
             return grant.fence if kept else "lost"
 
@@ -180,7 +185,7 @@ class LockWorld:
             settings = {"ttl": 10.0, "wait": 0.0, **overrides}
             for _ in range(times):
                 await io.run(
-                    self.target.acquire_call(AcquireRequest(attempt, "straggler", **settings))
+                    self.target.acquire_call(AcquireRequest(attempt, "delayed", **settings))
                 )
 
         return actor
@@ -190,9 +195,9 @@ class LockWorld:
 
         async def actor(io: SimPort) -> Any:
             for _ in range(times):
-                answer: Any
-                [answer] = await protocol.maintain(io, [Renewal(self.target, attempt, 10.0)], [])
-                if isinstance(answer, Lost):
+                reply: Any
+                [reply] = await protocol.maintain(io, [Renewal(self.target, attempt, 10.0)], [])
+                if isinstance(reply, Lost):
                     return "lost"
             return "kept"
 
@@ -209,17 +214,17 @@ class LockWorld:
     # Invariants
 
     def invariant(self, view: View) -> str | None:
-        return self.seen.state.wrong or None
+        return self.history.state.violation or None
 
-    def nothing_left(self, view: View) -> str | None:
+    def no_orphans(self, view: View) -> str | None:
         """Check that no holder or waiter remains after all actors have finished."""
-        for key, what in (
+        for key, problem in (
             (self.keys.lock, "has an orphaned holder"),
             (self.keys.queue, "has an orphaned waiter"),
             (self.keys.alive, "has an orphaned waiter"),
         ):
             if key in view.keys:
-                return f"the lock {what}: {view.value(key)}"
+                return f"the lock {problem}: {view.value(key)}"
         return None
 
 
@@ -228,8 +233,8 @@ def empty_restart_a_moment_later(times: int = 1) -> Move:
     inner = restart_empty(times)
 
     def choices(state: ServerState, memory: Any) -> Iterable[tuple[str, ServerState, Any]]:
-        for label, became, remembered in inner.choices(state, memory):
-            yield label, became._replace(clock_ms=state.clock_ms + 1), remembered
+        for label, restarted, remembered in inner.choices(state, memory):
+            yield label, restarted._replace(clock_ms=state.clock_ms + 1), remembered
 
     return Move(choices, times)
 

@@ -31,7 +31,7 @@ class QuorumWorld:
         scripts: The quorum scripts, possibly mutated.
         servers: The number of servers.
         highs: Each server's initial highest token, or None for an empty server.
-        alone: No lease expires, so any overlap is a violation.
+        check_exclusion: Treat any overlap as a violation. Disable it if leases can expire.
         protocol: The protocol module.
     """
 
@@ -41,24 +41,24 @@ class QuorumWorld:
         *,
         servers: int = 3,
         highs: Sequence[int | None] = (),
-        alone: bool = True,
+        check_exclusion: bool = True,
         protocol: Any = protocol,
     ) -> None:
-        spaces = [f"t{number}" for number in range(servers)]
-        self.locks = tuple(lock_keys(space, "x") for space in spaces)
-        self.incarnations = tuple(incarnation_key(space) for space in spaces)
+        namespaces = [f"t{number}" for number in range(servers)]
+        self.locks = tuple(lock_keys(namespace, "x") for namespace in namespaces)
+        self.incarnations = tuple(incarnation_key(namespace) for namespace in namespaces)
         requests = QuorumRequests(self.locks, self.incarnations, MAX_TTL, scripts)
         self.target = QuorumTarget("x", self.locks[0], requests=requests)
         self.servers = servers
         self.highs = tuple(highs) or (0,) * servers
-        self.alone = alone
+        self.check_exclusion = check_exclusion
         self.protocol = protocol
-        self.seen = Cell(History())
+        self.history = Cell(History())
         self.ended: Cell[frozenset[str]] = Cell(frozenset())
 
     @property
     def cells(self) -> tuple[Any, ...]:
-        return (self.seen, self.ended)
+        return (self.history, self.ended)
 
     @property
     def setup(self) -> list[tuple[Any, ...]]:
@@ -75,7 +75,7 @@ class QuorumWorld:
         self,
         order: tuple[int, ...] = (),
         *,
-        undoes: bool = True,
+        cleans_up: bool = True,
         releases: bool = True,
         renews: int = 0,
         after: Callable[[View], bool] | None = None,
@@ -85,36 +85,39 @@ class QuorumWorld:
         in_doubt: bool = False,
     ) -> Actor:
         """Return an actor that acquires, renews, works and releases, as the public API does."""
-        target, seen, quorum = self.target, self.seen, self.protocol
-        arrive = order or tuple(range(self.servers))
+        target, history, quorum = self.target, self.history, self.protocol
+        arrival_order = order or tuple(range(self.servers))
 
         def before() -> int:
             """Return the highest token that was issued before this attempt."""
-            return max((fence for _, fence in seen.state.taken), default=0)
+            return max((fence for _, fence in history.state.acquisitions), default=0)
 
-        def enter(name: str, attempt: str, fence: int, least: int) -> None:
-            state = seen.state
-            wrong = state.wrong
-            if self.alone and state.inside:
-                wrong = wrong or f"{name} overlaps {state.inside[0]}"
-            if fence <= least or fence in {drawn for _, drawn in state.taken}:
-                wrong = wrong or f"{name} got fence {fence} after {state.taken[-1]}"
-            seen.state = History(
-                (*state.taken, (attempt, fence)), (*state.inside, name), False, wrong
+        def enter(name: str, attempt: str, fence: int, highest_before: int) -> None:
+            state = history.state
+            violation = state.violation
+            if self.check_exclusion and state.holders:
+                violation = violation or f"{name} overlaps {state.holders[0]}"
+            if fence <= highest_before or fence in {issued for _, issued in state.acquisitions}:
+                violation = violation or f"{name} got fence {fence} after {state.acquisitions[-1]}"
+            history.state = History(
+                (*state.acquisitions, (attempt, fence)), (*state.holders, name), False, violation
             )
 
         def leave(name: str) -> None:
-            left = tuple(other for other in seen.state.inside if other != name)
-            seen.state = dataclasses.replace(seen.state, inside=left)
+            left = tuple(other for other in history.state.holders if other != name)
+            history.state = dataclasses.replace(history.state, holders=left)
 
         def passed(fence: int) -> bool:
             """Return whether a later holder has acquired the lock."""
-            return any(drawn > fence for _, drawn in seen.state.taken)
+            return any(issued > fence for _, issued in history.state.acquisitions)
 
         def trust(name: str) -> None:
             """Record that a renewal succeeded although a later holder had acquired the lock."""
-            wrong = seen.state.wrong or f"{name} was renewed after {seen.state.taken[-1]}"
-            seen.state = dataclasses.replace(seen.state, wrong=wrong)
+            violation = (
+                history.state.violation
+                or f"{name} was renewed after {history.state.acquisitions[-1]}"
+            )
+            history.state = dataclasses.replace(history.state, violation=violation)
 
         async def actor(sim: SimPort) -> Any:
             result = await hold(sim)
@@ -125,28 +128,28 @@ class QuorumWorld:
         async def hold(sim: SimPort) -> Any:
             if after is not None:
                 await sim.until(lambda view: after(view) or "a" in self.ended.state, "when")
-            io: Any = SimFanout(sim, arrive, clock_ms)
+            io: Any = SimFanout(sim, arrival_order, clock_ms)
             request = AcquireRequest(sim.token(), sim.name, 10.0, wait, floor=floor)
-            progress, least = target.new_attempt(), await sim.call(before)
+            progress, highest_before = target.new_attempt(), await sim.call(before)
             progress.in_doubt = in_doubt
             try:
                 grant = await quorum.acquire(io, target, request, NullWaiter(), progress)
             except (FencepostError, Cancelled) as error:
-                if undoes:
+                if cleans_up:
                     await self._undo(io, progress.to_undo(request.attempt))
                 return type(error).__name__
             attempt, lost = grant.attempt, False
-            await sim.call(enter, sim.name, attempt, grant.fence, least)
+            await sim.call(enter, sim.name, attempt, grant.fence, highest_before)
             for _ in range(renews):
                 due = Renewal(target, attempt, 10.0, sim.name, grant.fence)
-                behind = await sim.call(passed, grant.fence)
-                [answer] = await quorum.maintain(io, [due], [])
-                if isinstance(answer, Lost):
+                superseded = await sim.call(passed, grant.fence)
+                [reply] = await quorum.maintain(io, [due], [])
+                if isinstance(reply, Lost):
                     lost = True
                     break
-                if isinstance(answer, Renewed) and behind:
+                if isinstance(reply, Renewed) and superseded:
                     await sim.call(trust, sim.name)
-                progress.in_doubt = progress.in_doubt or not getattr(answer, "settled", False)
+                progress.in_doubt = progress.in_doubt or not getattr(reply, "settled", False)
             await sim.call(leave, sim.name)
             if not releases:
                 return grant.fence
@@ -155,7 +158,7 @@ class QuorumWorld:
                 await quorum.release(io, target, attempt, progress, lambda: left.append(True))
             except (FencepostError, Cancelled):
                 left.append(True)
-            if undoes:
+            if cleans_up:
                 names = progress.to_undo(attempt)
                 await self._undo(io, names if left or lost else names[1:])
             return grant.fence
@@ -168,18 +171,18 @@ class QuorumWorld:
     async def _undo(self, io: Any, attempts: Iterable[str]) -> None:
         for attempt in attempts:
             for _ in range(3):
-                [answer] = await self.protocol.maintain(
+                [reply] = await self.protocol.maintain(
                     io, [], [AcquireCleanup(self.target, attempt)]
                 )
-                if not isinstance(answer, Exception):
+                if not isinstance(reply, Exception):
                     break
 
-    def delayed_request(self, attempt: str, server: int, what: str = "vote") -> Actor:
+    def delayed_request(self, attempt: str, server: int, script: str = "vote") -> Actor:
         """Return an actor that delivers a delayed request to one server."""
-        requests, request = self.target.requests, AcquireRequest(attempt, "straggler", 10.0, 0.0)
+        requests, request = self.target.requests, AcquireRequest(attempt, "delayed", 10.0, 0.0)
 
         async def actor(sim: SimPort) -> None:
-            if what == "vote":
+            if script == "vote":
                 await sim.run(requests.votes(request, 0)[server])
             else:
                 await sim.run(
@@ -215,24 +218,24 @@ class QuorumWorld:
         """Restart a server without data."""
 
         def choices(state: ServerState, memory: Any) -> Iterable[tuple[str, ServerState, Any]]:
-            names = [name for name in state.by_name() if self._of(name, server)]
+            names = [name for name in state.by_name() if self._belongs_to(name, server)]
             if names:
                 yield "empty", state.without(*names), None
 
         return Move(choices, times)
 
-    def loses_its_tail(self, server: int) -> Move:
+    def loses_aof_tail(self, server: int) -> Move:
         """Restart a server with an older snapshot of its data."""
 
         def choices(state: ServerState, memory: Any) -> Iterable[tuple[str, ServerState, Any]]:
             if memory is None:
-                yield "synced", state, self._words(state, server)
+                yield "synced", state, self._dump_of(state, server)
             else:
                 others = tuple(
-                    word
+                    field
                     for entry in _entries(state.words)
-                    if not self._of(entry[0].decode(), server)
-                    for word in entry
+                    if not self._belongs_to(entry[0].decode(), server)
+                    for field in entry
                 )
                 old = self._with_other_identity(memory, server)
                 merged = sorted([*_entries(others), *_entries(old)], key=lambda entry: entry[0])
@@ -251,27 +254,27 @@ class QuorumWorld:
 
         return Move(choices, times)
 
-    def _of(self, name: str, server: int) -> bool:
+    def _belongs_to(self, name: str, server: int) -> bool:
         return name.startswith((f"{{t{server}:", f"{{t{server}}}"))
 
-    def _words(self, state: ServerState, server: int) -> tuple[bytes, ...]:
+    def _dump_of(self, state: ServerState, server: int) -> tuple[bytes, ...]:
         return tuple(
-            word
+            field
             for entry in _entries(state.words)
-            if self._of(entry[0].decode(), server)
-            for word in entry
+            if self._belongs_to(entry[0].decode(), server)
+            for field in entry
         )
 
     def _with_other_identity(self, words: tuple[bytes, ...], server: int) -> tuple[bytes, ...]:
         """Change the stored identity, so that the data appears to come from another process."""
-        return tuple(b"a9:b9" if word == IDENTITY.encode() else word for word in words)
+        return tuple(b"a9:b9" if field == IDENTITY.encode() else field for field in words)
 
     # Invariants
 
     def invariant(self, view: View) -> str | None:
-        return self.seen.state.wrong or None
+        return self.history.state.violation or None
 
-    def nothing_left(self, view: View) -> str | None:
+    def no_orphans(self, view: View) -> str | None:
         """Check that no vote or waiter remains after all actors have finished."""
         for number, keys in enumerate(self.locks):
             for key in (keys.lock, keys.queue, keys.alive):
@@ -281,8 +284,8 @@ class QuorumWorld:
 
 
 def _entries(words: tuple[bytes, ...]) -> Iterable[tuple[bytes, ...]]:
-    at = 0
-    while at < len(words):
-        size = int(words[at + 3])
-        yield words[at : at + 4 + size]
-        at += 4 + size
+    offset = 0
+    while offset < len(words):
+        size = int(words[offset + 3])
+        yield words[offset : offset + 4 + size]
+        offset += 4 + size

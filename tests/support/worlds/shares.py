@@ -17,23 +17,27 @@ class ShareWorld(LockWorld):
     Args:
         scripts: The scripts, possibly mutated.
         permits: The semaphore's limit, or None for a read/write lock.
-        alone: No lease expires, so exceeding the limit is a violation.
+        check_exclusion: Treat conflicting holders as a violation. Disable it if leases can expire.
     """
 
     def __init__(
-        self, scripts: Scripts = SHARED_SCRIPTS, *, permits: int | None = None, alone: bool = True
+        self,
+        scripts: Scripts = SHARED_SCRIPTS,
+        *,
+        permits: int | None = None,
+        check_exclusion: bool = True,
     ) -> None:
-        super().__init__(scripts, alone=alone)
-        made = write_target("t", "x") if permits is None else semaphore_target("t", "x", permits)
-        self.target: SharedTarget = replace(made, scripts=scripts)
+        super().__init__(scripts, check_exclusion=check_exclusion)
+        target = write_target("t", "x") if permits is None else semaphore_target("t", "x", permits)
+        self.target: SharedTarget = replace(target, scripts=scripts)
         self.keys = self.target.keys
         self.targets: dict[str, SharedTarget] = {}
 
-    def actors(self, **asked: Any) -> dict[str, Actor]:
+    def actors(self, **requests: Any) -> dict[str, Actor]:
         """Return holders by name. Each value is a weight, ``(weight, permits)``, "read" or "write"."""
-        return {name: self.taking(name, share) for name, share in asked.items()}
+        return {name: self.holder(name, share) for name, share in requests.items()}
 
-    def taking(self, name: str, share: Any, **overrides: Any) -> Actor:
+    def holder(self, name: str, share: Any, **overrides: Any) -> Actor:
         """Return one holder."""
         if share in ("read", "write"):
             target = read_target("t", "x") if share == "read" else write_target("t", "x")
@@ -45,9 +49,9 @@ class ShareWorld(LockWorld):
         self.targets[name] = target
         return self.holds(target=target, **overrides)
 
-    def conflicts(self, inside: tuple[str, ...], name: str) -> bool:
-        together = [self.targets[item] for item in (*inside, name)]
-        return sum(item.requested for item in together) > min(item.permits for item in together)
+    def conflicts(self, holders: tuple[str, ...], name: str) -> bool:
+        targets = [self.targets[item] for item in (*holders, name)]
+        return sum(item.requested for item in targets) > min(item.permits for item in targets)
 
     # Invariants
 
@@ -56,19 +60,19 @@ class ShareWorld(LockWorld):
 
     def check_totals(self, view: View) -> str | None:
         """Check that the stored totals match the holders and respect every holder's limit."""
-        kept = dict(view.value(self.keys.lock, {}))
+        fields = dict(view.value(self.keys.lock, {}))
         ends = dict(view.value(self.keys.ends, {}))
-        used, bounds = kept.pop("#used", "0"), kept.pop("#bounds", "")
-        shares = {attempt: share.split(" ")[:2] for attempt, share in kept.items()}
-        out = sum(int(weight) for weight, _ in shares.values())
-        if out != int(used):
-            return f"{used} are counted, {out} are out: {kept}"
+        used, bounds = fields.pop("#used", "0"), fields.pop("#bounds", "")
+        shares = {attempt: share.split(" ")[:2] for attempt, share in fields.items()}
+        held = sum(int(weight) for weight, _ in shares.values())
+        if held != int(used):
+            return f"{used} are counted, {held} are out: {fields}"
         if set(ends) != set(shares):
             return f"expiry entries: {sorted(ends)}, holders: {sorted(shares)}"
         stored = dict(pair.split("=") for pair in bounds.split())
-        asked = [permits for _, permits in shares.values()]
-        if stored != {item: str(asked.count(item)) for item in asked}:
-            return f"bounds are {bounds!r}, asked for were {asked}"
-        if asked and out > min(map(int, asked)):
-            return f"{out} permits exceed the limit {min(map(int, asked))}"
+        limits = [permits for _, permits in shares.values()]
+        if stored != {item: str(limits.count(item)) for item in limits}:
+            return f"bounds are {bounds!r}, asked for were {limits}"
+        if limits and held > min(map(int, limits)):
+            return f"{held} permits exceed the limit {min(map(int, limits))}"
         return None
