@@ -689,7 +689,7 @@ def test_paused_flusher_is_refused(world: tuple[BehindWorld, Any]) -> None:
     assert behind.db.state.value == 3
     play.run("f.claim f.ack")
     assert play.result("f") == 0
-    assert behind.db.state.undone == ""
+    assert behind.db.state.violation == ""
 
 
 def test_paused_flusher_without_a_fence_writes_the_older_value(
@@ -714,7 +714,7 @@ def test_write_whose_reply_is_lost_is_not_repeated(
     with pytest.raises(Unavailable if fault == "cut" else OutcomeUnknown):
         play.result("w")
     play.add(r=behind.reads())
-    behind.truth.state = behind.truth.state._replace(versions=((1, 0), (2, 1)))
+    behind.observed.state = behind.observed.state._replace(versions=((1, 0), (2, 1)))
     rest = "r.version_of" if fault == "lost" else "r.claim r.load r.publish r.version_of"
     play.run(f"r.begin r.get {rest}")
     assert play.result("r") == ((2,) if fault == "lost" else (1,))

@@ -181,13 +181,13 @@ def explore(
 ) -> tuple[int, int]:
     """Count all orders and those that leave an outdated value. ``first`` stops at the first one."""
     choices: list[int] = []
-    orders = wrong = 0
+    orders = violations = 0
     while orders < limit:
-        stale, more = play(make, actors, choices, serve)
+        stale, has_next = play(make, actors, choices, serve)
         orders += 1
-        wrong += stale is not None
-        if not more or (first and wrong):
-            return orders, wrong
+        violations += stale is not None
+        if not has_next or (first and violations):
+            return orders, violations
     raise AssertionError(f"more than {limit:,} orders")
 
 
@@ -198,7 +198,7 @@ def make_near() -> NearCache:
 class IgnoresReservations(NearCache):
     """A control that ignores reservations."""
 
-    def store(self, key: str, reservation: object, value: Any, asked: float, fresh: float) -> bool:
+    def store(self, key: str, reservation: object, value: Any, sent: float, fresh: float) -> bool:
         self.entries.set(key, value)
         return True
 
@@ -245,9 +245,9 @@ SCENARIOS = (
 @pytest.mark.parametrize("actors", SCENARIOS, ids="-".join)
 @pytest.mark.extended
 def test_fetch_against_invalidate_in_every_order(actors: tuple[str, ...]) -> None:
-    orders, wrong = explore(make_near, actors, 60_000)
+    orders, violations = explore(make_near, actors, 60_000)
     assert orders > 10
-    assert wrong == 0
+    assert violations == 0
 
 
 @pytest.mark.explore
@@ -257,9 +257,9 @@ def test_fetch_against_invalidate_in_every_order(actors: tuple[str, ...]) -> Non
     ids="-".join,
 )
 def test_fetch_against_invalidate_in_every_order_deep(actors: tuple[str, ...]) -> None:
-    orders, wrong = explore(make_near, actors, 3_000_000)
+    orders, violations = explore(make_near, actors, 3_000_000)
     assert orders > 10_000
-    assert wrong == 0
+    assert violations == 0
 
 
 @pytest.mark.parametrize(
@@ -274,8 +274,8 @@ def test_fetch_against_invalidate_in_every_order_deep(actors: tuple[str, ...]) -
 def test_each_control_leaves_an_outdated_value(
     kind: type[NearCache], actors: tuple[str, ...]
 ) -> None:
-    orders, wrong = explore(factory(kind), actors, 60_000, first=True)
-    assert (wrong, orders > 0) == (1, True)
+    orders, violations = explore(factory(kind), actors, 60_000, first=True)
+    assert (violations, orders > 0) == (1, True)
 
 
 @pytest.fixture
@@ -297,9 +297,9 @@ def serve(server_url: str, namespace: str) -> Iterator[Callable[[], Real]]:
     ids="-".join,
 )
 def test_every_order_on_a_real_server(actors: tuple[str, ...], serve: Callable[[], Real]) -> None:
-    orders, wrong = explore(make_near, actors, 60_000, serve=serve)
+    orders, violations = explore(make_near, actors, 60_000, serve=serve)
     assert orders > 10
-    assert wrong == 0
+    assert violations == 0
 
 
 def test_controls_leave_an_outdated_value_on_a_real_server(

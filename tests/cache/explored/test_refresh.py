@@ -43,14 +43,14 @@ class Explorer:
         world: CacheWorld,
         actors: dict[str, Any],
         environment: dict[str, Move] | None = None,
-        **more: Any,
+        **extra: Any,
     ) -> Report:
         scenario = Scenario(
             actors=actors,
             environment=environment or {},
             cells=world.cells,
-            final=more.pop("final", world.not_stale),
-            **more,
+            final=extra.pop("final", world.not_stale),
+            **extra,
         )
         return explore(scenario, server=self.server, limit=300_000)
 
@@ -237,8 +237,8 @@ def test_claim_waits_for_the_owner_only_to_avoid_extra_loads(run: Explorer) -> N
 # -- early and stale
 
 
-def seeded(raw: bytes, ctx: Any, *more: tuple[Any, ...]) -> list[tuple[Any, ...]]:
-    return [("SET", ctx.keys(KEY).entry, raw, "PX", 60_000), *more]
+def seeded(raw: bytes, ctx: Any, *extra: tuple[Any, ...]) -> list[tuple[Any, ...]]:
+    return [("SET", ctx.keys(KEY).entry, raw, "PX", 60_000), *extra]
 
 
 def test_early_refresh_and_invalidate(run: Explorer) -> None:

@@ -41,19 +41,19 @@ class Explorer:
         world: BehindWorld,
         actors: dict[str, Any],
         environment: dict[str, Move] | None = None,
-        **more: Any,
+        **extra: Any,
     ) -> Report:
-        heal = more.pop("heal", True)
+        heal = extra.pop("heal", True)
         scenario = Scenario(
             actors=actors,
             environment=environment or {},
             cells=world.cells,
             setup=world.setup,
             observe={"put": world.written},
-            invariant=world.never_back,
+            invariant=world.version_never_decreases,
             heal=world.flushes(times=2) if heal else None,
             healed=world.healed if heal else None,
-            **more,
+            **extra,
         )
         return explore(scenario, server=self.server, limit=300_000)
 
@@ -227,8 +227,8 @@ def test_journal_serves_reads_even_if_invalidation_deletes_the_entry(run: Explor
     world = BehindWorld(scripts=FORGETS)
     actors = {"w": world.writes(2), "i": world.invalidates(), "r": world.reads(2)}
     clean(run(world, actors))
-    both: Scripts = dataclasses.replace(FORGETS, claim=NO_JOURNAL.claim)
-    world = BehindWorld(scripts=both)
+    mutant: Scripts = dataclasses.replace(FORGETS, claim=NO_JOURNAL.claim)
+    world = BehindWorld(scripts=mutant)
     actors = {"w": world.writes(2), "i": world.invalidates(), "r": world.reads(2)}
     found(run(world, actors), "was already acknowledged")
 

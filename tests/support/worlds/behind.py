@@ -22,13 +22,13 @@ IDENTITY = "a0:b0"  # The server's identity at the start of an exploration.
 
 
 class Db(NamedTuple):
-    """The source's row, its version, and the gate's epoch and fencing token."""
+    """The source's row and version, the gate's epoch and fencing token, and any out-of-order save."""
 
     value: int = 1
     epoch: int = 1
     fence: int = 0
     version: int = 0
-    undone: str = ""
+    violation: str = ""
 
 
 class Observed(NamedTuple):
@@ -41,8 +41,9 @@ class Observed(NamedTuple):
 class Source:
     """A model source with a fencing gate.
 
-    ``fenced``, ``epochs`` and ``versioned`` enable the gate's three checks. The source rejects the
-    values in ``poison``.
+    The gate keeps outdated flushers from writing. ``fenced``, ``epochs`` and ``versioned`` enable
+    its checks of the fencing token, the shard's epoch and the value's version. The source rejects
+    the values in ``poison``.
     """
 
     def __init__(
@@ -57,10 +58,10 @@ class Source:
         self.db, self.fenced, self.epochs = db, fenced, epochs
         self.versioned, self.poison = versioned, poison
 
-    def epoch(self, place: ShardId) -> int:
+    def epoch(self, shard_id: ShardId) -> int:
         return self.db.state.epoch
 
-    def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
+    def raise_epoch(self, shard_id: ShardId, seen: int, epoch: int) -> bool:
         if self.db.state.epoch != seen:
             return False
         self.db.state = self.db.state._replace(epoch=epoch, fence=0)
@@ -78,7 +79,7 @@ class Source:
             if self.versioned and entry.version <= db.version:
                 continue
             if entry.version < db.version:
-                db = db._replace(undone=f"version {entry.version} came after {db.version}")
+                db = db._replace(violation=f"version {entry.version} came after {db.version}")
             db = db._replace(value=entry.value, version=entry.version)
         self.db.state = db._replace(fence=batch.fence)
 
@@ -109,7 +110,7 @@ class BehindWorld:
         )
         self.keys = self.ctx.keys(KEY)
         self.shard_keys = cache_shard(self.ctx.prefix, 0)
-        self.db, self.truth = Cell(Db()), Cell(Observed())
+        self.db, self.observed = Cell(Db()), Cell(Observed())
         self.source = Source(self.db, **(source or {}))
         settings = BehindOptions()
         # Use fewer rounds than the options allow, because each round multiplies the states.
@@ -127,7 +128,7 @@ class BehindWorld:
 
     @property
     def cells(self) -> tuple[Any, ...]:
-        return (self.db, self.truth)
+        return (self.db, self.observed)
 
     @property
     def setup(self) -> list[tuple[Any, ...]]:
@@ -151,10 +152,11 @@ class BehindWorld:
         return work
 
     def answered(self, version: int) -> Callable[[], None]:
-        truth = self.truth
+        """Return a step that records a version as acknowledged."""
+        observed = self.observed
 
         def answered() -> None:
-            truth.state = truth.state._replace(floor=max(truth.state.floor, version))
+            observed.state = observed.state._replace(floor=max(observed.state.floor, version))
 
         return answered
 
@@ -165,21 +167,23 @@ class BehindWorld:
             assert stored is not None
             assert stored.value is not None
             version = behind.parse_version(reply.version)
-            pairs = dict(self.truth.state.versions) | {stored.value: version}
-            self.truth.state = self.truth.state._replace(versions=tuple(sorted(pairs.items())))
+            pairs = dict(self.observed.state.versions) | {stored.value: version}
+            self.observed.state = self.observed.state._replace(
+                versions=tuple(sorted(pairs.items()))
+            )
 
     def reads(self, times: int = 1) -> Actor:
         """Read, and assert that the value is no older than was acknowledged before the read."""
-        truth, db = self.truth, self.db
+        observed, db = self.observed, self.db
 
         def begin() -> int:
-            return truth.state.floor
+            return observed.state.floor
 
         def load() -> int:
             return db.state.value
 
         def version_of(value: int) -> int:
-            return dict(truth.state.versions)[value]
+            return dict(observed.state.versions)[value]
 
         async def work(io: SimPort) -> tuple[int, ...]:
             seen = []
@@ -223,17 +227,17 @@ class BehindWorld:
     @property
     def newest(self) -> tuple[int, int]:
         """The newest value that was written, and its version."""
-        return max(self.truth.state.versions, key=lambda pair: pair[1])
+        return max(self.observed.state.versions, key=lambda pair: pair[1])
 
-    def never_back(self, view: View) -> str | None:
+    def version_never_decreases(self, view: View) -> str | None:
         """The source never goes back to an older version."""
-        return self.db.state.undone or None
+        return self.db.state.violation or None
 
     def healed(self, view: View) -> str | None:
-        """After one more flush the source has the newest value, and so has the cache, if any."""
+        """Check after a final flush that the source and any cached entry have the newest value."""
         value, version = self.newest
-        if self.db.state.undone:
-            return self.db.state.undone
+        if self.db.state.violation:
+            return self.db.state.violation
         if view.value(self.keys.journal) is not None:
             return "the journal is not empty"
         if (self.db.state.value, self.db.state.version) != (value, version):
