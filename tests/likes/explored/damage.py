@@ -118,7 +118,9 @@ def tombstoned_and_reopened(**options: Any) -> Scenario:
     return _tombstoned(w, {"x": delete(w.keys.epoch_record)})
 
 
-def _tombstoned(w: LikesWorld, environment: Mapping[str, Move], **more: Protocol) -> Scenario:
+def _tombstoned(
+    w: LikesWorld, environment: Mapping[str, Move], **extra_actors: Protocol
+) -> Scenario:
     has_tombstone = Cell(False)
 
     def check(view: View) -> str | None:
@@ -145,14 +147,14 @@ def _tombstoned(w: LikesWorld, environment: Mapping[str, Move], **more: Protocol
         if has_tombstone.state and isinstance(reply, Token):
             w.truth.state = w.truth.state._replace(violation="a tombstoned item is being loaded")
 
-    actors = {"s": w.sets((1, 2, LIKE)), "f": w.flush(), "k": w.forget(), **more}
+    actors = {"s": w.sets((1, 2, LIKE)), "f": w.flush(), "k": w.forget(), **extra_actors}
     scenario = w.scenario(environment, **actors)
     return with_invariant(
         scenario, check, has_tombstone, forget=forgot, begin=begun, delete=lost, open=opened
     )
 
 
-def found_gone(**options: Any) -> Scenario:
+def deleted_in_sql(**options: Any) -> Scenario:
     """An item is deleted directly in SQL. No like succeeds once a flush has noticed."""
     w, found = LikesWorld(**options), Cell(False)
 
@@ -217,7 +219,7 @@ def _created_late(w: LikesWorld, environment: Mapping[str, Move]) -> Scenario:
     return with_invariant(scenario, check, seen, fill=filled, delete=lost)
 
 
-def grown_old(**options: Any) -> Scenario:
+def sql_change_visible_after_max_age(**options: Any) -> Scenario:
     """A busy item shows direct SQL changes after ``max_age`` at the latest."""
     w = LikesWorld(**{"items": {1: (1, 9)}, "ttl": 60, "max_age": 900, **options})
     header = w.keys.header("1")
@@ -349,10 +351,10 @@ SCENARIOS = (
     drain_dies,
     tombstoned,
     tombstoned_and_reopened,
-    found_gone,
+    deleted_in_sql,
     created_late,
     created_late_and_lost,
-    grown_old,
+    sql_change_visible_after_max_age,
     always_busy,
     more_than_a_batch,
     evicted_blindly,

@@ -98,7 +98,7 @@ REFUSAL = "if refusal then return refusal end"
 ELSEWHERE = "if server_changed(server) then"
 OTHER_EPOCH = "if current ~= epoch then return {'CLOSED', current or ''} end"
 DIRTY = "if not clean then return {'DIRTY'} end\n  if field"
-ALL_OF_IT = "redis.call('DEL', header, journal, tokens)"
+DELETE_ITEM_KEYS = "redis.call('DEL', header, journal, tokens)"
 OWN_EPOCH = "local epoch, token, field = redis.call('HGET', epoch_record, 'e') or ''"
 
 MUTANTS = [
@@ -195,13 +195,13 @@ MUTANTS = [
     ),
     Mutant(
         "set_many in a closed shard",
-        "together_and_epoch_record_lost",
+        "merged_call_and_epoch_record_lost",
         "set_many",
         (("if refusal then return {refusal} end", ""),),
     ),
     Mutant(
         "set_many on a header of an older epoch",
-        "together_on_an_older_header",
+        "merged_call_on_older_header",
         "set_many",
         (
             (
@@ -212,49 +212,49 @@ MUTANTS = [
     ),
     Mutant(
         "set_many treats uncached as not liked",
-        "together_and_alone sparse",
+        "merged_call_and_single_call sparse",
         "set_many",
         (("if not state then", "if false then"),),
     ),
     Mutant(
         "set_many ignores earlier changes in its batch",
-        "together",
+        "merged_call",
         "set_many",
         (("states[user] or cached", "cached"),),
     ),
     Mutant(
         "set_many counts the same click twice",
-        "together",
+        "merged_call",
         "set_many",
         (("elseif state == want then", "elseif false then"),),
     ),
     Mutant(
         "set_many reuses sequence numbers",
-        "together_and_alone",
+        "merged_call_and_single_call",
         "set_many",
         (("redis.call('HINCRBY', epoch_record, 's', #users) - #users", "0"),),
     ),
     Mutant(
         "set_many leaves the TTL",
-        "together",
+        "merged_call",
         "set_many",
         (("redis.call('PERSIST', header)", ""),),
     ),
     Mutant(
         "set_many does not schedule a flush",
-        "together",
+        "merged_call",
         "set_many",
         (("redis.call('ZADD', due, at + delay_ms, item)", ""),),
     ),
     Mutant(
         "set_many does not record the dirty time",
-        "together",
+        "merged_call",
         "set_many",
         (("redis.call('ZADD', since, 'NX', at, item)", ""),),
     ),
     Mutant(
         "set_many removes the TTL without a change",
-        "together_and_alone",
+        "merged_call_and_single_call",
         "set_many",
         (("if pending and not scheduled then mark_dirty", "if not scheduled then mark_dirty"),),
     ),
@@ -405,7 +405,7 @@ MUTANTS = [
     Mutant("ack in a closed shard", "tombstoned_and_reopened", "ack", ((REFUSAL, ""),)),
     Mutant(
         "ack of an orphan keeps its header",
-        "found_gone",
+        "deleted_in_sql",
         "ack",
         (("if gone == '1' then redis.call('DEL', header, tokens) end", ""),),
     ),
@@ -423,7 +423,7 @@ MUTANTS = [
     ),
     Mutant(
         "ack keeps a header that is too old",
-        "grown_old",
+        "sql_change_visible_after_max_age",
         "ack",
         (("cached[1] and now() - cached[1] < tonumber(max_age_ms)", "true"),),
     ),
@@ -469,7 +469,7 @@ MUTANTS = [
     ),
     Mutant(
         "invalidate keeps the tokens",
-        "written_outside",
+        "written_in_sql",
         "invalidate",
         (("redis.call('DEL', header, tokens)", "redis.call('DEL', header)"),),
     ),
@@ -477,13 +477,13 @@ MUTANTS = [
         "forget keeps the tokens",
         "forgotten",
         "forget",
-        ((ALL_OF_IT, "redis.call('DEL', header, journal)"),),
+        ((DELETE_ITEM_KEYS, "redis.call('DEL', header, journal)"),),
     ),
     Mutant(
         "forget keeps the journal",
         "forgotten",
         "forget",
-        ((ALL_OF_IT, "redis.call('DEL', header, tokens)"),),
+        ((DELETE_ITEM_KEYS, "redis.call('DEL', header, tokens)"),),
     ),
     # SQL
     Mutant("SQL takes any epoch", "emptied_twice", model=AnyEpoch),

@@ -70,7 +70,7 @@ def user_load_during_flush(**options: Any) -> Scenario:
     )
 
 
-def pair_of_nobody(**options: Any) -> Scenario:
+def user_load_without_likes(**options: Any) -> Scenario:
     """A user is loaded while the item has no likes. Another user then likes it and is evicted."""
     w = LikesWorld(**{"items": {1: ()}, **options})
     return w.scenario(d=w.status(1), s=w.sets((1, 2, LIKE)), f=w.flush(), e=w.evict(2))
@@ -198,7 +198,7 @@ def several_items(**options: Any) -> Scenario:
     )
 
 
-def comes_back_empty(**options: Any) -> Scenario:
+def restarts_empty(**options: Any) -> Scenario:
     """The server restarts without its data, an old flusher holds a claim."""
     w = LikesWorld(**options)
     return w.scenario({"x": restart_empty()}, s=w.sets((1, 2, LIKE)), d=w.status(1), f=w.flush())
@@ -312,7 +312,7 @@ def evicted(**options: Any) -> Scenario:
     )
 
 
-def written_outside(**options: Any) -> Scenario:
+def written_in_sql(**options: Any) -> Scenario:
     """The application writes SQL directly and then invalidates the item."""
     w = LikesWorld(**options)
     return w.scenario(
@@ -339,7 +339,7 @@ def parts_of_several_items(**options: Any) -> Scenario:
     )
 
 
-def grows_old(**options: Any) -> Scenario:
+def header_reaches_max_age(**options: Any) -> Scenario:
     """A busy header reaches ``max_age`` and is reloaded after a flush."""
     w = LikesWorld(**options)
     return w.scenario(
@@ -399,7 +399,7 @@ def committed_with_a_rejected_row(**options: Any) -> Scenario:
     return scenario
 
 
-def together(**options: Any) -> Scenario:
+def merged_call(**options: Any) -> Scenario:
     """A merged call with repeated users races with flushes and expiries."""
     w = LikesWorld(**options)
     return w.scenario(
@@ -407,7 +407,7 @@ def together(**options: Any) -> Scenario:
     )
 
 
-def together_and_alone(**options: Any) -> Scenario:
+def merged_call_and_single_call(**options: Any) -> Scenario:
     """A merged call that may change nothing races with another process."""
     w = LikesWorld(**{"items": {1: (1, 2)}, **options})
     return w.scenario(
@@ -415,7 +415,7 @@ def together_and_alone(**options: Any) -> Scenario:
     )
 
 
-def together_and_lost(**options: Any) -> Scenario:
+def merged_call_retried(**options: Any) -> Scenario:
     """A merged call fails, loses its reply or is resent, and is retried."""
     w = LikesWorld(**options)
     return w.scenario(
@@ -423,7 +423,7 @@ def together_and_lost(**options: Any) -> Scenario:
     )
 
 
-def together_and_epoch_record_lost(**options: Any) -> Scenario:
+def merged_call_and_epoch_record_lost(**options: Any) -> Scenario:
     """The epoch record is lost around a merged call."""
     w = LikesWorld(**options)
     return w.scenario(
@@ -434,7 +434,7 @@ def together_and_epoch_record_lost(**options: Any) -> Scenario:
     )
 
 
-def together_on_an_older_header(**options: Any) -> Scenario:
+def merged_call_on_older_header(**options: Any) -> Scenario:
     """A merged call finds a header from an earlier epoch."""
     w = LikesWorld(**options)
     header = w.keys.header("1")
@@ -451,7 +451,7 @@ SCENARIOS: dict[str, Callable[..., Scenario]] = {
         back_and_forth,
         two_loads,
         user_load_during_flush,
-        pair_of_nobody,
+        user_load_without_likes,
         two_flushers,
         flushers_part_by_part,
         flusher_dies,
@@ -464,7 +464,7 @@ SCENARIOS: dict[str, Callable[..., Scenario]] = {
         lost_reply_of_due,
         invalidated_and_forgotten,
         several_items,
-        comes_back_empty,
+        restarts_empty,
         emptied,
         emptied_twice,
         slow_opener,
@@ -480,10 +480,10 @@ SCENARIOS: dict[str, Callable[..., Scenario]] = {
         sql_fails_during_delete,
         batched_load,
         evicted,
-        written_outside,
+        written_in_sql,
         opener_dies,
         parts_of_several_items,
-        grows_old,
+        header_reaches_max_age,
         committed,
         committed_twice,
         committed_and_emptied,
@@ -491,11 +491,11 @@ SCENARIOS: dict[str, Callable[..., Scenario]] = {
         committed_and_failed_over,
         committed_refused_and_failed_over,
         committed_with_a_rejected_row,
-        together,
-        together_and_alone,
-        together_and_lost,
-        together_and_epoch_record_lost,
-        together_on_an_older_header,
+        merged_call,
+        merged_call_and_single_call,
+        merged_call_retried,
+        merged_call_and_epoch_record_lost,
+        merged_call_on_older_header,
         *damage.SCENARIOS,
     )
 }

@@ -98,12 +98,12 @@ def test_every_script_condition_has_a_mutant_or_a_reason() -> None:
 @every_mutant
 def test_counterexample_fails_only_with_its_mutant(mutant: Mutant, scratch: ScratchServer) -> None:
     schedule = COUNTEREXAMPLES[mutant.name]
-    violation = replay(mutant.scenario(), schedule, server=scratch).wrong
+    violation = replay(mutant.scenario(), schedule, server=scratch).violation
     assert violation
     assert "global variable" not in violation, "the mutant is not valid Lua"
     intact = SCENARIOS[mutant.where.split()[0]](full="sparse" not in mutant.where)
     with contextlib.suppress(PlayError):  # The intact protocol may take different steps.
-        assert replay(intact, schedule, server=scratch).wrong == ""
+        assert replay(intact, schedule, server=scratch).violation == ""
 
 
 # Mutants of the Python code
@@ -168,7 +168,7 @@ def test_control_marking_a_header_full_after_a_single_user_load(
         return fill_arguments(store, snapshot, HEADER_FIELD, user)
 
     monkeypatch.setattr(load, "fill_arguments", claims)
-    finding = explore(SCENARIOS["pair_of_nobody"](full=False), server=scratch).finding
+    finding = explore(SCENARIOS["user_load_without_likes"](full=False), server=scratch).finding
     assert finding is not None
     assert "is full and lacks" in finding.message
 

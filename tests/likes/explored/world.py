@@ -52,7 +52,7 @@ class Witness(ModelLikes):
     """A store that detects when an older change overwrites a newer one."""
 
     applied: Cell[Any]
-    undone: Cell[str]
+    order_violation: Cell[str]
 
     def commit(
         self, shard_id: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
@@ -65,7 +65,7 @@ class Witness(ModelLikes):
                 if row is None or change.version >= newest.get(pair, (0, 0)):
                     newest[pair] = change.version
                 elif (change.user in row.likers) == change.liked and not done.skipped:
-                    self.undone.state = f"{change} came after {newest[pair]}"
+                    self.order_violation.state = f"{change} came after {newest[pair]}"
         self.applied.state = tuple(sorted(newest.items()))
         return done
 
@@ -103,7 +103,7 @@ class LikesWorld:
     ) -> None:
         self.items = {1: (1,)} if items is None else dict(items)
         self.applied: Cell[Any] = Cell(())
-        self.undone = Cell("")
+        self.order_violation = Cell("")
         if witness:
             model = type(model.__name__, (Witness, model), {})
         self.store = model(dict(self.items), {SCOPE: 1} if opened else None)
@@ -111,7 +111,7 @@ class LikesWorld:
             shards = ((SCOPE, ShardRow(1, FENCE)),)
             self.store.state = self.store.state._replace(shards=shards)
         if isinstance(self.store, Witness):
-            self.store.applied, self.store.undone = self.applied, self.undone
+            self.store.applied, self.store.order_violation = self.applied, self.order_violation
         keys = like_shard("t", "n", 0)
         rounds = options.pop("rounds", 3)
         settings = LikeOptions(**{"shards": 1, "full_max": 100 if full else 0, **options})
@@ -515,8 +515,8 @@ class LikesWorld:
 
     def invariant(self, view: View) -> str | None:
         truth = self.truth.state
-        if truth.violation or self.undone.state:
-            return truth.violation or self.undone.state
+        if truth.violation or self.order_violation.state:
+            return truth.violation or self.order_violation.state
         if truth.deleted or truth.outside:
             return None
         if violation := self.headers(view, self.expected_likes(view)):
@@ -634,7 +634,7 @@ class LikesWorld:
         return Scenario(
             actors=actors,
             environment=environment or {},
-            cells=[self.store, self.truth, self.applied, self.undone],
+            cells=[self.store, self.truth, self.applied, self.order_violation],
             setup=[*epoch_record, *setup],
             faults=faults or Faults(times=0),
             crashes=frozenset(crashes),
