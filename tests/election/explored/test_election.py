@@ -148,7 +148,7 @@ def test_after_a_crash_at_any_step_the_next_one_leads(run: Run) -> None:
     def led(view: Any) -> str | None:
         fences, before = view.results["heal"], world.history.state.acquisitions
         if not fences:
-            return "nobody is elected any more"
+            return "no successor was elected"
         fell = before and fences[0] <= before[-1][1]
         return f"it led with {fences}, after {before}" if fell else None
 

@@ -95,7 +95,7 @@ NO_COUNTER = mutate(
 
 def test_epochs_need_the_counter_when_the_clock_is_frozen(run: Run) -> None:
     world = JobsWorld(NO_COUNTER)
-    found(run(world, TWO, {"a": world.worker(), "b": world.worker()}), "drew epoch")
+    found(run(world, TWO, {"a": world.worker(), "b": world.worker()}), "got epoch")
 
 
 LATE_ACKS = mutate(
@@ -118,7 +118,7 @@ def test_acknowledge_must_precede_reclaim(run: Run) -> None:
         if scripts is SCRIPTS:
             clean(report)
         else:
-            found(report, "refused though its claim stood")
+            found(report, "rejected although its claim was valid")
 
 
 LEAVES_THE_CLAIM = mutate(
@@ -155,7 +155,7 @@ def test_repeated_poll_needs_the_stored_reply(run: Run) -> None:
     world = JobsWorld(NO_REPLAY)
     actors = {"a": world.worker(2), "b": world.worker()}
     faults = Faults(times=1, on=frozenset({"turn"}), kinds=("lost",))
-    found(run(world, TWO, actors, faults=faults), "was answered", "took")
+    found(run(world, TWO, actors, faults=faults), "was answered", "returned jobs")
 
 
 NO_STALE_CHECK = mutate(
@@ -171,7 +171,7 @@ def test_delayed_duplicate_poll_has_no_effect(run: Run, scripts: Scripts) -> Non
     if scripts is SCRIPTS:
         clean(report)
     else:
-        found(report, "took", "after a later one")
+        found(report, "returned jobs", "after a later one")
 
 
 COUNTS_ALL = mutate(SCRIPTS, "turn", "if confirmed >= tonumber(turn or '0') then", "if true then")
@@ -229,13 +229,20 @@ def test_cancel_must_remove_every_entry(
 def test_cancel_needs_the_claim_check(run: Run) -> None:
     world = JobsWorld(CANCELS_ANY)
 
-    def honest(view: Any) -> str | None:
+    def check_cancel_result(view: Any) -> str | None:
         result = view.results.get("c")
         begun = world.trace.state.begun
-        return f"told {result} of a job that has begun" if result == "stopped" and begun else None
+        return (
+            f"cancel returned {result} for a job that has started"
+            if result == "stopped" and begun
+            else None
+        )
 
     actors = {"c": world.canceller("1"), "a": world.worker()}
-    found(run(world, ONE, actors, invariant=None, final=honest), "told stopped")
+    found(
+        run(world, ONE, actors, invariant=None, final=check_cancel_result),
+        "cancel returned stopped",
+    )
 
 
 # -- move
@@ -269,13 +276,13 @@ def test_move_must_remove_the_old_entry(run: Run) -> None:
     world = JobsWorld(MOVES_HALF)
     jobs = [make_job("1", "1000010"), make_job("2", "1000010")]
     actors = {"m": world.moves("2", "+50"), "a": world.worker(1), "b": world.worker()}
-    found(run(world, jobs, actors, environment={"t": tick(10)}), "2 is in", "before its time")
+    found(run(world, jobs, actors, environment={"t": tick(10)}), "2 is in", "before it was due")
 
 
 def test_rescheduling_requires_a_pending_job(run: Run) -> None:
     world = JobsWorld(mutate(MOVES_CLAIMED, "move", "not (is_due or is_ready)", "false"))
     actors = {"m": world.moves("1", "+50"), "a": world.worker()}
-    found(run(world, ONE, actors), "1 is in", "before its time", "no place")
+    found(run(world, ONE, actors), "1 is in", "before it was due", "no place")
 
 
 EARLY = mutate(
@@ -285,7 +292,7 @@ EARLY = mutate(
 
 def test_promotion_needs_the_clock(run: Run) -> None:
     world = JobsWorld(EARLY)
-    found(run(world, [make_job("1", "1000010")], {"a": world.worker()}), "before its time")
+    found(run(world, [make_job("1", "1000010")], {"a": world.worker()}), "before it was due")
 
 
 # -- unique keys
@@ -348,7 +355,7 @@ def test_finished_job_releases_its_key(run: Run) -> None:
 def test_only_the_holder_releases_a_key(run: Run) -> None:
     """The first job ends after a second job has taken the key."""
 
-    def robbed(world: JobsWorld) -> Callable[[Any], str | None]:
+    def key_stays_held(world: JobsWorld) -> Callable[[Any], str | None]:
         def check(view: Any) -> str | None:
             waiting = view.value(world.keys.ready, {}).keys()
             holder = view.value(world.keys.unique, {}).get("k")
@@ -362,7 +369,7 @@ def test_only_the_holder_releases_a_key(run: Run) -> None:
         world = JobsWorld(scripts)
         actors = {"a": world.worker(verdict="X"), "s": world.sender(keyed("2", "p"))}
         jobs = [keyed("1", "p", "0")]
-        report = run(world, jobs, actors, ids=["1", "2"], invariant=robbed(world))
+        report = run(world, jobs, actors, ids=["1", "2"], invariant=key_stays_held(world))
         if scripts is SCRIPTS:
             clean(report)
         else:
@@ -427,7 +434,7 @@ def test_a_renewal_needs_the_epoch(run: Run) -> None:
             epoch = int(call.args[3])
             latest = max(claim.epoch for claim in world.trace.state.claims)
             if reply == "R" and epoch != latest:
-                world._violated("told of a claim that it still stands")
+                world._violated("a lost claim was reported as renewed")
 
         return {**world.observe, "renew": renewed}
 
@@ -446,7 +453,7 @@ def test_a_renewal_needs_the_epoch(run: Run) -> None:
         if scripts is SCRIPTS:
             clean(report)
         else:
-            found(report, "still stands")
+            found(report, "reported as renewed")
 
 
 def test_renewal_must_not_recreate_a_lease(run: Run) -> None:
@@ -539,13 +546,15 @@ def test_idle_worker_is_woken_while_jobs_are_ready(run: Run) -> None:
             """Report a state in which jobs are ready, all workers sleep, and no token exists."""
             ready = view.value(world.keys.ready, {})
             over = world.keys.wake not in view.keys and not world.awake.state
-            return f"all sleep over {sorted(ready)}" if ready and over else None
+            return (
+                f"all workers are idle while {sorted(ready)} are ready" if ready and over else None
+            )
 
         report = run(world, [], actors, heals=False, invariant=slept)
         if scripts is SCRIPTS:
             clean(report)
         else:
-            found(report, "all sleep", "deadlock")
+            found(report, "all workers are idle", "deadlock")
 
 
 NO_WAKEUP = mutate(SCRIPTS, "turn", "  pass_wakeup(q, slots - count, wait_us, poll_ms)\n", "")

@@ -202,7 +202,7 @@ class ElectionWorld(LockWorld):
             held = view.value(self.keys.lock, "").partition(" ")[0]
             for name, attempt in self.work.state:
                 if held != attempt:
-                    return f"{name} is at work and does not hold the lock"
+                    return f"{name} is working but does not hold the lock"
         return self.violation() or None
 
     def check_final(self, view: View) -> str | None:

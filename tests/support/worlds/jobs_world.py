@@ -150,10 +150,10 @@ class JobsWorld:
                         f"turn {turn} of {worker} was answered {event[2]}, then {reply.applied}"
                     )
                 if set(ids) - set(event[3]):
-                    self._violated(f"turn {turn} of {worker} took {event[3]}, then {ids}")
+                    self._violated(f"poll {turn} of {worker} returned jobs {event[3]}, then {ids}")
                 return
         if any(event[0] == worker and event[1] > turn for event in self.trace.state.turns):
-            self._violated(f"turn {turn} of {worker} was done after a later one")
+            self._violated(f"poll {turn} of {worker} was applied after a later one")
         self._confirm(worker, turn - 1)
         for ack, applied in zip(acks_of(call), reply.applied, strict=True):
             self._on_ack(ack, applied)
@@ -178,16 +178,16 @@ class JobsWorld:
                 self._violated(f"{ack.id} ended twice")
             self._update(ended=(*trace.ended, (ack.id, ack.epoch, ack.verdict)))
         elif ack.epoch == latest and not over and ack.id not in trace.maybe_reclaimed:
-            self._violated(f"{ack.verdict} of {ack.id} was refused though its claim stood")
+            self._violated(f"{ack.verdict} of {ack.id} was rejected although its claim was valid")
 
     def _on_claim(self, claim: ClaimEvent) -> None:
         trace = self.trace.state
         if trace.claims and claim.epoch <= max(event.epoch for event in trace.claims):
-            self._violated(f"{claim.id} drew epoch {claim.epoch} after {trace.claims[-1].epoch}")
+            self._violated(f"{claim.id} got epoch {claim.epoch} after {trace.claims[-1].epoch}")
         if claim.id in trace.cancelled:
-            self._violated(f"{claim.id} was taken after it was cancelled")
+            self._violated(f"{claim.id} was claimed after it was cancelled")
         if any(event[0] == claim.id and event[2] == "D" for event in trace.ended):
-            self._violated(f"{claim.id} was taken after it had ended")
+            self._violated(f"{claim.id} was claimed after it had ended")
         maybe_reclaimed = tuple(id for id in trace.maybe_reclaimed if id != claim.id)
         self._update(claims=(*trace.claims, claim), maybe_reclaimed=maybe_reclaimed)
 
@@ -390,14 +390,14 @@ class JobsWorld:
         due = dict(trace.due)
         for id in claims:
             if due.get(id, 0) > view.server.clock_ms:
-                return f"{id} began {due[id] - view.server.clock_ms} ms before its time"
+                return f"{id} began {due[id] - view.server.clock_ms} ms before it was due"
         return self._check_counts(view, bodies) or self._check_keys(view, bodies)
 
     def _check_counts(self, view: View, bodies: dict[str, Any]) -> str | None:
         trace, confirmed = self.trace.state, dict(self.trace.state.confirmed)
         for id, text in view.value(self.keys.counts, {}).items():
             if id not in bodies:
-                return f"counts of {id} are left, and it has ended"
+                return f"{id} has ended, but its counts remain"
             counts = parse_counts(text.encode())
             ended = {event[1] for event in trace.ended}
             known = [
@@ -425,10 +425,10 @@ class JobsWorld:
             ):
                 live.setdefault(key, []).append(id)
                 if window == "r" and holders.get(key) != id:
-                    return f"{id} lives and does not hold its key: {holders.get(key)} does"
+                    return f"{id} is unfinished and does not hold its key: {holders.get(key)} does"
         for key, ids in live.items():
             if len(ids) > 1 and all(bodies[id].split()[4] == "r" for id in ids):
-                return f"{ids} live with the same key {key}"
+                return f"{ids} are unfinished and have the same key {key}"
         return None
 
     def healed(self, view: View) -> str | None:
@@ -441,5 +441,5 @@ class JobsWorld:
             if id not in done and id not in trace.cancelled and id not in ran and id not in dead:
                 return f"{id} is lost"
             if id in ran and (id in done or id in trace.cancelled):
-                return f"{id} ran after its end"
+                return f"{id} ran again after finishing"
         return None

@@ -66,13 +66,13 @@ class ShareWorld(LockWorld):
         shares = {attempt: share.split(" ")[:2] for attempt, share in fields.items()}
         held = sum(int(weight) for weight, _ in shares.values())
         if held != int(used):
-            return f"{used} are counted, {held} are out: {fields}"
+            return f"{used} permits are counted, but {held} are held: {fields}"
         if set(ends) != set(shares):
             return f"expiry entries: {sorted(ends)}, holders: {sorted(shares)}"
         stored = dict(pair.split("=") for pair in bounds.split())
         limits = [permits for _, permits in shares.values()]
         if stored != {item: str(limits.count(item)) for item in limits}:
-            return f"bounds are {bounds!r}, asked for were {limits}"
+            return f"bounds are {bounds!r}, but the holders' limits are {limits}"
         if limits and held > min(map(int, limits)):
             return f"{held} permits exceed the limit {min(map(int, limits))}"
         return None
