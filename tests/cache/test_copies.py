@@ -120,9 +120,8 @@ def test_on_a_cluster_a_hot_key_is_read_from_several_nodes(
         for _ in range(300):
             assert cache.get("hot", lambda: 2) == 1
         reads = [now - then for now, then in zip(gets(), before, strict=True)]
-        assert sum(n > 0 for n in reads) > 1, (
-            reads
-        )  # The chance that all 16 slots are on one node is 1 in 14 million.
+        # The chance that all 16 slots are on one node is 1 in 14 million.
+        assert sum(n > 0 for n in reads) > 1, reads
         # Control: a cold key is read from one node.
         cache.get("cold", lambda: 1)
         before = gets()

@@ -39,9 +39,8 @@ def test_background_threads_close_their_django_connections(
         writes = client.cache("d", shards=1, on_down="raise").behind(load)
         with writes.flusher():
             writes.set("k", 42)
-            until_sync(
-                lambda: not writes.waiting().values
-            )  # Otherwise the final drain would save it in this thread.
+            # Otherwise the final drain would save it in this thread.
+            until_sync(lambda: not writes.waiting().values)
 
     async def on_loop() -> None:
         async with AsyncClient.from_url(server_url, namespace=namespace) as client:

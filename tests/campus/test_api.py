@@ -312,9 +312,8 @@ async def test_repeating_an_interrupted_delete_finishes_it(settings: Settings) -
         await api.put("/api/activities/5/likes/ada")
         await flushed(api)
         real = campus(api).likes
-        removed = campus(api).activities.table.remove(
-            5
-        )  # The first delete stopped after this step.
+        # The first delete stopped after this step.
+        removed = campus(api).activities.table.remove(5)
         assert removed
         assert (await api.put("/api/activities/5/likes/bob")).status_code == 200  # from the cache
         check_problem(await api.delete("/api/activities/5"), 404, "not-found")

@@ -407,9 +407,8 @@ async def test_fifty_concurrent_reloads_of_an_expired_entry_cost_one_read(
         if statements is not None:
             statements.arrived()
 
-    settings = replace(
-        settings, flusher=False, desk=False
-    )  # their statements would be counted, too
+    # Their statements would be counted, too.
+    settings = replace(settings, flusher=False, desk=False)
     async with AsyncExitStack() as stack:
         services = [
             await stack.enter_async_context(listening(settings, count_request)) for _ in range(2)

@@ -230,10 +230,8 @@ def test_reminder_uses_wall_clock_time_across_dst() -> None:
     for rule, due in (
         (ReminderRule("America/New_York", 1, "18:00"), "2026-03-07 23:00"),
         (ReminderRule("America/New_York", 0, "09:00"), "2026-03-08 13:00"),
-        (
-            ReminderRule("America/New_York", 0, "02:30"),
-            "2026-03-08 07:30",
-        ),  # DST skips 02:30, so it is due at 03:30.
+        # DST skips 02:30, so it is due at 03:30.
+        (ReminderRule("America/New_York", 0, "02:30"), "2026-03-08 07:30"),
         (ReminderRule("Asia/Tokyo", 1, "18:00"), "2026-03-08 09:00"),  # It starts on the 9th there.
         (ReminderRule("UTC", 30, "00:00"), "2026-02-06 00:00"),
     ):

@@ -84,10 +84,8 @@ def one_line(code: int, output: str, errors: str) -> str:
 
 @pytest.mark.extended
 def test_two_processes_share_one_data_directory(serve: Start) -> None:
-    service_a, service_b = (
-        serve(),
-        serve(),
-    )  # both start at once: tables, key and samples are made once
+    # Both start at once: tables, key and samples are made once.
+    service_a, service_b = (serve(), serve())
     with service_a.client() as first, service_b.client() as second:
         assert ids(first) == ids(second) == list(range(12, 0, -1))
         assert put(first, 12, "ada") == {"liked": True, "like_count": 1, "changed": True}

@@ -19,9 +19,8 @@ from fencepost.lock.protocol import AcquireRequest
 
 @pytest.fixture
 def client(server_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
-    monkeypatch.setattr(
-        protocol, "_WAITER_TTL_MS", 600_000
-    )  # Keep waiters queued for the whole test.
+    # Keep waiters queued for the whole test.
+    monkeypatch.setattr(protocol, "_WAITER_TTL_MS", 600_000)
     # The namespace contains glob characters.
     with Client.from_url(server_url, namespace=f"t[{secrets.token_hex(4)}]*") as client:
         yield client

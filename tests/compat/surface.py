@@ -50,9 +50,8 @@ def describe_exports():
         paths.setdefault(id(value), set()).add(path)
         members[id(value)] = _members(value)
         if path in exported and (inspect.isclass(value) or inspect.isfunction(value)):
-            paths[id(value)].add(
-                f"{value.__module__}:{value.__name__}"
-            )  # Editors import from there.
+            # Editors import from there.
+            paths[id(value)].add(f"{value.__module__}:{value.__name__}")
     return {" ".join(sorted(paths[key])): members[key] for key in paths}
 
 

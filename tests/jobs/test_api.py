@@ -389,9 +389,8 @@ async def test_reaching_the_crash_limit_is_logged(
     handle = await kills.named("a b").send()
     await protocol.turn(aclient.port, mail.binding.context, gone, 1, ())
     await aclient.port.run(protocol.confirm_call(mail.binding.context, gone))
-    await aclient.command(
-        "ZADD", mail.binding.context.keys.claimed, 1, "a%20b"
-    )  # Expire the lease.
+    # Expire the lease.
+    await aclient.command("ZADD", mail.binding.context.keys.claimed, 1, "a%20b")
     await mail.worker().run(burst=True, signals=False)
     assert "job a b is dead" in caplog.text
     with pytest.raises(JobFailed, match="lost by worker gone"):

@@ -658,9 +658,8 @@ def test_full_server_rejects_likes_atomically_and_still_drains(
                 lab.do(lab.set(item, "late" if liked else "u1", liked))
         assert (lab.header(item), lab.journal(item)) == (header, journal), "all or nothing"
         assert lab.do(lambda io: audit_item(io, lab.shard, lab.known, str(item)))[0] == []
-        lab.command(
-            "HDEL", lab.keys.epoch_record, "id"
-        )  # A full server must also allow a new epoch.
+        # A full server must also allow a new epoch.
+        lab.command("HDEL", lab.keys.epoch_record, "id")
         lab.open()
         assert lab.drain() == 0
         assert lab.rows(item) == {f"u{number}" for number in range(20)}

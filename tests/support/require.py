@@ -1,8 +1,7 @@
 """Skip a test whose dependency is missing, or fail it if that dependency is required.
 
 CI lists dependencies in ``FENCEPOST_REQUIRE``, such as ``browser,redis``, so that it cannot
-silently
-skip tests.
+silently skip tests.
 """
 
 from __future__ import annotations

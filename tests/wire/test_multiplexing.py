@@ -131,9 +131,8 @@ async def test_cancelled_batch_that_keeps_its_requests_is_reported(
         future = send(self, packed)
         if b"INCR" not in packed:
             return future
-        substitute = (
-            asyncio.get_running_loop().create_future()
-        )  # The batch cancels this future instead.
+        # The batch cancels this future instead.
+        substitute = asyncio.get_running_loop().create_future()
         future.add_done_callback(lambda done: substitute.done() or substitute.set_result(done))
         return substitute
 
@@ -241,11 +240,8 @@ async def test_blocked_loop_reads_socket_before_timing_out(
             call = asyncio.create_task(client.command("ECHO", "in time"))
             await proxy.seen(lambda: proxy.waiting == 1)
             number, _, size = connection._writes[0]
-            connection._writes[0] = (
-                number,
-                monotonic() - 1,
-                size,
-            )  # As if this loop had stood still.
+            # As if this loop had stood still.
+            connection._writes[0] = (number, monotonic() - 1, size)
             for _ in range(checks):
                 connection._check_deadline()
             proxy.release("reply")

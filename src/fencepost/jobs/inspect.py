@@ -13,9 +13,8 @@ from fencepost.jobs.record import unpack_for_display
 from fencepost.jobs.scripts import NO_FAILURES, Counts, parse_counts
 
 STATES: Final = ("due", "ready", "running", "dead")
-_PRIORITY_STEP: Final = (
-    1 << 42
-)  # A ready job's score is its priority times this, plus its due time.
+# A ready job's score is its priority times this, plus its due time.
+_PRIORITY_STEP: Final = 1 << 42
 # These strings appear in the JSON output of the CLI, so they must stay stable.
 _HISTORY_EVENTS: Final = {
     "A": "added",

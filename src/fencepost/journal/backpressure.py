@@ -94,9 +94,8 @@ class Backpressure:
 
 async def read_level(io: Port, shards: Sequence[Shard], pressure: Backpressure) -> None:
     """Poll the backlog in one round trip and update ``pressure``."""
-    pressure.next_poll = (
-        io.now() + POLL_INTERVAL
-    )  # Set first, so that other callers do not poll too.
+    # Set first, so that other callers do not poll too.
+    pressure.next_poll = io.now() + POLL_INTERVAL
     numbers, throttle = pressure.next_shards(), pressure.throttle
     (seconds, micros), *replies = await io.all(
         [

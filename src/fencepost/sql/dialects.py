@@ -139,9 +139,8 @@ def _begin_mysql(connection: Connection, level: str, write: bool) -> Transaction
     # translate the driver's error if the connection was closed while idle.
     connection.exec_driver_sql(f"SET TRANSACTION ISOLATION LEVEL {level}")
     connection.exec_driver_sql("START TRANSACTION")
-    rollback = partial(
-        connection.exec_driver_sql, "ROLLBACK"
-    )  # An autocommit engine may skip its own.
+    # An autocommit engine may skip its own.
+    rollback = partial(connection.exec_driver_sql, "ROLLBACK")
     if not write:
         return Transaction(connection, connection.commit, rollback)
     # MySQL has no per-transaction lock timeout, so set the session's and restore it afterwards.

@@ -136,9 +136,8 @@ def _tombstoned(
         has_tombstone.state = False
 
     def opened(name: str, call: Any, reply: Any) -> None:
-        has_tombstone.state = has_tombstone.state and not isinstance(
-            reply, Opened
-        )  # A new epoch voids it.
+        # A new epoch voids it.
+        has_tombstone.state = has_tombstone.state and not isinstance(reply, Opened)
 
     def forgot(name: str, call: Any, reply: Any) -> None:
         has_tombstone.state = has_tombstone.state or isinstance(reply, Gone)

@@ -205,10 +205,8 @@ def test_r38_sync_client_batches_unknown_ids(lab: Lab) -> None:
 @pytest.mark.extended
 def test_r38_control_without_a_rate(lab: Lab) -> None:
     query_sizes = read_unknown_ids(lab, 1e9)
-    assert (set(query_sizes), len(query_sizes) >= 205) == (
-        {1},
-        True,
-    )  # One query per id.
+    # One query per id.
+    assert (set(query_sizes), len(query_sizes) >= 205) == ({1}, True)
 
 
 def test_r38_control(lab: Lab) -> None:

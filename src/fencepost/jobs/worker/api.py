@@ -66,7 +66,8 @@ class _Worker:
 
         - Polls: ``turns``.
         - Claims: ``begun``, their total lateness ``late_ms``, and ``lost``.
-        - Outcomes: ``done``, ``failed``, ``crashed``, ``cancelled``, ``expired``, ``snoozed``, ``returned``.
+        - Outcomes: ``done``, ``failed``, ``crashed``, ``cancelled``, ``expired``, ``snoozed``,
+          ``returned``.
         - Acknowledgements: ``applied``, ``refused``.
         - Scheduled runs: ``scheduled``, ``skipped`` (overlap), ``missed``.
         """

@@ -1,12 +1,10 @@
 """Flush a batch to PostgreSQL in one statement and one round trip, including the commit.
 
 The multi-statement flush is safe because it reads like rows after locking the fence and the items.
-A
-single statement reads one snapshot, taken when it starts. If it had to wait for a lock, that
-snapshot
-is stale. The statement detects this: the fence that it updates and each item row that it locks must
-be the version in its snapshot. Otherwise it changes nothing except possibly the fence, which is
-harmless, and the caller falls back to the multi-statement flush.
+A single statement reads one snapshot, taken when it starts. If it had to wait for a lock, that
+snapshot is stale. The statement detects this: the fence that it updates and each item row that it
+locks must be the version in its snapshot. Otherwise it changes nothing except possibly the fence,
+which is harmless, and the caller falls back to the multi-statement flush.
 
 The statement is resent if its connection breaks. That is safe because it sets absolute states, and
 the fence and item versions turn a repeat into a no-op.
