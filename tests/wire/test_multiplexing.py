@@ -58,11 +58,11 @@ async def test_ten_thousand_random_cancels_never_mix_replies(server_url: str) ->
         assert mismatched == 0
         assert matched >= 10_000
         identity = await client.command("CLIENT", "ID")
-        assert await client.command("CLIENT", "ID") == identity  # The connection lived through it.
+        assert await client.command("CLIENT", "ID") == identity  # Still the same connection.
 
 
 async def test_dropping_cancelled_callers_from_queue_mixes_replies(proxy: Proxy) -> None:
-    """Negative control: a cancelled caller must keep its place in the line."""
+    """Negative control: a cancelled caller must keep its place in the reply queue."""
     async with AsyncClient.from_url(proxy.url) as client:
         await client.command("PING")
         proxy.hold("reply")
@@ -97,7 +97,7 @@ async def test_batch_goes_out_in_one_write(proxy: Proxy, namespace: str) -> None
 
 
 async def cancel_a_batch(proxy: Proxy, namespace: str) -> list[str]:
-    """Cancel a batch, lose its connection, and return what asyncio reports as never seen."""
+    """Cancel a batch, lose its connection, and return what asyncio reports as never retrieved."""
     reported: list[str] = []
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(lambda _, context: reported.append(context["message"]))
@@ -141,7 +141,7 @@ async def test_cancelled_batch_that_keeps_its_requests_is_reported(
 
 
 async def test_read_behind_a_refusal_is_not_answered_by_the_replica() -> None:
-    """SET, then GET on one connection: the SET shows a demoted server, so the GET asks again."""
+    """SET, then GET on one connection: the SET shows a demoted server, so the GET is resent."""
     with ScriptedServer(
         SET=["-READONLY You can't write against a read only replica.", "+OK"],
         GET=lambda _: bulk("old" if scripted.connections == 1 else "new"),
@@ -240,7 +240,7 @@ async def test_blocked_loop_reads_socket_before_timing_out(
             call = asyncio.create_task(client.command("ECHO", "in time"))
             await proxy.seen(lambda: proxy.waiting == 1)
             number, _, size = connection._writes[0]
-            # As if this loop had stood still.
+            # As if this loop had been blocked.
             connection._writes[0] = (number, monotonic() - 1, size)
             for _ in range(checks):
                 connection._check_deadline()

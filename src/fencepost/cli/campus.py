@@ -1,4 +1,4 @@
-"""Options and settings shared by the commands that work on a campus installation."""
+"""Options and settings shared by the commands that work on campus, the bundled web application."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ _OPTIONS = [
 ]
 
 
-def where_options(command: F) -> F:
+def installation_options(command: F) -> F:
     """Add the options that select a campus installation to a command."""
     for option in reversed(_OPTIONS):
         command = option(command)
@@ -60,7 +60,7 @@ def make_settings(**options: Any) -> Settings:
     try:
         from fencepost.campus.settings import Settings
     except ImportError as error:
-        raise missing(error) from error
+        raise missing_extras_error(error) from error
     overrides = {name: value for name, value in options.items() if value not in (None, "")}
     try:
         return Settings(**overrides)
@@ -68,7 +68,7 @@ def make_settings(**options: Any) -> Settings:
         raise click.ClickException(str(error)) from error
 
 
-def missing(error: ImportError) -> click.ClickException:
+def missing_extras_error(error: ImportError) -> click.ClickException:
     """Return the error that names the extras which campus needs."""
     extras = "campus,cli,embedded,prometheus,sql"
     return click.ClickException(f"{error}; campus needs these extras: fencepost[{extras}]")

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from fencepost.cli.campus import where_options
+from fencepost.cli.campus import installation_options
 from fencepost.cli.likes_runner import call, flusher, run_command
 from fencepost.cli.log import log_to_stderr
 from fencepost.cli.output import echo, echo_json
@@ -45,7 +45,7 @@ def _common_options(command: Any) -> Any:
         "one or a context manager for one.",
     )
     as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-    return where_options(as_json(app(command)))
+    return installation_options(as_json(app(command)))
 
 
 @likes.command()

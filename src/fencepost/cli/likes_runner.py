@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from fencepost.cli.campus import make_settings, missing
+from fencepost.cli.campus import make_settings, missing_extras_error
 from fencepost.cli.output import printable
 from fencepost.cli.params import load_object
 from fencepost.errors import FencepostError
@@ -103,7 +103,7 @@ async def _open(
         try:
             from fencepost.campus.flush import likes_of
         except ImportError as error:
-            raise missing(error) from error
+            raise missing_extras_error(error) from error
         return await stack.enter_async_context(likes_of(settings))
     target = load_object(app)
     if callable(target):

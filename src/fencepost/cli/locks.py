@@ -84,7 +84,7 @@ def release(common: tuple[str | None, str, bool], name: str, kind: str, fence: i
 
 def _force_release(client: Client, kind: str, name: str, fence: int | None) -> tuple[Holder, ...]:
     candidates = [lock_keys(client.namespace, name, kind)]
-    if "~" in name and "}" not in name:  # This may be a long name as the listing shortens it.
+    if "~" in name and "}" not in name:  # It may be a shortened name from the listing.
         candidates.append(lock_keys_from_stored(client.namespace, name, kind))
     for keys in candidates:
         if kind == "lock":

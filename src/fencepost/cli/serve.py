@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from fencepost.cli.campus import make_settings, missing, where_options
+from fencepost.cli.campus import installation_options, make_settings, missing_extras_error
 from fencepost.cli.log import log_to_stderr
 from fencepost.cli.params import DURATION
 
@@ -17,7 +17,7 @@ from fencepost.cli.params import DURATION
     "--port", type=click.IntRange(0, 65535), default=8000, help="Port; 0 picks a free one."
 )
 @click.option("--workers", type=int, default=1, help="Number of processes that serve requests.")
-@where_options
+@installation_options
 @click.option(
     "--token",
     envvar="FENCEPOST_TOKEN",
@@ -103,7 +103,7 @@ def serve(**options: Any) -> None:
         from fencepost.campus.logs import log
         from fencepost.campus.serve import CannotServe, run
     except ImportError as error:
-        raise missing(error) from error
+        raise missing_extras_error(error) from error
     log_to_stderr()
     if settings.allow_hosts and not settings.authenticates:
         log.warning(

@@ -24,8 +24,8 @@ SNAPSHOT_TTL: Final = 1.5
 class Monitor:
     """The dashboard's view of the server.
 
-    Requests drive all sampling. A mounted application receives no lifespan events with which to stop a
-    background task, and a dashboard that nobody has open should not load the server.
+    Requests drive all sampling. A mounted application receives no lifespan events with which to stop
+    a background task, and a dashboard that nobody has open should not load the server.
     """
 
     def __init__(self, client: Client | AsyncClient) -> None:
@@ -37,7 +37,7 @@ class Monitor:
         self._expires = -math.inf
 
     async def run(self, query: Callable[[*Args], Coroutine[Any, Any, T]], *args: *Args) -> T:
-        """Call a query. With a sync client it runs in a thread, because its port blocks."""
+        """Call a query. With a sync client it runs in a thread, because its I/O blocks."""
         if isinstance(self.client, AsyncClient):
             return await query(*args)
         return await run_in_threadpool(lambda: run_sync(query(*args)))

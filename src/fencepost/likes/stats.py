@@ -1,4 +1,4 @@
-"""Counts a like cache's flush and load events. Likes of cached items emit none."""
+"""Counts a like cache's flush and load events. Liking a cached item emits no event."""
 
 from __future__ import annotations
 

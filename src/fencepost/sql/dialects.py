@@ -139,7 +139,7 @@ def _begin_mysql(connection: Connection, level: str, write: bool) -> Transaction
     # translate the driver's error if the connection was closed while idle.
     connection.exec_driver_sql(f"SET TRANSACTION ISOLATION LEVEL {level}")
     connection.exec_driver_sql("START TRANSACTION")
-    # An autocommit engine may skip its own.
+    # Send ROLLBACK explicitly, because an autocommit engine may skip it.
     rollback = partial(connection.exec_driver_sql, "ROLLBACK")
     if not write:
         return Transaction(connection, connection.commit, rollback)

@@ -36,7 +36,7 @@ def _find(connection: Connection, queue: str, id: str) -> list[Row]:
 
 
 def _delete(connection: Connection, rows: Sequence[Row]) -> None:
-    # Comparing more than the number protects a table that reuses numbers, as after a restore.
+    # The row number alone is not enough, because a table may reuse numbers after a restore.
     identity = tuple_(outbox.c.number, outbox.c.at_ms, outbox.c.id)
     connection.execute(
         delete(outbox).where(

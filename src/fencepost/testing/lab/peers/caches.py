@@ -28,7 +28,7 @@ class PeerCache(Design):
     """One entry in a third-party cache.
 
     Args:
-        stage: The stage, whose server is flushed first.
+        stage: The demonstration's environment. Its server is flushed first.
         library: The library's name.
         lease: The lock TTL for ``concurrent_readers``, in seconds.
     """
@@ -109,6 +109,7 @@ class PeerCache(Design):
         return "nothing" if cached is None else str(cached)
 
     def picture(self) -> dict[str, str]:
+        """Return the state to display after each step."""
         keys = sorted(self.stage.redis.scan_iter())
         return {"cache": self.cached(), "keys": ", ".join(keys) or "none", "source": self.value}
 
@@ -125,5 +126,5 @@ class PeerCache(Design):
 
 
 def columns(schedule: str, scene: Callable[[Stage, str], Scene]) -> tuple[Column, ...]:
-    """Return one column per cache library, all with the same schedule."""
+    """Return one comparison column per cache library, all with the same schedule."""
     return columns_of(DESIGNS, schedule, scene)
