@@ -659,7 +659,7 @@ async def test_renewal_error_of_one_lease_does_not_affect_others(
     leases = [await api.call(api.lock(name, ttl=600).acquire) for name in ("one", "two", "bad")]
     bad, original = leases[2], leases[2].target
     # This script always fails.
-    refused = mutate(SCRIPTS, "renew", "if not valid_ttl(ttl_ms)", "if true")
+    refused = mutate(SCRIPTS, "renew", "if not is_positive_int(ttl_ms)", "if true")
     bad.target = dataclasses.replace(original, scripts=refused)
     before = api.renewer.counts["renewed"]
     with api.renewer._lock:

@@ -2,7 +2,7 @@
 -- KEYS   entry {ns:cache:name:key}:v, lease {ns:cache:name:key}:l, intents {ns:cache:name:key}:w,
 --        journal {ns:cache:name:key}:j
 -- ARGV   token, seen, lease_ms
--- needs: valid_ttl
+-- needs: is_positive_int
 -- resend: harmless, the token already owns the lease
 -- ->     WON
 -- ->     VALUE entry            the entry has changed, or has an unsaved value
@@ -10,7 +10,7 @@
 local entry, lease, intents, journal = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local token, seen, lease_ms = ARGV[1], ARGV[2], ARGV[3]
 
-if not valid_ttl(lease_ms) then return redis.error_reply('ERR lease_ms must be a positive integer') end
+if not is_positive_int(lease_ms) then return redis.error_reply('ERR lease_ms must be a positive integer') end
 local marked = token
 if redis.call('EXISTS', entry, lease, intents, journal) > 0 then -- Skipped on a plain miss.
   local owner = redis.call('GET', lease)

@@ -1,7 +1,7 @@
 -- publish: store a loaded value if the caller still owns the lease, and release the lease.
 -- KEYS   entry {ns:cache:name:key}:v, lease {ns:cache:name:key}:l, meta {ns:cache:name:key}:m
 -- ARGV   token, revision, entry, ttl_ms, remember_ms, seen
--- needs: valid_ttl, newest_revision, notify
+-- needs: is_positive_int, newest_revision, notify
 -- resend: harmless, the entry already contains the token (bytes 2-23)
 -- ->     PUBLISHED
 -- ->     REJECTED reason    invalidated, expired, successor or writing
@@ -10,7 +10,7 @@ local entry, lease, meta = KEYS[1], KEYS[2], KEYS[3]
 local token, revision, value, ttl_ms, remember_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
 local seen = ARGV[6]
 
-if not valid_ttl(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
+if not is_positive_int(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
 local owner = redis.call('GET', lease)
 if owner ~= token and redis.call('GETRANGE', entry, 2, 23) == token then return {'PUBLISHED'} end
 local highest = newest_revision(entry, meta, revision)

@@ -2,7 +2,7 @@
 -- KEYS   epoch_record {shard}:E, entry {shard}:key:v, lease {shard}:key:l, meta {shard}:key:m,
 --        intents {shard}:key:w, journal {shard}:key:j, due {shard}:Q, since {shard}:D, aside {shard}:X
 -- ARGV   epoch, key, value, fresh_ms, ttl_ms, delay_ms, remember_ms, retried
--- needs: opened, now, valid_ttl, newest_revision, notify, revoke
+-- needs: opened, now, is_positive_int, newest_revision, notify, revoke
 -- ->     CLOSED epoch     the shard is not open at this epoch
 -- ->     PUT version      epoch.sequence, which orders the writes
 -- ->     CHANGED          a newer write has replaced the dead letter to retry
@@ -12,7 +12,7 @@ local epoch, key, value = ARGV[1], ARGV[2], ARGV[3]
 local fresh_ms, ttl_ms, delay_ms, remember_ms = ARGV[4], ARGV[5], ARGV[6], ARGV[7]
 local retried = ARGV[8]
 
-if not valid_ttl(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
+if not is_positive_int(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
 local refusal = closed(epoch_record, epoch)
 if refusal then return refusal end
 -- Scripts are not rolled back, so provoke any wrong-type error before the first write.

@@ -2,13 +2,13 @@
 -- KEYS   entry {ns:cache:name:key}:v, lease {ns:cache:name:key}:l, meta {ns:cache:name:key}:m,
 --        intents {ns:cache:name:key}:w
 -- ARGV   token, revision, entry, ttl_ms, remember_ms
--- needs: valid_ttl, newest_revision
+-- needs: is_positive_int, newest_revision
 -- ->     PUBLISHED
 -- ->     OLDER revision
 local entry, lease, meta, intents = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local token, revision, value, ttl_ms, remember_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
 
-if not valid_ttl(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
+if not is_positive_int(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
 local has_state = redis.call('EXISTS', lease, meta, intents) > 0
 local highest = newest_revision(entry, has_state and meta, revision)
 if revision ~= highest and revision:match('^%d') then return {'OLDER', highest} end

@@ -1,13 +1,13 @@
 -- stamp: return a tag's version, creating it or extending its TTL as needed.
 -- KEYS   version {ns:cache:name:tag:TAG}
 -- ARGV   new_version, ttl_ms
--- needs: valid_ttl
+-- needs: is_positive_int
 -- resend: harmless, the version already exists
 -- ->     version
 local version = KEYS[1]
 local new_version, ttl_ms = ARGV[1], ARGV[2]
 
-if not valid_ttl(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
+if not is_positive_int(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
 local current = redis.call('GET', version)
 if not current then
   redis.call('SET', version, new_version, 'PX', ttl_ms)

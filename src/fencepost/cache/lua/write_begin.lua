@@ -2,13 +2,13 @@
 -- KEYS   entry {ns:cache:name:key}:v, lease {ns:cache:name:key}:l, meta {ns:cache:name:key}:m,
 --        intents {ns:cache:name:key}:w
 -- ARGV   token, intent_ms, remember_ms
--- needs: valid_ttl, newest_revision, notify, revoke
+-- needs: is_positive_int, newest_revision, notify, revoke
 -- resend: harmless, the intent already exists
 -- ->     BEGUN state    alone, or shared if writes overlap and none of them may publish
 local entry, lease, meta, intents = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local token, intent_ms, remember_ms = ARGV[1], ARGV[2], ARGV[3]
 
-if not valid_ttl(intent_ms) then return redis.error_reply('ERR intent_ms must be a positive integer') end
+if not is_positive_int(intent_ms) then return redis.error_reply('ERR intent_ms must be a positive integer') end
 local existing = redis.call('HGET', intents, token)
 if existing then return {'BEGUN', existing} end
 local state = redis.call('EXISTS', intents) == 0 and 'alone' or 'shared'

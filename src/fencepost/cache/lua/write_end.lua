@@ -2,14 +2,14 @@
 -- KEYS   entry {ns:cache:name:key}:v, lease {ns:cache:name:key}:l, meta {ns:cache:name:key}:m,
 --        intents {ns:cache:name:key}:w
 -- ARGV   token, revision, entry, ttl_ms, remember_ms
--- needs: valid_ttl, newest_revision, notify, revoke
+-- needs: is_positive_int, newest_revision, notify, revoke
 -- resend: harmless, the intent is gone and the entry contains the token (bytes 2-23)
 -- ->     PUBLISHED
 -- ->     FORGOTTEN    writes overlapped, the intent expired, or no entry was passed
 local entry, lease, meta, intents = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local token, revision, value, ttl_ms, remember_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
 
-if not valid_ttl(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
+if not is_positive_int(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
 if redis.pcall('GETRANGE', entry, 2, 23) == token then return {'PUBLISHED'} end
 local highest = newest_revision(entry, meta, revision)
 local older = revision:match('^%d') and revision ~= highest

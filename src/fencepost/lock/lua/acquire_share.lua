@@ -2,7 +2,7 @@
 -- KEYS   shares {ns:kind:name}:l, fences {ns:kind:name}:n, queue {ns:kind:name}:q,
 --        alive {ns:kind:name}:a, ended {ns:kind:name}:x:attempt, ends {ns:kind:name}:e
 -- ARGV   attempt, owner, ttl_ms, floor, overtakes, waiter_ttl_ms, remember_ms, weight, permits, rank, channel
--- needs: valid_ttl, first_waiter, enqueue, update_limits, remove_share, remove_expired, extend_share, count_overtakes, save_fence,
+-- needs: is_positive_int, first_waiter, enqueue, update_limits, remove_share, remove_expired, extend_share, count_overtakes, save_fence,
 --        notify_next, leave_queue, list_holders
 -- ->     TAKEN fence                     a retry returns the same token
 -- ->     HELD left_ms owner fence ahead  the next holder to expire; no owner if reserved
@@ -12,7 +12,7 @@ local attempt, owner, ttl_ms, floor = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 local overtakes, waiter_ttl_ms, remember_ms = tonumber(ARGV[5]), tonumber(ARGV[6]), ARGV[7]
 local weight, permits, rank, channel = ARGV[8], ARGV[9], tonumber(ARGV[10]), ARGV[11]
 
-if not (valid_ttl(ttl_ms) and valid_ttl(weight) and valid_ttl(permits)) then
+if not (is_positive_int(ttl_ms) and is_positive_int(weight) and is_positive_int(permits)) then
   return redis.error_reply('ERR ttl_ms, weight and permits must be positive integers')
 end
 -- A delayed request of an abandoned attempt must not acquire permits.

@@ -16,6 +16,10 @@ end
 -- incarnation record may have lost a vote, so it is quarantined for the longest possible lease. A
 -- server that fsyncs every write and was never a replica is exempt. The highest token is kept per
 -- server rather than per lock, so that one number is enough to readmit the server.
+--
+-- `server` is the identity from the connection's handshake. In the record, `open` means that the
+-- server may vote and `high` is its highest token. The refusals are NEWBORN (in quarantine),
+-- MISMATCH (set up with another max_ttl) and NAMELESS (an ACL hides the server's identity).
 local function check_quarantine(incarnation, server, max_ttl_ms)
   local info = redis.pcall('INFO', 'server', 'replication')
   if type(info) ~= 'string' then -- Redis 6.2 accepts one section per call.

@@ -1,7 +1,7 @@
 -- renew_vote: extend this attempt's vote. With `rejoin`, also restore a missing vote.
 -- KEYS   lock {ns:lock:name}:l, ended {ns:lock:name}:x:attempt, incarnation {ns}:born
 -- ARGV   attempt, owner, ttl_ms, fence, rejoin, max_ttl_ms, server
--- needs: valid_ttl, now, get_holder, set_holder, check_quarantine
+-- needs: is_positive_int, now, get_holder, set_holder, check_quarantine
 -- resend: harmless, it only extends the lease
 -- ->     KEPT server
 -- ->     JOINED                          the missing vote was restored
@@ -13,7 +13,7 @@ local lock, ended, incarnation = KEYS[1], KEYS[2], KEYS[3]
 local attempt, owner, ttl_ms, fence, rejoin = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
 local max_ttl_ms, server = ARGV[6], ARGV[7]
 
-if not valid_ttl(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
+if not is_positive_int(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
 -- A quarantined server must not renew. Its stored vote may predate a vote that it lost.
 local refusal, identity, high = check_quarantine(incarnation, server, max_ttl_ms)
 if refusal then return refusal end

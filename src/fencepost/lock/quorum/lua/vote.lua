@@ -2,7 +2,7 @@
 -- KEYS   lock {ns:lock:name}:l, fences {ns:lock:name}:n, queue {ns:lock:name}:q,
 --        alive {ns:lock:name}:a, ended {ns:lock:name}:x:attempt, incarnation {ns}:born
 -- ARGV   attempt, owner, ttl_ms, floor, clock_us, overtakes, waiter_ttl_ms, remember_ms, max_ttl_ms, server
--- needs: valid_ttl, now, set_holder, save_fence, try_acquire, check_quarantine
+-- needs: is_positive_int, now, set_holder, save_fence, try_acquire, check_quarantine
 -- ->     TAKEN fence server              exceeds every token that this server has seen
 -- ->     HELD left_ms owner fence ahead server
 -- ->     ENDED                           the attempt was already abandoned
@@ -14,7 +14,7 @@ local attempt, owner, ttl_ms, floor, clock_us = ARGV[1], ARGV[2], ARGV[3], ARGV[
 local overtakes, waiter_ttl_ms, remember_ms = tonumber(ARGV[6]), tonumber(ARGV[7]), ARGV[8]
 local max_ttl_ms, server = ARGV[9], ARGV[10]
 
-if not valid_ttl(ttl_ms) or not valid_ttl(max_ttl_ms) or tonumber(ttl_ms) > tonumber(max_ttl_ms) then
+if not is_positive_int(ttl_ms) or not is_positive_int(max_ttl_ms) or tonumber(ttl_ms) > tonumber(max_ttl_ms) then
   return redis.error_reply('ERR ttl_ms must be a positive integer of at most max_ttl_ms')
 end
 local refusal, identity, high = check_quarantine(incarnation, server, max_ttl_ms)
