@@ -189,6 +189,29 @@ def test_ids_may_be_uuids(client: Client, engine: Engine, kind: Any, id_type: An
     assert app.rows() == 1
 
 
+class Prefixed(TypeDecorator[str]):
+    """An id type whose stored form differs from its Python form."""
+
+    impl = VARCHAR
+    python_type = str
+    cache_ok = True
+
+    def process_bind_param(self, value, dialect):
+        return f"id:{value}"
+
+    def process_result_value(self, value, dialect):
+        return value.removeprefix("id:")
+
+
+def test_custom_id_type_converts_every_id(client: Client, engine: Engine) -> None:
+    app = Application(engine, Prefixed(), Prefixed())
+    app.write("a", "b")
+    check_all_operations(likes_of(client, app.store()), ["a", "b"], ["ann", "bob", "cy"])
+    with engine.connect() as connection:
+        stored = connection.exec_driver_sql("SELECT post_id, user_id FROM hearts").all()
+    assert stored == [("id:a", "id:cy")]
+
+
 def test_a_uuid_is_one_user_however_it_is_written(client: Client, engine: Engine) -> None:
     app = Application(engine, Integer, Uuid(as_uuid=False))
     app.write(1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 from uuid import UUID
 
-from sqlalchemy import CHAR, BigInteger, Column, Dialect, String, Uuid
+from sqlalchemy import CHAR, BigInteger, Column, Dialect, Enum, String, Uuid
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
@@ -104,6 +104,14 @@ def on_postgresql(column: Column[Any]) -> TypeEngine[Any]:
     """Return the column's type on PostgreSQL, without any TypeDecorator around it."""
     stored = column.type.dialect_impl(postgresql.dialect())  # type: ignore[no-untyped-call]
     return stored.impl_instance if isinstance(stored, TypeDecorator) else stored
+
+
+def fits_array(column: Column[Any]) -> bool:
+    """Return whether ids can go into a PostgreSQL array, which bypasses the column's own type."""
+    if isinstance(column.type, TypeDecorator):
+        converts = type(column.type).process_bind_param is not TypeDecorator.process_bind_param
+        return holds_uuids(column) or not converts
+    return not isinstance(column.type, Enum)
 
 
 def array_element_type(column: Column[Any]) -> TypeEngine[Any]:

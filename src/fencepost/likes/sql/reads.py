@@ -16,6 +16,7 @@ from sqlalchemy import (
 
 from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql.epochs import scope_of
+from fencepost.likes.sql.ids import fits_array
 from fencepost.likes.sql.lists import page
 from fencepost.likes.sql.lookup import equals, ids_in, rows_in
 from fencepost.likes.sql.postgres import PostgresBatches
@@ -45,8 +46,9 @@ class Reads:
         self._ids = ids
         self._tables = tables
         self.sqlite = SqliteBatches(*tables.columns) if is_supported(tables.dialect, url) else None
-        is_postgres = tables.dialect.name == "postgresql"
-        self.postgres = PostgresBatches(*tables.columns) if is_postgres else None
+        id_columns = tables.item, tables.like_item, tables.like_user
+        uses_arrays = tables.dialect.name == "postgresql" and all(map(fits_array, id_columns))
+        self.postgres = PostgresBatches(*tables.columns) if uses_arrays else None
 
     def snapshot(
         self, connection: Connection, shard: ShardId, item: Id, user: Id | None, full_max: int
