@@ -56,8 +56,12 @@ class Clock:
 
 
 @contextlib.contextmanager
-def small_disk(path: Path, megabytes: int = 8) -> Iterator[Path]:
-    """Mount a small tmpfs at ``path``, or skip the test if mounting is not permitted."""
+def small_disk(path: Path, megabytes: int = 64) -> Iterator[Path]:
+    """Mount a small tmpfs at ``path``, or skip the test if mounting is not permitted.
+
+    The default size is twice what campus's WAL reaches between checkpoints. A smaller disk would fill
+    up without any injected fault.
+    """
     path.mkdir(parents=True, exist_ok=True)
     size = ("-o", f"size={megabytes}m,mode=700")
     done = subprocess.run(
