@@ -78,7 +78,8 @@ async def test_restart_after_sql_restore_shows_only_restored_data(settings, monk
             assert await visible(api) != backed_up
         with closing(sqlite3.connect(settings.sqlite_path)) as database:
             backup.backup(database)
-    await asyncio.sleep(MISSING_TTL)  # Restarting a real process takes longer than this.
+    # The deleted activity's tombstone must expire, as it would during a real restart.
+    await asyncio.sleep(MISSING_TTL)
     if not clears:
         monkeypatch.setattr(Catalogue, "clear", AsyncMock())
     async with open_app(settings) as api:

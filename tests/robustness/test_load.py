@@ -33,7 +33,7 @@ def load(home: Path, *, seconds: float, clients: int, items: int, kills: int) ->
             traffic.wait_for_progress()
             began = time.monotonic()
             while time.monotonic() < began + seconds or killed < kills:
-                # Let the flusher work before the next kill.
+                # The sleep sets the rate of kills, which is part of the load.
                 time.sleep(min(BETWEEN_KILLS, seconds / 2))
                 fleet.flushers[0].kill()
                 killed += 1

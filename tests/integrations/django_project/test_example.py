@@ -65,6 +65,7 @@ def test_publish_and_like(manage, tmp_path):
     assert worker.wait(60) == 0
 
 
+# The sleep simulates a hung task. The test ends its worker and never waits for it.
 STUCK_TASK = """
 import pathlib, time
 from blog.tasks import task

@@ -88,6 +88,7 @@ async def disrupt(
     while not finished():
         server = rng.choice(servers)
         times += 1
+        # The sleeps are the fault: each outage lasts a random part of a lease.
         match rng.randrange(3):
             case 0:
                 await asyncio.to_thread(server.restart, empty=True)
