@@ -64,6 +64,6 @@ __all__ = [
     "UnknownItem",
     "WaitTimeout",
 ]
-__version__ = "0.1.0"
+__version__ = "0.3.0"
 
 _moved.install()
