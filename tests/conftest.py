@@ -25,7 +25,7 @@ from support.loops import ASYNCIO, UVLOOP, Backend, has_uvloop
 from support.require import require, required
 from support.servers.cluster import ClusterProcess
 from support.servers.databases import DATABASES
-from support.servers.mariadb import MariaDbProcess, has_mariadb
+from support.servers.mariadb import MYSQL_8, MariaDbProcess, has_mariadb
 from support.servers.postgres import PostgresProcess, has_postgres
 from support.servers.valkey import ServerProcess, find_binary
 
@@ -135,6 +135,22 @@ def mariadb_url(mariadb):
     url = mariadb.create_database()
     yield url
     mariadb.drop_database(url)
+
+
+@pytest.fixture(scope="session")
+def mysql():
+    """A MySQL 8 server shared by all tests. It starts slowly, so mark its tests ``extended``."""
+    require("mysql", MYSQL_8.exists())
+    with MariaDbProcess(MYSQL_8) as mysql:
+        yield mysql
+
+
+@pytest.fixture
+def mysql_url(mysql):
+    """The SQLAlchemy URL of a new, empty MySQL database."""
+    url = mysql.create_database()
+    yield url
+    mysql.drop_database(url)
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""A real MariaDB server for tests.
+"""A real MariaDB or MySQL server for tests.
 
 It keeps the defaults that make MySQL differ from other databases: REPEATABLE READ and a
 case-insensitive collation. Its time zone is not UTC, to expose code that assumes it is.
@@ -19,9 +19,10 @@ from pathlib import Path
 
 from sqlalchemy import make_url
 
-from support.servers.valkey import READY_WITHIN, _reaper
+from support.servers.valkey import INSTALLED, READY_WITHIN, _reaper
 
 MYSQLD = os.environ.get("FENCEPOST_TEST_MYSQLD")
+MYSQL_8 = INSTALLED / "mysql-8" / "bin" / "mysqld"
 
 
 def find_mariadb():
@@ -35,9 +36,13 @@ def has_mariadb():
 
 
 class MariaDbProcess:
-    """One MariaDB server on a Unix socket. Closing it deletes its files."""
+    """One MariaDB server on a Unix socket. Closing it deletes its files.
 
-    def __init__(self):
+    ``mysqld`` is the path of a MySQL server to run instead.
+    """
+
+    def __init__(self, mysqld=MYSQLD):
+        self._mysqld = mysqld
         self.home = Path(tempfile.mkdtemp(prefix="fp-", dir="/tmp"))
         self.socket = self.home / "s"
         self.log = self.home / "log"
@@ -50,7 +55,7 @@ class MariaDbProcess:
             "--innodb-log-file-size=16M",
             "--innodb-flush-log-at-trx-commit=2",  # Commits still survive a killed process.
             "--innodb-use-native-aio=0",
-            *(["--loose-mysqlx=0", "--sync-binlog=0"] if MYSQLD else ["--debug-no-sync"]),
+            *(["--loose-mysqlx=0", "--sync-binlog=0"] if mysqld else ["--debug-no-sync"]),
             *(["--user=root"] if os.geteuid() == 0 else []),
         ]
         _reaper.send(f"pid 0 {self.home}")
@@ -59,8 +64,8 @@ class MariaDbProcess:
         """Start the server and wait until it accepts connections."""
         if not (self.home / "data").exists():
             install = (
-                [MYSQLD, *self._options, "--initialize-insecure"]
-                if MYSQLD
+                [self._mysqld, *self._options, "--initialize-insecure"]
+                if self._mysqld
                 else [
                     "mariadb-install-db",
                     *self._options,
@@ -78,7 +83,7 @@ class MariaDbProcess:
         ]
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
-                [find_mariadb(), *self._options, *settings],
+                [self._mysqld or find_mariadb(), *self._options, *settings],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

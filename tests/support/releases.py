@@ -1,0 +1,32 @@
+"""Released versions of fencepost, taken from git history, for tests of mixed deployments."""
+
+import atexit
+import functools
+import os
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+
+from support.require import require
+
+ROOT = Path(__file__).parents[2]
+RELEASES = {"0.1.0": "a28170f", "0.2.0": "dcda952"}
+
+
+@functools.cache
+def release_tree(commit):
+    """Return a folder with the source, examples and manual of a released commit."""
+    require("history", shutil.which("git") is not None)
+    command = ["git", "archive", commit, "src", "examples", "docs", "README.md"]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True)
+    require("history", archive.returncode == 0)
+    folder = tempfile.mkdtemp(prefix="fp-release-")
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    return Path(folder)
+
+
+def release_env(commit):
+    """Return the environment for a subprocess that imports a released commit's code."""
+    return os.environ | {"PYTHONPATH": str(release_tree(commit) / "src")}
