@@ -10,7 +10,7 @@ import pytest
 from fencepost._core.codec import Codec
 from fencepost.cache.format import Header, Unreadable, decode, encode
 from fencepost.cache.header_cache import CachedHeader
-from fencepost.cache.protocol.result import Result
+from fencepost.cache.protocol.lookup import Result
 from support.worlds.cache import packed
 
 CODEC: Codec[object] = Codec()

@@ -21,7 +21,7 @@ from fencepost._core.aio import clock
 from fencepost.cache import Cache, CacheOptions, Codec, Loaded, NearOptions
 from fencepost.cache.engine.local_state import NearEntry
 from fencepost.cache.near import NearCache
-from fencepost.cache.protocol.result import Result
+from fencepost.cache.protocol.lookup import Result
 from fencepost.errors import Refused, Unavailable
 from fencepost.wire.address import parse_url
 from fencepost.wire.cluster.slots import slot_of

@@ -4,7 +4,7 @@ import asyncio
 import gc
 import weakref
 
-from fencepost.cache.engine.timers import call_later_on_loop
+from fencepost.cache.engine.timeout import call_later_on_loop
 from support.until import until
 
 

@@ -20,7 +20,7 @@ from starlette.datastructures import QueryParams
 
 from fencepost import AsyncClient, Client
 from fencepost.cache import Codec, Loaded, Missing, NearOptions
-from fencepost.cache.protocol.freshness import EARLY
+from fencepost.cache.protocol.lookup import EARLY
 from support.until import until_sync
 from support.values import EXAMPLES, describe, standard_values
 

@@ -27,8 +27,7 @@ from fencepost.cache.engine.bulk import BulkReads
 from fencepost.cache.engine.fleet_limiter import AsyncFleetLimiter, load_semaphore
 from fencepost.cache.engine.limiter import AsyncLimiter
 from fencepost.cache.engine.singleflight import AsyncFlights
-from fencepost.cache.engine.timeout import AsyncLoadRunner
-from fencepost.cache.engine.timers import call_later_on_loop
+from fencepost.cache.engine.timeout import AsyncLoadRunner, call_later_on_loop
 from fencepost.cache.engine.writes import Writes
 from fencepost.cache.entry import Entry, Loaded
 from fencepost.cache.options import BehindKwargs, BehindOptions, CacheOptions

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from fencepost._core.script import Call
 from fencepost.cache.format import Unreadable, decode_metadata
-from fencepost.cache.protocol.freshness import early_refresh_start
+from fencepost.cache.protocol.lookup import early_refresh_start
 
 Fetch = Callable[[Call[Any], bool], Awaitable[bytes | None]]
 """Runs a ``GET``. The second argument states whether a large reply is expected."""

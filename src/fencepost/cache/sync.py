@@ -28,8 +28,7 @@ from fencepost.cache.engine.bulk import BulkReads
 from fencepost.cache.engine.fleet_limiter import SyncFleetLimiter, load_semaphore
 from fencepost.cache.engine.limiter import SyncLimiter
 from fencepost.cache.engine.singleflight import SyncFlights
-from fencepost.cache.engine.timeout import with_sync_timeout
-from fencepost.cache.engine.timers import ThreadTimers
+from fencepost.cache.engine.timeout import ThreadTimers, with_sync_timeout
 from fencepost.cache.engine.writes import Writes
 from fencepost.cache.entry import Entry, Loaded
 from fencepost.cache.options import BehindKwargs, BehindOptions, CacheOptions

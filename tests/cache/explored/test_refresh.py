@@ -14,7 +14,7 @@ import pytest
 from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.protocol import publish, write
 from fencepost.cache.protocol.context import TAG_EPOCH
-from fencepost.cache.protocol.freshness import classify_age
+from fencepost.cache.protocol.lookup import classify_age
 from fencepost.cache.scripts import SCRIPTS, Scripts
 from fencepost.testing import (
     Faults,

@@ -16,9 +16,7 @@ from fencepost.cache.format import Header, StoredEntry, decode, encode, revision
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol import refresh, write
 from fencepost.cache.protocol.context import CacheContext
-from fencepost.cache.protocol.freshness import GONE, STALE
-from fencepost.cache.protocol.lookup import Lookup, lookup
-from fencepost.cache.protocol.result import Result
+from fencepost.cache.protocol.lookup import GONE, STALE, Lookup, Result, lookup
 from fencepost.cache.scripts import SCRIPTS, Published, Scripts
 from fencepost.testing import Cell, SimPort, View
 

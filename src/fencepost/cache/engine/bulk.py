@@ -14,8 +14,7 @@ from fencepost.cache.engine.base import SERVER_FAILURES
 from fencepost.cache.engine.reads import Reads, breaker_open, is_wrong_type, refreshes_in_background
 from fencepost.cache.entry import Missing
 from fencepost.cache.protocol.context import Loader
-from fencepost.cache.protocol.freshness import FRESH
-from fencepost.cache.protocol.lookup import NOT_FOUND, Lookup, evaluate, lookup, still_usable
+from fencepost.cache.protocol.lookup import FRESH, NOT_FOUND, Lookup, evaluate, lookup, still_usable
 from fencepost.errors import Refused
 
 T = TypeVar("T")

@@ -19,8 +19,7 @@ from fencepost.cache.hot.router import HotRouter
 from fencepost.cache.near import NearCache
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol.context import CacheContext
-from fencepost.cache.protocol.freshness import early_refresh_start
-from fencepost.cache.protocol.result import Result
+from fencepost.cache.protocol.lookup import Result, early_refresh_start
 from fencepost.errors import ClientClosed
 from fencepost.observe import HotHeld, HotRead
 

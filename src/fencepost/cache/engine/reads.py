@@ -25,12 +25,20 @@ from fencepost.cache.header_cache import CachedHeader
 from fencepost.cache.protocol.context import Loader
 from fencepost.cache.protocol.current_load import LoadContext, limiter_for
 from fencepost.cache.protocol.fallback import fresh_result, load_without_waiting
-from fencepost.cache.protocol.freshness import EARLY, FRESH, GONE
 from fencepost.cache.protocol.lease import RefreshState
-from fencepost.cache.protocol.load import load_uncached
-from fencepost.cache.protocol.lookup import NOT_FOUND, Lookup, evaluate, lookup, still_usable
+from fencepost.cache.protocol.lookup import (
+    EARLY,
+    FRESH,
+    GONE,
+    NOT_FOUND,
+    Lookup,
+    Result,
+    evaluate,
+    lookup,
+    still_usable,
+)
+from fencepost.cache.protocol.publish import load_uncached
 from fencepost.cache.protocol.refresh import refresh_keys
-from fencepost.cache.protocol.result import Result
 from fencepost.errors import RefreshRejected, ServerError, Unavailable, WaitTimeout
 
 T = TypeVar("T")

@@ -21,7 +21,7 @@ from fencepost._core.aio import new_task
 from fencepost._core.forks import PerProcess
 from fencepost._core.port import run_sync
 from fencepost.cache.protocol.lease import RefreshState
-from fencepost.cache.protocol.result import Result
+from fencepost.cache.protocol.lookup import Result
 from fencepost.errors import Unavailable
 
 Work = Callable[[RefreshState], Coroutine[Any, Any, dict[str, Result]]]

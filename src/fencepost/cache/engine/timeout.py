@@ -1,4 +1,7 @@
-"""Enforcement of ``load_limit``. Coroutines are cancelled, but threads can only be abandoned."""
+"""Enforcement of ``load_limit``, with timers that are cheap to start and to cancel.
+
+Coroutines are cancelled at the limit, but threads can only be abandoned.
+"""
 
 from __future__ import annotations
 
@@ -6,19 +9,28 @@ import asyncio
 import contextlib
 import contextvars
 import inspect
+import threading
+from collections import OrderedDict
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
 from functools import partial
-from typing import Any
+from typing import Any, Final
+from weakref import WeakValueDictionary
 
-from fencepost._core.aio import call_function, is_async
+from msgspec import Struct
+
+from fencepost._core.aio import call_function, clock, is_async
+from fencepost._core.background import BackgroundThread
 from fencepost._core.forks import PerProcess
 from fencepost.cache.engine.fleet_limiter import AsyncFleetLimiter
 from fencepost.cache.engine.limiter import AsyncLimiter
-from fencepost.cache.engine.timers import call_later_on_loop
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol.context import Loader
 from fencepost.cache.protocol.current_load import LoadContext
 from fencepost.errors import WaitTimeout
+
+_IDLE_CHECK: Final = 0.1
 
 
 class AsyncLoadRunner(PerProcess):
@@ -103,3 +115,85 @@ def _expire(scope: asyncio.Timeout) -> None:
 
 def _timed_out(limit: float) -> WaitTimeout:
     return WaitTimeout(f"the load took longer than load_limit ({limit:g} s) and was discarded")
+
+
+class _Timer(Struct, eq=False):
+    """A timer's handle. Only ``pending`` holds the callback, so cancelling leaves no cycle."""
+
+    due: float
+    pending: dict[_Timer, Callable[[], None]]
+
+    def cancel(self) -> None:
+        self.pending.pop(self, None)
+
+
+class _LoopQueue:
+    """The timers of one event loop that have the same delay, and so are due in order.
+
+    Only the first needs a timer of the loop, whose handle also keeps the queue alive.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, delay: float) -> None:
+        self.pending: OrderedDict[_Timer, Callable[[], None]] = OrderedDict()
+        self._delay = delay
+        loop.call_later(delay, self._fire_due, loop, context=Context())
+
+    def _fire_due(self, loop: asyncio.AbstractEventLoop) -> None:
+        while timer := next(iter(self.pending), None):
+            if timer.due > loop.time():
+                loop.call_at(timer.due, self._fire_due, loop)
+                return
+            try:
+                self.pending.pop(timer)()
+            except BaseException:
+                loop.call_soon(self._fire_due, loop)
+                raise
+        del _queues[id(loop), self._delay]
+
+
+_queues: Final[WeakValueDictionary[tuple[int, float], _LoopQueue]] = WeakValueDictionary()
+
+
+def call_later_on_loop(delay: float, callback: Callable[[], None]) -> _Timer:
+    """Run ``callback`` on the current event loop after ``delay`` seconds, in an empty context."""
+    loop = asyncio.get_running_loop()
+    queue = _queues.get((id(loop), delay))
+    if queue is None:
+        queue = _queues[id(loop), delay] = _LoopQueue(loop, delay)
+    timer = _Timer(loop.time() + delay, queue.pending)
+    queue.pending[timer] = callback
+    return timer
+
+
+class ThreadTimers(PerProcess):
+    """Runs timers in one thread, which exits when no timer is pending."""
+
+    def __init__(self) -> None:
+        self._thread = BackgroundThread("fencepost-cache-timers", self._fire_due)
+        super().__init__()
+
+    def _init_process_state(self) -> None:
+        self._lock = threading.Lock()
+        self._pending: dict[_Timer, Callable[[], None]] = {}
+        self._next_check: float | None = None
+
+    def call_later(self, delay: float, callback: Callable[[], None]) -> _Timer:
+        """Run ``callback`` after ``delay`` seconds. It may still run during ``cancel()``."""
+        timer = _Timer(clock() + delay, self._pending)
+        with self._lock:
+            if self._next_check is None or timer.due < self._next_check:
+                self._thread.start(min(delay, _IDLE_CHECK))
+                self._next_check = timer.due
+            self._pending[timer] = callback
+        return timer
+
+    def _fire_due(self) -> float | None:
+        for timer, callback in self._pending.copy().items():
+            if timer.due <= clock():
+                callback()  # If this raises, the timer stays pending and is retried.
+                timer.cancel()
+        with self._lock:
+            self._next_check = due = min(
+                (timer.due for timer in self._pending.copy()), default=None
+            )
+        return None if due is None else max(min(due - clock(), _IDLE_CHECK), 0.0)

@@ -35,9 +35,8 @@ from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.entry import Loaded
 from fencepost.cache.format import UNSAVED
 from fencepost.cache.options import BehindOptions
-from fencepost.cache.protocol.candidate import Candidate
 from fencepost.cache.protocol.context import CacheContext, new_token
-from fencepost.cache.protocol.tags import tag_versions
+from fencepost.cache.protocol.publish import Candidate, tag_versions
 from fencepost.cache.scripts import BEHIND, BehindScripts, Changed, Put
 from fencepost.errors import FencepostError, Refused
 from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, open_shard, retries_exhausted

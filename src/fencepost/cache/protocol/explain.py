@@ -12,8 +12,7 @@ from fencepost.cache.arguments import DEFAULT_READ
 from fencepost.cache.format import TOKEN_CHARS
 from fencepost.cache.protocol.behind import parse_version
 from fencepost.cache.protocol.context import CacheContext
-from fencepost.cache.protocol.freshness import EARLY, FRESH
-from fencepost.cache.protocol.lookup import evaluate, lookup
+from fencepost.cache.protocol.lookup import EARLY, FRESH, evaluate, lookup
 from fencepost.observe import Refresh
 
 

@@ -12,10 +12,16 @@ from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.entry import Status
 from fencepost.cache.format import TOKEN_CHARS, TOKEN_RANGE, UNSAVED
 from fencepost.cache.protocol.context import CacheContext, Loader
-from fencepost.cache.protocol.freshness import EARLY, FRESH
-from fencepost.cache.protocol.load import load_uncached
-from fencepost.cache.protocol.lookup import NOT_FOUND, Lookup, evaluate, still_usable
-from fencepost.cache.protocol.result import Result
+from fencepost.cache.protocol.lookup import (
+    EARLY,
+    FRESH,
+    NOT_FOUND,
+    Lookup,
+    Result,
+    evaluate,
+    still_usable,
+)
+from fencepost.cache.protocol.publish import load_uncached
 from fencepost.errors import FencepostError, RefreshRejected, WaitTimeout
 
 

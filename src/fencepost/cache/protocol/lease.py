@@ -15,7 +15,7 @@ from fencepost.errors import FencepostError
 _RENEWALS_PER_LEASE = 3
 
 
-class Lease(Struct, frozen=True, gc=False):
+class LoadLease(Struct, frozen=True, gc=False):
     """The right to publish one key. ``seen`` is the token of the entry to replace, if any."""
 
     key: str
@@ -42,7 +42,7 @@ class RefreshState(Struct):
         reclaimed: Whether leases were already released once because a claim's reply was slow.
     """
 
-    leases: tuple[Lease, ...] = ()
+    leases: tuple[LoadLease, ...] = ()
     renewed_at: float = 0.0
     wait_until: float = 0.0
     loads: int = 0

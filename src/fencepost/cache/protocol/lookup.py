@@ -1,22 +1,99 @@
-"""Reading entries from the server, without loading."""
+"""Reading entries from the server, and classifying them by their age and tags."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from math import log
 from typing import Any, Final
 
+from msgspec import Struct
+from msgspec.structs import replace
+
 from fencepost._core import commands
+from fencepost._core.codec import Codec
 from fencepost._core.port import Port
 from fencepost.cache.arguments import ReadOptions
-from fencepost.cache.format import FINGERPRINT_BYTES, StoredEntry, Unreadable, decode
+from fencepost.cache.entry import Entry, Status
+from fencepost.cache.format import (
+    FINGERPRINT_BYTES,
+    UNSAVED,
+    Payload,
+    StoredEntry,
+    Unreadable,
+    decode,
+)
 from fencepost.cache.protocol.context import CacheContext
-from fencepost.cache.protocol.freshness import GONE, STALE, classify, classify_age
-from fencepost.cache.protocol.result import Result
 from fencepost.errors import FencepostError, ServerError
 from fencepost.observe import EntryDiscarded
 
+FRESH: Final = "fresh"
+EARLY: Final = "early"
+"""The entry is fresh, and this read was chosen to refresh it."""
+STALE: Final = "stale"
+GONE: Final = "gone"
+
+_MAX_EARLY_FACTOR: Final = 40.0  # Exceeds -log() of the smallest random number.
 _NOT_A_STRING: Final = -1
+
+
+class Result(Struct):
+    """The fields of an ``Entry``, plus the encoded value.
+
+    ``value`` belongs to the caller that produced the result, which may modify it. Every other caller
+    decodes its own object with ``copy()``.
+    """
+
+    value: Any
+    payload: Payload
+    status: Status
+    as_of: float
+    read_began: float
+    revision: int | None
+    tags: tuple[str, ...]
+    fresh_until: float = 0.0
+    token: str = ""
+    reason: str = ""
+
+    @classmethod
+    def from_stored(cls, stored: StoredEntry[Any], status: Status, as_of: float) -> Result:
+        """Describe an entry that was read from the server."""
+        return cls(
+            stored.value,
+            stored.payload,
+            status,
+            as_of,
+            stored.header.created_ms / 1000,
+            stored.revision,
+            tuple(stored.header.tag_versions),
+            stored.fresh_until / 1000,
+            stored.token,
+        )
+
+    @property
+    def published(self) -> bool:
+        """Whether the value was stored in the cache."""
+        return not self.reason
+
+    def copy(self, codec: Codec[Any]) -> Result:
+        """Return the result with a newly decoded value."""
+        return self if self.value is None else replace(self, value=codec.decode(*self.payload))
+
+    def to_entry(self, key: str) -> Entry[Any]:
+        """Return the public form of the result."""
+        return Entry(
+            key,
+            self.value,
+            "negative" if self.value is None else self.status,
+            self.read_began,
+            self.fresh_until,
+            self.revision,
+            self.published,
+            self.reason,
+            self.tags,
+            self.token,
+            self.as_of,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,3 +186,46 @@ async def _discard(
     ctx.recorder.counts["discarded"] += 1
     ctx.recorder.emit(EntryDiscarded(ctx.name, key, reason))
     await io.run(ctx.scripts.discard((ctx.entry(key),), (fingerprint, size)))
+
+
+def classify(
+    io: Port,
+    stored: StoredEntry[Any],
+    read: ReadOptions,
+    versions: Mapping[str, str | None],
+    beta: float,
+) -> str:
+    """Return ``FRESH``, ``EARLY``, ``STALE`` or ``GONE``, given the current tag ``versions``."""
+    if stored.fresh_until == UNSAVED:
+        return FRESH  # The source has nothing newer, even if a tag was invalidated.
+    stored_versions = stored.header.tag_versions
+    if any(tag not in stored_versions for tag in read.tags):
+        return GONE
+    if any(versions[tag] != version for tag, version in stored_versions.items()):
+        return GONE
+    now_ms = io.server_ms()
+    state = classify_age(stored, now_ms, read.stale)
+    if state is FRESH and now_ms > early_refresh_start(stored, beta):
+        # XFetch: the slower the load, the earlier some reader refreshes the entry.
+        lead_ms = -stored.header.cost_ms * beta * log(1.0 - io.chance())
+        if now_ms + lead_ms >= stored.fresh_until:
+            return EARLY
+    return state
+
+
+def classify_age(stored: StoredEntry[Any], now_ms: float, stale: float | None) -> str:
+    """Return ``FRESH``, ``STALE`` or ``GONE``. ``stale`` can only tighten the entry's own limit."""
+    if stored.fresh_until > now_ms:
+        return FRESH
+    allowed_ms: float = stored.header.stale_ms
+    if stored.fresh_until == 0:
+        # After a soft invalidation, only the TTL of the Redis key bounds the entry's age.
+        return STALE if allowed_ms > 0 and stale is None else GONE
+    if stale is not None:
+        allowed_ms = min(allowed_ms, stale * 1000)
+    return STALE if now_ms - stored.fresh_until < allowed_ms else GONE
+
+
+def early_refresh_start(stored: StoredEntry[Any], beta: float) -> float:
+    """Return the server time, in milliseconds, before which no early refresh can be chosen."""
+    return stored.fresh_until - stored.header.cost_ms * beta * _MAX_EARLY_FACTOR

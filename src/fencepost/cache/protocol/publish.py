@@ -1,25 +1,155 @@
-"""The lease owner's part of a refresh: load the values and publish them."""
+"""The lease owner's part of a refresh: call the loader, encode its values and publish them.
+
+Each tag has a random version in its own hash slot, and invalidating the tag deletes it. Versions are
+read *before* a load, stored in the entry and compared on every read. A load that overlaps an
+invalidation may still publish, but its entry carries the old version and is a miss.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Collection, Mapping
 from typing import Any
+
+from msgspec import Struct
 
 from fencepost._core import commands
 from fencepost._core.port import Port
-from fencepost.cache.arguments import ReadOptions
-from fencepost.cache.format import StoredEntry
-from fencepost.cache.protocol.candidate import Candidate
-from fencepost.cache.protocol.context import UNREACHABLE, CacheContext, Loader, run_all
-from fencepost.cache.protocol.current_load import Stopped
+from fencepost.cache.arguments import ReadOptions, read_options
+from fencepost.cache.entry import Loaded, Missing, NotModified, Status
+from fencepost.cache.format import NO_PAYLOAD, Header, Payload, StoredEntry, encode, revision_text
+from fencepost.cache.protocol.context import (
+    TAG_EPOCH,
+    UNREACHABLE,
+    CacheContext,
+    Loader,
+    new_token,
+    run_all,
+)
+from fencepost.cache.protocol.current_load import Stopped, limiter_for
 from fencepost.cache.protocol.lease import RefreshState, Renewal, release_after, release_leases
-from fencepost.cache.protocol.load import call_loader, record
-from fencepost.cache.protocol.result import Result
-from fencepost.cache.protocol.tags import add_loader_tags, extend_tags, tag_versions
+from fencepost.cache.protocol.lookup import Lookup, Result
+from fencepost.cache.protocol.recorder import RefreshRecord
 from fencepost.cache.scripts import Older, Published, Rejected
-from fencepost.errors import FencepostError
+from fencepost.errors import FencepostError, Refused
 
 Outcomes = dict[str, Result | Rejected]
 """The outcome for each key. A rejection has no value, so a rejected value cannot be returned."""
+
+
+class Candidate(Struct):
+    """A loaded or written value that the server has not accepted yet.
+
+    ``value`` is decoded from ``payload``, so a miss returns the same value as a later hit. ``began``
+    is the local start time of the load. ``began_ms`` and ``ended_ms`` are server times.
+    """
+
+    began: float
+    began_ms: float
+    ended_ms: float
+    tags: tuple[str, ...] = ()
+    ttl: float | None = None
+    stale: float | None = None
+    revision: int | None = None
+    value: Any = None
+    payload: Payload = NO_PAYLOAD
+
+    @classmethod
+    def now(cls, io: Port, read: ReadOptions) -> Candidate:
+        """Return an empty candidate for a value that is current at this moment."""
+        now_ms = io.server_ms()
+        return cls(io.now(), now_ms, now_ms, read.tags)
+
+    def fill(
+        self, ctx: CacheContext, value: Any, previous: StoredEntry[Any] | None = None
+    ) -> Candidate:
+        """Validate and encode a plain value, a ``Loaded`` or a ``NotModified``. Returns ``self``."""
+        if value is NotModified:
+            value = NotModified()
+        if isinstance(value, NotModified):
+            if previous is None:
+                raise Refused("NotModified needs a previous entry and cannot be used with get_many")
+            stale = previous.header.stale_ms / 1000 if value.stale is None else value.stale
+            self._override(read_options(previous.header.tag_versions, value.ttl, stale))
+            self.revision = previous.revision
+            if not previous.header.negative:
+                self.payload = previous.payload
+                self.value = ctx.codec.decode(*self.payload)
+            return self
+        if isinstance(value, Loaded):
+            revision_text(value.revision)  # Rejects an invalid revision.
+            self.revision = value.revision
+            self._override(read_options(value.tags, value.ttl, value.stale))
+            value = value.value
+        if value is not None:
+            letter, encoded, self.value = ctx.codec.prepare(value)
+            self.payload = (letter, encoded)
+        return self
+
+    def _override(self, options: ReadOptions) -> None:
+        self.ttl, self.stale = options.ttl, options.stale
+        self.tags = tuple(dict.fromkeys((*self.tags, *options.tags)))
+
+    def result(
+        self, status: Status, *, fresh_until: int = 0, token: str = "", reason: str = ""
+    ) -> Result:
+        """Return the candidate as a result that was current when its load began."""
+        return Result(
+            self.value,
+            self.payload,
+            status,
+            self.began,
+            self.began_ms / 1000,
+            self.revision,
+            self.tags,
+            fresh_until / 1000,
+            token,
+            reason,
+        )
+
+    def script_arguments(
+        self, ctx: CacheContext, key: str, token: str, expiry: Expiry, versions: Mapping[str, str]
+    ) -> tuple[str, str, bytes, int, int]:
+        """Return the token, revision, encoded entry, TTL and ``remember_ms`` that scripts expect.
+
+        ``versions`` must cover the candidate's tags.
+        """
+        letter, encoded = self.payload
+        revision, cost_ms = revision_text(self.revision), int(self.ended_ms - self.began_ms)
+        header = Header(
+            key,
+            created_ms=int(self.began_ms),
+            cost_ms=cost_ms if cost_ms > 0 else 0,
+            stale_ms=expiry.stale_ms,
+            negative=self.value is None,
+            format=letter,
+            tag_versions={tag: versions[tag] for tag in self.tags} if self.tags else {},
+        )
+        entry = encode(token, revision, expiry.fresh_until, header, encoded)
+        return token, revision, entry, expiry.ttl_ms, ctx.remember_ms
+
+    def expiry(self, io: Port, ctx: CacheContext, read: ReadOptions) -> Expiry:
+        """Return the entry's deadlines. They count from the start of the load, like its age."""
+        options = ctx.options
+        if self.value is None:
+            # Without negative caching, the entry replaces its predecessor and expires immediately.
+            ttl, stale = options.negative_ttl or 0.0, 0.0
+            if self.ttl is not None:
+                ttl = min(ttl, self.ttl)
+        else:
+            ttl = self.ttl or read.ttl or options.ttl
+            stale = options.stale if self.stale is None else self.stale
+        if options.jitter:
+            ttl *= 1.0 - options.jitter * io.chance()
+        fresh_until, stale_ms = int(self.began_ms + ttl * 1000), int(stale * 1000)
+        return Expiry(fresh_until, stale_ms, max(int(fresh_until + stale_ms - io.server_ms()), 1))
+
+
+class Expiry(Struct, frozen=True, gc=False):
+    """The end of freshness in server time, the stale period, and the TTL of the Redis key."""
+
+    fresh_until: int
+    stale_ms: int
+    ttl_ms: int
 
 
 async def load_and_publish(
@@ -129,3 +259,151 @@ async def _unconfirmed(
         else:
             outcomes[key] = Rejected("unreachable")
     return outcomes
+
+
+def previous_entry(pending: Mapping[str, Lookup], read: ReadOptions) -> StoredEntry[Any] | None:
+    """Return the entry that a single-key load replaces. Bulk loads do not use previous entries."""
+    return None if read.bulk else next(iter(pending.values())).stored
+
+
+async def call_loader(
+    io: Port,
+    ctx: CacheContext,
+    tokens: Mapping[str, str],
+    load: Loader,
+    read: ReadOptions,
+    previous: StoredEntry[Any] | None,
+) -> dict[str, Candidate]:
+    """Call the loader once for the keys of ``tokens``, which maps each key to its lease token."""
+    began, began_ms = io.now(), io.server_ms()
+    ctx.recorder.counts["loads"] += 1
+    try:
+        if read.bulk:
+            values = await io.call(load, list(tokens))
+        else:
+            try:
+                value = await io.call(load, *_arguments(ctx, read, previous))
+            except Missing:
+                value = None
+            values = dict.fromkeys(tokens, value)
+        ended_ms, candidates = io.server_ms(), {}
+        for key in tokens:
+            candidate = Candidate(began, began_ms, ended_ms, read.tags)
+            candidates[key] = candidate.fill(ctx, values.get(key), previous)
+            if read.bulk and candidate.tags != read.tags:
+                raise Refused(f"load_many added tags to {key!r}; pass all tags to get_many instead")
+    except Exception as error:
+        _record_error(io, ctx, tokens, began_ms, error)
+        raise
+    return candidates
+
+
+async def load_uncached(
+    io: Port,
+    ctx: CacheContext,
+    pending: Mapping[str, Lookup],
+    load: Loader,
+    read: ReadOptions,
+    reason: str,
+) -> dict[str, Result]:
+    """Load without a lease, within the load limit. ``reason`` is unpublished or unreachable."""
+    limiter = limiter_for(ctx, read)
+    if limiter is not None:
+        await io.call(limiter.acquire)
+    try:
+        tokens, previous = dict.fromkeys(pending, ""), previous_entry(pending, read)
+        candidates = await call_loader(io, ctx, tokens, load, read, previous)
+    finally:
+        if limiter is not None:
+            limiter.release()
+    results = {}
+    for key, candidate in candidates.items():
+        record(ctx, key, candidate, reason)
+        results[key] = candidate.result(
+            "loaded_unpublished" if reason == "unreachable" else "loaded", reason=reason
+        )
+    return results
+
+
+def record(
+    ctx: CacheContext,
+    key: str,
+    candidate: Candidate,
+    outcome: str,
+    token: str = "",
+    reason: str = "",
+) -> None:
+    """Record what happened to a loaded value."""
+    began, ended = candidate.began_ms / 1000, candidate.ended_ms / 1000
+    ctx.recorder.record(
+        RefreshRecord(ctx.name, key, began, ended, outcome, reason, candidate.revision, token)
+    )
+
+
+def _arguments(
+    ctx: CacheContext, read: ReadOptions, previous: StoredEntry[Any] | None
+) -> tuple[Any, ...]:
+    if not read.conditional:
+        return ()
+    if previous is None:
+        return (None,)
+    # A caller may have received previous.value as a stale result, so the loader gets a copy.
+    result = Result.from_stored(previous, "stale", 0.0).copy(ctx.codec)
+    return (result.to_entry(previous.header.key),)
+
+
+def _record_error(
+    io: Port, ctx: CacheContext, tokens: Mapping[str, str], began_ms: float, error: Exception
+) -> None:
+    outcome, reason = "failed", type(error).__name__
+    if isinstance(error, Stopped):
+        outcome, reason = "rejected", error.reason
+    began, ended = began_ms / 1000, io.server_ms() / 1000
+    for key, token in tokens.items():
+        refresh = RefreshRecord(ctx.name, key, began, ended, outcome, reason, None, token)
+        ctx.recorder.record(refresh, aborted=outcome == "rejected")
+
+
+async def tag_versions(
+    io: Port, ctx: CacheContext, tags: Collection[str], entry_ms: int = 0
+) -> dict[str, str]:
+    """Return the versions of tags, and create the missing ones.
+
+    An entry is a miss once a version expires, so versions are kept for at least twice the lifetime
+    of a default entry, or twice ``entry_ms``.
+    """
+    if not tags:
+        return {}
+    names, ttl_ms = tuple(dict.fromkeys(tags)), max(_default_ttl_ms(ctx), 2 * entry_ms)
+    calls = [ctx.scripts.stamp((ctx.tag_key(tag),), (new_token(io), ttl_ms)) for tag in names]
+    return dict(zip(names, await io.all(calls), strict=True))
+
+
+async def extend_tags(io: Port, ctx: CacheContext, tags: Collection[str], entry_ms: int) -> None:
+    """Make versions that were just read outlive an entry with an unusually long TTL."""
+    if tags and 2 * entry_ms > _default_ttl_ms(ctx):
+        await tag_versions(io, ctx, tags, entry_ms)
+
+
+async def add_loader_tags(
+    io: Port, ctx: CacheContext, tags: Collection[str], versions: dict[str, str]
+) -> bool:
+    """Add the versions of tags that a loader returned, and return whether they can be trusted.
+
+    A version that is read after the load may follow an invalidation that the load missed. It is
+    trusted only if the tag epoch shows that no tag of the cache was invalidated meanwhile.
+    """
+    missing = [tag for tag in tags if tag not in versions]
+    if not missing:
+        return True
+    if TAG_EPOCH not in versions:
+        ctx.implicit_tags.add(TAG_EPOCH)
+        return False
+    versions.update(await tag_versions(io, ctx, missing))
+    # The epoch must be read after the versions.
+    return await io.run(commands.get_text(ctx.tag_key(TAG_EPOCH))) == versions[TAG_EPOCH]
+
+
+def _default_ttl_ms(ctx: CacheContext) -> int:
+    options = ctx.options
+    return int(max((options.ttl + options.stale) * 2, options.remember, 3600) * 1000)

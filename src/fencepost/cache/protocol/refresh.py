@@ -28,11 +28,9 @@ from fencepost.cache.entry import Status
 from fencepost.cache.format import is_unsaved
 from fencepost.cache.protocol import fallback
 from fencepost.cache.protocol.context import CacheContext, Loader, new_token, run_all
-from fencepost.cache.protocol.lease import Lease, RefreshState, admit, release_after
-from fencepost.cache.protocol.load import previous_entry
-from fencepost.cache.protocol.lookup import NOT_FOUND, Lookup, evaluate, still_usable
-from fencepost.cache.protocol.publish import load_and_publish
-from fencepost.cache.protocol.result import Result
+from fencepost.cache.protocol.lease import LoadLease, RefreshState, admit, release_after
+from fencepost.cache.protocol.lookup import NOT_FOUND, Lookup, Result, evaluate, still_usable
+from fencepost.cache.protocol.publish import load_and_publish, previous_entry
 from fencepost.cache.scripts import Wait, Won
 from fencepost.errors import Overloaded, Refused
 
@@ -143,7 +141,7 @@ async def _claim(
         keys, token = ctx.keys(key), new_token(io)
         seen = found.stored.token if found.stored is not None else ""
         ctx.register_token(token)
-        leases.append(Lease(key, keys, token, seen))
+        leases.append(LoadLease(key, keys, token, seen))
         calls.append(
             ctx.scripts.claim(
                 (keys.entry, keys.lease, keys.intents, keys.journal), (token, seen, lease_ms)

@@ -22,17 +22,14 @@ from fencepost._core.script import Call
 from fencepost.cache.arguments import DEFAULT_READ, ReadOptions
 from fencepost.cache.entry import Loaded
 from fencepost.cache.format import NO_REVISION, UNSAVED, revision_text
-from fencepost.cache.protocol.candidate import Candidate
 from fencepost.cache.protocol.context import (
     TAG_EPOCH,
     UNREACHABLE,
     CacheContext,
     new_token,
 )
-from fencepost.cache.protocol.freshness import GONE
-from fencepost.cache.protocol.lookup import lookup
-from fencepost.cache.protocol.result import Result
-from fencepost.cache.protocol.tags import tag_versions
+from fencepost.cache.protocol.lookup import GONE, Result, lookup
+from fencepost.cache.protocol.publish import Candidate, tag_versions
 from fencepost.cache.scripts import Invalidated, Older, Published, Touched
 from fencepost.errors import FencepostError, RefreshRejected, Refused
 

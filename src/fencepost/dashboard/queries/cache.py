@@ -20,7 +20,7 @@ from fencepost.cache.format import MAX_VALUE_OFFSET, UNSAVED, Unreadable, decode
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.context import CacheContext
-from fencepost.cache.protocol.freshness import classify
+from fencepost.cache.protocol.lookup import classify
 from fencepost.errors import ServerError
 
 DEFAULT_REMEMBER: Final = CacheOptions().remember

@@ -19,8 +19,7 @@ from fencepost.cache.arguments import DEFAULT_READ, ReadOptions
 from fencepost.cache.format import decode
 from fencepost.cache.protocol import refresh, write
 from fencepost.cache.protocol.context import CacheContext
-from fencepost.cache.protocol.freshness import EARLY, FRESH
-from fencepost.cache.protocol.lookup import lookup
+from fencepost.cache.protocol.lookup import EARLY, FRESH, lookup
 from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.story import Scene, Verdict
 
