@@ -22,7 +22,6 @@ from sqlalchemy import (
     delete,
     insert,
     select,
-    update,
 )
 from sqlalchemy.exc import ProgrammingError
 
@@ -73,6 +72,7 @@ class Flush:
             return False
         if self._needs_mysql_check:
             mysql.check_tables(connection, self._tables)
+            self._tables.counts.server_columns(connection)  # Warn before the first like.
             self._needs_mysql_check = False
         try:  # An empty flush makes PostgreSQL check the statement against the real tables.
             if self.single_statement is not None:
@@ -199,7 +199,7 @@ class Flush:
         tables = self._tables
         pairs = [(item, change.user) for item, changes in fresh.items() for change in changes]
         existing = self._reads.find_likes(connection, pairs, lock=True)
-        added, removed, deltas = [], [], []
+        added, removed, deltas = [], [], {}
         for item, changes in fresh.items():
             delta = 0
             for user, liked, version in changes:
@@ -214,7 +214,7 @@ class Flush:
                 else:
                     removed.append({"p_item": item, "p_user": user})
             if delta:
-                deltas.append({"p_item": item, "p_delta": delta})
+                deltas[item] = delta
         if removed:  # Delete first, in case the collation treats an added id as equal.
             pair = and_(
                 tables.like_item == bindparam("p_item"), tables.like_user == bindparam("p_user")
@@ -223,9 +223,7 @@ class Flush:
         if added:
             connection.execute(insert(tables.likes), added)
         if deltas:
-            count = {tables.count: tables.count_or_zero + bindparam("p_delta")}
-            statement = update(tables.items).where(tables.item == bindparam("p_item"))
-            connection.execute(statement.values(count), deltas)
+            tables.counts.add(connection, deltas)
         return len(added) + len(removed)
 
     def _timestamps(

@@ -6,11 +6,9 @@ from collections.abc import Mapping, Sequence
 
 from sqlalchemy import (
     Connection,
-    bindparam,
     delete,
     func,
     select,
-    update,
 )
 
 from fencepost.journal.protocol import ShardId
@@ -63,14 +61,11 @@ class Maintenance:
             )
             for item, count in counts.items()
         }
-        corrections = [
-            {"p_item": item, "p_count": result.rows}
-            for item, result in results.items()
-            if result.rows != result.count
-        ]
+        corrections = {
+            item: result.rows for item, result in results.items() if result.rows != result.count
+        }
         if repair and corrections:
-            of_item = update(tables.items).where(tables.item == bindparam("p_item"))
-            connection.execute(of_item.values({tables.count: bindparam("p_count")}), corrections)
+            tables.counts.correct(connection, corrections)
         return [results.get(item, Inspected()) for item in users]
 
     def remove_item(self, connection: Connection, item: Id) -> int:

@@ -32,6 +32,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import ARRAY, insert
 from sqlalchemy.types import TypeEngine
 
+from fencepost.likes.sql.counts import count_after
 from fencepost.likes.sql.ids import array_element_type
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.store import Change, Id
@@ -179,7 +180,7 @@ def write_ctes(
     update_counts = (
         update(item.table)
         .where(item == deltas.c.item, deltas.c.by != 0)
-        .values({count: func.coalesce(count, 0) + deltas.c.by})
+        .values({count: count_after(count, deltas.c.by)})
         .returning(item)
         .cte("moved")
     )

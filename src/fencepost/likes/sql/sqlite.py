@@ -29,6 +29,7 @@ from sqlalchemy import (
     update,
 )
 
+from fencepost.likes.sql.counts import count_after
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.store import Change, Id
 
@@ -80,7 +81,7 @@ class SqliteBatches:
         self._add_to_counts = (
             update(item.table)
             .where(item == _field(0), item.in_(_fields(1).correlate(None)))
-            .values({count: func.coalesce(count, 0) + _field(1)})
+            .values({count: count_after(count, _field(1))})
         )
         has_version = and_(versions.c.scope == bindparam("of_scope"), versions.c.item == _field(1))
         version = func.json_array(_ROWS.c.key, versions.c.epoch, versions.c.seq)

@@ -83,6 +83,9 @@ class SqlLikes(_StoreBase):
         liked_at (str | Column | None): Its timestamp column, which is set at the flush. The default is
             ``"liked_at"``. With None, lists are ordered by id, and a like that was on the first page
             before its flush can appear again on a later page.
+        preserve_onupdate (bool | None): With True, a like leaves columns such as ``updated_at``
+            unchanged, whether they use SQLAlchemy's ``onupdate`` or MySQL's ``ON UPDATE``. With
+            False, it updates them. The default updates them and logs one warning.
 
     Raises:
         Refused: A column is missing or has an unsupported type.
@@ -230,6 +233,9 @@ class AsyncSqlLikes(_StoreBase):
         liked_at (str | Column | None): Its timestamp column, which is set at the flush. The default is
             ``"liked_at"``. With None, lists are ordered by id, and a like that was on the first page
             before its flush can appear again on a later page.
+        preserve_onupdate (bool | None): With True, a like leaves columns such as ``updated_at``
+            unchanged, whether they use SQLAlchemy's ``onupdate`` or MySQL's ``ON UPDATE``. With
+            False, it updates them. The default updates them and logs one warning.
 
     Raises:
         Refused: A column is missing or has an unsupported type.

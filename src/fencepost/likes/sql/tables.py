@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NotRequired, TypeAlias, TypedDict
 from sqlalchemy import Column, ColumnElement, DateTime, Dialect, FromClause, Table, func
 
 from fencepost.errors import Refused
+from fencepost.likes.sql.counts import Counts
 from fencepost.likes.sql.ids import IdColumn, on_postgresql
 from fencepost.sql import dialects
 
@@ -25,6 +26,7 @@ class TableOptions(TypedDict):
     like_item: NotRequired[str | ColumnRef]
     like_user: NotRequired[str | ColumnRef]
     liked_at: NotRequired[str | ColumnRef | None]
+    preserve_onupdate: NotRequired[bool | None]
 
 
 class LikeTables:
@@ -44,6 +46,7 @@ class LikeTables:
         like_item: Any = "activity_id",
         like_user: Any = "user_id",
         liked_at: Any = "liked_at",
+        preserve_onupdate: bool | None = None,
     ) -> None:
         dialects.require_supported(dialect)
         item, count = (getattr(column, "expression", column) for column in (item, count))
@@ -63,12 +66,13 @@ class LikeTables:
             raise Refused(
                 f"liked_at must be a DateTime column or None, but {self.liked_at} is {self.liked_at.type!r}"
             )
-        self.columns = (self.item, self.count, self.like_item, self.like_user, self.liked_at)
+        self.counts = counts = Counts(self.item, self.count, preserve_onupdate)
+        self.columns = (counts.item, counts.count, self.like_item, self.like_user, self.liked_at)
         others = [column for column in self.likes.c if column not in set(self.columns)]
         for column in others:
             self._require_default(column)
         defaults = [column.default for column in others]
-        defaults += [column.onupdate for column in self.items.c if column is not self.count]
+        defaults += [c.onupdate for c in counts.item.table.c if c is not counts.count]
         self.has_python_defaults = any(map(_is_python_default, defaults))
         self.item_ids = IdColumn(self.item, dialect, "item id")
         self.user_ids = IdColumn(self.like_user, dialect, "user id")
