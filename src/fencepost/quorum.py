@@ -50,9 +50,10 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
         *,
         namespace: str = "fp",
         max_ttl: Duration = MAX_TTL,
-        patience: Duration = 0.5,
+        timeout: Duration = 0.5,
         observe: Callable[[Event], None] | None = None,
         least: int = 1,
+        patience: Duration | None = None,
         **options: Unpack[ConnectionKwargs],
     ) -> None:
         if isinstance(urls, str):
@@ -60,10 +61,11 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
         self.namespace = namespace
         self.max_ttl = validate.seconds("max_ttl", max_ttl, limits.MIN_TTL, limits.MAX_TTL)
         self.hook = Hook(observe)
-        timeout = validate.seconds("patience", patience)
+        if patience is not None:
+            timeout = validate.seconds("patience", patience)
         self._clients = [
             self._client_class.from_url(
-                url, namespace=namespace, observe=observe, budget=timeout, **options
+                url, namespace=namespace, observe=observe, timeout=timeout, **options
             )
             for url in urls
         ]
@@ -86,8 +88,9 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
         *,
         namespace: str = "fp",
         max_ttl: Duration = MAX_TTL,
-        patience: Duration = 0.5,
+        timeout: Duration = 0.5,
         observe: Callable[[Event], None] | None = None,
+        patience: Duration | None = None,
         **options: Unpack[ConnectionKwargs],
     ) -> Self:
         """Create a quorum of the servers at ``urls``. It connects on first use.
@@ -98,9 +101,10 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
             namespace: Prefix of every key.
             max_ttl: The longest ``ttl`` of any lock. A new or restarted server does not vote for
                 this long, unless you call ``init()``. Use the same value in every process.
-            patience: Seconds to wait for each server's reply.
+            timeout: Seconds to wait for each server's reply.
             observe: Event listener.
-            **options: Connection options of ``Client.from_url()``, except ``budget``.
+            patience: The name of ``timeout`` in earlier releases.
+            **options: Connection options of ``Client.from_url()``.
 
         Raises:
             Refused: There are fewer than three distinct servers, or an option is invalid.
@@ -109,9 +113,10 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
             urls,
             namespace=namespace,
             max_ttl=max_ttl,
-            patience=patience,
+            timeout=timeout,
             observe=observe,
             least=MIN_SERVERS,
+            patience=patience,
             **options,
         )
 
@@ -169,7 +174,7 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
                 endpoints = [client.endpoint for client in self._clients]
                 transport = QuorumRenewalTransport(endpoints, options, self.hook)
                 self._services = Services(
-                    LeaseRenewer(transport, options.budget, self.hook),
+                    LeaseRenewer(transport, options.timeout, self.hook),
                     QuorumSubscriber([client.subscriber for client in self._clients]),
                 )
             return self._services
@@ -242,16 +247,17 @@ class AsyncQuorum(_Quorum[AsyncClient, AsyncLock, AsyncLocks, AsyncElection]):
 
     standing = status  # The name in earlier releases.
 
-    async def init(self, *, anew: bool = False) -> list[ServerStatus]:
+    async def init(self, *, force: bool = False, anew: bool = False) -> list[ServerStatus]:
         """Let new or restarted servers vote immediately, and return each server's status.
 
         Call this only when no lock of the quorum is held, and never on every application start.
         It skips the quarantine that prevents a second holder after a server restart.
 
         Args:
-            anew: Also reinitialize servers that were set up with a different ``max_ttl``.
+            force: Also reinitialize servers that were set up with a different ``max_ttl``.
+            anew: The name of ``force`` in earlier releases.
         """
-        return await admission.init(self.port, self._target().requests, anew)
+        return await admission.init(self.port, self._target().requests, force or anew)
 
     async def aclose(self) -> None:
         """Close the connections. Held leases expire, and later calls raise ``ClientClosed``."""
@@ -279,7 +285,7 @@ class Quorum(_Quorum[Client, Lock, Locks, Election]):
 
     def _open_port(self) -> SyncFanout:
         servers: list[Any] = [client.transport() for client in self._clients]
-        return SyncFanout(servers, self._clients[0].wire_options.budget)
+        return SyncFanout(servers, self._clients[0].wire_options.timeout)
 
     def status(self) -> list[ServerStatus]:
         """Return the voting status of each server, in the order of their URLs.
@@ -291,16 +297,17 @@ class Quorum(_Quorum[Client, Lock, Locks, Election]):
 
     standing = status  # The name in earlier releases.
 
-    def init(self, *, anew: bool = False) -> list[ServerStatus]:
+    def init(self, *, force: bool = False, anew: bool = False) -> list[ServerStatus]:
         """Let new or restarted servers vote immediately, and return each server's status.
 
         Call this only when no lock of the quorum is held, and never on every application start.
         It skips the quarantine that prevents a second holder after a server restart.
 
         Args:
-            anew: Also reinitialize servers that were set up with a different ``max_ttl``.
+            force: Also reinitialize servers that were set up with a different ``max_ttl``.
+            anew: The name of ``force`` in earlier releases.
         """
-        return run_sync(admission.init(self.port, self._target().requests, anew))
+        return run_sync(admission.init(self.port, self._target().requests, force or anew))
 
     def close(self) -> None:
         """Close the connections. Held leases expire, and later calls raise ``ClientClosed``."""

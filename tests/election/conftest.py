@@ -24,7 +24,7 @@ async def open_adapter(
 
     def make(kind: str = "async", url: str = server_url, **wire: Any) -> ElectionAdapter:
         if url == server_url:  # No faults are injected here, so allow for a slow machine.
-            wire = {"budget": 20.0, **wire}
+            wire = {"timeout": 20.0, **wire}
         adapters.append(ElectionAdapter(kind, url, namespace, **wire))
         return adapters[-1]
 

@@ -113,7 +113,7 @@ async def test_leader_steps_down_only_without_a_majority(
     disposable[1].pause()
     await recorder.wait_for("ended")
     assert term.lost
-    assert term.why.startswith("it was not renewed for 3 s")
+    assert term.reason.startswith("it was not renewed for 3 s")
     for server in disposable[:2]:
         server.resume()
     await recorder.wait_for("work", 2)  # The candidate was elected again.

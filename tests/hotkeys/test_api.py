@@ -351,7 +351,7 @@ def test_existing_hotkeys_session_is_read_but_not_stopped(maps: bool, busy: bool
 
     with (
         ScriptedServer(HOTKEYS=hotkeys) as server,
-        Client.from_url(server.url, budget=30.0) as client,
+        Client.from_url(server.url, timeout=30.0) as client,
     ):
         assert client.hotkeys.server_top(seconds=0.001) == [
             ("{fp:cache:products:7}:v", 0.25, 0.75, None)

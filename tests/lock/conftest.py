@@ -33,7 +33,7 @@ async def open_adapter(
 
     def make(kind: str = "async", url: str = server_url, **wire: Any) -> LockAdapter:
         if url == server_url:  # No faults are injected here, so allow for a slow machine.
-            wire = {"budget": 20.0, **wire}
+            wire = {"timeout": 20.0, **wire}
         made.append(LockAdapter(kind, url, namespace, **wire))
         return made[-1]
 

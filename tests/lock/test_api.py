@@ -192,9 +192,9 @@ async def test_lease_expires_after_max_hold(
     began = lease.until
     assert await api.call(lease.wait_lost)
     assert lease.until < began + 0.5
-    assert lease.why == "max_hold was reached" or "not renewed in time" in lease.why
+    assert lease.reason == "max_hold was reached" or "not renewed in time" in lease.reason
     # The log is the only signal for a thread that never checks its lease.
-    await until(lambda: f"was lost while it was held: {lease.why}" in caplog.text)
+    await until(lambda: f"was lost while it was held: {lease.reason}" in caplog.text)
     assert not await api.call(lease.release)
 
 
@@ -341,7 +341,7 @@ async def test_closed_client_stops_renewing(open_adapter: OpenAdapter) -> None:
     lease.until = clock() + 0.1
     renew_now(lease)
     assert await lease.wait_lost(30)
-    assert "client was closed" in lease.why
+    assert "client was closed" in lease.reason
 
 
 async def test_self_deadlock_is_rejected(open_adapter: OpenAdapter) -> None:

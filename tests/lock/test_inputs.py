@@ -58,7 +58,7 @@ def test_template_matches_an_f_string(client, value):
 
 
 def test_templates_work_with_the_quorum_protocol(client, server_url):
-    with Quorum([server_url], namespace=client.namespace, patience=20) as quorum:
+    with Quorum([server_url], namespace=client.namespace, timeout=20) as quorum:
         quorum.init()
         for decorator in (quorum.lock("n:{n}"), client.lock("n:{n}", after_restart="wait")):
             free = decorator(lambda n: [is_free(quorum.lock(f"n:{other}")) for other in (1, 2)])
@@ -130,6 +130,6 @@ def test_elections_quorums_and_hot_keys_accept_timedelta(client, server_url):
     with election.lead(wait=MINUTE) as term:
         assert term.sleep(timedelta(milliseconds=1))
         assert term.leader.ttl == 180
-    with Quorum([server_url], max_ttl=MINUTE, patience=MINUTE) as quorum:
+    with Quorum([server_url], max_ttl=MINUTE, timeout=MINUTE) as quorum:
         assert quorum.lock("x", ttl=MINUTE).options.ttl == quorum.max_ttl == 60
     assert HotKeysOptions(interval=MINUTE).interval == 60

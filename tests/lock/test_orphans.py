@@ -106,7 +106,7 @@ def test_control_interrupted_block_is_renewed_without_scopes(client, monkeypatch
 
 
 def test_interrupted_quorum_block_is_not_renewed(server_url, namespace):
-    with Quorum([server_url], namespace=namespace, max_ttl=600, patience=20) as quorum:
+    with Quorum([server_url], namespace=namespace, max_ttl=600, timeout=20) as quorum:
         quorum.init()
         lock = quorum.lock("x", ttl=600)
         with interrupt("__exit__".__eq__), lock as lease:

@@ -127,7 +127,7 @@ async def test_two_addresses_of_one_server_are_rejected(open_quorum: Open, kind:
                 with pytest.raises(Refused, match=twins):
                     await api.call(request)
             for server in servers:  # Initialize each server separately.
-                async with AsyncQuorum([server.url], namespace="twins", patience=20) as item:
+                async with AsyncQuorum([server.url], namespace="twins", timeout=20) as item:
                     await item.init()
             # A round can end before both reply.
             with pytest.raises(Refused, match=twins):  # noqa: PT012
@@ -149,7 +149,7 @@ async def test_server_without_info_does_not_vote(
         with Client.from_url(server.url) as client:
             client.command("ACL", "SETUSER", "shy", "on", ">p", "~*", "&*", "+@all", "-info")
     urls = [server.url.replace("unix://", "unix://shy:p@") for server in three]
-    async with AsyncQuorum.from_urls(urls, namespace=namespace, patience=20) as quorum:
+    async with AsyncQuorum.from_urls(urls, namespace=namespace, timeout=20) as quorum:
         with pytest.raises(Refused, match="forbids INFO"):
             await quorum.lock("x").try_acquire()
 
@@ -188,7 +188,7 @@ async def test_clients_must_agree_on_max_ttl(three: list[ServerProcess], open_qu
     with pytest.raises(ConfigMismatch, match="set up with max_ttl 30 s"):
         await other.lock(ttl=5).acquire(wait=0)
     assert {item.trouble for item in await other.init()} == {"set up with max_ttl 30 s"}
-    assert all(item.votes for item in await other.init(anew=True))
+    assert all(item.votes for item in await other.init(force=True))
     assert await (await other.lock(ttl=60).acquire()).release()
 
 
@@ -333,12 +333,12 @@ async def test_force_release_ends_the_lease(three: list[ServerProcess], open_quo
     assert await operator.lock().force_release() is None
     renew_now(lease)
     assert await lease.wait_lost(30)
-    assert "0 of 3 servers" in lease.why
+    assert "0 of 3 servers" in lease.reason
     await api.settled()
 
 
 def has_vote(server: ServerProcess, lease: Any, *, delete: bool = False) -> bool:
-    with Client.from_url(server.url, budget=20) as client:
+    with Client.from_url(server.url, timeout=20) as client:
         return bool(client.command("DEL" if delete else "EXISTS", lease.target.keys.lock))
 
 
@@ -385,7 +385,7 @@ async def test_renewal_restores_a_minority_but_cleans_up_after_a_loss(three, ope
 async def test_closed_quorum_raises_client_closed(
     three: list[ServerProcess], open_quorum: Open
 ) -> None:
-    quorum = AsyncQuorum.from_urls([server.url for server in three], patience=20)
+    quorum = AsyncQuorum.from_urls([server.url for server in three], timeout=20)
     lock = quorum.lock("x")
     await quorum.init()
     lease = await lock.acquire()
@@ -610,7 +610,7 @@ def test_invalid_after_restart_options_are_rejected() -> None:
 ABANDONS_AND_EXITS = """
 import sys
 from fencepost import Quorum
-quorum = Quorum.from_urls(sys.argv[2:], namespace=sys.argv[1], patience=20)
+quorum = Quorum.from_urls(sys.argv[2:], namespace=sys.argv[1], timeout=20)
 leases = [quorum.lock(name, ttl=20).acquire() for name in "xyz"]
 for lease in leases:
     lease._abandon()
@@ -618,7 +618,7 @@ for lease in leases:
 FORKS = """
 import os, sys
 from fencepost import Quorum
-quorum = Quorum.from_urls(sys.argv[2:], namespace=sys.argv[1], patience=20)
+quorum = Quorum.from_urls(sys.argv[2:], namespace=sys.argv[1], timeout=20)
 with quorum.lock("x") as lease:
     with quorum.lock("y"):
         pass  # Start the threads before the fork.

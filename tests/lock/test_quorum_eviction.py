@@ -13,7 +13,7 @@ def test_strict_quorum_refuses_without_waiting():
     require("valkey", find_binary("valkey") is not None)
     with (
         ServerProcess("valkey", "--maxmemory-policy", "volatile-lru") as server,
-        Quorum([server.url], eviction_check="strict", patience=60) as quorum,
+        Quorum([server.url], eviction_check="strict", timeout=60) as quorum,
         pytest.raises(Refused, match="volatile-lru"),
     ):
         quorum.lock("x", wait=math.inf).acquire()

@@ -45,9 +45,9 @@ def test_locks_work_and_detect_an_empty_restart(commands, mutation, warnings, mo
     with ExitStack() as stack:
         servers = [stack.enter_context(server_without(*commands)) for _ in range(3)]
         quorum = stack.enter_context(
-            Quorum.from_urls([server.url for server in servers], patience=20)
+            Quorum.from_urls([server.url for server in servers], timeout=20)
         )
-        client = stack.enter_context(Client.from_url(servers[0].url, budget=20))
+        client = stack.enter_context(Client.from_url(servers[0].url, timeout=20))
         assert all(status.votes for status in quorum.init())
         single = client.lock("y", ttl=30, after_restart="wait")
         for lock in (quorum.lock("x", ttl=30), single):
@@ -64,9 +64,12 @@ def test_locks_work_and_detect_an_empty_restart(commands, mutation, warnings, mo
 @pytest.mark.parametrize("binary", MATRIX)
 def test_acl_that_denies_info_is_rejected_instead_of_degraded(binary):
     with server_without(binary=binary) as server:
-        with Client.from_url(server.url, budget=20) as admin:
+        with Client.from_url(server.url, timeout=20) as admin:
             admin.command("ACL", "SETUSER", "default", "-info")
-        with Client.from_url(server.url, budget=20) as client, pytest.raises(Refused, match="INFO"):
+        with (
+            Client.from_url(server.url, timeout=20) as client,
+            pytest.raises(Refused, match="INFO"),
+        ):
             client.lock("x", after_restart="wait").try_acquire()
 
 
@@ -75,7 +78,7 @@ def test_hot_keys_need_no_admin_commands(lfu):
     policy = ("--maxmemory-policy", "allkeys-lfu" if lfu else "noeviction")
     with (
         server_without("CONFIG", "HELLO", "MEMORY", "CLIENT", "INFO", options=policy) as server,
-        Client.from_url(server.url, budget=20) as client,
+        Client.from_url(server.url, timeout=20) as client,
     ):
         client.hotkeys.start(COUNT)
         for _ in range(100):

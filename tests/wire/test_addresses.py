@@ -136,7 +136,7 @@ async def assert_unavailable(connect, *urls):
 
     async def check(url):
         with pytest.raises(Unavailable, match=url):
-            await connect(url, budget=1).command("PING")
+            await connect(url, timeout=1).command("PING")
 
     await asyncio.gather(*map(check, urls))
 
@@ -189,7 +189,7 @@ async def test_next_address_of_host_is_tried_when_first_hangs(
 
     monkeypatch.setattr(type(asyncio.get_running_loop()), "getaddrinfo", find_async)
     monkeypatch.setattr(socket, "getaddrinfo", find)
-    api = connect(f"redis://several.example:{own_server.port}", budget=20)
+    api = connect(f"redis://several.example:{own_server.port}", timeout=20)
     assert await api.command("PING") == b"PONG"
 
 
@@ -217,7 +217,7 @@ def ca_file(authority: trustme.CA, tmp_path: Path) -> Path:
 async def test_tls_carries_small_and_big_values(
     connect, tls_proxy: Proxy, ca_file: Path, namespace: str
 ) -> None:
-    api = connect(f"{tls_proxy.url}?ssl_ca_certs={ca_file}", budget=20)
+    api = connect(f"{tls_proxy.url}?ssl_ca_certs={ca_file}", timeout=20)
     for size in (1, 1000, 1 << 20):
         await api.command("SET", namespace, b"x" * size)
         assert await api.command("GET", namespace) == b"x" * size
@@ -233,7 +233,7 @@ async def test_tls_rejects_untrusted_certificate(connect, tls_proxy: Proxy, tmp_
     trustme.CA().cert_pem.write_to_path(other)
     for url in (tls_proxy.url, f"{tls_proxy.url}?ssl_ca_certs={other}"):
         with pytest.raises(Denied, match=r"(?i)certificate"):
-            await connect(url, budget=60).command("PING")
+            await connect(url, timeout=60).command("PING")
     # Negative control: it connects when verification is off.
     assert await connect(f"{tls_proxy.url}?ssl_cert_reqs=none").command("PING") == b"PONG"
 
@@ -242,7 +242,7 @@ async def test_tls_rejects_untrusted_certificate(connect, tls_proxy: Proxy, tmp_
 async def test_tls_refuses_another_host_name(connect, tls_proxy: Proxy, ca_file: Path) -> None:
     url = f"{tls_proxy.url.replace('localhost', '127.0.0.1')}?ssl_ca_certs={ca_file}"
     with pytest.raises(Denied, match=r"(?i)certificate"):
-        await connect(url, budget=60).command("PING")
+        await connect(url, timeout=60).command("PING")
     api = connect(f"{url}&ssl_check_hostname=false")
     assert await api.command("PING") == b"PONG"
 

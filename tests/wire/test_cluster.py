@@ -63,7 +63,7 @@ RENEW = script("""-- renew: Delete a key, then write it again.
 redis.call('DEL', KEYS[1])
 return redis.call('SET', KEYS[1], 'new')
 """)
-SHORT_TIMEOUT = WireOptions(budget=1.0)
+SHORT_TIMEOUT = WireOptions(timeout=1.0)
 both = pytest.mark.parametrize("kind", ["async", "threads"])
 
 
@@ -187,7 +187,7 @@ async def test_cross_slot_call_changes_nothing(
 async def test_more_than_a_slice_in_one_batch(
     connect, cluster: ClusterProcess, namespace: str
 ) -> None:
-    api = connect(cluster.url, budget=LONG)
+    api = connect(cluster.url, timeout=LONG)
     keys = slots(namespace, 30)
     big = "x" * 100_000
     calls = [commands.raw("SETRANGE", keys[n % 30], 0, f"{n}:{big}") for n in range(90)]
@@ -257,7 +257,7 @@ def test_redirected_calls_are_resent_as_a_batch(
     monkeypatch.setattr(SyncServer, "retry", counted)
     keys = slots(namespace, 300)
     endpoint = Slots(tuple(parse_url(item.url) for item in cluster.nodes))
-    transport = SyncCluster(endpoint, WireOptions(budget=LONG), Hook())
+    transport = SyncCluster(endpoint, WireOptions(timeout=LONG), Hook())
     assert transport.all([commands.raw("SET", key, key) for key in keys]) == [b"OK"] * 300
     assert not single
     assert len({transport.nodes.for_key(key) for key in keys}) == 3
@@ -271,7 +271,7 @@ async def test_removed_node_is_disconnected_once_idle(
     """A later redirect to that node opens a new connection."""
     keys = slots(namespace, 30)
     endpoint = Slots(tuple(parse_url(item.url) for item in cluster.nodes))
-    options = WireOptions(budget=LONG)
+    options = WireOptions(timeout=LONG)
     ended: list[Any] = []
 
     def listen(event: Any) -> None:
@@ -408,9 +408,9 @@ def test_unresponsive_nodes_share_one_deadline(
             took.append(monotonic() - began)
             assert [type(item) for item in outcomes[:2]] == [OutcomeUnknown] * 2
         # Waiting for each in turn takes at least this long.
-        if took[-1] < 2 * SHORT_TIMEOUT.budget:
+        if took[-1] < 2 * SHORT_TIMEOUT.timeout:
             return
-    pytest.fail(f"each batch took more than its budget: {took}")
+    pytest.fail(f"each batch took more than its timeout: {took}")
 
 
 @both
@@ -419,7 +419,7 @@ async def test_unresponsive_node_does_not_disable_cache_on_other_nodes(
     pausable_cluster: ClusterProcess, connect, namespace: str
 ) -> None:
     """Otherwise the loss of one of many nodes would send all readers to the source."""
-    api = connect(pausable_cluster.url, namespace=namespace, budget=SHORT_TIMEOUT.budget)
+    api = connect(pausable_cluster.url, namespace=namespace, timeout=SHORT_TIMEOUT.timeout)
     cache = api.client.cache("c", ttl=LONG)
 
     async def request(method: Callable[..., Any], *args: Any) -> Any:
@@ -456,7 +456,7 @@ def test_unresponsive_node_does_not_block_renewals_on_other_nodes(
         next(name for name in map(str, range(100)) if owner(pausable_cluster, name) == n)
         for n in (0, 1)
     )
-    with Client.from_url(pausable_cluster.url, budget=SHORT_TIMEOUT.budget) as client:
+    with Client.from_url(pausable_cluster.url, timeout=SHORT_TIMEOUT.timeout) as client:
         lost, kept = (client.lock(name, ttl=5.0).acquire() for name in (gone, healthy))
         until = kept.until
         pausable_cluster.nodes[1].pause()
@@ -476,7 +476,7 @@ def owner(cluster: ClusterProcess, lock: str) -> int:
 
 @both
 async def test_slot_migrates_key_by_key(connect, cluster: ClusterProcess, namespace: str) -> None:
-    api = connect(cluster.url, budget=LONG)
+    api = connect(cluster.url, timeout=LONG)
     tag = f"{{{namespace}}}"
     slot = slot_of(tag)
     source = cluster.owner(slot)
@@ -515,7 +515,7 @@ async def test_migration_does_not_abort_script_midway(
     connect, cluster: ClusterProcess, namespace: str
 ) -> None:
     """The script deletes a key and writes it again while its slot is migrating."""
-    api = connect(cluster.url, budget=LONG)
+    api = connect(cluster.url, timeout=LONG)
     ours, usual = f"{{{namespace}}}:ours", f"{{{namespace}}}:usual"
     slot = slot_of(ours)
     source = cluster.owner(slot)
@@ -558,7 +558,7 @@ async def test_slots_migrate_under_traffic(
     connect, cluster: ClusterProcess, namespace: str
 ) -> None:
     """No call fails, none is applied twice, and each answer is the newest."""
-    api = connect(cluster.url, budget=LONG)
+    api = connect(cluster.url, timeout=LONG)
     keys = slots(namespace, 12)
     counts = dict.fromkeys(keys, 0)
     stop = False
@@ -606,9 +606,9 @@ def use(client: Client) -> None:
 async def test_features_survive_cluster_failover(tmp_path: Path) -> None:
     require("valkey", find_binary("valkey") is not None)
     with ClusterProcess(replicas=True, timeout=500) as cluster:
-        client = AsyncClient.from_url(cluster.url, budget=LONG)
+        client = AsyncClient.from_url(cluster.url, timeout=LONG)
         features = Features(client, tmp_path, replicas=1, replicated_wait=LONG)
-        with Client.from_url(cluster.url, budget=LONG) as threads:
+        with Client.from_url(cluster.url, timeout=LONG) as threads:
             try:
                 near = client.cache("near", near=NearOptions(ttl=3600))
                 await features.core()
@@ -638,7 +638,7 @@ async def test_likes_survive_slot_migration(
     cluster: ClusterProcess, namespace: str, tmp_path: Path
 ) -> None:
     """Every acknowledged like reaches SQL exactly once."""
-    client = AsyncClient.from_url(cluster.url, namespace=namespace, budget=LONG)
+    client = AsyncClient.from_url(cluster.url, namespace=namespace, timeout=LONG)
     features = Features(client, tmp_path, shards=3)
     slots_of = [slot_of(shard.keys.epoch_record) for shard in features.like_cache._shards]
     stop = False

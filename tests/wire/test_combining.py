@@ -258,7 +258,7 @@ def test_greenlets_never_join_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def client(server_url: str, namespace: str) -> Iterator[Client]:
     with Client.from_url(
-        server_url, namespace=namespace, max_connections=2, budget=TIMEOUT
+        server_url, namespace=namespace, max_connections=2, timeout=TIMEOUT
     ) as client:
         yield client
 
@@ -286,7 +286,7 @@ def test_threads_get_own_replies_while_connections_are_killed(
             successes += 1
         return successes
 
-    with ThreadPoolExecutor(40) as pool, Client.from_url(server_url, budget=TIMEOUT) as admin:
+    with ThreadPoolExecutor(40) as pool, Client.from_url(server_url, timeout=TIMEOUT) as admin:
         reading = [pool.submit(reads, number) for number in range(40)]
         try:
             for _ in range(25):
@@ -320,7 +320,7 @@ def test_threads_time_out_on_frozen_server_and_recover(namespace: str) -> None:
 
 def test_close_wakes_all_threads(proxy: Proxy) -> None:
     with (
-        Client.from_url(proxy.url, budget=TIMEOUT) as client,
+        Client.from_url(proxy.url, timeout=TIMEOUT) as client,
         ThreadPoolExecutor(MAX_DIRECT + 30) as pool,
     ):
         client.command("PING")

@@ -92,7 +92,7 @@ async def test_strict_check_without_info(connect, own_server, admin, denied, mes
 
 
 async def test_held_lock_is_renewed_after_the_policy_changes(connect, own_server, admin):
-    strict = connect(own_server.url, eviction_check="strict", budget=LONG)
+    strict = connect(own_server.url, eviction_check="strict", timeout=LONG)
     lease = await strict.call(strict.client.lock("x", ttl=600).acquire)
     deadline = lease.until
     await admin.command("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
@@ -118,6 +118,8 @@ async def test_token_without_ttl_is_at_risk_only_under_allkeys(connect, own_serv
 @pytest.mark.parametrize("use", [Features.likes, Features.write_behind])
 async def test_strict_journal_rejects_a_hidden_policy(own_server, admin, tmp_path, use):
     await admin.command("ACL", "SETUSER", "default", "-info", "-config")
-    async with AsyncClient.from_url(own_server.url, eviction_check="strict", budget=LONG) as client:
+    async with AsyncClient.from_url(
+        own_server.url, eviction_check="strict", timeout=LONG
+    ) as client:
         with pytest.raises(Refused, match="does not report"):
             await use(Features(client, tmp_path))

@@ -76,7 +76,7 @@ async def test_closed_client_refuses_and_closing_again_is_harmless(
 
 @every_api
 async def test_close_ends_a_call_that_waits_for_its_reply(connect, proxy: Proxy) -> None:
-    api = connect(proxy.url, budget=60)
+    api = connect(proxy.url, timeout=60)
     await api.command("PING")
     proxy.hold("reply")
     call = asyncio.create_task(api.command("INCR", "n"))
@@ -88,7 +88,7 @@ async def test_close_ends_a_call_that_waits_for_its_reply(connect, proxy: Proxy)
 
 @every_api
 async def test_close_while_connecting_raises_client_closed(connect, proxy: Proxy) -> None:
-    api = connect(proxy.url, budget=60)
+    api = connect(proxy.url, timeout=60)
     proxy.hold("reply", "HELLO")
     calls = [asyncio.create_task(api.command("PING")) for _ in range(3)]
     await proxy.seen(lambda: proxy.waiting >= 1)
@@ -104,7 +104,7 @@ async def test_close_while_connecting_raises_client_closed(connect, proxy: Proxy
 
 @every_api
 async def test_close_fails_queued_calls(connect, proxy: Proxy) -> None:
-    api = connect(proxy.url, budget=60, max_requests=1, max_connections=1)
+    api = connect(proxy.url, timeout=60, max_requests=1, max_connections=1)
     await api.command("PING")
     proxy.hold("reply")
     first = asyncio.create_task(api.command("INCR", "n"))
@@ -132,7 +132,7 @@ async def test_connection_lost_right_after_handshake_is_replaced(
             cuts[0] -= 1
             transport._pool.connection.abort("cut")  # type: ignore[union-attr]  # It has just connected.
 
-    transport = AsyncServer(parse_url(server_url), WireOptions(budget=20), Hook(cut))
+    transport = AsyncServer(parse_url(server_url), WireOptions(timeout=20), Hook(cut))
     calls = [transport.run(commands.raw("PING")) for _ in range(10)]
     assert await asyncio.gather(*calls) == [b"PONG"] * 10
     assert cuts == [0]
@@ -267,11 +267,11 @@ def test_embedded_folder_is_unaffected_by_chdir(
 @pytest.mark.parametrize(
     "options",
     [
-        {"budget": 0},
-        {"budget": -1},
+        {"timeout": 0},
+        {"timeout": -1},
         {"health": 0},
-        {"budget": float("nan")},
-        {"budget": "2"},
+        {"timeout": float("nan")},
+        {"timeout": "2"},
         {"max_connections": 1.5},
         {"max_requests": 0},
         {"max_bytes": 0},
@@ -433,7 +433,7 @@ async def test_each_loop_has_its_own_connection(server_url: str) -> None:
 
 @on_both_loops
 async def test_close_reaches_connection_of_another_loop(proxy: Proxy) -> None:
-    client = AsyncClient.from_url(proxy.url, budget=60)
+    client = AsyncClient.from_url(proxy.url, timeout=60)
     proxy.hold("reply", "ECHO")
 
     async def work() -> str:
@@ -452,7 +452,7 @@ def test_many_threads_share_a_bounded_pool_and_never_mix_replies(
     server_url: str, namespace: str
 ) -> None:
     mismatches: list[Any] = []
-    with Client.from_url(server_url, max_connections=4, budget=60) as client:
+    with Client.from_url(server_url, max_connections=4, timeout=60) as client:
 
         def work(own_id: int) -> None:
             for number in range(100):

@@ -32,7 +32,7 @@ def test_timeout_holds_under_periodic_signals(own_server, size):
     sender = threading.Thread(target=send_signals)
     sender.start()
     try:
-        with Client.from_url(own_server.unix_url, budget=1) as client:
+        with Client.from_url(own_server.unix_url, timeout=1) as client:
             client.command("PING")
             own_server.pause()
             with pytest.raises((OutcomeUnknown, Unavailable)):
@@ -51,7 +51,7 @@ def write_after_idle_close(server, key, client_type, tls=False):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         trustme.CA().issue_cert("localhost").configure_cert(context)
     with Proxy(server, tcp=True, tls=context) as proxy, asyncio.Runner() as runner:
-        client = client_type.from_url(proxy.url + "?ssl_cert_reqs=none" * tls, budget=30)
+        client = client_type.from_url(proxy.url + "?ssl_cert_reqs=none" * tls, timeout=30)
 
         async def call(method, *args):
             result = method(*args)
@@ -88,7 +88,7 @@ def test_write_is_lost_without_idle_check(server, namespace, monkeypatch):
 async def test_busy_reader_leaves_demoted_server(connect, own_server, closed_port, permission):
     unchecked = connect(own_server.url, health=3600)
     await unchecked.command("ACL", "SETUSER", "default", permission)
-    reader = connect(own_server.url, health=0.1, budget=1)
+    reader = connect(own_server.url, health=0.1, timeout=1)
     await reader.command("SET", "k", "old")
     await unchecked.command("REPLICAOF", "127.0.0.1", closed_port)
 

@@ -140,7 +140,7 @@ async def test_one_lost_reply_in_a_batch_fails_the_batch_after_every_reply(
 
 
 @pytest.mark.extended
-async def test_stopped_server_fails_calls_within_the_budget_and_recovers(
+async def test_stopped_server_fails_calls_within_the_timeout_and_recovers(
     connect, own_server: ServerProcess
 ) -> None:
     seen: list[Event] = []

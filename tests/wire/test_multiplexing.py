@@ -147,7 +147,7 @@ async def test_read_behind_a_refusal_is_not_answered_by_the_replica() -> None:
         GET=lambda _: bulk("old" if scripted.connections == 1 else "new"),
         PING="+PONG",
     ) as scripted:
-        async with AsyncClient.from_url(scripted.url, budget=20) as client:
+        async with AsyncClient.from_url(scripted.url, timeout=20) as client:
             await client.command("PING")
             port = client.port
             _, got = await asyncio.gather(
@@ -178,7 +178,7 @@ async def completion_order(proxy: Proxy) -> list[int]:
     """Return the order in which 60 numbered calls complete with max_requests=4."""
     order: list[int] = []
     tickets = itertools.count()
-    async with AsyncClient.from_url(proxy.url, max_requests=4, budget=20) as client:
+    async with AsyncClient.from_url(proxy.url, max_requests=4, timeout=20) as client:
         await client.command("PING")
         proxy.hold("reply")
 
@@ -231,7 +231,7 @@ async def test_blocked_loop_reads_socket_before_timing_out(
 ) -> None:
     """An expired deadline is checked twice, because the reply may already have arrived."""
     monkeypatch.setattr("fencepost.wire.aio.connection._GRACE", 30.0)
-    async with AsyncClient.from_url(proxy.url, budget=60) as client:
+    async with AsyncClient.from_url(proxy.url, timeout=60) as client:
         await client.command("PING")
         connection = client.transport()._pool.connection
         assert connection is not None
@@ -253,7 +253,7 @@ async def test_blocked_loop_reads_socket_before_timing_out(
 
 
 async def test_admitted_caller_that_fails_passes_its_permit_on(proxy: Proxy) -> None:
-    async with AsyncClient.from_url(proxy.url, max_requests=1, budget=20) as client:
+    async with AsyncClient.from_url(proxy.url, max_requests=1, timeout=20) as client:
         await client.command("PING")
         proxy.hold("reply")
         args: list[Any] = ["first", None, "last"]
@@ -269,7 +269,7 @@ async def test_admitted_caller_that_fails_passes_its_permit_on(proxy: Proxy) -> 
 
 async def test_bytes_are_bounded_too(proxy: Proxy, namespace: str) -> None:
     big = "x" * 40_000
-    async with AsyncClient.from_url(proxy.url, max_bytes=100_000, budget=20) as client:
+    async with AsyncClient.from_url(proxy.url, max_bytes=100_000, timeout=20) as client:
         await client.command("PING")
         proxy.hold("reply")
         sets = [asyncio.create_task(client.command("SET", namespace, big)) for _ in range(300)]
@@ -286,7 +286,7 @@ async def test_bytes_are_bounded_too(proxy: Proxy, namespace: str) -> None:
 async def test_admitted_caller_that_is_cancelled_passes_its_permit_on(
     proxy: Proxy, monkeypatch: pytest.MonkeyPatch, when: str
 ) -> None:
-    async with AsyncClient.from_url(proxy.url, max_requests=1, budget=20) as client:
+    async with AsyncClient.from_url(proxy.url, max_requests=1, timeout=20) as client:
         await client.command("PING")
         proxy.hold("reply")
         tasks = [asyncio.create_task(client.command("ECHO", n)) for n in range(3)]
@@ -319,7 +319,7 @@ async def test_admitted_caller_that_is_cancelled_passes_its_permit_on(
 
 async def test_large_value_does_not_delay_small_calls(proxy: Proxy, namespace: str) -> None:
     big = b"x" * (4 << 20)
-    async with AsyncClient.from_url(proxy.url, budget=20) as client:
+    async with AsyncClient.from_url(proxy.url, timeout=20) as client:
         await client.command("SET", namespace, big)
         proxy.hold("reply", "GET")
         reading = asyncio.create_task(client.command("GET", namespace))
@@ -343,7 +343,7 @@ async def test_single_connection_delays_small_calls(
     """Negative control: without the second connection."""
     monkeypatch.setattr(single, "BULK_BYTES", 1 << 30)
     async with (
-        AsyncClient.from_url(proxy.url, budget=20) as client,
+        AsyncClient.from_url(proxy.url, timeout=20) as client,
         AsyncClient.from_url(server_url) as direct,
     ):
         await client.command("SET", namespace, b"x" * (4 << 20))
@@ -380,7 +380,7 @@ async def test_exception_while_queueing_does_not_shift_replies(server_url):
         def append(self, _):
             raise InterruptedError  # As a signal handler might.
 
-    async with AsyncClient.from_url(server_url, budget=30) as client:
+    async with AsyncClient.from_url(server_url, timeout=30) as client:
         await client.command("PING")
         connection = client.transport()._pool.connection
         connection._unwritten = Interrupting()

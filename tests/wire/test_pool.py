@@ -60,7 +60,7 @@ def test_last_socket_used_is_the_first_one_taken(proxy: Proxy) -> None:
 
 
 def test_threads_over_the_bound_wait_in_order(proxy: Proxy) -> None:
-    with Client.from_url(proxy.url, max_connections=1, budget=60) as client:
+    with Client.from_url(proxy.url, max_connections=1, timeout=60) as client:
         client.command("PING")
         proxy.hold("reply", "ECHO")
         workers = []
@@ -205,13 +205,13 @@ def test_discovery_gets_half_of_the_timeout(
             silent(within)
             return Address("h")
 
-    def connect(_address: Address, _budget: float, within: float) -> Connection:
+    def connect(_address: Address, _call_timeout: float, within: float) -> Connection:
         silent(within)
         raise Unavailable("connection refused")
 
     monkeypatch.setattr(pool, "monotonic", lambda: now)
     monkeypatch.setattr(pool, "open_connection", connect)
-    server = pool.Pool(SlowEndpoint(), WireOptions(budget=2.0), Hook())
+    server = pool.Pool(SlowEndpoint(), WireOptions(timeout=2.0), Hook())
     server._size += 1
     with pytest.raises(Unavailable):
         server._open(now + 2.0)
@@ -240,7 +240,7 @@ def interrupt_a_read(client: Client, proxy: Proxy) -> None:
 
 
 def test_ctrl_c_before_a_reply_ends_the_socket(proxy: Proxy) -> None:
-    with Client.from_url(proxy.url, budget=60) as client:
+    with Client.from_url(proxy.url, timeout=60) as client:
         client.command("PING")
         interrupt_a_read(client, proxy)
         assert client.command("ECHO", "new") == b"new"
@@ -252,7 +252,7 @@ def test_socket_kept_after_ctrl_c_gives_the_next_caller_the_old_reply(
     proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Negative control: returned to the pool, it mixes replies."""
-    with Client.from_url(proxy.url, budget=60) as client:
+    with Client.from_url(proxy.url, timeout=60) as client:
         client.command("PING")
         with monkeypatch.context() as patch:
             patch.setattr(Connection, "close", lambda *_: None)

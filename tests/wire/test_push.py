@@ -37,7 +37,7 @@ def test_tracker_leaves_demoted_server(own_server, closed_port, protocol):
 
 
 def test_rejected_tracking_warns_once_and_is_rarely_retried(own_server, caplog):
-    with Proxy(own_server) as proxy, Client.from_url(proxy.url, budget=30) as client:
+    with Proxy(own_server) as proxy, Client.from_url(proxy.url, timeout=30) as client:
         client.command("ACL", "SETUSER", "default", "-client|tracking")
         caches = [near_cache(client, name) for name in "abc"]
         proxy.wait(lambda: proxy.answered("CLIENT") >= 3)

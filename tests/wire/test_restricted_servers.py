@@ -45,7 +45,7 @@ def url(own_server, profile):
 
 
 async def use_all_features(url, folder, **options):
-    features = Features(AsyncClient.from_url(url, budget=LONG, **options), folder)
+    features = Features(AsyncClient.from_url(url, timeout=LONG, **options), folder)
     try:
         await features.all()
     finally:
@@ -60,7 +60,7 @@ def test_profile_withholds_what_it_names(url, profile):
         "INFO": ("INFO", "server"),
         "script INFO": script,
     }
-    with Client.from_url(url, budget=LONG) as client:
+    with Client.from_url(url, timeout=LONG) as client:
         for name, command in probes.items():
             if name in PROFILES[profile]:
                 with pytest.raises(ServerError):
@@ -78,7 +78,7 @@ async def test_features_work_and_no_warning_repeats(url, tmp_path, caplog):
 
 
 def test_quorum_lock_works(url):
-    with Quorum([url], patience=LONG) as quorum:
+    with Quorum([url], timeout=LONG) as quorum:
         assert [status.votes for status in quorum.init()] == [True]
         with quorum.lock("x", wait=0) as lease:
             assert not lease.lost
@@ -91,7 +91,7 @@ def cli(url, tmp_path, monkeypatch):
     def attribute(name):
         if name not in ("queue", "like_cache"):
             raise AttributeError(name)
-        clients.append(AsyncClient.from_url(url, budget=LONG))
+        clients.append(AsyncClient.from_url(url, timeout=LONG))
         return getattr(Features(clients[-1], tmp_path), name)
 
     def run(command, exit_codes=(0,)):
@@ -117,7 +117,7 @@ def cli(url, tmp_path, monkeypatch):
 
 def test_job_and_like_commands(url, cli, tmp_path):
     async def prepare():
-        features = Features(AsyncClient.from_url(url, budget=LONG), tmp_path)
+        features = Features(AsyncClient.from_url(url, timeout=LONG), tmp_path)
         await features.likes()
         await features.double.send(1)
         delayed = await features.double.after(seconds=3600).send(2)
@@ -138,7 +138,7 @@ def test_job_and_like_commands(url, cli, tmp_path):
 
 
 def test_lock_and_server_commands(url, cli):
-    with Client.from_url(url, budget=LONG) as client, client.election("boss").lead(wait=LONG):
+    with Client.from_url(url, timeout=LONG) as client, client.election("boss").lead(wait=LONG):
         lease = client.lock("invoice").acquire()
         assert "invoice" in cli("locks")
         assert "boss" in cli("leaders")
@@ -173,7 +173,7 @@ def test_serve_and_flush_commands(url, tmp_path):
             httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=LONG, trust_env=False)
         )
         until_sync(healthy)
-        admin = stack.enter_context(Client.from_url(url, budget=LONG))
+        admin = stack.enter_context(Client.from_url(url, timeout=LONG))
         http.put("/api/activities/1/likes/newcomer").raise_for_status()
         assert admin.command("KEYS", "*:likes:*}:Q")
         start("likes", "flush")
@@ -194,7 +194,7 @@ async def test_documented_acl_allows_every_feature(binary, protocol, tmp_path):
         admin.command(*documented_acl())
         url = f"{server.url}?protocol={protocol}&client_name=shop"
         await use_all_features(url, tmp_path, username="app", password="secret")
-        with Client.from_url(url, username="app", password="secret", budget=LONG) as client:
+        with Client.from_url(url, username="app", password="secret", timeout=LONG) as client:
             client.command("SET", "fp:django::1:key", 1)  # Django cache keys have no hash tag.
             with pytest.raises(ServerError, match="cluster support disabled"):  # Not NOPERM.
                 client.command("CLUSTER", "SLOTS")

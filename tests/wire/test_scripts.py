@@ -65,7 +65,7 @@ async def test_scripts_are_flushed_under_load_and_every_call_succeeds(
     connect, own_server: ServerProcess
 ) -> None:
     with Proxy(own_server) as proxy:
-        api, direct = connect(proxy.url, budget=20), connect(own_server.url)
+        api, direct = connect(proxy.url, timeout=20), connect(own_server.url)
 
         async def load() -> None:
             for _ in range(25):
@@ -98,7 +98,7 @@ async def test_missing_script_in_a_batch_repeats_only_what_failed(
 
 
 async def test_call_carries_identity_of_its_server(connect, own_server: ServerProcess) -> None:
-    api = connect(own_server.url, budget=20)
+    api = connect(own_server.url, timeout=20)
     call = WHO([], [SERVER])
     stamped, answered = await api.run(call)
     assert stamped.startswith(answered + b":")
@@ -118,7 +118,7 @@ async def test_call_resent_after_restart_carries_new_identity(
 ) -> None:
     repeatable = script(WHO.plain.replace("-- ->", "-- resend: harmless, it only reads\n-- ->"))
     with Proxy(own_server) as proxy:
-        api = connect(proxy.url, budget=20)
+        api = connect(proxy.url, timeout=20)
         old = (await api.run(repeatable([], [SERVER])))[0]
         proxy.hold("request", "EVALSHA")
         calls = [asyncio.create_task(api.run(repeatable([], [SERVER]))) for _ in range(5)]
@@ -136,7 +136,7 @@ async def test_call_for_one_server_only_is_never_sent_to_another(
     connect, own_server: ServerProcess
 ) -> None:
     with Proxy(own_server) as proxy:
-        api = connect(proxy.url, budget=20)
+        api = connect(proxy.url, timeout=20)
         identity = (await api.run(WHO([], [SERVER])))[0].decode()
         assert await api.run(ADD(["n"], [1], identity)) == 1
         assert await api.run(commands.hmget("h", "f", only=identity)) == [None]
@@ -170,7 +170,7 @@ async def test_script_error_reaches_caller(connect, server_url: str) -> None:
 
 async def test_batch_sends_missing_script_once_and_keeps_its_order(connect, own_server):
     with Proxy(own_server) as proxy:
-        api = connect(proxy.url, budget=30)
+        api = connect(proxy.url, timeout=30)
         await api.command("PING")
         assert await api.all([ADD(["n"], [1])] * 1000) == list(range(1, 1001))
         assert proxy.count("EVAL") == 1
@@ -179,7 +179,7 @@ async def test_batch_sends_missing_script_once_and_keeps_its_order(connect, own_
 async def test_concurrent_calls_share_one_script_load(connect, own_server, monkeypatch):
     monkeypatch.setattr("fencepost.wire.base._MAX_SCRIPT_MISSES", 1000)  # However slow the load is.
     with Proxy(own_server) as proxy:
-        api = connect(proxy.url, budget=30)
+        api = connect(proxy.url, timeout=30)
         proxy.hold("reply", "EVALSHA")
         calls = asyncio.gather(*(api.run(ADD(["n"], [1])) for _ in range(4)))
         await until(lambda: proxy.count("EVALSHA") == 4)
@@ -190,6 +190,6 @@ async def test_concurrent_calls_share_one_script_load(connect, own_server, monke
 
 async def test_noscript_at_deadline_is_a_documented_error(connect):
     with ScriptedServer(EVALSHA="-NOSCRIPT", EVAL="-NOSCRIPT") as server:
-        api = connect(server.url, budget=0.3)
+        api = connect(server.url, timeout=0.3)
         with pytest.raises((Unavailable, OutcomeUnknown)):
             await api.all([ADD(["n"], [1])] * 3)

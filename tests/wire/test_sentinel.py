@@ -96,10 +96,10 @@ def test_a_quorum_takes_no_sentinels() -> None:
 
 def test_quorum_init_works_through_sentinel(watched: SentinelDeployment) -> None:
     """As on a new server: ``fencepost quorum init URL``."""
-    with Quorum([watched.url], patience=LONG) as item:
+    with Quorum([watched.url], timeout=LONG) as item:
         assert [status.votes for status in item.init()] == [True]
     with (
-        Client.from_url(watched.url, budget=LONG) as client,
+        Client.from_url(watched.url, timeout=LONG) as client,
         client.lock("x", after_restart="wait", wait=0) as lease,
     ):
         assert not lease.lost
@@ -117,7 +117,7 @@ def test_sentinel_support_is_imported_lazily() -> None:
 @pytest.mark.parametrize("kind", ["threads"])  # The last test covers the async client.
 @pytest.mark.extended
 async def test_a_dead_primary_is_replaced_and_found(connect, watched: SentinelDeployment) -> None:
-    api = connect(watched.url, budget=LONG)
+    api = connect(watched.url, timeout=LONG)
     answered = 0
 
     async def count() -> None:
@@ -148,7 +148,7 @@ def test_unresponsive_sentinels_share_the_timeout(monkeypatch):
     endpoint = parse_endpoint("redis+sentinel://a,b/main")
     waits = []
 
-    def connect(_address, _budget, timeout):
+    def connect(_address, _call_timeout, timeout):
         waits.append(timeout)
         raise Unavailable("timed out")
 
@@ -184,7 +184,7 @@ async def test_replaced_primary_is_dropped_before_its_demotion(
     connect, watched: SentinelDeployment
 ) -> None:
     """It would accept writes for ten more seconds, then lose them."""
-    api = connect(watched.url, budget=LONG)
+    api = connect(watched.url, timeout=LONG)
     await api.command("SET", "k", "v")
     old, new = watched.pair.primary, f"tcp_port:{watched.pair.replica.port}".encode()
     watched.sentinels[0].pause()  # A frozen sentinel must not delay the switch.
@@ -200,7 +200,7 @@ async def test_replaced_primary_is_dropped_before_its_demotion(
 async def test_features_survive_sentinel_failover(
     watched: SentinelDeployment, tmp_path: Path
 ) -> None:
-    client = AsyncClient.from_url(watched.url, budget=LONG)
+    client = AsyncClient.from_url(watched.url, timeout=LONG)
     features = Features(client, tmp_path, replicas=1, replicated_wait=LONG)
     async with AsyncClient.from_url(watched.url.replace(SERVICE, "other")) as other:
         with pytest.raises(Unavailable, match="no primary of 'other'"):

@@ -74,7 +74,7 @@ async def test_demotion_under_load_loses_no_acknowledged_write(
 async def test_loading_server_is_waited_for(connect) -> None:
     loading = "-LOADING Redis is loading the dataset in memory"
     with ScriptedServer(GET=[loading, loading, bulk("v"), loading]) as scripted:
-        api = connect(scripted.url, budget=20)
+        api = connect(scripted.url, timeout=20)
         assert await api.command("GET", "k") == b"v"
         assert scripted.count("GET") == 3
         assert scripted.connections == 1
@@ -278,7 +278,7 @@ async def test_denied_is_raised_without_retry_and_next_call_reconnects(
     connect,
 ) -> None:
     with ScriptedServer(HELLO="-WRONGPASS invalid username-password pair") as scripted:
-        api = connect(scripted.url, budget=60)
+        api = connect(scripted.url, timeout=60)
         with pytest.raises(Denied, match="WRONGPASS"):
             await api.command("PING")
         assert scripted.count("HELLO") == 1

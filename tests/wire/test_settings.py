@@ -63,8 +63,8 @@ def test_celery_sentinel_url():
 def test_url_limits_are_mapped_and_keywords_win(caplog):
     url = "redis://h?socket_timeout=5&health_check_interval=30&max_connections=7"
     options = Client.from_url(url).wire_options
-    assert (options.budget, options.health, options.max_connections) == (5, 30, 7)
-    assert Client.from_url(url, budget=timedelta(seconds=9)).wire_options.budget == 9
+    assert (options.timeout, options.health, options.max_connections) == (5, 30, 7)
+    assert Client.from_url(url, timeout=timedelta(seconds=9)).wire_options.timeout == 9
     assert not caplog.records
 
 
@@ -147,7 +147,7 @@ async def test_password_echoed_by_server_is_hidden(connect, caplog, prefix):
 
     caplog.set_level(logging.DEBUG)
     with ScriptedServer(HELLO=echo, AUTH=echo) as server, pytest.raises(Unavailable) as caught:
-        await connect(server.url, password=SECRET * 30, budget=0.3).command("PING")
+        await connect(server.url, password=SECRET * 30, timeout=0.3).command("PING")
     assert SECRET not in render(caught.value) + caplog.text
 
 
@@ -182,7 +182,7 @@ class AsyncTokens(CredentialProvider):
 @pytest.mark.parametrize("provider_type", [Tokens, AsyncTokens])
 async def test_provider_is_consulted_for_each_connection(connect, own_server, provider_type):
     admin, provider = connect(own_server.url), provider_type()
-    rotating = connect(own_server.url, username="ann", credential_provider=provider, budget=30)
+    rotating = connect(own_server.url, username="ann", credential_provider=provider, timeout=30)
     for provider.token in ("first", "second"):
         await admin.command(
             "ACL", "SETUSER", "ann", "on", "resetpass", f">{provider.token}", "+@all"
@@ -200,7 +200,7 @@ async def test_failing_provider_is_unavailable_and_hides_its_message(connect, se
             raise KeyError(SECRET)
 
     with pytest.raises(Unavailable, match="KeyError") as caught:
-        await connect(server.url, credential_provider=Broken(), budget=1).command("PING")
+        await connect(server.url, credential_provider=Broken(), timeout=1).command("PING")
     assert SECRET not in render(caught.value)
 
 

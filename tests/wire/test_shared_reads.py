@@ -27,7 +27,7 @@ async def nothing() -> None:
 
 @pytest.fixture
 async def cache(proxy: Proxy, namespace: str) -> AsyncIterator[AsyncCache[Any]]:
-    async with AsyncClient.from_url(proxy.url, namespace=namespace, budget=TIMEOUT) as client:
+    async with AsyncClient.from_url(proxy.url, namespace=namespace, timeout=TIMEOUT) as client:
         cache: AsyncCache[Any] = client.cache("c", ttl=600)
         await cache.set("k", [1])
         assert await cache.get("k", nothing) == [1]

@@ -51,7 +51,7 @@ async def test_cluster_uses_tls_for_every_node(
     connect, cluster: ClusterProcess, tls: tuple[str, ...], namespace: str
 ) -> None:
     """This includes a node that is reached through a redirect."""
-    api = connect(f"{cluster.url}?ssl_ca_certs={tls[-1]}", budget=LONG)
+    api = connect(f"{cluster.url}?ssl_ca_certs={tls[-1]}", timeout=LONG)
     keys = [f"{namespace}:{number}" for number in range(50)]
     assert await api.all([commands.raw("SET", key, key) for key in keys]) == [b"OK"] * 50
     assert await keys_like(api.command, f"{namespace}:*") == {key.encode() for key in keys}
@@ -59,7 +59,7 @@ async def test_cluster_uses_tls_for_every_node(
     cluster.move(slot, (cluster.owner(slot) + 1) % 3)
     assert await api.all([commands.get_text(key) for key in keys]) == keys
     with pytest.raises(Denied, match="certificate"):
-        await connect(cluster.url, budget=2.0).command("GET", keys[0])
+        await connect(cluster.url, timeout=2.0).command("GET", keys[0])
 
 
 @every_api
@@ -72,11 +72,11 @@ async def test_sentinel_and_primary_use_tls(connect, tls: tuple[str, ...]) -> No
         ServerProcess("redis", "--sentinel", *secure[1], port=0, config=watch),
     ):
         where = f"rediss+sentinel://127.0.0.1:{ports[1]}/main"
-        api = connect(f"{where}?ssl_ca_certs={tls[-1]}", budget=LONG)
+        api = connect(f"{where}?ssl_ca_certs={tls[-1]}", timeout=LONG)
         assert await api.command("SET", "k", "v") == b"OK"
         assert b"tcp_port:%d" % ports[0] in await api.command("INFO", "server")
         # Wait for the subscription: Python leaks the socket if the server exits mid-handshake.
         with Redis("127.0.0.1", ports[1], ssl=True, ssl_ca_certs=tls[-1]) as watcher:
             await until(lambda: bool(watcher.client_list("pubsub")))
         with pytest.raises(Denied, match="no primary"):
-            await connect(where, budget=2.0).command("PING")
+            await connect(where, timeout=2.0).command("PING")

@@ -45,16 +45,18 @@ def status(urls: tuple[str, ...], namespace: str, max_ttl: float, as_json: bool)
 @quorum.command()
 @_options
 @click.option(
-    "--anew",
+    "--force",
     is_flag=True,
     help="Also reinitialize servers that were set up with a different --max-ttl.",
 )
+@click.option("--anew", is_flag=True, hidden=True)  # The name of --force in earlier releases.
 @click.option("--yes", is_flag=True, help="Skip the confirmation.")
 def init(
     urls: tuple[str, ...],
     namespace: str,
     max_ttl: float,
     as_json: bool,
+    force: bool,
     anew: bool,
     yes: bool,
 ) -> None:
@@ -70,7 +72,7 @@ def init(
             abort=True,
             err=True,
         )
-    _run(urls, namespace, max_ttl, as_json, lambda servers: servers.init(anew=anew))
+    _run(urls, namespace, max_ttl, as_json, lambda servers: servers.init(force=force or anew))
 
 
 def _run(
@@ -81,7 +83,7 @@ def _run(
     action: Callable[[Quorum], list[ServerStatus]],
 ) -> None:
     try:
-        with Quorum(urls, namespace=namespace, max_ttl=max_ttl, patience=2.0) as servers:
+        with Quorum(urls, namespace=namespace, max_ttl=max_ttl, timeout=2.0) as servers:
             locations = servers.locations
             statuses = action(servers)
     except FencepostError as error:

@@ -18,7 +18,7 @@ def check_servers(url: str, namespace: str, *, embedded: bool = False) -> list[F
     """Check a single server, a Sentinel primary or a cluster. A connection error is a finding too."""
     findings = []
     try:
-        with Client.from_url(url, namespace=namespace, budget=5) as client:
+        with Client.from_url(url, namespace=namespace, timeout=5) as client:
             client.command("PING")
             primaries = {"": ""}
             if isinstance(slots := client.endpoint, Slots):

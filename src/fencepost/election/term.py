@@ -74,7 +74,7 @@ class TermBase(Expiring, Generic[LeaseT]):
         return self.lease.until - self._options.slack
 
     @property
-    def why(self) -> str:
+    def reason(self) -> str:
         """The reason why the term was lost, or an empty string if it was not."""
         self.remaining()
         return self._loss
@@ -121,9 +121,9 @@ class TermBase(Expiring, Generic[LeaseT]):
     def mark_ended(self) -> None:
         """Record that the work has stopped and the term has been released."""
         if not self.ended:
-            seconds, why = clock() - self._started_at, self.why
+            seconds, reason = clock() - self._started_at, self.reason
             self.lease._renewer.emit(
-                TermEnded(self.name, self.identity, self.fence, seconds, bool(why), why)
+                TermEnded(self.name, self.identity, self.fence, seconds, bool(reason), reason)
             )
         self.ended = True
         self.lease._unwatch(self._notify)
@@ -151,11 +151,11 @@ class TermBase(Expiring, Generic[LeaseT]):
         return self.stopping or self.remaining() <= 0
 
     def _loss_reason(self) -> str:
-        why, error = self.lease.why, self.lease.renewal_error
+        reason, error = self.lease.reason, self.lease.renewal_error
         if self.stopping:
-            return "its work did not stop in time" + (why and f": {why}")
+            return "its work did not stop in time" + (reason and f": {reason}")
         missed = f"it was not renewed for {self._options.renew_deadline:g} s"
-        return why or missed + (error and f": {error}")
+        return reason or missed + (error and f": {error}")
 
     def _describe(self) -> str:
         return f"the term of {self.identity!r} in election {self.name!r}"

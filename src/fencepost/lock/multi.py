@@ -66,10 +66,10 @@ class _Leases(Releasable, Generic[LeaseT]):
         return all(lease.released for lease in self._leases.values())
 
     @property
-    def why(self) -> str:
+    def reason(self) -> str:
         """The name and reason of the first lost lease, or an empty string if none was lost."""
         lost = (lease for lease in self._leases.values() if lease.lost)
-        return next((f"{lease.name!r}: {lease.why}" for lease in lost), "")
+        return next((f"{lease.name!r}: {lease.reason}" for lease in lost), "")
 
     def remaining(self) -> float:
         """Return the seconds for which all unreleased leases are valid. Does no I/O."""

@@ -54,7 +54,7 @@ class Released:
 class Lost:
     """The attempt does not hold the lock."""
 
-    why: str = "it no longer exists on the server"
+    reason: str = "it no longer exists on the server"
 
 
 @dataclass(frozen=True, slots=True)

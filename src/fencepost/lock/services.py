@@ -55,7 +55,7 @@ class LockServices(Services):
         self, endpoint: Endpoint, options: WireOptions, hook: Hook, subscriber: Subscriber
     ) -> None:
         transport = _ServerRenewalTransport(endpoint, options, hook)
-        super().__init__(LeaseRenewer(transport, options.budget, hook), subscriber)
+        super().__init__(LeaseRenewer(transport, options.timeout, hook), subscriber)
         self._endpoint, self._options, self._hook = endpoint, options, hook
         self._quorum: Services | None = None
         self._lock = threading.Lock()
@@ -67,7 +67,7 @@ class LockServices(Services):
         with self._lock:
             if self._quorum is None:
                 transport = QuorumRenewalTransport([self._endpoint], self._options, self._hook)
-                renewer = LeaseRenewer(transport, self._options.budget, self._hook)
+                renewer = LeaseRenewer(transport, self._options.timeout, self._hook)
                 self._quorum = Services(renewer, self.subscriber)
             return self._quorum
 

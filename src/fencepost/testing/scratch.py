@@ -52,7 +52,7 @@ class ScratchServer:
         if url is None:
             url = self._start()
         self.url = url
-        self._client = Client.from_url(url, budget=_CALL_TIMEOUT)
+        self._client = Client.from_url(url, timeout=_CALL_TIMEOUT)
         self.port: Port = self._client.port
         try:
             self._wait_until_ready()

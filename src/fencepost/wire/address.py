@@ -109,7 +109,7 @@ def pop_settings(url: Url, ssl_context: ssl.SSLContext | None = None) -> Address
 def pop_limits(url: Url) -> dict[str, float]:
     """Translate redis-py's URL options to ``WireOptions`` fields. Zero selects the default."""
     limits = {
-        "budget": min(url.pop_float("socket_timeout"), MAX_SECONDS),
+        "timeout": min(url.pop_float("socket_timeout"), MAX_SECONDS),
         "health": min(url.pop_float("health_check_interval"), MAX_SECONDS),
         "max_connections": url.pop_int("max_connections"),
     }

@@ -51,7 +51,7 @@ class BaseServer(ABC):
     def __init__(self, endpoint: Endpoint, options: WireOptions) -> None:
         self.router: Router | None = None
         self._endpoint = endpoint
-        self._budget = options.budget
+        self._call_timeout = options.timeout
         self._closed = False
         self._eviction = EvictionGuard(options.eviction_check)
         self._discovered_at = -math.inf

@@ -64,10 +64,11 @@ class WireKwargs(ConnectionKwargs, total=False):
     """All connection options of a client: those of ``ConnectionKwargs`` and the call timeout.
 
     Attributes:
-        budget: Call timeout in seconds, including connecting, queueing and retries. Default 2.
+        timeout: Call timeout in seconds, including connecting, queueing and retries. Default 2.
     """
 
-    budget: Duration
+    timeout: Duration
+    budget: Duration  # The name of `timeout` in earlier releases.
 
 
 def url_text(url: object) -> str:
@@ -97,7 +98,7 @@ def configure(url: str | None, **kwargs: Unpack[WireKwargs]) -> tuple[Endpoint |
     """
     if unknown := sorted(kwargs.keys() - WireKwargs.__optional_keys__):
         raise TypeError(f"got an unexpected keyword argument {unknown[0]!r}")
-    names = {field.name for field in fields(WireOptions)}
+    names = {field.name for field in fields(WireOptions)} | {"budget"}
     limits: dict[str, Any] = {name: value for name, value in kwargs.items() if name in names}
     if url is None:
         for name, value in kwargs.items():

@@ -261,14 +261,14 @@ class SyncFanout(SyncPort):
 
     Args:
         servers: The transport of each server.
-        budget: Seconds that a server may take to answer.
+        timeout: Seconds that a server may take to answer.
     """
 
-    def __init__(self, servers: Sequence[SyncServer], budget: float) -> None:
+    def __init__(self, servers: Sequence[SyncServer], timeout: float) -> None:
         super().__init__(servers[0].run, servers[0].all, wall_ms)
         self._servers = servers
-        self._budget = budget
-        self.within = budget
+        self._call_timeout = timeout
+        self.within = timeout
         self.last: Answers = ()
         self.forget()
 
@@ -340,7 +340,7 @@ class SyncFanout(SyncPort):
         if self._closed:
             round_.deliver(index, Unavailable("the quorum is closed; nothing was sent"))
             return
-        health, deadline = self._health[index], time.monotonic() + self._budget
+        health, deadline = self._health[index], time.monotonic() + self._call_timeout
         if rejection := health.rejection():
             round_.deliver(index, rejection)
             return

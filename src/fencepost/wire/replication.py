@@ -174,10 +174,10 @@ class AsyncBarrier(_Barrier):
         embedded: bool = False,
     ) -> None:
         super().__init__(requirement, embedded)
-        self._budget = options.budget
-        self._timeout = options.budget + requirement.wait
+        self._call_timeout = options.timeout
+        self._timeout = options.timeout + requirement.wait
         # Time spent in WAIT must not count as an unresponsive connection.
-        self._pool = AsyncPool(endpoint, replace(options, budget=self._timeout), hook)
+        self._pool = AsyncPool(endpoint, replace(options, timeout=self._timeout), hook)
         self._group: AsyncGroupCommit[Caller, str] = AsyncGroupCommit(self._round, _MAX_BATCH)
 
     async def ready(self, key: str) -> None:
@@ -190,7 +190,7 @@ class AsyncBarrier(_Barrier):
             Refused: The server cannot meet the requirement.
             Unavailable: The server could not be reached.
         """
-        connection = await self._pool.acquire(monotonic() + self._budget)
+        connection = await self._pool.acquire(monotonic() + self._call_timeout)
         if self._requirement.where == "aof" and connection.info.identity not in self._verified:
 
             async def request(packed: bytes) -> Any:
@@ -222,7 +222,7 @@ class AsyncBarrier(_Barrier):
             raise self._unknown(reason)
 
     async def _round(self, callers: Sequence[Caller]) -> list[str]:
-        connection = await self._pool.acquire(monotonic() + self._budget)
+        connection = await self._pool.acquire(monotonic() + self._call_timeout)
         write, wait = connection.send(_write(callers[0][1])), connection.send(self._wait)
         answers: list[Any] = []
         for future in (write, wait):
@@ -258,7 +258,7 @@ class Barrier(_Barrier):
         super().__init__(requirement, embedded)
         self._endpoint = endpoint
         self._options = options
-        self._timeout = options.budget + requirement.wait
+        self._timeout = options.timeout + requirement.wait
         self._group: GroupCommit[Caller, str] = GroupCommit(self._round, _MAX_BATCH)
         self._closed = False
         self._connection: Connection | None = None
@@ -273,7 +273,7 @@ class Barrier(_Barrier):
             if self._requirement.where == "aof" and connection.info.identity not in self._verified:
 
                 async def request(packed: bytes) -> Any:
-                    return connection.request(packed, monotonic() + self._options.budget)
+                    return connection.request(packed, monotonic() + self._options.timeout)
 
                 try:
                     run_sync(self._verify_waitaof(request, connection.info, key))
@@ -294,8 +294,8 @@ class Barrier(_Barrier):
         if connection is None or connection.lost or not connection.alive(self._options.health):
             if self._closed:
                 raise closed()
-            budget = self._options.budget
-            connection = open_connection(self._endpoint(), self._timeout, budget)
+            timeout = self._options.timeout
+            connection = open_connection(self._endpoint(), self._timeout, timeout)
             self._connection = connection
         return connection
 

@@ -114,7 +114,7 @@ async def run(
         servers = [stack.enter_context(ServerProcess("valkey")) for _ in range(5)]
         urls = [server.url for server in servers]
         apis = [
-            QuorumAdapter(kind, urls, "r", max_ttl=TTL, patience=0.3)
+            QuorumAdapter(kind, urls, "r", max_ttl=TTL, timeout=0.3)
             for kind in ("async", "threads", "async")
         ]
         end = clock() + seconds

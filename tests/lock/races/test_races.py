@@ -576,7 +576,7 @@ async def test_empty_restart_raises_the_fence_and_ends_the_old_lease(
         assert not first.lost  # Only fencing protects the resource until the next renewal.
         await renewed(first)
         assert first.lost
-        assert "no longer exists" in first.why
+        assert "no longer exists" in first.reason
         assert not await first.release()
         assert await rival.call(rival.lock().locked_by) is not None
         await rival.call(second.release)
@@ -648,7 +648,7 @@ async def test_late_renewal_reply_does_not_revive_a_lost_lease(
     await until(lambda: lease.lost)
     await until(lambda: lease not in api.renewer.leases() or not lease.lost)
     assert lease.lost
-    assert "not renewed in time" in lease.why
+    assert "not renewed in time" in lease.reason
     assert not await api.call(lease.release)
 
 

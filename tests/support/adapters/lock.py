@@ -143,7 +143,7 @@ class QuorumAdapter(LockAdapter):
         self._threads = ThreadPoolExecutor(64)
         maker = AsyncQuorum if kind == "async" else Quorum
         # Allow for a slow machine.
-        options = {"patience": 5.0, **options}
+        options = {"timeout": 5.0, **options}
         self.client: Any = maker.from_urls(urls, namespace=namespace, **options)
 
     async def init(self, **more: Any) -> Any:

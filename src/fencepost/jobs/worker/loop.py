@@ -119,7 +119,7 @@ class WorkerLoop:
         stack.push_async_callback(transport.aclose)
         self._port = AsyncPort(transport.run, transport.all, transport.server_ms)
         # BLPOP blocks its connection, so it needs a separate one with a longer timeout.
-        options = replace(options, budget=options.budget + POLL_INTERVAL)
+        options = replace(options, timeout=options.timeout + POLL_INTERVAL)
         self._blocking_transport = open_async(client.endpoint, options, client.hook)
         stack.push_async_callback(self._blocking_transport.aclose)
         self._renewer = Renewer(self._queue, self._identity, self.attempts)

@@ -110,6 +110,6 @@ class CancelOnLoss:
             no_other_cancel = self._task.uncancel() <= self._earlier_cancels
             if no_other_cancel and isinstance(error, asyncio.CancelledError):
                 raise LeaseLost(
-                    f"{lease._describe()} was lost, so the block was cancelled: {lease.why}"
+                    f"{lease._describe()} was lost, so the block was cancelled: {lease.reason}"
                 ) from error
         lease._raise_if_lost(error)

@@ -36,7 +36,7 @@ class Expiring(ABC):
 
     @property
     @abstractmethod
-    def why(self) -> str:
+    def reason(self) -> str:
         """The reason for the loss, or an empty string if there was none."""
 
     @property
@@ -53,9 +53,14 @@ class Expiring(ABC):
         """Name this object in an error message."""
 
     @property
+    def why(self) -> str:
+        """The name of ``reason`` in earlier releases."""
+        return self.reason
+
+    @property
     def lost(self) -> bool:
         """Whether it expired or was removed before its release. Reads the local clock."""
-        return bool(self.why)
+        return bool(self.reason)
 
     def check(self, at_least: Duration = 0.0) -> float:
         """Raise unless the lease is still valid. Call this just before a protected action.
@@ -73,15 +78,15 @@ class Expiring(ABC):
         """
         left = self.remaining()
         if left <= 0:
-            raise LeaseLost(f"{self._describe()} has ended: {self.why or 'it was released'}")
+            raise LeaseLost(f"{self._describe()} has ended: {self.reason or 'it was released'}")
         if at_least and not left >= (needed := total_seconds(at_least)):  # NaN fails too.
             raise LeaseLost(f"{self._describe()} has {left:.3g} s left, but at_least is {needed:g}")
         return left
 
     def _raise_if_lost(self, error: BaseException | None) -> None:
         """Report a loss at the end of a block. If the block raised ``error``, only add a note."""
-        if why := self.why:
-            message = f"{self._describe()} was lost before the block finished: {why}"
+        if reason := self.reason:
+            message = f"{self._describe()} was lost before the block finished: {reason}"
             if error is None:
                 raise LeaseLost(message)
             error.add_note(message)

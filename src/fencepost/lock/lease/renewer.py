@@ -282,7 +282,7 @@ class LeaseRenewer:
             self.drop(lease)
             # A minority of a quorum may still have the lease.
             self.clean_up(AcquireCleanup(lease.target, lease.attempt), lease.ttl)
-            lease.lose(reply.why)
+            lease.lose(reply.reason)
             self.counts["lost"] += 1
         elif isinstance(reply, Renewed):
             if not reply.settled:

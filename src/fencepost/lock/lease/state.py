@@ -118,7 +118,7 @@ class LeaseState(Expiring):
         return self._ended == _RELEASED
 
     @property
-    def why(self) -> str:
+    def reason(self) -> str:
         """The reason why the lease was lost, or an empty string if it was not."""
         if self._ended == _RELEASED:
             return ""
@@ -209,7 +209,7 @@ class LeaseState(Expiring):
             if self._loss_reported or not self.lost:
                 return
             self._loss_reported = True
-        self._renewer.emit(LeaseEnded(self.name, self.owner, self.fence, self.why))
+        self._renewer.emit(LeaseEnded(self.name, self.owner, self.fence, self.reason))
 
     # Release
 
@@ -221,7 +221,7 @@ class LeaseState(Expiring):
         with self._lock:
             if self._ended == _RELEASED:
                 return False
-            self._ended = self.why or _RELEASED
+            self._ended = self.reason or _RELEASED
         self._notify()
         if self._ended != _RELEASED:
             self._report_loss()

@@ -25,7 +25,7 @@ class QuorumRenewalTransport:
 
     def __init__(self, endpoints: Sequence[Endpoint], options: WireOptions, hook: Hook) -> None:
         self._servers = [SyncServer(endpoint, options, hook) for endpoint in endpoints]
-        self._fanout = SyncFanout(self._servers, options.budget)
+        self._fanout = SyncFanout(self._servers, options.timeout)
 
     def maintain(
         self, renewals: Sequence[Renewal], cleanups: Sequence[AcquireCleanup], timeout: float

@@ -74,4 +74,4 @@ async def _open_socket(
 
     if address.path:
         return await loop.create_unix_connection(factory, address.path)
-    return await tcp.connect_async(create, address.host, address.port, options.budget)
+    return await tcp.connect_async(create, address.host, address.port, options.timeout)

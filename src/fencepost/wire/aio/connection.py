@@ -194,7 +194,7 @@ class AsyncConnection(asyncio.BufferedProtocol):
         data = requests[0] if len(requests) == 1 else b"".join(requests)
         self._sent += len(requests)
         self.pending_bytes += len(data)
-        self._writes.append((self._sent, monotonic() + self._options.budget, len(data)))
+        self._writes.append((self._sent, monotonic() + self._options.timeout, len(data)))
         try:
             requests.clear()
             self._joinable.clear()
@@ -202,7 +202,7 @@ class AsyncConnection(asyncio.BufferedProtocol):
                 self.open = False
             if self._deadline_timer is None:
                 self._deadline_timer = self._loop.call_later(
-                    self._options.budget, self._check_deadline
+                    self._options.timeout, self._check_deadline
                 )
             self._transport.write(data)
         except BaseException:
@@ -273,10 +273,10 @@ class AsyncConnection(asyncio.BufferedProtocol):
         delay = deadline - monotonic()
         if delay <= 0:
             if in_grace:
-                self.abort(f"no answer within {self._options.budget:g} s")
+                self.abort(f"no answer within {self._options.timeout:g} s")
                 return
             # The loop may have been blocked while the replies arrived. Let it read them first.
-            self._in_grace, delay = True, min(_GRACE, self._options.budget / 2)
+            self._in_grace, delay = True, min(_GRACE, self._options.timeout / 2)
         self._deadline_timer = self._loop.call_later(delay, self._check_deadline)
 
     def alive(self) -> bool:
@@ -289,7 +289,7 @@ class AsyncConnection(asyncio.BufferedProtocol):
             return True
         idle = clock() - self._last_read
         if idle > _RECENTLY_USED and not self.lost:
-            if idle > self._options.health + self._options.budget:
+            if idle > self._options.health + self._options.timeout:
                 self.abort("the event loop was not running to check the connection")
             elif not self.waiting and readable((self.descriptor,)):
                 self.abort(resp.CLOSED_BY_SERVER)  # No reply is due, so this is EOF or garbage.

@@ -49,7 +49,7 @@ class AsyncPool:
         self._waiters: deque[asyncio.Future[None]] = deque()
         self._connecting: asyncio.Task[AsyncConnection] | None = None
         self._retired: set[AsyncConnection] = set()  # These still have unanswered requests.
-        self._backoff = ConnectBackoff(options.budget)
+        self._backoff = ConnectBackoff(options.timeout)
         self._was_connected = False
         self._closed = False
 
@@ -155,12 +155,12 @@ class AsyncPool:
 
     def _expire(self, waiter: asyncio.Future[None]) -> None:
         if not waiter.done():
-            budget = self._options.budget
+            timeout = self._options.timeout
             waiter.set_exception(
                 Overloaded(
-                    f"the connection was full of unanswered requests for {budget:g} s. Nothing was "
+                    f"the connection was full of unanswered requests for {timeout:g} s. Nothing was "
                     "sent; reduce concurrency, or raise max_requests and max_bytes",
-                    retry_after=budget,
+                    retry_after=timeout,
                 )
             )
 
@@ -192,7 +192,7 @@ class AsyncPool:
         # close_nowait() must not look like a cancellation of the caller.
         await asyncio.wait((task,), timeout=max(deadline - monotonic(), 0))
         if not task.done():
-            raise no_connection(self._options.budget, self._backoff.last_error)
+            raise no_connection(self._options.timeout, self._backoff.last_error)
         if task.cancelled():
             raise closed()
         if isinstance(error := task.exception(), Unavailable):
@@ -218,15 +218,15 @@ class AsyncPool:
         return connection
 
     async def _open(self) -> AsyncConnection:
-        endpoint, budget = self._endpoint, self._options.budget
+        endpoint, timeout = self._endpoint, self._options.timeout
         address = endpoint if isinstance(endpoint, Address) else await asyncio.to_thread(endpoint)
         if address.credential_provider is not None:
             address = await asyncio.to_thread(address.with_current_credentials)
         try:
-            async with asyncio.timeout(budget):
+            async with asyncio.timeout(timeout):
                 connection = await open_connection(address, self._options, self._on_lost)
         except TimeoutError:
-            raise handshake_failed(str(address), f"no answer within {budget:g} s") from None
+            raise handshake_failed(str(address), f"no answer within {timeout:g} s") from None
         if connection.lost:
             raise handshake_failed(str(address), connection.lost)
         return connection

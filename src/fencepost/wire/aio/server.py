@@ -91,7 +91,7 @@ class AsyncServer(BaseServer, AsyncTransport):
     ) -> T:
         if await self._start_endpoint() or start is None:
             start = monotonic()
-        return call.parse(await self._run_with_retries(call, error, start, self._budget))
+        return call.parse(await self._run_with_retries(call, error, start, self._call_timeout))
 
     async def _start_endpoint(self) -> bool:
         """Start an embedded server or load a slot map on first use. Return whether it waited."""
@@ -135,7 +135,7 @@ class AsyncServer(BaseServer, AsyncTransport):
 
     def _expire(self, future: asyncio.Future[Any]) -> None:
         if not future.done():
-            future.set_exception(lost(f"no answer within {self._budget:g} s"))
+            future.set_exception(lost(f"no answer within {self._call_timeout:g} s"))
 
     def _remember_large(self, call: Call[Any]) -> None:
         if len(self._large_keys) >= _MAX_LARGE_KEYS:
@@ -143,7 +143,9 @@ class AsyncServer(BaseServer, AsyncTransport):
         self._large_keys[_key(call)] = None
 
     async def _disconnect_if_replaced(self) -> bool:
-        primary = await asyncio.to_thread(discovered_primary, self._endpoint, self._budget / 2)
+        primary = await asyncio.to_thread(
+            discovered_primary, self._endpoint, self._call_timeout / 2
+        )
         disconnected = [pool.disconnect_unless(primary) for pool in self._pools if primary]
         return any(disconnected)
 

@@ -50,7 +50,7 @@ class SyncCluster(Transport):
     def __init__(self, endpoint: Slots, options: WireOptions, hook: Hook) -> None:
         self.endpoint = endpoint
         self.nodes = Nodes(endpoint, lambda node: SyncServer(node, options, hook))
-        self._budget = options.budget
+        self._call_timeout = options.timeout
 
     def run(self, call: Call[T]) -> T:
         node, call = self._route(call)
@@ -76,7 +76,7 @@ class SyncCluster(Transport):
 
     def outcomes(self, calls: Sequence[Call[Any]], within: float | None = None) -> list[Any]:
         start = monotonic()
-        timeout = self._budget if within is None else within
+        timeout = self._call_timeout if within is None else within
         calls = list(calls)
         by_node = defaultdict(list)
         for position, call in enumerate(calls):
@@ -119,7 +119,7 @@ class SyncCluster(Transport):
                         chunk = node.send_chunk([calls[n] for n in positions], now + share)
                     except FencepostError as error:  # Each call is retried by itself.
                         self.nodes.refresh_soon()
-                        failure = no_connection(self._budget, str(error))
+                        failure = no_connection(self._call_timeout, str(error))
                         unsent += [_Result(node, position, failure) for position in positions]
                     else:
                         sent.append((node, positions, chunk))

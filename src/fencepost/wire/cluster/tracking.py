@@ -55,7 +55,7 @@ class Trackers:
 
     def close(self) -> None:
         """Close all connections and stop all threads."""
-        self._thread.close(self._options.budget)
+        self._thread.close(self._options.timeout)
         with self._lock:
             trackers = list(self._trackers.values())
         for tracker in trackers:

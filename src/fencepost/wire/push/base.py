@@ -74,7 +74,7 @@ class PushConnection(ABC):
         """Close the connection and stop the thread."""
         self._thread.close(0)
         self._wake()
-        self._thread.join(self._options.budget)
+        self._thread.join(self._options.timeout)
 
     def forget(self) -> None:
         """Drop the parent's sockets in a forked child."""
@@ -107,7 +107,7 @@ class PushConnection(ABC):
 
     def _connect(self) -> Connection:
         """Open a connection that is closed when the session ends."""
-        timeout = self._options.budget
+        timeout = self._options.timeout
         connection = open_connection(self._endpoint(), timeout, timeout)
         self._sockets.callback(connection.close, "it is no longer needed")
         return connection

@@ -81,7 +81,7 @@ class Tracker(PushConnection):
     def _request(self, connection: Connection, *args: Any) -> Any:
         """Run a set-up command. Invalidations are skipped, because nothing is cached yet."""
         connection.send(pack(args))
-        deadline = monotonic() + self._options.budget
+        deadline = monotonic() + self._options.timeout
         while monotonic() < deadline:
             for reply in connection.receive():
                 if isinstance(reply, NotReady):
@@ -100,7 +100,7 @@ class Tracker(PushConnection):
         self._listener.on_disconnect()
 
     def _ping(self, connection: Connection) -> None:
-        if self._redirecting and not self._redirecting.check_health(self._options.budget):
+        if self._redirecting and not self._redirecting.check_health(self._options.timeout):
             raise Unavailable(f"the tracking connection ended: {self._redirecting.lost}")
         super()._ping(connection)
 

@@ -18,12 +18,12 @@ from fencepost.wire.sync.connection import Connection
 _THREAD_LOCAL_AT_IMPORT: Final = threading.local
 
 
-def open_connection(address: Address, budget: float, timeout: float) -> Connection:
+def open_connection(address: Address, call_timeout: float, timeout: float) -> Connection:
     """Return a connection that is ready for use.
 
     Args:
         address: The server to connect to.
-        budget: The call timeout of the connection, in seconds.
+        call_timeout: The call timeout of the connection, in seconds.
         timeout: Seconds allowed for connecting and for the handshake.
 
     Raises:
@@ -50,7 +50,7 @@ def open_connection(address: Address, budget: float, timeout: float) -> Connecti
         return replies
 
     try:
-        connection = Connection(sock, str(address), budget)
+        connection = Connection(sock, str(address), call_timeout)
         connection.info = run_sync(handshake(address, send))
         if address.opened is not None:
             address.opened(connection)

@@ -38,7 +38,7 @@ class Connection:
     Args:
         sock: A connected socket.
         server: The server's URL, for messages.
-        budget: The call timeout, in seconds.
+        timeout: The call timeout, in seconds.
 
     Attributes:
         lost: Why the connection ended, or "" while it is open.
@@ -48,8 +48,8 @@ class Connection:
 
     __slots__ = (
         "__weakref__",
-        "_budget",
         "_buffer",
+        "_call_timeout",
         "_poll",
         "_reader",
         "_sock",
@@ -60,9 +60,9 @@ class Connection:
         "used",
     )
 
-    def __init__(self, sock: socket.socket, server: str, budget: float) -> None:
+    def __init__(self, sock: socket.socket, server: str, timeout: float) -> None:
         self._sock = sock
-        self._budget = budget
+        self._call_timeout = timeout
         self._reader = resp.make_reader()
         self._buffer = bytearray(_CHUNK_BYTES)
         # Polling a plain socket directly takes half the system calls of settimeout().
@@ -124,11 +124,11 @@ class Connection:
 
     def send(self, packed: bytes) -> None:
         """Send a command on a push connection, or raise ``OSError``."""
-        self._write(packed, monotonic() + self._budget)
+        self._write(packed, monotonic() + self._call_timeout)
 
     def receive(self) -> list[Any]:
         """Wait for data and return all complete messages and replies, or raise ``OSError``."""
-        deadline = monotonic() + self._budget
+        deadline = monotonic() + self._call_timeout
         self._read(deadline)
         while getattr(self._sock, "pending", int)():  # poll() cannot see decrypted TLS data.
             self._read(deadline)
@@ -147,7 +147,7 @@ class Connection:
         if now - self.used > _RECENTLY_USED and readable((self.fileno(),)):
             self.close(resp.CLOSED_BY_SERVER)  # No reply is due, so this is EOF or garbage.
             return False
-        return now - self.checked_at < health_interval or self.check_health(self._budget / 4)
+        return now - self.checked_at < health_interval or self.check_health(self._call_timeout / 4)
 
     def check_health(self, timeout: float) -> bool:
         """Return whether the server answers and is still a primary. Otherwise close."""
@@ -219,7 +219,7 @@ class Connection:
             self.close("the request was interrupted")
             raise error
         if isinstance(error, TimeoutError):
-            self.close(f"no answer within {self._budget:g} s")
+            self.close(f"no answer within {self._call_timeout:g} s")
         else:
             self.close(str(error) or type(error).__name__)
 

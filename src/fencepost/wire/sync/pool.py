@@ -70,7 +70,7 @@ class Pool:
         self._idle: list[Connection] = []
         self._waiters: deque[_Waiter] = deque()
         self._size = 0  # Connections that are open or being opened.
-        self._backoff = ConnectBackoff(self._options.budget)
+        self._backoff = ConnectBackoff(self._options.timeout)
         self._lost_one = False
 
     @property
@@ -181,9 +181,9 @@ class Pool:
             self._check_open()
             if not waiter.served:
                 raise Overloaded(
-                    f"all {self._size} connections were busy for {self._options.budget:g} s. "
+                    f"all {self._size} connections were busy for {self._options.timeout:g} s. "
                     "Nothing was sent; use fewer threads, or raise max_connections",
-                    retry_after=self._options.budget,
+                    retry_after=self._options.timeout,
                 )
         except BaseException:
             self._cancel(waiter)
@@ -224,22 +224,22 @@ class Pool:
         return connection
 
     def _connect(self, deadline: float) -> Connection:
-        backoff, budget = self._backoff, self._options.budget
+        backoff, timeout = self._backoff, self._options.timeout
         if (pause := min(backoff.not_before, deadline) - monotonic()) > 0:
             time.sleep(pause)
         start = monotonic()
         if start >= deadline:
-            raise no_connection(budget, backoff.last_error)
+            raise no_connection(timeout, backoff.last_error)
         try:
             address = resolve(self._endpoint, (deadline - start) / 2)
-            return open_connection(address, budget, max(deadline - monotonic(), 0.001))
+            return open_connection(address, timeout, max(deadline - monotonic(), 0.001))
         except Unavailable as error:
             with self._lock:
                 if start >= backoff.not_before:  # Concurrent failures count once.
                     backoff.failed()
             if monotonic() >= deadline and backoff.last_error:
                 # The previous error explains more than an attempt that was cut short.
-                raise no_connection(budget, backoff.last_error) from error
+                raise no_connection(timeout, backoff.last_error) from error
             backoff.last_error = str(error)
             raise
 

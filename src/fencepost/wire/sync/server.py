@@ -70,18 +70,22 @@ class SyncServer(BaseServer, Transport):
         pool = self._pool
         connection = pool.try_acquire()
         if connection is None:
-            return self.retry(call, None, start, self._budget)
+            return self.retry(call, None, start, self._call_timeout)
         error = None
         try:
             packed = call.packed or self._encode(call, connection)
-            reply = connection.request(packed, start + self._budget)
+            reply = connection.request(packed, start + self._call_timeout)
             if isinstance(reply, FencepostError):
                 error = reply
         except FencepostError as caught:
             error = caught
         finally:
             pool.release(connection, error)
-        return call.parse(reply) if error is None else self.retry(call, error, start, self._budget)
+        return (
+            call.parse(reply)
+            if error is None
+            else self.retry(call, error, start, self._call_timeout)
+        )
 
     def run_shared(self, call: Call[T]) -> T:
         # Signal handlers raise in the main thread, so other threads must never depend on it.
@@ -94,19 +98,19 @@ class SyncServer(BaseServer, Transport):
                 return self.run(call)
             outcome = batch.wait(call)
         finally:
-            self._combiner.end(batch, start + self._budget)
+            self._combiner.end(batch, start + self._call_timeout)
         if isinstance(outcome, FencepostError):
-            return self.retry(call, outcome, start, self._budget)
+            return self.retry(call, outcome, start, self._call_timeout)
         return call.parse(outcome)
 
     def _run_combined(self, calls: Sequence[Call[Any]], deadline: float) -> list[Any]:
         """Send the reads of other threads, within the deadline of the current thread."""
         if deadline - monotonic() < MIN_ATTEMPT_SECONDS:  # They retry within their own deadlines.
-            return [no_connection(self._budget, "") for _ in calls]
+            return [no_connection(self._call_timeout, "") for _ in calls]
         return self._pipeline(calls, deadline)
 
     def outcomes(self, calls: Sequence[Call[Any]], within: float | None = None) -> list[Any]:
-        timeout = self._budget if within is None else within
+        timeout = self._call_timeout if within is None else within
         try:
             if calls:
                 self._start_endpoint()
@@ -229,7 +233,7 @@ class SyncServer(BaseServer, Transport):
         return reply
 
     async def _disconnect_if_replaced(self) -> bool:
-        primary = discovered_primary(self._endpoint, self._budget / 2)
+        primary = discovered_primary(self._endpoint, self._call_timeout / 2)
         return bool(primary) and self._pool.disconnect_unless(primary)
 
     async def _sleep(self, seconds: float) -> None:
