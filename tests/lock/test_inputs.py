@@ -1,6 +1,7 @@
 """Name templates in decorators, non-string names and timedelta durations."""
 
 import datetime
+import functools
 import inspect
 import uuid
 from dataclasses import replace
@@ -86,12 +87,31 @@ def test_braces_without_a_parameter_stay_literal(client, caplog, name, warns):
     assert (name in caplog.text) == warns
 
 
-def test_invalid_template_or_argument_is_rejected(client):
-    for name in ("{order.id}", "{order}:{typo}"):
-        with pytest.raises(Refused):
-            client.lock(name)(lambda order: None)
-    with pytest.raises(Refused, match="object"):
-        client.lock("{order}")(lambda order: None)(object())
+@each_api
+@pytest.mark.parametrize("which", DECORATORS)
+async def test_name_that_cannot_be_filled_in_is_one_shared_lock(api, client, caplog, which):
+    probe = DECORATORS["write" if which == "read" else which]
+
+    def held(order, name):
+        return not is_free(probe(client, name))
+
+    async def held_async(order, name):
+        return held(order, name)
+
+    invalid = ("{order.total}", "{order}:{typo}", "{order}{name}", "{order!r}", "{order}}")
+    for name, order in {"a:{order}": object(), "{order}": "", **dict.fromkeys(invalid, 1)}.items():
+        caplog.clear()
+        function = DECORATORS[which](api.client, name)(held_async if api.kind == "async" else held)
+        assert await api.call(function, order, name)
+        assert await api.call(function, order, name)
+        assert caplog.text.count("share one lock") == 1
+
+
+def test_field_that_an_inner_decorator_supplies_stays_literal(client):
+    def held(session):
+        return not is_free(client.lock("{session}"))
+
+    assert client.lock("{session}")(functools.wraps(held)(lambda: held(1)))()
 
 
 @pytest.mark.parametrize("name", [42, uuid.UUID(int=7)])

@@ -6,6 +6,7 @@ import gc
 import inspect
 import itertools
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -13,9 +14,10 @@ import pytest
 import fencepost
 from fencepost import Quorum
 from fencepost._core.aio import clock
+from fencepost.lock.lease.renewer import LeaseRenewer
 from fencepost.lock.lease.state import LeaseState
 from fencepost.observe import LeaseEnded
-from support.adapters.lock import each_api, renew_now
+from support.adapters.lock import each_api, renew_now, renewed
 from support.until import until, until_sync
 
 SOURCES = tuple(str(Path(fencepost.__file__).parent / package) for package in ("lock", "election"))
@@ -194,17 +196,85 @@ def test_reentrant_lease_is_renewed_after_its_inner_block(client):
         assert still_renewed(client) == [lease]
 
 
+@contextlib.asynccontextmanager
+async def acquirer(api, acquire, use=bool):
+    """Run a thread or task that passes a new lease to ``use`` and lives until the block ends."""
+    if api.kind == "threads":
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(lambda: use(acquire())).result()
+            yield
+        return
+    steps = asyncio.Barrier(2)
+
+    async def work():
+        use(await acquire())
+        await steps.wait()
+        await steps.wait()
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(work())
+        await steps.wait()
+        yield
+        await steps.wait()
+
+
 @each_api
 @pytest.mark.parametrize("make", LOCKS.values(), ids=LOCKS)
-async def test_unreachable_lease_is_reported_and_left_to_expire(api, make):
+async def test_discarded_lease_is_renewed_until_its_thread_or_task_ends(api, make):
     events = []
     api.client.observe(events.append)
     lock = make(api.client, "x")
-    await api.call(lock.acquire)
+    async with acquirer(api, lock.try_acquire):
+        assert "x" in [lease.name for lease in still_renewed(api.client)]
+        assert "x" in [lease.name for lease in api.renewer.leases()]
     kept = await api.call(api.lock("kept", ttl=600).acquire)
+
+    def reported():
+        renew_now(kept)
+        return any(isinstance(event, LeaseEnded) and event.lock == "x" for event in events)
+
+    await until(reported)
     await until(lambda: api.renewer.leases() == [kept])
-    renew_now(kept)
-    await until(lambda: any(isinstance(e, LeaseEnded) and e.lock == "x" for e in events))
     assert await api.call(kept.release)
-    # Code such as `if lock.try_acquire():` is still working, so it keeps the rest of its TTL.
-    assert "l" in await api.keys()
+    assert "l" in await api.keys()  # The lease keeps the rest of its TTL.
+
+
+def test_control_discarded_lease_is_not_renewed_unless_retained(client, monkeypatch):
+    monkeypatch.setattr(LeaseRenewer, "retain", lambda *_: None)
+    assert client.lock("x", ttl=600).try_acquire() is not None
+    until_sync(lambda: not client.lock_services().renewer.leases())
+
+
+@each_api
+async def test_referenced_lease_outlives_its_thread_or_task(api):
+    kept = []
+    async with acquirer(api, api.lock(ttl=600).acquire, kept.append):
+        pass
+    assert still_renewed(api.client) == kept
+
+
+@pytest.mark.parametrize("make", LOCKS.values(), ids=LOCKS)
+async def test_discarded_lease_outlives_a_task_that_only_acquires(rival, make):
+    await asyncio.wait_for(make(rival.client, "x").try_acquire(), 60)
+    await asyncio.gather(make(rival.client, "y").acquire())
+    await renewed(await rival.lock("other", ttl=600).acquire())
+    assert {"x", "y"} <= {lease.name for lease in still_renewed(rival.client)}
+
+
+@pytest.mark.parametrize("make", MANAGERS.values(), ids=MANAGERS)
+def test_discarded_manager_that_was_entered_directly_is_renewed(client, make):
+    make(client, "x").__enter__()
+    gc.collect()
+    assert still_renewed(client)
+
+
+def test_discarded_quorum_lease_is_renewed(server_url, namespace):
+    with Quorum([server_url], namespace=namespace, max_ttl=600, timeout=20) as quorum:
+        quorum.init()
+        quorum.lock("x", ttl=600).try_acquire()
+        assert still_renewed(quorum)
+
+
+def test_discarded_lease_ends_at_max_hold(client):
+    client.lock("x", ttl=0.2, max_hold=0.4, wait=60).acquire()
+    assert client.lock("x", wait=60).acquire().release()

@@ -15,7 +15,7 @@ from fencepost._core.validate import Duration
 from fencepost.errors import Refused
 from fencepost.lock.context import LockContext
 from fencepost.lock.lease.api import AsyncLease, Lease
-from fencepost.lock.lease.scope import Scope
+from fencepost.lock.lease.scope import Scope, is_statement, task_scope, thread_scope
 from fencepost.lock.manager import AsyncManager, Manager, SyncManager
 from fencepost.lock.names import name_template
 from fencepost.lock.options import MAX_FENCE, LeaseOptions
@@ -32,6 +32,7 @@ class LockBase(Manager[L]):
 
     _lease_class: Callable[..., L]
     _waiter_class: Callable[..., Waiter]
+    _caller_scope: staticmethod[[], Scope]
 
     def __init__(self, client: LockContext, target: LockTarget, options: LeaseOptions) -> None:
         self.name = target.name
@@ -47,9 +48,14 @@ class LockBase(Manager[L]):
         floor: int = 0,
         target: LockTarget | None = None,
         retry_errors: bool = True,
+        retain: bool = True,
         scope: Scope | None = None,
     ) -> L:
-        """Acquire a lease. In the sync API, this never suspends."""
+        """Acquire a lease. In the sync API, this never suspends.
+
+        With ``retain``, the lease is renewed while the calling thread or task lives. Without it,
+        the caller must keep a reference.
+        """
         target = target or self._target
         options, port, services = self.options, self._client.port, self._client.lock_services()
         request = AcquireRequest(
@@ -67,9 +73,12 @@ class LockBase(Manager[L]):
             grant = await target.acquire(port, request, waiter, progress)
             for attempt in progress.abandoned:
                 self._undo(services, target, attempt)
-            return self._lease_class(
+            lease: Any = self._lease_class(
                 services.renewer, port, target, request, options.max_hold, grant, progress, scope
             )
+            if retain and not is_statement(scope):
+                services.renewer.retain(lease, self._caller_scope())
+            return cast("L", lease)
         except BaseException:
             for attempt in progress.to_undo(request.attempt):
                 self._undo(services, target, attempt)
@@ -94,6 +103,7 @@ class AsyncLockBase(LockBase[AsyncLease], AsyncManager[AsyncLease]):
 
     _lease_class = AsyncLease
     _waiter_class = AsyncWaiter
+    _caller_scope = staticmethod(task_scope)
 
     def __call__(self, function: F) -> F:
         """Decorate a coroutine function so that each call holds a lease.
@@ -101,7 +111,7 @@ class AsyncLockBase(LockBase[AsyncLease], AsyncManager[AsyncLease]):
         ``{parameter}`` fields in the name are filled in from the arguments of each call.
 
         Raises:
-            Refused: A field is invalid, or the function is a generator or is not a coroutine function.
+            Refused: The function is a generator or is not a coroutine function.
         """
         _reject_generator(function)
         if not inspect.iscoroutinefunction(function):
@@ -110,7 +120,7 @@ class AsyncLockBase(LockBase[AsyncLease], AsyncManager[AsyncLease]):
 
         @functools.wraps(function)
         async def locked(*args: Any, **kwargs: Any) -> Any:
-            async with self._renamed(template(*args, **kwargs)) if template else self:
+            async with self._renamed(template(args, kwargs)) if template else self:
                 return await function(*args, **kwargs)
 
         return cast("F", locked)
@@ -143,6 +153,7 @@ class SyncLockBase(LockBase[Lease], SyncManager[Lease]):
 
     _lease_class = Lease
     _waiter_class = _LazySyncWaiter
+    _caller_scope = staticmethod(thread_scope)
 
     def __call__(self, function: F) -> F:
         """Decorate a function so that each call holds a lease.
@@ -150,7 +161,7 @@ class SyncLockBase(LockBase[Lease], SyncManager[Lease]):
         ``{parameter}`` fields in the name are filled in from the arguments of each call.
 
         Raises:
-            Refused: A field is invalid, or the function is a generator or a coroutine function.
+            Refused: The function is a generator or a coroutine function.
         """
         _reject_generator(function)
         if inspect.iscoroutinefunction(function):
@@ -159,7 +170,7 @@ class SyncLockBase(LockBase[Lease], SyncManager[Lease]):
 
         @functools.wraps(function)
         def locked(*args: Any, **kwargs: Any) -> Any:
-            with self._renamed(template(*args, **kwargs)) if template else self:
+            with self._renamed(template(args, kwargs)) if template else self:
                 return function(*args, **kwargs)
 
         return cast("F", locked)

@@ -51,7 +51,7 @@ class AsyncLock(_Lock[AsyncLease], AsyncLockBase):
     """
 
     async def acquire(self, *, wait: Duration | None = None, floor: int = 0) -> AsyncLease:
-        """Acquire the lock. Keep the returned lease and release it when you are done.
+        """Acquire the lock. Release the returned lease when you are done.
 
         Args:
             wait: Seconds to wait. None uses the lock's ``wait``, and 0 tries once.
@@ -99,7 +99,7 @@ class Lock(_Lock[Lease], SyncLockBase):
     """
 
     def acquire(self, *, wait: Duration | None = None, floor: int = 0) -> Lease:
-        """Acquire the lock. Keep the returned lease and release it when you are done.
+        """Acquire the lock. Release the returned lease when you are done.
 
         Args:
             wait: Seconds to wait. None uses the lock's ``wait``, and 0 tries once.

@@ -49,7 +49,7 @@ class AsyncRWSide(_Side[AsyncLease], AsyncLockBase):
     """The read or write side of an ``AsyncRWLock``. Use it as a context manager or decorator."""
 
     async def acquire(self, *, wait: Duration | None = None, floor: int = 0) -> AsyncLease:
-        """Acquire this side. Keep the returned lease and release it when you are done.
+        """Acquire this side. Release the returned lease when you are done.
 
         Args:
             wait: Seconds to wait. None uses the lock's ``wait``, and 0 tries once.
@@ -78,7 +78,7 @@ class RWSide(_Side[Lease], SyncLockBase):
     """The read or write side of an ``RWLock``. Use it as a context manager or decorator."""
 
     def acquire(self, *, wait: Duration | None = None, floor: int = 0) -> Lease:
-        """Acquire this side. Keep the returned lease and release it when you are done.
+        """Acquire this side. Release the returned lease when you are done.
 
         Args:
             wait: Seconds to wait. None uses the lock's ``wait``, and 0 tries once.

@@ -46,7 +46,7 @@ class AsyncSemaphore(_Semaphore[AsyncLease], AsyncLockBase):
     async def acquire(
         self, *, weight: int = 1, wait: Duration | None = None, floor: int = 0
     ) -> AsyncLease:
-        """Acquire permits atomically. Keep the returned lease and release it when you are done.
+        """Acquire permits atomically. Release the returned lease when you are done.
 
         Args:
             weight: Number of permits, from 1 to ``permits``.
@@ -63,7 +63,7 @@ class AsyncSemaphore(_Semaphore[AsyncLease], AsyncLockBase):
 
     async def _admit(self, wait: float) -> AsyncLease:
         """Acquire one permit for a cache load, failing fast if the server is unreachable."""
-        return await self._acquire(wait=wait, retry_errors=False)
+        return await self._acquire(wait=wait, retry_errors=False, retain=False)
 
     async def try_acquire(self, *, weight: int = 1, floor: int = 0) -> AsyncLease | None:
         """Acquire permits without waiting, or return None if too few are free.
@@ -99,7 +99,7 @@ class Semaphore(_Semaphore[Lease], SyncLockBase):
     """
 
     def acquire(self, *, weight: int = 1, wait: Duration | None = None, floor: int = 0) -> Lease:
-        """Acquire permits atomically. Keep the returned lease and release it when you are done.
+        """Acquire permits atomically. Release the returned lease when you are done.
 
         Args:
             weight: Number of permits, from 1 to ``permits``.
@@ -116,7 +116,7 @@ class Semaphore(_Semaphore[Lease], SyncLockBase):
 
     def _admit(self, wait: float) -> Lease:
         """Acquire one permit for a cache load, failing fast if the server is unreachable."""
-        return run_sync(self._acquire(wait=wait, retry_errors=False))
+        return run_sync(self._acquire(wait=wait, retry_errors=False, retain=False))
 
     def try_acquire(self, *, weight: int = 1, floor: int = 0) -> Lease | None:
         """Acquire permits without waiting, or return None if too few are free.

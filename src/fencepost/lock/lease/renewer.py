@@ -5,8 +5,9 @@ cancelled task cannot await its own cleanup. The thread has a dedicated connecti
 queues behind callers. It is not shared between clients, so one unresponsive server cannot delay
 renewals on another. Failed renewals are retried until the lease expires.
 
-The renewer refers to leases weakly. A lease that was garbage collected is left to expire rather than
-released, because code such as ``if lock.try_acquire():`` may still be working under it.
+A lease is renewed while the thread or task that acquired it lives, because code such as
+``if lock.try_acquire():`` works under a lease that it does not keep. After that, the renewer refers to
+the lease weakly. A lease that was garbage collected is left to expire.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from fencepost._core import forks
 from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost.errors import OutcomeUnknown, ServerError, Unavailable
+from fencepost.lock.lease.scope import Scope
 from fencepost.lock.lease.state import LeaseState
 from fencepost.lock.protocol import RETRY, TOMBSTONE_TTL, AcquireCleanup, Renewal
 from fencepost.lock.scripts import Lost, Renewed
@@ -56,12 +58,17 @@ class RenewalTransport(Protocol):
 
 
 class _Entry(Struct):
-    """A weak reference to a lease, with the fields needed to report its garbage collection."""
+    """A weak reference to a lease, with the fields needed to report its garbage collection.
+
+    ``retained`` is a strong reference, which is dropped when the scope ``acquirer`` has ended.
+    """
 
     lease: weakref.ref[LeaseState]
     name: str
     owner: str
     fence: int
+    retained: LeaseState | None = None
+    acquirer: Scope | None = None
 
 
 def _alive(entries: Iterable[_Entry]) -> list[LeaseState]:
@@ -118,6 +125,11 @@ class LeaseRenewer:
         self._used = True
         if lease.due < self._next_step:
             self._thread.start()
+
+    def retain(self, lease: LeaseState, acquirer: Scope) -> None:
+        """Keep renewing a lease until ``acquirer`` ends, even if nothing else refers to it."""
+        if (entry := self._held.get(lease.attempt)) is not None:
+            entry.retained, entry.acquirer = lease, acquirer
 
     def drop(self, lease: LeaseState) -> None:
         """Stop renewing a lease."""
@@ -200,10 +212,12 @@ class LeaseRenewer:
     def _drop_ended(self) -> None:
         now = clock()
         for attempt, entry in self._held.copy().items():
+            if entry.acquirer is not None and not entry.acquirer():
+                entry.retained = entry.acquirer = None
             lease = entry.lease()
             if lease is None:
                 if self._held.pop(attempt, None):  # It may have been released since the copy.
-                    reason = "it was garbage collected without release() and will expire"
+                    reason = "its thread or task ended without release(), so it will expire"
                     self.emit(LeaseEnded(entry.name, entry.owner, entry.fence, reason))
             elif lease.until <= now:
                 self.drop(lease)

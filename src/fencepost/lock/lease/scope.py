@@ -1,8 +1,9 @@
-"""Detect that a ``with`` statement has ended, even if its ``__exit__`` never ran.
+"""Detect that the ``with`` statement, thread or task that holds a lease has ended.
 
-Task queues enforce time limits by raising from a signal handler. That exception can arrive at the
-end of ``__enter__`` or at the start of ``__exit__``, where no ``try`` can catch it. Garbage
-collection does not help if the lock object or a traceback still refers to the lease.
+A statement can end without running ``__exit__``. Task queues enforce time limits by raising from a
+signal handler. That exception can arrive at the end of ``__enter__`` or at the start of ``__exit__``,
+where no ``try`` can catch it. Garbage collection does not help if the lock object or a traceback
+still refers to the lease.
 
 A ``with`` statement looks up ``__exit__`` before it calls ``__enter__``, and holds the result until
 the statement ends. A weak reference to that result therefore shows whether the statement is running.
@@ -10,6 +11,7 @@ the statement ends. A weak reference to that result therefore shows whether the 
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import threading
 import weakref
@@ -29,7 +31,12 @@ _WITH_OPCODES: Final = frozenset(
 """The instructions with which a ``with`` statement looks up its exit method, by Python version."""
 
 
+class _ThreadMarker:
+    """An object that only thread-local storage refers to, so it ends with its thread or greenlet."""
+
+
 class _ThreadState(threading.local):
+    marker: _ThreadMarker | None = None
     last_exit: weakref.ref[partial[Any]] | None = None
 
 
@@ -68,6 +75,35 @@ def statement_scope(manager: object) -> Scope:
     if reference is not None and getattr(reference(), "args", None) == (manager,):
         return reference
     return _unlimited
+
+
+def thread_scope() -> Scope:
+    """Return a scope that ends with the current thread."""
+    if _thread.marker is None:
+        _thread.marker = _ThreadMarker()
+    return weakref.ref(_thread.marker)
+
+
+def task_scope() -> Scope:
+    """Return a scope that ends with the current task."""
+    task = asyncio.current_task()
+    # gather(), shield() and wait_for() run acquire() in a task of its own, which ends at once. The
+    # task that awaits it is unknown, so the event loop stands in for that task.
+    frame = task and getattr(task.get_coro(), "cr_frame", None)
+    if task is None or (frame and frame.f_globals.get("__package__") == "fencepost.lock"):
+        loop = asyncio.get_running_loop()
+        return lambda: not loop.is_closed()
+    return partial(_is_running, weakref.ref(task))
+
+
+def _is_running(reference: weakref.ref[asyncio.Task[Any]]) -> bool:
+    task = reference()
+    return task is not None and not task.done() and not task.get_loop().is_closed()
+
+
+def is_statement(scope: Scope | None) -> bool:
+    """Return whether ``scope`` is that of a ``with`` statement, which refers to its own lease."""
+    return type(scope) is weakref.ref
 
 
 def _unlimited() -> bool:
