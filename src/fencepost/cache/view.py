@@ -1,0 +1,68 @@
+"""The hook through which a cache learns what a loader can see of its database.
+
+A lease protects a load from the changes that follow it. A loader that uses its caller's transaction
+can read data from before the lease, or data that is never committed. A ``SourceView`` reports both.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
+from typing import Final
+
+
+class SourceView(ABC):
+    """A transaction or session as its loader sees it. Pass one to a read as ``session=``.
+
+    The cache calls both methods before and after a load. They must not do I/O.
+    """
+
+    __slots__ = ()
+
+    @abstractmethod
+    def age(self) -> float | None:
+        """Return the seconds since the snapshot or the oldest retained row was read.
+
+        Return None if nothing was read yet, and ``math.inf`` if the age is unknown.
+        """
+
+    @abstractmethod
+    def has_written(self) -> bool:
+        """Return whether the loader can see changes that are not committed."""
+
+
+class _Combined(SourceView):
+    def __init__(self, views: list[SourceView]) -> None:
+        self._views = views
+
+    def age(self) -> float | None:
+        return max((age for view in self._views if (age := view.age()) is not None), default=None)
+
+    def has_written(self) -> bool:
+        return any(view.has_written() for view in self._views)
+
+
+def combine(views: Iterable[SourceView | None]) -> SourceView | None:
+    """Return the view of a loader that uses all of ``views``."""
+    found = [view for view in views if view is not None]
+    return _Combined(found) if len(found) > 1 else found[0] if found else None
+
+
+_providers: Final[list[Callable[[], SourceView | None]]] = []
+
+
+def add_view_provider(provider: Callable[[], SourceView | None]) -> None:
+    """Register a function that returns the view of the current thread or task, if it has one.
+
+    This is for frameworks whose transactions are implicit. Every cache calls the function before a
+    refresh, in the thread or task that runs the refresh. A hit does not call it.
+    """
+    if provider not in _providers:
+        _providers.append(provider)
+
+
+def current_view(explicit: SourceView | None) -> SourceView | None:
+    """Return the view of a load that starts here, given the view that its caller passed."""
+    if not _providers:
+        return explicit
+    return combine([explicit, *(provider() for provider in _providers)])
