@@ -100,7 +100,11 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         barrier_id = endpoint_for_key(self.endpoint, key), copies
         if barrier_id not in current:
             current[barrier_id] = AsyncBarrier(
-                barrier_id[0], self.wire_options, self.hook, copies, embedded=self._address is None
+                barrier_id[0],
+                self.wire_options,
+                self.hook,
+                copies,
+                keep_fsync=self._keep_fsync if self._address is None else None,
             )
         return current[barrier_id]
 

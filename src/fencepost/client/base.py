@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 import threading
@@ -88,6 +89,7 @@ class BaseClient(ABC):
         self.endpoint: Endpoint = self._address or self._start_embedded
         self._data = None if isinstance(source, str) else source
         self._embedded: EmbeddedServer | None = None
+        self._records_namespace = False
         self._lock = threading.RLock()
         self._embedded_lock = threading.Lock()
         self._closed = False
@@ -152,13 +154,16 @@ class BaseClient(ABC):
         """Create a client that starts a local server on first use.
 
         All processes that use the same folder share one server, which stops when the last of them
-        closes its client. The server writes acknowledged changes to disk within a second.
+        closes its client. The server writes acknowledged changes to disk within a second. The
+        folder remembers its first client's namespace, as the default of ``fencepost`` commands.
 
         Args:
             data: The server's data folder. The default is a folder of the current user.
             **options: The options of ``from_url``.
         """
-        return cls(Path(data).absolute() if data is not None else None, **options)
+        client = cls(Path(data).absolute() if data is not None else None, **options)
+        client._records_namespace = True
+        return client
 
     def observe(self, listener: Callable[[Event], None]) -> None:
         """Call ``listener`` with every event of this client.
@@ -258,13 +263,23 @@ class BaseClient(ABC):
             previous = self._embedded
             if previous is not None and _is_listening(previous.path):
                 return Address(path=str(previous.path))
-            from fencepost.server import start
+            from fencepost.server import installation, start
 
             # Take the new reference first, because a server stops when its last user leaves.
             server = self._embedded = start(self._data)
             if previous is not None:
                 previous.close()
+            with contextlib.suppress(Refused):  # A full disk need not prevent reads.
+                if self._records_namespace and not installation.read(server.data).namespace:
+                    installation.update(server.data, namespace=self.namespace)
             return Address(path=str(server.path))
+
+    def _keep_fsync(self) -> None:
+        """Make the embedded server sync every write after future restarts too."""
+        from fencepost.server import installation
+
+        if (server := self._embedded) is not None:
+            installation.update(server.data, fsync="always")
 
     def _close_embedded(self) -> None:
         with self._embedded_lock:

@@ -58,7 +58,10 @@ class Client(BaseClient, LockMethods):
             barrier_id = endpoint_for_key(self.endpoint, key), copies
             if barrier_id not in self._barriers:
                 self._barriers[barrier_id] = Barrier(
-                    barrier_id[0], self.wire_options, copies, embedded=self._address is None
+                    barrier_id[0],
+                    self.wire_options,
+                    copies,
+                    keep_fsync=self._keep_fsync if self._address is None else None,
                 )
             return self._barriers[barrier_id]
 

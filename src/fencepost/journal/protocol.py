@@ -32,6 +32,7 @@ from fencepost.errors import (
     ServerError,
     Unavailable,
 )
+from fencepost.journal.restarts import stopped_cleanly
 from fencepost.journal.scripts import Closed, Due, EpochConflict, EpochRecord, Opened
 from fencepost.observe import Hook, ShardOpened
 
@@ -304,7 +305,11 @@ async def _find_incident(
         and await io.call(committed_fence, shard.shard_id) < record.committed_fence
     ):
         return Incident.SOURCE_RESTORED
-    return Incident.SERVER_CHANGED if record.identity != record.server else None
+    # A higher epoch in the source shows that a later server opened the shard and lost the record.
+    unchanged = record.identity == record.server or (
+        epoch in (None, int(record.epoch)) and await stopped_cleanly(io, record.identity)
+    )
+    return None if unchanged else Incident.SERVER_CHANGED
 
 
 async def _check_eviction(io: Port, shard: Shard, policy: str) -> None:

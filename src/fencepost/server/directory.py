@@ -4,6 +4,7 @@ The directory contains:
 
 - Lock files. They are never deleted, because ``flock`` locks an inode and not a name.
 - ``format``, the version of the directory's layout.
+- ``installation.json``, the settings that the directory remembers.
 - ``running``, the server's pid and socket path, for processes that join it.
 - ``socket``, unless that path would be too long.
 - ``server.log`` and the server's ``appendonlydir``.

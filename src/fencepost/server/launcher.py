@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
 from fencepost.errors import Refused, Unavailable
+from fencepost.server import installation
 from fencepost.server.binary import find_binary, require_supported_platform
 from fencepost.server.directory import default_data, ensure_private, open_private, socket_for
 from fencepost.server.format import check_format, ensure_format
@@ -196,7 +197,7 @@ def _join(data: Path) -> bool:
 
 
 def _launch(binary: Path, data: Path, start_lock: int) -> None:
-    path = socket_for(data)
+    path, fsync = socket_for(data), installation.read(data).fsync
     log = _open_log(data)
     log_start = os.fstat(log).st_size
     status_reader, status_writer = os.pipe()
@@ -209,7 +210,7 @@ def _launch(binary: Path, data: Path, start_lock: int) -> None:
             command = [sys.executable, "-I", "-S", supervisor.__file__, str(binary), str(path)]
             # This returns immediately, because the supervisor forks into the background.
             subprocess.run(  # noqa: S603 - our interpreter, our file
-                [*command, *map(str, inherited)],
+                [*command, *map(str, inherited), fsync],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

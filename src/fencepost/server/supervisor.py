@@ -40,6 +40,15 @@ START_TIMEOUT = 60.0  # seconds without any reply during start-up; LOADING count
 STOP_TIMEOUT = 60.0  # seconds from SIGTERM to SIGKILL
 POLL_INTERVAL = 0.01  # seconds
 
+# If the server holds a journal, this adds its run id to the latest 1,000 that stopped cleanly.
+# journal/restarts.py reads them.
+_RECORD_CLEAN_STOP = (
+    b"EVAL \"if #redis.call('KEYS', '{*}:E') == 0 then return end"
+    b" local run_id = redis.call('INFO', 'server'):match('run_id:(%x+)')"
+    b" redis.call('ZADD', KEYS[1], redis.call('TIME')[1], run_id)"
+    b" redis.call('ZREMRANGEBYRANK', KEYS[1], 0, -1001)\" 1 fencepost:clean-stops"
+)
+
 
 def probe(path: str) -> str:
     """Send PING to the Unix socket at ``path`` and return the server's state.
@@ -95,10 +104,14 @@ def _lock_data() -> int:
 def _request_shutdown() -> None:
     with open("running", "rb") as file:
         path = os.fsdecode(file.read().partition(b"\n")[2])
+    _send(path, b"SHUTDOWN", 1.0)
+
+
+def _send(path: str, command: bytes, timeout: float) -> None:
     with socket.socket(socket.AF_UNIX) as sock:
-        sock.settimeout(1.0)
+        sock.settimeout(timeout)
         sock.connect(path)
-        sock.sendall(b"SHUTDOWN\r\n")
+        sock.sendall(command + b"\r\n")
         sock.recv(64)
 
 
@@ -115,7 +128,7 @@ def _die_with_parent(parent: int) -> None:
         os._exit(1)
 
 
-def _spawn(binary: str, path: str, lock: int) -> int:
+def _spawn(binary: str, path: str, lock: int, fsync: str) -> int:
     """Start the server. Call this on the main thread: PR_SET_PDEATHSIG follows the parent thread."""
     settings = {
         "port": "0",
@@ -123,7 +136,7 @@ def _spawn(binary: str, path: str, lock: int) -> int:
         "unixsocketperm": "700",
         "dir": os.getcwd(),
         "appendonly": "yes",
-        "appendfsync": "everysec",
+        "appendfsync": fsync,
         "aof-load-truncated": "yes",
         "save": "",
         "daemonize": "no",
@@ -180,7 +193,7 @@ def _until_unused(users: int, start: int) -> None:
         fcntl.flock(start, fcntl.LOCK_UN)
 
 
-def _watch(child: int) -> None:
+def _watch(child: int, path: str) -> None:
     """Wait until the server exits, and stop it if it becomes unused first."""
     users, start = _lock_file("users.lock"), _lock_file("start.lock")
     event_reader, event_writer = os.pipe()
@@ -197,6 +210,8 @@ def _watch(child: int) -> None:
     _thread.start_new_thread(ended, ())
     if os.read(event_reader, 6) != b"unused":
         return
+    with contextlib.suppress(OSError):
+        _send(path, _RECORD_CLEAN_STOP, 5.0)
     with contextlib.suppress(ProcessLookupError):
         os.kill(child, signal.SIGTERM)
     if not select.select([event_reader], [], [], STOP_TIMEOUT)[0]:
@@ -215,7 +230,7 @@ def _reset_inherited_state(*private_fds: int) -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
 
-def main(binary: str, path: str, start: int, report: int) -> None:
+def main(binary: str, path: str, start: int, report: int, fsync: str = "everysec") -> None:
     """Run one server until it exits. The working directory must be its data directory.
 
     Args:
@@ -223,6 +238,7 @@ def main(binary: str, path: str, start: int, report: int) -> None:
         path: The Unix socket to listen on.
         start: The launcher's locked descriptor of start.lock.
         report: A pipe that receives ``ready`` or the reason for the failure.
+        fsync: The server's ``appendfsync`` setting.
     """
     _reset_inherited_state(start, report)
     if os.fork():
@@ -233,7 +249,7 @@ def main(binary: str, path: str, start: int, report: int) -> None:
         if not _try_lock(supervisor):
             raise BlockingIOError("another supervisor is running in this directory")
         lock = _lock_data()
-        child = _spawn(binary, path, lock)
+        child = _spawn(binary, path, lock, fsync)
         _await_ready(child, path)
         _write_running(child, path)
     except OSError as error:
@@ -250,9 +266,9 @@ def main(binary: str, path: str, start: int, report: int) -> None:
     os.close(report)
     fcntl.flock(start, fcntl.LOCK_UN)  # Closing is not enough if the launcher has forked.
     os.close(start)
-    _watch(child)
+    _watch(child, path)
     os._exit(0)
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4]))
+    main(sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4]), *sys.argv[5:])

@@ -92,9 +92,11 @@ def _unresponsive(error: OutcomeUnknown) -> Unavailable:
 class _Barrier:
     """Logic shared by the sync and async barriers."""
 
-    def __init__(self, requirement: ReplicationRequirement, embedded: bool) -> None:
+    def __init__(
+        self, requirement: ReplicationRequirement, keep_fsync: Callable[[], None] | None
+    ) -> None:
         self._requirement = requirement
-        self._embedded = embedded
+        self._keep_fsync = keep_fsync
         self._wait = pack(requirement.command())
         self._verified: set[str] = set()  # Identities of servers whose WAITAOF is reliable.
 
@@ -110,7 +112,8 @@ class _Barrier:
                 f"replication to disk needs WAITAOF (Redis 7.2, Valkey) and an append-only file on "
                 f"the server: {reply}. Nothing was changed"
             )
-        if self._embedded:  # Only the embedded server may be reconfigured.
+        if self._keep_fsync:  # Only the embedded server may be reconfigured.
+            self._keep_fsync()
             await request(pack(("CONFIG", "SET", "appendfsync", "always")))
         policy = await request(pack(("CONFIG", "GET", "appendfsync")))
         always = b"always" in (policy.values() if isinstance(policy, dict) else _list(policy))
@@ -162,7 +165,8 @@ class AsyncBarrier(_Barrier):
         options: Timeouts and limits.
         hook: Receives connection events.
         requirement: What to wait for.
-        embedded: Whether this is the embedded server, whose fsync policy may be changed.
+        keep_fsync: Makes ``appendfsync always`` outlast a restart of the embedded server. It is
+            None for other servers, whose settings are never changed.
     """
 
     def __init__(
@@ -171,9 +175,9 @@ class AsyncBarrier(_Barrier):
         options: WireOptions,
         hook: Hook,
         requirement: ReplicationRequirement,
-        embedded: bool = False,
+        keep_fsync: Callable[[], None] | None = None,
     ) -> None:
-        super().__init__(requirement, embedded)
+        super().__init__(requirement, keep_fsync)
         self._call_timeout = options.timeout
         self._timeout = options.timeout + requirement.wait
         # Time spent in WAIT must not count as an unresponsive connection.
@@ -253,9 +257,9 @@ class Barrier(_Barrier):
         endpoint: Endpoint,
         options: WireOptions,
         requirement: ReplicationRequirement,
-        embedded: bool = False,
+        keep_fsync: Callable[[], None] | None = None,
     ) -> None:
-        super().__init__(requirement, embedded)
+        super().__init__(requirement, keep_fsync)
         self._endpoint = endpoint
         self._options = options
         self._timeout = options.timeout + requirement.wait
