@@ -74,6 +74,8 @@ def test_operator_can_manage_objects_with_markup_in_their_names(client, populate
         expect(page.get_by_role("region", name=region)).to_contain_text(MARKUP)
         expect(page.locator("marquee")).to_have_count(0)
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+        overflowing = "boxes => boxes.filter(box => box.scrollWidth > box.clientWidth).length"
+        assert page.locator(".scroll, pre").evaluate_all(overflowing) == 0
 
     def press(label, notice):
         page.get_by_role("button", name=label).click()
@@ -89,6 +91,8 @@ def test_operator_can_manage_objects_with_markup_in_their_names(client, populate
     page.goto("/")
     for region in ("Queues", "Flush lag", "Hot keys", "Locks", "Leaders"):
         check(region)
+    for label in ("Dead", "Waiting"):
+        expect(page.locator(f"td[data-label={label}]")).to_be_in_viewport(ratio=1)
 
     page.get_by_role("region", name="Queues").get_by_role("link").click()
     page.locator("summary").click()
