@@ -7,8 +7,9 @@ from pathlib import Path
 
 import click
 
-from fencepost.cli.db import data_option, reported_errors
+from fencepost.cli.db import reported_errors
 from fencepost.cli.output import echo
+from fencepost.cli.params import data_option
 
 
 @click.command()

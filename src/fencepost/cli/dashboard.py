@@ -5,23 +5,25 @@ from __future__ import annotations
 import contextlib
 import socket
 from pathlib import Path
+from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from fencepost import Client
+from fencepost._core.root_path import parse_root_path, set_root_path
 from fencepost.cli.log import log_to_stderr
 from fencepost.cli.output import echo, printable
-from fencepost.cli.server import namespace_option
+from fencepost.cli.params import data_option
+from fencepost.cli.server import namespace_option, resolve, server_of, url_option
 from fencepost.errors import FencepostError
+from fencepost.server import installation
+from fencepost.server.directory import server_folder
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--url", envvar="FENCEPOST_URL", show_envvar=True, help="The Redis or Valkey URL.")
-@click.option(
-    "--data",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="The folder of an embedded server, to use instead of the URL.",
-)
+@url_option
+@data_option
 @namespace_option
 @click.option("--host", default="127.0.0.1", help="Address to listen on.")
 @click.option(
@@ -37,15 +39,17 @@ from fencepost.errors import FencepostError
 @click.option(
     "--allow-host", "allowed_hosts", multiple=True, help="Host name to serve. Can be repeated."
 )
+@click.option("--root-path", default="", help="Path prefix under which a proxy serves the page.")
 @click.option("--actions", is_flag=True, help="Allow retry, discard, pause and invalidate.")
 def dashboard(
     url: str | None,
-    data: Path | None,
+    data: Path,
     namespace: str,
     host: str,
     port: int,
     token: str | None,
     allowed_hosts: tuple[str, ...],
+    root_path: str,
     actions: bool,
 ) -> None:
     """Serve a web page with queues, flush lag, locks, leaders and hot keys."""
@@ -56,14 +60,14 @@ def dashboard(
         from fencepost.dashboard.app import create_app
     except ModuleNotFoundError as error:
         raise click.ClickException(f"{error}; install the dashboard extra") from error
-    if data is None and not url:
-        raise click.UsageError("pass --url or --data, or set FENCEPOST_URL")
+    url, namespace = resolve(url, data, namespace)
     if token is None and (allowed_hosts or not is_loopback(host)):
         raise click.UsageError("set FENCEPOST_DASHBOARD_TOKEN to allow access beyond loopback")
     ipv6 = ":" in host
     url_host = f"[{host}]" if ipv6 else host
     try:
-        with Client(url if data is None else data.absolute(), namespace=namespace) as client:
+        root = parse_root_path(root_path)
+        with Client(_server(url, data), namespace=namespace) as client:
             app = create_app(
                 client,
                 token=token,
@@ -71,17 +75,36 @@ def dashboard(
                 allowed_hosts=(url_host, *allowed_hosts),
                 actions=actions,
             )
+
+            async def mounted(scope: Any, receive: Any, send: Any) -> None:
+                if scope["type"] == "http":
+                    set_root_path(scope, root)
+                await app(scope, receive, send)
+
             client.command("PING")  # Report a wrong URL now rather than on the first page.
-            config = uvicorn.Config(app, ws="none", log_config=None, timeout_graceful_shutdown=5)
+            config = uvicorn.Config(
+                mounted, ws="none", log_config=None, timeout_graceful_shutdown=5
+            )
             with _listen(host, port, ipv6) as listener, contextlib.suppress(KeyboardInterrupt):
                 log_to_stderr()
                 echo(
-                    f"the dashboard is on http://{url_host}:{listener.getsockname()[1]} "
+                    f"the dashboard is on http://{url_host}:{listener.getsockname()[1]}{root} "
                     f"(namespace {namespace!r}, {'actions enabled' if actions else 'read-only'})"
                 )
                 uvicorn.Server(config).run([listener])
     except FencepostError as error:
         raise click.ClickException(printable(error)) from error
+
+
+def _server(url: str | None, data: Path) -> str | Path:
+    """Return the server to watch. An embedded server in ``--data`` takes precedence over a URL."""
+    named = click.get_current_context().get_parameter_source("data") is ParameterSource.COMMANDLINE
+    if named and data.is_dir() and not installation.read(data).url:
+        if folder := server_folder(data.absolute()):
+            return folder
+        if installation.namespace_of(data) is None:  # The application may start later.
+            return data.absolute()
+    return url or server_of(data)
 
 
 def _listen(host: str, port: int, ipv6: bool) -> socket.socket:

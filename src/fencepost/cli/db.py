@@ -9,25 +9,18 @@ from pathlib import Path
 import click
 
 from fencepost.cli.output import echo, printable
+from fencepost.cli.params import data_option
 from fencepost.doctor.schemas import SCHEMA_MODULES, installed_schemas, load_schema
 from fencepost.errors import FencepostError
+from fencepost.server import installation
 from fencepost.server.format import check_format
 
-data_option = click.option(
-    "--data",
-    type=click.Path(file_okay=False, path_type=Path),
-    default=Path(".data"),
-    show_default=True,
-    envvar="FENCEPOST_DATA",
-    show_envvar=True,
-    help="The data folder of `fencepost serve` or Client.embedded().",
-)
 database_option = click.option(
     "--database",
     metavar="URL",
     envvar="FENCEPOST_DATABASE",
     show_envvar=True,
-    help="A SQLAlchemy URL. The default is the SQLite file in the data folder.",
+    help="A SQLAlchemy URL. The default is the database of the data folder.",
 )
 
 
@@ -79,9 +72,11 @@ def upgrade(
 
 
 def default_database(data: Path) -> str | None:
-    """Return the URL of the SQLite file that ``fencepost serve`` keeps in ``data``, if it exists."""
+    """Return the URL of the database that ``fencepost serve`` last used with ``data``, if any."""
     check_format(data)
-    path = data / "campus.sqlite3"
+    if url := installation.database_url(data):
+        return url
+    path = data / installation.CAMPUS_DATABASE
     return f"sqlite:///{path.absolute()}" if path.exists() else None
 
 

@@ -10,15 +10,23 @@ from click.core import ParameterSource
 
 from fencepost import Client
 from fencepost._core.port import run_sync
-from fencepost.cli.db import data_option, database_option, default_database, reported_errors
+from fencepost.cli.db import database_option, default_database, reported_errors
 from fencepost.cli.output import echo, echo_json, printable
-from fencepost.cli.server import server_options, with_client
+from fencepost.cli.params import data_option
+from fencepost.cli.server import (
+    json_option,
+    namespace_option,
+    resolve,
+    server_options,
+    url_option,
+    with_client,
+)
 from fencepost.doctor.deployment import check_servers
 from fencepost.doctor.eviction import assess
 from fencepost.doctor.findings import FEATURES, Finding, worst_first
 from fencepost.doctor.sample import MemoryReport, collect
 from fencepost.errors import FencepostError, Refused
-from fencepost.server import start
+from fencepost.server import installation, start
 from fencepost.server.directory import server_folder
 from fencepost.wire.cluster.slots import Slots
 
@@ -27,7 +35,9 @@ _INDENT = " " * 21
 
 
 @click.group(invoke_without_command=True)
-@server_options
+@url_option
+@namespace_option
+@json_option
 @database_option
 @data_option
 @click.option(
@@ -52,7 +62,7 @@ def doctor(
     """Check a deployment's server and database without changing their data.
 
     The checks cover version, eviction, memory, persistence, replication, permissions, clock offset
-    and schema versions. Without --url, the embedded server in the data folder is checked.
+    and schema versions. Without --url, the server of the data folder is checked.
 
     The exit status is 1 if any finding is a danger, 2 for a usage error, and 0 otherwise.
     """
@@ -63,6 +73,7 @@ def doctor(
         ):
             raise click.UsageError(f"put the options after `{context.invoked_subcommand}`")
         return
+    _, namespace = resolve(url, data, namespace)
     with reported_errors():
         findings = worst_first(_check(url, namespace, database, data))
     if features:
@@ -81,7 +92,9 @@ def _check(url: str | None, namespace: str, database: str | None, data: Path) ->
     findings = check_servers(url, namespace) if url else []
     try:
         database = database or default_database(data)
-        if not url and (folder := server_folder(data)):
+        if not url and (remembered := installation.server_url(data)):
+            findings += check_servers(remembered, namespace)
+        elif not url and (folder := server_folder(data)):
             with start(folder) as server:
                 findings += check_servers(server.url, namespace, embedded=True)
     except FencepostError as error:

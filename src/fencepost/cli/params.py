@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import importlib
 import math
+import os
 import re
 import sys
+from pathlib import Path
 from typing import Any, Final
 
 import click
+from click.core import ParameterSource
+
+from fencepost.server.installation import root_of
 
 _UNITS: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
 _TERM: Final = re.compile(r"(\d+(?:\.\d+)?|\.\d+) ?(ms|s|m|h|d) ?")
@@ -32,6 +37,33 @@ class Duration(click.FloatRange):
 
 
 DURATION: Final = Duration(min=0)
+
+
+class DataFolder(click.Path):
+    """A data folder. The ``server`` subfolder of a campus folder stands for the whole folder."""
+
+    def __init__(self) -> None:
+        super().__init__(file_okay=False, readable=False, path_type=Path)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return root_of(Path(os.fsdecode(super().convert(value, param, ctx))))
+
+
+data_option = click.option(
+    "--data",
+    type=DataFolder(),
+    default=Path(".data"),
+    show_default=True,
+    envvar="FENCEPOST_DATA",
+    show_envvar=True,
+    help="The data folder of `fencepost serve` or Client.embedded(). It supplies the server, the"
+    " database and the namespace unless you name others.",
+)
+
+
+def is_default(name: str) -> bool:
+    """Return whether neither the command line nor the environment has set this parameter."""
+    return click.get_current_context().get_parameter_source(name) is ParameterSource.DEFAULT
 
 
 def load_object(path: str) -> Any:

@@ -2,34 +2,80 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from fencepost import Client
 from fencepost.cli.output import echo, printable
+from fencepost.cli.params import data_option, is_default
 from fencepost.errors import FencepostError, ServerError
+from fencepost.server import installation
+from fencepost.server.directory import server_folder
 
 T = TypeVar("T")
 
+_DATA = "fencepost.data"
+
+url_option = click.option(
+    "--url", envvar="FENCEPOST_URL", show_envvar=True, help="The Redis or Valkey URL."
+)
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 namespace_option = click.option(
     "--namespace",
     envvar="FENCEPOST_NAMESPACE",
     default="fp",
-    show_default=True,
+    show_default="that of the data folder, or fp",
     show_envvar=True,
     help="The namespace of the application's clients.",
 )
 
 
 def server_options(command: Any) -> Any:
-    """Add the ``--url``, ``--namespace`` and ``--json`` options to a command."""
-    url = click.option(
-        "--url", envvar="FENCEPOST_URL", show_envvar=True, help="The Redis or Valkey URL."
-    )
-    return url(namespace_option(json_option(command)))
+    """Add ``--url``, ``--data``, ``--namespace`` and ``--json`` to a command.
+
+    The command receives no ``data``. If its ``url`` is None, ``with_client`` uses the data folder.
+    """
+
+    @functools.wraps(command)
+    def with_data(*, url: str | None, data: Path, namespace: str, **options: Any) -> Any:
+        click.get_current_context().meta[_DATA] = data
+        url, namespace = resolve(url, data, namespace)
+        return command(url=url, namespace=namespace, **options)
+
+    return url_option(data_option(namespace_option(json_option(with_data))))
+
+
+def resolve(url: str | None, data: Path, namespace: str) -> tuple[str | None, str]:
+    """Return the URL and the namespace to use. The URL is None if the data folder decides."""
+    if url and is_default("data"):  # A folder that happens to be here is another installation.
+        return url, namespace
+    source = click.get_current_context().get_parameter_source
+    try:
+        # The command line overrides the environment, except where that supplies a password.
+        if (
+            source("data") is ParameterSource.COMMANDLINE
+            and source("url") is ParameterSource.ENVIRONMENT
+            and server_folder(data)
+            and not installation.read(data).url
+        ):
+            url = None
+        if is_default("namespace"):
+            namespace = installation.namespace_of(data) or namespace
+    except (FencepostError, OSError) as error:
+        raise click.ClickException(printable(error)) from error
+    return url, namespace
+
+
+def server_of(data: Path) -> str | Path:
+    """Return the server URL that a data folder remembers, or the folder of its embedded server."""
+    if server := installation.server_url(data) or server_folder(data.absolute()):
+        return server
+    raise click.UsageError(f"{data} contains no server; pass --url or --data, or set FENCEPOST_URL")
 
 
 class ServerGroup(click.Group):
@@ -55,10 +101,9 @@ class ServerGroup(click.Group):
 
 def with_client(url: str | None, namespace: str, work: Callable[[Client], Any]) -> Any:
     """Call ``work`` with a client, and report any fencepost error in one line."""
-    if url is None:
-        raise click.UsageError("pass --url or set FENCEPOST_URL")
     try:
-        with Client.from_url(url, namespace=namespace) as client:
+        server = url or server_of(click.get_current_context().meta[_DATA])
+        with Client(server, namespace=namespace) as client:
             return work(client)
     except FencepostError as error:
         raise click.ClickException(printable(error)) from error

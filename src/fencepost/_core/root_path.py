@@ -1,0 +1,30 @@
+"""Serves an ASGI application under a path prefix, behind a reverse proxy."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import MutableMapping
+from typing import Any
+
+from fencepost.errors import Refused
+
+
+def parse_root_path(text: str) -> str:
+    """Return a prefix without its trailing slash.
+
+    Raises:
+        Refused: The prefix is not a plain absolute path.
+    """
+    if not re.fullmatch(r"(/[\w~-][\w.~-]*)*/?", text, re.ASCII):
+        raise Refused(f"--root-path must be a path such as /apps/campus, got {text!r}")
+    return text.rstrip("/")
+
+
+def set_root_path(scope: MutableMapping[str, Any], root: str) -> None:
+    """Place a request under ``root``, whether or not the proxy has removed that prefix."""
+    path = scope["path"]
+    if path == root:
+        scope["path"] = f"{root}/"
+    elif not path.startswith(f"{root}/"):
+        scope["path"] = root + path
+    scope["root_path"] = root
