@@ -90,6 +90,7 @@ def test_every_statement_uses_an_index(store):
     store.snapshot_many([SnapshotRequest(SHARD, item, "u5", 100) for item in (1, small, small + 1)])
     store.likers(1, 20, store.likers(1, 20, None, ["u5"]).rows[-1])
     store.liked_by("u5", 20, store.liked_by("u5", 20, None, [1]).rows[-1])
+    store.scan_likers(1, 20, store.scan_likers(1, 20, None)[-1])
     store.existing([1, small])
     store.items(20, small)
     store.inspect_many(SHARD, 1, 3, {small: ["u5"], small + 1: ["u6"]}, True)
@@ -120,7 +121,7 @@ def test_lookups_do_not_scan_the_likes_that_postgres_has_not_analyzed_yet(store,
 
     def scans():
         """Return the plans that do not use the user id to descend the primary key."""
-        lookups = [plan for sql, plan in plans if "activities_likes" in sql and "LIMIT" not in sql]
+        lookups = [plan for sql, plan in plans if "activities_likes" in sql and "DESC" not in sql]
         assert lookups
         return [plan for plan in lookups if not re.search(r"likes_pkey.*\n.*Cond:.*user_id", plan)]
 
@@ -161,7 +162,12 @@ def test_batched_snapshots_equal_single_snapshots(store, count_is_wrong):
         for user in (None, "u0", "other")
         for full_max in (3, 0)
     ]
-    assert store.snapshot_many(requests) == [store.snapshot(*request) for request in requests]
+    batched = store.snapshot_many(requests)
+    assert batched == [store.snapshot(*request) for request in requests]
+    store._reads.single_statement = (
+        None  # PostgreSQL's statement must agree with the portable ones.
+    )
+    assert batched == [store.snapshot(*request) for request in requests]
 
 
 @pytest.mark.parametrize("user", ['a"\\b', "007", "[1]", "null", "\U0001fae9", "a\nb", "a\0b"])

@@ -280,6 +280,15 @@ class LikeStoreExtensions(Protocol):
         """Return what ``snapshot`` would return for each request, in order."""
         ...
 
+    def scan_likers(
+        self, item: Id, limit: int, after: Id | None
+    ) -> Sequence[Id] | Awaitable[Sequence[Id]]:
+        """Return up to ``limit`` of an item's likers that follow ``after``, in a fixed order.
+
+        Read from the primary. This method lets the cache keep popular items complete.
+        """
+        ...
+
     def inspect_many(
         self, place: ShardId, epoch: int, fence: int, users: Mapping[Id, Sequence[Id]], repair: bool
     ) -> Sequence[Inspected] | Awaitable[Sequence[Inspected]]:
@@ -291,15 +300,16 @@ class LikeStoreExtensions(Protocol):
         ...
 
 
-def batch_method(store: LikeStore, name: str) -> Callable[..., Any] | None:
-    """Return the ``_many`` variant of a store method, or None if it cannot be used.
+def batch_method(store: LikeStore, name: str, variant: str = "") -> Callable[..., Any] | None:
+    """Return a method's optional variant, by default ``_many``, or None if it cannot be used.
 
     A subclass that overrides ``snapshot`` must not be bypassed by an inherited ``snapshot_many``.
     """
+    variant = variant or f"{name}_many"
     for owner in (store, *type(store).__mro__):
         members = getattr(owner, "__dict__", ())
-        if f"{name}_many" in members:
-            method: Callable[..., Any] = getattr(store, f"{name}_many")
+        if variant in members:
+            method: Callable[..., Any] = getattr(store, variant)
             return method
         if name in members:
             break

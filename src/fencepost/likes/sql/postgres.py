@@ -30,6 +30,7 @@ from sqlalchemy import (
     update,
 )
 from sqlalchemy.dialects.postgresql import ARRAY, insert
+from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.types import TypeEngine
 
 from fencepost.likes.sql.counts import count_after
@@ -71,7 +72,7 @@ class PostgresBatches:
         self._statement = select(counted).add_cte(update_counts)
         self._with_versions = self._statement.add_cte(_upsert_versions())
         self._lock_query = _lock_query(item)
-        self._find_query = _find_query(item, like_item, like_user)
+        self._find_query = find_query(item, like_item, like_user)
         self._locking_find_query = self._find_query.with_for_update(of=like_item.table)
 
     def find(
@@ -134,6 +135,32 @@ class PostgresBatches:
         return changed
 
 
+class Precompiled:
+    """A statement that is compiled once. A lookup in SQLAlchemy's cache costs as much as a query."""
+
+    def __init__(self, statement: Any) -> None:
+        self._statement = statement
+        self._compiled: SQLCompiler | None = None  # Compiled once the server's version is known.
+        self._constants: Mapping[str, Any] = {}
+
+    def one(self, connection: Connection, parameters: Mapping[str, Any]) -> Any:
+        """Run the statement and return its only row."""
+        compiled = self._compiled
+        if compiled is None:
+            schemas = connection.get_execution_options().get("schema_translate_map")
+            compiled = self._statement.compile(
+                dialect=connection.dialect,
+                schema_translate_map=schemas,
+                render_schema_translate=schemas is not None,
+            )
+            self._constants = compiled.params  # Set first, for threads that find it compiled.
+            self._compiled = compiled
+        values: Any = {**self._constants, **parameters}
+        if (names := compiled.positiontup) is not None:  # The driver takes positional parameters.
+            values = tuple([values[name] for name in names])
+        return connection.exec_driver_sql(compiled.string, values).one()
+
+
 def write_ctes(
     changes: CTE,
     item: Column[Any],
@@ -187,7 +214,7 @@ def write_ctes(
     return changed_rows, update_counts
 
 
-def _find_query(item: Column[Any], like_item: Column[Any], like_user: Column[Any]) -> Any:
+def find_query(item: Column[Any], like_item: Column[Any], like_user: Column[Any]) -> Any:
     """Build the query that returns the position of each given pair that has a row.
 
     The join makes one index lookup per pair. With an IN list, the planner reads all of an item's

@@ -34,12 +34,11 @@ from sqlalchemy import (
     update,
 )
 from sqlalchemy.dialects.postgresql import insert
-from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.expression import ColumnClause
 from sqlalchemy.types import TypeEngine
 
 from fencepost.likes.sql.ids import array_element_type
-from fencepost.likes.sql.postgres import array, array_literal, write_ctes
+from fencepost.likes.sql.postgres import Precompiled, array, array_literal, write_ctes
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.store import Committed, ItemBatch
 from fencepost.sql.dialects import wait_timeout
@@ -152,15 +151,14 @@ class SingleStatementFlush:
             .returning(versions.c.item)
             .cte("remembered")
         )
-        self._statement = select(
+        statement = select(
             select(func.count()).select_from(held).scalar_subquery(),
             select(snapshot_is_current).scalar_subquery(),
             select(func.array_agg(locked.c.key)).scalar_subquery(),
             select(func.count()).select_from(changed_rows).scalar_subquery(),
             select(func.count()).select_from(changes).scalar_subquery(),
         ).add_cte(update_counts, upsert_versions)
-        self._compiled: SQLCompiler | None = None  # Compiled once the server's version is known.
-        self._constants: Mapping[str, Any] = {}
+        self._statement = Precompiled(statement)
 
     def commit(
         self,
@@ -204,7 +202,9 @@ class SingleStatementFlush:
         if self._has_timestamp:
             moments = map(times.__getitem__, given_versions)
             parameters["given_at"] = array_literal([*map(str, moments)])
-        held, snapshot_is_current, found, changed, applied = self._execute(connection, parameters)
+        held, snapshot_is_current, found, changed, applied = self._statement.one(
+            connection, parameters
+        )
         if not held or not snapshot_is_current:
             return None
         existing: set[str] = set(found or ())  # Compare keys: drivers differ in their UUID types.
@@ -212,22 +212,6 @@ class SingleStatementFlush:
         orphans = tuple(batch.item for key, batch in items if key not in existing)
         submitted = sum(len(batch.changes) for key, batch in items if key in existing)
         return Committed("", changed, submitted - applied, orphans)
-
-    def _execute(self, connection: Connection, parameters: Mapping[str, Any]) -> Any:
-        """Run the precompiled SQL. A lookup in SQLAlchemy's cache would cost as much as the query."""
-        if self._compiled is None:
-            schemas = connection.get_execution_options().get("schema_translate_map")
-            self._compiled = self._statement.compile(
-                dialect=connection.dialect,
-                schema_translate_map=schemas,
-                render_schema_translate=schemas is not None,
-            )
-            self._constants = self._compiled.params
-        values: Any = {**self._constants, **parameters}
-        # The driver takes positional parameters.
-        if (names := self._compiled.positiontup) is not None:
-            values = tuple([values[name] for name in names])
-        return connection.exec_driver_sql(self._compiled.string, values).one()
 
 
 _VERSION = ("key", "epoch", "seq")

@@ -20,6 +20,7 @@ from fencepost.likes.sql.ids import fits_array
 from fencepost.likes.sql.lists import page
 from fencepost.likes.sql.lookup import equals, ids_in, rows_in
 from fencepost.likes.sql.postgres import PostgresBatches
+from fencepost.likes.sql.postgres_snapshots import PostgresSnapshots
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.sqlite import NotEncodable, SqliteBatches, is_supported
 from fencepost.likes.sql.tables import LikeTables
@@ -49,6 +50,7 @@ class Reads:
         id_columns = tables.item, tables.like_item, tables.like_user
         uses_arrays = tables.dialect.name == "postgresql" and all(map(fits_array, id_columns))
         self.postgres = PostgresBatches(*tables.columns) if uses_arrays else None
+        self.single_statement = PostgresSnapshots(tables) if uses_arrays else None
 
     def snapshot(
         self, connection: Connection, shard: ShardId, item: Id, user: Id | None, full_max: int
@@ -128,6 +130,16 @@ class Reads:
             for item, limit in limits.items():
                 complete |= self._all_likers(connection, {item: limit})
         return complete
+
+    def scan_likers(
+        self, connection: Connection, item: Id, limit: int, after: Id | None
+    ) -> list[Id]:
+        user = self._tables.like_user
+        query = select(user).where(
+            equals(connection, self._tables.like_item, item),
+            user.is_not(None) if after is None else user > after,
+        )
+        return list(connection.scalars(query.order_by(user).limit(limit)).all())
 
     def find_likes(
         self, connection: Connection, pairs: Sequence[tuple[Id, Id]], *, lock: bool = False

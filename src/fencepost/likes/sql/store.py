@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, Unpack
 from sqlalchemy import URL, Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
-from fencepost.errors import Refused
+from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.journal.protocol import ShardId
 from fencepost.likes.sql import epochs, poison
 from fencepost.likes.sql.flush import Flush
@@ -36,6 +36,11 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
+
+
+def _read_failed(error: OutcomeUnknown) -> Unavailable:
+    cause = getattr(error.__cause__, "orig", error.__cause__)
+    return Unavailable(f"the database could not be read, and nothing was applied: {cause}")
 
 
 class _StoreBase:
@@ -125,11 +130,17 @@ class SqlLikes(_StoreBase):
 
     def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
         """Read the epoch, an item's count, a user's like and up to ``full_max`` likers consistently."""
+        if self._reads.single_statement is not None:
+            return (self._snapshots([SnapshotRequest(place, item, user, full_max)]))[0]
         return self._read(self._reads.snapshot, place, item, user, full_max)
 
     def snapshot_many(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
         """Read several items in one snapshot. Return a result per request, in order."""
-        return self._read(self._reads.snapshot_many, requests)
+        return self._snapshots(requests)
+
+    def scan_likers(self, item: Id, limit: int, after: Id | None) -> list[Id]:
+        """Return up to ``limit`` of an item's likers that follow ``after``, in order of id."""
+        return self._read(self._reads.scan_likers, item, limit, after)
 
     def likers(
         self, item: Id, limit: int, after: Cursor | None, among: Sequence[Id] = ()
@@ -207,6 +218,14 @@ class SqlLikes(_StoreBase):
         """Delete the dead letters of an item or of a user. The other argument is None."""
         self._write(poison.forget, self, place.scope, item, user)
 
+    def _snapshots(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
+        if (statement := self._reads.single_statement) is None:
+            return self._read(self._reads.snapshot_many, requests)
+        try:
+            return autocommit(self.engine, partial(statement.read, requests=requests))
+        except OutcomeUnknown as error:
+            raise _read_failed(error) from error.__cause__
+
     def _read(self, work: Callable[[Connection, *Args], T], *args: *Args) -> T:
         return transact(self.engine, lambda connection: work(connection, *args), write=False)
 
@@ -273,11 +292,17 @@ class AsyncSqlLikes(_StoreBase):
 
     async def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
         """Read the epoch, an item's count, a user's like and up to ``full_max`` likers consistently."""
+        if self._reads.single_statement is not None:
+            return (await self._snapshots([SnapshotRequest(place, item, user, full_max)]))[0]
         return await self._read(self._reads.snapshot, place, item, user, full_max)
 
     async def snapshot_many(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
         """Read several items in one snapshot. Return a result per request, in order."""
-        return await self._read(self._reads.snapshot_many, requests)
+        return await self._snapshots(requests)
+
+    async def scan_likers(self, item: Id, limit: int, after: Id | None) -> list[Id]:
+        """Return up to ``limit`` of an item's likers that follow ``after``, in order of id."""
+        return await self._read(self._reads.scan_likers, item, limit, after)
 
     async def likers(
         self, item: Id, limit: int, after: Cursor | None, among: Sequence[Id] = ()
@@ -354,6 +379,14 @@ class AsyncSqlLikes(_StoreBase):
     async def forget_poison(self, place: ShardId, item: Id | None, user: Id | None) -> None:
         """Delete the dead letters of an item or of a user. The other argument is None."""
         await self._write(poison.forget, self, place.scope, item, user)
+
+    async def _snapshots(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
+        if (statement := self._reads.single_statement) is None:
+            return await self._read(self._reads.snapshot_many, requests)
+        try:
+            return await autocommit_async(self.engine, partial(statement.read, requests=requests))
+        except OutcomeUnknown as error:
+            raise _read_failed(error) from error.__cause__
 
     async def _read(self, work: Callable[[Connection, *Args], T], *args: *Args) -> T:
         return await transact_async(

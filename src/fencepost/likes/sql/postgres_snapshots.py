@@ -1,0 +1,93 @@
+"""Read the snapshots of many items and users from PostgreSQL in one statement.
+
+A single statement sees a single snapshot, so it needs no transaction around it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+from uuid import UUID
+
+import msgspec
+from sqlalchemy import Connection, Integer, Text, any_, case, cast, column, func, null, select
+
+from fencepost.likes.sql.epochs import scope_of
+from fencepost.likes.sql.ids import array_element_type
+from fencepost.likes.sql.postgres import Precompiled, array, array_literal, find_query
+from fencepost.likes.sql.tables import LikeTables
+from fencepost.likes.store import Id, Snapshot, SnapshotRequest
+from fencepost.sql.fence import fences
+
+
+class PostgresSnapshots:
+    """Implements ``snapshot_many`` of a like store on a plain connection."""
+
+    def __init__(self, tables: LikeTables) -> None:
+        self._with_likers = Precompiled(_query(tables, with_likers=True))
+        self._users_only = Precompiled(_query(tables, with_likers=False))
+        self._uuid_users = tables.user_ids.kind is UUID
+
+    def read(self, connection: Connection, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
+        """Return a snapshot per request, in order."""
+        limits: dict[Id, int] = {}
+        for _, item, _, full_max in requests:
+            limits[item] = max(full_max, limits.get(item, 0))
+        pairs = [(item, user) for _, item, user, _ in requests if user is not None]
+        scopes = [scope_of(request.place) for request in requests]
+        statement = self._with_likers if any(limits.values()) else self._users_only
+        (document,) = statement.one(
+            connection,
+            {
+                "scopes": array_literal([*set(scopes)]),
+                "ids": array_literal([*limits]),
+                "limits": array_literal([*limits.values()]),
+                "items": array_literal([item for item, _ in pairs]),
+                "members": array_literal([user for _, user in pairs]),
+            },
+        )
+        epochs, rows, positions = msgspec.json.decode(document)
+        items, liked = [*limits], {pairs[position - 1] for position in positions}
+        found = {items[n - 1]: (count, self._likers(likers)) for n, count, likers in rows or ()}
+        snapshots = []
+        for scope, (_, item, user, full_max) in zip(scopes, requests, strict=True):
+            count, likers = found.get(item, (None, None))
+            if likers is not None and max(count or 0, len(likers)) > full_max:
+                likers = None
+            has_row = count is not None and (item, user) in liked
+            snapshots.append(Snapshot((epochs or {}).get(scope, 0), count, likers, has_row))
+        return snapshots
+
+    def _likers(self, values: list[Any] | None) -> tuple[Id, ...] | None:
+        if values is None:
+            return None
+        return tuple(map(UUID, values) if self._uuid_users else values)
+
+
+def _query(tables: LikeTables, *, with_likers: bool) -> Any:
+    """Build the query. It returns JSON text, because drivers differ in how they parse arrays."""
+    id_type = array_element_type(tables.item)
+    wanted = (
+        func.unnest(array("ids", id_type), array("limits", Integer()))
+        .table_valued(column("id", id_type), column("full_max", Integer()), with_ordinality="n")
+        .render_derived(name="wanted")
+    )
+    rows = (
+        select(tables.like_user)
+        .where(tables.like_item == wanted.c.id, tables.like_user.is_not(None))
+        .order_by(tables.like_user)  # A bare LIMIT would tempt the planner to scan the table.
+        # With a constant limit, the planner knows that the subquery is cheap.
+        .limit(wanted.c.full_max + 1 if with_likers else 1)
+        .correlate(wanted)
+    )
+    count = tables.count_or_zero
+    likers = case((count <= wanted.c.full_max, func.array(rows.scalar_subquery())), else_=null())
+    items = select(func.json_agg(func.json_build_array(wanted.c.n, count, likers))).select_from(
+        wanted.join(tables.items, tables.item == wanted.c.id)
+    )
+    epochs = select(func.json_object_agg(fences.c.scope, fences.c.epoch)).where(
+        fences.c.scope == any_(array("scopes", Text()))
+    )
+    liked = find_query(tables.item, tables.like_item, tables.like_user)
+    parts = epochs.scalar_subquery(), items.scalar_subquery(), func.array(liked.scalar_subquery())
+    return select(cast(func.json_build_array(*parts), Text()))
