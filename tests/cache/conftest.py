@@ -41,7 +41,7 @@ def open_client(namespace: str, server_url: str) -> Iterator[Callable[..., Clien
 
 @pytest.fixture
 def expire_load(kind: str) -> Callable[[CacheAdapter, str], Any]:
-    """Return a function that makes the load of a key reach ``load_limit`` immediately."""
+    """Return a function that makes the load of a key reach ``load_timeout`` immediately."""
 
     def now(api: CacheAdapter, key: str) -> None:
         if kind == "threads":

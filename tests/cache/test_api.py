@@ -161,7 +161,7 @@ async def test_loader_error_reaches_the_caller_and_releases_the_lease(
 
 @both_apis
 async def test_stop_iteration_from_a_loader_becomes_runtime_error(make: Make, kind: str) -> None:
-    """A future cannot carry StopIteration, so callers would otherwise wait for ``load_limit``."""
+    """A future cannot carry StopIteration, so callers would otherwise wait for ``load_timeout``."""
     with pytest.raises(RuntimeError, match="raised StopIteration"):
         await make().get("k", lambda: next(iter(())))
 
@@ -218,7 +218,7 @@ async def test_failed_load_keeps_nothing_alive(make: Make, kind: str) -> None:
         gc.collect()
         return seen[0]() is None
 
-    api, seen = make(lease=600, load_limit=600, remember=600), []
+    api, seen = make(lease=600, load_timeout=600, remember=600), []
     with contextlib.suppress(KeyError):
         await api.get("k", load)
     await until(gone)

@@ -39,8 +39,8 @@ from support.adapters.cache import (
         {"on_timeout": "wait"},
         {"on_rejected": "load"},
         {"coalesce": True},
-        {"lease": 60, "load_limit": 30},
-        {"load_limit": 90},
+        {"lease": 60, "load_timeout": 30},
+        {"load_timeout": 90},
         {"soft_limit": -1},
         {"on_down": "ignore"},
     ],
@@ -81,7 +81,7 @@ def test_bulk_loader_may_return_either_form_of_a_key(open_client):
     [
         (
             CacheOptions,
-            "ttl stale negative_ttl lease load_limit soft_limit error_ttl wait remember intent",
+            "ttl stale negative_ttl lease load_timeout soft_limit error_ttl wait remember intent",
         ),
         (NearOptions, "ttl"),
         (lambda **options: HotOptions(near=None, **options), "copies_ttl replica_lag"),
@@ -117,7 +117,7 @@ def test_write_behind_accepts_integers_and_timedelta_but_not_hashed_keys(open_cl
 
 
 def test_typed_keywords_match_the_options():
-    assert set(CacheKwargs.__annotations__) == {
+    assert set(CacheKwargs.__annotations__) - {"load_limit"} == {
         field.name for field in dataclasses.fields(CacheOptions)
     }
 

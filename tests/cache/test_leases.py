@@ -1,4 +1,4 @@
-"""Lease renewal, lost leases, load_limit and forks."""
+"""Lease renewal, lost leases, load_timeout and forks."""
 
 from __future__ import annotations
 
@@ -53,12 +53,12 @@ async def test_finished_load_leaves_no_lease(make: Make, kind: str) -> None:
 
 @only_async
 async def test_load_limit_expires_by_the_clock(make: Make, kind: str) -> None:
-    with pytest.raises(WaitTimeout, match="load_limit"):
-        await make(load_limit=0.5, lease=0.5).get("k", asyncio.Event().wait)
+    with pytest.raises(WaitTimeout, match="load_timeout"):
+        await make(load_timeout=0.5, lease=0.5).get("k", asyncio.Event().wait)
 
 
 @only_async
-async def test_load_is_cancelled_at_load_limit(
+async def test_load_is_cancelled_at_load_timeout(
     make: Make, kind: str, expire_load: Callable[[CacheAdapter, str], None]
 ) -> None:
     api, loader = make(), Loader(kind, held=True)
@@ -264,7 +264,7 @@ def test_forked_child_has_threads_of_its_own_for_plain_loaders(
     server_url: str, namespace: str
 ) -> None:
     client = AsyncClient.from_url(server_url, namespace=namespace)
-    cache = client.cache("products", lease=1, load_limit=10)
+    cache = client.cache("products", lease=1, load_timeout=10)
 
     async def get(key: str) -> bytes:
         value: bytes = await cache.get(key, key.encode)
@@ -279,7 +279,7 @@ def test_forked_child_has_threads_of_its_own_for_plain_loaders(
 
 @both_apis
 async def test_quick_load_starts_no_renewal(make, monkeypatch):
-    api, spawned = make(lease=600, load_limit=600, remember=600), []
+    api, spawned = make(lease=600, load_timeout=600, remember=600), []
     monkeypatch.setattr(api.client.port, "spawn", spawned.append)
     assert (await api.entry("k", lambda: "v")).published
     assert not spawned

@@ -112,12 +112,29 @@ async def test_repeated_rejection_ends_in_an_uncached_load(make: Make, kind: str
 
 @both_apis
 async def test_outdated_revision_is_never_returned(make: Make, kind: str) -> None:
-    api, loader = make(rounds=2), Loader(kind, Loaded("old", revision=6))
+    api, loader = make(rounds=2, wait=0), Loader(kind, Loaded("old", revision=6))
     await api.invalidate("k", revision=7)
     with pytest.raises(RefreshRejected) as caught:
         await api.get("k", loader.load)
     assert (caught.value.reason, loader.calls) == ("older", 2)
     assert (await api.explain("k")).revision_floor == 7
+
+
+@both_apis
+@single_and_bulk
+async def test_read_waits_for_a_lagging_replica(make: Make, bulk: bool) -> None:
+    api, replica = make(rounds=1, wait=60), iter([6, 6, 6, 7])
+    await api.invalidate("k", revision=7)
+    assert await get_one(api, bulk, lambda: Loaded(row := next(replica), revision=row)) == 7
+    assert (await api.peek("k")).revision == 7
+
+
+@both_apis
+async def test_wait_for_a_lagging_replica_ends(make: Make) -> None:
+    api = make(wait=0.05)
+    await api.invalidate("k", revision=7)
+    with pytest.raises(RefreshRejected, match="older"):
+        await api.get("k", lambda: Loaded("old", revision=6))
 
 
 @both_apis
@@ -160,7 +177,7 @@ async def test_value_loaded_during_a_write_through_is_discarded(make, kind, bulk
 )
 async def test_publication_without_a_reply(make, open_client, monkeypatch, bulk, lease, expected):
     """The value is returned only while its lease is intact."""
-    api, other = make(lease=600, load_limit=600, remember=600), open_client().cache("products")
+    api, other = make(lease=600, load_timeout=600, remember=600), open_client().cache("products")
     port, loads = api.client.port, itertools.count(1)
     run, now = port.run, port.now
 

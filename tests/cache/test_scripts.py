@@ -86,6 +86,12 @@ class Key:
         keys = (self.keys.entry, self.keys.intents)
         return self.run(self.scripts.touch(keys, (seen, "1234567890123", ttl_ms)))
 
+    def unchanged_for(self) -> float:
+        return self.run(self.scripts.unchanged_for((self.keys.meta,), (REMEMBER,)))
+
+    def expire_as_tag(self) -> Any:
+        return self.run(self.scripts.expire_tag((self.keys.entry, self.keys.meta), (REMEMBER,)))
+
     # -- stored state
 
     def command(self, *words: Any) -> Any:
@@ -554,8 +560,28 @@ def test_invalidation_prevents_a_writer_from_publishing(key: Key) -> None:
     assert key.value is None
 
 
+@pytest.mark.parametrize("change", [Key.invalidate, Key.expire_as_tag, lambda key: key.set(None)])
+def test_time_of_a_change_is_remembered(key: Key, change: Any) -> None:
+    key.claim(OLD)
+    key.publish(OLD)
+    assert key.unchanged_for() == REMEMBER / 1000
+    change(key)
+    assert key.value is None
+    assert 0 <= key.unchanged_for() < REMEMBER / 1000
+    assert 0 < key.command("PTTL", key.keys.meta) <= REMEMBER
+
+
+def test_key_counts_as_changing_until_its_writer_ends(key: Key) -> None:
+    key.begin(OLD, intent_ms=600_000)
+    key.invalidate()
+    assert key.unchanged_for() < 0
+    key.end(OLD)
+    assert 0 <= key.unchanged_for() < REMEMBER / 1000
+
+
 def test_every_script_is_covered() -> None:
     assert {field.name for field in dataclasses.fields(SCRIPTS)} == {
         *("claim", "renew", "release", "publish", "invalidate", "set"),
         *("touch", "discard", "stamp", "write_begin", "write_end"),
+        *("expire_tag", "unchanged_for"),
     }

@@ -1,4 +1,4 @@
-"""The event-loop timers that start lease renewal and enforce ``load_limit``."""
+"""The event-loop timers that start lease renewal and enforce ``load_timeout``."""
 
 import asyncio
 import gc

@@ -114,7 +114,7 @@ async def listening(api: CacheAdapter, key: str) -> None:
 @both_apis
 @pytest.mark.parametrize("ending", ["publish", "fail", "invalidate", "set", "write"])
 async def test_waiter_is_notified_when_a_lease_ends(make: Make, kind: str, ending: str) -> None:
-    long_limits = {"lease": 600, "load_limit": 600, "remember": 600, "wait": 600}
+    long_limits = {"lease": 600, "load_timeout": 600, "remember": 600, "wait": 600}
     owner, waiter = make(**long_limits), make(**long_limits)
     value = KeyError("k") if ending == "fail" else "theirs"
     loader, waiter_loader = Loader(kind, value, held=True), Loader(kind, "mine")
@@ -146,7 +146,7 @@ async def test_waiter_is_notified_when_a_lease_ends(make: Make, kind: str, endin
 @pytest.mark.usefixtures("no_polling")
 @both_apis
 async def test_get_many_is_notified_when_a_lease_ends(make: Make, kind: str) -> None:
-    long_limits = {"lease": 600, "load_limit": 600, "remember": 600, "wait": 600}
+    long_limits = {"lease": 600, "load_timeout": 600, "remember": 600, "wait": 600}
     owner, waiter = make(**long_limits), make(**long_limits)
     loader, many = Loader(kind, "theirs", held=True), Loader(kind, {"m": "mine"})
     owning = asyncio.ensure_future(owner.get("k", loader.load))

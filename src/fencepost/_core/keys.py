@@ -30,6 +30,14 @@ def _percent(match: re.Match[str]) -> str:
     return f"%{ord(match[0]):02X}"
 
 
+def check_unicode(part: str) -> None:
+    """Raise ``Refused`` if a string contains a lone surrogate."""
+    try:
+        part.encode()
+    except UnicodeEncodeError:
+        raise Refused(f"the id {part[:MAX_ID_BYTES]!r} is not valid Unicode") from None
+
+
 def escape(part: str) -> str:
     """Escape one part of a key. Different inputs always give different results.
 
@@ -41,10 +49,7 @@ def escape(part: str) -> str:
     if not part:
         raise Refused("a name or id must not be empty")
     if not part.isascii():
-        try:
-            part.encode()
-        except UnicodeEncodeError:
-            raise Refused(f"the id {part!r} is not valid Unicode") from None
+        check_unicode(part)
     if part.isalnum():
         return part
     # Colons are common in ids, and replace() is much faster than a regex callback.
@@ -61,9 +66,11 @@ def shorten(part: str, limit: int = MAX_ID_BYTES) -> str:
 
     The prefix ends in ``~``, which ``escape`` never outputs, so the result cannot equal a short id.
     """
-    escaped = escape(part)
+    # Escaping never shortens a part, so its start is enough to find that it is too long.
+    escaped = escape(part[: limit + 40] if isinstance(part, str) else part)
     if len(escaped.encode()) <= limit:
         return escaped
+    check_unicode(part)
     digest = hashlib.sha256(part.encode()).hexdigest()[:32]
     return escaped.encode()[:40].decode(errors="ignore") + "~" + digest
 
@@ -74,6 +81,11 @@ def bounded(part: str) -> str:
     Raises:
         Refused: The id is invalid or longer than ``MAX_ID_BYTES``.
     """
+    if isinstance(part, str) and len(part) > MAX_ID_BYTES:
+        raise Refused(
+            f"a name or id must be at most {MAX_ID_BYTES} bytes, got {len(part)} characters: "
+            f"{part[:40]!r}…"
+        )
     escaped = escape(part)
     if len(escaped) > MAX_ID_BYTES or (
         not escaped.isascii() and len(escaped.encode()) > MAX_ID_BYTES
@@ -140,7 +152,7 @@ class CacheKeys(Struct, frozen=True, gc=False):
     """The keys of one cache entry, by suffix.
 
     - ``v`` is the entry, and ``l`` is the loader's lease.
-    - ``m`` holds the revision floor and the revoked leases.
+    - ``m`` holds the revision floor, the revoked leases and the time of the last change.
     - ``w`` holds the intents of writes in progress.
     - ``j`` is the write-behind value that has not been saved yet.
     """
@@ -219,6 +231,11 @@ def cache_tag_version(prefix: str, tag: str) -> str:
 def cache_epoch(prefix: str) -> str:
     """Return the key that changes whenever any tag of the cache is invalidated."""
     return f"{prefix}tags:}}"
+
+
+def cache_tag_meta(version_key: str) -> str:
+    """Return the key that holds the time of a tag's last invalidation."""
+    return f"{version_key}:m"
 
 
 def cache_shards(prefix: str) -> str:

@@ -17,6 +17,7 @@ from fencepost.cache.protocol.explain import Explained, Explanation
 from fencepost.cache.protocol.flush import SaveReport
 from fencepost.cache.protocol.write import WriteResult, Written
 from fencepost.cache.sync import Cache
+from fencepost.cache.view import SourceView
 from fencepost.cache.write_behind import (
     AsyncBehind,
     AsyncWriteBehind,
@@ -63,6 +64,7 @@ __all__ = [
     "Refresh",
     "SaveReport",
     "SetAside",
+    "SourceView",
     "UnderWay",
     "Unsaveable",
     "Unsaved",

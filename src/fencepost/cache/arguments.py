@@ -9,11 +9,16 @@ from typing import Final, Literal, NamedTuple, TypedDict
 
 from fencepost._core import keys, validate
 from fencepost._core.validate import Duration
+from fencepost.cache.format import NO_REVISION, TOKEN_CHARS, Header, encode
+from fencepost.cache.sessions import view_of
+from fencepost.cache.view import SourceView
 from fencepost.errors import Refused
 
 MAX_KEY_CHARS: Final = 4096
 MAX_TAG_CHARS: Final = 1000
 MAX_SECONDS: Final = 366 * 86_400
+_TAGS_THAT_ALWAYS_FIT: Final = 10
+_WIDEST_INT: Final = 2**63
 
 Consistency = Literal["near", "server"]
 
@@ -26,6 +31,7 @@ class ReadKwargs(TypedDict, total=False):
     stale: Duration | None
     conditional: bool
     consistency: Consistency
+    session: object
 
 
 class ReadOptions(NamedTuple):
@@ -41,6 +47,8 @@ class ReadOptions(NamedTuple):
         newer_than: Ignore entries whose load began before this server time, in milliseconds.
         optional: The caller already has a usable value, so the refresh may be skipped.
         background: The refresh runs independently of its caller.
+        view: The caller's session, which the loader uses.
+        bypass: That session has uncommitted changes, so the read ignores cached values.
     """
 
     tags: tuple[str, ...] = ()
@@ -52,6 +60,8 @@ class ReadOptions(NamedTuple):
     newer_than: float = 0.0
     optional: bool = False
     background: bool = False
+    view: SourceView | None = None
+    bypass: bool = False
 
 
 DEFAULT_READ: Final = ReadOptions()
@@ -63,19 +73,34 @@ def read_options(
     stale: Duration | None = None,
     conditional: bool = False,
     consistency: Consistency = "near",
+    session: object = None,
 ) -> ReadOptions:
     """Validate the options of one call."""
     if consistency != "near":
         validate.choice("consistency", consistency, ("near", "server"))
-    elif not tags and ttl is None and stale is None and not conditional:
+    elif not tags and ttl is None and stale is None and not conditional and session is None:
         return DEFAULT_READ
+    view = None if session is None else view_of(session)
+    bypass = view is not None and view.has_written()
+    if names := tag_names(tags) if tags else ():
+        check_header_size("", names)
     return ReadOptions(
-        tag_names(tags) if tags else (),
+        names,
         None if ttl is None else validate.seconds("ttl", ttl, 0.001, MAX_SECONDS),
         None if stale is None else validate.seconds("stale", stale, 0, MAX_SECONDS),
         conditional,
-        consistency == "near",
+        consistency == "near" and not bypass,
+        view=view,
+        bypass=bypass,
     )
+
+
+def check_header_size(key: str, tags: tuple[str, ...]) -> None:
+    """Raise ``Refused`` if a key and its tags cannot be stored, before any tag gets a version."""
+    if len(tags) > _TAGS_THAT_ALWAYS_FIT:
+        versions = dict.fromkeys(tags, "_" * TOKEN_CHARS)
+        header = Header(key, _WIDEST_INT, _WIDEST_INT, _WIDEST_INT, False, "-", versions)
+        encode("", NO_REVISION, 0, header, b"")
 
 
 def cache_key(key: object) -> str:
@@ -88,7 +113,7 @@ def cache_key(key: object) -> str:
     if not name:
         raise Refused("cache key must not be empty")
     if not name.isascii():
-        keys.escape(name)  # Rejects lone surrogates.
+        keys.check_unicode(name)
     if len(name) > MAX_KEY_CHARS:
         return f"{name[:MAX_KEY_CHARS]}#{hashlib.sha256(name.encode()).hexdigest()}"
     return name

@@ -6,7 +6,7 @@ constructor for type checkers, because its parameters have wider types than its 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Literal, TypedDict, Unpack
 
 from fencepost._core import validate
@@ -30,7 +30,8 @@ class CacheKwargs(TypedDict, total=False):
     jitter: float
     beta: float
     lease: Duration
-    load_limit: Duration
+    load_timeout: Duration
+    load_limit: Duration  # The name of load_timeout in earlier releases.
     soft_limit: Duration
     error_ttl: Duration
     wait: Duration
@@ -49,7 +50,7 @@ class CacheKwargs(TypedDict, total=False):
     hot: HotOptions | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, init=False)
 class CacheOptions:
     """Options of a cache. Durations are seconds or ``timedelta``, up to 366 days.
 
@@ -63,26 +64,26 @@ class CacheOptions:
             0 disables early refresh. The algorithm is XFetch (Vattani, Chierichetti and Lowenstein,
             "Optimal Probabilistic Cache Stampede Prevention", VLDB 2015).
         lease: How long a crashed loader blocks its key. The lease is renewed while the load runs.
-        load_limit: Time limit of a load. A coroutine is cancelled; a thread's result is discarded.
+        load_timeout: Time limit of a load. A coroutine is cancelled; a thread's result is discarded.
         soft_limit: How long a caller waits for a refresh before it accepts a stale value.
         error_ttl: How long this process raises a loader's exception again instead of retrying.
             A failed bulk load counts for each of its keys.
-        wait: How long a caller waits for another caller's load. Callers in one process share their
-            wait for another process, so a later caller may time out after half of this time.
+        wait: How long a caller waits for another caller's load or for a lagging replica. Callers in
+            one process share a wait, so a later caller may time out after half of this time.
         on_timeout: Policy after ``wait``: ``"raise"`` raises ``WaitTimeout``, ``"stale"``
             returns a stale value if there is one, and ``"load"`` loads without caching.
         on_rejected: Policy when the server rejects a loaded value: ``"reread"`` tries again,
             ``"stale"`` returns a stale value if there is one, ``"raise"`` raises ``RefreshRejected``.
         on_down: Policy when the server is down: ``"load"`` without caching, or ``"raise"``.
         max_loads: Maximum concurrent loads per process, or per event loop in the async API. Further
-            loads queue for up to ``load_limit``. A nested load shares the slot of the outer load.
+            loads queue for up to ``load_timeout``. A nested load shares the slot of the outer load.
         max_loads_total: Maximum concurrent loads across all processes, or None for no limit. It is
             not enforced while the server is down.
         max_queue: Maximum queued loads. Further loads raise ``Overloaded``.
         coalesce: Which callers share a load: those in all processes (``"fleet"``), those in one
             ``"process"``, or ``"none"``.
-        remember: How long the newest revision of a removed entry is kept. It must cover
-            ``load_limit`` and the replication lag of the source.
+        remember: How long the time of a change and the newest revision are kept. It must cover
+            ``load_timeout`` and the replication lag of the source. An older session caches nothing.
         intent: Longest expected ``save`` in ``write_through`` and ``write_around``. If a writer
             crashes, the old entry expires within this time.
         rounds: Number of rejected loads after which a call stops trying to cache its value.
@@ -101,7 +102,7 @@ class CacheOptions:
     jitter: float = 0.0
     beta: float = 1.0
     lease: float = 5.0
-    load_limit: float = 30.0
+    load_timeout: float = 30.0
     soft_limit: float = 0.0
     error_ttl: float = 0.0
     wait: float = 10.0
@@ -119,12 +120,20 @@ class CacheOptions:
     near: NearOptions | None = None
     hot: HotOptions | None = None
 
-    if TYPE_CHECKING:
-
-        def __init__(self, **options: Unpack[CacheKwargs]) -> None: ...
+    def __init__(self, **options: Unpack[CacheKwargs]) -> None:
+        given = dict(options)
+        if "load_limit" in given:  # It takes precedence, because replace() passes both names.
+            given["load_timeout"] = given.pop("load_limit")
+        for option in fields(self):
+            object.__setattr__(self, option.name, given.pop(option.name, option.default))
+        if given:
+            raise TypeError(
+                f"CacheOptions got an unexpected keyword argument {next(iter(given))!r}"
+            )
+        self.__post_init__()
 
     def __post_init__(self) -> None:
-        _store_seconds(self, "ttl", "lease", "load_limit", "remember", "intent")
+        _store_seconds(self, "ttl", "lease", "load_timeout", "remember", "intent")
         _store_seconds(self, "stale", "wait", "soft_limit", "error_ttl", minimum=0)
         if self.negative_ttl is not None:
             _store_seconds(self, "negative_ttl")
@@ -147,15 +156,20 @@ class CacheOptions:
             )
         if self.hot is not None and self.near is not None:
             raise Refused("pass either near (for all keys) or hot (for hot keys only), not both")
-        if self.lease > self.load_limit:
+        if self.lease > self.load_timeout:
             raise Refused(
-                f"lease must not exceed load_limit ({self.load_limit:g} s), got {self.lease:g} s"
+                f"lease must not exceed load_timeout ({self.load_timeout:g} s), got {self.lease:g} s"
             )
-        if self.remember < self.load_limit:
+        if self.remember < self.load_timeout:
             raise Refused(
-                f"remember must be at least load_limit ({self.load_limit:g} s), "
+                f"remember must be at least load_timeout ({self.load_timeout:g} s), "
                 f"got {self.remember:g} s"
             )
+
+    @property
+    def load_limit(self) -> float:
+        """The name of ``load_timeout`` in earlier releases."""
+        return self.load_timeout
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -169,13 +169,20 @@ class Scripts:
     touch: Script[Touched | Changed]
     discard: Script[Discarded | Changed]
     stamp: Script[str]
+    expire_tag: Script[Invalidated]
+    unchanged_for: Script[float]
     write_begin: Script[Begun]
     write_end: Script[Published | Forgotten]
 
 
 SCRIPTS: Final = Scripts(
-    **{name: _load(name) for name in Scripts.__dataclass_fields__ if name != "stamp"},
+    **{
+        name: _load(name)
+        for name in Scripts.__dataclass_fields__
+        if name not in ("stamp", "unchanged_for")
+    },
     stamp=load_script(__package__, "stamp", lambda reply: reply.decode()),
+    unchanged_for=load_script(__package__, "unchanged_for", lambda micros: micros / 1e6),
 )
 
 

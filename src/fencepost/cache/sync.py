@@ -63,7 +63,7 @@ class Cache(BulkReads[T], Writes[T]):
     def __init__(
         self, client: _Client, name: str, *, codec: Codec[T], options: CacheOptions
     ) -> None:
-        local = SyncLimiter(options.max_loads, options.max_queue, options.load_limit)
+        local = SyncLimiter(options.max_loads, options.max_queue, options.load_timeout)
         limiter: SyncLimiter | SyncFleetLimiter = local
         if (semaphore := load_semaphore(client, name, options)) is not None:
             limiter = SyncFleetLimiter(local, semaphore, options, self._server_down)
@@ -90,12 +90,14 @@ class Cache(BulkReads[T], Writes[T]):
                 ``ttl`` overrides the cache's TTL, and ``stale`` shortens its stale period.
                 ``conditional=True`` passes the previous ``Entry`` or None to ``load``, which may
                 return ``NotModified``. ``consistency="server"`` bypasses the near cache.
+                ``session`` is the caller's database session, if ``load`` uses it. Its uncommitted
+                or outdated rows are then not cached.
 
         Returns:
             The value, or None if the source has none.
 
         Raises:
-            WaitTimeout: Another caller's load exceeded ``wait``, or this one exceeded ``load_limit``.
+            WaitTimeout: Another caller's load exceeded ``wait``, or this one exceeded ``load_timeout``.
             RefreshRejected: The loaded value was rejected and ``on_rejected`` allows no retry, or the
                 source keeps returning an outdated revision.
             Overloaded: Too many loads are running or queued.
@@ -108,7 +110,7 @@ class Cache(BulkReads[T], Writes[T]):
         if value is not None:
             return value
         began, local = self._io.now(), self._local
-        if read.tags or self._breaker.failing:
+        if read.tags or read.bypass or self._breaker.failing:
             result = run_sync(self._read_through(name, load, read, began))
             return cast("T | None", result.value)
         # A hit does its I/O here, since each further coroutine adds noticeably to its cost.
@@ -139,9 +141,9 @@ class Cache(BulkReads[T], Writes[T]):
 
         Args:
             load: Called with the key on a miss.
-            **options: ``tags``, ``ttl``, ``stale``, ``conditional`` and ``consistency``.
+            **options: ``tags``, ``ttl``, ``stale``, ``conditional``, ``consistency`` and ``session``.
         """
-        if tags := read_options(**options).tags:
+        if tags := read_options(**(options | {"session": None})).tags:
             options["tags"] = tags  # The argument may have been an iterator.
 
         def get(key: Key) -> T | None:
@@ -159,9 +161,10 @@ class Cache(BulkReads[T], Writes[T]):
         stale: Duration | None = None,
         conditional: bool = False,
         consistency: Consistency = "near",
+        session: object = None,
     ) -> Entry[T]:
         """Read a key like ``get()``, and return the value with its status, age and revision."""
-        read = read_options(tags, ttl, stale, conditional, consistency)
+        read = read_options(tags, ttl, stale, conditional, consistency, session)
         return run_sync(self._entry(key, load, read))
 
     def refresh(
@@ -172,12 +175,18 @@ class Cache(BulkReads[T], Writes[T]):
         tags: Iterable[str] = (),
         ttl: Duration | None = None,
         conditional: bool = False,
+        session: object = None,
     ) -> Entry[T]:
         """Load and cache a key even if its entry is fresh, and return the new entry.
 
-        Another caller's load is used instead if it began after this call.
+        Another caller's load is used instead if it began after this call. If ``session`` is outdated
+        or has uncommitted changes, the entry is removed instead of replaced.
         """
-        return run_sync(self._force_refresh(key, load, read_options(tags, ttl, None, conditional)))
+        return run_sync(
+            self._force_refresh(
+                key, load, read_options(tags, ttl, None, conditional, session=session)
+            )
+        )
 
     def get_many(
         self,
@@ -188,6 +197,7 @@ class Cache(BulkReads[T], Writes[T]):
         ttl: Duration | None = None,
         stale: Duration | None = None,
         consistency: Consistency = "near",
+        session: object = None,
     ) -> dict[K, T]:
         """Read many keys in one round trip, and load the missing ones together.
 
@@ -199,11 +209,12 @@ class Cache(BulkReads[T], Writes[T]):
             ttl: Overrides the cache's TTL for loaded values.
             stale: Shortens the stale period for this call.
             consistency: ``"server"`` bypasses the near cache.
+            session: The caller's database session, if ``load_many`` uses it.
 
         Returns:
             The values in the order of ``keys``. Keys without a value are omitted.
         """
-        read = read_options(tags, ttl, stale, False, consistency)
+        read = read_options(tags, ttl, stale, False, consistency, session)
         return run_sync(self._get_many(keys, load_many, read))
 
     def peek(
@@ -400,4 +411,4 @@ class Cache(BulkReads[T], Writes[T]):
         return transport.run(call) if large else transport.run_shared(call)
 
     def _with_timeout(self, load: Loader, context: LoadContext) -> Loader:
-        return with_sync_timeout(load, context, self.options.load_limit)
+        return with_sync_timeout(load, context, self.options.load_timeout)

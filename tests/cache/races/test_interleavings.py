@@ -144,7 +144,7 @@ def test_invalidation_during_a_load(stage: Stage) -> None:
 
 def test_tag_invalidation_during_a_load(stage: Stage) -> None:
     play = stage.play(
-        "a.get a.claim a.stamp a.load w.delete w.delete a.publish",
+        "a.get a.claim a.stamp a.load w.delete w.expire_tag a.publish",
         a=stage.reads(TAGGED),
         w=stage.drops_tag(),
     )
@@ -159,7 +159,7 @@ def test_tag_invalidation_during_a_background_refresh(stage: Stage) -> None:
     stage.play("a.*", a=stage.reads(TAGGED))
     stage.value = "between"
     stage.play(
-        "e.claim e.stamp e.load w.delete w.delete e.publish",
+        "e.claim e.stamp e.load w.delete w.expire_tag e.publish",
         e=stage.refreshes(TAGGED),
         w=stage.drops_tag(),
     )
@@ -170,7 +170,7 @@ def test_tag_invalidation_during_a_background_refresh(stage: Stage) -> None:
 
 def test_tag_invalidation_before_the_load_leaves_a_valid_entry(stage: Stage) -> None:
     play = stage.play("a.get a.claim", a=stage.reads(TAGGED), w=stage.drops_tag())
-    play.run("w.delete w.delete a.stamp a.load a.publish")
+    play.run("w.delete w.expire_tag a.stamp a.load a.publish")
     assert play.result("a").value == "old"
     assert stage.play("b.*", b=stage.reads(TAGGED)).result("b").status == "hit"
 

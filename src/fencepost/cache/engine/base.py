@@ -26,6 +26,7 @@ from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol.context import UNREACHABLE, CacheContext, CallLater, Limiter
 from fencepost.cache.protocol.lease import release_leases
 from fencepost.cache.protocol.recorder import CacheRecorder
+from fencepost.cache.sessions import track_sessions
 from fencepost.errors import ClientClosed, ConfigMismatch, Overloaded, ServerError
 from fencepost.observe import CacheBypassed, OnceAMinute
 from fencepost.wire.endpoint import endpoint_for_key
@@ -53,6 +54,7 @@ class CacheBase(Generic[T]):
         make_waiter: Callable[[str, str], Waiter],
         call_later: CallLater,
     ) -> None:
+        track_sessions()
         self.name = name
         self.options = options
         self._io: Port = client.port

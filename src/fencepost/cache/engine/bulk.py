@@ -42,6 +42,10 @@ class BulkReads(Reads[T]):
     async def _read_many(
         self, keys: list[str], load: Loader, read: ReadOptions, values: dict[str, Any]
     ) -> None:
+        if read.bypass:
+            results = await self._bypass(keys, load, read)
+            values.update((key, result.value) for key, result in results.items())
+            return
         found, failure = await self._lookup_many(keys, read, values)
         missing, due = {}, {}
         for key, entry in found.items():
@@ -128,7 +132,9 @@ class BulkReads(Reads[T]):
         self._counts["misses"] += len(found)
         for key in found:
             self._failures.raise_recent(key, self._io.now())
-        results = await self._run_unshared(partial(self._refresh, found, load, read, failure, 0.0))
+        results = await self._run_unshared(
+            partial(self._refresh, found, load, read, failure, 0.0), read
+        )
         values.update((key, result.value) for key, result in results.items())
 
     async def _refresh_due(
@@ -155,7 +161,10 @@ class BulkReads(Reads[T]):
             waited = True
             with contextlib.suppress(Exception):  # The refresh has logged it.
                 results, _ = await self._flights.share(
-                    name, None if background else work, self.options.wait
+                    name,
+                    None if background else work,
+                    self.options.wait,
+                    inline=read.view is not None,
                 )
                 for key, result in (results or {}).items():
                     if result.status != "stale":

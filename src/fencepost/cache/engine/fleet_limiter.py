@@ -39,7 +39,7 @@ def load_semaphore(client: SemaphoreFactory[S], name: str, options: CacheOptions
     if options.max_loads_total is None:
         return None
     ttl = max(options.lease, 0.1)
-    max_hold = max(_MAX_HOLD, options.load_limit, ttl)
+    max_hold = max(_MAX_HOLD, options.load_timeout, ttl)
     return client.semaphore(
         f"cache:{name}", permits=options.max_loads_total, ttl=ttl, max_hold=max_hold
     )
@@ -50,7 +50,7 @@ class _Permits(PerProcess, Generic[P]):
 
     def __init__(self, options: CacheOptions, server_down: Callable[[], bool]) -> None:
         self._total = options.max_loads_total
-        self._timeout = options.load_limit
+        self._timeout = options.load_timeout
         self._load_when_down = options.on_down == "load"
         self._server_down = server_down
         super().__init__()

@@ -14,7 +14,7 @@ from fencepost._core import commands, validate
 from fencepost._core.codec import Undecodable
 from fencepost._core.script import Call
 from fencepost._core.validate import Key
-from fencepost.cache.arguments import ReadOptions, cache_key
+from fencepost.cache.arguments import ReadOptions, cache_key, check_header_size
 from fencepost.cache.engine.base import SERVER_FAILURES, CacheBase, log
 from fencepost.cache.engine.limiter import TooManyLoads
 from fencepost.cache.engine.local_state import NearEntry
@@ -22,9 +22,10 @@ from fencepost.cache.engine.singleflight import Outcome, Work
 from fencepost.cache.entry import Entry
 from fencepost.cache.format import TOKEN_CHARS, decode_metadata
 from fencepost.cache.header_cache import CachedHeader
+from fencepost.cache.protocol import write
 from fencepost.cache.protocol.context import Loader
 from fencepost.cache.protocol.current_load import LoadContext, limiter_for
-from fencepost.cache.protocol.fallback import fresh_result, load_without_waiting
+from fencepost.cache.protocol.fallback import fresh_result, load_uncommitted, load_without_waiting
 from fencepost.cache.protocol.lease import RefreshState
 from fencepost.cache.protocol.lookup import (
     EARLY,
@@ -39,6 +40,8 @@ from fencepost.cache.protocol.lookup import (
 )
 from fencepost.cache.protocol.publish import load_uncached
 from fencepost.cache.protocol.refresh import refresh_keys
+from fencepost.cache.protocol.view_check import ViewCheck
+from fencepost.cache.view import current_view
 from fencepost.errors import RefreshRejected, ServerError, Unavailable, WaitTimeout
 
 T = TypeVar("T")
@@ -56,7 +59,7 @@ class Reads(CacheBase[T], ABC):
 
     @abstractmethod
     def _with_timeout(self, load: Loader, context: LoadContext) -> Loader:
-        """Wrap a loader to enforce ``load_limit``."""
+        """Wrap a loader to enforce ``load_timeout``."""
 
     # Hits
 
@@ -158,6 +161,8 @@ class Reads(CacheBase[T], ABC):
         failure: Exception | None = None,
     ) -> Result:
         """Serve the cached entry, or join or start a refresh. ``found`` is an earlier lookup."""
+        if read.bypass:
+            return (await self._bypass([key], load, read))[key]
         io, options = self._io, self.options
         deadline = began + options.wait
         for _ in range(options.rounds):
@@ -178,7 +183,7 @@ class Reads(CacheBase[T], ABC):
             found = None
             try:
                 results, started = await self._flights.share(
-                    name, work, max(deadline - io.now(), 0)
+                    name, work, max(deadline - io.now(), 0), inline=read.view is not None
                 )
             except (RefreshRejected, WaitTimeout) as error:
                 if error.as_of >= began:
@@ -191,7 +196,24 @@ class Reads(CacheBase[T], ABC):
             if key in results and not results[key].published:
                 deadline = io.now() + options.wait
         work = partial(self._refresh, {key: NOT_FOUND}, load, read, failure, deadline)
-        return (await self._run_unshared(work))[key]
+        return (await self._run_unshared(work, read))[key]
+
+    async def _bypass(self, keys: list[str], load: Loader, read: ReadOptions) -> dict[str, Result]:
+        """Load for a session that has written, so that it reads its own changes."""
+        self._counts["misses"] += len(keys)
+        load = self._prepare(load, read, RefreshState())
+        return await load_uncommitted(self._io, self._context, keys, load, read)
+
+    def _prepare(self, load: Loader, read: ReadOptions, state: RefreshState) -> Loader:
+        """Give a refresh its view and load context, and return the loader with its timeout."""
+        state.view = current_view(read.view)
+        state.load = LoadContext(self._context.limiter, borrows=read.view is not None)
+        return self._with_timeout(load, state.load)
+
+    def _without_lease(self, state: RefreshState) -> None:
+        """Dismiss a flight's other callers if its load cannot be shared without a lease."""
+        if state.view is not None and ViewCheck(self._io, self._context, state.view).needs_proof():
+            state.make_private()
 
     async def _refresh(
         self,
@@ -204,8 +226,10 @@ class Reads(CacheBase[T], ABC):
     ) -> dict[str, Result]:
         """Run the refresh protocol as a flight, and apply ``on_down`` if the server fails."""
         io, ctx = self._io, self._context
-        state.load, state.wait_until = LoadContext(ctx.limiter), wait_until
-        load = self._with_timeout(load, state.load)
+        if read.tags:
+            for key in found:
+                check_header_size(key, read.tags)
+        load, state.wait_until = self._prepare(load, read, state), wait_until
         try:
             if failure is None:
                 try:
@@ -224,11 +248,12 @@ class Reads(CacheBase[T], ABC):
                 return {}
             if self.options.on_down == "raise":
                 raise failure
+            self._without_lease(state)
             return await load_uncached(io, ctx, found, load, read, "unreachable")
         except Exception as error:
             if read.optional:
                 self._log_refresh_failure(next(iter(found)), error)
-            for key in found:
+            for key in () if state.private else found:
                 self._failures.add(key, io.now(), error if state.raised_by_loader(error) else None)
             raise
 
@@ -240,7 +265,7 @@ class Reads(CacheBase[T], ABC):
             result = results.get(key)
             if result is not None and result.published and result.status != "stale":
                 self._failures.discard(key)
-            elif state.loads:
+            elif state.loads and not state.private:
                 self._failures.add(key, self._io.now())
             if result is not None and result.reason == "unreachable":
                 unreachable.append(key)
@@ -256,9 +281,9 @@ class Reads(CacheBase[T], ABC):
         # A nested load must not join an ordinary flight, which may be queuing for the outer slot.
         return (key, "nested") if limiter_for(self._context, read) is None else key
 
-    async def _run_unshared(self, work: Work) -> dict[str, Result]:
-        """Run a private flight, which releases its leases if the caller is interrupted."""
-        results, _ = await self._flights.share(object(), work, None)
+    async def _run_unshared(self, work: Work, read: ReadOptions) -> dict[str, Result]:
+        """Run a flight that nobody can join. It releases its leases if it is interrupted."""
+        results, _ = await self._flights.share(object(), work, None, inline=read.view is not None)
         return results or {}
 
     def _accept(self, outcome: Outcome, key: str, read: ReadOptions, began: float) -> Result | None:
@@ -267,7 +292,7 @@ class Reads(CacheBase[T], ABC):
         result = results.get(key) if results else None
         if result is None or started:
             return result
-        if result.as_of < began:
+        if result.private or result.as_of < began:
             return None  # The key may have been invalidated before this call.
         if (
             result.status == "stale"
@@ -293,12 +318,12 @@ class Reads(CacheBase[T], ABC):
             )
 
         async def work(state: RefreshState) -> dict[str, Result]:
-            state.load, owner = LoadContext(ctx.limiter), ""
+            loader, owner = self._prepare(load, read, state), ""
+            self._without_lease(state)
             if not self._server_down():
                 with contextlib.suppress(*SERVER_FAILURES):
                     token = await io.run(commands.get_text(ctx.keys(key).lease))
                     owner = token or ""
-            loader = self._with_timeout(load, state.load)
             return await load_without_waiting(
                 io, ctx, {key: NOT_FOUND}, loader, read, owner[:TOKEN_CHARS]
             )
@@ -306,10 +331,14 @@ class Reads(CacheBase[T], ABC):
         # Callers that time out share this load too, or they would overwhelm a slow source.
         name = (self._flight_name(key, read), "timed out")
         for _ in range(2):  # The first flight may predate this call.
-            outcome = await self._flights.share(name, work, options.load_limit)
+            outcome = await self._flights.share(
+                name, work, options.load_timeout, inline=read.view is not None
+            )
             if result := self._accept(outcome, key, read, began):
                 return result
-        raise WaitTimeout(f"loading {key!r} took longer than load_limit ({options.load_limit:g} s)")
+        raise WaitTimeout(
+            f"loading {key!r} took longer than load_timeout ({options.load_timeout:g} s)"
+        )
 
     # Early refresh and stale-while-revalidate
 
@@ -350,7 +379,9 @@ class Reads(CacheBase[T], ABC):
     ) -> Result | None:
         """Return the result of an optional refresh, or None if it fails or takes too long."""
         try:
-            results, started = await self._flights.share(key, work, max_wait)
+            results, started = await self._flights.share(
+                key, work, max_wait, inline=read.view is not None
+            )
         except Exception:
             return None  # The refresh has logged it.
         if not results:
@@ -384,8 +415,13 @@ class Reads(CacheBase[T], ABC):
         self._flights.detach(name)
         self._local.drop(name)  # The lookup may have stored the old entry in the near cache.
         results = await self._run_unshared(
-            partial(self._refresh, {name: found}, load, read, failure, 0.0)
+            partial(self._refresh, {name: found}, load, read, failure, 0.0), read
         )
+        if results[name].private and results[name].reason != "unreachable":
+            # The caller asked to replace the entry, so the old value must not stay.
+            with contextlib.suppress(*SERVER_FAILURES):
+                await write.invalidate(self._io, self._context, (name,), hard=True, revision=None)
+            self._drop_local(name)
         return results[name].to_entry(validate.key("key", key))
 
     async def _peek(self, key: Key, read: ReadOptions) -> Entry[T] | None:
@@ -405,8 +441,11 @@ class Reads(CacheBase[T], ABC):
 def refreshes_in_background(found: Lookup, read: ReadOptions) -> bool:
     """Return whether an entry opted in to background refresh by having a stale period.
 
-    Other entries are refreshed by the caller, so their loaders can use its request or session.
+    Other entries are refreshed by the caller, so their loaders can use its request or session. The
+    same holds for every read that was given a session.
     """
+    if read.view is not None:
+        return False
     return found.stored is not None and found.stored.header.stale_ms > 0 and read.stale != 0
 
 

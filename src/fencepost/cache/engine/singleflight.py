@@ -3,6 +3,9 @@
 In the async API a flight is a task. Cancelling one caller does not affect the others, and the task is
 cancelled when its last caller leaves. In the sync API the first caller runs the flight, because the
 loader may use that thread's connection or request. If that caller is interrupted, another takes over.
+
+An async loader that uses its caller's session runs *inline*, in that caller's task, for the same reason.
+Another caller also takes over from a flight that has become private.
 """
 
 from __future__ import annotations
@@ -12,12 +15,13 @@ import contextlib
 import contextvars
 import threading
 from collections.abc import Callable, Coroutine, Hashable
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, cast
 
 from msgspec import Struct, field
 
-from fencepost._core.aio import new_task
+from fencepost._core.aio import clock, new_task
 from fencepost._core.forks import PerProcess
 from fencepost._core.port import run_sync
 from fencepost.cache.protocol.lease import RefreshState
@@ -35,27 +39,49 @@ MAX_BACKGROUND_THREADS: Final = 64
 
 class _Flight(Struct, eq=False, kw_only=True):
     state: RefreshState = field(default_factory=RefreshState)
+    began: float = field(default_factory=clock)
 
     @property
     def overdue(self) -> bool:
-        """Whether the loader has exceeded ``load_limit``. New callers then start a new flight."""
+        """Whether the loader has exceeded ``load_timeout``. New callers then start a new flight."""
         return self.state.load is not None and self.state.load.over
+
+    def must_repeat(self, arrived: float, *, failed: bool) -> bool:
+        """Return whether a caller that joined this flight needs another one.
+
+        A failure may be due to the session of the first caller, so the others get a second flight.
+        """
+        return self.state.private or (
+            failed and self.state.view is not None and self.began < arrived
+        )
 
 
 class _AsyncFlight(_Flight):
     name: Hashable
     background: bool
-    task: asyncio.Task[dict[str, Result]] = cast("Any", None)  # Set right after construction.
-    waiters: dict[asyncio.Future[None], None] = field(default_factory=dict)  # An ordered set.
+    inline: bool = False
+    task: asyncio.Future[dict[str, Result]] = cast("Any", None)  # Set right after construction.
+    waiters: dict[asyncio.Future[None], bool] = field(default_factory=dict)
+    """The future of each waiting caller, and whether that caller started the flight."""
 
     @property
     def callers(self) -> int:
-        return len(self.waiters)
+        return len(self.waiters) + self.inline
 
 
 def _wake(waiter: asyncio.Future[None]) -> None:
     if not waiter.done():
         waiter.set_result(None)
+
+
+def _results(task: asyncio.Future[dict[str, Result]]) -> dict[str, Result]:
+    if task.cancelled():
+        raise Unavailable("the load was cancelled by its loader or by a closing client or loop")
+    return task.result()
+
+
+def _time_left(arrived: float, max_wait: float | None) -> float | None:
+    return None if max_wait is None else max(arrived + max_wait - clock(), 0.0)
 
 
 class AsyncFlights:
@@ -70,7 +96,8 @@ class AsyncFlights:
         self._release = release
         # Loops in other threads use this without a lock. A race can only make a flight unjoinable.
         self._by_name: dict[Hashable, dict[asyncio.AbstractEventLoop, _AsyncFlight]] = {}
-        self._tasks: dict[asyncio.Task[Any], _AsyncFlight] = {}
+        self._tasks: dict[Any, _AsyncFlight] = {}  # The keys are the tasks.
+        self._releases: set[asyncio.Task[None]] = set()
         self.background_cancelled = False
 
     def find(self, name: Hashable) -> _AsyncFlight | None:
@@ -79,19 +106,33 @@ class AsyncFlights:
         flight = by_loop.get(asyncio.get_running_loop()) if by_loop else None
         return None if flight is None or flight.overdue else flight
 
-    async def share(self, name: Hashable, work: Work | None, max_wait: float | None) -> Outcome:
+    async def share(
+        self, name: Hashable, work: Work | None, max_wait: float | None, *, inline: bool = False
+    ) -> Outcome:
         """Wait up to ``max_wait`` seconds for an existing flight, or else run ``work``, if given."""
-        flight = self.find(name)
-        started = flight is None
-        if flight is None:
-            if work is None:
-                return None, False
-            flight = self._start(name, work, background=False)
+        arrived = clock()
+        while (flight := self.find(name)) is not None:
+            await self._wait(flight, _time_left(arrived, max_wait))
+            task = flight.task
+            failed = task.done() and not task.cancelled() and task.exception() is not None
+            if not flight.must_repeat(arrived, failed=failed):
+                return _results(task) if task.done() else None, False
+        if work is None:
+            return None, False
+        if inline:
+            return await self._run_inline(name, work), True
+        flight = self._start(name, work, background=False)
+        await self._wait(flight, None, started=True)
+        return _results(flight.task), True
+
+    async def _wait(
+        self, flight: _AsyncFlight, max_wait: float | None, *, started: bool = False
+    ) -> None:
         # Awaiting the task itself would pass this caller's cancellation on to it.
         task, loop = flight.task, flight.task.get_loop()
         waiter = loop.create_future()
-        timer = None if started or max_wait is None else loop.call_later(max_wait, _wake, waiter)
-        flight.waiters[waiter] = None
+        timer = None if max_wait is None else loop.call_later(max_wait, _wake, waiter)
+        flight.waiters[waiter] = started
         try:
             await waiter
         finally:
@@ -101,11 +142,47 @@ class AsyncFlights:
             if not task.done() and not flight.callers and not flight.background:
                 self._remove(flight)
                 task.cancel()
-        if not task.done():
-            return None, False
-        if task.cancelled():
-            raise Unavailable("the load was cancelled by its loader or by a closing client or loop")
-        return task.result(), started
+
+    async def _run_inline(self, name: Hashable, work: Work) -> dict[str, Result]:
+        outcome = asyncio.get_running_loop().create_future()
+        flight = _AsyncFlight(name, background=False, inline=True, task=outcome)
+        self._add(flight)
+        try:
+            results = await work(flight.state)
+        except Exception as error:
+            outcome.set_exception(error)
+            outcome.exception()  # Mark it as retrieved, since there may be no other caller.
+            raise
+        except asyncio.CancelledError:
+            flight.state.private = True
+            if flight.state.leases:  # A cancelled caller does not wait for the server.
+                release = new_task(self._release_surely(flight.state), "fencepost-release")
+                self._releases.add(release)
+                release.add_done_callback(self._releases.discard)
+            raise
+        else:
+            outcome.set_result(results)
+            return results
+        finally:
+            flight.state.unsubscribe()
+            self._dismiss(flight)
+
+    async def _release_surely(self, state: RefreshState) -> None:
+        try:
+            await self._release(state)
+        except asyncio.CancelledError:  # The loop is closing, and waits for this task.
+            await self._release(state)
+
+    def _add(self, flight: _AsyncFlight) -> None:
+        self._by_name.setdefault(flight.name, {})[flight.task.get_loop()] = flight
+        flight.state.on_private = partial(self._dismiss, flight)
+
+    def _dismiss(self, flight: _AsyncFlight) -> None:
+        """Wake the callers that joined a flight, and admit no more."""
+        self._remove(flight)
+        for waiter, started in flight.waiters.items():
+            if not started:
+                _wake(waiter)
 
     def start_background(self, name: Hashable, work: Work) -> None:
         """Start a flight that runs without callers, unless the flight already exists."""
@@ -115,7 +192,7 @@ class AsyncFlights:
     def _start(self, name: Hashable, work: Work, *, background: bool) -> _AsyncFlight:
         flight = _AsyncFlight(name, background)
         flight.task = task = new_task(self._run(flight, work), "fencepost-load")
-        self._by_name.setdefault(name, {})[task.get_loop()] = flight
+        self._add(flight)
         self._tasks[task] = flight
         task.add_done_callback(self._failed)
         return flight
@@ -132,20 +209,17 @@ class AsyncFlights:
         except asyncio.CancelledError:
             self._remove(flight)  # No caller may join during the release.
             # Release in this task: a closing loop waits only for the tasks that it cancelled.
-            try:
-                await self._release(flight.state)
-            except asyncio.CancelledError:  # Cancelled by the last caller, and again by the loop.
-                await self._release(flight.state)
+            await self._release_surely(flight.state)
             raise
         finally:
             flight.state.unsubscribe()
             self._remove(flight)
 
-    def _failed(self, task: asyncio.Task[Any]) -> None:
+    def _failed(self, task: asyncio.Future[Any]) -> None:
         flight = self._tasks[task]
         if task.cancelled():
             self._remove(flight)  # The task may have been cancelled before it ran.
-            if flight.background and task.cancelling():
+            if flight.background and isinstance(task, asyncio.Task) and task.cancelling():
                 self.background_cancelled = True
         else:
             task.exception()  # Mark it as retrieved, since there may be no caller.
@@ -157,6 +231,7 @@ class AsyncFlights:
             _wake(waiter)
 
     def _remove(self, flight: _AsyncFlight) -> None:
+        flight.state.on_private = None  # It forms a reference cycle.
         by_loop, loop = self._by_name.get(flight.name), flight.task.get_loop()
         if by_loop is not None and by_loop.get(loop) is flight:
             del by_loop[loop]
@@ -178,6 +253,7 @@ class AsyncFlights:
         for task in tasks:
             if not task.cancelling():
                 task.cancel()
+        tasks += [task for task in list(self._releases) if task.get_loop() is loop]
         if tasks:
             await asyncio.wait(tasks)
         self.background_cancelled = False
@@ -215,9 +291,12 @@ class SyncFlights(PerProcess):
         flight = self._by_name.get(name)
         return None if flight is None or flight.overdue else flight
 
-    async def share(self, name: Hashable, work: Work | None, max_wait: float | None) -> Outcome:
+    async def share(
+        self, name: Hashable, work: Work | None, max_wait: float | None, *, inline: bool = True
+    ) -> Outcome:
         """Wait up to ``max_wait`` seconds for an existing flight, or else run ``work``, if given."""
-        while True:  # Repeats only if the thread that ran the flight was interrupted.
+        arrived = clock()
+        while True:  # Repeats if a flight was interrupted or cannot serve this caller.
             with self._lock:
                 flight = self.find(name)
                 if flight is not None:
@@ -226,8 +305,10 @@ class SyncFlights(PerProcess):
                     own = self._by_name[name] = _SyncFlight()
             if flight is None:
                 return (None, False) if work is None else (await self._run(name, own, work), True)
-            if not flight.finished.wait(max_wait):
+            if not flight.finished.wait(_time_left(arrived, max_wait)):
                 return None, False
+            if flight.must_repeat(arrived, failed=flight.error is not None):
+                continue
             if flight.error is not None:
                 # Restore the original traceback, which would otherwise grow with each caller.
                 raise flight.error.with_traceback(flight.traceback)
@@ -235,6 +316,7 @@ class SyncFlights(PerProcess):
                 return flight.results, False
 
     async def _run(self, name: Hashable, flight: _SyncFlight, work: Work) -> dict[str, Result]:
+        flight.state.on_private = partial(self._finish, name, flight)
         try:
             flight.results = await work(flight.state)
         except Exception as error:
@@ -249,6 +331,7 @@ class SyncFlights(PerProcess):
         return flight.results
 
     def _finish(self, name: Hashable, flight: _SyncFlight) -> None:
+        flight.state.on_private = None  # It forms a reference cycle.
         flight.state.unsubscribe()
         with self._lock:
             if self._by_name.get(name) is flight:

@@ -1,4 +1,4 @@
-"""Enforcement of ``load_limit``, with timers that are cheap to start and to cancel.
+"""Enforcement of ``load_timeout``, with timers that are cheap to start and to cancel.
 
 Coroutines are cancelled at the limit, but threads can only be abandoned.
 """
@@ -20,7 +20,7 @@ from weakref import WeakValueDictionary
 
 from msgspec import Struct
 
-from fencepost._core.aio import call_function, clock, is_async
+from fencepost._core.aio import call_function, clock, is_async, run_to_completion
 from fencepost._core.background import BackgroundThread
 from fencepost._core.forks import PerProcess
 from fencepost.cache.engine.fleet_limiter import AsyncFleetLimiter
@@ -50,27 +50,30 @@ class AsyncLoadRunner(PerProcess):
         self._threads: ThreadPoolExecutor | None = None
 
     async def run(self, load: Loader, context: LoadContext, *args: Any) -> Any:
-        """Call a loader, and cancel it at ``load_limit`` or when it loses its lease."""
-        limit = self._options.load_limit
+        """Call a loader, and cancel it at ``load_timeout`` or when it loses its lease."""
+        limit = self._options.load_timeout
         with context.running(limit):
             scope = asyncio.Timeout(None)
-            context.stop = partial(_expire, scope)
-            timer = call_later_on_loop(limit, context.stop)
+            stop = partial(_expire, scope)
+            # Cancelling a query breaks its session, which the caller needs after a lost lease.
+            context.stop = None if context.borrows else stop
+            timer = call_later_on_loop(limit, stop)
             try:
                 async with scope:
                     if is_async(load):
                         return await load(*args)
-                    value = await self._in_thread(load, args)
+                    value = await self._in_thread(load, args, context)
                     return await value if inspect.isawaitable(value) else value
             except TimeoutError as error:
                 if not scope.expired():
                     raise
-                context.check_lease()
+                if not context.borrows:
+                    context.check_lease()
                 raise _timed_out(limit) from error
             finally:
                 timer.cancel()
 
-    async def _in_thread(self, load: Loader, args: tuple[Any, ...]) -> Any:
+    async def _in_thread(self, load: Loader, args: tuple[Any, ...], context: LoadContext) -> Any:
         if self._threads is None:
             self._threads = ThreadPoolExecutor(self._options.max_loads, f"fencepost-{self._name}")
         loop = asyncio.get_running_loop()
@@ -78,7 +81,11 @@ class AsyncLoadRunner(PerProcess):
         try:
             return await asyncio.wrap_future(future)
         except asyncio.CancelledError:
-            if future.running():  # The thread still uses the source, so it keeps its slot.
+            if (
+                context.borrows and not future.cancel()
+            ):  # The caller must not close the session yet.
+                await run_to_completion(future.exception)
+            elif future.running():  # The thread still uses the source, so it keeps its slot.
                 self._limiter.retain()
                 future.add_done_callback(lambda _: self._release_slot(loop))
             raise
@@ -114,7 +121,7 @@ def _expire(scope: asyncio.Timeout) -> None:
 
 
 def _timed_out(limit: float) -> WaitTimeout:
-    return WaitTimeout(f"the load took longer than load_limit ({limit:g} s) and was discarded")
+    return WaitTimeout(f"the load took longer than load_timeout ({limit:g} s) and was discarded")
 
 
 class _Timer(Struct, eq=False):

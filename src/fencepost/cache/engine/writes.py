@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
-from fencepost._core import commands, validate
+from fencepost._core import validate
 from fencepost._core.validate import Key
 from fencepost.cache.arguments import MAX_KEY_CHARS, ReadOptions, cache_key, tag_names
 from fencepost.cache.engine.base import CacheBase
@@ -76,8 +76,8 @@ class Writes(CacheBase[T]):
 
     async def _invalidate_read_tags(self, tags: Iterable[str]) -> None:
         """Invalidate tags that no loader returns. Unrelated loads keep their tag epoch."""
-        for tag in tags:
-            await self._io.run(commands.delete(self._context.tag_key(tag)))
+        if tags:
+            await write.expire_tags(self._io, self._context, tags)
 
     async def _clear(self, match: Callable[[str], bool] | None = None, prefix: str = "") -> None:
         """Invalidate the keys that start with ``prefix`` and satisfy ``match``."""

@@ -1,18 +1,20 @@
 -- ack: remove a saved version from the journal and start its entry's TTL.
--- KEYS   epoch_record {shard}:E, entry {shard}:key:v, journal {shard}:key:j, due {shard}:Q, since {shard}:D
--- ARGV   epoch, key, version, claimed_ms, delay_ms
--- needs: opened, now, allow_oom
+-- KEYS   epoch_record {shard}:E, entry {shard}:key:v, journal {shard}:key:j, due {shard}:Q, since {shard}:D,
+--        meta {shard}:key:m
+-- ARGV   epoch, key, version, claimed_ms, delay_ms, remember_ms
+-- needs: opened, now, record_change, allow_oom
 -- flags: allow-oom
 -- resend: harmless, the journal is already gone
 -- ->     CLOSED epoch
 -- ->     ACKED left    1 if a newer value is waiting for the next flush
-local epoch_record, entry, journal, due, since = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
+local epoch_record, entry, journal, due, since, meta = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5], KEYS[6]
 local epoch, key, version = ARGV[1], ARGV[2], ARGV[3]
-local claimed_ms, delay_ms = ARGV[4], ARGV[5]
+local claimed_ms, delay_ms, remember_ms = ARGV[4], ARGV[5], ARGV[6]
 
 local refusal = closed(epoch_record, epoch)
 if refusal then return refusal end
 allow_oom(epoch_record)
+record_change(meta, remember_ms) -- The source changed with the save, and not with the put.
 local record = redis.call('HMGET', journal, 'version', 'entry', 'fresh_ms', 'ttl_ms')
 if record[1] and record[1] ~= version then
   redis.call('ZADD', due, now() + delay_ms, key)

@@ -2,7 +2,7 @@
 -- KEYS   entry {ns:cache:name:key}:v, lease {ns:cache:name:key}:l, meta {ns:cache:name:key}:m,
 --        intents {ns:cache:name:key}:w
 -- ARGV   token, revision, entry, ttl_ms, remember_ms
--- needs: is_positive_int, newest_revision
+-- needs: is_positive_int, newest_revision, record_change
 -- ->     PUBLISHED
 -- ->     OLDER revision
 local entry, lease, meta, intents = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
@@ -21,4 +21,5 @@ if has_state or highest:match('^%d') then
   -- needs: notify, revoke
   revoke(lease, meta, intents, highest, remember_ms)
 end
+record_change(meta, remember_ms)
 return {'PUBLISHED'}

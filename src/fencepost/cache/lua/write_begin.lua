@@ -2,7 +2,7 @@
 -- KEYS   entry {ns:cache:name:key}:v, lease {ns:cache:name:key}:l, meta {ns:cache:name:key}:m,
 --        intents {ns:cache:name:key}:w
 -- ARGV   token, intent_ms, remember_ms
--- needs: is_positive_int, newest_revision, notify, revoke
+-- needs: is_positive_int, newest_revision, notify, revoke, record_change
 -- resend: harmless, the intent already exists
 -- ->     BEGUN state    alone, or shared if writes overlap and none of them may publish
 local entry, lease, meta, intents = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
@@ -20,4 +20,8 @@ redis.call('PEXPIRE', intents, intent_ms)
 revoke(lease, meta, intents, newest_revision(entry, meta, '-'), remember_ms)
 redis.call('HSET', intents, token, state)
 if redis.call('PTTL', entry) > tonumber(intent_ms) then redis.call('PEXPIRE', entry, intent_ms) end
+-- A writer that crashes may have saved at any time until its intent expires.
+record_change(meta, string.format('%.0f', remember_ms + intent_ms))
+local expires = redis.call('HGET', meta, 'changed') + intent_ms * 1000
+redis.call('HSET', meta, 'writing_until', string.format('%.0f', expires))
 return {'BEGUN', state}

@@ -2,7 +2,7 @@
 -- KEYS   entry {ns:cache:name:key}:v, lease {ns:cache:name:key}:l, meta {ns:cache:name:key}:m,
 --        intents {ns:cache:name:key}:w
 -- ARGV   token, revision, entry, ttl_ms, remember_ms
--- needs: is_positive_int, newest_revision, notify, revoke
+-- needs: is_positive_int, newest_revision, notify, revoke, record_change
 -- resend: harmless, the intent is gone and the entry contains the token (bytes 2-23)
 -- ->     PUBLISHED
 -- ->     FORGOTTEN    writes overlapped, the intent expired, or no entry was passed
@@ -19,4 +19,6 @@ if alone then redis.call('SET', entry, value, 'PX', ttl_ms) else redis.call('DEL
 redis.call('HDEL', intents, token)
 -- Any remaining writer overlapped this one, even if this intent had already expired.
 revoke(lease, meta, intents, highest, remember_ms)
+record_change(meta, remember_ms)
+if redis.call('EXISTS', intents) == 0 then redis.call('HDEL', meta, 'writing_until') end
 return {alone and 'PUBLISHED' or 'FORGOTTEN'}

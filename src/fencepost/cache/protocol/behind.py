@@ -218,7 +218,7 @@ async def _encode_unsaved(
         raise Refused(
             "write-behind has no revisions; pass a plain value, with ttl and tags as arguments"
         )
-    candidate = Candidate.now(io, read).fill(ctx, value)
+    candidate = Candidate.now(io, read).fill(ctx, key, value)
     expiry = candidate.expiry(io, ctx, read)
     versions = await tag_versions(io, ctx, read.tags, expiry.ttl_ms)
     unsaved = replace(expiry, fresh_until=UNSAVED)

@@ -18,8 +18,8 @@ from fencepost._core import commands
 from fencepost._core.keys import CacheKeys, escape, unescape
 from fencepost._core.port import Port
 from fencepost.cache.format import MAX_VALUE_OFFSET, Unreadable, decode_metadata
-from fencepost.cache.protocol.context import CacheContext
-from fencepost.cache.protocol.write import invalidation
+from fencepost.cache.protocol.context import TAG_EPOCH, CacheContext
+from fencepost.cache.protocol.write import expire_tags, invalidation
 from fencepost.errors import ServerError
 
 SCANS: Final = ("[lw]", "v")
@@ -36,13 +36,15 @@ async def clear(
 ) -> None:
     """Invalidate every cache key that starts with ``prefix`` and satisfies ``match``."""
     escaped = _GLOB_SPECIAL.sub(r"\\\g<0>", ctx.prefix)
+    # This must precede the scans. A load that misses this record already has a lease to revoke.
+    await expire_tags(io, ctx, (TAG_EPOCH,))
     for suffix in SCANS:
         cursor = b"0"
         while True:
             scan = commands.read("SCAN", cursor, "MATCH", f"{escaped}*:{suffix}", "COUNT", _PAGE)
             cursor, page = await io.run(scan)
             if selected := await _select(io, ctx, page, prefix, match):
-                await io.all([invalidation(io, ctx, keys) for keys in selected])
+                await io.all([invalidation(io, ctx, keys, clearing=True) for keys in selected])
             if int(cursor) == 0:
                 break
 

@@ -8,7 +8,14 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Protocol, TypeVar
 
 from fencepost._core.codec import Codec
-from fencepost._core.keys import CacheKeys, cache_entry, cache_epoch, cache_keys, cache_tag_version
+from fencepost._core.keys import (
+    CacheKeys,
+    cache_entry,
+    cache_epoch,
+    cache_keys,
+    cache_tag_meta,
+    cache_tag_version,
+)
 from fencepost._core.port import Port, Task, Waiter
 from fencepost._core.script import Call
 from fencepost.cache.format import TOKEN_CHARS
@@ -71,7 +78,7 @@ class CacheContext:
 
     @property
     def remember_ms(self) -> int:
-        """How long the server keeps a key's revision floor and revoked lease tokens."""
+        """How long the server keeps a key's revision floor, revoked leases and last change."""
         return int(self.options.remember * 1000)
 
     def register_token(self, token: str) -> None:
@@ -96,6 +103,10 @@ class CacheContext:
     def tag_key(self, tag: str) -> str:
         """Return the Redis key that stores a tag's version."""
         return cache_epoch(self.prefix) if tag == TAG_EPOCH else cache_tag_version(self.prefix, tag)
+
+    def tag_meta(self, tag: str) -> str:
+        """Return the Redis key of a tag's last invalidation, or for ``TAG_EPOCH`` the last clear."""
+        return cache_tag_meta(self.tag_key(tag))
 
 
 def new_token(io: Port) -> str:

@@ -24,16 +24,27 @@ class Stopped(FencepostError):
 class LoadContext:
     """A running load, as returned by ``this_load()``.
 
-    An async loader is cancelled when it loses its lease or exceeds ``load_limit``. A thread cannot
+    An async loader is cancelled when it loses its lease or exceeds ``load_timeout``. A thread cannot
     be cancelled, so a slow sync loader should call ``check()`` between steps.
 
     Attributes:
         lost: Why the lease was lost, or an empty string if no loss has been detected.
     """
 
-    __slots__ = ("_token", "error", "gate", "lost", "outer", "stop", "stoppable", "until")
+    __slots__ = (
+        "_token",
+        "borrows",
+        "error",
+        "gate",
+        "lost",
+        "outer",
+        "stop",
+        "stoppable",
+        "until",
+    )
 
-    def __init__(self, gate: Limiter | None = None) -> None:
+    def __init__(self, gate: Limiter | None = None, *, borrows: bool = False) -> None:
+        self.borrows = borrows  # Whether the loader uses its caller's session.
         self.gate = gate  # The limiter in which the load occupies a slot.
         self.outer: LoadContext | None = None  # The load whose loader started this load.
         self.error: BaseException | None = None  # The exception that the loader raised.
@@ -43,12 +54,12 @@ class LoadContext:
         self.stop: Callable[[], None] | None = None
 
     def left(self) -> float:
-        """Return the seconds until ``load_limit`` is reached."""
+        """Return the seconds until ``load_timeout`` is reached."""
         return self.until - clock()
 
     @property
     def over(self) -> bool:
-        """Whether the loader is still running after ``load_limit``."""
+        """Whether the loader is still running after ``load_timeout``."""
         return self.until > 0 and self.left() < 0
 
     def check(self) -> None:
@@ -56,11 +67,11 @@ class LoadContext:
 
         Raises:
             LeaseLost: The key was invalidated or the lease expired.
-            WaitTimeout: The load has exceeded ``load_limit``.
+            WaitTimeout: The load has exceeded ``load_timeout``.
         """
         self.check_lease()
         if self.over:
-            raise WaitTimeout("the load took longer than load_limit")
+            raise WaitTimeout("the load took longer than load_timeout")
 
     def check_lease(self) -> None:
         """Raise ``LeaseLost`` if the key was invalidated or the lease expired."""

@@ -108,16 +108,18 @@ _ADVICE = {
     "a faster load or write_through reduces this",
     "writing": "the load overlapped a write_through or write_around; this is normal",
     "older": "the source returned an outdated revision; the loader may be reading a lagging replica",
+    "old_snapshot": "the loader's session began before the last change or is older than remember",
+    "uncommitted": "the loader's transaction had written, so its value could still be rolled back",
 }
 
 
 def _advice(ctx: CacheContext, refreshes: tuple[Refresh, ...]) -> list[str]:
-    reasons = Counter(event.reason for event in refreshes if event.verdict == "rejected")
+    reasons = Counter(event.reason for event in refreshes if event.reason in _ADVICE)
     lines = [f"{count} × {reason}: {_ADVICE[reason]}" for reason, count in reasons.most_common()]
     p99, options = ctx.recorder.load_time(0.99), ctx.options
-    if p99 > options.load_limit / 2:
+    if p99 > options.load_timeout / 2:
         lines.append(
-            f"the slowest loads take {p99:.3g} s, and load_limit is {options.load_limit:g} s"
+            f"the slowest loads take {p99:.3g} s, and load_timeout is {options.load_timeout:g} s"
         )
     if p99 > options.ttl:
         lines.append(f"the slowest loads take {p99:.3g} s, which exceeds ttl ({options.ttl:g} s)")

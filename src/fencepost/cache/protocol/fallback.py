@@ -92,6 +92,22 @@ async def _reread(
     return found, {key: int(floor) for key, floor in floors if floor and floor.isdigit()}
 
 
+async def load_uncommitted(
+    io: Port, ctx: CacheContext, keys: list[str], load: Loader, read: ReadOptions
+) -> dict[str, Result]:
+    """Load for a transaction that has written. Only unsaved values are newer than its own view."""
+    results, sent = {}, io.now()
+    if ctx.options.shards:
+        replies = await io.all(
+            [commands.read("HGET", ctx.keys(key).journal, "entry") for key in keys]
+        )
+        found = await evaluate(io, ctx, dict(zip(keys, replies, strict=True)), read, sent)
+        results = {key: result for key in keys if (result := found[key].result()) is not None}
+    if missing := {key: NOT_FOUND for key in keys if key not in results}:
+        results |= await load_uncached(io, ctx, missing, load, read, "unpublished")
+    return results
+
+
 async def after_timeout(
     io: Port,
     ctx: CacheContext,

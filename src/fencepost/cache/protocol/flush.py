@@ -151,13 +151,21 @@ async def flush_keys(
 def _ack(shard: JournalShard, opened: ShardEpoch, key: str, version: str, claimed: Claimed) -> Any:
     keys = shard.ctx.keys(key)
     return shard.scripts.ack(
-        (shard.keys.epoch_record, keys.entry, keys.journal, shard.keys.due, shard.keys.since),
+        (
+            shard.keys.epoch_record,
+            keys.entry,
+            keys.journal,
+            shard.keys.due,
+            shard.keys.since,
+            keys.meta,
+        ),
         (
             opened.epoch,
             key,
             version,
             claimed.at_ms,
             int(shard.options.flush_delay * 1000),
+            shard.ctx.remember_ms,
         ),
         opened.server,
     )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Container
+
 from msgspec import Struct
 
 from fencepost._core.keys import CacheKeys
@@ -10,6 +12,7 @@ from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.protocol.context import UNREACHABLE, CacheContext, CallLater, Limiter, run_all
 from fencepost.cache.protocol.current_load import LoadContext, limiter_for
 from fencepost.cache.scripts import Lost
+from fencepost.cache.view import SourceView
 from fencepost.errors import FencepostError
 
 _RENEWALS_PER_LEASE = 3
@@ -40,6 +43,10 @@ class RefreshState(Struct):
         limiter: The limiter in which the refresh occupies a slot.
         waiter: The subscription to ``channel``, while the refresh waits for another load.
         reclaimed: Whether leases were already released once because a claim's reply was slow.
+        view: What the loader can see of its database, if it uses its caller's transaction.
+        private: Whether the refresh can no longer serve any caller but its own.
+        on_private: Called when it becomes private, so that other callers stop waiting for it.
+        lag_waits: Number of loads that were repeated because the source lagged.
     """
 
     leases: tuple[LoadLease, ...] = ()
@@ -51,6 +58,16 @@ class RefreshState(Struct):
     waiter: Waiter | None = None
     channel: str = ""
     reclaimed: bool = False
+    view: SourceView | None = None
+    private: bool = False
+    on_private: Callable[[], None] | None = None
+    lag_waits: int = 0
+
+    def make_private(self) -> None:
+        """Let the callers that share this refresh continue without it."""
+        self.private = True
+        if self.on_private is not None:
+            self.on_private()
 
     def unsubscribe(self) -> None:
         """Close the pub/sub waiter, if there is one."""
@@ -104,6 +121,19 @@ async def release_leases(io: Port, ctx: CacheContext, state: RefreshState) -> No
         state.leases = ()
 
 
+async def release_keys(
+    io: Port, ctx: CacheContext, state: RefreshState, keys: Container[str]
+) -> None:
+    """Release the leases of keys whose load is private, so that other callers can load them."""
+    released = tuple(lease for lease in state.leases if lease.key in keys)
+    await release_leases(io, ctx, RefreshState(released))
+    state.leases = tuple(lease for lease in state.leases if lease.key not in keys)
+    if not state.leases:
+        if state.load is not None:
+            state.load.stoppable = False
+        state.make_private()
+
+
 async def release_after(io: Port, ctx: CacheContext, state: RefreshState, error: Exception) -> None:
     """Release the leases after an error, unless that means waiting for an unreachable server."""
     if isinstance(error, UNREACHABLE) and not state.raised_by_loader(error):
@@ -139,7 +169,7 @@ class Renewal:
 
     async def _run(self) -> None:
         io, options, load = self._io, self._ctx.options, self._state.load
-        deadline = io.now() + 2 * options.load_limit  # A loader that adds tags may run twice.
+        deadline = io.now() + 2 * options.load_timeout  # A loader that adds tags may run twice.
         while self._active and io.now() < deadline and not (load is not None and load.over):
             await self._renew()
             await io.sleep(options.lease / _RENEWALS_PER_LEASE)

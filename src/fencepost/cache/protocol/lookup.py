@@ -41,7 +41,7 @@ class Result(Struct):
     """The fields of an ``Entry``, plus the encoded value.
 
     ``value`` belongs to the caller that produced the result, which may modify it. Every other caller
-    decodes its own object with ``copy()``.
+    decodes its own object with ``copy()``. A ``private`` result is not valid for any other caller.
     """
 
     value: Any
@@ -54,6 +54,7 @@ class Result(Struct):
     fresh_until: float = 0.0
     token: str = ""
     reason: str = ""
+    private: bool = False
 
     @classmethod
     def from_stored(cls, stored: StoredEntry[Any], status: Status, as_of: float) -> Result:

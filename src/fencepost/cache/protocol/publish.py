@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from fencepost._core import commands
 from fencepost._core.port import Port
-from fencepost.cache.arguments import ReadOptions, read_options
+from fencepost.cache.arguments import ReadOptions, check_header_size, read_options
 from fencepost.cache.entry import Loaded, Missing, NotModified, Status
 from fencepost.cache.format import NO_PAYLOAD, Header, Payload, StoredEntry, encode, revision_text
 from fencepost.cache.protocol.context import (
@@ -26,10 +26,18 @@ from fencepost.cache.protocol.context import (
     run_all,
 )
 from fencepost.cache.protocol.current_load import Stopped, limiter_for
-from fencepost.cache.protocol.lease import RefreshState, Renewal, release_after, release_leases
+from fencepost.cache.protocol.lease import (
+    RefreshState,
+    Renewal,
+    release_after,
+    release_keys,
+    release_leases,
+)
 from fencepost.cache.protocol.lookup import Lookup, Result
 from fencepost.cache.protocol.recorder import RefreshRecord
+from fencepost.cache.protocol.view_check import UNCOMMITTED, ViewCheck
 from fencepost.cache.scripts import Older, Published, Rejected
+from fencepost.cache.view import current_view
 from fencepost.errors import FencepostError, Refused
 
 Outcomes = dict[str, Result | Rejected]
@@ -60,7 +68,7 @@ class Candidate(Struct):
         return cls(io.now(), now_ms, now_ms, read.tags)
 
     def fill(
-        self, ctx: CacheContext, value: Any, previous: StoredEntry[Any] | None = None
+        self, ctx: CacheContext, key: str, value: Any, previous: StoredEntry[Any] | None = None
     ) -> Candidate:
         """Validate and encode a plain value, a ``Loaded`` or a ``NotModified``. Returns ``self``."""
         if value is NotModified:
@@ -80,6 +88,8 @@ class Candidate(Struct):
             self.revision = value.revision
             self._override(read_options(value.tags, value.ttl, value.stale))
             value = value.value
+        if self.tags:
+            check_header_size(key, self.tags)
         if value is not None:
             letter, encoded, self.value = ctx.codec.prepare(value)
             self.payload = (letter, encoded)
@@ -105,6 +115,13 @@ class Candidate(Struct):
             token,
             reason,
         )
+
+    def private_result(self, ctx: CacheContext, key: str, reason: str) -> Result:
+        """Record that the candidate is not published, and return it for its own caller only."""
+        record(ctx, key, self, "unpublished", reason=reason)
+        result = self.result("loaded", reason=reason)
+        result.private = True
+        return result
 
     def script_arguments(
         self, ctx: CacheContext, key: str, token: str, expiry: Expiry, versions: Mapping[str, str]
@@ -164,6 +181,7 @@ async def load_and_publish(
     tokens = {lease.key: lease.token for lease in state.leases}
     tags = (*read.tags, *(previous.header.tag_versions if previous is not None else ()))
     candidates: dict[str, Candidate] = {}
+    private: dict[str, str] = {}
     state.loads += 1
     if state.load is not None:
         state.load.stoppable, state.load.lost = True, ""
@@ -172,22 +190,41 @@ async def load_and_publish(
         for _ in range(2):  # The second pass reads the versions of the loader's tags in advance.
             tags = (*tags, *ctx.implicit_tags)
             versions = await tag_versions(io, ctx, tags) if tags else {}
+            check = None if state.view is None else ViewCheck(io, ctx, state.view)
+            if check is not None and (private := private | await check.private_keys(tokens, tags)):
+                await release_keys(io, ctx, state, private)
             candidates = await call_loader(io, ctx, tokens, load, read, previous)
             tags = next(iter(candidates.values())).tags  # The same for every key of a bulk load.
-            if trusted := not tags or await add_loader_tags(io, ctx, tags, versions):
+            trusted = not (tags and state.leases) or await add_loader_tags(io, ctx, tags, versions)
+            if check is not None and state.leases:  # The loader may have written or added tags.
+                if private := private | await check.private_keys(tokens, tags):
+                    await release_keys(io, ctx, state, private)
+                for candidate in candidates.values():
+                    candidate.began = check.started  # A snapshot is only as current as its check.
+            if trusted or not state.leases:
                 break
     except Stopped as stopped:
         return dict.fromkeys(tokens, Rejected(stopped.reason))
     except UNREACHABLE as error:
         if not candidates or state.raised_by_loader(error):
             raise
-        return await _unconfirmed(io, ctx, candidates, state, error)
+        if state.view is None:
+            return await _unconfirmed(io, ctx, candidates, state, error)
+        await release_after(io, ctx, state, error)
+        private = dict.fromkeys(tokens, "unreachable")
     finally:
         state.release_slot()
         if renewal is not None:
             renewal.cancel()
         if state.load is not None:
             state.load.stoppable = False
+    if private:
+        outcomes = (
+            await _publish(io, ctx, candidates, read, versions, state) if state.leases else {}
+        )
+        for key, reason in private.items():
+            outcomes[key] = candidates[key].private_result(ctx, key, reason)
+        return outcomes
     if trusted:
         return await _publish(io, ctx, candidates, read, versions, state)
     await release_leases(io, ctx, state)
@@ -289,7 +326,7 @@ async def call_loader(
         ended_ms, candidates = io.server_ms(), {}
         for key in tokens:
             candidate = Candidate(began, began_ms, ended_ms, read.tags)
-            candidates[key] = candidate.fill(ctx, values.get(key), previous)
+            candidates[key] = candidate.fill(ctx, key, values.get(key), previous)
             if read.bulk and candidate.tags != read.tags:
                 raise Refused(f"load_many added tags to {key!r}; pass all tags to get_many instead")
     except Exception as error:
@@ -306,22 +343,29 @@ async def load_uncached(
     read: ReadOptions,
     reason: str,
 ) -> dict[str, Result]:
-    """Load without a lease, within the load limit. ``reason`` is unpublished or unreachable."""
+    """Load without a lease, within ``max_loads``. ``reason`` is unpublished or unreachable.
+
+    Nothing proves here that an earlier snapshot is current, so its results are private.
+    """
     limiter = limiter_for(ctx, read)
     if limiter is not None:
         await io.call(limiter.acquire)
     try:
         tokens, previous = dict.fromkeys(pending, ""), previous_entry(pending, read)
+        check = None if (view := current_view(read.view)) is None else ViewCheck(io, ctx, view)
         candidates = await call_loader(io, ctx, tokens, load, read, previous)
     finally:
         if limiter is not None:
             limiter.release()
-    results = {}
+    if read.bypass:
+        return {key: candidates[key].private_result(ctx, key, UNCOMMITTED) for key in candidates}
+    results, private = {}, check is not None and check.needs_proof()
     for key, candidate in candidates.items():
         record(ctx, key, candidate, reason)
         results[key] = candidate.result(
             "loaded_unpublished" if reason == "unreachable" else "loaded", reason=reason
         )
+        results[key].private = private
     return results
 
 

@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from fencepost.observe import Event, Hook, Refresh
+from fencepost.observe import Event, Hook, OnceAMinute, Refresh, log
 
 _HISTORY_PER_KEY: Final = 16
 _HISTORY: Final = 4096
@@ -52,6 +52,16 @@ class CacheRecorder:
         self._on_refresh = on_refresh
         self._load_times: deque[float] = deque(maxlen=_LOAD_TIMES)
         self._history: deque[RefreshRecord] = deque(maxlen=_HISTORY)
+        self._old_session_warning = OnceAMinute()
+
+    def warn_old_session(self, cache: str, now: float) -> None:
+        """Log, at most once per minute, that a session is too old to fill the cache."""
+        if self._old_session_warning.due(now):
+            log.warning(
+                "cache %r did not store a value, because its loader's session is older than "
+                "remember or holds rows of unknown age; close sessions sooner or increase remember",
+                cache,
+            )
 
     def emit(self, event: Event) -> None:
         """Send an event to the client's observer."""

@@ -11,6 +11,7 @@ These properties hold even if processes pause or crash and replies are lost:
    time is not before their call, so they never miss an invalidation by another process.
 4. A rejected value is discarded. Renewal never recreates a lease.
 5. A refresh never waits for a limiter slot while it owns a lease, or for a lease while it has a slot.
+6. A load from an outdated or uncommitted view reaches only its own caller; see ``view_check``.
 
 The lease does not make the source fresh: a loader that reads a lagging replica can publish an old
 value unless it returns revisions. A failover that loses writes can let two owners publish in turn.
@@ -39,6 +40,7 @@ POLLS_BEFORE_SUBSCRIBING: Final = 2
 """A load that finishes within a few polls is not worth a subscription."""
 RECHECK: Final = 1.0
 """Seconds between the polls of a subscribed waiter, in case a notification is lost."""
+_LAG_BACKOFF: Final = Backoff(0.02, 0.5)
 _CHANGES_PER_ROUND: Final = 10
 
 
@@ -68,20 +70,25 @@ async def refresh_keys(
     Raises:
         WaitTimeout: Another caller's load took longer than ``wait``.
         RefreshRejected: A value was rejected and ``on_rejected`` does not allow another load, or the
-            source kept returning an older revision.
+            source kept returning an older revision for ``wait`` seconds.
         Overloaded: The entries kept changing without becoming fresh.
     """
     options, pending = ctx.options, dict(found)
     results: dict[str, Result] = {}
     deadline = state.wait_until or io.now() + options.wait
     waits = changes = 0
+    lag_left = 0.0 if read.optional else options.wait
     try:
         while pending:
             status: Status = "reread" if state.loads else "waited" if waits else "hit"
             busy = await _claim(io, ctx, pending, results, read, status, state)
             if state.leases:
                 if await admit(io, ctx, read, state):
-                    await _load(io, ctx, pending, results, load, read, state)
+                    lag_left = min(lag_left, deadline - io.now())
+                    if await _load(io, ctx, pending, results, load, read, state, lag_left > 0):
+                        pause = _LAG_BACKOFF.delay(state.lag_waits, io.chance())
+                        await io.sleep(max(min(pause, deadline - io.now()), 0.0))
+                        state.lag_waits, lag_left = state.lag_waits + 1, lag_left - pause
                 elif read.optional and not read.background:
                     break
                 else:
@@ -181,21 +188,27 @@ async def _load(
     load: Loader,
     read: ReadOptions,
     state: RefreshState,
-) -> None:
-    """Load the leased keys and apply ``on_rejected``. Keys to retry remain in ``pending``."""
+    wait_for_source: bool,
+) -> bool:
+    """Load the leased keys and apply ``on_rejected``. Keys to retry remain in ``pending``.
+
+    Returns whether the next attempt should wait, because the source is behind the cache.
+    """
     options, claimed_at = ctx.options, state.renewed_at
     outcomes = await load_and_publish(io, ctx, load, read, previous_entry(pending, read), state)
     state.leases = ()
-    exhausted = {}
+    exhausted, lagging = {}, False
     for key, outcome in outcomes.items():
         found = pending.pop(key)
         if isinstance(outcome, Result):
             results[key] = outcome
         elif outcome.reason == "unreachable":
             exhausted[key] = outcome.reason
+        elif options.on_rejected == "reread" and outcome.reason == "older" and wait_for_source:
+            pending[key], lagging = NOT_FOUND, True
         elif options.on_rejected == "reread":
             # During a write, another attempt would only encounter the same writer.
-            if state.loads < options.rounds and outcome.reason != "writing":
+            if state.loads - state.lag_waits < options.rounds and outcome.reason != "writing":
                 pending[key] = NOT_FOUND
             else:
                 exhausted[key] = outcome.reason
@@ -208,6 +221,7 @@ async def _load(
             raise fallback.rejection_error(key, outcome.reason, claimed_at)
     if exhausted:
         results |= await fallback.after_last_rejection(io, ctx, exhausted, load, read, claimed_at)
+    return lagging
 
 
 async def _wait(

@@ -19,7 +19,7 @@ from fencepost._core import commands
 from fencepost._core.keys import CacheKeys
 from fencepost._core.port import Port
 from fencepost._core.script import Call
-from fencepost.cache.arguments import DEFAULT_READ, ReadOptions
+from fencepost.cache.arguments import DEFAULT_READ, ReadOptions, check_header_size
 from fencepost.cache.entry import Loaded
 from fencepost.cache.format import NO_REVISION, UNSAVED, revision_text
 from fencepost.cache.protocol.context import (
@@ -59,7 +59,7 @@ Written = WriteResult  # The name in earlier releases.
 
 async def set_value(io: Port, ctx: CacheContext, key: str, value: Any, read: ReadOptions) -> Result:
     """Store one value and revoke the lease of any earlier load."""
-    candidate, token = Candidate.now(io, read).fill(ctx, value), new_token(io)
+    candidate, token = Candidate.now(io, read).fill(ctx, key, value), new_token(io)
     expiry = candidate.expiry(io, ctx, read)
     versions = await tag_versions(io, ctx, candidate.tags, expiry.ttl_ms) if candidate.tags else {}
     arguments = candidate.script_arguments(ctx, key, token, expiry, versions)
@@ -80,7 +80,7 @@ async def set_values(
     prepared, longest_ms = [], 0
     tags: list[str] = []
     for key, value in values.items():
-        candidate = Candidate.now(io, read).fill(ctx, value)
+        candidate = Candidate.now(io, read).fill(ctx, key, value)
         expiry = candidate.expiry(io, ctx, read)
         prepared.append((key, candidate, expiry))
         tags += candidate.tags
@@ -128,10 +128,17 @@ async def invalidate(
 
 
 def invalidation(
-    io: Port, ctx: CacheContext, keys: CacheKeys, hard: bool = True, floor: str = NO_REVISION
+    io: Port,
+    ctx: CacheContext,
+    keys: CacheKeys,
+    hard: bool = True,
+    floor: str = NO_REVISION,
+    *,
+    clearing: bool = False,
 ) -> Call[Invalidated]:
     """Build the call that invalidates one entry."""
-    arguments = (floor, ctx.remember_ms, "0" if hard else "1", new_token(io))
+    mode = "clear" if clearing else "0" if hard else "1"
+    arguments = (floor, ctx.remember_ms, mode, new_token(io))
     return ctx.scripts.invalidate((*keys.all, keys.journal), arguments)
 
 
@@ -139,18 +146,29 @@ async def invalidate_tags(io: Port, ctx: CacheContext, tags: tuple[str, ...]) ->
     """Turn every entry with one of the tags into a miss, including entries being loaded."""
     # Delete the epoch first: a load that reads a new tag version must also see a new epoch.
     await io.run(commands.delete(ctx.tag_key(TAG_EPOCH)))
-    await io.all([commands.delete(ctx.tag_key(tag)) for tag in tags])
+    await expire_tags(io, ctx, tags)
+
+
+async def expire_tags(io: Port, ctx: CacheContext, tags: Iterable[str]) -> None:
+    """Invalidate tags without changing the epoch, which only tags that loaders return need."""
+    await io.all(
+        [
+            ctx.scripts.expire_tag((ctx.tag_key(tag), ctx.tag_meta(tag)), (ctx.remember_ms,))
+            for tag in tags
+        ]
+    )
 
 
 async def write_through(
     io: Port, ctx: CacheContext, key: str, value: Any, save: Callable[..., Any], read: ReadOptions
 ) -> WriteResult:
     """Call ``save(value)``, and cache the value if no other write overlapped."""
+    check_header_size(key, read.tags)
     token, saved = await _save(io, ctx, key, save, value)
     # The source has the value. An exception from here on would suggest that the save failed.
     candidate = Candidate.now(io, read)
     try:
-        candidate.fill(ctx, saved if isinstance(saved, Loaded) else value)
+        candidate.fill(ctx, key, saved if isinstance(saved, Loaded) else value)
         expiry = candidate.expiry(io, ctx, read)
         versions = await tag_versions(io, ctx, candidate.tags, expiry.ttl_ms)
         arguments = candidate.script_arguments(ctx, key, token, expiry, versions)

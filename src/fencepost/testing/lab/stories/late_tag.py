@@ -67,7 +67,7 @@ STORY = Story(
             title="a tag version, read before the load",
             by="fencepost",
             schedule="reader.get reader.claim reader.stamp reader.load writer.save "
-            "writer.delete writer.delete reader.publish",
+            "writer.delete writer.expire_tag reader.publish",
             scene=_fencepost,
         ),
     ),

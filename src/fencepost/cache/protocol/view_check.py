@@ -1,0 +1,81 @@
+"""Fencing a load by the age of its loader's view of the database.
+
+Every invalidation and write stores its time on the server for ``remember`` seconds. A load is
+*private* if its view has uncommitted changes, or began before the last change of its key, the last
+invalidation of one of its tags, or the last ``clear()``. Only its own caller receives its value.
+
+The check runs after the lease was granted and the tag versions were read, so those two cover every
+later change. Only durations cross the network. The process compares them after the server's reply,
+because an age in a delayed request would make the view seem younger than it is.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable
+from typing import Final
+
+from fencepost._core.port import Port
+from fencepost.cache.protocol.context import TAG_EPOCH, CacheContext
+from fencepost.cache.view import SourceView
+
+UNCOMMITTED: Final = "uncommitted"
+OLD_SNAPSHOT: Final = "old_snapshot"
+_MEASUREMENTS: Final = 3
+
+
+class ViewCheck:
+    """The check of one loader call. Create it before the call, which may end the transaction."""
+
+    def __init__(self, io: Port, ctx: CacheContext, view: SourceView) -> None:
+        self._io, self._ctx, self._view = io, ctx, view
+        self.started = io.now()
+        self._began, self._written = math.inf, False
+        self._changed: dict[str, float] = {}  # The latest possible local time of each last change.
+        self._observe()
+
+    def _observe(self) -> None:
+        now, age = self._io.now(), self._view.age()
+        if age is not None:
+            self._began = min(self._began, now - age)
+        self._written = self._written or self._view.has_written()
+
+    def needs_proof(self) -> bool:
+        """Return whether the view has written or predates this check."""
+        self._observe()
+        return self._written or self._began <= self.started
+
+    async def private_keys(self, keys: Collection[str], tags: Iterable[str]) -> dict[str, str]:
+        """Return the keys whose load is private, each with the reason."""
+        if not self.needs_proof():
+            return {}
+        if self._written:
+            return dict.fromkeys(keys, UNCOMMITTED)
+        ctx = self._ctx
+        if self.started - self._began >= ctx.options.remember:
+            ctx.recorder.warn_old_session(ctx.name, self.started)
+            return dict.fromkeys(keys, OLD_SNAPSHOT)
+        own = {key: ctx.keys(key).meta for key in keys}
+        common = [ctx.tag_meta(tag) for tag in dict.fromkeys((TAG_EPOCH, *tags))]
+        await self._measure(
+            [name for name in (*own.values(), *common) if name not in self._changed]
+        )
+        latest = max(self._changed[name] for name in common)
+        return {
+            key: OLD_SNAPSHOT
+            for key, name in own.items()
+            if max(latest, self._changed[name]) >= self._began
+        }
+
+    async def _measure(self, names: list[str]) -> None:
+        """Read the times of the last changes, again if a slow reply leaves the order in doubt."""
+        io, ctx = self._io, self._ctx
+        for _ in range(_MEASUREMENTS):
+            if not names:
+                return
+            calls = [ctx.scripts.unchanged_for((name,), (ctx.remember_ms,)) for name in names]
+            sent = io.now()
+            ages = dict(zip(names, await io.all(calls), strict=True))
+            received = io.now()
+            self._changed.update((name, received - age) for name, age in ages.items())
+            names = [name for name, age in ages.items() if sent < self._began + age <= received]

@@ -1,0 +1,54 @@
+"""Recognize database sessions. SQLAlchemy is imported only if the application has imported it."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from fencepost.cache.view import SourceView
+from fencepost.errors import Refused
+
+
+def track_sessions() -> bool:
+    """Observe SQLAlchemy's transactions from now on, and return whether SQLAlchemy is in use."""
+    version = getattr(sys.modules.get("sqlalchemy"), "__version__", "0.")
+    if version.startswith(("0.", "1.")):
+        return False
+    import fencepost.cache.sessions.sqlalchemy  # noqa: F401
+
+    return True
+
+
+@functools.lru_cache(maxsize=1024)
+def view_factory(kind: type) -> Callable[[Any], SourceView] | None:
+    """Return the function that gives the view of an instance, or None if ``kind`` is no session."""
+    if SourceView in kind.__mro__:
+        return lambda view: view
+    if not track_sessions():
+        return None
+    from fencepost.cache.sessions.sqlalchemy import factory_for
+
+    return factory_for(kind)
+
+
+def is_session(value: object) -> bool:
+    """Return whether a value is a session, a connection or a ``SourceView``."""
+    kind: type = type(value)
+    return view_factory(kind) is not None
+
+
+def view_of(session: object) -> SourceView:
+    """Return the view of a session.
+
+    Raises:
+        Refused: The object is not a session.
+    """
+    kind: type = type(session)
+    if (factory := view_factory(kind)) is None:
+        raise Refused(
+            "session must be an SQLAlchemy session or connection, or a SourceView, "
+            f"got {kind.__name__}"
+        )
+    return factory(session)
