@@ -9,9 +9,11 @@ from fencepost.client import Client
 from fencepost.doctor.findings import Finding
 from fencepost.doctor.node import Node
 from fencepost.doctor.permissions import check_permissions
+from fencepost.doctor.sentinel import check_sentinels
 from fencepost.doctor.server import check_server
 from fencepost.errors import FencepostError
 from fencepost.wire.cluster.slots import Slots
+from fencepost.wire.sentinel import Sentinels
 
 
 def check_servers(url: str, namespace: str, *, embedded: bool = False) -> list[Finding]:
@@ -19,6 +21,8 @@ def check_servers(url: str, namespace: str, *, embedded: bool = False) -> list[F
     findings = []
     try:
         with Client.from_url(url, namespace=namespace, timeout=5) as client:
+            if isinstance(client.endpoint, Sentinels):
+                findings += check_sentinels(client.endpoint)
             client.command("PING")
             primaries = {"": ""}
             if isinstance(slots := client.endpoint, Slots):
