@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
@@ -14,6 +15,9 @@ from fencepost.doctor.schemas import SCHEMA_MODULES, installed_schemas, load_sch
 from fencepost.errors import FencepostError
 from fencepost.server import installation
 from fencepost.server.format import check_format
+
+if TYPE_CHECKING:
+    from sqlalchemy import Engine
 
 database_option = click.option(
     "--database",
@@ -49,23 +53,27 @@ def upgrade(
     It is safe to run this repeatedly or concurrently. With --sql the database is only read.
     """
     with reported_errors():
-        from fencepost.sql import engines, migrations
+        from fencepost.sql import urls
 
         url = database or default_database(data)
         if url is None:
             raise click.UsageError(f"{data} contains no database; pass --database or --data")
-        with engines.temporary(url, read_only=sql) as engine:
-            with engine.connect() as connection:
-                campus = campus or (not names and "campus" in installed_schemas(connection))
-                selected = set(names or SCHEMA_MODULES.keys() - {"campus"})
-                if campus:
-                    selected.add("campus")
-                schemas = [load_schema(name) for name in SCHEMA_MODULES if name in selected]
-                statuses = [schema.status(connection) for schema in schemas]
-            if sql:
-                click.echo(migrations.upgrade_sql(engine, *schemas) or "-- Nothing to upgrade.")
-                return
-            migrations.upgrade(engine, *schemas, strict=True)
+        urls.with_engine(url, lambda engine: _upgrade(engine, names, campus, sql), read_only=sql)
+
+
+def _upgrade(engine: Engine, names: tuple[str, ...], campus: bool, sql: bool) -> None:
+    from fencepost.sql import migrations
+
+    with engine.connect() as connection:
+        selected = set(names or SCHEMA_MODULES.keys() - {"campus"})
+        if campus or (not names and "campus" in installed_schemas(connection)):
+            selected.add("campus")
+        schemas = [load_schema(name) for name in SCHEMA_MODULES if name in selected]
+        statuses = [schema.status(connection) for schema in schemas]
+    if sql:
+        click.echo(migrations.upgrade_sql(engine, *schemas) or "-- Nothing to upgrade.")
+        return
+    migrations.upgrade(engine, *schemas, strict=True)
     for status in statuses:
         action = "up to date" if status.current else "upgraded" if status.installed else "created"
         echo(f"{status.name}: {action} (revision {status.head})")

@@ -47,6 +47,14 @@ _INDENT = " " * 21
     multiple=True,
     help="Report only what affects this feature. May be repeated.",
 )
+@click.option(
+    "--table",
+    "tables",
+    metavar="NAME",
+    multiple=True,
+    help="A table of yours that likes or write-behind write to. May be repeated. The default is "
+    "to examine the role's access to every table.",
+)
 @click.option("--strict", is_flag=True, help="Also exit with status 1 on warnings.")
 @click.pass_context
 def doctor(
@@ -57,12 +65,14 @@ def doctor(
     database: str | None,
     data: Path,
     features: tuple[str, ...],
+    tables: tuple[str, ...],
     strict: bool,
 ) -> None:
     """Check a deployment's server and database without changing their data.
 
-    The checks cover version, eviction, memory, persistence, replication, permissions, clock offset
-    and schema versions. Without --url, the server of the data folder is checked.
+    The checks cover version, eviction, memory, persistence, replication, Sentinel failover,
+    permissions, clock offset, schema versions and the database role. Pass the URLs that the
+    application uses. Without --url, the server of the data folder is checked.
 
     The exit status is 1 if any finding is a danger, 2 for a usage error, and 0 otherwise.
     """
@@ -75,7 +85,7 @@ def doctor(
         return
     _, namespace = resolve(url, data, namespace)
     with reported_errors():
-        findings = worst_first(_check(url, namespace, database, data))
+        findings = worst_first(_check(url, namespace, database, data, tables))
     if features:
         findings = [finding for finding in findings if set(features) & set(finding.features)]
     levels = [finding.level for finding in findings]
@@ -88,7 +98,9 @@ def doctor(
     context.exit(int(failed))
 
 
-def _check(url: str | None, namespace: str, database: str | None, data: Path) -> list[Finding]:
+def _check(
+    url: str | None, namespace: str, database: str | None, data: Path, tables: tuple[str, ...]
+) -> list[Finding]:
     findings = check_servers(url, namespace) if url else []
     try:
         database = database or default_database(data)
@@ -114,7 +126,7 @@ def _check(url: str | None, namespace: str, database: str | None, data: Path) ->
         ]
     from fencepost.doctor.database import check_database
 
-    return findings + check_database(database)
+    return findings + check_database(database, tables)
 
 
 @doctor.command()

@@ -110,8 +110,8 @@ class BaseClient(ABC):
                 Use ``redis+sentinel://host,host/service`` for Sentinel and
                 ``redis+cluster://host,host`` for Cluster. The URL forms of redis-py and Celery
                 are accepted, as are pydantic DSNs.
-            **options: ``namespace`` is the prefix of every key (default ``fp``). ``budget`` is the
-                timeout of each call (default 2 seconds). ``observe`` is an event listener.
+            **options: ``namespace`` is the prefix of every key (default ``fp``). ``timeout`` limits
+                each call (default 2 seconds). ``observe`` is an event listener.
                 ``username``, ``password``, ``credential_provider`` and ``ssl_context`` override the
                 URL. ``fencepost.wire.config.ConnectionKwargs`` describes these and the rest.
 

@@ -1,16 +1,18 @@
-"""Check a database's schema versions and the settings that fencepost depends on."""
+"""Check a database's schema versions, the privileges of its role, and the settings that fencepost depends on."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import warnings
+from collections.abc import Iterator, Sequence
 from typing import Final
 
-from sqlalchemy import Connection
+from sqlalchemy import Column, Connection, Engine, MetaData, Table, inspect
+from sqlalchemy.exc import DBAPIError, NoSuchTableError
 
-from fencepost.doctor.findings import Finding
+from fencepost.doctor.findings import Finding, Level
 from fencepost.doctor.schemas import installed_schemas, load_schema
 from fencepost.errors import FencepostError
-from fencepost.sql import dialects, engines
+from fencepost.sql import dialects, roles, urls
 from fencepost.sql.migrations import SchemaStatus
 
 _JOURNALS: Final = ("likes", "write-behind")
@@ -26,19 +28,74 @@ _SCHEMA_FEATURES: Final = {
 _UPGRADE: Final = "Run `fencepost db upgrade`, or call create_tables()."
 
 
-def check_database(url: str) -> list[Finding]:
-    """Check the database at a SQLAlchemy URL. An unreachable database is a finding too."""
+def check_database(url: str, tables: Sequence[str] = ()) -> list[Finding]:
+    """Check the database at a SQLAlchemy URL. An unreachable database is a finding too.
+
+    ``tables`` names the application's tables that flushes write. The default is every table.
+    """
     try:
-        with engines.temporary(url, read_only=True) as engine, engine.connect() as connection:
-            names = installed_schemas(connection)
-            findings = [_check_schema(load_schema(name).status(connection)) for name in names]
-            if not names:
-                text = "The database has no fencepost tables."
-                findings.append(Finding("danger", "schema", text, _UPGRADE, _SQL_FEATURES))
-            return [*findings, *_check_settings(connection)]
+        return urls.with_engine(url, lambda engine: _check(engine, tables), read_only=True)
     except FencepostError as error:
         fix = "Check the database URL, the user's privileges and the database server."
         return [Finding("danger", "database", " ".join(str(error).split()), fix, _SQL_FEATURES)]
+
+
+def _check(engine: Engine, tables: Sequence[str]) -> list[Finding]:
+    with engine.connect() as connection:
+        names = installed_schemas(connection)
+        findings = [_danger(p, _SQL_FEATURES) for p in roles.check_writable(connection)]
+        for name in names:
+            schema = load_schema(name)
+            hidden = roles.check_access(connection, [roles.Access(schema.version_table, "SELECT")])
+            problems = hidden + roles.check_access(connection, roles.schema_access(schema))
+            findings += [_danger(problem, _SCHEMA_FEATURES[name]) for problem in problems]
+            if not hidden:
+                findings.append(_check_schema(schema.status(connection)))
+        if not names:
+            text = "The database has no fencepost tables that this role can see."
+            findings.append(Finding("danger", "schema", text, _UPGRADE, _SQL_FEATURES))
+        elif all(finding.check != "role" for finding in findings):
+            text = "The database role may write to fencepost's tables."
+            findings.append(Finding("ok", "role", text, features=_SQL_FEATURES))
+        if tables or "fence" in names:
+            findings += _check_application_tables(connection, tables, names)
+        return [*findings, *_check_settings(connection)]
+
+
+def _danger(problem: roles.Problem, features: tuple[str, ...]) -> Finding:
+    return Finding("danger", "role", problem.text, problem.fix, features)
+
+
+def _check_application_tables(
+    connection: Connection, selected: Sequence[str], installed: list[str]
+) -> Iterator[Finding]:
+    inspector = inspect(connection)
+    own = {table.name for name in installed for table in load_schema(name).tables}
+    tables = [name.rpartition(".")[::2] for name in selected] or [
+        ("", name)
+        for name in inspector.get_table_names()
+        if name not in own and not name.startswith("fencepost_")
+    ]
+    for schema, name in tables:
+        try:
+            with warnings.catch_warnings(action="ignore"):  # Unknown column types do not matter.
+                columns = inspector.get_columns(name, schema or None)
+        except (NoSuchTableError, DBAPIError):  # MySQL hides a table that has only column grants.
+            text = f"The table {name} does not exist, or this role cannot read its definition."
+            fix = "Check its name and the role's privileges."
+            yield Finding("danger" if selected else "note", "role", text, fix, _JOURNALS)
+            continue
+        table = Table(
+            name, MetaData(), *[Column(c["name"]) for c in columns], schema=schema or None
+        )
+        needed = [roles.Access(table, privilege) for privilege in roles.PRIVILEGES]
+        for problem in roles.check_access(connection, needed):
+            # An application often has tables that it is meant only to read.
+            level: Level = "note" if problem.kind == "privilege" and not selected else "warning"
+            hint = (
+                "" if selected else " If no flush writes this table, name the others with --table."
+            )
+            yield Finding(level, "role", problem.text, problem.fix + hint, _JOURNALS)
 
 
 def _check_schema(status: SchemaStatus) -> Finding:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import time
 from abc import ABC, abstractmethod
@@ -18,7 +19,7 @@ from fencepost._core.group_commit import copy_error
 from fencepost._core.port import Port
 from fencepost._core.sampling import Sampler
 from fencepost._core.validate import Duration
-from fencepost.errors import Denied, FencepostError, Overloaded, Refused
+from fencepost.errors import Denied, FencepostError, Overloaded, Refused, Unavailable
 from fencepost.journal.background import Work
 from fencepost.journal.backpressure import Backpressure, Level, read_level
 from fencepost.journal.flusher import FlushStats, flush_forever
@@ -196,14 +197,30 @@ class LikesBase(ABC):
         pending = await io.all([commands.read("ZCARD", shard.keys.due) for shard in self._shards])
         for number in range(len(self._shards)):
             await self._check_format(io, number)
+        problems = await self._warn_about_role(io)
         # Start with the largest backlog. It rejects a wrong database before anything is changed.
         for number in sorted(range(len(pending)), key=lambda number: -pending[number]):
-            await self._open(io, number)
+            try:
+                await self._open(io, number)
+            except Unavailable:
+                # Opening a new shard writes to SQL. A process that only reads leaves that to others.
+                if not problems:
+                    raise
         if self._loss_log.source_restored:
             # Shards that show no sign of the restore can hold stale items too.
             with contextlib.suppress(Denied):  # A server that forbids SCAN must still be usable.
                 await self._invalidate_all(io)
             self._loss_log.source_restored = False
+
+    async def _warn_about_role(self, io: Port) -> Sequence[str]:
+        """Log and return the reasons why the store's database role cannot flush."""
+        examine = getattr(self._store, "write_problems", None)
+        problems: Sequence[str] = await io.call(examine) if examine else ()
+        for problem in problems:
+            logging.getLogger("fencepost.likes").warning(
+                "This process may be unable to save the likes of %r. %s", self.name, problem
+            )
+        return problems
 
     async def _check_format(self, io: Port, number: int) -> None:
         """Reject a newer journal format. Unlike opening the shard, this does not need SQL."""
