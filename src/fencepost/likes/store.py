@@ -295,6 +295,10 @@ class LikeStoreExtensions(Protocol):
         """Return what ``inspect`` would return for each item in ``users``, in order."""
         ...
 
+    def write_problems(self) -> Sequence[str] | Awaitable[Sequence[str]]:
+        """Describe what would stop this process from flushing. ``check()`` logs each entry."""
+        ...
+
     def committed_fence(self, place: ShardId) -> int | Awaitable[int]:
         """Return the shard's stored fencing token. It reveals a database that was restored."""
         ...

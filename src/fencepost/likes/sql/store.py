@@ -11,7 +11,7 @@ from sqlalchemy.exc import DBAPIError
 
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.journal.protocol import ShardId
-from fencepost.likes.sql import epochs, poison
+from fencepost.likes.sql import access, epochs, poison
 from fencepost.likes.sql.flush import Flush
 from fencepost.likes.sql.maintenance import Maintenance
 from fencepost.likes.sql.reads import Reads
@@ -123,6 +123,10 @@ class SqlLikes(_StoreBase):
     def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
         """If the shard's epoch is still ``seen``, set it, reset its fencing token and return True."""
         return self._write(self._flush.raise_epoch, place, seen, epoch)
+
+    def write_problems(self) -> list[str]:
+        """Describe each missing privilege or setting that would stop this role from flushing."""
+        return self._read(access.write_problems, self._tables)
 
     def committed_fence(self, place: ShardId) -> int:
         """Return the fencing token that the shard last committed."""
@@ -285,6 +289,10 @@ class AsyncSqlLikes(_StoreBase):
     async def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
         """If the shard's epoch is still ``seen``, set it, reset its fencing token and return True."""
         return await self._write(self._flush.raise_epoch, place, seen, epoch)
+
+    async def write_problems(self) -> list[str]:
+        """Describe each missing privilege or setting that would stop this role from flushing."""
+        return await self._read(access.write_problems, self._tables)
 
     async def committed_fence(self, place: ShardId) -> int:
         """Return the fencing token that the shard last committed."""

@@ -1,0 +1,156 @@
+"""``check()`` and ``fencepost doctor`` examine the role that the application connects as."""
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from fencepost import AsyncClient
+from fencepost.doctor.database import check_database
+from fencepost.jobs import outbox
+from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
+from support.servers.databases import async_url
+
+metadata = sa.MetaData()
+posts = sa.Table(
+    "posts", metadata, sa.Column("id", sa.Integer, primary_key=True), sa.Column("n", sa.Integer)
+)
+votes = sa.Table(
+    "votes",
+    metadata,
+    sa.Column("id", sa.Integer, primary_key=True),
+    sa.Column("activity_id", sa.Integer),
+    sa.Column("user_id", sa.Integer),
+    sa.UniqueConstraint("activity_id", "user_id"),
+)
+TABLES = {"item": posts.c.id, "count": posts.c.n, "likes": votes, "liked_at": None}
+on_postgres = pytest.mark.parametrize("site", ["postgres"], indirect=True)
+
+
+class Site:
+    """A database, its owner, and an application role that may use every table."""
+
+    def __init__(self, url, client, caplog):
+        self.owner, self.caplog = sa.create_engine(url), caplog
+        self.on_postgres = self.owner.dialect.name == "postgresql"
+        self.role = client.namespace + ("" if self.on_postgres else "@localhost")
+        self.url = str(self.owner.url.set(username=client.namespace))
+        metadata.create_all(self.owner)
+        SqlLikes(self.owner, **TABLES).create_tables()
+        outbox.create_tables(self.owner)
+        self.sql("INSERT INTO posts VALUES (1, 0)", "CREATE USER {}")
+        for table in sa.inspect(self.owner).get_table_names():
+            self.sql(f"GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO {{}}")
+        if self.on_postgres:
+            self.sql("GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO {}")
+        store = SqlLikes(sa.create_engine(self.url, poolclass=sa.NullPool), **TABLES)
+        self.likes = client.likes("posts", store=store, options=LikeOptions(shards=1))
+
+    def sql(self, *statements):
+        with self.owner.begin() as connection:
+            for statement in statements:
+                connection.exec_driver_sql(statement.format(self.role))
+
+    def check(self):
+        self.caplog.clear()
+        self.likes.check()
+        return " ".join(text for text in self.caplog.messages if "unable to save" in text)
+
+    def doctor(self, *tables):
+        findings = check_database(self.url, tables)
+        assert "role" in [found.check for found in findings], findings
+        return [f for f in findings if f.check == "role" and f.level in ("danger", "warning")]
+
+    def apply(self, findings):
+        self.sql(*[found.fix.removeprefix("Run ").partition(".")[0] for found in findings])
+
+
+@pytest.fixture(
+    params=[
+        "postgres",
+        *(pytest.param(name, marks=pytest.mark.extended) for name in ("mariadb", "mysql")),
+    ]
+)
+def site(request, client, caplog):
+    site = Site(request.getfixturevalue(f"{request.param}_url"), client, caplog)
+    yield site
+    site.owner.dispose()
+
+
+def test_least_privileges_pass_and_are_enough_to_flush(site):
+    site.sql(
+        "REVOKE INSERT, UPDATE, DELETE ON posts FROM {}",
+        "GRANT UPDATE (n) ON posts TO {}",
+        "REVOKE DELETE ON fencepost_fence FROM {}",
+        "REVOKE DELETE ON fencepost_like_version FROM {}",
+    )
+    assert (site.check(), site.doctor()) == ("", [])
+    assert site.likes.like(1, 7, durability="committed").count == 1
+    assert site.likes.unlike(1, 7, durability="committed").count == 0
+
+
+def test_missing_privileges_are_named_with_a_working_fix(site):
+    missing = {"fencepost_fence": "INSERT, UPDATE", "posts": "UPDATE", "votes": "INSERT, DELETE"}
+    site.sql(*[f"REVOKE {names} ON {table} FROM {{}}" for table, names in missing.items()])
+    warnings = site.check()
+    assert all(f"lacks {names} on {table}." in warnings for table, names in missing.items())
+    findings = site.doctor("posts", "votes")
+    assert [found.level for found in findings] == ["danger", "warning", "warning"]
+    site.apply(findings)
+    assert (site.check(), site.doctor("posts", "votes")) == ("", [])
+    assert "does not exist" in site.doctor("psots")[0].text
+
+
+def test_read_only_server_is_reported_without_raising(site, request):
+    if site.on_postgres:
+        site.sql("ALTER ROLE {} SET default_transaction_read_only = on")
+    else:
+        request.addfinalizer(lambda: site.sql("SET GLOBAL read_only = 0"))
+        site.sql("SET GLOBAL read_only = 1")
+    assert "read-only" in site.check()
+    assert [found.text for found in site.doctor()] == ["The database is read-only."]
+
+
+def test_read_only_sqlite_file_is_reported(tmp_path):
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/db", poolclass=sa.NullPool)
+    outbox.create_tables(engine)
+    for mode, level in (("rw", "ok"), ("ro", "danger")):
+        findings = check_database(f"sqlite:///file:{tmp_path}/db?uri=true&mode={mode}")
+        assert [found.level for found in findings if found.check == "role"] == [level]
+
+
+@on_postgres
+def test_sequences_need_their_own_grant(site):
+    site.sql("REVOKE USAGE ON ALL SEQUENCES IN SCHEMA public FROM {}")
+    assert "votes_id_seq" in site.check()
+    findings = site.doctor()
+    assert "inserts into fencepost_outbox" in findings[0].text
+    site.apply(findings)
+    assert (site.check(), site.doctor()) == ("", [])
+
+
+@on_postgres
+def test_row_security_is_reported_only_while_it_limits_the_role(site):
+    site.sql(
+        "ALTER TABLE posts ENABLE ROW LEVEL SECURITY",
+        "CREATE POLICY everyone ON posts FOR SELECT USING (true)",
+        "CREATE POLICY author ON posts FOR UPDATE USING (id = 2)",
+        "CREATE POLICY other ON posts TO pg_monitor USING (true)",
+    )
+    assert "security limits UPDATE on posts" in site.check()
+    assert "Row-level security" in site.doctor()[0].text
+    assert site.doctor("public.votes") == []
+    site.sql("CREATE POLICY flusher ON posts TO {} USING (true)")
+    assert (site.check(), site.doctor()) == ("", [])
+    site.sql("CREATE POLICY tenant ON posts AS RESTRICTIVE USING (id = 2)")
+    assert "security limits SELECT, UPDATE on posts" in site.check()
+    site.sql("ALTER ROLE {} BYPASSRLS")
+    assert site.check() == ""
+
+
+async def test_async_check_warns(site, server_url, namespace, caplog):
+    site.sql("REVOKE INSERT ON fencepost_fence FROM {}")
+    url = site.url.replace("+psycopg", "+asyncpg") if site.on_postgres else async_url(site.url)
+    store = AsyncSqlLikes(create_async_engine(url, poolclass=sa.NullPool), **TABLES)
+    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
+        await client.likes("posts", store=store, options=LikeOptions(shards=1)).check()
+    assert "lacks INSERT on fencepost_fence" in caplog.text
