@@ -66,8 +66,9 @@ class AsyncElection(ElectionBase[AsyncTerm]):
         """Campaign until ``stop()`` is called, and run ``work(term)`` whenever elected.
 
         A lost term starts a new campaign at once. If the work returns, the term is released and
-        the next campaign starts after ``retry``. Any other exception from the work or a callback
-        releases the term and propagates. Only the async API accepts coroutine functions.
+        the next campaign starts after ``retry``. The same happens if the work or a callback raises
+        a transient fencepost error, such as ``Unavailable``. Any other exception releases the term,
+        is logged and propagates. Only the async API accepts coroutine functions.
 
         Args:
             work: The leader's work.
@@ -80,7 +81,7 @@ class AsyncElection(ElectionBase[AsyncTerm]):
             Unavailable: The client is closed, or the server rejects its credentials.
         """
         candidate = AsyncCandidate(self, Callbacks(work, started, stopped, new_leader))
-        with self._waiter(AsyncWaiter) as waiter, closing(candidate):
+        with self._logging_exit(), self._waiter(AsyncWaiter) as waiter, closing(candidate):
             await protocol.run(self._client.port, candidate, waiter, self.options.retry)
 
     async def observe(self) -> AsyncIterator[Leader | None]:
@@ -170,8 +171,9 @@ class Election(ElectionBase[Term]):
         """Campaign until ``stop()`` is called, and run ``work(term)`` whenever elected.
 
         A lost term starts a new campaign at once. If the work returns, the term is released and
-        the next campaign starts after ``retry``. Any other exception from the work or a callback
-        releases the term and propagates. Only the async API accepts coroutine functions.
+        the next campaign starts after ``retry``. The same happens if the work or a callback raises
+        a transient fencepost error, such as ``Unavailable``. Any other exception releases the term,
+        is logged and propagates. Only the async API accepts coroutine functions.
 
         Args:
             work: The leader's work.
@@ -188,7 +190,7 @@ class Election(ElectionBase[Term]):
             if inspect.iscoroutinefunction(callback):
                 raise coroutine_error(callback)
         candidate = SyncCandidate(self, callbacks)
-        with self._waiter(SyncWaiter) as waiter, closing(candidate):
+        with self._logging_exit(), self._waiter(SyncWaiter) as waiter, closing(candidate):
             run_sync(protocol.run(self._client.port, candidate, waiter, self.options.retry))
 
     def observe(self) -> Iterator[Leader | None]:

@@ -27,7 +27,7 @@ from fencepost.lock.factories import LockFactory
 from fencepost.lock.lease.scope import Scope
 from fencepost.lock.lease.state import LeaseState
 from fencepost.lock.services import default_owner
-from fencepost.observe import TermStarted
+from fencepost.observe import TermStarted, log
 from fencepost.wire.push.subscriber import BROADCAST
 from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
 
@@ -97,6 +97,20 @@ class ElectionBase(ABC, Generic[TermT]):
             yield waiter
         finally:
             self._waiters.discard(waiter)
+
+    @contextlib.contextmanager
+    def _logging_exit(self) -> Iterator[None]:
+        """Log the end of a campaign, which often runs in a task that is awaited only at shutdown."""
+        message = "%r has left election %r because of %s"
+        try:
+            yield
+        except Exception as error:
+            log.exception(message, self.identity, self.name, repr(error))
+            raise
+        except BaseException as error:
+            log.info(message, self.identity, self.name, type(error).__name__)
+            raise
+        log.info(message, self.identity, self.name, "stop()")
 
     async def _acquire(self, floor: int, scope: Scope | None = None) -> TermT:
         """Try once to become the leader."""

@@ -13,8 +13,9 @@ from typing import Any, Generic, NamedTuple
 from fencepost._core.aio import clock, new_task
 from fencepost.election.base import ElectionBase, TermT
 from fencepost.election.leader import Leader
+from fencepost.election.protocol import is_recoverable
 from fencepost.election.term import AsyncTerm, Term
-from fencepost.errors import FenceRefused, LeaseLost, Refused
+from fencepost.errors import Refused
 from fencepost.lock.lease.scope import Scope
 
 Callback = Callable[[Any], object]
@@ -67,7 +68,8 @@ class CandidateBase(ABC, Generic[TermT]):
             try:
                 await self._call(self._callbacks.stopped, term)
             except BaseException as stop_error:
-                error = error or stop_error
+                if error is None or (is_recoverable(error) and not is_recoverable(stop_error)):
+                    error = stop_error
         return error
 
     async def resign(self, term: TermT) -> None:
@@ -103,8 +105,8 @@ class AsyncCandidate(CandidateBase[AsyncTerm]):
         task = term.holder = new_task(self._work(term), f"leads-{term.name}")
         cancellation = await self._wait_for(task, term)
         error = None if task.cancelled() else task.exception()
-        # A loss would restart the campaign, so it must not replace the caller's cancellation.
-        if error is None or (cancellation and isinstance(error, LeaseLost | FenceRefused)):
+        # A recoverable error would continue the campaign, so it must not replace a cancellation.
+        if error is None or (cancellation and is_recoverable(error)):
             return cancellation
         return error
 
@@ -144,7 +146,12 @@ class SyncCandidate(CandidateBase[Term]):
         try:
             await self._work(term)
         except BaseException as error:
-            return error
+            # A `finally` block that fails during an outage must not undo Ctrl-C or sys.exit().
+            earlier: BaseException | None = error
+            while isinstance(earlier, Exception):
+                earlier = earlier.__context__
+            exiting = isinstance(earlier, KeyboardInterrupt | SystemExit)
+            return earlier if exiting and is_recoverable(error) else error
         return None
 
     async def _call(self, callback: Callback | None, argument: object) -> None:

@@ -11,6 +11,7 @@ the same conditions as the lock's:
    after the term has been released.
 5. After a crash, a new leader is elected within the old leader's ``ttl`` plus one ``retry``.
 6. Candidates and observers poll, so a lost notification only delays them.
+7. An error that an outage can cause ends the term, and the campaign continues.
 
 Candidates do not queue, so a dead one costs the others nothing. The end of a term wakes all of them.
 """
@@ -30,7 +31,9 @@ from fencepost.errors import (
     LockTimeout,
     OutcomeUnknown,
     Overloaded,
+    RefreshRejected,
     Unavailable,
+    WaitTimeout,
 )
 from fencepost.lock.options import MAX_FENCE
 from fencepost.lock.protocol import MIN_DELAY, RETRY, STAGGER
@@ -39,6 +42,8 @@ from fencepost.observe import log
 _TRANSIENT: Final = (Unavailable, OutcomeUnknown, Overloaded)
 _PERMANENT: Final = (ClientClosed, Denied)
 """Subclasses of the transient errors that no retry can resolve."""
+_RECOVERABLE: Final = (*_TRANSIENT, WaitTimeout, LeaseLost, FenceRefused, RefreshRejected)
+"""The errors that an outage can cause in a leader's work, for example in a lock or cache call."""
 
 
 class Candidate(Protocol):
@@ -65,6 +70,20 @@ class Candidate(Protocol):
 
     async def resign(self, term: Any) -> None:
         """Release the term."""
+
+
+def is_recoverable(error: BaseException) -> bool:
+    """Return whether the campaign continues after the work or a callback has raised ``error``."""
+    return all(
+        isinstance(leaf, _RECOVERABLE) and not isinstance(leaf, _PERMANENT)
+        for leaf in _leaves(error)
+    )
+
+
+def _leaves(error: BaseException) -> list[BaseException]:
+    if isinstance(error, BaseExceptionGroup):  # The work may use a task group.
+        return [leaf for member in error.exceptions for leaf in _leaves(member)]
+    return [error]
 
 
 def poll_delay(remaining: float, retry: float, chance: float) -> float:
@@ -124,12 +143,18 @@ async def _report_leader(candidate: Candidate) -> None:
     except _TRANSIENT:
         return  # The next poll reports the leader.
     if leader is not None and leader.fence != candidate.reported_fence:
-        candidate.reported_fence = leader.fence
-        await candidate.report(leader)
+        try:
+            await candidate.report(leader)
+        except Exception as error:
+            if not is_recoverable(error):
+                raise
+            log.warning("new_leader of election %r will be called again: %r", leader.name, error)
+        else:
+            candidate.reported_fence = leader.fence
 
 
 async def run(io: Port, candidate: Candidate, waiter: Waiter, retry: float) -> None:
-    """Campaign, lead and resign repeatedly, until the candidate is stopped or its work raises."""
+    """Campaign, lead and resign repeatedly, until the candidate is stopped or cannot recover."""
     floor = 0
     while True:
         term = await campaign(io, candidate, waiter, retry, floor=floor)
@@ -138,12 +163,15 @@ async def run(io: Port, candidate: Candidate, waiter: Waiter, retry: float) -> N
         error = await candidate.serve(term)
         lost = term.lost
         await candidate.resign(term)  # The work has stopped, so another leader may start.
-        if isinstance(error, FenceRefused):
-            # A server that lost its data and whose clock is behind keeps issuing old tokens.
-            floor = min(max(floor, error.fence + 1), MAX_FENCE)
-            log.warning("the term ended because a fencing check rejected it: %s", error)
-        elif error is not None and not (lost and isinstance(error, LeaseLost)):
+        if error is not None and not is_recoverable(error):
             raise error
+        for leaf in () if error is None else _leaves(error):
+            if isinstance(leaf, FenceRefused):
+                # A server that lost its data and whose clock is behind keeps issuing old tokens.
+                floor = min(max(floor, leaf.fence + 1), MAX_FENCE)
+                log.warning("the term ended because a fencing check rejected it: %s", leaf)
+            elif not (lost and isinstance(leaf, LeaseLost)):
+                log.warning("%r ended with %r; the campaign continues", term, leaf)
         if not candidate.stopping and not lost:
             await io.call(waiter.wait, retry)  # Let the other candidates try first.
 

@@ -186,6 +186,7 @@ class AsyncLocks(_Locks[AsyncLeases], AsyncManager[AsyncLeases]):
             LockTimeout: A lock was not free in time.
             LeaseLost: A lease was lost while waiting for the other locks.
             Unavailable: The server could not be reached in time.
+            Overloaded: The server or the connection pool stayed full for all of ``wait``.
             OutcomeUnknown: Replies were lost.
         """
         return await self._acquire(wait=wait)
@@ -213,6 +214,7 @@ class Locks(_Locks[Leases], SyncManager[Leases]):
             LockTimeout: A lock was not free in time.
             LeaseLost: A lease was lost while waiting for the other locks.
             Unavailable: The server could not be reached in time.
+            Overloaded: The server or the connection pool stayed full for all of ``wait``.
             OutcomeUnknown: Replies were lost.
         """
         return run_sync(self._acquire(wait=wait))

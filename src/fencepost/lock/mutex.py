@@ -60,6 +60,7 @@ class AsyncLock(_Lock[AsyncLease], AsyncLockBase):
         Raises:
             LockTimeout: The lock was not free in time. The error names the holder.
             Unavailable: The server could not be reached in time.
+            Overloaded: The server or the connection pool stayed full for all of ``wait``.
             OutcomeUnknown: Replies were lost. Any lease is released in the background.
         """
         return await self._acquire(wait=wait, floor=floor)
@@ -108,6 +109,7 @@ class Lock(_Lock[Lease], SyncLockBase):
         Raises:
             LockTimeout: The lock was not free in time. The error names the holder.
             Unavailable: The server could not be reached in time.
+            Overloaded: The server or the connection pool stayed full for all of ``wait``.
             OutcomeUnknown: Replies were lost. Any lease is released in the background.
         """
         return run_sync(self._acquire(wait=wait, floor=floor))

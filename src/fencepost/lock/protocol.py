@@ -35,7 +35,14 @@ from fencepost._core.backoff import Backoff
 from fencepost._core.keys import LockKeys, lock_keys
 from fencepost._core.port import Port, Waiter
 from fencepost._core.script import Argument, Call
-from fencepost.errors import ClientClosed, LeaseLost, LockTimeout, OutcomeUnknown, Unavailable
+from fencepost.errors import (
+    ClientClosed,
+    LeaseLost,
+    LockTimeout,
+    OutcomeUnknown,
+    Overloaded,
+    Unavailable,
+)
 from fencepost.lock.scripts import (
     SCRIPTS,
     Acquired,
@@ -152,8 +159,8 @@ class AcquireRequest(Struct, frozen=True):
         wait: Seconds to wait. 0 tries once.
         overtakes: How many new callers in a row may overtake the first waiter.
         floor: Minimum fencing token.
-        retry_errors: Retry connection errors until ``wait`` has passed. One lost reply is
-            always retried.
+        retry_errors: Retry connection errors and overload until ``wait`` has passed. One lost
+            reply is always retried.
     """
 
     attempt: str
@@ -256,6 +263,7 @@ async def acquire(
     Raises:
         LockTimeout: The lock was held for all of ``request.wait``.
         Unavailable: The server could not be reached in that time.
+        Overloaded: The server or the connection pool stayed full for that time.
         OutcomeUnknown: Replies were lost, so the attempt may hold the lock.
     """
     deadline = io.now() + request.wait
@@ -267,7 +275,7 @@ async def acquire(
             progress.open = True
             try:
                 reply = await io.run(target.acquire_call(request))
-            except (Unavailable, OutcomeUnknown) as error:
+            except (Unavailable, OutcomeUnknown, Overloaded) as error:
                 unknown = isinstance(error, OutcomeUnknown)
                 progress.in_doubt = progress.in_doubt or unknown
                 failures += 1

@@ -58,6 +58,7 @@ class AsyncRWSide(_Side[AsyncLease], AsyncLockBase):
         Raises:
             LockTimeout: The lock stayed held, or reserved for a waiting writer.
             Unavailable: The server could not be reached in time.
+            Overloaded: The server or the connection pool stayed full for all of ``wait``.
             OutcomeUnknown: Replies were lost. Any lease is released in the background.
         """
         return await self._acquire(wait=wait, floor=floor)
@@ -87,6 +88,7 @@ class RWSide(_Side[Lease], SyncLockBase):
         Raises:
             LockTimeout: The lock stayed held, or reserved for a waiting writer.
             Unavailable: The server could not be reached in time.
+            Overloaded: The server or the connection pool stayed full for all of ``wait``.
             OutcomeUnknown: Replies were lost. Any lease is released in the background.
         """
         return run_sync(self._acquire(wait=wait, floor=floor))

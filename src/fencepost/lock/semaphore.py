@@ -57,6 +57,7 @@ class AsyncSemaphore(_Semaphore[AsyncLease], AsyncLockBase):
             Refused: ``weight`` is out of range.
             LockTimeout: Too few permits were free in time.
             Unavailable: The server could not be reached in time.
+            Overloaded: The server or the connection pool stayed full for all of ``wait``.
             OutcomeUnknown: Replies were lost. Any lease is released in the background.
         """
         return await self._acquire(wait=wait, floor=floor, target=self._weighted(weight))
@@ -110,6 +111,7 @@ class Semaphore(_Semaphore[Lease], SyncLockBase):
             Refused: ``weight`` is out of range.
             LockTimeout: Too few permits were free in time.
             Unavailable: The server could not be reached in time.
+            Overloaded: The server or the connection pool stayed full for all of ``wait``.
             OutcomeUnknown: Replies were lost. Any lease is released in the background.
         """
         return run_sync(self._acquire(wait=wait, floor=floor, target=self._weighted(weight)))

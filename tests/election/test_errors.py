@@ -1,0 +1,111 @@
+"""A transient error ends the term. Anything else ends the campaign and is logged."""
+
+import asyncio
+import logging
+
+import pytest
+
+from fencepost import errors
+from support.adapters.lock import each_api
+from support.until import until
+
+DOWN = errors.Unavailable("down")
+
+
+@each_api
+@pytest.mark.parametrize("failing", ["work", "started", "stopped", "new_leader"])
+async def test_transient_errors_end_only_the_term(api, caplog, failing):
+    election, fences = api.election(retry=0.01), []
+    pending = [
+        errors.Unavailable("down"),
+        errors.OutcomeUnknown("no reply"),
+        errors.Overloaded("full"),
+        errors.LockTimeout("another lock is busy"),
+        errors.LeaseLost("another lock was lost"),
+        errors.RefreshRejected("a load expired", reason="expired"),
+        ExceptionGroup("tasks", [DOWN, errors.FenceRefused("stale", fence=2**52)]),
+    ]
+
+    def fail(term):
+        fences.append(term.fence)
+        if pending:
+            raise pending.pop(0)
+        election.stop()
+
+    await api.call(election.run, **{"work": id, failing: fail})
+    assert len(set(fences)) == 8
+    assert fences[-1] > 2**52
+    assert caplog.text.count("the campaign continues") == 7
+
+
+@each_api
+@pytest.mark.parametrize(
+    "error",
+    [
+        KeyError("bug"),
+        errors.Refused("bad input"),
+        errors.Denied("wrong password"),
+        ExceptionGroup("tasks", [DOWN, KeyError("bug")]),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+async def test_other_errors_end_the_campaign_and_are_logged(api, caplog, error):
+    def fail(term):
+        raise error
+
+    def transient(term):
+        raise errors.Unavailable("down")
+
+    for work, stopped in ((fail, transient), (transient, fail)):
+        caplog.clear()
+        with pytest.raises(type(error)):
+            await api.call(api.election().run, work, stopped=stopped)
+        [record] = [record for record in caplog.records if "left election 'x'" in record.message]
+        assert (record.levelname, record.exc_info[1]) == ("ERROR", error)
+
+
+@each_api
+async def test_follower_repeats_a_callback_that_met_an_outage(api, rival, caplog):
+    caplog.set_level(logging.INFO, "fencepost")
+    election, seen = api.election(retry=0.01), []
+
+    def new_leader(leader):
+        seen.append(leader.identity)
+        if len(seen) == 1:
+            raise errors.Unavailable("down")
+        election.stop()
+
+    async with rival.election(identity="other").lead():
+        await api.call(election.run, id, new_leader=new_leader)
+    assert seen == ["other", "other"]
+    assert "because of stop()" in caplog.text
+
+
+async def test_failed_cleanup_does_not_undo_a_cancellation(rival, caplog):
+    caplog.set_level(logging.INFO, "fencepost")
+    terms = []
+
+    async def work(term):
+        terms.append(term)
+        try:
+            await term.sleep(3600)
+        finally:
+            raise errors.Unavailable("down")
+
+    task = asyncio.create_task(rival.election().run(work))
+    await until(lambda: terms)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    assert "because of CancelledError" in caplog.text
+
+
+def test_failed_cleanup_does_not_undo_an_exit(client):
+    def work(term):
+        try:
+            raise SystemExit
+        finally:
+            raise errors.Unavailable("down")
+
+    with pytest.raises(SystemExit):
+        client.election("x").run(work)
