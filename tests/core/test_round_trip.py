@@ -1,6 +1,7 @@
 """A value comes back equal in value and type, or the codec warns or raises."""
 
 import contextlib
+import copy
 import datetime as dt
 import logging
 import threading
@@ -96,12 +97,63 @@ def test_untyped_datetime_keeps_its_offset():
     assert Codec().as_read({"at": NOON})["at"].utcoffset() == NOON.utcoffset()
 
 
-def test_field_that_cannot_be_kept_is_an_error():
+def test_excluded_field_that_cannot_be_kept_is_a_warning(caplog):
     class Job(pydantic.BaseModel):
-        lock: Any = pydantic.Field(None, exclude=True)
+        at: dt.datetime
+        token: pydantic.SecretStr | None = pydantic.Field(None, exclude=True)
 
-    with pytest.raises(Refused):
-        Codec(Job).encode(Job(lock=threading.Lock()))
+    _, data, job = Codec(Job).prepare(Job(at=NOON, token="hunter2"))
+    assert describe(job) == describe(Job(at=NOON))
+    assert b"hunter2" not in data
+    assert caplog.messages == ["a SecretStr in a cached value is not stored"]
+
+
+def test_result_that_only_plain_data_can_hold_is_a_warning(caplog):
+    class Login(pydantic.BaseModel):
+        name: str
+        token: pydantic.SecretStr = pydantic.Field(exclude=True)
+
+    stored = annotated(Login).encode(Login(name="a", token="hunter2"))
+    assert annotated(Login).decode(*stored) == {"name": "a"}
+    assert "a Login in the result of f will arrive as a dict" in caplog.text
+
+
+def test_model_whose_children_point_back_to_it_is_stored():
+    class Tree(pydantic.BaseModel):
+        children: list["Tree"] = []
+        _parent: Any = None
+
+        def model_post_init(self, context):
+            for child in self.children:
+                child._parent = self
+
+    tree = annotated(Tree).as_read(Tree(children=[Tree() for _ in range(10)]))
+    assert [child._parent is tree for child in tree.children] == [True] * 10
+
+
+@pytest.mark.parametrize(("annotation", "value"), EXAMPLES)
+def test_column_of_values_is_unchanged(annotation, value):
+    codec = annotated(list[annotation])
+    values = [copy.deepcopy(value) for _ in range(5)]
+    for column in (values, [*values, None, value, value]):
+        assert describe(codec.as_read(column)) == describe(column)
+
+
+@given(st.lists(st.tuples(standard_values, standard_values), min_size=4, max_size=6))
+def test_table_of_mixed_values_is_unchanged(rows):
+    table = [
+        {"a": first, "b": Point(second is None), index: second}
+        for index, (first, second) in enumerate(rows)
+    ]
+    assert describe(annotated(list[dict[Any, Point]]).as_read(table)) == describe(table)
+
+
+@pytest.mark.parametrize("wrap", [bytes, bytearray, lambda data: {"files": [data]}, Point])
+def test_value_of_known_size_is_refused_before_it_is_encoded(wrap):
+    codec = Codec(max_bytes=100)
+    codec._encode = lambda value: pytest.fail("the value was encoded")
+    with pytest.raises(Refused, match="max_bytes"):
+        codec.encode(wrap(bytes(101)))
 
 
 def test_private_attribute_that_cannot_be_kept_is_a_warning(caplog):

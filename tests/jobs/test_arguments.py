@@ -158,8 +158,6 @@ def test_offsets_survive_any_nesting_and_old_workers_get_the_same_instants(value
         (int, "7"),
         (int, None),
         (str, 7),
-        (bytes, "abcd"),
-        (list[bytes], ["abcd"]),
         (Path, 7),
         (list[int], ["x"]),
         (Literal["a"], "b"),
@@ -232,3 +230,24 @@ def test_timedeltas_and_non_string_ids(client):
     assert queue.handle(UUID(int=1)).move(seconds=timedelta())
     queue.worker(grace=minute).run(burst=True)
     assert queue.handle(UUID(int=1)).result(wait=minute) == 7
+
+
+class Login(pydantic.BaseModel):
+    token: pydantic.SecretStr | None = pydantic.Field(None, exclude=True)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "sent", "expected"),
+    [
+        (bytes, "aGk=", b"hi"),
+        (list[bytes], ["aGk="], [b"hi"]),
+        (Login, Login(token="hunter2"), Login(token=None)),
+    ],
+)
+def test_argument_that_changes_is_sent_with_one_warning(client, annotation, sent, expected, caplog):
+    task = echo_task(client, annotation, received := [])
+    task.send(sent)
+    task.send(sent)
+    assert len(caplog.records) == 1
+    task.queue.worker().run(burst=True)
+    assert received == [expected] * 2

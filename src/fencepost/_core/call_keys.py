@@ -21,7 +21,8 @@ import uuid
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from fencepost._core.values import field_names
+from fencepost._core.hints import field_names, lazy_signature
+from fencepost._core.values import to_standard
 from fencepost.errors import Refused
 
 _NEEDS_ESCAPE: Final = re.compile(r"[^A-Za-z0-9_.]")
@@ -106,6 +107,10 @@ def _encode_object(value: Any) -> str:
         if hasattr(value, "model_fields_set"):
             fields["__pydantic_fields_set__"] = value.model_fields_set
         return f"@{name}.{_encode(getattr(value, '__dict__', {}) | fields)}"
+    elif (standard := to_standard(value)) is not None:
+        return _encode(standard)
+    elif isinstance(value, int | float):
+        return _encode(int.__int__(value) if isinstance(value, int) else float.__float__(value))
     raise Refused(
         f"a {kind.__qualname__} cannot be part of a key; pass a key template that leaves it out or a "
         "key function that uses its id, or define __cache_key__() on its class"
@@ -155,7 +160,7 @@ class CallSignature:
     def __init__(self, function: Callable[..., Any]) -> None:
         self.name = function_name(function)
         try:
-            self.signature = inspect.signature(function)
+            self.signature = lazy_signature(function)
         except (TypeError, ValueError):
             raise Refused(f"{function!r} has no signature; wrap it in a function") from None
         self.parameters = self.signature.parameters

@@ -23,9 +23,10 @@ import msgspec
 
 from fencepost._core import validate
 from fencepost._core.exact import ExactFormat
-from fencepost._core.values import PLAIN_TYPES, differences, field_names
+from fencepost._core.hints import declared_types, field_names, fields_fingerprint
+from fencepost._core.orm_rows import mapper_of
+from fencepost._core.values import PLAIN_TYPES, LossLog, differences, minimum_size, to_standard
 from fencepost.errors import Refused
-from fencepost.observe import log
 
 T = TypeVar("T")
 Format = Literal["msgpack", "json"]
@@ -38,6 +39,8 @@ BROKEN: Final = (ValueError, TypeError, OverflowError, RecursionError, msgspec.M
 
 ORIGIN_PART: Final = 8
 """The length in bytes of each half of an origin."""
+
+_ADVICE: Final = "convert it, or declare the full type with type= or a return annotation"
 
 
 class Undecodable(Exception):
@@ -77,8 +80,8 @@ class Codec(Generic[T]):
         self._type: Any = Any if type is None else type
         self._from_annotation = False
         self._origin = b""
-        self._subject = "a cached value"
-        self._warned: set[object] = set()
+        self._losses = LossLog("a cached value", _ADVICE)
+        self._exact_first = False
         try:
             self._build_decoders(self._type)
         except TypeError as error:
@@ -94,7 +97,16 @@ class Codec(Generic[T]):
 
     @functools.cached_property
     def _exact(self) -> ExactFormat:
-        return ExactFormat(self._type, self._convert, learn=self._from_annotation)
+        return ExactFormat(self._type, self._convert, self._losses, learn=self._from_annotation)
+
+    @functools.cached_property
+    def fingerprint(self) -> bytes:
+        """A hash of the declared type's fields. It is empty if there is no declared type."""
+        return b"" if self._is_custom or self._type is Any else fields_fingerprint(self._type)
+
+    def accepts(self, fingerprint: bytes) -> bool:
+        """Return false if a value with this fingerprint was stored for other fields."""
+        return not fingerprint or self.fingerprint in (fingerprint, b"")
 
     def _convert(self, data: Any) -> Any:
         if self._checked is not self._type:
@@ -134,16 +146,19 @@ class Codec(Generic[T]):
             return self
         codec = copy.copy(self)
         vars(codec).pop("_exact", None)
+        vars(codec).pop("fingerprint", None)
         codec._specialize(name, annotation, origin)  # noqa: SLF001
         return codec
 
     def _specialize(self, name: str, annotation: Any, origin: bytes) -> None:
-        self._subject, self._origin, self._warned = f"the result of {name}", origin, set()
+        self._losses, self._origin = LossLog(f"the result of {name}", _ADVICE), origin
         if self._type is Any and annotation is not Any:
             self._type, self._from_annotation = annotation, True
             # The exact format handles what msgspec cannot, such as a union of two dataclasses.
-            with contextlib.suppress(TypeError, NameError):
+            with contextlib.suppress(Exception):
                 self._build_decoders(annotation)
+            # The plain format would follow the lazy relationships of a dataclass row.
+            self._exact_first = any(mapper_of(cls) for _, cls in declared_types(annotation))
 
     def prepare(self, value: T) -> tuple[str, bytes, T]:
         """Serialize a value and read it back.
@@ -152,7 +167,7 @@ class Codec(Generic[T]):
             The format letter, the bytes, and the value as a later reader will get it.
 
         Raises:
-            Refused: The value is too large, has the wrong type or would lose data.
+            Refused: The value is too large, has the wrong type or cannot be stored.
         """
         if self._is_custom:
             result = self.as_read(value)
@@ -165,7 +180,7 @@ class Codec(Generic[T]):
         """Return the format letter and the bytes of a value.
 
         Raises:
-            Refused: The value is too large, has the wrong type or would lose data.
+            Refused: The value is too large, has the wrong type or cannot be stored.
         """
         return self._wrap(*self._serialize(value)[:2])
 
@@ -173,19 +188,38 @@ class Codec(Generic[T]):
         """Return a copy of a value as a later reader will get it. It raises as ``encode`` does."""
         return self._serialize(value)[2]
 
+    def conform(self, value: Any) -> Any:
+        """Return the value, or its conversion if it only has the fields of the declared class.
+
+        It is for internal use, on values that other code writes to a cached function's key.
+        """
+        self._check_size(minimum_size(value))
+        with contextlib.suppress(Exception):
+            result = self.decode_plain(self._encode(value))
+            for old, new in differences(value, result):
+                built = type(new) not in PLAIN_TYPES or type(new) is dict
+                if built and not isinstance(old, type(new)):
+                    return result
+        return value
+
     def _serialize(self, value: T, *, converted: bool = False) -> tuple[str, bytes, T]:
+        self._check_size(minimum_size(value))
+        if self._exact_first and (exact := self._try_exactly(value)):
+            return exact
+        data = None
         try:
             data = self._encode(value)
-            self._check_size(data)
+            self._check_size(len(data))
             if self.plain == "j" and b"null" in data and _has_non_finite(value):
                 raise Refused("JSON cannot represent NaN or infinity; use format='msgpack'")
             result = self.decode_plain(data)
-            changes = differences(value, result)
         except Refused:
             raise
-        except BROKEN as error:
-            return self._serialize_after_error(value, error)
-        if not changes:
+        except Exception as error:  # An application's validator may raise anything.
+            if not (self._from_annotation or isinstance(error, BROKEN)):
+                raise
+            return self._serialize_after_error(value, data, error)
+        if not (changes := differences(value, result)):
             return self.plain, data, result
         if not (losses := [pair for pair in changes if self._is_loss(*pair)]):
             # Store the converted value, so that fields which the type drops never reach the server.
@@ -193,30 +227,46 @@ class Codec(Generic[T]):
                 (self.plain, data, result) if converted else self._serialize(result, converted=True)
             )
         # Without a declared type, programs rely on getting plain data, so only offsets are kept.
-        if self._type is not Any or all(isinstance(new, datetime.datetime) for _, new in losses):
-            with contextlib.suppress(*BROKEN):
-                return self._serialize_exactly(value)
-        public = {id(old) for old, _ in differences(value, result, private=False)}
-        for old, new in losses:
-            self._report_loss(old, new, public=id(old) in public)
+        only_offsets = all(isinstance(new, datetime.datetime) for _, new in losses)
+        if (self._type is not Any or only_offsets) and (exact := self._try_exactly(value)):
+            return exact
+        self._losses.report(losses)
         return self.plain, data, result
 
-    def _serialize_after_error(self, value: T, error: Exception) -> tuple[str, bytes, T]:
+    def _serialize_after_error(
+        self, value: T, data: bytes | None, error: Exception
+    ) -> tuple[str, bytes, T]:
+        """Store a value that the plain format cannot write, or cannot read back from ``data``."""
         if self._type is not Any:
             with contextlib.suppress(*BROKEN):
                 # An annotation is only a hint, but an explicit type is enforced.
                 if not self._from_annotation:
                     self._convert(value)
-                return self._serialize_exactly(value)
+                if exact := self._try_exactly(value):
+                    return exact
+                if self._from_annotation and data is not None:
+                    plain = (msgspec.json if self.plain == "j" else msgspec.msgpack).decode(data)
+                    self._losses.report(differences(value, plain))
+                    if exact := self._try_exactly(plain):
+                        return exact
         problem = "cannot be stored"
         if isinstance(error, msgspec.ValidationError):
             problem = "is not of the type given"
-        raise Refused(f"{self._subject} ({type(value).__name__}) {problem}: {error}") from error
+        subject = f"{self._losses.subject} ({type(value).__name__})"
+        raise Refused(f"{subject} {problem}: {error}") from error
 
-    def _serialize_exactly(self, value: T) -> tuple[str, bytes, T]:
-        data = self._exact.encode(value)
-        self._check_size(data)
-        return "x", data, self._exact.decode(data)
+    def _try_exactly(self, value: T) -> tuple[str, bytes, T] | None:
+        self._exact_first = False
+        try:
+            data = self._exact.encode(value)
+            if len(data) > self.max_bytes:
+                return None
+            result = self._exact.decode(data)
+        except (*BROKEN, AttributeError):  # A field of the instance may be unset.
+            return None
+        # The function's next result probably needs this format too, so skip the plain attempt.
+        self._exact_first = self._from_annotation and self.plain == "m"
+        return "x", data, result
 
     def _is_loss(self, old: Any, new: Any) -> bool:
         """Return false for a conversion that ``type=`` asked for, such as a dict to a dataclass."""
@@ -231,28 +281,10 @@ class Codec(Generic[T]):
             return False  # Narrowing a subclass to the declared class may hide fields on purpose.
         return isinstance(old, kind) or (self._exact.is_open and type(old) not in PLAIN_TYPES)
 
-    def _report_loss(self, old: Any, new: Any, *, public: bool) -> None:
-        before, after = type(old), type(new)
-        became_plain = before not in PLAIN_TYPES and after in PLAIN_TYPES and new is not None
-        if public and self._type is not Any and not became_plain and old != new:
+    def _check_size(self, size: int) -> None:
+        if size > self.max_bytes:
             raise Refused(
-                f"{self._subject} would not come back equal, because a {before.__name__} in it "
-                "changes; annotate all of its fields with types that can be stored"
-            )
-        if before not in self._warned and len(self._warned) < 100:
-            self._warned.add(before)
-            log.warning(
-                "%s contains a %s that comes back as a different %s; declare the full type with "
-                "type= or a return annotation to keep it",
-                self._subject,
-                before.__name__,
-                after.__name__,
-            )
-
-    def _check_size(self, data: bytes) -> None:
-        if len(data) > self.max_bytes:
-            raise Refused(
-                f"a value of {len(data)} bytes is larger than {self.max_bytes} (max_bytes)"
+                f"a value of at least {size} bytes is larger than {self.max_bytes} (max_bytes)"
             )
 
     def _wrap(self, letter: str, data: bytes) -> tuple[str, bytes]:
@@ -309,10 +341,12 @@ class Codec(Generic[T]):
 
 
 def of_model(value: Any) -> Any:
-    """Convert a pydantic model or a ``str`` subclass to plain data. It is msgspec's encode hook."""
+    """Convert a pydantic model or a scalar's subclass to plain data. It is msgspec's encode hook."""
     if isinstance(value, str):
         return str.__str__(value)
     if not hasattr(value, "model_dump"):
+        if (standard := to_standard(value)) is not None:
+            return standard
         raise TypeError(
             f"{type(value).__name__} is not a builtin type, dataclass, Struct or pydantic model"
         )

@@ -1,141 +1,227 @@
-"""Inspect user values and their declared types, to check that a value survives serialization."""
+"""Check what serialization does to a user's value.
+
+Caches and jobs follow one rule. A value that plain msgpack would change is stored in the exact format
+if its declared type allows that. Any remaining change is logged once. Only a value that no format
+can hold is refused.
+"""
 
 from __future__ import annotations
 
-import dataclasses
+import contextlib
 import datetime
 import decimal
 import enum
 import functools
+import logging
 import marshal
-import typing
+import operator
+import uuid
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable
+from itertools import chain, compress, islice, repeat
 from typing import Any, Final
 
-import msgspec
+from fencepost._core import orm_rows
+from fencepost._core.columns import Column, is_table, positions
+from fencepost._core.hints import CONTAINERS, field_names
+from fencepost.observe import log
 
 PLAIN_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, list, dict})
 """The types that msgpack represents directly."""
 
-_SCALARS: Final = frozenset({type(None), bool, int, str, bytes})
-_CONTAINERS: Final = (list, tuple, set, frozenset, dict)
+_SCALARS: Final = frozenset({type(None), bool, int, str, bytes, datetime.date, uuid.UUID})
+_MAX_MEASURED: Final = 100
+_TO_STANDARD: Final[dict[Any, Callable[[Any], Any]]] = {
+    uuid.UUID: lambda value: uuid.UUID(int=value.int),
+    decimal.Decimal: decimal.Decimal,
+    datetime.datetime: lambda value: datetime.datetime.combine(
+        value, datetime.datetime.timetz(value)
+    ),
+    datetime.date: lambda value: datetime.date(value.year, value.month, value.day),
+    datetime.time: lambda value: datetime.datetime.combine(datetime.date.min, value).timetz(),
+    datetime.timedelta: datetime.timedelta.__pos__,
+    memoryview: bytes,
+}
+
+
+def to_standard(value: Any) -> Any:
+    """Return the equal standard value for a driver's own type, such as asyncpg's UUID, or None."""
+    for base, convert in _TO_STANDARD.items():
+        if isinstance(value, base) and not isinstance(value, enum.Enum):
+            standard = convert(value)
+            return standard if base is memoryview or value == standard else None
+    return None
+
+
+def minimum_size(value: Any) -> int:
+    """Return a lower bound of a value's encoded size, from its first strings and containers.
+
+    msgspec crashes the process if it cannot grow its buffer, so callers check this first.
+    """
+    size, pending = 0, [value]
+    for item in pending:
+        kind: Any = type(item)
+        if kind is str or kind is bytes:
+            size += len(item)
+        elif kind in _SCALARS or kind is float:
+            continue
+        elif kind in CONTAINERS:
+            size += len(item)
+            if (room := _MAX_MEASURED - len(pending)) > 0:
+                pending += islice(item.values() if kind is dict else item, room)
+        elif issubclass(kind, (str, bytes, bytearray, memoryview)):
+            size += len(item)
+        elif len(pending) < _MAX_MEASURED:
+            pending += [getattr(item, name, None) for name in _verbatim_fields(kind)]
+    return size
 
 
 @functools.lru_cache(maxsize=1024)
-def field_names(cls: Any) -> tuple[str, ...] | None:
-    """Return the fields of a dataclass, attrs class, Struct or pydantic model, or else None."""
-    if hasattr(cls, "model_validate"):
-        return (*cls.model_fields, "__pydantic_extra__", "__pydantic_private__")
-    if dataclasses.is_dataclass(cls):
-        return tuple(field.name for field in dataclasses.fields(cls))
-    if hasattr(cls, "__attrs_attrs__"):
-        return tuple(attribute.name for attribute in cls.__attrs_attrs__)
-    return cls.__struct_fields__ if issubclass(cls, msgspec.Struct) else None
+def _verbatim_fields(cls: Any) -> list[str]:
+    """Return the fields that are stored as they are, and that can be read without a query."""
+    if orm_rows.mapper_of(cls) is not None:
+        return []
+    if not hasattr(cls, "model_validate"):
+        return [name for name in field_names(cls) or () if not name.startswith("_")]
+    hooks = cls.__pydantic_decorators__
+    fields = {} if hooks.field_serializers or hooks.model_serializers else cls.model_fields
+    return [name for name, field in fields.items() if not field.exclude and not field.metadata]
 
 
-def differences(original: Any, copy: Any, *, private: bool = True) -> list[tuple[Any, Any]]:
-    """Return the pairs of parts in which ``copy`` differs from ``original`` in value or type.
+class LossLog:
+    """Logs one warning for each type that serialization changes.
 
-    With ``private=False``, attributes that are not declared fields are ignored.
+    Args:
+        subject: Names the values, as in ``"the result of price"``.
+        advice: How the user can declare their type.
+        logger: The feature's logger.
     """
+
+    def __init__(self, subject: str, advice: str, logger: logging.Logger = log) -> None:
+        self.subject, self._advice, self._log = subject, advice, logger
+        self._warned: set[type] = set()
+
+    def report(self, changes: Iterable[tuple[Any, Any]]) -> None:
+        """Warn about pairs of an original part and the part that a reader gets."""
+        for old, new in changes:
+            before, after = type(old), type(new)
+            if before not in self._warned and len(self._warned) < 100:
+                self._warned.add(before)
+                if before is after:
+                    outcome = "loses attributes that cannot be stored"
+                elif new is None:
+                    outcome = "is not stored"
+                else:
+                    outcome = f"will arrive as a {after.__name__}; {self._advice}"
+                self._log.warning("a %s in %s %s", before.__name__, self.subject, outcome)
+
+
+def differences(original: Any, copy: Any) -> list[tuple[Any, Any]]:
+    """Return the pairs of parts in which ``copy`` differs from ``original`` in value or type."""
     try:
         # Version 2 of marshal compares builtin data by exact type at C speed. Nothing is loaded.
         if type(original) is type(copy) and marshal.dumps(original, 2) == marshal.dumps(copy, 2):
             return []
     except ValueError:
         pass
-    found: list[tuple[Any, Any]] = []
-    _compare(original, copy, found, private)
-    return found
-
-
-def _compare(left: Any, right: Any, found: list[tuple[Any, Any]], private: bool) -> None:
-    kind: Any = type(left)
-    if type(left) is not type(right):
-        equal = False
-    elif kind in _SCALARS:
-        equal = left == right
-    elif (names := field_names(kind)) is not None:
-        for name in names:
-            if private or name != "__pydantic_private__":
-                _compare(getattr(left, name, None), getattr(right, name, None), found, private)
-        # model_dump(exclude_unset=True) depends on which fields were set.
-        equal = getattr(left, "model_fields_set", 0) == getattr(right, "model_fields_set", 0)
-        equal = equal and not (private and _loses_attributes(left, right, names))
-    elif isinstance(left, (*_CONTAINERS, deque)):
-        if equal := len(left) == len(right):
-            for pair in zip(_members(left), _members(right), strict=True):
-                _compare(*pair, found, private)
-    elif isinstance(left, datetime.datetime | datetime.time):
-        equal = repr(left) == repr(right)  # Unlike ==, this compares the time zone.
-    elif isinstance(left, float | decimal.Decimal):
-        equal = str(left) == str(right)  # This treats NaN as equal to itself.
-    else:
-        # An object without value equality, such as a lock, is recreated by its owner's class.
-        equal = kind.__eq__ is object.__eq__ and not isinstance(left, enum.Enum)
-        equal = equal or (left == right) is True
-    if not equal:
-        found.append((left, right))
-
-
-def _loses_attributes(left: Any, right: Any, fields: tuple[str, ...]) -> bool:
-    """Return whether an attribute that is neither a field nor a cached property differs."""
-    attributes = getattr(left, "__dict__", {})
-    return len(attributes) > len(fields) and any(
-        differences(value, getattr(right, name, None))
-        for name, value in attributes.items()
-        if name not in fields
-        and not name.startswith("__")
-        and not hasattr(getattr(type(left), name, None), "__get__")
-    )
-
-
-def _members(container: Any) -> Any:
-    if isinstance(container, dict):
-        return [*container, *container.values()]
-    return sorted(container, key=str) if isinstance(container, set | frozenset) else container
-
-
-def declared_types(annotation: Any, seen: set[type] | None = None) -> Iterator[tuple[str, Any]]:
-    """Yield every type that an annotation mentions, including the types of fields.
-
-    Each type comes with a description that is the same in every process. ``Any`` stands for a part
-    whose type is not declared.
-    """
-    seen = set() if seen is None else seen
-    origin, args = typing.get_origin(annotation), typing.get_args(annotation)
-    cls = origin or annotation
-    if origin is typing.Literal:
-        yield from ((repr(value), type(value)) for value in args)
-        return
-    if origin is typing.Annotated:
-        args = args[:1]
-    elif cls is object or isinstance(cls, typing.TypeVar) or (cls in _CONTAINERS and not args):
-        yield str(cls), Any
-    elif isinstance(cls, type):
-        yield cls.__qualname__, cls
-        if cls not in seen:
-            seen.add(cls)
-            for name, field_type in _field_types(cls).items():
-                yield name, cls
-                yield from declared_types(field_type, seen)
-    elif hasattr(cls, "__supertype__"):  # It is a NewType.
-        args = (cls.__supertype__,)
-    elif hasattr(cls, "__value__") and cls not in seen:  # It comes from a type statement.
-        seen.add(cls)
-        args = (cls.__value__, *args)
-    for arg in args:
-        yield from declared_types(arg, seen)
-
-
-def _field_types(cls: Any) -> dict[str, Any]:
-    if hasattr(cls, "model_validate"):
-        fields = {name: field.annotation for name, field in cls.model_fields.items()}
-        return fields | {"__pydantic_extra__": Any}
-    if field_names(cls) is None and not issubclass(cls, tuple | dict):
-        return {}
+    comparison = _Comparison()
     try:
-        return typing.get_type_hints(cls, localns={cls.__name__: cls})
-    except (NameError, TypeError):
-        return dict.fromkeys(field_names(cls) or (), Any)
+        comparison.compare([original], [copy])
+    except Exception:  # The value is nested too deeply, or its own __eq__ raised.
+        return [(original, copy)]
+    return comparison.found
+
+
+class _Comparison:
+    """Compares two columns of values position by position."""
+
+    def __init__(self) -> None:
+        self.found: list[tuple[Any, Any]] = []
+        self._visited: dict[int, Any] = {}
+
+    def compare(self, left: Column, right: Column) -> None:
+        kinds = list(map(type, left))
+        if kinds != list(map(type, right)):
+            left = [to_standard(old) if isinstance(old, uuid.UUID) else old for old in left]
+            left, right = self._matching(type, left, right)
+            kinds = list(map(type, left))
+        distinct = set(kinds)
+        if len(distinct) == 1 or (distinct and distinct <= _SCALARS):
+            self._compare_kind(kinds[0], left, right)
+            return
+        for kind, indexes in positions(kinds).items():
+            self._compare_kind(kind, [left[i] for i in indexes], [right[i] for i in indexes])
+
+    def _compare_kind(self, kind: Any, left: Column, right: Column) -> None:
+        if kind in _SCALARS:
+            if left != right:
+                self.found += [pair for pair in zip(left, right, strict=True) if operator.ne(*pair)]
+        elif (names := field_names(kind)) is not None:
+            self._compare_records(kind, names, left, right)
+        elif issubclass(kind, (*CONTAINERS, deque)):
+            left, right = self._matching(len, left, right)
+            self._compare_rows(_members(kind, left), _members(kind, right))
+        elif issubclass(kind, datetime.datetime | datetime.time):
+            self._matching(lambda at: (at, at.tzinfo, type(at.tzinfo), at.fold), left, right)
+        elif issubclass(kind, float | decimal.Decimal):
+            self._matching(str, left, right)  # This treats NaN as equal to itself.
+        # An object without value equality, such as a lock, is recreated by its owner's class.
+        elif kind.__eq__ is not object.__eq__ or issubclass(kind, enum.Enum):
+            self.found += [(a, b) for a, b in zip(left, right, strict=True) if (a == b) is not True]
+
+    def _matching(
+        self, key: Callable[[Any], Any], left: Column, right: Column
+    ) -> tuple[Column, Column]:
+        """Record the pairs whose keys differ, and return the others."""
+        same = list(map(operator.eq, map(key, left), map(key, right)))
+        if all(same):
+            return left, right
+        self.found += compress(zip(left, right, strict=True), map(operator.not_, same))
+        return list(compress(left, same)), list(compress(right, same))
+
+    def _compare_rows(self, left: Column, right: Column) -> None:
+        if is_table(left):
+            for pair in zip(zip(*left, strict=True), zip(*right, strict=True), strict=True):
+                self.compare(*pair)
+            return
+        pairs = zip(chain.from_iterable(left), chain.from_iterable(right), strict=True)
+        if rest := [(a, b) for a, b in pairs if not (type(a) is type(b) in _SCALARS and a == b)]:
+            self.compare(*zip(*rest, strict=True))
+
+    def _compare_records(
+        self, kind: Any, names: tuple[str, ...], left: Column, right: Column
+    ) -> None:
+        # A constructor can create cycles, such as a child that points to its parent.
+        unseen = [id(record) not in self._visited for record in right]
+        left, right = list(compress(left, unseen)), list(compress(right, unseen))
+        self._visited.update(zip(map(id, right), right, strict=True))
+        others = set(chain.from_iterable(map(getattr, left, repeat("__dict__"), repeat(()))))
+        if orm_rows.STATE in others:
+            self.found += compress(
+                zip(left, right, strict=True), map(orm_rows.has_related_state, left)
+            )
+        elif hasattr(kind, "model_validate"):
+            # model_dump(exclude_unset=True) depends on which fields were set.
+            self._matching(operator.attrgetter("__pydantic_fields_set__"), left, right)
+        attributes = [  # These are neither fields nor cached properties.
+            name
+            for name in others.difference(names, [orm_rows.STATE])
+            if not name.startswith("__") and not hasattr(getattr(kind, name, None), "__get__")
+        ]
+        names = (*names, *attributes)
+        self._compare_rows(_attributes(left, names), _attributes(right, names))
+
+
+def _attributes(records: Column, names: tuple[str, ...]) -> Column:
+    if len(names) > 1:
+        with contextlib.suppress(AttributeError):
+            return list(map(operator.attrgetter(*names), records))
+    return [[getattr(record, name, None) for name in names] for record in records]
+
+
+def _members(kind: type, containers: Column) -> Column:
+    if issubclass(kind, dict):
+        return [[*mapping, *mapping.values()] for mapping in containers]
+    if issubclass(kind, set | frozenset):
+        return [sorted(members, key=str) for members in containers]
+    return containers

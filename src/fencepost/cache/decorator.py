@@ -13,6 +13,7 @@ from fencepost._core.validate import Duration
 from fencepost.cache.arguments import tag_names
 from fencepost.cache.entry import Entry, Loaded, Missing
 from fencepost.cache.functions.annotations import return_type
+from fencepost.cache.functions.codecs import FunctionCodecs
 from fencepost.cache.functions.keys import FunctionKeys, KeyRegistry, with_all_arguments
 from fencepost.cache.functions.keys import KeyOf as KeyOf
 from fencepost.cache.options import CacheOptions
@@ -136,6 +137,7 @@ class _Cache(Protocol):
     options: CacheOptions
     _codec: Codec[Any]
     _function_keys: KeyRegistry
+    _function_codecs: FunctionCodecs
 
     def invalidate(self, *keys: str) -> Any: ...
     async def _invalidate_read_tags(self, tags: Iterable[str]) -> None: ...
@@ -161,6 +163,7 @@ class _CachedFunction:
         self.key = self.keys.build
         if inspect.isfunction(function):
             self.key = object_first(function, self.key)
+        self.key = cache._function_codecs.add(function, self.keys, cache._codec, self.key)  # noqa: SLF001
         self.refreshes_in_background = bool(stale or cache.options.stale)
         self.tags_of = with_all_arguments(self.keys.signature, tags) if callable(tags) else None
         fixed_tags = None if callable(tags) else tag_names(tags) or None

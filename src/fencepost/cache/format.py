@@ -47,8 +47,11 @@ Payload = tuple[str, bytes]
 NO_PAYLOAD: Final[Payload] = ("-", b"")
 
 
-class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Entry metadata that scripts do not need. The field order is part of the format."""
+class Header(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
+    """Entry metadata that scripts do not need. The field order is part of the format.
+
+    ``fields`` is the writer's ``Codec.fingerprint``. Releases before 0.3.0 omit and ignore it.
+    """
 
     key: str
     created_ms: int
@@ -57,6 +60,7 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
     negative: bool
     format: str
     tag_versions: dict[str, str]
+    fields: bytes = b""
 
 
 _decode_header: Final = msgspec.msgpack.Decoder(Header).decode
@@ -64,7 +68,7 @@ _encode_header: Final = msgspec.msgpack.Encoder().encode
 
 
 class Unreadable(Exception):
-    """A string is not a valid entry. The message is ``corrupt``, ``foreign`` or ``oversized``."""
+    """A string is not a usable entry. The message is a reason of ``EntryDiscarded``."""
 
 
 class StoredEntry(msgspec.Struct, Generic[T]):
@@ -121,6 +125,9 @@ def decode(raw: bytes, key: str, codec: Codec[T]) -> StoredEntry[T]:
     if len(raw) > codec.max_bytes + MAX_VALUE_OFFSET:
         raise Unreadable("oversized")
     if not stored.header.negative:
+        # An unsaved write-behind value exists nowhere else, so it is converted instead.
+        if not codec.accepts(stored.header.fields) and stored.fresh_until != UNSAVED:
+            raise Unreadable("outdated")
         try:
             stored.value = codec.decode(*stored.payload)
         except Undecodable as error:

@@ -18,12 +18,13 @@ _LARGE_BYTES: Final = 64 * 1024
 
 
 class Snapshot(Struct, frozen=True, gc=False):
-    """The bytes before an entry's value, its format letter, and two deadlines in server time."""
+    """The bytes before an entry's value, its format letter, two server times and its fingerprint."""
 
     prefix: bytes
     format: str
     early_refresh_start: float
     fresh_until: int
+    fields: bytes = b""
 
 
 NO_SNAPSHOT: Final = Snapshot(b"?", "", 0.0, 0)  # It matches no entry and is never fresh.
@@ -56,7 +57,11 @@ class CachedHeader:
             if header.key == key and not header.tag_versions and not header.negative:
                 refresh_start = early_refresh_start(stored, beta)
                 snapshot = Snapshot(
-                    raw[: stored.offset], header.format, refresh_start, stored.fresh_until
+                    raw[: stored.offset],
+                    header.format,
+                    refresh_start,
+                    stored.fresh_until,
+                    header.fields,
                 )
         self.snapshot, self.large = snapshot, len(raw) > _LARGE_BYTES
         return snapshot

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import types
 import typing
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -12,7 +11,8 @@ from typing import Any, Final
 import msgspec
 
 from fencepost._core.exact import ExactFormat
-from fencepost._core.values import declared_types, differences
+from fencepost._core.hints import declared_types, resolve_hints
+from fencepost._core.values import LossLog, differences
 from fencepost.errors import Refused
 from fencepost.jobs.log import log
 from fencepost.jobs.record import Body, Unreadable, error_message, from_plain, unpack
@@ -28,7 +28,7 @@ class ArgumentConverter:
     ) -> None:
         self._task = task
         self._signature = signature
-        hints, self._strict = _resolve_hints(function, signature)
+        hints, self._strict = resolve_hints(function), _is_fully_annotated(function)
         self.returns = hints.get("return", Any)
         self._declared = {name: hints.get(name, Any) for name in signature.parameters}
         self._types = {name: _convertible(hint) for name, hint in self._declared.items()}
@@ -49,7 +49,10 @@ class ArgumentConverter:
         self._plain_calls: set[tuple[Any, ...]] = set()
         self._exact_formats: dict[str, ExactFormat] = {}
         self._union_members: dict[str, set[Any]] = {}
-        self._warned: set[str] = set()
+        self._losses = {
+            name: LossLog(f"argument {name!r} of task {task!r}", "annotate its exact type", log)
+            for name in signature.parameters
+        }
 
     def is_plain(self, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
         """Return whether a call is valid and survives encoding without any conversion.
@@ -114,21 +117,16 @@ class ArgumentConverter:
         exact = {}
         for index, (name, value) in enumerate(received):
             changes = differences(sent[index], value)
-            if any(
-                isinstance(old, str) and isinstance(new, bytes | bytearray) for old, new in changes
-            ):
-                # msgspec would decode the string as base64.
-                raise Refused(
-                    f"invalid argument {name!r} for {self._task!r}: expected bytes, got str"
-                )
             if changes and all(self._must_preserve(name, old, new) for old, new in changes):
                 with contextlib.suppress(TypeError, ValueError, RecursionError):
                     exact[index] = self._exact_format(name).encode(sent[index])
                     continue
-            for old, new in changes:
-                # Programs rely on receiving plain values here, so this is not corrected.
-                if type(new) in (str, int, list, dict) and not isinstance(old, type(new)):
-                    self._warn_once(name, type(old), type(new))
+            # A conversion that the annotation asks for, such as a dict to a model, is not a loss.
+            self._losses[name].report(
+                (old, new)
+                for old, new in changes
+                if type(new) in (str, bytes, int, list, dict) or self._must_preserve(name, old, new)
+            )
         return exact
 
     def _must_preserve(self, name: str, sent: object, received: object) -> bool:
@@ -140,17 +138,11 @@ class ArgumentConverter:
             self._union_members[name] = {cls for _, cls in declared_types(ambiguous)} - {object}
         return not self._union_members[name].isdisjoint(type(sent).__mro__)
 
-    def _warn_once(self, name: str, sent: type, received: type) -> None:
-        if name not in self._warned:
-            self._warned.add(name)
-            log.warning(
-                "a %s in argument %r of task %r will arrive as a %s; annotate its exact type",
-                *(sent.__name__, name, self._task, received.__name__),
-            )
-
     def _exact_format(self, name: str) -> ExactFormat:
         if name not in self._exact_formats:
-            self._exact_formats[name] = ExactFormat(self._declared[name], _reject_other_schema)
+            self._exact_formats[name] = ExactFormat(
+                self._declared[name], _reject_other_schema, self._losses[name]
+            )
         return self._exact_formats[name]
 
     def _with_parameters(
@@ -174,20 +166,13 @@ class ArgumentConverter:
             raise Unreadable(f"invalid argument {name!r} for {self._task!r}: {reason}") from None
 
 
-def _resolve_hints(function: Any, signature: inspect.Signature) -> tuple[dict[str, Any], bool]:
-    """Return the annotations that can be evaluated, and whether that is all of them."""
+def _is_fully_annotated(function: Any) -> bool:
+    """Return whether release 0.1.0 could evaluate the annotations, and so enforced them."""
     try:
-        return typing.get_type_hints(function), True
+        typing.get_type_hints(function)
     except Exception:  # For example, a name is imported only under TYPE_CHECKING.
-        hints: dict[str, Any] = {}
-    scope = getattr(inspect.unwrap(function), "__globals__", {})
-    annotations = {name: parameter.annotation for name, parameter in signature.parameters.items()}
-    for name, annotation in {**annotations, "return": signature.return_annotation}.items():
-        if annotation is not signature.empty:
-            holder = types.SimpleNamespace(__annotations__={name: annotation})
-            with contextlib.suppress(Exception):
-                hints |= typing.get_type_hints(holder, scope)
-    return hints, False
+        return False
+    return True
 
 
 def _convertible(annotation: Any) -> Any:

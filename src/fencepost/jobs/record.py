@@ -21,6 +21,7 @@ import msgspec
 from msgspec.msgpack import Ext
 
 from fencepost._core.codec import as_model, of_model
+from fencepost._core.values import minimum_size
 from fencepost.errors import Refused
 from fencepost.jobs.zones import Zone, collect_zones, restore_zones
 
@@ -133,6 +134,7 @@ def pack(
     Raises:
         Refused: The arguments cannot be encoded, or need more than ``most`` bytes.
     """
+    _check_size(task, minimum_size((*args, *kwargs.values())), most)
     try:
         body = _encode([task, args, kwargs] if kwargs else [task, args])
         size = len(body)
@@ -142,12 +144,16 @@ def pack(
             body = _encode([task, args, kwargs, metadata])
     except _CODEC_ERRORS as error:
         raise Refused(f"the arguments of {task!r} cannot be stored as msgpack: {error}") from error
+    _check_size(task, size, most)
+    return body
+
+
+def _check_size(task: str, size: int, most: int) -> None:
     if size > most:
         raise Refused(
-            f"the arguments of {task!r} take {size} bytes, more than max_body ({most}); "
+            f"the arguments of {task!r} take at least {size} bytes, more than max_body ({most}); "
             "store the data elsewhere and send its key"
         )
-    return body
 
 
 def _zones_of(value: Any) -> list[Zone]:

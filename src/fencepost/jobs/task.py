@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar
 
 from fencepost._core import validate
+from fencepost._core.hints import lazy_signature
 from fencepost._core.keys import bounded
 from fencepost._core.validate import Duration, Key
 from fencepost.errors import Refused
@@ -80,7 +81,7 @@ class Task(Generic[P, R]):
         self._header = self._encode_header("-", "-")
         self._when = relative_time(options.debounce or 0)
         self._expires = "" if options.expires is None else relative_time(options.expires)
-        self._signature = inspect.signature(function)
+        self._signature = lazy_signature(function)
         self.__name__ = self.name
         self.__doc__ = function.__doc__
         self.__wrapped__ = function

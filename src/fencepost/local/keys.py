@@ -17,6 +17,8 @@ from decimal import Decimal
 from typing import Any, Final
 from uuid import UUID
 
+from fencepost._core.hints import lazy_signature
+
 PLAIN_TYPES: Final = frozenset((int, str, bytes, type(None), UUID, date, timedelta))
 """Equal values of these types are interchangeable."""
 
@@ -110,7 +112,7 @@ class CallKeys:
 def signature_of(fn: Callable[..., Any]) -> inspect.Signature | None:
     """Return a callable's signature, or None for a builtin that has none."""
     try:
-        return inspect.signature(fn)
+        return lazy_signature(fn)
     except ValueError:
         return None
 

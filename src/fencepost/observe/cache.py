@@ -43,7 +43,11 @@ class Refresh(Event):
 
 @dataclass(frozen=True, slots=True)
 class EntryDiscarded(Event):
-    """A cache discarded an entry. ``reason`` is ``corrupt``, ``foreign`` or ``oversized``."""
+    """A cache discarded an entry.
+
+    ``reason`` is ``corrupt``, ``foreign``, ``oversized``, or ``outdated`` if the fields of the
+    declared type have changed.
+    """
 
     cache: str
     key: str

@@ -20,6 +20,7 @@ from fencepost._core.script import Call
 from fencepost.cache.engine.breaker import Breakers, RecentFailures
 from fencepost.cache.engine.local_state import LocalState
 from fencepost.cache.engine.singleflight import AsyncFlights, Release, SyncFlights
+from fencepost.cache.functions.codecs import FunctionCodecs
 from fencepost.cache.functions.keys import KeyRegistry
 from fencepost.cache.hot.near import Rates
 from fencepost.cache.options import CacheOptions
@@ -64,6 +65,7 @@ class CacheBase(Generic[T]):
         self._codec = codec
         self._components = client.components
         self._function_keys = KeyRegistry((id(client), name))
+        self._function_codecs = FunctionCodecs()
         recorder = CacheRecorder(client.hook, self._local.drop)
         self._counts = recorder.counts
         self._context = ctx = CacheContext(
@@ -75,6 +77,7 @@ class CacheBase(Generic[T]):
             limiter=limiter,
             make_waiter=make_waiter,
             call_later=call_later,
+            function_codec=self._function_codecs.find,
         )
         self._flights = make_flights(partial(release_leases, self._io, ctx))
         self._breaker = Breakers(lambda key: endpoint_for_key(client.endpoint, ctx.entry(key)))
@@ -88,7 +91,8 @@ class CacheBase(Generic[T]):
     def _with_codec(self, codec: Codec[Any]) -> Self:
         """Return a view with another codec. It shares entries, limits, statistics and near cache."""
         view = copy.copy(self)
-        view._codec, view._context = codec, replace(self._context, codec=codec)  # noqa: SLF001
+        context = replace(self._context, codec=codec, function_codec=None)
+        view._codec, view._context = codec, context  # noqa: SLF001
         return view
 
     def stats(self) -> dict[str, Any]:

@@ -33,13 +33,14 @@ class NearEntry(NamedTuple):
 
     result: Result
     shared_with: Codec[Any] | None
+    fields: bytes = b""
 
     def value(self, codec: Codec[Any]) -> Any:
         """Return the value for one caller, or None if it is not of the codec's type."""
         if codec is self.shared_with:
             return self.result.value
         try:
-            return codec.decode(*self.result.payload)
+            return codec.decode(*self.result.payload) if codec.accepts(self.fields) else None
         except Undecodable:
             return None
 
@@ -121,7 +122,7 @@ class LocalState:
         )
         if not shared:
             result.value = None  # The decoded object belongs to the caller.
-        entry = NearEntry(result, codec if shared else None)
+        entry = NearEntry(result, codec if shared else None, stored.header.fields)
         self.near.store(header.key, reservation, entry, sent, ttl_ms / 1000)
 
     def drop(self, key: str) -> None:

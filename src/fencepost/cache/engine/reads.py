@@ -98,6 +98,8 @@ class Reads(CacheBase[T], ABC):
             self._local.keep_header(key, header)
         if now_ms >= snapshot.early_refresh_start:
             return None
+        if snapshot.fields != self._codec.fingerprint and not self._codec.accepts(snapshot.fields):
+            return None
         try:
             value = self._codec.decode(snapshot.format, raw[len(snapshot.prefix) :])
         except Undecodable:

@@ -20,6 +20,7 @@ from typing import Any, Final, TypeVar
 
 from fencepost._core import validate
 from fencepost._core.call_keys import CallSignature, KeyTemplate, encode_argument
+from fencepost._core.hints import lazy_signature
 from fencepost.cache.functions.bytecode import used_variables
 from fencepost.cache.functions.identity import FunctionIdentity
 from fencepost.errors import Refused
@@ -229,7 +230,7 @@ def with_all_arguments(signature: CallSignature, callback: Callable[..., R]) -> 
     positional = [p for p in parameters if p.kind <= p.POSITIONAL_OR_KEYWORD]
     keywords = {p.name: p for p in parameters if p.kind is p.KEYWORD_ONLY}
     try:
-        inspect.signature(callback).bind(*positional, **keywords)
+        lazy_signature(callback).bind(*positional, **keywords)
     except ValueError:
         pass  # Some builtins have no signature.
     except TypeError as error:

@@ -62,6 +62,7 @@ class CacheContext:
         implicit_tags: Tags whose versions are read before every load. It gains ``TAG_EPOCH`` when a
             loader first returns a tag that its caller did not pass.
         own_tokens: Recent lease tokens of this process, for ``coalesce="process"``.
+        function_codec: Returns the codec of the cached function that reads a key, if it differs.
     """
 
     name: str
@@ -75,6 +76,7 @@ class CacheContext:
     call_later: CallLater | None = field(default=None, compare=False)
     implicit_tags: set[str] = field(default_factory=set, compare=False)
     own_tokens: OrderedDict[str, None] = field(default_factory=OrderedDict, compare=False)
+    function_codec: Callable[[str], Codec[Any] | None] | None = field(default=None, compare=False)
 
     @property
     def remember_ms(self) -> int:

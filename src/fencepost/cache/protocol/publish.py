@@ -7,12 +7,14 @@ invalidation may still publish, but its entry carries the old version and is a m
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Collection, Mapping
 from typing import Any
 
 from msgspec import Struct
 
 from fencepost._core import commands
+from fencepost._core.codec import Undecodable
 from fencepost._core.port import Port
 from fencepost.cache.arguments import ReadOptions, check_header_size, read_options
 from fencepost.cache.entry import Loaded, Missing, NotModified, Status
@@ -60,6 +62,7 @@ class Candidate(Struct):
     revision: int | None = None
     value: Any = None
     payload: Payload = NO_PAYLOAD
+    fields: bytes = b""
 
     @classmethod
     def now(cls, io: Port, read: ReadOptions) -> Candidate:
@@ -80,7 +83,7 @@ class Candidate(Struct):
             self._override(read_options(previous.header.tag_versions, value.ttl, stale))
             self.revision = previous.revision
             if not previous.header.negative:
-                self.payload = previous.payload
+                self.payload, self.fields = previous.payload, previous.header.fields
                 self.value = ctx.codec.decode(*self.payload)
             return self
         if isinstance(value, Loaded):
@@ -91,9 +94,18 @@ class Candidate(Struct):
         if self.tags:
             check_header_size(key, self.tags)
         if value is not None:
-            letter, encoded, self.value = ctx.codec.prepare(value)
-            self.payload = (letter, encoded)
+            self._encode(ctx, key, value)
         return self
+
+    def _encode(self, ctx: CacheContext, key: str, value: Any) -> None:
+        if ctx.function_codec is not None and (codec := ctx.function_codec(key)) is not None:
+            self.payload, self.fields = codec.encode(codec.conform(value)), codec.fingerprint
+            with contextlib.suppress(Undecodable):  # The value has no form as plain data.
+                value = ctx.codec.decode(*self.payload)
+            self.value = value
+        else:
+            letter, encoded, self.value = ctx.codec.prepare(value)
+            self.payload, self.fields = (letter, encoded), ctx.codec.fingerprint
 
     def _override(self, options: ReadOptions) -> None:
         self.ttl, self.stale = options.ttl, options.stale
@@ -140,6 +152,7 @@ class Candidate(Struct):
             negative=self.value is None,
             format=letter,
             tag_versions={tag: versions[tag] for tag in self.tags} if self.tags else {},
+            fields=self.fields,
         )
         entry = encode(token, revision, expiry.fresh_until, header, encoded)
         return token, revision, entry, expiry.ttl_ms, ctx.remember_ms

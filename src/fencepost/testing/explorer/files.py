@@ -16,6 +16,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from fencepost._core.hints import lazy_signature
 from fencepost.errors import Refused
 from fencepost.testing.sim.scenario import Scenario
 
@@ -60,7 +61,7 @@ def _constant(scenario: Scenario) -> Scenario:
 def _is_factory(function: Callable[..., Any], module: ModuleType) -> bool:
     if function.__module__ != module.__name__ or function.__name__.startswith("_"):
         return False
-    signature = inspect.signature(function)
+    signature = lazy_signature(function)
     optional = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
     needed = [
         parameter

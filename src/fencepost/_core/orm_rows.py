@@ -1,0 +1,95 @@
+"""Take SQLAlchemy and SQLModel rows apart, and rebuild them outside a session.
+
+SQLAlchemy is imported only after the application has passed one of its rows or classes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from typing import Any, Final
+
+STATE: Final = "_sa_instance_state"
+
+
+def mapper_of(cls: Any) -> Any:
+    """Return the mapper of a mapped class, or None for any other class."""
+    manager = vars(cls).get("_sa_class_manager")
+    return manager.mapper if manager is not None and manager.is_mapped else None
+
+
+def attribute_types(cls: Any) -> dict[str, Any]:
+    """Return the type of each column and relationship of a mapped class."""
+    mapper = mapper_of(cls)
+    types = {
+        name: getattr(attribute.expression.type, "enum_class", None) or Any
+        for name, attribute in mapper.column_attrs.items()
+    }
+    return types | {name: link.mapper.class_ for name, link in mapper.relationships.items()}
+
+
+def has_related_state(row: Any) -> bool:
+    """Return whether a copy of the row's columns alone would show wrong relationships."""
+    state = getattr(row, STATE, None)
+    return state is not None and any(
+        state.has_identity or link.key in vars(row) for link in state.mapper.relationships
+    )
+
+
+def split(row: Any, fields: Iterable[str]) -> tuple[bool, dict[str, Any]]:
+    """Return whether the row is in the database, and its loaded attributes.
+
+    Expired columns and the class's declared ``fields`` are loaded first, if the session allows it.
+    """
+    from sqlalchemy.exc import InvalidRequestError
+    from sqlalchemy.ext.mutable import Mutable
+    from sqlalchemy.orm.collections import collection_adapter
+
+    state = getattr(row, STATE)
+    links = state.mapper.relationships
+    expired = [name for name in state.expired_attributes if name not in links]
+    if unloaded := [name for name in (*expired, *fields) if name not in vars(row)]:
+        for name in unloaded if state.async_session is None else ():
+            # Following two-way relationships could load the whole database.
+            if not (name in links and links[name].back_populates):
+                with contextlib.suppress(InvalidRequestError):
+                    getattr(row, name, None)
+    attributes: dict[str, Any] = {}
+    for name, value in vars(row).items():
+        if name in links and links[name].uselist:
+            attributes[name] = list(collection_adapter(value))
+        elif isinstance(value, Mutable) and isinstance(value, dict | list | set):
+            attributes[name] = next(c for c in (dict, list, set) if isinstance(value, c))(value)
+        elif not name.startswith(("_sa_", "_AssociationProxy")):
+            attributes[name] = value
+    return state.has_identity, attributes
+
+
+def create(cls: Any) -> Any:
+    """Return an empty row without running its constructor, as a query does."""
+    mapper = mapper_of(cls)
+    mapper.registry.configure(cascade=True)
+    return mapper.class_manager.new_instance()
+
+
+def fill(rows: list[tuple[Any, bool, dict[str, Any]]]) -> None:
+    """Give empty rows what ``split`` returned. The rows may refer to each other."""
+    from sqlalchemy.orm import make_transient_to_detached
+    from sqlalchemy.orm.attributes import set_committed_value
+
+    related = []
+    for row, _, attributes in rows:
+        links = mapper_of(type(row)).relationships
+        for name, value in attributes.items():
+            if name in links:
+                related.append((row, name, value))
+            elif name.startswith("__pydantic_"):
+                object.__setattr__(row, name, value)
+            else:
+                vars(row)[name] = value
+    # Relationships come second, because a dict or set of rows reads their columns.
+    for row, name, value in related:
+        set_committed_value(row, name, value)
+    for row, persistent, _ in rows:
+        if persistent:  # Reading an unloaded relationship now raises instead of looking empty.
+            make_transient_to_detached(row)

@@ -1,0 +1,63 @@
+"""Find the codec of the cached function that reads a key.
+
+``cache.set(price.key(42), value)`` then stores what a call of ``price`` would have stored.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, Final
+
+from fencepost._core.codec import Codec
+from fencepost.cache.functions.annotations import return_type
+from fencepost.cache.functions.keys import FunctionKeys
+
+_MAX_KEYS: Final = 10_000
+_CodecOf = Callable[[], Codec[Any] | None]
+
+
+class FunctionCodecs:
+    """The functions of one cache, by the pattern of their keys and by recent results of ``key()``."""
+
+    def __init__(self) -> None:
+        self._by_prefix: dict[str, dict[str, tuple[FunctionKeys, _CodecOf]]] = {}
+        self._prefixes: tuple[str, ...] = ()
+        self._by_key: dict[int, _CodecOf] = {}
+
+    def add(
+        self, function: Any, keys: FunctionKeys, base: Codec[Any], key_of: Callable[..., str]
+    ) -> Callable[..., str]:
+        """Register a function. Return a form of ``key_of`` that records each key as the function's."""
+
+        @functools.cache
+        def codec_of() -> Codec[Any] | None:
+            codec = base.for_function(keys.identity.name, return_type(function), b"")
+            return None if codec == base else codec
+
+        # A template without a prefix, or a key function, could match any key.
+        if keys.prefix and len(self._by_prefix) < _MAX_KEYS:
+            functions = self._by_prefix.setdefault(keys.prefix, {})
+            functions.setdefault(keys.identity.name, (keys, codec_of))
+            if len(self._prefixes) != len(self._by_prefix):
+                self._prefixes = tuple(self._by_prefix)
+            return key_of
+
+        def key(*args: Any, **kwargs: Any) -> str:
+            name = key_of(*args, **kwargs)
+            if len(self._by_key) >= _MAX_KEYS:
+                self._by_key.clear()
+            self._by_key[hash(name)] = codec_of
+            return name
+
+        return key
+
+    def find(self, key: str) -> Codec[Any] | None:
+        """Return the codec for a key, or None if the cache's own codec applies."""
+        if key.startswith(self._prefixes):
+            for prefix in filter(key.startswith, self._prefixes):
+                for keys, codec_of in list(self._by_prefix[prefix].values()):
+                    if keys.matches(key):
+                        return codec_of()
+        recorded = self._by_key.get(hash(key))
+        return None if recorded is None else recorded()

@@ -1,0 +1,26 @@
+"""Every decorator accepts annotations that cannot be evaluated yet, or at all."""
+
+import sys
+from decimal import Decimal
+
+from fencepost._core.hints import resolve_hints
+from fencepost.local import LocalCache
+
+# Python 3.14 evaluates annotations lazily without the import.
+SOURCE = "" if sys.version_info >= (3, 14) else "from __future__ import annotations"
+SOURCE += """
+def price(id: int, fields: OnlyForTypeCheckers[str]) -> list[DefinedLater]:
+    return [DefinedLater(id)]
+"""
+
+
+def test_decorators_accept_undefined_names(client):
+    exec(SOURCE, module := {"__name__": "shop"})
+    price, cache = module["price"], client.cache("c")
+    decorators = [cache.cached(), LocalCache(9).cached(), client.lock("a:{id}")]
+    functions = [decorate(price) for decorate in decorators]
+    task = client.jobs("a").job()(price)
+    module["DefinedLater"] = Decimal
+    assert [function(1, "a") for function in functions * 2] == [[Decimal(1)]] * 6
+    assert task.send(1, "a")
+    assert resolve_hints(price, None) == {"id": int, "fields": None, "return": list[Decimal]}
