@@ -348,9 +348,8 @@ def test_serve_passes_port_and_data_and_ignores_the_host_variable() -> None:
 
 def test_make_test_lints_first() -> None:
     lines = make("-n", "test").splitlines()
-    assert [n for n, line in enumerate(lines) if "ruff check" in line] < [
-        n for n, line in enumerate(lines) if "pytest" in line
-    ]
+    steps = ["ruff check", "ruff format", "mypy", "lint-imports", "pytest"]
+    assert [step for line in lines for step in steps if step in line] == steps
 
 
 def pins(name: str) -> dict[str, str]:
