@@ -85,6 +85,14 @@ def record(target, data, database):
         shop = Shop(client, engine, ttl=5 * DECADE)
         populate_campus(http)
         populate_shop(shop, engine)
+        if target.parent.name != "v0.1.0":
+            from compat import application_0_2
+            from fencepost.server.backup import backup
+
+            application_0_2.populate(client, server.url, 5 * DECADE)
+            if target.name == "sqlite":
+                target.mkdir(parents=True)
+                backup(data, target.parent / "backup.zip")
         shutil.copytree(server.data / "appendonlydir", target / "appendonlydir")
         names = observable_names(http, shop, server.url, database)
     engine.dispose()
@@ -96,7 +104,7 @@ def main(target):
         tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch,
         PostgresProcess() as postgres,
     ):
-        file = Path(scratch, "campus.sqlite3")
+        file = Path(scratch, "sqlite", "campus.sqlite3")
         names = record(target / "sqlite", Path(scratch, "sqlite"), f"sqlite:///{file}")
         with contextlib.closing(sqlite3.connect(file)) as connection:
             (target / "sqlite/database.sql").write_text("\n".join(connection.iterdump()) + "\n")
@@ -113,5 +121,6 @@ def main(target):
 
 if __name__ == "__main__":
     # Lift the one-year limit on TTLs, so that the stored cache entries do not expire.
-    with mock.patch("fencepost.cache.options.seconds"):
+    check = "seconds" if sys.argv[1].endswith("v0.1.0") else "_store_seconds"
+    with mock.patch(f"fencepost.cache.options.{check}"):
         main(Path(sys.argv[1]))

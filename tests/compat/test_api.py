@@ -1,4 +1,4 @@
-"""Programs written against the release keep working."""
+"""Programs written against a release keep working."""
 
 import importlib
 import inspect
@@ -16,7 +16,11 @@ import pytest
 from compat.surface import check_calls, describe_commands, parameters
 
 HERE = Path(__file__).parent
-RELEASE = json.loads((HERE / "v0.1.0" / "api.json").read_text())
+
+
+@pytest.fixture(params=["v0.1.0", "v0.2.0"])
+def release(request):
+    return json.loads((HERE / request.param / "api.json").read_text())
 
 
 def is_instance_attribute(cls, name):
@@ -24,9 +28,9 @@ def is_instance_attribute(cls, name):
     return any(re.search(rf"self\.{name}\b", inspect.getsource(base)) for base in bases)
 
 
-def test_exported_names_accept_the_same_calls():
+def test_exported_names_accept_the_same_calls(release):
     broken = []
-    for paths, members in RELEASE["exports"].items():
+    for paths, members in release["exports"].items():
         value, *aliases = map(pkgutil.resolve_name, paths.split())
         assert all(alias is value for alias in aliases), paths
         for name, recorded in members.items():
@@ -53,9 +57,9 @@ def test_control_incompatible_signatures_are_detected(changed):
         check_calls(changed, recorded)
 
 
-def test_commands_keep_their_options():
+def test_commands_keep_their_options(release):
     current = describe_commands()
-    for command, offered in RELEASE["commands"].items():
+    for command, offered in release["commands"].items():
         assert set(offered.split()) <= set(current[command].split()), command
 
 

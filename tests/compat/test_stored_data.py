@@ -1,4 +1,4 @@
-"""Data that the release stored opens whole, on SQLite and PostgreSQL."""
+"""Data that each release stored opens whole, on SQLite and PostgreSQL."""
 
 import json
 import shutil
@@ -20,12 +20,12 @@ from fencepost.sql import guards, migrations
 from fencepost.testing import DueJobs
 from support.servers.databases import run_script, schema_differences
 
-RELEASE = Path(__file__).parent / "v0.1.0"
+HERE = Path(__file__).parent
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(params=["v0.1.0/sqlite", "v0.1.0/postgres", "v0.2.0/sqlite", "v0.2.0/postgres"])
 def fixture_folder(request):
-    return RELEASE / request.param
+    return HERE / request.param
 
 
 @pytest.fixture
@@ -96,7 +96,9 @@ def test_library_data_is_whole(client, engine):
             client.fenced_set("balance", "0", lease)
 
 
-def test_campus_data_is_whole_and_observable_names_remain(client, embedded, engine, database_url):
+def test_campus_data_is_whole_and_observable_names_remain(
+    client, embedded, engine, database_url, fixture_folder
+):
     counts = "SELECT id, like_count FROM activities WHERE id < 4"
     assert rows(engine, counts) == {(1, 3), (2, 1), (3, 0)}, "the journal holds the rest"
     with campus(embedded.data.parent, database_url) as http:
@@ -118,8 +120,20 @@ def test_campus_data_is_whole_and_observable_names_remain(client, embedded, engi
     expected = {(item, user) for item in (1, 3) for user in USERS}
     assert rows(engine, "SELECT activity_id, user_id FROM activities_likes") == expected
     assert schema_differences(engine) == []
-    for source, recorded in json.loads((RELEASE / "names.json").read_text()).items():
+    for source, recorded in json.loads((fixture_folder.parent / "names.json").read_text()).items():
         assert set(recorded) <= set(names[source]), source
+
+
+def test_backup_restores_with_its_typed_entries_and_django_keys(tmp_path, monkeypatch):
+    monkeypatch.delenv("FENCEPOST_SERVER", raising=False)
+    archive, database = HERE / "v0.2.0" / "backup.zip", f"sqlite:///{tmp_path}/campus.sqlite3"
+    restore = [sys.executable, "-m", "fencepost", "restore", archive, f"--data={tmp_path}"]
+    subprocess.run(restore, check=True)
+    with start(tmp_path / "server") as server, campus(tmp_path, database) as http:
+        likers = [http.get(f"/api/activities/{item}/likes").json()["items"] for item in (1, 2, 3)]
+        assert list(map(len, likers)) == [3, 0, 3]
+        program = f"from compat.application_0_2 import check; check({server.url!r})"
+        subprocess.run([sys.executable, "-c", program], cwd=HERE.parent, check=True)
 
 
 def upgrade_by_script(engine, schemas):
@@ -167,6 +181,7 @@ def upgrade_after_lost_connections(engine, schemas):
         pytest.param(upgrade_after_lost_connections, marks=pytest.mark.extended),
     ],
 )
+@pytest.mark.parametrize("fixture_folder", ["v0.1.0/sqlite", "v0.1.0/postgres"], indirect=True)
 def test_upgrade_keeps_every_row(engine, upgrade):
     before = contents(engine)
     assert schema_differences(engine)

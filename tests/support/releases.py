@@ -16,9 +16,9 @@ RELEASES = {"0.1.0": "a28170f", "0.2.0": "dcda952"}
 
 @functools.cache
 def release_tree(commit):
-    """Return a folder with the source, examples and manual of a released commit."""
+    """Return a folder with the files of a released commit."""
     require("history", shutil.which("git") is not None)
-    command = ["git", "archive", commit, "src", "examples", "docs", "README.md"]
+    command = ["git", "archive", commit]
     archive = subprocess.run(command, cwd=ROOT, capture_output=True)
     require("history", archive.returncode == 0)
     folder = tempfile.mkdtemp(prefix="fp-release-")
