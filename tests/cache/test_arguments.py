@@ -125,3 +125,26 @@ def test_typed_keywords_match_the_options():
 def test_counters_exist_before_the_first_call(open_client):
     stats = open_client().cache("products").stats()
     assert [stats[name] for name in ("hits", "misses", "loads", "rejected_older")] == [0] * 4
+
+
+def test_load_limit_is_an_alias_of_load_timeout() -> None:
+    options = CacheOptions(load_limit=7)
+    assert options == CacheOptions(load_timeout=7)
+    assert dataclasses.replace(options, load_limit=8).load_timeout == 8
+    assert dataclasses.replace(options, load_timeout=9).load_limit == 9
+
+
+@pytest.mark.parametrize(("key", "count"), [("k", 8000), ("k" * 4000, 2100)], ids=["tags", "key"])
+def test_too_many_tags_are_refused_before_any_key_is_created(client, namespace, key, count):
+    cache, tags = client.cache("pages"), [f"{number:06}" for number in range(count)]
+    for call in (
+        lambda: cache.set(key, 1, tags=tags),
+        lambda: cache.set_many({"first": 1, key: Loaded(1, tags=tags)}),
+        lambda: cache.get(key, pytest.fail, tags=tags),
+        lambda: cache.get(key, lambda: Loaded(1, tags=tags)),
+        lambda: cache.get_many([key], pytest.fail, tags=tags),
+        lambda: cache.write_through(key, 1, pytest.fail, tags=tags),
+    ):
+        with pytest.raises(Refused, match="must fit"):
+            call()
+        assert client.command("KEYS", f"*{namespace}*") == []

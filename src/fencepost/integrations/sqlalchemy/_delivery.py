@@ -35,19 +35,27 @@ class Invalidation:
     keys: set[str | int | UUID] = field(default_factory=set)
     tags: set[str] = field(default_factory=set)
     everything: bool = False
+    revisions: dict[str | int | UUID, int] = field(default_factory=dict)
+    """The newest revision of each of ``keys`` that has one."""
 
     def merge(self, other: Invalidation) -> None:
         """Extend this invalidation to cover another one."""
         self.keys |= other.keys
         self.tags |= other.tags
         self.everything |= other.everything
+        for key, revision in other.revisions.items():
+            self.revisions[key] = max(revision, self.revisions.get(key, 0))
 
     def calls(self, cache: AnyCache) -> Iterator[Callable[[], Any]]:
         """Yield the calls that apply this invalidation. They are safe to repeat."""
         if self.everything:
             yield cache.clear
-        if self.keys:
-            yield partial(cache.invalidate, *self.keys)
+        by_revision: dict[int | None, list[str | int | UUID]] = {}
+        for key in self.keys:
+            by_revision.setdefault(self.revisions.get(key), []).append(key)
+        for revision, keys in by_revision.items():
+            call = partial(cache.invalidate, *keys)
+            yield call if revision is None else partial(call, revision=revision)
         if self.tags:
             yield partial(cache.invalidate_tags, *self.tags)
 

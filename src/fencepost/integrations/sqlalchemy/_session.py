@@ -15,6 +15,8 @@ from sqlalchemy.util import await_only
 from fencepost import Refused
 from fencepost.cache import AsyncCache, Cache
 from fencepost.cache.arguments import cache_key, tag_names
+from fencepost.cache.format import revision_text
+from fencepost.cache.sessions.sqlalchemy import mark_written
 from fencepost.integrations.sqlalchemy._delivery import AnyCache, Invalidation, send, send_async
 
 _INFO_KEY: Final = "fencepost.invalidations"
@@ -25,6 +27,7 @@ def invalidate_on_commit(
     cache: Cache[Any] | AsyncCache[Any],
     *keys: str | int | UUID,
     tags: Iterable[str] = (),
+    revision: int | None = None,
 ) -> None:
     """Invalidate keys and tags after the session's transaction commits, before ``commit()`` returns.
 
@@ -32,13 +35,16 @@ def invalidate_on_commit(
     invalidation. If the cache's server is unreachable, ``commit()`` still succeeds, and the
     invalidation is retried in the background until the client closes.
 
-    Like ``session.add()``, this does no I/O and begins a transaction if there is none.
+    Like ``session.add()``, this does no I/O and begins a transaction if there is none. Until that
+    transaction ends, reads that are given this session bypass the cache.
 
     Args:
         session: The session that changes the cached data.
         cache: The cache. An ``AsyncCache`` needs an ``AsyncSession``.
         *keys: Keys to invalidate. For a cached function, pass ``function.key(...)``.
         tags: Tags to invalidate.
+        revision: The version of the keys' rows after the change. Loads that return an older
+            revision wait for their replica to catch up.
 
     Raises:
         Refused: An argument is invalid. Nothing was registered.
@@ -59,8 +65,14 @@ def invalidate_on_commit(
     for key in keys:
         cache_key(key)  # Reject an invalid key while the transaction can still roll back.
     invalidation = Invalidation(set(keys), set(tag_names(tags)))
+    if revision is not None:
+        revision_text(revision)  # Rejects an invalid revision.
+        if not keys:
+            raise Refused("revision applies only to keys; pass at least one key")
+        invalidation.revisions = dict.fromkeys(keys, revision)
     if not session.in_transaction():
         session.begin()
+    mark_written(session)
     _current_level(session).invalidations[cache].merge(invalidation)
 
 
@@ -74,7 +86,14 @@ class _Level:
 
     def __init__(self) -> None:
         self.invalidations: dict[AnyCache, Invalidation] = defaultdict(Invalidation)
-        self.may_have_committed = False
+        self.may_have_committed = self.committed = False
+
+    def outcome(self) -> dict[AnyCache, Invalidation]:
+        """Return the invalidations that apply now that the transaction has ended."""
+        if not self.committed:  # Reads would wait for a revision that may never exist.
+            for invalidation in self.invalidations.values():
+                invalidation.revisions.clear()
+        return self.invalidations if self.may_have_committed else {}
 
 
 def _current_level(session: Session) -> _Level:
@@ -87,10 +106,15 @@ def _current_level(session: Session) -> _Level:
 # These listen to all sessions, because a session's first invalidation may come from the flush that
 # follows before_commit.
 @event.listens_for(Session, "before_commit")
-@event.listens_for(Session, "after_commit")
-def _on_commit(session: Session) -> None:
+def _before_commit(session: Session) -> None:
     # With a savepoint still open, before_commit marks only the savepoint. after_commit covers that.
     _current_level(session).may_have_committed = True
+
+
+@event.listens_for(Session, "after_commit")
+def _after_commit(session: Session) -> None:
+    level = _current_level(session)
+    level.may_have_committed = level.committed = True
 
 
 @event.listens_for(Session, "after_transaction_end")
@@ -99,13 +123,13 @@ def _on_end(session: Session, transaction: SessionTransaction) -> None:
         return
     if transaction.parent is None:
         level = session.info.pop(_INFO_KEY)[None]
-        if level.may_have_committed and level.invalidations:
-            _deliver(session, level.invalidations)
+        if invalidations := level.outcome():
+            _deliver(session, invalidations)
     elif transaction.nested:
         level = session.info[_INFO_KEY].pop(transaction, _Level())
-        if level.may_have_committed:  # The enclosing transaction can still roll back.
-            for cache, invalidation in level.invalidations.items():
-                _current_level(session).invalidations[cache].merge(invalidation)
+        # The enclosing transaction can still roll back.
+        for cache, invalidation in level.outcome().items():
+            _current_level(session).invalidations[cache].merge(invalidation)
     elif not session.is_active:  # A flush has failed.
         _current_level(session).may_have_committed = False
 
