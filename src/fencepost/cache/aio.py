@@ -19,6 +19,7 @@ from fencepost.cache.arguments import (
 )
 from fencepost.cache.decorator import (
     AsyncDecorator,
+    FunctionOptions,
     KeyOf,
     decorate_async,
 )
@@ -386,6 +387,8 @@ class AsyncCache(BulkReads[T], Writes[T]):
         tags: Iterable[str] | Callable[..., Iterable[str]] = (),
         ttl: Duration | None = None,
         stale: Duration | None = None,
+        session: object = None,
+        complete_key: bool = False,
     ) -> AsyncDecorator:
         """Return a decorator that caches the results of an async function.
 
@@ -396,11 +399,18 @@ class AsyncCache(BulkReads[T], Writes[T]):
             key: A template such as ``"price:{product_id}"``, or a function of the arguments. By
                 default the key consists of the function's name and all its arguments.
             tags: Tags for each entry, or a function of the arguments that returns them.
+                ``{parameter}`` in a tag is filled in, and the literal tag is kept too.
             ttl: Overrides the cache's TTL.
             stale: Shortens the cache's stale period.
+            session: A database session that the function uses without receiving it as an argument,
+                or a function of the arguments that returns it.
+            complete_key: Declares that the key covers everything that the result depends on. What
+                the function captures is then not analyzed.
         """
         read = read_options(ttl=ttl, stale=stale)
-        return decorate_async(self, key, tags, read.ttl, read.stale)
+        return decorate_async(
+            self, FunctionOptions(key, tags, read.ttl, read.stale, session, complete_key)
+        )
 
     async def explain(self, key: Key) -> Explanation:
         """Return a key's stored state and its recent refreshes in this process, for debugging."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Coroutine, Iterable
-from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, Self, TypeVar, overload
 
 from fencepost._core.codec import Codec
 from fencepost._core.port import run_sync
@@ -16,7 +16,10 @@ from fencepost.cache.functions.annotations import return_type
 from fencepost.cache.functions.codecs import FunctionCodecs
 from fencepost.cache.functions.keys import FunctionKeys, KeyRegistry, with_all_arguments
 from fencepost.cache.functions.keys import KeyOf as KeyOf
+from fencepost.cache.functions.templates import tag_filler
 from fencepost.cache.options import CacheOptions
+from fencepost.cache.sessions import is_session, track_sessions, view_factory, view_of
+from fencepost.cache.view import SourceView, combine
 from fencepost.errors import Refused
 from fencepost.local.decorator import object_first
 
@@ -25,6 +28,17 @@ Q = ParamSpec("Q")
 R = TypeVar("R")
 S = TypeVar("S")
 Tags = Iterable[str] | Callable[..., Iterable[str]]
+
+
+class FunctionOptions(NamedTuple):
+    """The arguments of ``cached()``."""
+
+    key: str | KeyOf | None
+    tags: Tags
+    ttl: Duration | None
+    stale: Duration | None
+    session: object
+    complete_key: bool
 
 
 class Cached(Protocol[P, R]):
@@ -52,11 +66,15 @@ class Cached(Protocol[P, R]):
     @overload
     def __get__(self, instance: object, owner: type, /) -> Self: ...
 
-    def key(self, *args: P.args, **kwargs: P.kwargs) -> str:
-        """Return the cache key for these arguments."""
+    def key(self, *args: Any, **kwargs: Any) -> str:
+        """Return the cache key for these arguments. Those that are not in the key are optional."""
 
-    def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> None:
-        """Remove the result for these arguments, and fence any load of it in progress."""
+    def invalidate(self, *args: Any, **kwargs: Any) -> None:
+        """Remove the result for these arguments, and fence any load of it in progress.
+
+        Arguments that are not in the key are optional. ``revision=`` is passed to the cache's
+        ``invalidate()``, unless it is an argument of the function itself.
+        """
 
     def refresh(self, *args: P.args, **kwargs: P.kwargs) -> Entry[R]:
         """Call the function now, cache its result and return the new entry."""
@@ -103,11 +121,15 @@ class AsyncCached(Protocol[P, R]):
     @overload
     def __get__(self, instance: object, owner: type, /) -> Self: ...
 
-    def key(self, *args: P.args, **kwargs: P.kwargs) -> str:
-        """Return the cache key for these arguments."""
+    def key(self, *args: Any, **kwargs: Any) -> str:
+        """Return the cache key for these arguments. Those that are not in the key are optional."""
 
-    def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, None]:
-        """Remove the result for these arguments, and fence any load of it in progress."""
+    def invalidate(self, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, None]:
+        """Remove the result for these arguments, and fence any load of it in progress.
+
+        Arguments that are not in the key are optional. ``revision=`` is passed to the cache's
+        ``invalidate()``, unless it is an argument of the function itself.
+        """
 
     def refresh(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, Entry[R]]:
         """Call the function now, cache its result and return the new entry."""
@@ -139,7 +161,7 @@ class _Cache(Protocol):
     _function_keys: KeyRegistry
     _function_codecs: FunctionCodecs
 
-    def invalidate(self, *keys: str) -> Any: ...
+    def invalidate(self, *keys: str, revision: int | None) -> Any: ...
     async def _invalidate_read_tags(self, tags: Iterable[str]) -> None: ...
     def _with_codec(self, codec: Codec[Any]) -> Any: ...
     async def _clear(self, match: Callable[[str], bool], prefix: str = "") -> Any: ...
@@ -149,24 +171,30 @@ class _CachedFunction:
     """The keys, codec and options of one decorated function."""
 
     def __init__(
-        self,
-        cache: _Cache,
-        function: Callable[..., Any],
-        key: str | KeyOf | None,
-        tags: Tags,
-        ttl: Duration | None,
-        stale: Duration | None,
+        self, cache: _Cache, function: Callable[..., Any], settings: FunctionOptions
     ) -> None:
+        key, tags, ttl, stale, session, complete_key = settings
+        track_sessions()
+        self._registry = cache._function_keys  # noqa: SLF001
         self._base = cache
         self.function = function
-        self.keys = FunctionKeys(function, key, cache._function_keys)  # noqa: SLF001
-        self.key = self.keys.build
+        self.keys = FunctionKeys(function, key, self._registry, complete=complete_key)
+        self._key = self.keys.build
         if inspect.isfunction(function):
-            self.key = object_first(function, self.key)
-        self.key = cache._function_codecs.add(function, self.keys, cache._codec, self.key)  # noqa: SLF001
+            self._key = object_first(function, self._key)
+        self._key = cache._function_codecs.add(function, self.keys, cache._codec, self._key)  # noqa: SLF001
         self.refreshes_in_background = bool(stale or cache.options.stale)
         self.tags_of = with_all_arguments(self.keys.signature, tags) if callable(tags) else None
         fixed_tags = None if callable(tags) else tag_names(tags) or None
+        if fixed_tags:
+            self.tags_of = tag_filler(self.keys.signature, fixed_tags, self._registry.warn_once)
+        self._session_of: Callable[..., object] | None = None
+        if is_session(session):
+            self._session_of = lambda *args, **kwargs: session
+        elif callable(session):
+            self._session_of = with_all_arguments(self.keys.signature, session)
+        elif session is not None:
+            raise Refused(f"session must be a session or a function, got {type(session).__name__}")
         options = {"ttl": ttl, "stale": stale, "tags": fixed_tags}
         self.options: dict[str, Any] = {k: v for k, v in options.items() if v is not None}
 
@@ -177,8 +205,26 @@ class _CachedFunction:
         codec = codec.for_function(identity.name, return_type(self.function), identity.origin)
         return self._base._with_codec(codec)  # noqa: SLF001
 
+    def key(self, /, *args: Any, **kwargs: Any) -> str:
+        args, kwargs = self.keys.declared.complete(args, kwargs, self._registry.warn_once)
+        return self._registry.issue(self._key(*args, **kwargs))
+
+    def pop_revision(self, kwargs: dict[str, Any]) -> Any:
+        return None if self.keys.declared.takes("revision") else kwargs.pop("revision", None)
+
+    def view(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> SourceView | None:
+        """Return the view of the sessions that a call uses."""
+        view = None
+        if self._session_of and (session := self._session_of(*args, **kwargs)) is not None:
+            view = view_of(session)
+        for value in (*args, *kwargs.values()) if kwargs else args:
+            kind: type = type(value)
+            if kind is not int and (factory := view_factory(kind)) is not None:
+                view = factory(value) if view is None else combine((view, factory(value)))
+        return view
+
     def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, asynchronous: bool) -> Any:
-        if not self.keys.may_use(self.key(*args, **kwargs)):
+        if not self.keys.may_use(self._key(*args, **kwargs)):
             raise Refused(f"the key of {self.keys.identity.name} belongs to another function")
         call = _Call(self, args, kwargs)
         options = {name: value for name, value in call.options().items() if name != "stale"}
@@ -208,6 +254,8 @@ class _Call:
     ) -> None:
         self._cached, self._args, self._kwargs = cached, args, kwargs
         self.key = cached.keys.build(*args, **kwargs)
+        if cached.keys.must_be_sessions:
+            cached.keys.check_sessions(args, kwargs)
         self.returned = False
         if cached.refreshes_in_background:
             self._args, self._kwargs = self._copy_arguments()
@@ -220,6 +268,8 @@ class _Call:
         if cached.keys.private:
             tags = tag_names(options.get("tags") or ()) + cached.keys.private_tags(self.key)
             options = {**options, "tags": tags}
+        if (view := cached.view(self._args, self._kwargs)) is not None:
+            options = {**options, "session": view}
         return options
 
     def load(self) -> Any:
@@ -234,6 +284,7 @@ class _Call:
 
     def _invoke(self) -> Any:
         self._check_key()
+        self._cached.keys.declared.observe(self._args, self._kwargs)
         # The function may change its arguments, and a rejected load calls it a second time.
         args, kwargs = self._copy_arguments()
         return self._cached.function(*args, **kwargs)
@@ -292,14 +343,12 @@ def _check_kind(function: Any, *, asynchronous: bool) -> None:
         raise Refused(f"{function!r} is {client}; use the {client} client's cache for it")
 
 
-def decorate_sync(
-    cache: _Cache, key: str | KeyOf | None, tags: Tags, ttl: Duration | None, stale: Duration | None
-) -> SyncDecorator:
+def decorate_sync(cache: _Cache, options: FunctionOptions) -> SyncDecorator:
     """Return the decorator of ``Cache.cached``."""
 
     def decorate(function: Callable[..., Any]) -> Any:
         _check_kind(function, asynchronous=False)
-        cached = _CachedFunction(cache, function, key, tags, ttl, stale)
+        cached = _CachedFunction(cache, function, options)
 
         @functools.wraps(function)
         def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -315,8 +364,9 @@ def decorate_sync(
                 call.returned = True
 
         def invalidate(*args: Any, **kwargs: Any) -> None:
+            revision = cached.pop_revision(kwargs)
             name = cached.key(*args, **kwargs)
-            cache.invalidate(*cached.keys.aliases(name))
+            cache.invalidate(*cached.keys.aliases(name), revision=revision)
             run_sync(cached.invalidate_private(name))
 
         def refresh(*args: Any, **kwargs: Any) -> Any:
@@ -333,14 +383,12 @@ def decorate_sync(
     return decorate
 
 
-def decorate_async(
-    cache: _Cache, key: str | KeyOf | None, tags: Tags, ttl: Duration | None, stale: Duration | None
-) -> AsyncDecorator:
+def decorate_async(cache: _Cache, options: FunctionOptions) -> AsyncDecorator:
     """Return the decorator of ``AsyncCache.cached``."""
 
     def decorate(function: Callable[..., Any]) -> Any:
         _check_kind(function, asynchronous=True)
-        cached = _CachedFunction(cache, function, key, tags, ttl, stale)
+        cached = _CachedFunction(cache, function, options)
 
         @functools.wraps(function)
         async def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -356,8 +404,9 @@ def decorate_async(
                 call.returned = True
 
         async def invalidate(*args: Any, **kwargs: Any) -> None:
+            revision = cached.pop_revision(kwargs)
             name = cached.key(*args, **kwargs)
-            await cache.invalidate(*cached.keys.aliases(name))
+            await cache.invalidate(*cached.keys.aliases(name), revision=revision)
             await cached.invalidate_private(name)
 
         async def refresh(*args: Any, **kwargs: Any) -> Any:

@@ -29,6 +29,7 @@ class Writes(CacheBase[T]):
     ) -> R:
         """Run a write protocol, and drop the local state of its keys before and after."""
         for name in names:
+            self._function_keys.check_key(name)
             self._sample(name, write=True)
             self._drop_local(name)
         try:
@@ -83,6 +84,8 @@ class Writes(CacheBase[T]):
         """Invalidate the keys that start with ``prefix`` and satisfy ``match``."""
         if not isinstance(prefix, str) or len(prefix) > MAX_KEY_CHARS:
             raise Refused(f"prefix must be a string of at most {MAX_KEY_CHARS} characters")
+        if prefix and match is None:
+            self._function_keys.check_key(prefix, prefix=True)
         try:
             await self._check_shards()
             await clear(self._io, self._context, prefix, match)

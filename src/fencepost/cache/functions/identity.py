@@ -33,6 +33,7 @@ class FunctionIdentity:
     Args:
         function: The callable.
         in_key: The parameters that are always part of the key, so that their defaults do not matter.
+        captures: Whether to analyze what the callable captured. Otherwise its name identifies it.
 
     Attributes:
         name: The dotted name.
@@ -42,7 +43,9 @@ class FunctionIdentity:
         origin: The marker for stored values, or empty if the name identifies the callable.
     """
 
-    def __init__(self, function: Callable[..., Any], in_key: Collection[str] = ()) -> None:
+    def __init__(
+        self, function: Callable[..., Any], in_key: Collection[str] = (), *, captures: bool = True
+    ) -> None:
         self.name = self.location = function_name(function)
         self._code: list[str] = []
         self._constants: list[str] = []
@@ -50,7 +53,8 @@ class FunctionIdentity:
         self._objects: list[object] = []
         self._in_key = in_key
         self._inner = inner = inspect.unwrap(function, stop=inspect.ismethod)
-        self._visit_callable(function, 0)
+        if captures:
+            self._visit_callable(function, 0)
         del self._inner
         self.digest = _hash(self._code, self._constants).hex()
         self.constants_digest = _hash(self._constants)

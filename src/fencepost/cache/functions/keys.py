@@ -6,6 +6,8 @@ stored values also carry the callable's origin, which the codec checks.
 
 A template or a key function gives an exact key that the application may use elsewhere, so it cannot
 get a suffix. If two different callables produce the same such key, the later one bypasses the cache.
+
+With ``complete_key``, callables with the same name count as one, whatever they captured.
 """
 
 from __future__ import annotations
@@ -23,6 +25,9 @@ from fencepost._core.call_keys import CallSignature, KeyTemplate, encode_argumen
 from fencepost._core.hints import lazy_signature
 from fencepost.cache.functions.bytecode import used_variables
 from fencepost.cache.functions.identity import FunctionIdentity
+from fencepost.cache.functions.parameters import Parameters
+from fencepost.cache.functions.templates import KeyShape
+from fencepost.cache.sessions import is_session
 from fencepost.errors import Refused
 from fencepost.observe import log
 
@@ -30,10 +35,16 @@ R = TypeVar("R")
 KeyOf = Callable[..., validate.Key]
 _MAX_REMEMBERED: Final = 10_000
 _MAX_MATCHED_LENGTH: Final = 4000
+_MAX_SHAPES: Final = 1000
 
 
 class _Names(dict[str, FunctionIdentity]):
-    """The first function with each name. Unlike a plain dict, it can be weakly referenced."""
+    """The first function with each name, the key templates, and recent results of ``key()``."""
+
+    def __init__(self) -> None:
+        self.shapes: dict[Hashable, KeyShape] = {}
+        self.prefixes: tuple[str, ...] = ()
+        self.issued: set[int] = set()
 
 
 _names_by_scope: weakref.WeakValueDictionary[Hashable, _Names] = weakref.WeakValueDictionary()
@@ -65,6 +76,38 @@ class KeyRegistry:
         """Return the first function that recently used this explicit key."""
         return _claim(self._keys, hash(key), identity)
 
+    def add_shape(self, shape: KeyShape) -> None:
+        """Register a template, so that ``check_key`` covers it."""
+        names, literals = self._names, tuple(shape.literals)
+        if literals not in names.shapes and len(names.shapes) < _MAX_SHAPES:
+            names.shapes[literals] = shape
+            names.prefixes += literals[:1]
+
+    def issue(self, key: str) -> str:
+        """Record and return a key that a function built."""
+        if len(issued := self._names.issued) >= _MAX_REMEMBERED:
+            issued.clear()
+        issued.add(hash(key))
+        return key
+
+    def check_key(self, key: str, *, prefix: bool = False) -> None:
+        """Warn, once per template, about a key that fits a template but may name no entry."""
+        names = self._names
+        if not key.startswith(names.prefixes) or len(key) > _MAX_MATCHED_LENGTH:
+            return
+        if hash(key) in names.issued or hash(key) in self._keys:
+            return
+        fits = [
+            (shape, shape.could_build(key, prefix=prefix)) for shape in [*names.shapes.values()]
+        ]
+        missed = [shape for shape, fit in fits if fit is False]
+        if missed and not any(fit for _, fit in fits):
+            name = max(missed, key=lambda shape: len("".join(shape.literals))).name
+            self.warn_once(
+                f"a key that was filled in by hand may miss the entry of {name}, because templates "
+                f"escape their arguments; use {name}.key() or {name}.invalidate()"
+            )
+
     def warn_once(self, message: str) -> None:
         """Log a warning unless it has been logged for this cache before."""
         if message not in self._warned:
@@ -86,7 +129,9 @@ class FunctionKeys:
     Attributes:
         build: Returns the key for the arguments of a call.
         parameters: The parameters whose values the key may depend on.
+        declared: The classes of all parameters.
         prefix: The text that all keys start with.
+        must_be_sessions: The parameters that a template without fields leaves out.
         private: Whether only this instance of the function knows its keys.
 
     Raises:
@@ -94,7 +139,12 @@ class FunctionKeys:
     """
 
     def __init__(
-        self, function: Callable[..., Any], key: str | KeyOf | None, registry: KeyRegistry
+        self,
+        function: Callable[..., Any],
+        key: str | KeyOf | None,
+        registry: KeyRegistry,
+        *,
+        complete: bool = False,
     ) -> None:
         self.signature = CallSignature(function)
         self.parameters: Collection[str] = self.signature.parameters
@@ -103,7 +153,15 @@ class FunctionKeys:
             self.parameters = template.fields
         elif callable(key):
             self.parameters = _used_parameters(self.signature, key)
-        self.identity = FunctionIdentity(function, self.parameters)
+        self.identity = FunctionIdentity(function, self.parameters, captures=not complete)
+        if complete and key is None and self.identity.name.endswith("<lambda>"):
+            raise Refused("a lambda has no name for its key; pass a key with complete_key=True")
+        needed = self.parameters
+        if callable(key):
+            needed = _used_parameters(self.signature, key, keywords=True)
+        self.declared = Parameters(function, self.signature, needed)
+        self.must_be_sessions: list[str] = []
+        self._complete = complete
         self.private = False
         self.build: Callable[..., str]
         self.prefix = self._suffix = ""
@@ -136,8 +194,8 @@ class FunctionKeys:
             self.private, self._suffix = True, f"#{secrets.token_hex(8)}"
             self._registry.warn_once(
                 f"{identity.name} was decorated again with different captured objects, so its results "
-                "are not shared with other instances and processes; pass a key "
-                "template, or define __cache_key__() on the captured objects"
+                "are not shared with other instances and processes; pass complete_key=True if they "
+                "do not affect the result, or else a key template, or define __cache_key__() on the captured objects"
             )
         elif identity.digest != first.digest:
             self._suffix = f"#{identity.digest}"
@@ -152,11 +210,15 @@ class FunctionKeys:
     def _use_template(self, template: KeyTemplate, text: str) -> None:
         identity = self.identity
         self.build = template
-        if not text or (not template.fields and set(self.signature.parameters) - {"self", "cls"}):
-            raise Refused(
-                f"the key template {text!r} names no parameter of {identity.name}, so all calls "
-                "would share one result"
-            )
+        if not text:
+            raise Refused(f"the key template of {identity.name} is empty")
+        if not template.fields and not self._complete:
+            self.must_be_sessions = [
+                p for p in self.signature.parameters if p not in ("self", "cls")
+            ]
+            for name in self.must_be_sessions:
+                if self.declared.classes(name) and not self.declared.is_session(name):
+                    raise self._left_out(name)
         first = self._owner = self._registry.claim_template(tuple(template.literals), identity)
         if first.name != identity.name and first.location != identity.location:
             raise Refused(
@@ -164,8 +226,24 @@ class FunctionKeys:
                 f'keys like {text!r}; give each template its own prefix, as in "price:{{id}}"'
             )
         self.prefix = template.literals[0]
+        if template.fields:
+            shape = KeyShape(identity.name, template.literals, template.fields, self.declared)
+            self._registry.add_shape(shape)
         # An encoded argument never contains these separators.
         self._pattern = "[^:/|; ]*".join(map(re.escape, template.literals))
+
+    def check_sessions(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Raise ``Refused`` if a template without fields leaves out anything but sessions."""
+        arguments = self.signature.arguments(args, kwargs)
+        for name in self.must_be_sessions:
+            if arguments[name] is not None and not is_session(arguments[name]):
+                raise self._left_out(name)
+
+    def _left_out(self, name: str) -> Refused:
+        return Refused(
+            f"the key template names no parameter of {self.identity.name}, so all calls would share "
+            f"one result; add {{{name}}}, or pass complete_key=True if it does not affect the result"
+        )
 
     def _use_function(self, key_function: KeyOf) -> None:
         call = with_all_arguments(self.signature, key_function)
@@ -182,7 +260,8 @@ class FunctionKeys:
                 return True
         self._registry.warn_once(
             f"{identity.name} is not cached, because its keys collide with those of a different "
-            f"{owner.name}; add the function's name and the values it captures to its key"
+            f"{owner.name}; add the function's name and the values it captures to its key, or "
+            "pass complete_key=True if the captured values do not affect the result"
         )
         return False
 
@@ -206,22 +285,32 @@ class FunctionKeys:
         return len(key) > _MAX_MATCHED_LENGTH or bool(re.fullmatch(self._pattern, key, re.DOTALL))
 
 
-def _used_parameters(signature: CallSignature, key_function: KeyOf) -> Collection[str]:
-    """Return the parameters of the cached function, except those that its key function ignores."""
+def _used_parameters(
+    signature: CallSignature, key_function: KeyOf, *, keywords: bool = False
+) -> Collection[str]:
+    """Return the parameters of the cached function, except those that its key function ignores.
+
+    Keyword-only parameters are examined only with ``keywords``, because their defaults are part of
+    the origin of stored values.
+    """
     if not inspect.isfunction(key_function):
         return signature.parameters
     code = key_function.__code__
-    names, rest, _ = inspect.getargs(code)
+    names, rest, by_name = inspect.getargs(code)
     used, ignored = used_variables(code), set()
     for index, parameter in enumerate(signature.parameters.values()):
         receiver = names[index] if index < code.co_argcount else rest
         if parameter.kind <= parameter.POSITIONAL_OR_KEYWORD and receiver not in used:
             ignored.add(parameter.name)
+        elif keywords and parameter.kind is parameter.KEYWORD_ONLY:
+            receiver = parameter.name if parameter.name in names else by_name
+            if receiver not in used:
+                ignored.add(parameter.name)
     return signature.parameters.keys() - ignored
 
 
 def with_all_arguments(signature: CallSignature, callback: Callable[..., R]) -> Callable[..., R]:
-    """Wrap a key or tags function so that it receives every argument, including defaults.
+    """Wrap a key, tags or session function so that it receives every argument, including defaults.
 
     Raises:
         Refused: The callback does not accept the cached function's arguments.
@@ -235,7 +324,7 @@ def with_all_arguments(signature: CallSignature, callback: Callable[..., R]) -> 
         pass  # Some builtins have no signature.
     except TypeError as error:
         raise Refused(
-            f"a key or tags function receives all arguments of {signature.name}"
+            f"a key, tags or session function receives all arguments of {signature.name}"
             f"{signature.signature}, but {callback!r} does not take them: {error}; add *_ to ignore "
             "the rest"
         ) from None

@@ -1,0 +1,120 @@
+"""Reaching a cached function's entries: partial arguments, templates and complete keys."""
+
+import datetime
+import enum
+import uuid
+from decimal import Decimal
+
+import pytest
+from sqlalchemy.orm import Session
+
+from fencepost import Refused
+
+
+class Colour(enum.StrEnum):
+    RED = "red"
+
+
+@pytest.fixture
+def cache(client):
+    return client.cache("app", beta=0)
+
+
+def test_template_without_fields_may_leave_out_only_sessions(cache):
+    @cache.cached("tags")
+    def tags(session) -> list[str]:
+        return ["a"]
+
+    assert tags(Session()) == cache.peek(tags.key()).value == ["a"]
+    with pytest.raises(Refused, match="complete_key=True"):
+        tags(7)
+    assert cache.cached("all", complete_key=True)(lambda request: 1)(object()) == 1
+
+
+@pytest.mark.parametrize("key", ["{id}:{lang}", lambda session, id, lang, **_: f"{id}:{lang}"])
+def test_key_needs_only_its_own_arguments(cache, key, caplog):
+    @cache.cached(key)
+    def page(session: Session, id: int, lang: str = "en", *, request) -> str: ...
+
+    assert page.key(1) == page.key(id=1) == page.key(None, 1) == page.key(Session(), 1) == "1:en"
+    assert page.key(1, "de") == page.key(1, lang="de") == page.key(None, 1, "de") == "1:de"
+    for mistake in ({}, {"lang": "de"}, {"id": 1, "language": "de"}):
+        with pytest.raises(TypeError):
+            page.key(**mistake)
+    assert not caplog.records
+
+
+def test_ambiguous_positional_arguments_warn(cache, caplog):
+    page = cache.cached("page:{number}")(lambda db, number=1: number)
+    assert page.key(2) == "page:1"
+    assert "by name" in caplog.text
+
+
+def test_invalidate_carries_a_revision_unless_the_function_takes_one(cache):
+    cache.cached("row:{id}")(lambda session, id: 1).invalidate(1, revision=7)
+    assert cache.explain("row:1").revision_floor == 7
+    text = cache.cached("text:{revision}")(lambda revision: 1)
+    text(3)
+    text.invalidate(revision=3)
+    assert (cache.peek("text:3"), cache.explain("text:3").revision_floor) == (None, None)
+
+
+IDS = [
+    *(42, "ann", "my-post", "a@b.org", "@ann", "17", "a:b", "é", "", None, True, 1.5, (1, 2)),
+    *(uuid.UUID(int=5), Decimal(3), datetime.date(2020, 1, 2), Colour.RED),
+]
+
+
+@pytest.mark.parametrize("id", IDS, ids=repr)
+def test_tag_is_filled_in_like_an_f_string_and_kept_literally(cache, id):
+    role = cache.cached("role:{id}", tags=["team:{id}"])(lambda id: 1)
+    for tag, stays in (("team:other", True), (f"team:{id}", False), ("team:{id}", False)):
+        role(id)
+        cache.invalidate_tags(tag)
+        assert bool(cache.peek(role.key(id))) == stays
+
+
+@pytest.mark.parametrize("tag", ["team:{other}", "team:{id.missing}"])
+def test_tag_that_cannot_be_filled_in_warns(cache, caplog, tag):
+    cache.cached("role:{id}", tags=[tag])(lambda id: 1)(1)
+    assert cache.peek("role:1").tags == (tag,)
+    assert tag in caplog.text
+
+
+@pytest.mark.parametrize("id", IDS, ids=repr)
+def test_key_filled_in_by_hand_reaches_the_entry_or_warns(cache, caplog, id):
+    title = cache.cached("article:{id}:{lang}")(lambda id, lang: 1)
+    title.invalidate(id, "en")
+    cache.invalidate("unrelated-key")
+    title(id, "en")
+    assert not caplog.records
+    cache.invalidate(f"article:{id}:en")
+    assert bool(cache.peek(title.key(id, "en"))) == ("key()" in caplog.text)
+
+
+@pytest.mark.parametrize("prefix", [False, True])
+def test_annotations_decide_in_a_process_that_only_invalidates(cache, caplog, prefix):
+    @cache.cached("item:{shop}:{code}:{lang}")
+    def item(shop: int, code: str, lang: str): ...
+
+    for code, warns in (("tea", False), ("17", True)):
+        cache.clear(f"item:1:{code}:") if prefix else cache.invalidate(f"item:1:{code}:en")
+        assert ("item.key()" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("key", ["price:{id}", None])
+@pytest.mark.parametrize("complete", [True, False])
+def test_closure_that_logs_a_request_id_is_cached_with_a_complete_key(cache, caplog, key, complete):
+    logged = []
+
+    def handle(request_id):
+        @cache.cached(key, complete_key=complete)
+        def price(id: int) -> int:
+            logged.append(request_id)
+            return 5
+
+        return price(1)
+
+    assert handle("a") == handle("b") == 5
+    assert logged == (["a"] if complete else ["a", "b"])
+    assert ("complete_key=True" in caplog.text) == bool(key and not complete)

@@ -1,0 +1,214 @@
+"""Cached functions inside real SQLAlchemy transactions."""
+
+import asyncio
+import subprocess
+import sys
+from contextlib import suppress
+
+import pytest
+from sqlalchemy import create_engine, select, text, update
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session
+
+from fencepost import AsyncClient, Refused
+from fencepost.cache.sessions.sqlalchemy import _may_write
+from fencepost.integrations.sqlalchemy import invalidate_on_commit
+from support.releases import RELEASES, release_env
+from support.servers.databases import async_url
+from support.until import until_sync
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class User(Base):
+    __tablename__ = "users"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    credit: Mapped[int]
+
+
+@pytest.fixture
+def engine(request):
+    engine = create_engine(request.getfixturevalue(f"{getattr(request, 'param', 'sqlite')}_url"))
+    Base.metadata.create_all(engine)
+    with Session(engine) as session, session.begin():
+        session.add_all([User(id=1, credit=49), User(id=2, credit=0)])
+    yield engine
+    engine.dispose()
+
+
+@pytest.fixture
+def cache(client):
+    return client.cache("users", ttl=3600)
+
+
+@pytest.fixture
+def credit(cache):
+    @cache.cached("credit:{user}")
+    def credit(session: Session, user: int) -> int:
+        return session.get(User, user).credit
+
+    return credit
+
+
+def raise_credit(engine, cache):
+    with Session(engine) as writer, writer.begin():
+        writer.get(User, 1).credit = 59
+        invalidate_on_commit(writer, cache, "credit:1")
+
+
+@pytest.mark.parametrize("engine", ["postgres", "mariadb"], indirect=True)
+@pytest.mark.parametrize("kind", ["session", "connection", "bound session", "control"])
+def test_old_snapshot_is_not_cached(engine, cache, kind):
+    repeatable = engine.execution_options(isolation_level="REPEATABLE READ")
+    with Session(repeatable) if kind == "session" else repeatable.connect() as reader:
+        reader.execute(select(User.id))
+        raise_credit(engine, cache)
+        source = Session(reader) if kind == "bound session" else reader
+        query = select(User.credit).where(User.id == 1)
+        declared = None if kind == "control" else source
+        assert cache.get("credit:1", lambda: source.scalar(query), session=declared) == 49
+    assert (cache.peek("credit:1") is None) == (kind != "control")
+
+
+@pytest.mark.parametrize("kept", ["in its transaction", "after a commit", "from another session"])
+def test_old_row_of_the_identity_map_is_not_cached(engine, cache, credit, kept):
+    with Session(engine, expire_on_commit=False) as first, Session(engine) as second:
+        reader, row = first, first.get(User, 1)
+        if kept == "after a commit":
+            first.commit()
+        raise_credit(engine, cache)
+        if kept == "from another session":
+            first.close()
+            (reader := second).add(row)
+        reader.get(User, 2)
+        assert credit(reader, 1) == 49
+        assert cache.peek("credit:1") is None
+        reader.rollback()  # This expires the row.
+        assert credit(reader, 1) == cache.peek("credit:1").value == 59
+
+
+def test_read_only_request_fills_the_cache(engine, cache, credit):
+    def request():
+        with Session(engine) as session:
+            session.get(User, 2)
+            return credit(session, user=1) == 59 and cache.peek("credit:1")
+
+    raise_credit(engine, cache)
+    until_sync(request)
+
+
+WRITES = {
+    "unflushed": lambda session: setattr(session.get(User, 1), "credit", 1),
+    "statement": lambda session: session.execute(update(User).values(credit=1)),
+    "driver": lambda session: session.connection().exec_driver_sql("update users set credit = 1"),
+    "savepoint": lambda session: (session.begin_nested(), WRITES["statement"](session)),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_writer_reads_its_changes_and_caches_none(engine, cache, credit, write):
+    with Session(engine) as session:
+        for _ in range(2):  # The second pass finds an entry.
+            WRITES[write](session)
+            assert credit(session, 1) == 1
+            session.rollback()
+            assert credit(session, 1) == cache.peek("credit:1").value == 49
+
+
+def test_registered_invalidation_counts_as_a_write(engine, cache):
+    with Session(engine) as session:
+        invalidate_on_commit(session, cache, "k")
+        assert cache.entry("k", lambda: 1, session=session).reason == "uncommitted"
+        session.commit()
+        assert cache.entry("k", lambda: 1, session=session).published
+
+
+@pytest.mark.parametrize(
+    ("statement", "writes"),
+    [
+        ("/* app */ -- note\n (select updated FROM t) FOR UPDATE", False),
+        ("SET LOCAL app.tenant = 7", False),
+        ("WITH a AS (SELECT 1) SELECT * FROM a", False),
+        ("WITH a AS (DELETE FROM t RETURNING *) SELECT * FROM a", True),
+        ("SELECT 1; UPDATE t SET a = 1", True),
+        ("CALL pay()", True),
+    ],
+)
+def test_statements_are_classified(statement, writes):
+    assert _may_write(statement) == writes
+
+
+@pytest.mark.parametrize("form", ["session", "scoped", "function"])
+def test_captured_session_can_be_declared(engine, cache, form):
+    with Session(engine) as session:
+        forms = {
+            "session": session,
+            "scoped": scoped_session(lambda: session),
+            "function": lambda user: session,
+        }
+        credit = cache.cached("c:{user}", session=forms[form])(
+            lambda user: session.get(User, user).credit
+        )
+        WRITES["statement"](session)
+        assert (credit(1), cache.peek("c:1")) == (1, None)
+
+
+@pytest.mark.parametrize("commits", [True, False])
+def test_revision_is_sent_only_after_a_confirmed_commit(engine, cache, monkeypatch, commits):
+    cache.set("k", 1)
+    if not commits:
+        monkeypatch.setattr(engine.dialect, "do_commit", lambda connection: 1 / 0)
+    with suppress(ZeroDivisionError), Session(engine) as session, session.begin():
+        WRITES["statement"](session)
+        with session.begin_nested():
+            invalidate_on_commit(session, cache, "k", revision=7)
+        invalidate_on_commit(session, cache, "k", revision=6)
+        with suppress(Refused), session.begin_nested():
+            invalidate_on_commit(session, cache, "k", revision=8)
+            invalidate_on_commit(session, cache, "k", revision=-1)
+    assert (cache.peek("k"), cache.explain("k").revision_floor) == (None, 7 if commits else None)
+
+
+async def test_more_requests_than_connections_use_their_own_sessions(engine, server_url, namespace):
+    pooled = create_async_engine(async_url(str(engine.url)), pool_size=2, max_overflow=0)
+    scoped = async_scoped_session(lambda: AsyncSession(pooled), asyncio.current_task)
+    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
+        cache = client.cache("users", beta=0)
+
+        @cache.cached("total")
+        async def total(session) -> int:
+            return await session.scalar(text("SELECT sum(credit) FROM users"))
+
+        async def request():
+            async with scoped():
+                await scoped.get(User, 2)
+                return await total(scoped)
+
+        assert await asyncio.gather(*(request() for _ in range(10))) == [49] * 10
+    assert (cache.stats()["loads"], pooled.pool.checkedout()) == (1, 0)
+    await pooled.dispose()
+
+
+EARLIER_RELEASE = """
+import sys
+from fencepost import Client
+with Client.from_url(sys.argv[1], namespace=sys.argv[2]) as client:
+    cache = client.cache("users")
+    print(*[cache.get(key, lambda: "loaded", tags=[key]) for key in "abc"])
+    cache.invalidate("a")
+    cache.invalidate_tags("b")
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("commit", RELEASES.values())
+def test_earlier_release_shares_keys_that_have_change_times(cache, server_url, namespace, commit):
+    for key in "abc":
+        cache.set(key, "set", tags=[key])
+    cache.invalidate("a")
+    cache.invalidate_tags("b")
+    command = [sys.executable, "-c", EARLIER_RELEASE, server_url, namespace]
+    assert subprocess.check_output(command, env=release_env(commit)) == b"loaded loaded set\n"
+    assert [key for key in "abc" if cache.peek(key)] == ["c"]
