@@ -20,6 +20,7 @@ pytest.register_assert_rewrite(
 )
 
 from fencepost import Client
+from fencepost.lock import sweep
 from fencepost.testing import ScratchServer
 from support.loops import ASYNCIO, UVLOOP, Backend, has_uvloop
 from support.require import require, required
@@ -163,6 +164,12 @@ def sqlite_url(tmp_path):
 def database_url(request):
     """The URL of an empty database. The test runs once on each supported database."""
     return request.getfixturevalue(f"{request.param}_url")
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _no_lease_sweeps():
+    """Keep timed sweeps out of tests that count keys or connections. Tests of sweeping undo this."""
+    sweep.FIRST_DELAY = float("inf")
 
 
 @pytest.fixture

@@ -25,6 +25,7 @@ from fencepost.lock.quorum.admission import ServerStatus
 from fencepost.lock.quorum.protocol import QuorumTarget, quorum_target
 from fencepost.lock.quorum.services import QuorumRenewalTransport, QuorumSubscriber
 from fencepost.lock.services import Services
+from fencepost.lock.sweep import Sweeper
 from fencepost.observe import Event, Hook
 from fencepost.wire.address import Address
 from fencepost.wire.cluster.slots import Slots
@@ -173,8 +174,9 @@ class _Quorum(MutexMethods[LockT, LocksT, ElectionT], Generic[ClientT, LockT, Lo
                 options = self._clients[0].wire_options
                 endpoints = [client.endpoint for client in self._clients]
                 transport = QuorumRenewalTransport(endpoints, options, self.hook)
+                sweeper = Sweeper(endpoints, options, self.namespace)
                 self._services = Services(
-                    LeaseRenewer(transport, options.timeout, self.hook),
+                    LeaseRenewer(transport, options.timeout, self.hook, sweeper),
                     QuorumSubscriber([client.subscriber for client in self._clients]),
                 )
             return self._services

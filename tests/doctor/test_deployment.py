@@ -68,7 +68,7 @@ def test_healthy_server_passes_and_is_not_changed(healthy):
 @pytest.mark.parametrize(
     ("setting", "value", "problem"),
     [
-        ("maxmemory-policy", "volatile-lru", ("danger", "eviction")),
+        ("maxmemory-policy", "volatile-lru", ("warning", "eviction")),
         ("maxmemory-policy", "allkeys-lfu", ("danger", "eviction")),
         ("maxmemory", "1", ("danger", "memory")),
         ("maxmemory", "0", ("warning", "memory")),

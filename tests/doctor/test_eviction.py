@@ -78,15 +78,13 @@ def test_a_server_that_only_caches_may_evict_anything() -> None:
     assert "danger" not in [finding.level for finding in found]
 
 
-def test_leases_have_a_ttl_so_volatile_policies_endanger_them() -> None:
-    assert assess(report("volatile-ttl", ENTRY, LEASE))[0].level == "danger"
-    assert levels(assess(report("volatile-lru", ENTRY, LEASE)), "second holder") == ["warning"]
-    pressed = report("volatile-lru", ENTRY, LEASE, evicted=7)
-    assert levels(assess(pressed), "second holder") == ["danger"]
-    # Journals have no TTL, but fencing counters do.
-    assert assess(report("volatile-lru", ENTRY, JOURNAL))[0].level == "ok"
+def test_volatile_policies_endanger_only_job_results() -> None:
     fence = SampledKey("fence", 86_400.0, 100, idle=1.0)
-    assert levels(assess(report("volatile-lru", ENTRY, fence)), "fencing") == ["warning"]
+    for policy in ("volatile-ttl", "volatile-lru"):
+        assert assess(report(policy, ENTRY, LEASE, JOURNAL, fence, evicted=7))[0].level == "ok"
+        assert levels(assess(report(policy, replace(fence, group="jobs"))), "results") == [
+            "warning"
+        ]
 
 
 def test_noeviction_endangers_nothing_and_refuses_writes_when_it_is_full() -> None:

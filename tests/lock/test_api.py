@@ -178,7 +178,7 @@ async def test_lease_is_renewed(api: LockAdapter) -> None:
 @each_api
 async def test_renewal_never_shortens_the_lease(api: LockAdapter) -> None:
     lease = await api.call(api.lock(ttl=10).acquire)
-    await api.command("PEXPIRE", lease.target.keys.lock, 60_000)
+    await api.command(*lease.target.renew_call(lease.token, 60).words(whole=True))
     await renewed(lease)
     assert await api.command("PTTL", lease.target.keys.lock) > 50_000
     await api.call(lease.release)

@@ -315,7 +315,7 @@ async def test_cancelled_waiter_leaves_the_queue(holder: LockAdapter, rival: Loc
         with pytest.raises(asyncio.CancelledError):
             await task
         await holder.settled()
-        assert await rival.keys() == {"l"}
+        assert await rival.keys() == {"l", "h"}
 
 
 async def cancelled_at_random(
@@ -390,7 +390,7 @@ async def test_cleanup_survives_event_loop_shutdown(server_url: str, namespace: 
 class RacingLease:
     """A lease that is renewed between the reads of ``remaining()`` and ``lost``."""
 
-    name, why = "x", "it ran out"
+    name, reason = "x", "it ran out"
     released = False
 
     def __init__(self) -> None:

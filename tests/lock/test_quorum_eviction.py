@@ -12,8 +12,8 @@ from support.servers.valkey import ServerProcess, find_binary
 def test_strict_quorum_refuses_without_waiting():
     require("valkey", find_binary("valkey") is not None)
     with (
-        ServerProcess("valkey", "--maxmemory-policy", "volatile-lru") as server,
+        ServerProcess("valkey", "--maxmemory-policy", "allkeys-lru") as server,
         Quorum([server.url], eviction_check="strict", timeout=60) as quorum,
-        pytest.raises(Refused, match="volatile-lru"),
+        pytest.raises(Refused, match="allkeys-lru"),
     ):
         quorum.lock("x", wait=math.inf).acquire()

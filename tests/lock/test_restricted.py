@@ -14,7 +14,7 @@ from support.require import require
 from support.servers.valkey import MATRIX, ServerProcess, find_binary
 from support.worlds.hot import COUNT, merge
 
-NO_SCRIPT_INFO = ("'INFO'", "'DISABLED'", 4)
+NO_SCRIPT_INFO = ("'INFO'", "'DISABLED'")
 NO_RUN_ID = ("run_id and replication_id and run_id .. ':' .. replication_id or server", "':'")
 
 
@@ -38,7 +38,8 @@ def test_locks_work_and_detect_an_empty_restart(commands, mutation, warnings, mo
     if mutation:
         scripts = VOTE_SCRIPTS
         for name in ("vote", "agree", "renew_vote", "status", "admit", "init"):
-            scripts = mutate(scripts, name, *mutation)
+            times = max(getattr(scripts, name).plain.count(mutation[0]), 1)
+            scripts = mutate(scripts, name, *mutation, times)
         monkeypatch.setattr(
             protocol, "QuorumRequests", partial(protocol.QuorumRequests, scripts=scripts)
         )

@@ -59,12 +59,14 @@ class ScriptRunner:
         keys = self.keys
         return self.run(
             self.target.scripts.release(
-                (keys.lock, keys.queue, keys.alive), (attempt, keys.channel)
+                (keys.lock, keys.queue, keys.alive, keys.record), (attempt, keys.channel)
             )
         )
 
     def renew(self, attempt: str, ttl_ms: Any = 10_000) -> Any:
-        return self.run(self.target.scripts.renew((self.keys.lock,), (attempt, ttl_ms)))
+        return self.run(
+            self.target.scripts.renew((self.keys.lock, self.keys.record), (attempt, ttl_ms))
+        )
 
     def undo(self, attempt: str) -> Any:
         return self.run(self.target.undo_call(attempt))
@@ -97,15 +99,15 @@ def test_acquire_busy_and_release(runner: ScriptRunner) -> None:
     assert again.fence > taken.fence
 
 
-def test_all_keys_share_a_slot_and_expire(runner: ScriptRunner) -> None:
+def test_all_keys_share_a_slot_and_only_the_record_has_no_ttl(runner: ScriptRunner) -> None:
     runner.acquire("a")
     runner.waits("b")
     runner.undo("c")
     keys = runner.client.command("KEYS", f"*{runner.client.namespace}*")
-    assert len(keys) == 5
+    assert len(keys) == 6
     tags = {key.partition(b"{")[2].partition(b"}")[0] for key in keys}
     assert len(tags) == 1
-    assert all(runner.ttl(key.decode()) > 0 for key in keys)
+    assert [key for key in keys if runner.ttl(key.decode()) <= 0] == [runner.keys.record.encode()]
 
 
 def test_fence_is_at_least_server_time_and_floor(runner: ScriptRunner) -> None:
@@ -164,8 +166,8 @@ def test_undone_attempt_cannot_acquire(runner: ScriptRunner) -> None:
 
 def test_force_release_and_inspect(runner: ScriptRunner) -> None:
     keys, scripts = runner.keys, runner.target.scripts
-    inspect = scripts.inspect((keys.lock, keys.queue))
-    force = scripts.force_release((keys.lock, keys.queue, keys.alive), (keys.channel,))
+    inspect = scripts.inspect((keys.lock, keys.queue, keys.record))
+    force = scripts.force_release((keys.lock, keys.queue, keys.alive, keys.record), (keys.channel,))
     assert runner.run(inspect) == Free(0)
     assert runner.run(force) == Free(0)
     fence = runner.acquire("a").fence
@@ -176,11 +178,9 @@ def test_force_release_and_inspect(runner: ScriptRunner) -> None:
     assert runner.run(inspect) == Free(1)
 
 
-UNDOES_ANY = mutate(SCRIPTS, "undo", "if is_holder(lock, attempt) then", "if true then")
-SHORTENS = mutate(
-    SCRIPTS, "renew", "if redis.call('PTTL', lock) < tonumber(ttl_ms) then", "if true then"
-)
-NO_FLOOR = mutate(SCRIPTS, "acquire", "now_ms * 1000, tonumber(floor))", "now_ms * 1000)")
+UNDOES_ANY = mutate(SCRIPTS, "undo", " and held:match('^%S+') == attempt")
+SHORTENS = mutate(SCRIPTS, "renew", "get_record(record) - now_ms", "0")
+NO_FLOOR = mutate(SCRIPTS, "acquire", "now_us, tonumber(floor))", "now_us)")
 
 
 def test_control_undo_without_holder_check(client: Client) -> None:
@@ -291,7 +291,8 @@ def test_abandoning_waiter_passes_on_its_notification(runner: ScriptRunner) -> N
         runner.acquire("e")
         runner.run(
             runner.target.scripts.force_release(
-                (runner.keys.lock, runner.keys.queue, runner.keys.alive), (runner.keys.channel,)
+                (runner.keys.lock, runner.keys.queue, runner.keys.alive, runner.keys.record),
+                (runner.keys.channel,),
             )
         )
         calls.wait("c", 2)
@@ -347,7 +348,9 @@ def test_backward_clock_step_keeps_queue_order(guarded: bool) -> None:
         return target.acquire_call(AcquireRequest(attempt, "me", 10.0, 5.0, 0))
 
     keys = target.keys
-    release = target.scripts.release((keys.lock, keys.queue, keys.alive), ("a", keys.channel))
+    release = target.scripts.release(
+        (keys.lock, keys.queue, keys.alive, keys.record), ("a", keys.channel)
+    )
     with ScratchServer(None) as scratch:
         sandbox, state = Sandbox(scratch.port), ServerState()
         for attempt, clock_ms in (("a", 1_000_000), ("b", 1_000_000), ("c", 999_900)):
@@ -416,6 +419,6 @@ def test_full_server_rejects_acquire_but_allows_renew_and_release(namespace: str
         with pytest.raises(Overloaded):
             runner.acquire("b")
         assert runner.run(
-            runner.target.scripts.inspect((runner.keys.lock, runner.keys.queue))
+            runner.target.scripts.inspect((runner.keys.lock, runner.keys.queue, runner.keys.record))
         ) == Free(0)
         assert runner.undo("c") == Undone()

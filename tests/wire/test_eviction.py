@@ -48,8 +48,18 @@ async def admin(connect, own_server):
     return connect(own_server.url)
 
 
-@pytest.mark.parametrize("policy", ["volatile-lru", "allkeys-lfu"])
-@pytest.mark.parametrize("feature", FEATURES)
+async def test_locks_pass_the_strict_check_under_volatile_eviction(connect, own_server, admin):
+    await admin.command("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
+    for feature in ("lock", "semaphore", "rwlock", "election"):
+        await FEATURES[feature](connect(own_server.url, eviction_check="strict"))
+    assert len(await admin.command("KEYS", "*:n")) == 4
+
+
+@pytest.mark.parametrize(
+    ("policy", "feature"),
+    [("volatile-lru", "fenced_set"), ("volatile-lru", "jobs")]
+    + [("allkeys-lfu", feature) for feature in FEATURES],
+)
 async def test_feature_at_risk_is_refused_or_warns_once(
     connect, own_server, admin, caplog, policy, feature
 ):
@@ -95,7 +105,7 @@ async def test_held_lock_is_renewed_after_the_policy_changes(connect, own_server
     strict = connect(own_server.url, eviction_check="strict", timeout=LONG)
     lease = await strict.call(strict.client.lock("x", ttl=600).acquire)
     deadline = lease.until
-    await admin.command("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
+    await admin.command("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
     renew_now(lease)  # The renewer connects now, so it sees the new policy.
     await until(lambda: lease.until > deadline)
     assert await strict.call(lease.release)

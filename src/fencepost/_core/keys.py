@@ -249,6 +249,7 @@ class LockKeys(Struct, frozen=True, gc=False):
     - ``l`` holds the current holders, and ``n`` is the last fencing token.
     - ``q`` orders the waiters, and ``a`` holds each waiter's liveness deadline.
     - ``e`` holds the expiry time of each shared holder.
+    - ``h`` records a lock's holder and deadline without a TTL, in case ``l`` is evicted.
     - ``x:attempt`` is the tombstone of a finished attempt.
     - ``c`` is the pub/sub channel that wakes waiters.
     """
@@ -259,6 +260,7 @@ class LockKeys(Struct, frozen=True, gc=False):
     alive: str
     channel: str
     ends: str
+    record: str
 
     def ended(self, attempt: str) -> str:
         return f"{self.lock[:-1]}x:{attempt}"
@@ -272,7 +274,15 @@ def lock_keys(namespace: str, name: str, kind: str = "lock") -> LockKeys:
 def lock_keys_from_stored(namespace: str, stored_name: str, kind: str) -> LockKeys:
     """Return the keys of a lock whose name is already escaped and shortened."""
     tag = f"{{{escape(namespace)}:{kind}:{stored_name}}}"
-    return LockKeys(f"{tag}:l", f"{tag}:n", f"{tag}:q", f"{tag}:a", f"{tag}:c", f"{tag}:e")
+    return LockKeys(
+        f"{tag}:l", f"{tag}:n", f"{tag}:q", f"{tag}:a", f"{tag}:c", f"{tag}:e", f"{tag}:h"
+    )
+
+
+def lock_sweep_keys(namespace: str) -> tuple[str, str]:
+    """Return the key that limits the rate of sweeps for expired leases, and their SCAN cursor."""
+    tag = f"{{{escape(namespace)}:lock:~sweep}}"
+    return f"{tag}:pause", f"{tag}:cursor"
 
 
 def incarnation_key(namespace: str) -> str:

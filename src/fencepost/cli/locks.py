@@ -24,6 +24,7 @@ from fencepost.dashboard.queries.locks import (
 from fencepost.lock import Holder
 from fencepost.lock.options import MAX_FENCE
 from fencepost.lock.protocol import LockTarget
+from fencepost.lock.sweep import sweep_all
 
 
 @click.group(cls=ServerGroup, invoke_without_command=True)
@@ -80,6 +81,23 @@ def release(common: tuple[str | None, str, bool], name: str, kind: str, fence: i
             echo(f"{name}: removed holder {row.owner} (fence {row.fence})")
     if not rows:
         raise SystemExit(1)
+
+
+@locks.command()
+@click.pass_obj
+def sweep(common: tuple[str | None, str, bool]) -> None:
+    """Free the memory of leases that expired without a release.
+
+    Processes that use locks do this gradually. Locks that are still held are not affected.
+    """
+    url, namespace, as_json = common
+    count = with_client(
+        url, namespace, lambda client: run_sync(sweep_all(client.port, client.namespace))
+    )
+    if as_json:
+        echo_json({"removed": count})
+    else:
+        echo(f"expired locks removed: {count}")
 
 
 def _force_release(client: Client, kind: str, name: str, fence: int | None) -> tuple[Holder, ...]:

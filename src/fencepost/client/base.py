@@ -207,7 +207,7 @@ class BaseClient(ABC):
             self._check_open(for_services=True)
             if self._lock_services is None:
                 self._lock_services = LockServices(
-                    self.endpoint, self.wire_options, self.hook, self.subscriber
+                    self.endpoint, self.wire_options, self.hook, self.subscriber, self.namespace
                 )
             return self._lock_services
 

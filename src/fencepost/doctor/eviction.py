@@ -52,20 +52,18 @@ def _policy(report: MemoryReport) -> Iterator[Finding]:
     if policy in ("", "noeviction"):
         yield from check_eviction(policy)
         return
-    groups = Counter(key.group for key in _evictable(report) if key.group in _AT_RISK)
-    if not groups:
-        yield Finding(
-            "note",
-            "eviction",
-            f"{policy} endangers none of the sampled keys, but it is safe only for caches.",
-            EVICTION_FIX,
-        )
-    under_pressure = report.evicted or 0 < NEARLY_FULL * report.limit <= report.used
+    volatile = policy.startswith("volatile-")
+    # Each lease is also recorded without a TTL, and the clock replaces a fencing counter.
+    at_risk = _AT_RISK.keys() - ({"lease", "fence"} if volatile else set())
+    groups = Counter(key.group for key in _evictable(report) if key.group in at_risk)
+    text = f"{policy} endangers none of the sampled keys"
+    if not groups and volatile:
+        yield Finding("ok", "eviction", f"{text}.")
+    elif not groups:
+        yield Finding("note", "eviction", f"{text}, but it is safe only for caches.", EVICTION_FIX)
     for group, count in groups.items():
         features, consequence = _AT_RISK[group]
-        # volatile-ttl evicts the shortest TTLs first, and those belong to leases.
-        imminent = group == "lease" and (policy == "volatile-ttl" or under_pressure)
-        level: Level = "danger" if policy.startswith("allkeys-") or imminent else "warning"
+        level: Level = "warning" if volatile else "danger"
         text = f"{policy} may evict {consequence} ({count} of {len(report.sample)} sampled keys)."
         yield Finding(level, "eviction", text, EVICTION_FIX, features)
 

@@ -81,7 +81,7 @@ def check_eviction(policy: str) -> Iterator[Finding]:
         )
         for feature, risk in risks(policy).items():
             yield Finding(
-                "danger",
+                "warning" if policy.startswith("volatile") else "danger",
                 "eviction",
                 f"Under {policy}, {risk}.",
                 EVICTION_FIX,

@@ -14,6 +14,8 @@ and its clock does not jump forward:
    tombstone, so a delayed duplicate cannot acquire a lock that no caller would release.
 5. A release notifies the first waiter. Waiters also poll, so a lost notification only delays them.
 6. A dead waiter blocks the queue for at most ``WAITER_TTL``.
+7. A ``volatile-*`` eviction policy removes no lease, because the holder and its deadline are also
+   recorded in a key without a TTL. ``sweep.py`` removes the records of crashed holders.
 
 The protocol retries ``acquire`` and ``release`` itself instead of leaving that to the transport. It
 has to know when a reply was lost, because a duplicate may then still be in flight.
@@ -91,24 +93,33 @@ class LockTarget:
         """Build the idempotent call that acquires the lock or joins its queue."""
         keys = self.keys
         return self.scripts.acquire(
-            (keys.lock, keys.fences, keys.queue, keys.alive, keys.ended(request.attempt)),
+            (
+                keys.lock,
+                keys.fences,
+                keys.queue,
+                keys.alive,
+                keys.ended(request.attempt),
+                keys.record,
+            ),
             request.arguments(),
         )
 
     def renew_call(self, attempt: str, ttl: float) -> Call[Any]:
         """Build the call that renews a lease."""
-        return self.scripts.renew((self.keys.lock,), (attempt, ms(ttl)))
+        return self.scripts.renew((self.keys.lock, self.keys.record), (attempt, ms(ttl)))
 
     def release_call(self, attempt: str) -> Call[Any]:
         """Build the call that releases a lease."""
         keys = self.keys
-        return self.scripts.release((keys.lock, keys.queue, keys.alive), (attempt, keys.channel))
+        return self.scripts.release(
+            (keys.lock, keys.queue, keys.alive, keys.record), (attempt, keys.channel)
+        )
 
     def undo_call(self, attempt: str) -> Call[Any]:
         """Build the call that removes an attempt in any state and writes its tombstone."""
         keys = self.keys
         return self.scripts.undo(
-            (keys.lock, keys.queue, keys.alive, keys.ended(attempt)),
+            (keys.lock, keys.queue, keys.alive, keys.ended(attempt), keys.record),
             (attempt, keys.channel, ms(TOMBSTONE_TTL)),
         )
 
@@ -130,13 +141,17 @@ class LockTarget:
 
     async def inspect(self, io: Any) -> Holder | None:
         """Return the current holder, if any."""
-        reply = await io.run(self.scripts.inspect((self.keys.lock, self.keys.queue)))
+        reply = await io.run(
+            self.scripts.inspect((self.keys.lock, self.keys.queue, self.keys.record))
+        )
         return reply if isinstance(reply, Holder) else None
 
     async def force_release(self, io: Any) -> Holder | None:
         """Remove and return the current holder, if any."""
         keys = self.keys
-        call = self.scripts.force_release((keys.lock, keys.queue, keys.alive), (keys.channel,))
+        call = self.scripts.force_release(
+            (keys.lock, keys.queue, keys.alive, keys.record), (keys.channel,)
+        )
         reply = await io.run(call)
         return reply if isinstance(reply, Holder) else None
 

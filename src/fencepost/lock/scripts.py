@@ -158,3 +158,5 @@ def _load(suffix: str) -> Scripts:
 SCRIPTS: Final = _load("")
 SHARED_SCRIPTS: Final = _load("_share")
 """The scripts of semaphores and read/write locks."""
+SWEEP: Final = load_script(__package__, "sweep", int)
+SWEEP_SHARE: Final = load_script(__package__, "sweep_share", int)

@@ -12,6 +12,7 @@ from fencepost._core.port import run_sync
 from fencepost._core.sync import SyncPort
 from fencepost.lock.lease.renewer import LeaseRenewer
 from fencepost.lock.protocol import AcquireCleanup, Renewal, maintain
+from fencepost.lock.sweep import Sweeper
 from fencepost.wire.factory import open_sync
 
 if TYPE_CHECKING:
@@ -52,10 +53,16 @@ class LockServices(Services):
     """The services of a client."""
 
     def __init__(
-        self, endpoint: Endpoint, options: WireOptions, hook: Hook, subscriber: Subscriber
+        self,
+        endpoint: Endpoint,
+        options: WireOptions,
+        hook: Hook,
+        subscriber: Subscriber,
+        namespace: str,
     ) -> None:
         transport = _ServerRenewalTransport(endpoint, options, hook)
-        super().__init__(LeaseRenewer(transport, options.timeout, hook), subscriber)
+        self._sweeper = Sweeper([endpoint], options, namespace)
+        super().__init__(LeaseRenewer(transport, options.timeout, hook, self._sweeper), subscriber)
         self._endpoint, self._options, self._hook = endpoint, options, hook
         self._quorum: Services | None = None
         self._lock = threading.Lock()
@@ -67,7 +74,7 @@ class LockServices(Services):
         with self._lock:
             if self._quorum is None:
                 transport = QuorumRenewalTransport([self._endpoint], self._options, self._hook)
-                renewer = LeaseRenewer(transport, self._options.timeout, self._hook)
+                renewer = LeaseRenewer(transport, self._options.timeout, self._hook, self._sweeper)
                 self._quorum = Services(renewer, self.subscriber)
             return self._quorum
 

@@ -11,6 +11,8 @@ as long as the server keeps its data and its clock does not jump forward:
 4. Writers queue ahead of readers, and a live waiting writer blocks new readers. A steady stream of
    writers can starve readers. Among writers or semaphore callers, overtaking is bounded.
 5. A release notifies the first waiter. Each new holder notifies the next while permits remain.
+6. A ``volatile-*`` eviction policy removes no lease. The hash has no TTL and also stores each expiry
+   time, in the field ``@attempt``, so an evicted sorted set is rebuilt.
 """
 
 from __future__ import annotations

@@ -22,11 +22,10 @@ FIX: Final = (
 )
 
 _VOLATILE_RISKS: Final = {
-    "locks": "a held lock, semaphore permit or leadership can be evicted and given to a second holder",
     "jobs": "results of finished jobs can be evicted before they expire",
 }
 _ALLKEYS_RISKS: Final = {
-    **_VOLATILE_RISKS,
+    "locks": "a held lock, semaphore permit or leadership can be evicted and given to a second holder",
     "jobs": "accepted jobs can be evicted and never run",
     "likes": "acknowledged likes can be evicted before they reach SQL",
     "write-behind": "acknowledged writes can be evicted before they are saved",
@@ -92,7 +91,7 @@ class EvictionGuard:
             message = f"{server} uses maxmemory-policy {policy}, so {risk}; {FIX}"
         else:
             message = (
-                f"{server} does not report its maxmemory-policy, which should be noeviction for "
+                f"{server} does not report its maxmemory-policy, which must not be allkeys-* for "
                 "anything other than a plain cache. "
                 "Verify that with your provider, then pass eviction_check='off'"
             )

@@ -219,11 +219,9 @@ def test_control_faulty_candidate(
 
 
 NO_HOLDER_CHECK = mutate(SCRIPTS, "acquire", "if holder or overtaken", "if overtaken")
-RELEASES_ANY = mutate(
-    SCRIPTS, "release", "if not is_holder(lock, attempt) then return {'LOST'} end\n"
-)
+RELEASES_ANY = mutate(SCRIPTS, "release", " and held:match('^%S+') == attempt")
 NO_COUNTER = mutate(SCRIPTS, "acquire", "tonumber(last) + 1, clock_us", "0, clock_us")
-NO_FLOOR = mutate(SCRIPTS, "acquire", "now_ms * 1000, tonumber(floor))", "now_ms * 1000)")
+NO_FLOOR = mutate(SCRIPTS, "acquire", "now_us, tonumber(floor))", "now_us)")
 
 
 @pytest.mark.parametrize(

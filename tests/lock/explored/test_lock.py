@@ -86,9 +86,7 @@ def test_control_acquire_without_holder_check(run: Run) -> None:
     found(run(world, {"a": world.holds(), "b": world.holds()}), "overlaps")
 
 
-RELEASES_ANY = mutate(
-    SCRIPTS, "release", "if not is_holder(lock, attempt) then return {'LOST'} end\n"
-)
+RELEASES_ANY = mutate(SCRIPTS, "release", " and held:match('^%S+') == attempt")
 
 
 def test_expired_holder_cannot_release_the_next_lease(run: Run) -> None:
@@ -138,9 +136,7 @@ def test_fences_increase_despite_force_release_and_lost_replies(run: Run) -> Non
 
 
 NO_COUNTER = mutate(SCRIPTS, "acquire", "tonumber(last) + 1, clock_us", "0, clock_us")
-NO_CLOCK = mutate(
-    SCRIPTS, "acquire", "clock_us or now_ms * 1000, tonumber(floor))", "tonumber(floor))"
-)
+NO_CLOCK = mutate(SCRIPTS, "acquire", "clock_us or now_us, tonumber(floor))", "tonumber(floor))")
 
 
 @pytest.mark.parametrize(
@@ -229,13 +225,13 @@ def test_cancel_at_every_step_leaves_no_keys(
                 step = work.throw(Cancelled()) if cancel else work.send(answer)
                 steps += 1
                 if waits and steps == 3:
-                    run_sync(scratch.port.run(commands.delete(keys.lock)))
+                    run_sync(scratch.port.run(commands.raw("DEL", keys.lock, keys.record)))
         except StopIteration:
             pass
         left = run_sync(scratch.port.run(commands.raw("KEYS", "*")))
         names = {key.decode().rpartition("}:")[2].partition(":")[0] for key in left}
         if waits and steps < 3:
-            names.discard("l")  # The other holder has not released yet.
+            names -= {"l", "h"}  # The other holder has not released yet.
         assert names <= {"n", "x"}, (at, names)
         if not cancelled:
             break
@@ -312,8 +308,8 @@ def test_renewal_extends_only_a_held_lease(run: Run) -> None:
 RECREATES = mutate(
     SCRIPTS,
     "renew",
-    "if not is_holder(lock, attempt) then return {'LOST'} end",
-    "if redis.call('EXISTS', lock) == 0 then redis.call('SET', lock, attempt .. ' 1 0 ') end",
+    "if not ok or holder ~= attempt then return {'LOST'} end",
+    "if not holder then fence, since_ms, owner = 1, 0, '' end",
 )
 
 

@@ -132,8 +132,8 @@ def test_shared_lock_fences_increase_across_empty_restarts(run: Run) -> None:
     clean(run(world, actors, {"x": empty_restart_a_moment_later(2)}))
 
 
-NO_COUNTER = mutate(SHARED_SCRIPTS, "acquire", "tonumber(last) + 1, now_ms", "0, now_ms")
-NO_CLOCK = mutate(SHARED_SCRIPTS, "acquire", "now_ms * 1000, tonumber(floor))", "tonumber(floor))")
+NO_COUNTER = mutate(SHARED_SCRIPTS, "acquire", "tonumber(last) + 1, now_us", "0, now_us")
+NO_CLOCK = mutate(SHARED_SCRIPTS, "acquire", "now_us, tonumber(floor))", "tonumber(floor))")
 
 
 @pytest.mark.parametrize(
@@ -150,12 +150,12 @@ def test_control_fence_without_counter_or_clock(
     found(run(world, world.actors(a=1, b=1), environment), "got fence")
 
 
-def test_evicting_one_of_two_keys_resets_both(run: Run) -> None:
+def test_evicted_index_is_rebuilt(run: Run) -> None:
 
     def half(key: str) -> bool:
         return key.endswith((":l", ":e"))
 
-    for scripts in (SHARED_SCRIPTS, MUTUAL_EXCLUSION):
+    for scripts in (SHARED_SCRIPTS, NO_REBUILD):
         world = ShareWorld(scripts, permits=2, check_exclusion=False)
 
         def check_state(view: Any, world: ShareWorld = world) -> str | None:
@@ -168,7 +168,7 @@ def test_evicting_one_of_two_keys_resets_both(run: Run) -> None:
 
         report = run(
             world,
-            world.actors(a=1, b=2),
+            world.actors(a=1, b=2, c=1),
             {"x": expiry(1, half)},
             invariant=check_state,
             final=served,
@@ -179,10 +179,10 @@ def test_evicting_one_of_two_keys_resets_both(run: Run) -> None:
             assert report.finding is not None
 
 
-MUTUAL_EXCLUSION = mutate(
+NO_REBUILD = mutate(
     SHARED_SCRIPTS,
     "acquire",
-    "  if redis.call('EXISTS', shares, ends) < 2 then redis.call('DEL', shares, ends) end\n",
+    "  restore_ends(shares, ends)\n",
 )
 
 

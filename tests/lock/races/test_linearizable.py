@@ -114,9 +114,7 @@ async def test_lock_history_is_linearizable(open_adapter: OpenAdapter, seed: int
 
 
 NO_HOLDER_CHECK = mutate(SCRIPTS, "acquire", "if holder or overtaken", "if overtaken")
-CONSTANT_FENCE = mutate(
-    SCRIPTS, "acquire", "tonumber(last) + 1, clock_us or now_ms * 1000", "0, 5000"
-)
+CONSTANT_FENCE = mutate(SCRIPTS, "acquire", "tonumber(last) + 1, clock_us or now_us", "0, 5000")
 
 
 @pytest.mark.parametrize(

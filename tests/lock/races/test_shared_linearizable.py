@@ -146,7 +146,7 @@ async def test_history_is_linearizable(open_adapter: OpenAdapter, seed: int, kin
 
 
 NO_ROOM = mutate(SHARED_SCRIPTS, "acquire", "if used <= room and overtaken", "if overtaken")
-CONSTANT_FENCE = mutate(SHARED_SCRIPTS, "acquire", "tonumber(last) + 1, now_ms * 1000", "0, 5000")
+CONSTANT_FENCE = mutate(SHARED_SCRIPTS, "acquire", "tonumber(last) + 1, now_us", "0, 5000")
 
 
 @KINDS

@@ -220,6 +220,7 @@ class LockWorld:
         """Check that no holder or waiter remains after all actors have finished."""
         for key, problem in (
             (self.keys.lock, "has an orphaned holder"),
+            (self.keys.record, "has an orphaned holder record"),
             (self.keys.queue, "has an orphaned waiter"),
             (self.keys.alive, "has an orphaned waiter"),
         ):

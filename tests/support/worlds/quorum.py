@@ -207,7 +207,9 @@ class QuorumWorld:
             for number in servers:
                 keys = locks[number]
                 await sim.run(
-                    scripts.force_release((keys.lock, keys.queue, keys.alive), (keys.channel,))
+                    scripts.force_release(
+                        (keys.lock, keys.queue, keys.alive, keys.record), (keys.channel,)
+                    )
                 )
 
         return actor
@@ -277,7 +279,7 @@ class QuorumWorld:
     def no_orphans(self, view: View) -> str | None:
         """Check that no vote or waiter remains after all actors have finished."""
         for number, keys in enumerate(self.locks):
-            for key in (keys.lock, keys.queue, keys.alive):
+            for key in (keys.lock, keys.record, keys.queue, keys.alive):
                 if key in view.keys:
                     return f"server {number} has an orphaned vote: {view.value(key)}"
         return None

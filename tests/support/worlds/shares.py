@@ -20,6 +20,9 @@ class ShareWorld(LockWorld):
         check_exclusion: Treat conflicting holders as a violation. Disable it if leases can expire.
     """
 
+    evicting = False
+    """Whether the index of expiry times may be missing."""
+
     def __init__(
         self,
         scripts: Scripts = SHARED_SCRIPTS,
@@ -63,6 +66,10 @@ class ShareWorld(LockWorld):
         fields = dict(view.value(self.keys.lock, {}))
         ends = dict(view.value(self.keys.ends, {}))
         used, bounds = fields.pop("#used", "0"), fields.pop("#bounds", "")
+        deadlines = {name[1:]: int(fields.pop(name)) for name in list(fields) if name[0] == "@"}
+        if ends and deadlines != {attempt: int(end) for attempt, end in ends.items()}:
+            return f"expiry entries: {ends}, recorded deadlines: {deadlines}"
+        ends = ends or (deadlines if self.evicting else {})
         shares = {attempt: share.split(" ")[:2] for attempt, share in fields.items()}
         held = sum(int(weight) for weight, _ in shares.values())
         if held != int(used):

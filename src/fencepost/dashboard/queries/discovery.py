@@ -14,7 +14,7 @@ _GLOB_SPECIAL: Final = re.compile(r"[\\*?\[\]]")
 # The key suffixes that reveal an object of each kind. ``fencepost._core.keys`` defines them.
 _SUFFIXES: Final = {
     "jobs": "bqwk",
-    "lock": "l",
+    "lock": "lh",
     "semaphore": "l",
     "rwlock": "l",
     "likes": "EQ",

@@ -31,6 +31,7 @@ from fencepost.lock.lease.scope import Scope
 from fencepost.lock.lease.state import LeaseState
 from fencepost.lock.protocol import RETRY, TOMBSTONE_TTL, AcquireCleanup, Renewal
 from fencepost.lock.scripts import Lost, Renewed
+from fencepost.lock.sweep import Sweeper
 from fencepost.observe import Event, Hook, LeaseEnded, RenewalLate, log
 
 _MIN_TIMEOUT: Final = 0.05
@@ -90,18 +91,26 @@ class LeaseRenewer:
         transport: The dedicated connection.
         timeout: Maximum seconds per batch.
         hook: Receives the events.
+        sweeper: Removes the keys of crashed holders while this renewer is in use.
 
     Attributes:
         lateness: The longest delay of any renewal so far, in seconds.
         counts: Totals of ``renewed``, ``lost``, ``expired`` and ``failed``.
     """
 
-    def __init__(self, transport: RenewalTransport, timeout: float, hook: Hook) -> None:
+    def __init__(
+        self,
+        transport: RenewalTransport,
+        timeout: float,
+        hook: Hook,
+        sweeper: Sweeper | None = None,
+    ) -> None:
         self.lateness = 0.0
         self.counts: Counter[str] = Counter()
         self._transport = transport
         self._timeout = timeout
         self._hook = hook
+        self._sweeper = sweeper
         self._thread = BackgroundThread("fencepost-lease-renewer", self._step)
         self._failure_log = FailureLog("lease renewal or cleanup")
         # Use the lock directly: a signal can interrupt Condition.__exit__ and leave it held.
@@ -166,6 +175,8 @@ class LeaseRenewer:
             self._closed = True
             self._cleaned_up.notify_all()
         self._thread.close(self._timeout)
+        if self._sweeper is not None:
+            self._sweeper.close()
         for lease in self.leases():
             lease.renewal_error = "its client was closed"
         self._transport.close()
@@ -192,6 +203,8 @@ class LeaseRenewer:
     def _step(self) -> float | None:
         self._drop_ended()
         self._send(self._due_leases(), self._due_cleanups())
+        if self._sweeper is not None:
+            self._sweeper.start_if_due()
         return self._schedule()
 
     def _schedule(self) -> float | None:

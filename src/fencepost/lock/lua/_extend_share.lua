@@ -1,10 +1,11 @@
 
--- Set a holder's expiry, and make both keys last at least as long. The keys get twice the TTL, so
--- most calls do not have to extend them.
+-- Set a holder's deadline. The hash has no TTL, so no volatile-* policy can evict it. The index
+-- `ends` needs a TTL above the longest lease, one day. Otherwise earlier releases would give both
+-- keys a TTL that suits only their own lease.
 local function extend_share(shares, ends, attempt, now_ms, ttl_ms)
-  redis.call('ZADD', ends, now_ms + ttl_ms, attempt)
-  if redis.call('PTTL', ends) < tonumber(ttl_ms) then
-    redis.call('PEXPIRE', shares, ttl_ms * 2)
-    redis.call('PEXPIRE', ends, ttl_ms * 2)
-  end
+  local deadline = string.format('%.0f', now_ms + ttl_ms)
+  redis.call('HSET', shares, '@' .. attempt, deadline)
+  redis.call('PERSIST', shares)
+  redis.call('ZADD', ends, deadline, attempt)
+  redis.call('EXPIRE', ends, '259200') -- three days
 end

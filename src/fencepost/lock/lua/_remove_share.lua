@@ -10,7 +10,7 @@ local function remove_share(shares, ends, attempt)
     return true
   end
   -- Delete first: when out of memory, Redis 6.2 rejects a script whose first write can allocate.
-  redis.call('HDEL', shares, attempt)
+  redis.call('HDEL', shares, attempt, '@' .. attempt)
   redis.call('ZREM', ends, attempt)
   redis.call('HSET', shares, '#used', used, '#bounds', update_limits(found[3], permits, -1))
   return true

@@ -1,5 +1,8 @@
 
--- Store the holder of the lock. Extra arguments are expiry options for SET.
-local function set_holder(lock, attempt, fence, since_ms, owner, ...)
-  redis.call('SET', lock, table.concat({attempt, fence, since_ms, owner}, ' '), ...)
+-- Store the holder twice. The record has a deadline instead of a TTL, so no volatile-* policy can
+-- evict it. Earlier releases read only the lock key, and they rely on its TTL.
+local function set_holder(lock, record, attempt, fence, since_ms, owner, now_ms, ttl_ms)
+  local held = table.concat({attempt, fence, since_ms, owner}, ' ')
+  redis.call('SET', lock, held, 'PX', ttl_ms)
+  redis.call('SET', record, table.concat({now_ms + ttl_ms, held}, ' '))
 end

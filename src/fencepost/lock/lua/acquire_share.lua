@@ -2,8 +2,8 @@
 -- KEYS   shares {ns:kind:name}:l, fences {ns:kind:name}:n, queue {ns:kind:name}:q,
 --        alive {ns:kind:name}:a, ended {ns:kind:name}:x:attempt, ends {ns:kind:name}:e
 -- ARGV   attempt, owner, ttl_ms, floor, overtakes, waiter_ttl_ms, remember_ms, weight, permits, rank, channel
--- needs: is_positive_int, first_waiter, enqueue, update_limits, remove_share, remove_expired, extend_share, count_overtakes, save_fence,
---        notify_next, leave_queue, list_holders
+-- needs: is_positive_int, first_waiter, enqueue, update_limits, remove_share, extend_share, restore_ends,
+--        remove_expired, count_overtakes, save_fence, notify_next, leave_queue, list_holders
 -- ->     TAKEN fence                     a retry returns the same token
 -- ->     HELD left_ms owner fence ahead  the next holder to expire; no owner if reserved
 -- ->     ENDED                           the attempt was already abandoned
@@ -17,7 +17,7 @@ if not (is_positive_int(ttl_ms) and is_positive_int(weight) and is_positive_int(
 end
 -- A delayed request of an abandoned attempt must not acquire permits.
 if redis.call('EXISTS', ended) == 1 then return {'ENDED'} end
-local head, head_ttl_ms, now_ms = first_waiter(queue, alive)
+local head, head_ttl_ms, now_ms, now_us = first_waiter(queue, alive)
 remove_expired(shares, ends, now_ms)
 local held = redis.call('HMGET', shares, attempt, '#used', '#bounds')
 if held[1] then -- This is a retry after a lost reply.
@@ -32,7 +32,7 @@ local last, passed = (redis.call('GET', fences) or '0'):match('^(%d+) ?(%d*)$')
 local overtaken = count_overtakes(queue, head, attempt, rank, passed)
 if used <= room and overtaken <= overtakes then
   -- The clock keeps tokens increasing after data loss. The counter does so if the clock steps back.
-  local fence = math.max(tonumber(last) + 1, now_ms * 1000, tonumber(floor))
+  local fence = math.max(tonumber(last) + 1, now_us, tonumber(floor))
   local text = string.format('%.0f', fence)
   local share = table.concat({weight, permits, text, string.format('%.0f', now_ms), owner}, ' ')
   redis.call('HSET', shares, attempt, share, '#used', used, '#bounds', update_limits(bounds, permits, 1))

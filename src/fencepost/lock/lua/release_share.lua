@@ -8,7 +8,8 @@
 local shares, queue, alive, ends = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local attempt, channel = ARGV[1], ARGV[2]
 
-local was_valid = tonumber(redis.call('ZSCORE', ends, attempt) or '0') > now()
+local deadline = redis.pcall('HGET', shares, '@' .. attempt)
+local was_valid = (tonumber(deadline) or 0) > now()
 if not remove_share(shares, ends, attempt) then return {'LOST'} end
 notify_next(queue, alive, channel)
 return {was_valid and 'RELEASED' or 'LOST'}

@@ -1,14 +1,16 @@
 -- renew: extend this attempt's lease. It never recreates or shortens a lease.
--- KEYS   lock {ns:lock:name}:l
+-- KEYS   lock {ns:lock:name}:l, record {ns:lock:name}:h
 -- ARGV   attempt, ttl_ms
--- needs: is_positive_int, is_holder
+-- needs: is_positive_int, now, get_holder, set_holder, extend_holder
 -- resend: harmless, it only extends the lease
 -- ->     RENEWED
 -- ->     LOST
-local lock = KEYS[1]
+local lock, record = KEYS[1], KEYS[2]
 local attempt, ttl_ms = ARGV[1], ARGV[2]
 
 if not is_positive_int(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
-if not is_holder(lock, attempt) then return {'LOST'} end
-if redis.call('PTTL', lock) < tonumber(ttl_ms) then redis.call('PEXPIRE', lock, ttl_ms) end
+local now_ms = now()
+local ok, holder, fence, since_ms, owner = pcall(get_holder, lock, record, now_ms)
+if not ok or holder ~= attempt then return {'LOST'} end -- A foreign key counts as not held.
+extend_holder(lock, record, attempt, fence, since_ms, owner, now_ms, ttl_ms)
 return {'RENEWED'}

@@ -151,7 +151,16 @@ class QuorumRequests:
         def build(keys: LockKeys, incarnation: str) -> Call[Any]:
             tombstone = keys.ended(request.attempt)
             return self.scripts.vote(
-                (keys.lock, keys.fences, keys.queue, keys.alive, tombstone, incarnation), args
+                (
+                    keys.lock,
+                    keys.fences,
+                    keys.queue,
+                    keys.alive,
+                    tombstone,
+                    incarnation,
+                    keys.record,
+                ),
+                args,
             )
 
         return self._per_server(build)
@@ -160,7 +169,7 @@ class QuorumRequests:
         """Build the calls that write the final token to the servers that are ``behind``."""
         args = (attempt, fence, ms(self.max_ttl), SERVER)
         return [
-            self.scripts.agree((keys.lock, incarnation), args) if needed else None
+            self.scripts.agree((keys.lock, incarnation, keys.record), args) if needed else None
             for keys, incarnation, needed in zip(self.keys, self.incarnations, behind, strict=True)
         ]
 
@@ -169,7 +178,7 @@ class QuorumRequests:
         keys = self.keys[server]
         lease = (renewal.attempt, renewal.owner, ms(renewal.ttl), renewal.fence)
         return self.scripts.renew_vote(
-            (keys.lock, keys.ended(renewal.attempt), self.incarnations[server]),
+            (keys.lock, keys.ended(renewal.attempt), self.incarnations[server], keys.record),
             (*lease, int(rejoin), ms(self.max_ttl), SERVER),
         )
 
@@ -177,7 +186,7 @@ class QuorumRequests:
         """Build the calls that release the votes."""
         return self._per_server(
             lambda keys, _: self.scripts.release(
-                (keys.lock, keys.queue, keys.alive), (attempt, keys.channel)
+                (keys.lock, keys.queue, keys.alive, keys.record), (attempt, keys.channel)
             )
         )
 
@@ -185,20 +194,22 @@ class QuorumRequests:
         """Build the calls that remove an attempt and write its tombstone."""
         return self._per_server(
             lambda keys, _: self.scripts.undo(
-                (keys.lock, keys.queue, keys.alive, keys.ended(attempt)),
+                (keys.lock, keys.queue, keys.alive, keys.ended(attempt), keys.record),
                 (attempt, keys.channel, ms(TOMBSTONE_TTL)),
             )
         )
 
     def inspect(self) -> list[Call[Any]]:
         """Build the calls that read the holder."""
-        return self._per_server(lambda keys, _: self.scripts.inspect((keys.lock, keys.queue)))
+        return self._per_server(
+            lambda keys, _: self.scripts.inspect((keys.lock, keys.queue, keys.record))
+        )
 
     def force_release(self) -> list[Call[Any]]:
         """Build the calls that remove any holder."""
         return self._per_server(
             lambda keys, _: self.scripts.force_release(
-                (keys.lock, keys.queue, keys.alive), (keys.channel,)
+                (keys.lock, keys.queue, keys.alive, keys.record), (keys.channel,)
             )
         )
 

@@ -188,11 +188,11 @@ class FencepostQuorum:
 
         def empty() -> None:
             """A server restarts without its data."""
-            self.redis.delete(keys.lock, keys.fences, incarnation)
+            self.redis.delete(keys.lock, keys.record, keys.fences, incarnation)
 
         def later() -> None:
             """The maximum TTL passes, so the votes expire and the quarantine ends."""
-            self.redis.delete(*(k.lock for k in self.requests.keys))
+            self.redis.delete(*(key for k in self.requests.keys for key in (k.lock, k.record)))
             self.redis.hset(incarnation, "since", 0)
 
         def forward() -> None:
@@ -207,7 +207,9 @@ class FencepostQuorum:
         return actor
 
     def picture(self) -> dict[str, str]:
-        calls = [self.requests.scripts.inspect((k.lock, k.queue)) for k in self.requests.keys]
+        calls = [
+            self.requests.scripts.inspect((k.lock, k.queue, k.record)) for k in self.requests.keys
+        ]
         found = [run_sync(self.stage.port.run(call)) for call in calls]
         votes = [state.owner if isinstance(state, Holder) else "–" for state in found]
         voting = [
