@@ -136,7 +136,17 @@ def test_column_of_values_is_unchanged(annotation, value):
     codec = annotated(list[annotation])
     values = [copy.deepcopy(value) for _ in range(5)]
     for column in (values, [*values, None, value, value]):
-        assert describe(codec.as_read(column)) == describe(column)
+        letter, data, first = codec.prepare(column)
+        assert describe(first) == describe(codec.decode(letter, data)) == describe(column)
+
+
+def test_caller_of_a_miss_shares_no_mutable_part_with_the_loader():
+    value = {"pair": ([1], {2}), "accounts": [Account(banned=True)]}
+    result = annotated(dict[str, Account]).as_read(value)
+    for part in (*result["pair"], result["accounts"][0].model_fields_set, result["accounts"]):
+        part.clear()
+    assert value == {"pair": ([1], {2}), "accounts": [Account(banned=True)]}
+    assert value["accounts"][0].model_fields_set == {"banned"}
 
 
 @given(st.lists(st.tuples(standard_values, standard_values), min_size=4, max_size=6))
@@ -145,7 +155,9 @@ def test_table_of_mixed_values_is_unchanged(rows):
         {"a": first, "b": Point(second is None), index: second}
         for index, (first, second) in enumerate(rows)
     ]
-    assert describe(annotated(list[dict[Any, Point]]).as_read(table)) == describe(table)
+    codec = annotated(list[dict[Any, Point]])
+    letter, data, first = codec.prepare(table)
+    assert describe(first) == describe(codec.decode(letter, data)) == describe(table)
 
 
 @pytest.mark.parametrize("wrap", [bytes, bytearray, lambda data: {"files": [data]}, Point])

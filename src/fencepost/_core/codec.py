@@ -24,6 +24,7 @@ import msgspec
 from fencepost._core import validate
 from fencepost._core.exact import ExactFormat
 from fencepost._core.hints import declared_types, field_names, fields_fingerprint
+from fencepost._core.instances import copy_all
 from fencepost._core.orm_rows import mapper_of
 from fencepost._core.values import PLAIN_TYPES, LossLog, differences, minimum_size, to_standard
 from fencepost.errors import Refused
@@ -261,7 +262,10 @@ class Codec(Generic[T]):
             data = self._exact.encode(value)
             if len(data) > self.max_bytes:
                 return None
-            result = self._exact.decode(data)
+            try:
+                (result,) = copy_all([value])
+            except TypeError:
+                result = self._exact.decode(data)
         except (*BROKEN, AttributeError):  # A field of the instance may be unset.
             return None
         # The function's next result probably needs this format too, so skip the plain attempt.

@@ -201,7 +201,10 @@ class _Encoder:
         if kind in _TIMES:
             zones = [at.tzinfo for at in values]
             keys = [zone.key if isinstance(zone, zoneinfo.ZoneInfo) else None for zone in zones]
-            return zip(repeat(tag), map(kind.isoformat, values), keys, [at.fold for at in values])
+            # msgspec is faster, but rounds offsets to minutes. A named zone replaces the offset.
+            named = kind is datetime.datetime and all(keys)
+            texts = msgspec.to_builtins(values) if named else map(kind.isoformat, values)
+            return zip(repeat(tag), texts, keys, [at.fold for at in values])
         if kind is datetime.timedelta:
             return [(tag, span.days, span.seconds, span.microseconds) for span in values]
         if len(set(map(id, values))) == len(values):
