@@ -24,6 +24,8 @@ markdown_extensions:
       permalink: true
       toc_depth: 3
 
+hooks: [tools/site_hooks.py]
+
 plugins:
   - search
   - mkdocstrings:
@@ -49,6 +51,7 @@ plugins:
 nav:
   - index.md
   - tutorial.md
+  - concepts.md
   - Likes: [likes.md, campus.md]
   - Caching: [cache.md, cached-functions.md, cache-writes.md, near-cache.md, hotkeys.md, eviction.md]
   - Coordination: [locks.md, redlock.md, elections.md]
@@ -75,3 +78,4 @@ nav:
       - reference/events.md
       - reference/integrations.md
       - reference/testing.md
+  - changelog.md
