@@ -391,7 +391,7 @@ def test_unsupported_function_is_named_in_the_error() -> None:
     server = "redis://nowhere"
     with pytest.raises(Refused, match=r"stream.* let it return a list"):
         AsyncClient.from_url(server).cache("c").cached()(stream)
-    cache = Client.from_url(server, budget=0.1).cache("c")
+    cache = Client.from_url(server, timeout=0.1).cache("c")
     with pytest.raises(Refused, match=r"fetch.* use the async client"):
         cache.get("k", fetch)
 

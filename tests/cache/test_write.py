@@ -184,7 +184,7 @@ async def test_lost_write_end_is_reported_and_expires(
     plain, source = make(), Source(kind)
     await plain.set("k", "before")
     with Proxy(server) as proxy:
-        api = CacheAdapter(kind, proxy.url, namespace, wire={"budget": 1.0}, intent=4)
+        api = CacheAdapter(kind, proxy.url, namespace, wire={"timeout": 1.0}, intent=4)
         await api.command("PING")
 
         async def save(value: Any) -> None:
@@ -243,7 +243,7 @@ async def test_unresponsive_server_after_the_save_does_not_raise(
     kind: str, server: ServerProcess, namespace: str
 ) -> None:
     with Proxy(server) as proxy:
-        api = CacheAdapter(kind, proxy.url, namespace, wire={"budget": 1.0})
+        api = CacheAdapter(kind, proxy.url, namespace, wire={"timeout": 1.0})
         loader = Loader(kind, held=True)
         writing = asyncio.ensure_future(api.write_through("k", 7, loader.load, tags=["g"]))
         await loader.wait_began()

@@ -170,7 +170,7 @@ def test_outage_delays_invalidation(
 ):
     monkeypatch.setattr(_delivery, "MAX_PENDING", limit)
     proxy.hold("request")  # Even the handshake is held, so only a retry can succeed.
-    with Client.from_url(proxy.url, namespace=namespace, budget=0.3) as client:
+    with Client.from_url(proxy.url, namespace=namespace, timeout=0.3) as client:
         for code, key in enumerate("ab"):
             session.add(Item(code=code))
             invalidate_on_commit(session, client.cache("items"), key, tags=["tag-c"])
@@ -220,7 +220,7 @@ async def test_async_session_with_both_kinds_of_cache(async_session, cache, serv
 
 async def test_async_invalidation_is_retried(async_session, cache, proxy, namespace):
     proxy.hold("request")
-    async with AsyncClient.from_url(proxy.url, namespace=namespace, budget=0.3) as client:
+    async with AsyncClient.from_url(proxy.url, namespace=namespace, timeout=0.3) as client:
         invalidate_on_commit(async_session, client.cache("items"), "a")
         await async_session.commit()
         assert cached(cache) == "abcd"
@@ -235,7 +235,7 @@ async def test_cancelled_request_still_invalidates(async_session, cache, proxy, 
             invalidate_on_commit(async_session, client.cache("items"), "a")
 
     proxy.hold("request")
-    async with AsyncClient.from_url(proxy.url, namespace=namespace, budget=60) as client:
+    async with AsyncClient.from_url(proxy.url, namespace=namespace, timeout=60) as client:
         task = asyncio.create_task(request())
         await until(lambda: proxy.count("HELLO"))
         task.cancel()

@@ -228,11 +228,14 @@ class KeyTemplate:
                 )
             self.fields.append(name)
             self.literals.append("")
+        positions = map(list(self._signature.parameters).index, self.fields)
+        self._parts = tuple(zip(positions, self.literals[1:], strict=True))
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> str:
         """Return the template filled in with the arguments of a call."""
-        arguments = self._signature.arguments(args, kwargs)
+        if kwargs or len(args) != self._signature.arity:
+            args = tuple(self._signature.arguments(args, kwargs).values())
         key = self.literals[0]
-        for name, literal in zip(self.fields, self.literals[1:], strict=True):
-            key += self._encode(arguments[name]) + literal
+        for position, literal in self._parts:
+            key += self._encode(args[position]) + literal
         return key

@@ -43,12 +43,12 @@ class ReadOptions(NamedTuple):
         stale: Seconds of staleness that the caller accepts. None uses the entry's limit.
         conditional: The loader receives the previous entry.
         allow_copies: The read may use the near cache, a hot-key copy or a replica.
+        view: The caller's session, which the loader uses.
+        bypass: That session has uncommitted changes, so the read ignores cached values.
         bulk: The loader takes a list of keys and returns a mapping.
         newer_than: Ignore entries whose load began before this server time, in milliseconds.
         optional: The caller already has a usable value, so the refresh may be skipped.
         background: The refresh runs independently of its caller.
-        view: The caller's session, which the loader uses.
-        bypass: That session has uncommitted changes, so the read ignores cached values.
     """
 
     tags: tuple[str, ...] = ()
@@ -56,12 +56,12 @@ class ReadOptions(NamedTuple):
     stale: float | None = None
     conditional: bool = False
     allow_copies: bool = True
+    view: SourceView | None = None
+    bypass: bool = False
     bulk: bool = False
     newer_than: float = 0.0
     optional: bool = False
     background: bool = False
-    view: SourceView | None = None
-    bypass: bool = False
 
 
 DEFAULT_READ: Final = ReadOptions()
@@ -84,15 +84,10 @@ def read_options(
     bypass = view is not None and view.has_written()
     if names := tag_names(tags) if tags else ():
         check_header_size("", names)
-    return ReadOptions(
-        names,
-        None if ttl is None else validate.seconds("ttl", ttl, 0.001, MAX_SECONDS),
-        None if stale is None else validate.seconds("stale", stale, 0, MAX_SECONDS),
-        conditional,
-        consistency == "near" and not bypass,
-        view=view,
-        bypass=bypass,
-    )
+    ttl = None if ttl is None else validate.seconds("ttl", ttl, 0.001, MAX_SECONDS)
+    stale = None if stale is None else validate.seconds("stale", stale, 0, MAX_SECONDS)
+    allow_copies = consistency == "near" and not bypass
+    return ReadOptions(names, ttl, stale, conditional, allow_copies, view, bypass)
 
 
 def check_header_size(key: str, tags: tuple[str, ...]) -> None:

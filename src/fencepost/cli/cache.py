@@ -28,7 +28,7 @@ _remember_option: Final = click.option(
     type=DURATION,
     default=queries.DEFAULT_REMEMBER,
     show_default=True,
-    help="How long older revisions stay rejected. Pass the cache's remember option if it is longer.",
+    help="How long older loads stay rejected. Pass the cache's remember option if it is longer.",
 )
 
 
@@ -88,7 +88,7 @@ def invalidate(
         valid_tags = tag_names(tags)
         outcomes = await queries.invalidate(client, name, keys, hard=not soft, remember=remember)
         if valid_tags:
-            context = await queries.cache_context(client, name)
+            context = await queries.cache_context(client, name, remember)
             await invalidate_tags(client.port, context, valid_tags)
         return outcomes
 

@@ -34,6 +34,8 @@ _NESTED_WRITE: Final = re.compile(r"\b(?:INSERT|UPDATE|DELETE|MERGE)\b", re.IGNO
 
 def _may_write(statement: str) -> bool:
     """Return false only for a statement that is known to change no rows."""
+    if statement.startswith("SELECT") and ";" not in statement:
+        return False
     word = match[1].upper() if (match := _FIRST_WORD.match(statement)) else ""
     if word not in _READS:
         return True
@@ -86,7 +88,8 @@ def _on_begin(connection: Connection, *_: object) -> None:
 @event.listens_for(Engine, "before_cursor_execute")
 def _on_statement(connection: Connection, cursor: object, statement: str, *_: object) -> None:
     if (transaction := _transactions.get(connection)) is not None:
-        transaction.began = min(transaction.began, clock())
+        if transaction.began == _NOT_YET:
+            transaction.began = clock()
         transaction.written = transaction.written or _may_write(statement)
 
 
@@ -138,6 +141,8 @@ class _ConnectionView(SourceView):
 
 
 class _SessionView(SourceView):
+    __slots__ = ("_session",)
+
     def __init__(self, session: Session) -> None:
         self._session = session
 
@@ -158,8 +163,8 @@ class _SessionView(SourceView):
         for transaction in self._transactions():
             if transaction.written:
                 return True
-        session = self._session
-        return bool(session.identity_map.check_modified() or session.new or session.deleted)
+        # The public new, dirty and deleted would each build a set on every hit.
+        return not self._session._is_clean()  # noqa: SLF001
 
 
 def factory_for(kind: type) -> Callable[[Any], SourceView] | None:
