@@ -109,3 +109,10 @@ def test_failed_cleanup_does_not_undo_an_exit(client):
 
     with pytest.raises(SystemExit):
         client.election("x").run(work)
+
+
+def test_oversized_description_is_rejected_before_it_is_encoded(client, monkeypatch):
+    monkeypatch.setattr("fencepost.election.leader.json", None)
+    for options in ({"identity": "{" * 5000}, {"metadata": {"key": "x" * 5000}}):
+        with pytest.raises(errors.Refused, match="at most 4096 bytes"):
+            client.election("x", **options)

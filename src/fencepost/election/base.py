@@ -16,7 +16,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from fencepost._core import commands
 from fencepost._core.aio import token
-from fencepost._core.keys import escape
+from fencepost._core.keys import shorten
 from fencepost.election.leader import LOCK_PREFIX, Leader, decode_owner, encode_owner, leader_of
 from fencepost.election.options import ElectionOptions
 from fencepost.election.term import TermBase
@@ -45,7 +45,7 @@ class ElectionBase(ABC, Generic[TermT]):
     _term_class: type[TermT]
 
     def __init__(self, client: ElectionContext, name: str, options: ElectionOptions) -> None:
-        escape(name)
+        shorten(name)
         self.name = name
         self.options = options
         self.stopping = False

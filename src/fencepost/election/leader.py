@@ -44,18 +44,25 @@ class Leader:
 
 def encode_owner(identity: str, ttl: float, metadata: Mapping[str, str]) -> str:
     """Validate a candidate's description and encode it as a lock owner."""
-    escape(identity)
     for name, value in metadata.items():
         if not isinstance(name, str) or not isinstance(value, str):
             raise Refused(f"metadata must map str to str, got {name!r}: {value!r}")
+    texts = [identity, *metadata, *metadata.values()]
+    _check_size(sum(len(text) for text in texts if isinstance(text, str)))
+    escape(identity)
     owner = json.dumps(
         {"identity": identity, "ttl": ttl, "metadata": dict(metadata)}, separators=(",", ":")
     )
-    if len(owner) > MAX_OWNER_BYTES:
-        raise Refused(
-            f"identity and metadata must take at most {MAX_OWNER_BYTES} bytes as JSON, got {len(owner)}"
-        )
+    _check_size(len(owner))
     return owner
+
+
+def _check_size(size: int) -> None:
+    if size > MAX_OWNER_BYTES:
+        raise Refused(
+            f"identity and metadata must take at most {MAX_OWNER_BYTES} bytes as JSON, "
+            f"got {size} or more"
+        )
 
 
 def decode_owner(owner: str) -> tuple[str, float, dict[str, str]]:

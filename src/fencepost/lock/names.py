@@ -16,7 +16,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from fencepost._core.call_keys import KeyTemplate, encode_argument, function_name
-from fencepost._core.keys import escape
+from fencepost._core.keys import shorten
 from fencepost.errors import Refused
 from fencepost.observe import log
 
@@ -36,7 +36,7 @@ class NameTemplate:
     def __call__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         try:
             name = self._template(*args, **kwargs)
-            escape(name)
+            shorten(name)
         except (Refused, TypeError) as error:  # An inner decorator may supply missing arguments.
             if not self._warned:
                 self._warned = True

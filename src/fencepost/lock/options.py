@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from fencepost._core import validate
-from fencepost._core.keys import escape
+from fencepost._core.keys import shorten
 from fencepost._core.validate import Duration
 from fencepost.errors import Refused
 
@@ -58,7 +58,7 @@ class LeaseOptions:
         if self.max_hold < self.ttl:
             raise Refused(f"max_hold must be at least ttl ({self.ttl:g} s), got {self.max_hold:g}")
         if owner is not None:
-            escape(owner)  # Reject an invalid owner now rather than on first use.
+            shorten(owner)  # Reject an invalid owner now rather than on first use.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, init=False)
