@@ -120,6 +120,10 @@ def test_read_only_sqlite_file_is_reported(tmp_path):
 
 @on_postgres
 def test_sequences_need_their_own_grant(site):
+    site.sql(  # Releases up to 0.2.0 created the outbox with a serial column.
+        "ALTER TABLE fencepost_outbox DROP COLUMN number",
+        "ALTER TABLE fencepost_outbox ADD COLUMN number BIGSERIAL PRIMARY KEY",
+    )
     site.sql("REVOKE USAGE ON ALL SEQUENCES IN SCHEMA public FROM {}")
     assert "votes_id_seq" in site.check()
     findings = site.doctor()

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from sqlalchemy import BigInteger, Boolean, Column, Integer, String, Text
+from sqlalchemy import BigInteger, Boolean, Column, Identity, Integer, String, Text
 
 from fencepost.sql.migrations import Migration
 from fencepost.sql.types import LONG_BINARY, exact_string
@@ -14,7 +14,11 @@ down_revision = None
 def columns() -> list[Column[Any]]:
     """Return the columns of this revision."""
     return [
-        Column("number", BigInteger().with_variant(Integer, "sqlite"), primary_key=True),
+        # On PostgreSQL, an identity column needs no grant on its sequence. The serial column of
+        # earlier releases is not migrated, because they refuse a table with a newer revision.
+        Column(
+            "number", BigInteger().with_variant(Integer, "sqlite"), Identity(), primary_key=True
+        ),
         Column("id", exact_string(255), nullable=False),
         Column(
             "namespace",
