@@ -10,6 +10,7 @@ Registration runs in the background, so the outbox accepts jobs while the server
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import hashlib
 import math
@@ -54,20 +55,25 @@ class Destination:
         self._refresh_at = -math.inf
         self._thread: BackgroundThread | None = None
 
-    def register(self) -> str:
-        """Start a registration if one is due, and return the digest to store in the row."""
+    def register(self, *, wait: bool = False) -> str:
+        """Start a registration if one is due, and return the digest to store in the row.
+
+        With ``wait``, the first call waits briefly for the server. Otherwise the process does at exit.
+        """
         if clock() >= self._refresh_at:
             self._refresh_at = clock() + _REFRESH_INTERVAL
-            wait = 0.0
+            first = self._thread is None
             if self._thread is None:
                 failures = FailureLog("registration of the outbox destination", log)
                 self._thread = BackgroundThread(
                     "fencepost-outbox", self._write, failure_log=failures
                 )
-                wait = _FIRST_WAIT
             with contextlib.suppress(RuntimeError):  # No thread can start at interpreter shutdown.
                 self._thread.start()
-            self._thread.join(wait)
+            if first and wait:
+                self._thread.join(_FIRST_WAIT)
+            elif first:
+                atexit.register(self._thread.join, _FIRST_WAIT)
         return destination_of(self._client)
 
     async def in_use(self) -> bool:

@@ -44,6 +44,7 @@ def add(
         raise Refused(f"outbox.add() takes a task, got {task!r}")
     message = task.message(*args, **kwargs)
     connection = guards.connection_of(where, outbox)
+    message.task.binding.destination.register(wait=True)
     guards.execute(connection, insert_statement(message, connection.dialect))
     return unescape(message.new.id)
 
