@@ -51,7 +51,7 @@ class Outbox:
         self.rows = Cell(tuple(range(rows)))
         self.added = Cell(())  # the ids that were created, in order
 
-    def read(self, maximum: int, excluded: Any = ()) -> list[Row]:
+    def read(self, maximum: int, excluded: Any = (), after: int = 0) -> list[Row]:
         return [
             Row(n, f"id{n}", "t", "mail", "+0", False, RECORD, 0, 0)
             for n in self.rows.state[:maximum]

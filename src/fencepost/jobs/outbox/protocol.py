@@ -12,6 +12,8 @@ No job is enqueued twice:
    ``MAX_READ_AGE`` after the relay read the clock, which it did before reading the row. A deleted
    row is remembered for twice that time. A slow relay is therefore either ignored or rejected.
 
+A row that another transaction has locked is not deleted, so it stays remembered for ``ROW_TTL``.
+
 A server that loses acknowledged writes, as in a failover, loses the jobs of deleted rows. A job can
 be enqueued twice if its relay dies before the deletion and no relay runs for ``ROW_TTL``.
 """
@@ -97,11 +99,11 @@ class Row:
 class Store(Protocol):
     """An outbox table. Each method is one transaction, and may be sync or async."""
 
-    def read(self, limit: int, excluded: Sequence[Route]) -> Any:
-        """Return the oldest rows that do not have one of the excluded routes."""
+    def read(self, limit: int, excluded: Sequence[Route], after: int) -> Any:
+        """Return the oldest rows beyond the number ``after``, except those of the excluded routes."""
 
     def delete(self, rows: Sequence[Row]) -> Any:
-        """Delete rows, ignoring those that are already gone."""
+        """Delete rows, and return those that another transaction may have locked."""
 
 
 def _parse_relay(reply: list[bytes]) -> str | None:
@@ -123,34 +125,54 @@ SCRIPTS: Final = RelayScripts(
 
 
 async def read(
-    io: Port, store: Store, limit: int, excluded: Sequence[Route] = ()
+    io: Port, store: Store, limit: int, excluded: Sequence[Route] = (), after: int = 0
 ) -> tuple[list[Row], int]:
     """Return the oldest rows, and the server time until which they may be delivered."""
     deadline_ms = await server_time_ms(io) + ms(MAX_READ_AGE)  # The clock must be read first.
-    return await io.call(store.read, limit, excluded), deadline_ms
+    return await io.call(store.read, limit, excluded, after), deadline_ms
 
 
 async def deliver(
-    io: Port, store: Store, rows: Sequence[Row], deadline_ms: int, scripts: RelayScripts = SCRIPTS
+    io: Port,
+    store: Store,
+    rows: Sequence[Row],
+    deadline_ms: int,
+    scripts: RelayScripts = SCRIPTS,
+    locked: set[str] | None = None,
 ) -> int:
-    """Enqueue and delete rows of one route, and return their number. Errors lose nothing."""
-    delivered = 0
-    while count := batch_length([len(row.record) for row in rows[delivered:]]):
-        batch = rows[delivered : delivered + count]
+    """Enqueue and delete rows of one route, and return their number. Errors lose nothing.
+
+    ``locked`` tracks the names of delivered rows that could not be deleted. They count only once.
+    """
+    delivered, locked = 0, set() if locked is None else locked
+    while count := batch_length([len(row.record) for row in rows]):
+        batch, rows = rows[:count], rows[count:]
         keys = job_keys(batch[0].namespace, batch[0].queue)
         args: list[Any] = [ms(POLL_INTERVAL), deadline_ms, ms(ROW_TTL)]
         for row in batch:
             args += row.script_args
         if (
-            await io.run(scripts.relay((*enqueue_keys(keys), keys.history, keys.counts), args))
+            await io.run(
+                scripts.relay((*enqueue_keys(keys), keys.history, keys.counts), args)
+            )
             is None
         ):
             break
-        await io.call(store.delete, batch)
-        names = [row.name for row in batch]
-        await io.run(scripts.expire_rows((keys.remembered,), (2 * ms(MAX_READ_AGE), *names)))
-        delivered += count
+        remaining = await _delete(io, store, batch, scripts)
+        names = {row.name for row in batch}
+        delivered += len(names - locked)
+        locked -= names
+        locked |= remaining
     return delivered
+
+
+async def _delete(io: Port, store: Store, rows: Sequence[Row], scripts: RelayScripts) -> set[str]:
+    """Delete delivered rows of one route, and return the names of those that may remain."""
+    remaining = {row.name for row in await io.call(store.delete, rows) or ()}
+    if deleted := [row.name for row in rows if row.name not in remaining]:
+        remembered = job_keys(rows[0].namespace, rows[0].queue).remembered
+        await io.run(scripts.expire_rows((remembered,), (2 * ms(MAX_READ_AGE), *deleted)))
+    return remaining
 
 
 async def withdraw(io: Port, store: Store, row: Row) -> bool:
@@ -162,6 +184,5 @@ async def withdraw(io: Port, store: Store, row: Row) -> bool:
     remembered = job_keys(row.namespace, row.queue).remembered
     until_ms = await server_time_ms(io) + ms(ROW_TTL)
     marked = await io.run(commands.raw("ZADD", remembered, "NX", until_ms, f"r{row.name}"))
-    await io.call(store.delete, [row])
-    await io.run(SCRIPTS.expire_rows((remembered,), (2 * ms(MAX_READ_AGE), row.name)))
+    await _delete(io, store, [row], SCRIPTS)
     return bool(marked)

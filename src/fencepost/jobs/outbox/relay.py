@@ -33,8 +33,8 @@ from fencepost.lock.factories import LockFactory
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-# The lock only avoids duplicate work. A relay on standby still delivers one batch after each wait,
-# because the holder may serve a different database that has the same URL on another machine.
+# The lock only avoids duplicate work. A relay on standby still empties the outbox after each wait,
+# because the holder may have stalled, or serve another machine's database that has the same URL.
 _LOCK_TTL: Final = 5.0
 _LOCK_WAIT: Final = 2.0
 _STRANDED_AFTER_MS: Final = 60_000
@@ -64,6 +64,8 @@ class _Relay:
         self._batch = validate.integer("batch", batch, 1, 1000)
         self._adopted = {adopt} if isinstance(adopt, str) else set(adopt)
         self._stopping = False
+        self._locked: set[str] = set()
+        self._resume_after = 0
         self._failures = FailureLog("the outbox relay", log)
         self._log = ThrottledLog(per_minute=1)
         self.carried = 0
@@ -82,25 +84,34 @@ class _Relay:
         self.wake()
 
     async def _deliver_batch(self) -> int:
-        """Deliver one batch. Rows of other servers and of broken queues do not block the rest."""
+        """Deliver one batch. Locked rows, and rows of other servers or broken queues, are passed."""
         io, delivered, failure = self._client.port, 0, None
         excluded: list[Route] = []
-        while True:
-            limit, already_excluded = self._batch - delivered, len(excluded)
-            rows, deadline_ms = await protocol.read(io, self._store, limit, excluded)
+        after, self._resume_after = self._resume_after, 0
+        unseen = set() if after else set(self._locked)
+        while delivered < self._batch:
+            limit = self._batch - delivered
+            rows, deadline_ms = await protocol.read(io, self._store, limit, excluded, after)
+            unseen.difference_update(row.name for row in rows)
             for route in dict.fromkeys(row.route for row in rows):
                 group = [row for row in rows if row.route == route]
                 try:
                     if await self._accepts(group[0]):
-                        count = await protocol.deliver(io, self._store, group, deadline_ms)
+                        count = await protocol.deliver(
+                            io, self._store, group, deadline_ms, locked=self._locked
+                        )
                         delivered += count
                         self.carried += count
                         continue
                 except ServerError as error:
                     failure = error
                 excluded.append(route)
-            if len(rows) < limit or len(excluded) == already_excluded:
+            if len(rows) < limit:
+                self._locked -= unseen  # Other relays have deleted these rows.
                 break
+            after = rows[-1].number
+            if delivered == self._batch and rows[-1].name in self._locked:
+                self._resume_after = after  # Do not read all locked rows again for every batch.
         if failure is not None and not delivered:
             raise failure
         if failure is not None:
@@ -138,6 +149,10 @@ class _Relay:
             return False
         self._failures.succeeded()
         return delivered == self._batch
+
+    async def _catch_up(self) -> None:
+        while await self._step() and not self._stopping:
+            pass
 
     def _failed(self, error: Exception) -> None:
         self._failures.failed(error)
@@ -202,7 +217,7 @@ class AsyncRelay(_Relay):
                         if not await self._step():
                             await self._pause()
             except (LockTimeout, LeaseLost):
-                await self._step()
+                await self._catch_up()
             except Exception as error:
                 self._failed(error)
                 await self._pause()
@@ -293,7 +308,7 @@ class Relay(_Relay):
                         if not run_sync(self._step()):
                             self._pause()
             except (LockTimeout, LeaseLost):
-                run_sync(self._step())
+                run_sync(self._catch_up())
             except Exception as error:
                 self._failed(error)
                 self._pause()

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
-from sqlalchemy import Connection, Engine, delete, select, tuple_
+from sqlalchemy import Connection, Engine, select, tuple_
+from sqlalchemy.exc import DBAPIError
 
 from fencepost._core.aio import run_to_completion
+from fencepost.errors import Unavailable
+from fencepost.jobs.outbox.deletion import delete_unlocked
 from fencepost.jobs.outbox.protocol import Route, Row
 from fencepost.jobs.outbox.tables import NowMs, outbox
+from fencepost.sql.failures import is_locked
 from fencepost.sql.transactions import transact, transact_async
 
 if TYPE_CHECKING:
@@ -22,8 +27,8 @@ _ROWS = select(
 ).order_by(outbox.c.number)
 
 
-def _read(connection: Connection, limit: int, excluded: Sequence[Route]) -> list[Row]:
-    query = _ROWS.limit(limit)
+def _read(connection: Connection, limit: int, excluded: Sequence[Route], after: int) -> list[Row]:
+    query = _ROWS.where(outbox.c.number > after).limit(limit)
     if excluded:
         route = tuple_(outbox.c.namespace, outbox.c.queue, outbox.c.destination)
         query = query.where(route.not_in(excluded))
@@ -35,15 +40,24 @@ def _find(connection: Connection, queue: str, id: str) -> list[Row]:
     return [Row(**row) for row in connection.execute(query).mappings()]
 
 
-def _delete(connection: Connection, rows: Sequence[Row]) -> None:
-    # The row number alone is not enough, because a table may reuse numbers after a restore.
-    identity = tuple_(outbox.c.number, outbox.c.at_ms, outbox.c.id)
-    connection.execute(
-        delete(outbox).where(
-            outbox.c.number.in_([row.number for row in rows]),
-            identity.in_([(row.number, row.at_ms, row.id) for row in rows]),
-        )
-    )
+def _delete(connection: Connection, rows: Sequence[Row]) -> list[Row]:
+    deleted = delete_unlocked(connection, rows)
+    return [row for row in rows if row.number not in deleted]
+
+
+def _deletes_in_transaction(engine: Engine | AsyncEngine) -> bool:
+    return (
+        engine.dialect.name != "sqlite"
+    )  # Its write transaction would wait for all other writers.
+
+
+@contextlib.contextmanager
+def _unless_locked() -> Iterator[None]:
+    try:
+        yield
+    except Unavailable as error:
+        if not (isinstance(error.__cause__, DBAPIError) and is_locked(error.__cause__)):
+            raise
 
 
 class SyncStore:
@@ -52,17 +66,20 @@ class SyncStore:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
-    def read(self, limit: int, excluded: Sequence[Route]) -> list[Row]:
-        """Return the oldest rows that do not have one of the excluded routes."""
-        return transact(self._engine, lambda db: _read(db, limit, excluded), write=False)
+    def read(self, limit: int, excluded: Sequence[Route], after: int) -> list[Row]:
+        """Return the oldest rows beyond the number ``after``, except those of the excluded routes."""
+        return transact(self._engine, lambda db: _read(db, limit, excluded, after), write=False)
 
     def find(self, queue: str, id: str) -> list[Row]:
         """Return the rows of one job id."""
         return transact(self._engine, lambda db: _find(db, queue, id), write=False)
 
-    def delete(self, rows: Sequence[Row]) -> None:
-        """Delete rows, ignoring those that are already gone."""
-        transact(self._engine, lambda db: _delete(db, rows), write=True)
+    def delete(self, rows: Sequence[Row]) -> Sequence[Row]:
+        """Delete rows, and return those that another transaction may have locked."""
+        write = _deletes_in_transaction(self._engine)
+        with _unless_locked():
+            rows = transact(self._engine, lambda db: _delete(db, rows), write=write)
+        return rows
 
 
 class AsyncStore:
@@ -71,17 +88,20 @@ class AsyncStore:
     def __init__(self, engine: Engine | AsyncEngine) -> None:
         self._engine = engine
 
-    async def read(self, limit: int, excluded: Sequence[Route]) -> list[Row]:
-        """Return the oldest rows that do not have one of the excluded routes."""
-        return await self._transact(lambda db: _read(db, limit, excluded), write=False)
+    async def read(self, limit: int, excluded: Sequence[Route], after: int) -> list[Row]:
+        """Return the oldest rows beyond the number ``after``, except those of the excluded routes."""
+        return await self._transact(lambda db: _read(db, limit, excluded, after), write=False)
 
     async def find(self, queue: str, id: str) -> list[Row]:
         """Return the rows of one job id."""
         return await self._transact(lambda db: _find(db, queue, id), write=False)
 
-    async def delete(self, rows: Sequence[Row]) -> None:
-        """Delete rows, ignoring those that are already gone."""
-        await self._transact(lambda db: _delete(db, rows), write=True)
+    async def delete(self, rows: Sequence[Row]) -> Sequence[Row]:
+        """Delete rows, and return those that another transaction may have locked."""
+        write = _deletes_in_transaction(self._engine)
+        with _unless_locked():
+            rows = await self._transact(lambda db: _delete(db, rows), write=write)
+        return rows
 
     async def _transact(self, work: Callable[[Connection], T], *, write: bool) -> T:
         engine = self._engine
