@@ -445,7 +445,7 @@ async def test_unreadable_jobs_are_dead_lettered_without_blocking_others(
     await note.send(2)
     await mail.worker().run(burst=True, signals=False)
     assert ran == [2]
-    dead = {item.id: item.why for item in await mail.dead.list()}
+    dead = {item.id: item.reason for item in await mail.dead.list()}
     assert "no task 'removed'" in dead[unknown.id]
     assert "'number'" in dead[mistyped.id]
     assert "cannot be decoded" in dead[garbled.id]

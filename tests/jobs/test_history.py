@@ -148,7 +148,7 @@ def test_jobs_queues_and_workers_are_listed(driver: QueueDriver) -> None:
     assert 59 < due.at - running.at < 120
     driver.turn(identity, 0, ack_with(claim, "X", 0, "no route"))
     [dead] = run_sync(list_jobs(io, queue, "dead", 10))
-    assert (dead.id, dead.counts.why) == ("x", "no route")
+    assert (dead.id, dead.counts.reason) == ("x", "no route")
     assert driver.queue.name in run_sync(queues(io, driver.client.namespace))
     assert set(run_sync(workers(io, queue))) == {A}
     assert run_sync(schedules(io, queue)) == {}

@@ -356,7 +356,7 @@ def test_lost_replies_add_nothing_twice(engine: Engine, server: Any, namespace: 
     with (
         Proxy(server) as proxy,  # Cluster nodes would redirect clients past the proxy.
         Client.from_url(server.url, namespace=namespace) as client,
-        Client.from_url(proxy.url, namespace=namespace, budget=60) as proxied,
+        Client.from_url(proxy.url, namespace=namespace, timeout=60) as proxied,
     ):
         mail, relay = Mail(client), Relay(proxied, engine)
         for user in range(3):

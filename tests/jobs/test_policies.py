@@ -73,7 +73,7 @@ def test_dead_job_keeps_its_task_and_a_bounded_traceback(client, caplog):
     assert dead.task == "explode"
     assert "in explode" in dead.traceback
     assert len(dead.traceback) < 4100
-    assert dead.why.endswith("xxx")
+    assert dead.reason.endswith("xxx")
     assert all(message.isprintable() for message in caplog.messages)
 
 

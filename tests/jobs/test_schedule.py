@@ -105,7 +105,7 @@ def enqueue_runs(
     for at in times:
         args += (schedule.id(datetime.fromtimestamp(at / 1000, UTC)), at, schedule.record)
     names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.unique, keys.remembered)
-    return driver.run(SCRIPT((*names, keys.wake, keys.schedules, keys.history), args))
+    return driver.run(SCRIPT((*names, keys.wake, keys.schedules, keys.history, *keys.groups), args))
 
 
 def now_of(driver: QueueDriver) -> int:
@@ -136,7 +136,12 @@ def test_run_is_not_enqueued_early(driver: QueueDriver) -> None:
     keys = driver.keys
     names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.unique, keys.remembered)
     args = [nightly().key, at - 1, at, 250, 86_400_000, HOUR, 0, "x", at, make_record()]
-    assert driver.run(mutant((*names, keys.wake, keys.schedules, keys.history), args)).codes == "C"
+    assert (
+        driver.run(
+            mutant((*names, keys.wake, keys.schedules, keys.history, *keys.groups), args)
+        ).codes
+        == "C"
+    )
 
 
 def test_scheduler_restores_a_lost_watermark(driver: QueueDriver, hourly: str) -> None:

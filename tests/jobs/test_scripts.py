@@ -221,7 +221,7 @@ def test_unconfirmed_claim_is_not_a_crash(driver: QueueDriver) -> None:
     driver.expire_leases("1")
     assert driver.take(WorkerIdentity(B)) == []
     assert driver.state("1") == "dead"
-    assert driver.status("1").counts.why == "lost by worker a"
+    assert driver.status("1").counts.reason == "lost by worker a"
 
 
 @pytest.mark.parametrize("operation", ["turn", "renew", "known"])
@@ -445,11 +445,11 @@ def test_failures_are_counted_with_the_last_reason(driver: QueueDriver) -> None:
     driver.make_due("1")
     [claim] = driver.take(identity)
     assert claim.counts.tries == 3
-    assert claim.counts.why == "no 2"
+    assert claim.counts.reason == "no 2"
     driver.turn(identity, 0, ack_with(claim, "X", 0, "for good"))
     assert driver.state("1") == "dead"
     [dead] = run_sync(protocol.dead_list(driver.io, driver.queue, 0, 10))
-    assert (dead.counts.tries, dead.counts.why) == (4, "for good")
+    assert (dead.counts.tries, dead.counts.reason) == (4, "for good")
 
 
 def test_returned_job_keeps_its_position(driver: QueueDriver) -> None:

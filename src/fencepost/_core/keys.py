@@ -319,6 +319,8 @@ class JobKeys:
     - ``u`` maps unique keys to jobs, and ``o`` holds deduplication ids with their expiry times.
     - ``m`` holds the counters, and ``h`` the history.
     - ``t`` is the token that wakes a worker.
+    - ``g`` lists the jobs that have limits, ``n`` the open counters and ``z`` the sleeping groups.
+    - ``a`` holds the usage of the limits, and ``i`` its expiry times.
     - ``ended`` is the pub/sub channel that announces finished jobs.
     """
 
@@ -337,7 +339,17 @@ class JobKeys:
     dead: str
     wake: str
     history: str
+    waiting: str
+    open: str
+    sleeping: str
+    usage: str
+    expiries: str
     channel: str
+
+    @property
+    def groups(self) -> tuple[str, str, str]:
+        """The keys that a script needs to enqueue a job with limits."""
+        return self.waiting, self.open, self.sleeping
 
     @property
     def turn(self) -> tuple[str, ...]:
@@ -356,7 +368,7 @@ class JobKeys:
 def job_keys(namespace: str, queue: str) -> JobKeys:
     """Return the keys of a job queue."""
     tag = f"{{{escape(namespace)}:jobs:{bounded(queue)}}}"
-    return JobKeys(*[f"{tag}:{letter}" for letter in (*"bdrcemqwkluoxth", "ended")])
+    return JobKeys(*[f"{tag}:{letter}" for letter in (*"bdrcemqwkluoxthgnzai", "ended")])
 
 
 def shard_number(item: str, shards: int) -> int:

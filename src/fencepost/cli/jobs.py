@@ -219,7 +219,7 @@ def _format_details(job: JobSummary | JobStatus) -> str:
         text += f", {job.counts.tries} failed"
     if job.counts.crashes:
         text += f", {job.counts.crashes} crashed"
-    return f"{text}: {job.counts.why}" if job.counts.why else text
+    return f"{text}: {job.counts.reason}" if job.counts.reason else text
 
 
 @jobs.command()
@@ -334,7 +334,7 @@ def dead(settings: _Settings, queue: str, limit: int, replay: bool, discard: boo
     found, count = settings.run(queue, apply)
     lines = [
         f"{quote(job.id)} {format_call(job.task, job.args)} dead since {utc(job.at)}, "
-        f"{job.tries} failed, {job.crashes} crashed: {job.why}"
+        f"{job.tries} failed, {job.crashes} crashed: {job.reason}"
         for job in found
     ] or [f"no dead jobs in {settings.describe(queue)}"]
     if replay or discard:

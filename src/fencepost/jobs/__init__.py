@@ -4,6 +4,7 @@ from fencepost.jobs.api import AsyncDead, AsyncJobs, Jobs
 from fencepost.jobs.dead import AsyncDeadJobs, DeadJob, DeadJobs
 from fencepost.jobs.handles import AsyncJobHandle, JobHandle
 from fencepost.jobs.job import Cancel, Job, JobFailed, Retry, Snooze, this_job
+from fencepost.jobs.limits import ConcurrencyLimit, RateLimit
 from fencepost.jobs.options import Backoff, QueueOptions, TaskOptions
 from fencepost.jobs.recurring import AsyncCronTask, CronTask
 from fencepost.jobs.scripts import Cancelling, CancelResult, Figures, JobStatus, QueueStats
@@ -24,6 +25,7 @@ __all__ = [
     "Cancel",
     "CancelResult",
     "Cancelling",
+    "ConcurrencyLimit",
     "CronTask",
     "DeadJob",
     "DeadJobs",
@@ -36,6 +38,7 @@ __all__ = [
     "Message",
     "QueueOptions",
     "QueueStats",
+    "RateLimit",
     "Retry",
     "Snooze",
     "SyncTask",

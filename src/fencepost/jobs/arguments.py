@@ -16,6 +16,7 @@ from fencepost._core.values import LossLog, differences
 from fencepost.errors import Refused
 from fencepost.jobs.log import log
 from fencepost.jobs.record import Body, Unreadable, error_message, from_plain, unpack
+from fencepost.jobs.unknown_fields import unknown_fields
 
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 
@@ -98,12 +99,13 @@ class ArgumentConverter:
                     values[index] = self._exact_format(name).decode(exact[index])
         return tuple(values[: len(args)]), dict(zip(kwargs, values[len(args) :], strict=True))
 
-    def verify(self, record: bytes, sent: Sequence[Any]) -> dict[int, bytes]:
+    def verify(self, record: bytes, sent: Sequence[Any]) -> tuple[dict[int, bytes], list[str]]:
         """Decode a record as a worker would, and compare the result with the ``sent`` values.
 
         Returns:
             Exact copies of the objects that would arrive altered, such as an instance of a subclass,
-            a member of a union or a model with excluded fields.
+            a member of a union or a model with excluded fields. The second value lists the fields
+            that the annotations drop from the other arguments.
 
         Raises:
             Refused: A worker would reject the arguments.
@@ -114,20 +116,22 @@ class ArgumentConverter:
             received = [(name, self._convert(name, value)) for name, value in decoded]
         except Unreadable as error:
             raise Refused(str(error)) from None
-        exact = {}
+        exact: dict[int, bytes] = {}
+        dropped: set[str] = set()
         for index, (name, value) in enumerate(received):
             changes = differences(sent[index], value)
             if changes and all(self._must_preserve(name, old, new) for old, new in changes):
                 with contextlib.suppress(TypeError, ValueError, RecursionError):
                     exact[index] = self._exact_format(name).encode(sent[index])
                     continue
+            dropped |= unknown_fields([decoded[index][1]], [value])
             # A conversion that the annotation asks for, such as a dict to a model, is not a loss.
             self._losses[name].report(
                 (old, new)
                 for old, new in changes
                 if type(new) in (str, bytes, int, list, dict) or self._must_preserve(name, old, new)
             )
-        return exact
+        return exact, sorted(dropped)
 
     def _must_preserve(self, name: str, sent: object, received: object) -> bool:
         """Return whether a changed value already had a type that its annotation allows."""

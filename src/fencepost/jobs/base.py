@@ -11,6 +11,7 @@ from fencepost._core.validate import Key
 from fencepost.errors import Refused
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.cron.schedule import Schedule, Trigger, check_policies
+from fencepost.jobs.dead_hooks import DeadHook, DeadHookTask
 from fencepost.jobs.hooks import LifecycleHook, Middleware, SendHook
 from fencepost.jobs.log import log
 from fencepost.jobs.options import (
@@ -27,6 +28,7 @@ from fencepost.jobs.task import Message, Task, Tasks, remote_function
 M = TypeVar("M", bound=Middleware)
 S = TypeVar("S", bound=SendHook)
 L = TypeVar("L", bound=LifecycleHook)
+D = TypeVar("D", bound=DeadHook)
 T = TypeVar("T", bound=Task[..., Any])
 
 
@@ -74,9 +76,20 @@ class QueueBase:
         """Register a sync or async function that each worker calls after its last job.
 
         Hooks run in reverse order, and exceptions are logged. With ``--processes``, each child that
-        exits normally calls it.
+        exits normally or after a time limit calls it.
         """
         self.binding.hooks.shutdown.append(function)
+        return function
+
+    def on_dead(self, function: D) -> D:
+        """Register a sync or async function that receives a ``DeadJob`` when a job becomes dead.
+
+        The call is a job of this queue with the highest priority. It runs at least once, inside the
+        middleware, and is retried three times. Its own failure does not call the hooks again.
+        """
+        hooks = self.binding.hooks
+        self.tasks.add(DeadHookTask(self, function, hooks.dead_count + 1))
+        hooks.dead_count += 1
         return function
 
     def _task_decorator(

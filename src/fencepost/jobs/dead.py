@@ -23,12 +23,12 @@ class DeadJob:
     Attributes:
         id: The job's id.
         task: Name of the task, or an empty string if the record is unreadable.
-        args: Positional arguments, as plain msgpack values.
-        kwargs: Keyword arguments, as plain msgpack values.
+        args: Positional arguments. ``list()`` returns plain msgpack values. An ``on_dead`` hook gets
+            the handler's types if the worker can convert them.
+        kwargs: Keyword arguments, in the same form as ``args``.
         at: Unix time at which the job was dead-lettered.
         tries: Number of failed attempts.
         crashes: Number of processes that died while they ran the job.
-        why: Reason for the last failure.
         traceback: The last 4,000 characters of that failure's traceback, if it had one.
     """
 
@@ -42,8 +42,14 @@ class DeadJob:
     why: str
     traceback: str = ""
 
+    @property
+    def reason(self) -> str:
+        """The reason for the most recent failure."""
+        return self.why  # The field keeps its name, which is part of the CLI's JSON output.
 
-def _decode(dead: DeadRecord) -> DeadJob:
+
+def decode_dead(dead: DeadRecord) -> DeadJob:
+    """Decode a stored dead job."""
     body, counts = unpack_for_display(dead.record), dead.counts
     return DeadJob(
         id=unescape(dead.id),
@@ -53,7 +59,7 @@ def _decode(dead: DeadRecord) -> DeadJob:
         at=dead.at,
         tries=counts.tries,
         crashes=counts.crashes,
-        why=counts.why,
+        why=counts.reason,
         traceback=counts.traceback,
     )
 
@@ -61,7 +67,7 @@ def _decode(dead: DeadRecord) -> DeadJob:
 async def _read_page(queue: QueueBinding, offset: int, limit: int) -> list[DeadJob]:
     offset, limit = validate.integer("first", offset), validate.integer("limit", limit)
     records = await protocol.dead_list(queue.client.port, queue.context, offset, limit)
-    return [_decode(record) for record in records]
+    return [decode_dead(record) for record in records]
 
 
 class AsyncDeadJobs:

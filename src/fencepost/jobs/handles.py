@@ -92,7 +92,7 @@ class _Handle(Generic[R]):
                 else:
                     return value
             case "dead":
-                problem = f"is dead: {status.counts.why}"
+                problem = f"is dead: {status.counts.reason}"
             case "cancelled":
                 problem = (
                     f"was cancelled: {status.outcome.decode(errors='replace') or 'by request'}"

@@ -36,6 +36,7 @@ class Hooks:
         self.async_middleware: list[Callable[[Job], AbstractAsyncContextManager[Any]]] = []
         self.startup: list[LifecycleHook] = []
         self.shutdown: list[LifecycleHook] = []
+        self.dead_count = 0  # The on_dead hooks themselves are registered as tasks.
 
     def add_middleware(self, function: Callable[[Job], Any]) -> None:
         """Register a generator function, or a callable that returns a context manager."""

@@ -8,6 +8,7 @@ from typing import Any, Final
 from fencepost._core import commands
 from fencepost._core.keys import escape, unescape
 from fencepost._core.port import Port
+from fencepost.jobs.limits import PARKED
 from fencepost.jobs.protocol import MAX_BATCH, QueueContext, server_time_ms
 from fencepost.jobs.record import unpack_for_display
 from fencepost.jobs.scripts import NO_FAILURES, Counts, parse_counts
@@ -107,10 +108,19 @@ def _parse_entry(line: str) -> HistoryEntry:
 async def list_jobs(
     io: Port, queue: QueueContext, state: str, limit: int, offset: int = 0
 ) -> list[JobSummary]:
-    """Return the jobs in one state in queue order. Dead jobs are listed newest first."""
+    """Return the jobs in one state in queue order, followed by those that have limits.
+
+    Dead jobs are listed newest first.
+    """
     keys = queue.keys
-    key = {"due": keys.due, "ready": keys.ready, "running": keys.claimed, "dead": keys.dead}[state]
-    scores = await _scores(io, key, offset, offset + limit - 1, reverse=state == "dead")
+    if state == "dead":
+        scores = await _scores(io, keys.dead, offset, offset + limit - 1, reverse=True)
+    else:
+        scores = {}
+        for key, first, count in await _rank_ranges(io, queue, state):
+            if (wanted := min(count - offset, limit - len(scores))) > 0:
+                scores |= await _scores(io, key, first + offset, first + offset + wanted - 1)
+            offset = max(offset - count, 0)
     jobs = []
     for start in range(0, len(scores), MAX_BATCH):
         ids = list(scores)[start : start + MAX_BATCH]
@@ -124,12 +134,28 @@ async def list_jobs(
     return jobs
 
 
+async def _rank_ranges(io: Port, queue: QueueContext, state: str) -> list[tuple[str, int, int]]:
+    """Return the key, first rank and length of each range of a sorted set with jobs in a state."""
+    keys = queue.keys
+    key = {"due": keys.due, "ready": keys.ready, "running": keys.claimed}[state]
+    total, delayed, limited = await io.all(
+        [
+            commands.read("ZCARD", key),
+            commands.read("ZCOUNT", keys.due, "-inf", f"({PARKED}"),
+            commands.read("ZCOUNT", keys.due, PARKED, PARKED + await server_time_ms(io)),
+        ]
+    )
+    if state == "due":
+        return [(key, 0, delayed), (key, delayed + limited, total - delayed - limited)]
+    return [(key, 0, total), (keys.due, delayed, limited if state == "ready" else 0)]
+
+
 def _summarize(
     id: str, state: str, score: float, record: bytes, counts: Counts, claim: bytes | None
 ) -> JobSummary:
     body = unpack_for_display(record)
     arguments = (*body.args, *(f"{name}={value!r}" for name, value in body.kwargs.items()))
-    at = (score % _PRIORITY_STEP if state == "ready" else int(score)) / 1000
+    at = (score % _PRIORITY_STEP if state == "ready" else int(score) % PARKED) / 1000
     if state != "running" or claim is None:
         return JobSummary(id, state, at, body.task, arguments, counts)
     epoch, _, since_ms, *_, worker = claim.decode().split(" ")

@@ -161,12 +161,13 @@ class Retry(Exception):
     """Raise this in a handler to fail the attempt and retry, regardless of ``retry_on``.
 
     Args:
-        why: Reason to show in logs and in the job's status.
+        reason: Text to show in logs and in the job's status.
         after: Delay before the retry. None uses the task's backoff.
+        why: Former name of ``reason``.
     """
 
-    def __init__(self, why: str = "", *, after: Duration | None = None) -> None:
-        super().__init__(why or "the job requested a retry")
+    def __init__(self, reason: str = "", *, after: Duration | None = None, why: str = "") -> None:
+        super().__init__(why or reason or "the job requested a retry")
         self.after = None if after is None else validate.seconds("after", after, 0, MAX_DELAY)
 
 

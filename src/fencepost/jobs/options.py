@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final, Literal, TypeAlias, TypedDict
@@ -10,6 +11,7 @@ from typing import Final, Literal, TypeAlias, TypedDict
 from fencepost._core import validate
 from fencepost._core.validate import Duration
 from fencepost.errors import Refused
+from fencepost.jobs.limits import MAX_LIMIT, ConcurrencyLimit, RateLimit
 
 MIN_LEASE: Final = 0.1
 MAX_LEASE: Final = 3600.0
@@ -78,7 +80,8 @@ class TaskOptions:
         lease: Time after which a dead worker's job runs again, from 0.1 s to 1 hour. A live worker
             renews the lease, so it does not limit the job's duration.
         time_limit: Maximum duration of one attempt, which then fails with ``TimeoutError``. A
-            coroutine is cancelled, a child process is killed, and a thread is abandoned.
+            coroutine is cancelled, and a thread is abandoned. With ``--processes``, the handler is
+            interrupted and its process is replaced.
         expires: Cancel the job if an attempt cannot start within this time after it became due.
         crashes: Number of crashes after which a job that kills its process is dead-lettered.
         priority: From 0 (runs first) to 9 (runs last).
@@ -86,9 +89,15 @@ class TaskOptions:
             ``"running"`` (until it ends), or a duration after its end. The default is
             ``"running"``, or ``"pending"`` with ``debounce``.
         debounce: Delay each job by this time. Sending the same key again restarts the delay and
-            replaces the arguments, so a key that is sent continuously never runs.
+            replaces the arguments, so a key that is sent continuously never runs. A job starts
+            only after the previous job of its key has ended.
         result_ttl: How long the result is stored. With 0, nothing is stored, and ``send()`` cannot
             recover from a lost reply.
+        concurrency: Maximum number of this task's jobs that run at once across all workers, or a
+            ``ConcurrencyLimit`` with a key.
+        rate_limit: Maximum number of attempts that start per period across all workers.
+        ignore_fields: Names of fields or keyword arguments that a worker may drop if it does not
+            know them, or ``"*"`` for all. A job with other unknown fields waits for a newer worker.
     """
 
     name: str | None = None
@@ -104,6 +113,9 @@ class TaskOptions:
     unique: str | Duration | None = None
     debounce: Duration | None = None
     result_ttl: Duration = 600.0
+    concurrency: int | ConcurrencyLimit | None = None
+    rate_limit: RateLimit | None = None
+    ignore_fields: Collection[str] = ()
 
     def __post_init__(self) -> None:
         if self.name is not None and not (isinstance(self.name, str) and 0 < len(self.name) <= 200):
@@ -124,6 +136,20 @@ class TaskOptions:
             validate.choice("unique", self.unique, ("pending", "running"))
         elif self.unique is not None:
             _normalize(self, "unique", 0.001)
+        if not isinstance(self.concurrency, ConcurrencyLimit | None):
+            validate.integer("concurrency", self.concurrency, 1, MAX_LIMIT)
+        if not isinstance(self.rate_limit, RateLimit | None):
+            raise Refused(
+                f"rate_limit must be a RateLimit such as RateLimit(10, per=60), got {self.rate_limit!r}"
+            )
+        object.__setattr__(self, "ignore_fields", _field_names(self.ignore_fields))
+
+
+def _field_names(value: object) -> tuple[str, ...]:
+    names = (value,) if isinstance(value, str) else value
+    if not (isinstance(names, Collection) and all(isinstance(name, str) for name in names)):
+        raise Refused(f"ignore_fields must be a list of field names, got {value!r}")
+    return tuple(names)
 
 
 def _check_exception_types(name: str, value: object) -> None:
@@ -138,6 +164,8 @@ class _RecordKwargs(TypedDict, total=False):
     crashes: int
     priority: int
     result_ttl: Duration
+    concurrency: int | ConcurrencyLimit | None
+    rate_limit: RateLimit | None
 
 
 class SenderKwargs(_RecordKwargs, total=False):
@@ -156,6 +184,7 @@ class ScheduleKwargs(_RecordKwargs, total=False):
     retry_on: ExceptionTypes
     no_retry_on: ExceptionTypes
     time_limit: Duration | None
+    ignore_fields: Collection[str]
 
 
 class TaskKwargs(ScheduleKwargs, SenderKwargs, total=False):
@@ -173,6 +202,8 @@ class QueueOptions:
         max_result: Maximum size of a job's encoded result, in bytes.
         max_dead: Number of dead jobs above which workers delete the oldest. None keeps all.
         dead_ttl: Time after which workers delete a dead job. None keeps it indefinitely.
+        deploy_wait: How long a job with an unknown task, argument or field is left to newer workers.
+            None means 10 minutes.
     """
 
     limit: int = 0
@@ -181,6 +212,7 @@ class QueueOptions:
     max_result: int = 64 * 1024
     max_dead: int | None = None
     dead_ttl: Duration | None = None
+    deploy_wait: Duration | None = None
 
     def __post_init__(self) -> None:
         validate.integer("limit", self.limit, 0, 1_000_000)
@@ -191,6 +223,8 @@ class QueueOptions:
             validate.integer("max_dead", self.max_dead, 1)
         if self.dead_ttl is not None:
             _normalize(self, "dead_ttl", 0.001)
+        if self.deploy_wait is not None:
+            _normalize(self, "deploy_wait")
 
 
 class QueueKwargs(TypedDict, total=False):
@@ -202,6 +236,7 @@ class QueueKwargs(TypedDict, total=False):
     max_result: int
     max_dead: int | None
     dead_ttl: Duration | None
+    deploy_wait: Duration | None
 
 
 def total_delay(seconds: Duration, minutes: float = 0, hours: float = 0, days: float = 0) -> float:

@@ -14,6 +14,7 @@ These properties hold under pauses, crashes and lost replies, as long as the ser
    stores its last reply. A lost reply therefore loses no acknowledgement and orphans no claim.
 6. An idle worker polls every ``POLL_INTERVAL``. A wake-up token makes one worker poll sooner, and
    a worker that leaves jobs behind pushes the next token.
+7. The claims of a key never exceed its concurrency or rate limit; see ``limits.py``.
 
 One poll (the ``turn`` script) acknowledges, promotes, reclaims and claims, in that order. Under
 load, one round trip therefore serves a whole batch of jobs.
@@ -28,7 +29,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from fencepost._core import commands
 from fencepost._core.backoff import Backoff
@@ -122,9 +123,11 @@ class Ack(NamedTuple):
         epoch: Epoch of the claim.
         verdict: ``D`` (done) and ``C`` (cancelled) finish the job. ``R`` (failed), ``K`` (crashed),
             ``S`` (snoozed) and ``B`` (returned) requeue it. ``X`` (failed), ``Z`` (crashed) and
-            ``P`` (unreadable) dead-letter it.
+            ``P`` (unreadable) dead-letter it. ``E`` (expired) and ``U`` (left to other workers) act
+            like ``C`` and ``S``, but do not count towards a rate limit. ``T`` acts like ``B``, and
+            replaces the job's record.
         number: The result's TTL, or the delay before the next attempt, in milliseconds.
-        text: The encoded result, or the reason.
+        text: The encoded result, the reason or the new record.
     """
 
     id: str
@@ -140,6 +143,24 @@ class WorkerIdentity:
 
     name: str
     turn: int = 0
+
+
+class PollOptions(NamedTuple):
+    """The settings of a worker that each of its polls carries.
+
+    Attributes:
+        reclaims: The expired leases to reclaim. ``seen`` selects those that had expired by the
+            worker's previous poll, so a delayed poll cannot reclaim a job that has finished since.
+        dead_hooks: Number of ``on_dead`` jobs to enqueue for each job that becomes dead.
+        limits: The worker's limits without keys. Their values replace those stored with the jobs.
+    """
+
+    reclaims: Literal["all", "seen", "none"] = "all"
+    dead_hooks: int = 0
+    limits: str = ""
+
+
+_DEFAULT_POLL: Final = PollOptions()
 
 
 def ms(seconds: float) -> int:
@@ -204,7 +225,7 @@ def add_call(
     Consecutive jobs with the same header and options form a run, which the server adds in bulk.
     """
     keys = queue.keys
-    names = (*enqueue_keys(keys), keys.history, keys.counts)
+    names = (*enqueue_keys(keys), keys.history, keys.counts, *keys.groups)
     args: list[Any] = [ms(POLL_INTERVAL), queue.history]
     options: tuple[Any, ...] = ()
     header, count_index = b"", 0
@@ -239,6 +260,7 @@ async def cancel(io: Port, place: QueueContext, job: str, running: bool) -> Canc
     names = (
         *(keys.bodies, keys.due, keys.ready, keys.claimed, keys.claims, keys.counts),
         *(keys.unique, keys.remembered, keys.dead, keys.result(job), keys.head, keys.history),
+        *(*keys.groups, keys.usage, keys.expiries),
     )
     unknown: OutcomeUnknown | None = None
     for attempt in range(RESENDS + 1):
@@ -263,7 +285,7 @@ async def cancel(io: Port, place: QueueContext, job: str, running: bool) -> Canc
 async def move(io: Port, queue: QueueContext, job: str, when: str) -> Moved | NotMoved:
     """Change the due time of a waiting job."""
     keys = queue.keys
-    names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.wake, keys.history)
+    names = (keys.bodies, keys.due, keys.ready, keys.claims, keys.wake, keys.history, *keys.groups)
     return await io.run(queue.scripts.move(names, (job, when, ms(POLL_INTERVAL))))
 
 
@@ -314,11 +336,13 @@ def poll_call(
     acks: Sequence[Ack],
     limit: int = 0,
     held: int = -1,
+    options: PollOptions = _DEFAULT_POLL,
 ) -> Call[PollResult | StalePoll]:
     """Build a worker's next poll. ``turn`` describes the arguments."""
     keys = queue.keys
     args: list[Any] = [worker.name, worker.turn + 1, slots, limit, max(PROMOTE_BATCH, slots)]
     args += (ms(POLL_INTERVAL), ms(WORKER_TTL), keys.channel, queue.history, held, MAX_BATCH_BYTES)
+    args += options
     for ack in acks:
         args += ack
     result_prefix = keys.result("")
@@ -341,6 +365,7 @@ async def turn(
     limit: int = 0,
     *,
     held: int = -1,
+    options: PollOptions = _DEFAULT_POLL,
     should_retry: Callable[[FencepostError], bool] = is_transient,
 ) -> PollResult | StalePoll:
     """Run a worker's next poll, repeating the same request until the server answers.
@@ -354,12 +379,13 @@ async def turn(
         limit: Maximum number of running jobs across all workers, or 0 for no limit.
         held: Number of other jobs in the worker's process. A crash dead-letters only a job that
             was alone. With -1, every job is treated as if it were.
+        options: The worker's settings.
         should_retry: Called with each error, which is raised if this returns False.
 
     Returns:
         The server's reply. ``StalePoll`` means that another process uses the worker's name.
     """
-    call, failures = poll_call(place, me, room, acks, limit, held), 0
+    call, failures = poll_call(place, me, room, acks, limit, held, options), 0
     while True:
         try:
             reply = await io.run(call)
@@ -389,6 +415,12 @@ async def renew(
     return await io.run(queue.scripts.renew((keys.claimed, keys.claims, keys.known), args))
 
 
+async def mark_stopping(io: Port, queue: QueueContext, claims: Sequence[tuple[str, int]]) -> None:
+    """Record that the worker of these ``(id, epoch)`` claims is shutting down, and may be killed."""
+    args = [part for claim in claims for part in claim]
+    await io.run(queue.scripts.stopping((queue.keys.claims,), args))
+
+
 async def maintain(
     io: Port, queue: QueueContext, cursor: int, max_dead: int | None, dead_ttl: float | None
 ) -> MaintenanceResult:
@@ -396,7 +428,7 @@ async def maintain(
     keys = queue.keys
     names = (keys.bodies, keys.due, keys.ready, keys.claimed, keys.claims, keys.counts, keys.dead)
     limits = (-1 if max_dead is None else max_dead, -1 if dead_ttl is None else ms(dead_ttl))
-    return await io.run(queue.scripts.maintain(names, (cursor, *limits)))
+    return await io.run(queue.scripts.maintain((*names, *keys.groups), (cursor, *limits)))
 
 
 # -- Operators
@@ -412,7 +444,9 @@ async def replay(io: Port, queue: QueueContext, jobs: Sequence[str]) -> int:
     """Requeue dead-lettered jobs, and return how many were found."""
     keys = queue.keys
     names = (keys.bodies, keys.due, keys.ready, keys.counts, keys.unique, keys.dead)
-    return await _in_batches(io, queue.scripts.replay, (*names, keys.wake, keys.history), jobs)
+    return await _in_batches(
+        io, queue.scripts.replay, (*names, keys.wake, keys.history, *keys.groups), jobs
+    )
 
 
 async def discard(io: Port, queue: QueueContext, jobs: Sequence[str]) -> int:

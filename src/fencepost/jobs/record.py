@@ -3,7 +3,10 @@
 A record is a header line for the Lua scripts, followed by a msgpack body for workers::
 
     1 lease_ms priority crashes window key result_ttl_ms
-    [task, args, kwargs, metadata]
+    [task, args, kwargs, metadata, limits]
+
+The limits are a string that starts with a newline, so that scripts find them at the end of the record.
+A leading zero in ``lease_ms`` announces them, because older releases accept no further header field.
 
 Empty trailing elements are omitted, and readers ignore elements and metadata that they do not know.
 A result is the msgpack of the return value, or one of the two extension types below.
@@ -37,12 +40,17 @@ class Unreadable(Exception):
     """This process cannot decode a job or a result. The message gives the reason."""
 
 
+class UnknownTask(Unreadable):
+    """A handler that imports tasks on demand raises this to leave a job to other workers."""
+
+
 class Header(NamedTuple):
     """The header fields that workers need. The defaults match ``parse_header`` in Lua."""
 
     lease: float = 20.0
     max_crashes: int = 3
     result_ttl_ms: int = 0
+    window: str = "-"
 
 
 class Metadata(msgspec.Struct, omit_defaults=True):
@@ -53,12 +61,16 @@ class Metadata(msgspec.Struct, omit_defaults=True):
         expires: ``+n`` for n milliseconds after the due time, or a Unix time in milliseconds.
         zones: Time zones of the datetimes in the arguments.
         exact: Type-preserving copies, by position, of the objects that plain msgpack would alter.
+        ignored: Fields of the arguments that a worker may drop; see ``unknown_fields``.
+        deferred_ms: Server time at which a worker first found other fields that it does not know.
     """
 
     headers: dict[str, str] = {}
     expires: str = ""
     zones: list[Zone] = []
     exact: dict[int, bytes] = {}
+    ignored: list[str] = []
+    deferred_ms: int = 0
 
 
 class Body(msgspec.Struct, array_like=True):
@@ -68,6 +80,7 @@ class Body(msgspec.Struct, array_like=True):
     args: list[Any]
     kwargs: dict[str, Any] = {}
     metadata: Metadata | None = None
+    limits: str = ""
 
 
 def _is_stored_as_string(cls: Any) -> bool:
@@ -90,6 +103,8 @@ def from_plain(cls: Any, value: Any) -> Any:
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=_to_plain).encode
 _decode_body: Final = msgspec.msgpack.Decoder(Body).decode
+_decode_elements: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_OMITTED_ELEMENTS: Final = [msgspec.Raw(_encode({})), msgspec.Raw(_encode(None))]
 
 
 def error_message(error: BaseException) -> str:
@@ -116,8 +131,8 @@ def parse_header(record: bytes) -> Header:
 @functools.lru_cache(maxsize=1024)
 def _parse_header_line(line: bytes) -> Header:
     try:
-        _, lease_ms, _, crashes, _, _, result_ttl_ms = line.split(b" ")
-        return Header(int(lease_ms) / 1000, int(crashes), int(result_ttl_ms))
+        _, lease_ms, _, crashes, window, _, result_ttl_ms = line.split(b" ")
+        return Header(int(lease_ms) / 1000, int(crashes), int(result_ttl_ms), window.decode())
     except (ValueError, OverflowError):
         return Header()
 
@@ -154,6 +169,27 @@ def _check_size(task: str, size: int, most: int) -> None:
             f"the arguments of {task!r} take at least {size} bytes, more than max_body ({most}); "
             "store the data elsewhere and send its key"
         )
+
+
+def with_limits(record: bytes, limits: list[str]) -> bytes:
+    """Return a copy of a record with these limits; see ``limits.py``."""
+    header, elements = _split(record)
+    body = _encode([*elements[:4], "\n" + " ".join(limits)])
+    return b"1 0" + header[2:].lstrip(b"0") + body
+
+
+def with_metadata(record: bytes, **changes: object) -> bytes:
+    """Return a copy of a record with changed metadata. Unknown metadata is preserved."""
+    header, elements = _split(record)
+    metadata = msgspec.msgpack.decode(elements[3]) or {}
+    return header + _encode([*elements[:3], metadata | changes, *elements[4:]])
+
+
+def _split(record: bytes) -> tuple[bytes, list[msgspec.Raw]]:
+    """Return a record's header line, and its encoded elements up to at least the metadata."""
+    header, newline, body = record.partition(b"\n")
+    elements = _decode_elements(body)
+    return header + newline, elements + _OMITTED_ELEMENTS[len(elements) - 2 :]
 
 
 def _zones_of(value: Any) -> list[Zone]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
@@ -23,7 +23,6 @@ class Counts:
         tries: Number of failed attempts.
         crashes: Number of workers that died or lost the lease while they ran the job.
         unseen: Number of expired claims that their worker never confirmed.
-        why: Reason for the most recent failure or delay.
         traceback: Shortened traceback of the failure that dead-lettered the job.
     """
 
@@ -32,6 +31,11 @@ class Counts:
     unseen: int = 0
     why: str = ""
     traceback: str = ""
+
+    @property
+    def reason(self) -> str:
+        """The reason for the most recent failure or delay."""
+        return self.why  # The field keeps its name, which is part of the CLI's JSON output.
 
 
 NO_FAILURES: Final = Counts()
@@ -182,13 +186,14 @@ class QueueStats:
     """The number of jobs in each state.
 
     Attributes:
-        ready: Jobs that a worker can claim now.
+        ready: Jobs that are due, and wait for a worker or for a limit.
         due: Delayed jobs, including those that wait for a retry.
         overdue: Delayed jobs whose time has come, and that no worker has promoted yet.
         running: Jobs that workers have claimed.
         dead: Dead-lettered jobs.
         paused: Whether the queue is paused.
-        late: Seconds for which the oldest runnable job has been waiting.
+        late: Seconds for which the oldest due job has been waiting.
+        limited: The ready jobs that have a concurrency or rate limit.
     """
 
     ready: int
@@ -198,6 +203,7 @@ class QueueStats:
     dead: int
     paused: bool
     late: float
+    limited: int = field(default=0, kw_only=True)
 
 
 def parse_counts(stored: bytes) -> Counts:
@@ -271,8 +277,10 @@ def _parse_dead_list(reply: list[bytes]) -> list[DeadRecord]:
 
 
 def _parse_count(reply: list[Any]) -> QueueStats:
-    ready, due, overdue, running, dead, paused, late_ms = map(int, reply)
-    return QueueStats(ready, due, overdue, running, dead, bool(paused), late_ms / 1000)
+    ready, due, overdue, running, dead, paused, late_ms, limited = map(int, reply)
+    return QueueStats(
+        ready, due, overdue, running, dead, bool(paused), late_ms / 1000, limited=limited
+    )
 
 
 def _parse_pause(reply: list[bytes]) -> bool:
@@ -299,6 +307,7 @@ class Scripts:
     pause: Script[bool]
     count: Script[QueueStats]
     maintain: Script[MaintenanceResult]
+    stopping: Script[bool]
 
 
 _PARSERS: Final[dict[str, Any]] = {
@@ -314,6 +323,7 @@ _PARSERS: Final[dict[str, Any]] = {
     "pause": _parse_pause,
     "count": _parse_count,
     "maintain": _parse_maintain,
+    "stopping": bool,
 }
 SCRIPTS: Final = Scripts(
     **{name: load_script(__package__, name, parse) for name, parse in _PARSERS.items()}

@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar
 
 from fencepost._core import validate
 from fencepost._core.hints import lazy_signature
-from fencepost._core.keys import bounded
+from fencepost._core.keys import bounded, unescape
 from fencepost._core.validate import Duration, Key
 from fencepost.errors import Refused
 from fencepost.jobs.arguments import ArgumentConverter
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.ids import new_id
+from fencepost.jobs.job import Job
+from fencepost.jobs.limits import DEBOUNCED, task_limits
 from fencepost.jobs.options import MAX_DELAY, TaskOptions, as_seconds, total_delay, unix_ms
 from fencepost.jobs.protocol import NewJob, ms
-from fencepost.jobs.record import Body, Metadata, Unreadable, head, pack
+from fencepost.jobs.record import Body, Metadata, Unreadable, head, pack, parse_header, with_limits
+from fencepost.jobs.unknown_fields import unknown_fields
 
 if TYPE_CHECKING:
     from fencepost.jobs.cron.schedule import Schedule
@@ -76,6 +79,8 @@ class Task(Generic[P, R]):
         if options.debounce is not None and key is None:
             raise Refused(f"debounce needs a key= function to identify duplicates of {self.name!r}")
         self._key = key
+        self.limits = task_limits(self.name, options.concurrency, options.rate_limit)
+        self.has_limits = bool(self.limits or options.debounce)
         unique = options.unique or ("running" if options.debounce is None else "pending")
         self._window = unique[0] if isinstance(unique, str) else str(ms(as_seconds(unique)))
         self._header = self._encode_header("-", "-")
@@ -121,12 +126,62 @@ class Task(Generic[P, R]):
         metadata = Metadata(headers, expires) if headers or expires else None
         max_body = self.binding.options.max_body
         record = header + pack(self.name, args, kwargs, max_body, metadata)
-        if plain or self.function is remote_function:
-            return record
-        if exact := self.converter.verify(record, (*args, *kwargs.values())):
-            metadata = Metadata(headers, expires, exact=exact)
-            record = header + pack(self.name, args, kwargs, max_body, metadata)
-        return record
+        if not plain and self.function is not remote_function:
+            exact, ignored = self.converter.verify(record, (*args, *kwargs.values()))
+            if exact or ignored:
+                metadata = Metadata(headers, expires, exact=exact, ignored=ignored)
+                record = header + pack(self.name, args, kwargs, max_body, metadata)
+        return self.add_limits(record, "", args, kwargs) if self.has_limits else record
+
+    def add_limits(
+        self, record: bytes, stored: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> bytes:
+        """Add each kind of limit that this task has, and that the ``stored`` limits lack.
+
+        A worker calls this too, for a job that was sent by name or before the task had the limit.
+        """
+        limits = stored.split()
+        kinds = [limit[0] for limit in limits]
+        if self.options.debounce and DEBOUNCED not in kinds and parse_header(record).window == "p":
+            limits.insert(0, DEBOUNCED)
+        limits += [
+            limit.encode(args, kwargs) for limit in self.limits if limit.prefix[0] not in kinds
+        ]
+        return with_limits(record, limits) if len(limits) > len(kinds) else record
+
+    def load(self, job: Job, body: Body) -> list[str]:
+        """Set a claimed job's arguments and headers, and return the fields that must not be dropped.
+
+        Raises:
+            Unreadable: The arguments do not match the signature or the annotations.
+        """
+        if body.metadata is not None:
+            job.headers = body.metadata.headers
+        if self.options.ignore_fields:
+            self._drop_ignored_keywords(body)
+        job.args, job.kwargs = self.converter.convert(body)
+        if job.kwargs is body.kwargs:  # No argument needed a conversion.
+            return []
+        fields = unknown_fields(
+            (*body.args, *body.kwargs.values()), (*job.args, *job.kwargs.values())
+        ).difference(body.metadata.ignored if body.metadata else ())
+        return sorted(field for field in fields if not self._ignores(field))
+
+    def _ignores(self, field: str) -> bool:
+        return not {"*", field, field.partition(".")[2]}.isdisjoint(self.options.ignore_fields)
+
+    def _drop_ignored_keywords(self, body: Body) -> None:
+        parameters = self._signature.parameters
+        if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
+            return
+        for index, name in reversed(list(enumerate(body.kwargs, len(body.args)))):
+            if name not in parameters and self._ignores(name):
+                del body.kwargs[name]
+                if body.metadata is not None:  # Exact copies are stored by position.
+                    copies = body.metadata.exact.items()
+                    body.metadata.exact = {
+                        n - (n > index): copy for n, copy in copies if n != index
+                    }
 
     def new(
         self,
@@ -224,11 +279,21 @@ class Tasks:
     def __init__(self) -> None:
         self.by_name: dict[str, Task[..., Any]] = {}
         self.schedules: list[Schedule] = []
+        self.limits = ""
+        """The limits of all tasks in their stored form, without keys."""
+        self._limit_values: dict[str, str] = {}
 
     def add(self, task: Task[..., Any]) -> None:
         """Register a task, or raise ``Refused`` if its name is taken."""
         if task.name in self.by_name:
             raise Refused(f"a task named {task.name!r} already exists; pass a different name=")
+        for prefix, _, suffix in task.limits:
+            if self._limit_values.setdefault(prefix, suffix) != suffix:
+                raise Refused(
+                    f"task {task.name!r} shares the limit {unescape(prefix[2:-1])!r} with another "
+                    "task, but has different values; use the same values or another name"
+                )
+        self.limits = " ".join(map("".join, self._limit_values.items()))
         self.by_name[task.name] = task
 
     def find(self, name: str) -> Task[..., Any]:

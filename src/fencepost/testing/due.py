@@ -1,6 +1,6 @@
 """Run delayed jobs in tests without waiting.
 
-The queue is real. ``advance`` moves due times, leases and uniqueness windows closer instead of
+The queue is real. ``advance`` moves due times, leases, rate and uniqueness windows closer instead of
 changing a clock. It stops at each due job, so retries and follow-up jobs run in the right order.
 Result TTLs, absolute expiry times and schedules are not affected; test a schedule with ``preview``.
 """
@@ -20,7 +20,8 @@ _SHIFT = load_script(__package__, "shift_jobs", int)
 
 async def _shift(queue: QueueBinding, max_ms: int) -> int:
     keys = queue.context.keys
-    return await queue.client.port.run(_SHIFT((keys.due, keys.claimed, keys.remembered), (max_ms,)))
+    names = (keys.due, keys.claimed, keys.remembered, keys.waiting, keys.sleeping, keys.expiries)
+    return await queue.client.port.run(_SHIFT(names, (max_ms,)))
 
 
 class AsyncDueJobs:

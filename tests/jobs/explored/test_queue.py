@@ -101,10 +101,10 @@ def test_epochs_need_the_counter_when_the_clock_is_frozen(run: Run) -> None:
 LATE_ACKS = mutate(
     SCRIPTS,
     "turn",
-    "codes = acknowledge(q, ARGV, 12, KEYS, 16, now_ms)\npromote(q, now_ms, slots > 0 and batch or 0)\n"
+    "codes = acknowledge(q, ARGV, 15, KEYS, 21, now_ms)\npromote(q, now_ms, slots > 0 and batch or 0)\n"
     "local reclaimed = reclaim(q, now_ms, batch)\n",
     "promote(q, now_ms, slots > 0 and batch or 0)\nlocal reclaimed = reclaim(q, now_ms, batch)\n"
-    "codes = acknowledge(q, ARGV, 12, KEYS, 16, now_ms)\n",
+    "codes = acknowledge(q, ARGV, 15, KEYS, 21, now_ms)\n",
 )
 
 
@@ -202,7 +202,7 @@ def test_cancelled_or_claimed_but_not_both(run: Run, running: bool) -> None:
 CANCELS_ANY = mutate(
     SCRIPTS, "cancel", "if runs and running ~= '1' then return {'RUNNING'} end\n", ""
 )
-LEAVES_READY = mutate(SCRIPTS, "cancel", "redis.call('ZREM', ready, id)\n", "")
+LEAVES_READY = mutate(SCRIPTS, "cancel", "redis.call('ZREM', q.ready, id)\n", "")
 LEAVES_CLAIM = mutate(SCRIPTS, "cancel", "redis.call('HDEL', claims, id)\n", "")
 
 
@@ -263,7 +263,7 @@ def test_move_is_safe_to_resend(run: Run) -> None:
     clean(run(world, jobs, actors, environment={"t": tick(10)}, faults=faults, limit=600_000))
 
 
-MOVES_HALF = mutate(SCRIPTS, "move", "redis.call('ZREM', ready, id)\n", "")
+MOVES_HALF = mutate(SCRIPTS, "move", "redis.call('ZREM', q.ready, id)\n", "")
 MOVES_CLAIMED = mutate(
     SCRIPTS, "move", "if redis.call('HEXISTS', claims, id) == 1 then return {'RUNNING'} end\n", ""
 )

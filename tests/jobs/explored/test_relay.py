@@ -170,6 +170,7 @@ async def deletes_first(io: Any, store: Any, maximum: int, scripts: Any) -> int:
         keys.wake,
         keys.history,
         keys.counts,
+        *keys.groups,
     )
     args: list[Any] = [250, 10**15, 0]
     for row in rows:

@@ -261,5 +261,5 @@ async def test_job_that_kills_its_workers_is_dead_lettered(
         await handle.result(wait=TIMEOUT)
     [dead] = await jobs.mail.dead.list()
     assert (dead.id, dead.tries, dead.crashes) == (handle.id, 0, 2)
-    assert str(worker.pid) in dead.why
+    assert str(worker.pid) in dead.reason
     third.terminate()

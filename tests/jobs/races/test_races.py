@@ -501,7 +501,7 @@ async def claim_in_transit(
     # Send before the first poll. A worker whose empty poll is held would never claim the job.
     handle = await aclient.jobs("x").task("note", lease=lease).send()
     proxy.hold("reply", "EVALSHA")
-    async with AsyncClient.from_url(proxy.url, namespace=aclient.namespace, budget=LONG) as client:
+    async with AsyncClient.from_url(proxy.url, namespace=aclient.namespace, timeout=LONG) as client:
         mail = client.jobs("x")
         mail.job(name="note")(lambda: fences.append(this_job().fence))
         async with mail.worker(grace=0) as worker, asyncio.timeout(LONG):

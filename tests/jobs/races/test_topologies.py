@@ -33,7 +33,7 @@ def pair() -> Iterator[Pair]:
 
 async def test_running_jobs_finish_on_the_new_primary(pair: Pair) -> None:
     """The claims were replicated, so each job runs once."""
-    async with AsyncClient.from_url(pair.url, budget=TIMEOUT) as client:
+    async with AsyncClient.from_url(pair.url, timeout=TIMEOUT) as client:
         mail = client.jobs("mail")
         begun: list[int] = []
         go = asyncio.Event()
@@ -56,7 +56,7 @@ async def test_running_jobs_finish_on_the_new_primary(pair: Pair) -> None:
 
 
 async def test_claims_that_a_failover_lost_are_refused_and_the_jobs_run_again(pair: Pair) -> None:
-    async with AsyncClient.from_url(pair.url, budget=TIMEOUT) as client:
+    async with AsyncClient.from_url(pair.url, timeout=TIMEOUT) as client:
         mail = client.jobs("mail")
         # These are sets, because a stalled machine may lose claims and repeat jobs.
         begun, cancelled, ended = set[int](), set[int](), set[int]()
@@ -89,7 +89,7 @@ async def test_claims_that_a_failover_lost_are_refused_and_the_jobs_run_again(pa
 
 
 async def test_queue_works_while_its_slot_moves(cluster: ClusterProcess, namespace: str) -> None:
-    async with AsyncClient.from_url(cluster.url, namespace=namespace, budget=TIMEOUT) as client:
+    async with AsyncClient.from_url(cluster.url, namespace=namespace, timeout=TIMEOUT) as client:
         mail = client.jobs("mail")
         ran: list[int] = []
 

@@ -8,7 +8,7 @@ from fencepost._core.keys import job_keys
 from fencepost._core.port import run_sync
 from fencepost.jobs import protocol
 from fencepost.jobs.protocol import Ack, Added, NewJob, QueueContext, WorkerIdentity
-from fencepost.jobs.record import head, pack
+from fencepost.jobs.record import head, pack, with_limits
 from fencepost.jobs.scripts import SCRIPTS, Claim, PollResult, Scripts
 from support.keys import keys_like
 
@@ -25,8 +25,10 @@ def make_record(
     window: str = "-",
     key: str = "-",
     result_ttl: float = 600.0,
+    limits: str = "",
 ) -> bytes:
-    return head(lease, priority, crashes, window, key, result_ttl) + pack("task", (1,), {}, 1000)
+    record = head(lease, priority, crashes, window, key, result_ttl) + pack("task", (1,), {}, 1000)
+    return with_limits(record, limits.split()) if limits else record
 
 
 def make_job(id: str, when: str = "+0", **options: Any) -> NewJob:

@@ -202,7 +202,9 @@ async def _advance(
     args += (ms(ID_TTL), ms(WATERMARK_TTL), queue.history)
     for at in times:
         args += (schedule.id(_to_datetime(at)), at, schedule.record)
-    reply = await io.run(script((*enqueue_keys(keys), keys.schedules, keys.history), args))
+    reply = await io.run(
+        script((*enqueue_keys(keys), keys.schedules, keys.history, *keys.groups), args)
+    )
     if isinstance(reply, TooEarly):
         return  # The server's clock was set back. A later check finds these runs again.
     if missed and reply.seen_ms < schedule.next_ms(state.mark_ms):  # No other scheduler ran them.

@@ -1,40 +1,24 @@
--- Publishes the id of a finished job, but only while a caller of result() has registered its interest.
-local function notify_waiters(q, id)
-  if q.waits == nil then q.waits = tonumber(redis.call('HGET', q.head, 'waits') or '0') end
-  -- An ACL may forbid the channel. Waiters also poll, so the error is ignored.
-  if q.waits >= q.now_ms then redis.pcall('PUBLISH', q.channel, id) end
-end
-
--- Stores the result of a finished job and notifies waiters.
-local function store_result(q, id, result, keep_ms, code, text)
-  if keep_ms <= 0 or not result then return end
-  redis.call('SET', result, code .. text, 'PX', keep_ms)
-  notify_waiters(q, id)
-end
-
-local function dead_letter(q, id, window, key, now_ms)
-  redis.call('ZADD', q.dead, digits(now_ms), id)
-  release_key(q, id, window, key, now_ms)
-  notify_waiters(q, id)
-end
-
 -- Returns an unfinished job to the queue, or dead-letters it.
 local function requeue(q, id, claim, verdict, number, text, now_ms)
   local record = redis.call('HGET', q.bodies, id)
   if not record then return end
+  if verdict == 'T' then
+    record, text, verdict = text, '', 'B'
+    redis.call('HSET', q.bodies, id, record)
+  end
   local _, priority, _, window, key = parse_header(record)
   local tries, crashes, unseen, reason = parse_counts(redis.call('HGET', q.counts, id))
   local failed, crashed = verdict == 'R' or verdict == 'X', verdict == 'K' or verdict == 'Z'
   if failed then tries = tries + 1 end
-  -- A job that ends an attempt without crashing is cleared of the crashes that it shared with others.
+  -- A job that ends an attempt without crashing did not cause the crashes in which other jobs ran beside it.
   if crashed then crashes = crashes + 1 else crashes = crashes - shared_crashes(reason) end
   if failed or crashed or text ~= '' then set_counts(q, id, tries, crashes, unseen, text) end
-  if verdict == 'X' or verdict == 'P' or verdict == 'Z' then return dead_letter(q, id, window, key, now_ms) end
+  if verdict == 'X' or verdict == 'P' or verdict == 'Z' then return dead_letter(q, id, record, now_ms) end
   regain_key(q, id, window, key)
   if verdict == 'B' then -- A returned job keeps its position.
-    make_ready(q, id, priority, tonumber(claim:match('^%d+ %d+ %d+ (%d+)') or '0'))
+    put(q, id, record, priority, math.min(claim:match('^%d+ %d+ %d+ (%d+)') or 0, now_ms), now_ms)
   else
-    put(q, id, priority, now_ms + number, now_ms)
+    put(q, id, record, priority, now_ms + number, now_ms)
   end
 end
 
@@ -52,11 +36,12 @@ local function acknowledge(q, args, from, names, first, now_ms)
   for i, id in ipairs(ids) do
     local at, claim = from + 5 * i, held[i]
     local epoch, verdict, number, text = args[at - 4], args[at - 3], tonumber(args[at - 2]), args[at - 1]
+    if verdict == 'E' then verdict = 'C' elseif verdict == 'U' then verdict = 'S' end
     -- Check the following space (byte 32) too, so that a prefix of the epoch does not match.
     if claim and claim:sub(1, #epoch) == epoch and claim:byte(#epoch + 1) == 32 then
       accepted_count = accepted_count + 1
       codes[i], accepted[accepted_count] = 'A', id
-      if q.history_size > 0 then log_attempt(q, verdict, id, now_ms, claim) end
+      if q.history_size > 0 then log_attempt(q, verdict == 'T' and 'B' or verdict, id, now_ms, claim) end
       if verdict == 'D' or verdict == 'C' then
         ended = ended + 1
         gone[ended] = id
@@ -82,6 +67,11 @@ local function acknowledge(q, args, from, names, first, now_ms)
     redis.call('HDEL', q.bodies, unpack(gone))
   end
   if #counted > 0 then redis.call('HDEL', q.counts, unpack(counted)) end
+  -- A stale acknowledgement frees a share too, because it shows that a cancelled job has stopped.
+  for i = 1, q.limited and count or 0 do
+    local never_started = codes[i] == 'A' and args[from + 5 * i - 3]:find('[EUTP]')
+    release_share(q, ids[i], now_ms, never_started)
+  end
   return table.concat(codes)
 end
 

@@ -1,7 +1,7 @@
--- Jobs can be added in bulk if they have no unique key and no remembered id.
+-- Jobs can be added in bulk if they have no unique key, no limits and no remembered id.
 local function can_batch(remember_ms, record)
   local _, _, _, window = parse_header(record)
-  return remember_ms == '0' and window == '-'
+  return remember_ms == '0' and window == '-' and not limits_of(record)
 end
 
 -- Adds jobs that share a header and a due time, using three commands in total. Starting at index `from`,

@@ -1,25 +1,14 @@
--- Returns the ids of the leading jobs whose records fit in one reply, and always at least one id.
-local function within_reply_limit(q, ready)
-  local ids, bytes = {}, 0
-  for i = 1, #ready / 2 do
-    bytes = bytes + redis.call('HSTRLEN', q.bodies, ready[2 * i - 1])
-    if i > 1 and bytes > q.max_bytes then break end
-    ids[i] = ready[2 * i - 1]
-  end
-  return ids
-end
-
 -- Claims ready jobs, each with a new epoch. The counter belongs to the queue and never falls behind the
 -- clock, so neither a reused job id nor a server that lost its data can repeat an epoch.
-local function claim_ready(q, worker, turn, slots, now_us, now_ms)
+local function claim_ready(q, worker, turn, slots, batch, now_us, now_ms)
   if slots <= 0 then return {}, '' end
-  local ready = redis.call('ZRANGE', q.ready, 0, slots - 1, 'WITHSCORES')
-  if #ready == 0 then return {}, '' end
-  local ids, taken, claims, leases, kept = within_reply_limit(q, ready), {}, {}, {}, {}
-  local at, t = 0, 0
+  local epoch = math.max(tonumber(redis.call('HGET', q.head, 'epoch') or '0') + 1, now_us)
+  q.serial = epoch
+  local ids, scores, admitted = select_jobs(q, slots, batch, now_ms)
+  if #ids == 0 then return {}, '' end
+  local taken, claims, leases, kept, at, t = {}, {}, {}, {}, 0, 0
   local records = redis.call('HMGET', q.bodies, unpack(ids))
   local counts = redis.call('HMGET', q.counts, unpack(ids))
-  local epoch = math.max(tonumber(redis.call('HGET', q.head, 'epoch') or '0') + 1, now_us)
   -- A claim is 'epoch poll start_ms ready_ms flag worker'. The flag is u (holds a unique key), m (has
   -- failure counts), b (both) or '-'.
   local since = ' ' .. turn .. ' ' .. digits(now_ms) .. ' '
@@ -27,12 +16,12 @@ local function claim_ready(q, worker, turn, slots, now_us, now_ms)
   local header, until_text, window, key, score, ready_ms, middle
   for i, id in ipairs(ids) do
     local record = records[i]
-    if ready[2 * i] ~= score then
-      score = ready[2 * i]
+    if scores[i] ~= score then
+      score = scores[i]
       ready_ms = tonumber(score) % 4398046511104
       middle = since .. digits(ready_ms) .. ' '
     end
-    if record then
+    if record and (not limits_of(record) or admitted[id] or admit(q, id, record, ready_ms, now_ms)) then
       if not header or record:sub(1, #header) ~= header then
         local lease_ms, _
         header = record:match('^[^\n]*\n')
@@ -57,7 +46,6 @@ local function claim_ready(q, worker, turn, slots, now_us, now_ms)
     redis.call('ZADD', q.claimed, unpack(leases))
     redis.call('HSET', q.head, 'epoch', digits(epoch - 1))
   end
-  redis.call('ZREMRANGEBYRANK', q.ready, 0, #ids - 1)
   return taken, table.concat(kept, ' ')
 end
 

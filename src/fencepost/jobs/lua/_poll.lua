@@ -1,9 +1,11 @@
--- Returns the microseconds until a job is due or a lease expires, or -1 if there is neither.
+-- Returns the microseconds until a job is due or a lease or a share expires, or -1 if there is none.
 local function next_us(q, now_us)
   local wait_us = -1
-  for _, key in ipairs({q.due, q.claimed}) do
+  local keys = q.limited and {q.due, q.sleeping, q.expiries} or {q.due}
+  if q.reclaims ~= 'none' then keys[#keys + 1] = q.claimed end
+  for _, key in ipairs(keys) do
     local first = redis.call('ZRANGE', key, 0, 0, 'WITHSCORES')[2]
-    if first then
+    if first and tonumber(first) < PARKED then
       local left_us = math.max(math.floor(tonumber(first)) * 1000 - now_us, 0)
       if wait_us < 0 or left_us < wait_us then wait_us = left_us end
     end
@@ -11,11 +13,13 @@ local function next_us(q, now_us)
   return wait_us
 end
 
+local function has_candidates(q) return redis.call('EXISTS', q.ready, q.open) > 0 end
+
 -- Wakes another worker if this one leaves ready jobs behind, or has no slot for a job that is due soon.
 -- This worker consumed the wake-up token, so the others would otherwise keep sleeping.
 local function pass_wakeup(q, left, wait_us, poll_ms)
   local soon = left <= 0 and wait_us >= 0 and wait_us < poll_ms * 1000
-  if soon or redis.call('ZCARD', q.ready) > 0 then wake_worker(q) end
+  if soon or has_candidates(q) then wake_worker(q) end
 end
 
 -- Returns how many jobs may start, given the pause flag and the queue's concurrency limit.

@@ -1,3 +1,4 @@
+-- needs: waiting
 -- A ready job's score is priority * 2^42 + due time, so jobs sort by priority and then by time. A delayed
 -- job's score is due time + priority / 16, so promotion does not have to read its record.
 local function ready_score(priority, since_ms) return digits(priority * 4398046511104 + since_ms) end
@@ -6,14 +7,22 @@ local function position(q, priority, due_ms, now_ms)
   return q.due, string.format('%.4f', due_ms + priority / 16)
 end
 
-local function make_ready(q, id, priority, since_ms)
-  redis.call('ZADD', q.ready, ready_score(priority, since_ms), id)
-end
-
-local function put(q, id, priority, due_ms, now_ms)
+-- Puts a job into the ready set, the delayed set or the group of its limits.
+local function put(q, id, record, priority, due_ms, now_ms)
+  local group = group_of(record, priority)
+  if group then return park(q, id, group, priority, due_ms, now_ms) end
   local name, score = position(q, priority, due_ms, now_ms)
   redis.call('ZADD', name, score, id)
-  return name
+end
+
+-- Reverses put().
+local function take_out(q, id, record, now_ms)
+  -- Read both sets first. Either can fail with WRONGTYPE, and an error does not roll back a script.
+  redis.call('ZCARD', q.due)
+  redis.call('ZCARD', q.ready)
+  unpark(q, id, record, now_ms)
+  redis.call('ZREM', q.due, id)
+  redis.call('ZREM', q.ready, id)
 end
 
 -- Pushes a wake-up token unless one is pending. Workers block on tokens rather than on jobs, so a frozen

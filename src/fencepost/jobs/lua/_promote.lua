@@ -15,3 +15,11 @@ local function promote(q, now_ms, batch)
   redis.call('ZREM', q.due, unpack(gone))
 end
 
+-- Lists up to `batch` sleeping groups whose first job has become due.
+local function promote_groups(q, now_ms, batch)
+  for _, group in ipairs(redis.call('ZRANGEBYSCORE', q.sleeping, '-inf', digits(now_ms), 'LIMIT', 0, batch)) do
+    redis.call('ZREM', q.sleeping, group)
+    list_group(q, group, now_ms)
+  end
+end
+

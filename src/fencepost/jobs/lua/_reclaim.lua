@@ -3,8 +3,12 @@
 -- unconfirmed losses mean that merely receiving the job kills a worker. The result is the number of expired
 -- leases, followed by the ids of the dead-lettered jobs.
 local function reclaim(q, now_ms, batch)
-  if batch <= 0 then return '0' end
-  local ended = redis.call('ZRANGEBYSCORE', q.claimed, '-inf', digits(now_ms), 'LIMIT', 0, batch)
+  if q.reclaims == 'none' then return '0' end
+  -- This poll may have been delayed by an outage, during which jobs finished. It does, however, report every
+  -- job that finished before the worker's previous poll.
+  local previous_ms = q.reclaims == 'seen' and redis.call('ZSCORE', q.alive, q.worker)
+  local until_ms = math.min(previous_ms or now_ms, now_ms)
+  local ended = redis.call('ZRANGEBYSCORE', q.claimed, '-inf', digits(until_ms), 'LIMIT', 0, batch)
   local reply = {digits(#ended)}
   for _, id in ipairs(ended) do
     local claim = redis.call('HGET', q.claims, id) or ''
@@ -21,6 +25,7 @@ local function reclaim(q, now_ms, batch)
       local later = tonumber(last_poll:match('^%d+')) - 1
       if worker == q.worker then later = tonumber(q.turn) - 1 end
       local confirmed = math.max(tonumber(redis.call('HGET', q.known, worker or '') or '0'), later)
+      local stopping = turn == '999999999999' -- stopping.lua stores this poll number.
       if confirmed >= tonumber(turn or '0') then crashes = crashes + 1 else unseen = unseen + 1 end
       -- Any job in the process may have caused the crash, so only a job that ran alone is dead-lettered.
       local alone = not last_poll:match('^%d+%+')
@@ -28,15 +33,16 @@ local function reclaim(q, now_ms, batch)
       if not alone and tonumber(turn or '0') <= confirmed then shared = shared + 1 end
       reason = 'lost by worker ' .. (worker or '?')
       if shared > 0 then reason = reason .. ' (' .. shared .. ' shared with other jobs)' end
-      set_counts(q, id, tries, crashes, unseen, reason)
-      if alone and (crashes >= max_crashes or unseen >= 10) then
-        dead_letter(q, id, window, key, now_ms)
+      if not stopping then set_counts(q, id, tries, crashes, unseen, reason) end
+      if alone and (crashes >= max_crashes or unseen >= 10) and not stopping then
+        dead_letter(q, id, record, now_ms)
         reply[#reply + 1] = id
       else
         regain_key(q, id, window, key)
-        make_ready(q, id, priority, tonumber(ready_ms or '0'))
+        put(q, id, record, priority, math.min(ready_ms or 0, now_ms), now_ms)
       end
     end
+    if q.limited then release_share(q, id, now_ms) end
   end
   return table.concat(reply, ' ')
 end

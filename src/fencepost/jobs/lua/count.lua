@@ -1,9 +1,9 @@
 -- count: return the number of jobs in each state, and the lateness of the oldest due job.
 -- KEYS   due {ns:jobs:queue}:d, ready :r, claimed :c, dead :x, head :q
 -- ARGV
--- needs: clock
+-- needs: clock, record, waiting
 -- resend: harmless, it is read-only
--- ->     ready due overdue running dead paused late_ms    See QueueStats in scripts.py.
+-- ->     ready due overdue running dead paused late_ms limited    See QueueStats in scripts.py.
 local due, ready, claimed, dead, head = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 
 local _, now_ms = clock()
@@ -17,5 +17,11 @@ for priority = 0, 9 do
   if first then late_ms = math.max(late_ms, now_ms - tonumber(first) % 4398046511104) end
 end
 local overdue = redis.call('ZCOUNT', due, '-inf', digits(now_ms))
-return {redis.call('ZCARD', ready), redis.call('ZCARD', due), overdue, redis.call('ZCARD', claimed),
-  redis.call('ZCARD', dead), redis.call('HEXISTS', head, 'paused'), digits(late_ms)}
+-- Jobs with limits stay in the delayed set, but count as ready once they are due.
+local from, to = digits(PARKED), digits(PARKED + now_ms)
+local limited = redis.call('ZCOUNT', due, from, to)
+first = redis.call('ZRANGEBYSCORE', due, from, to, 'WITHSCORES', 'LIMIT', 0, 1)[2]
+if first then late_ms = math.max(late_ms, PARKED + now_ms - first) end
+return {redis.call('ZCARD', ready) + limited, redis.call('ZCARD', due) - limited, overdue,
+  redis.call('ZCARD', claimed), redis.call('ZCARD', dead), redis.call('HEXISTS', head, 'paused'), digits(late_ms),
+  limited}

@@ -1,5 +1,6 @@
 -- maintain: apply the retention limits for dead jobs, and recover one page of orphaned jobs.
--- KEYS   bodies {ns:jobs:queue}:b, due :d, ready :r, claimed :c, claims :e, counts :m, dead :x
+-- KEYS   bodies {ns:jobs:queue}:b, due :d, ready :r, claimed :c, claims :e, counts :m, dead :x,
+--        waiting :g, open :n, sleeping :z
 -- ARGV   cursor, max_dead, dead_ttl_ms
 -- needs: clock, record, position, full
 -- flags: allow-oom
@@ -7,8 +8,10 @@
 -- ->     cursor unfinished dead deleted recovered    See MaintenanceResult in scripts.py.
 local bodies, due, ready, claimed = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local claims, counts, dead = KEYS[5], KEYS[6], KEYS[7]
+local waiting, open, sleeping = KEYS[8], KEYS[9], KEYS[10]
 local cursor, max_dead, dead_ttl_ms = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 
+local q = {due = due, ready = ready, waiting = waiting, open = open, sleeping = sleeping}
 local DELETE_BATCH, SCAN_BATCH = 500, 50
 local _, now_ms = clock()
 allow_writes_when_full(counts)
@@ -31,15 +34,22 @@ end
 -- evicted or deleted, or because a script failed halfway.
 local page, recovered = redis.call('HSCAN', bodies, cursor, 'COUNT', SCAN_BATCH), 0
 for i = 1, #page[2], 2 do
-  local id = page[2][i]
-  if not (redis.call('ZSCORE', due, id) or redis.call('ZSCORE', ready, id)
+  local id, record = page[2][i], page[2][i + 1]
+  local lease_ms, priority = parse_header(record)
+  local score = redis.call('ZSCORE', due, id)
+  if score and tonumber(score) >= PARKED then
+    -- This restores the index of a limited job, and makes workers check a limit that a deployment has raised.
+    local group = group_of(record, priority)
+    take_out(q, id, record, now_ms)
+    put(q, id, record, priority, score - PARKED, now_ms)
+    if group then relist_group(q, group, first_entry(q, group), now_ms) end
+  elseif not (score or redis.call('ZSCORE', ready, id)
       or redis.call('ZSCORE', claimed, id) or redis.call('ZSCORE', dead, id)) then
-    local lease_ms, priority = parse_header(page[2][i + 1])
     if redis.call('HEXISTS', claims, id) == 1 then
       -- Its worker may still be running it, so restore the lease instead of requeueing the job.
       redis.call('ZADD', claimed, digits(now_ms + lease_ms), id)
     else
-      make_ready({ready = ready}, id, priority, now_ms)
+      put(q, id, record, priority, now_ms, now_ms)
     end
     recovered = recovered + 1
   end
@@ -47,5 +57,8 @@ end
 
 local indexed = 0
 for _, key in ipairs({due, ready, claimed, dead}) do indexed = indexed + redis.call('ZCARD', key) end
-local unfinished = excess > deleted or redis.call('HLEN', bodies) > indexed
+local stored = redis.call('HLEN', bodies)
+-- The names of groups start with a digit.
+local ungrouped = redis.call('ZCOUNT', due, digits(PARKED), '+inf') - redis.call('ZLEXCOUNT', waiting, '[0', '(:')
+local unfinished = excess > deleted or stored > indexed or (stored == indexed and ungrouped > 0)
 return {page[1], unfinished and 1 or 0, redis.call('ZCARD', dead), deleted, recovered}

@@ -1,5 +1,6 @@
 -- move: change the due time of a waiting job.
--- KEYS   bodies {ns:jobs:queue}:b, due :d, ready :r, claims :e, wake :t, history :h
+-- KEYS   bodies {ns:jobs:queue}:b, due :d, ready :r, claims :e, wake :t, history :h,
+--        waiting :g, open :n, sleeping :z
 -- ARGV   id, when, poll_ms
 -- needs: clock, record, position, history, add
 -- resend: harmless, the job is moved again
@@ -7,19 +8,20 @@
 -- ->     RUNNING          The job is running. Nothing changed.
 -- ->     GONE             The job is finished, dead or unknown.
 local bodies, due, ready, claims, wake, history = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5], KEYS[6]
+local waiting, open, sleeping = KEYS[7], KEYS[8], KEYS[9]
 local id, when, poll_ms = ARGV[1], ARGV[2], tonumber(ARGV[3])
 
-local q = {due = due, ready = ready, wake = wake, history = history, history_size = redis.call('EXISTS', history)}
+local q = {due = due, ready = ready, wake = wake, history = history, history_size = redis.call('EXISTS', history),
+  waiting = waiting, open = open, sleeping = sleeping}
 local _, now_ms = clock()
 if redis.call('HEXISTS', claims, id) == 1 then return {'RUNNING'} end
 local record = redis.call('HGET', bodies, id)
 local is_due, is_ready = redis.call('ZSCORE', due, id), redis.call('ZSCORE', ready, id)
 if not record or not (is_due or is_ready) then return {'GONE'} end
-redis.call('ZREM', due, id)
-redis.call('ZREM', ready, id)
+take_out(q, id, record, now_ms)
 local _, priority = parse_header(record)
 local due_ms = due_time(when, now_ms)
-put(q, id, priority, due_ms, now_ms)
+put(q, id, record, priority, due_ms, now_ms)
 log_event(q, 'V', id, now_ms, digits(due_ms))
 wake_if_due(q, due_ms, now_ms, poll_ms)
 return {'MOVED', digits(due_ms)}

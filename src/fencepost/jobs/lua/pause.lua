@@ -1,7 +1,7 @@
 -- pause: stop or resume the start of new jobs. Running jobs continue.
 -- KEYS   head {ns:jobs:queue}:q, wake :t
 -- ARGV   paused
--- needs: position, full
+-- needs: clock, record, position, full
 -- flags: allow-oom
 -- resend: harmless, it sets a flag
 -- ->     PAUSED

@@ -1,6 +1,7 @@
 -- status: return the state of one job.
 -- KEYS   bodies {ns:jobs:queue}:b, due :d, ready :r, claims :e, counts :m, dead :x, result {ns:jobs:queue}:R:id
 -- ARGV   id
+-- needs: clock, record, waiting
 -- resend: harmless, it is read-only
 -- ->     ENDED outcome            The outcome starts with D (done) or C (cancelled).
 -- ->     RUNNING claim counts     See _claim.lua for the claim format.
@@ -21,6 +22,11 @@ local tried = redis.call('HGET', counts, id) or ''
 local claim = redis.call('HGET', claims, id)
 if claim then return {'RUNNING', claim, tried} end
 local at_ms = redis.call('ZSCORE', due, id)
+if at_ms and tonumber(at_ms) >= PARKED then
+  local _, now_ms = clock()
+  if at_ms - PARKED <= now_ms then return {'READY', tried} end
+  at_ms = digits(at_ms - PARKED)
+end
 if at_ms then return {'DUE', at_ms, tried} end
 if redis.call('ZSCORE', ready, id) then return {'READY', tried} end
 at_ms = redis.call('ZSCORE', dead, id)

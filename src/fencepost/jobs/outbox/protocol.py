@@ -153,7 +153,7 @@ async def deliver(
             args += row.script_args
         if (
             await io.run(
-                scripts.relay((*enqueue_keys(keys), keys.history, keys.counts), args)
+                scripts.relay((*enqueue_keys(keys), keys.history, keys.counts, *keys.groups), args)
             )
             is None
         ):

@@ -20,7 +20,8 @@ from fencepost.jobs.pool.process import ChildProcess
 from fencepost.jobs.record import Body
 from fencepost.jobs.scripts import Claim, Counts
 from fencepost.jobs.task import Task
-from fencepost.jobs.worker.outcome import RETURNED, Outcome, crashed, raised, time_limit_error
+from fencepost.jobs.worker.outcome import RETURNED, Outcome, crashed, raised
+from fencepost.jobs.worker.time_limits import time_limit_error
 
 KILL_DELAY: Final = 1.0
 """Seconds after its time limit that a child gets to report the timeout itself."""
@@ -39,6 +40,8 @@ class ProcessPool:
         max_jobs: Number of jobs after which a child is replaced.
         max_memory: Resident bytes above which a child is replaced after its job.
     """
+
+    cleanup_time = KILL_DELAY
 
     def __init__(
         self,

@@ -8,10 +8,11 @@ import threading
 from typing import Final, Protocol
 
 from fencepost._core.aio import clock, new_task
+from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.job import Job
 from fencepost.jobs.options import TaskOptions, as_seconds
 from fencepost.jobs.protocol import Ack
-from fencepost.jobs.record import parse_header, unpack
+from fencepost.jobs.record import Metadata, parse_header, unpack, with_metadata
 from fencepost.jobs.scripts import NO_FAILURES, Claim
 from fencepost.jobs.task import Tasks
 from fencepost.jobs.worker.execution import Executor
@@ -21,13 +22,14 @@ from fencepost.jobs.worker.outcome import (
     RETURNED,
     Outcome,
     raised,
-    time_limit_error,
+    rewritten,
     unreadable,
 )
 from fencepost.jobs.worker.reporting import Reporter
+from fencepost.jobs.worker.time_limits import coroutine_traceback, time_limit_error
 
 UNKNOWN_TASK_WAIT: Final = 600.0
-"""Seconds for which an unreadable job is left to other workers. This outlasts a rolling deployment."""
+"""The default of ``deploy_wait`` in seconds, which outlasts a rolling deployment."""
 UNKNOWN_TASK_DELAY: Final = 5.0
 CANCEL_TIMEOUT: Final = 5.0
 """Seconds after which a coroutine that ignores its cancellation is abandoned."""
@@ -38,6 +40,7 @@ class Poller(Protocol):
     """The worker loop, as its attempts see it."""
 
     burst: bool
+    stop_requested: bool
 
     def wake(self) -> None:
         """Poll soon."""
@@ -63,7 +66,12 @@ class Attempts:
     """
 
     def __init__(
-        self, poller: Poller, queue: str, tasks: Tasks, executor: Executor, reporter: Reporter
+        self,
+        poller: Poller,
+        queue: QueueBinding,
+        tasks: Tasks,
+        executor: Executor,
+        reporter: Reporter,
     ) -> None:
         self._poller = poller
         self._queue = queue
@@ -86,7 +94,7 @@ class Attempts:
     def start(self, claim: Claim, sent: float) -> Job:
         """Start a job that was claimed by a poll sent at ``sent``."""
         header = parse_header(claim.record)
-        job = Job(self._queue, claim, header.lease, header.result_ttl_ms, sent)
+        job = Job(self._queue.name, claim, header.lease, header.result_ttl_ms, sent)
         if self.interrupted:
             job.lose(_STOPPING)
         suspect = claim.counts is not NO_FAILURES and is_suspect(claim.counts, header.max_crashes)
@@ -121,9 +129,12 @@ class Attempts:
                 return
             if task.options.time_limit is not None:
                 delay = as_seconds(task.options.time_limit) + CANCEL_TIMEOUT
+                delay += self._executor.cleanup_time
                 backstop = self._loop.call_later(delay, self._force_timeout, job, task.options)
             self._reporter.started(job)
             outcome = await self._executor.execute(job, task, body)
+            if outcome.unknown_fields:
+                outcome = self._defer_fields(job, body.metadata or Metadata(), outcome)
         except Exception as error:  # The executor handles every exception of the handler itself.
             outcome = unreadable(error)
         finally:
@@ -143,6 +154,8 @@ class Attempts:
         job.ended = True
         if outcome.verdict == "P":
             outcome = self._defer_unreadable(job, outcome)
+        elif outcome.verdict in "KZ" and self._poller.stop_requested:
+            outcome = RETURNED  # A process manager may kill the children before their supervisor.
         elif outcome.name == "snoozed" and (job.crashes or isolation.suspect is job):
             outcome.reason = "snoozed"  # A new reason ends the suspicion.
         self.acks.append(outcome.ack(job))
@@ -161,12 +174,36 @@ class Attempts:
             self._unreadable_since.clear()
         now = clock()
         since = self._unreadable_since.setdefault(job.stored, now)
-        if self._poller.burst or now - since >= UNKNOWN_TASK_WAIT:
+        if self._poller.burst or now - since >= self._deploy_wait:
             del self._unreadable_since[job.stored]
             return dead
         if since == now:
             self._reporter.log.warning("job %s is left to other workers: %s", job.id, dead.reason)
-        return Outcome("returned", "S", dead.reason, UNKNOWN_TASK_DELAY)
+        return Outcome("returned", "U", dead.reason, UNKNOWN_TASK_DELAY)
+
+    def _defer_fields(self, job: Job, metadata: Metadata, outcome: Outcome) -> Outcome:
+        """Leave a job with unknown fields to other workers for a while, and then drop the fields.
+
+        The record holds the progress, so that neither a restart nor a retry starts the wait again.
+        """
+        now_ms, log = int(self._poller.server_ms()), self._reporter.log
+        names = ", ".join(outcome.unknown_fields)[:300]
+        waited = max(now_ms - (metadata.deferred_ms or now_ms), 0) / 1000
+        if waited >= self._deploy_wait:
+            log.warning("job %s of %s runs without its unknown fields: %s", job.id, job.name, names)
+            ignored = [*metadata.ignored, *outcome.unknown_fields]
+            return rewritten(with_metadata(job.record, ignored=ignored, deferred_ms=0))
+        reason = f"this worker does not know {names}; list removed fields in ignore_fields="
+        if not metadata.deferred_ms:
+            log.warning("job %s is left to other workers: %s", job.id, reason)
+            return rewritten(with_metadata(job.record, deferred_ms=now_ms))
+        delay = min(max(UNKNOWN_TASK_DELAY, waited / 10), self._deploy_wait - waited)
+        return Outcome("returned", "U", reason, delay)
+
+    @property
+    def _deploy_wait(self) -> float:
+        wait = self._queue.options.deploy_wait
+        return UNKNOWN_TASK_WAIT if wait is None else as_seconds(wait)
 
     # -- Lost claims and time limits
 
@@ -195,7 +232,8 @@ class Attempts:
     def _force_timeout(self, job: Job, options: TaskOptions) -> None:
         job.lose("it exceeded its time limit")
         self._abandon(job)
-        self._finish(job, raised(job, options, time_limit_error(options)))
+        where = coroutine_traceback(job.task and job.task.get_coro())
+        self._finish(job, raised(job, options, time_limit_error(options, where)))
 
     # -- Shutdown
 

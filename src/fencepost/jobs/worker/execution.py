@@ -8,6 +8,7 @@ import contextvars
 import inspect
 import os
 import sys
+import threading
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
@@ -15,12 +16,12 @@ from fencepost._core import forks
 from fencepost._core.aio import call_function
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.job import Job, current_job
-from fencepost.jobs.options import as_seconds
-from fencepost.jobs.record import Body, Unreadable
+from fencepost.jobs.record import Body, UnknownTask
 from fencepost.jobs.task import Task
 from fencepost.jobs.worker import outcome
 from fencepost.jobs.worker.outcome import Outcome
 from fencepost.jobs.worker.threads import HandlerThreads
+from fencepost.jobs.worker.time_limits import call_handler, thread_traceback, with_time_limit
 
 
 class Executor(Protocol):
@@ -28,6 +29,8 @@ class Executor(Protocol):
 
     abandoned: set[Job]
     """Jobs whose attempt has ended, but whose thread is still running."""
+    cleanup_time: float
+    """Seconds after a time limit within which the executor ends the attempt by force."""
 
     @property
     def capacity(self) -> int:
@@ -46,12 +49,16 @@ class Executor(Protocol):
 class LocalExecutor:
     """Runs coroutines on the event loop, and sync functions in threads."""
 
-    def __init__(self, queue: QueueBinding, capacity: int) -> None:
+    cleanup_time = 0.0
+
+    def __init__(
+        self, queue: QueueBinding, capacity: int, threads: HandlerThreads | None = None
+    ) -> None:
         self.capacity = capacity
         self.abandoned: set[Job] = set()
         self._hooks = queue.hooks
         self._max_result = queue.options.max_result
-        self._threads = HandlerThreads()
+        self._threads = threads or HandlerThreads()
         self._pid = forks.pid()
 
     async def start(self, on_capacity: Callable[[], None]) -> None:
@@ -67,11 +74,14 @@ class LocalExecutor:
         """Run one attempt. No exception of the handler escapes, not even ``SystemExit``."""
         current_job.set(job)
         try:
-            job.args, job.kwargs = task.converter.convert(body)
-        except Unreadable as error:
+            if fields := task.load(job, body):
+                return Outcome("returned", "U", unknown_fields=tuple(fields))
+            if task.has_limits:
+                record = task.add_limits(job.record, body.limits, job.args, job.kwargs)
+                if record is not job.record:
+                    return outcome.rewritten(record)
+        except Exception as error:  # The key function of a limit may raise anything.
             return outcome.unreadable(error)
-        if body.metadata is not None:
-            job.headers = body.metadata.headers
         has_middleware = self._hooks.sync_middleware or self._hooks.async_middleware
         try:
             try:
@@ -80,6 +90,8 @@ class LocalExecutor:
                 )
             finally:
                 self._exit_if_forked()
+        except UnknownTask as error:
+            return outcome.unreadable(error)
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and job.lost:
                 return outcome.RETURNED
@@ -100,19 +112,29 @@ class LocalExecutor:
         call: Awaitable[Any] = (
             task.function(*job.args, **job.kwargs) if task.is_async else self._in_thread(job, task)
         )
-        return call if task.options.time_limit is None else _with_time_limit(call, task)
+        return call if task.options.time_limit is None else with_time_limit(call, task.options)
 
     async def _in_thread(self, job: Job, task: Task[..., Any]) -> Any:
-        context = contextvars.copy_context()
-        future = self._threads.submit(lambda: context.run(self._call_sync, job, task))
+        context, thread_id = contextvars.copy_context(), 0
+
+        def call() -> Any:
+            nonlocal thread_id
+            thread_id = threading.get_ident()
+            return context.run(self._call_sync, job, task)
+
+        future = self._threads.submit(call, interruptible=task.options.time_limit is not None)
         awaiting, job.task = job.task, None  # A thread cannot be cancelled.
         try:
             value, error = await asyncio.shield(future)
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as cancelled:
+            where = thread_traceback(sys._current_frames().get(thread_id))  # noqa: SLF001
             job.lose("its attempt timed out or was interrupted")
             self.abandoned.add(job)
             future.add_done_callback(lambda _: self.abandoned.discard(job))
-            raise
+            await self._threads.interrupt(future)
+            if future.done() and isinstance(error := future.result()[1], TimeoutError):
+                where = error.__traceback__
+            raise cancelled.with_traceback(where) from None
         job.task = awaiting
         if error is not None:
             raise error
@@ -124,7 +146,7 @@ class LocalExecutor:
             with contextlib.ExitStack() as stack:
                 for middleware in self._hooks.sync_middleware:
                     stack.enter_context(middleware(job))
-                value = task.function(*job.args, **job.kwargs)
+                value = call_handler(job, task)
                 if inspect.iscoroutine(value):
                     value.close()
                     raise TypeError(f"{task.name} returned a coroutine; declare it with async def")
@@ -141,14 +163,3 @@ class LocalExecutor:
             error = sys.exception()
             code = error.code if isinstance(error, SystemExit) else error
             os._exit(code if isinstance(code, int) else int(code is not None))
-
-
-async def _with_time_limit(call: Awaitable[Any], task: Task[..., Any]) -> Any:
-    try:
-        async with asyncio.timeout(as_seconds(task.options.time_limit or 0)) as timeout:
-            return await call
-    except TimeoutError as error:
-        if timeout.expired():
-            # The cause is the cancellation, whose traceback shows where the coroutine was waiting.
-            raise outcome.time_limit_error(task.options) from error.__cause__
-        raise

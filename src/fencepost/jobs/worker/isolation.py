@@ -24,7 +24,7 @@ _LOST_REASON: Final = "lost by worker "  # _reclaim.lua stores this. Any later o
 def is_suspect(counts: Counts, max_crashes: int) -> bool:
     """Return whether a job must run alone."""
     losses = counts.crashes + counts.unseen  # Unseen claims expired without being confirmed.
-    return counts.why.startswith(_LOST_REASON) and losses >= min(2, max_crashes - 1)
+    return counts.reason.startswith(_LOST_REASON) and losses >= min(2, max_crashes - 1)
 
 
 class Member(Protocol):

@@ -22,7 +22,7 @@ from fencepost.errors import ClientClosed, FencepostError, Refused
 from fencepost.jobs import protocol
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.log import log
-from fencepost.jobs.protocol import POLL_INTERVAL, WorkerIdentity
+from fencepost.jobs.protocol import POLL_INTERVAL, PollOptions, WorkerIdentity
 from fencepost.jobs.scripts import PollResult
 from fencepost.jobs.worker.attempts import Attempts
 from fencepost.jobs.worker.execution import Executor
@@ -38,6 +38,10 @@ FINAL_POLL_TIMEOUT: Final = 5.0
 """Seconds after the grace period for interrupted jobs to end and be acknowledged."""
 DRAIN_TIMEOUT: Final = 30.0
 """Seconds that a crash suspect waits for other jobs. After that, it runs next to them."""
+SLOW_POLL: Final = 1.0
+"""Seconds after which an unanswered poll counts as an outage."""
+RECOVERY_TIME: Final = 4.0
+"""Seconds after an outage in which a worker reclaims nothing, so that the others can report."""
 MAX_ABANDONED: Final = 32
 """Number of abandoned handlers that a worker tolerates. Each further one occupies a slot."""
 
@@ -57,13 +61,13 @@ class WorkerLoop:
         self, queue: QueueBase, executor: Executor, name: str, grace: float, burst: bool
     ) -> None:
         self._queue = queue.binding
-        self._schedules = queue.tasks.schedules
+        self._tasks = queue.tasks
         self._executor = executor
         self._identity = WorkerIdentity(name)
         self._grace = grace
         self.burst = burst
         self.reporter = Reporter(queue.binding)
-        self.attempts = Attempts(self, queue.name, queue.tasks, executor, self.reporter)
+        self.attempts = Attempts(self, queue.binding, queue.tasks, executor, self.reporter)
         self.last_reply = -math.inf
         self.stop_requested = False
         self.ended = False
@@ -75,6 +79,8 @@ class WorkerLoop:
         self._claiming = False
         self._reported_alone = False
         self._reported_abandoned = 0
+        self._reclaim_at = -math.inf
+        self._announce_stop: Callable[[], None] = lambda: None
         self._confirmations: set[asyncio.Task[None]] = set()
         self._failures = FailureLog(f"polling queue {queue.name!r}", log)
 
@@ -109,6 +115,7 @@ class WorkerLoop:
 
         self.stop_requested = True
         self.attempts.forced |= force
+        self._announce_stop()  # This works even while a handler blocks the event loop.
         with contextlib.suppress(RuntimeError):  # The event loop is closed.
             self._loop.call_soon_threadsafe(request)
 
@@ -124,12 +131,13 @@ class WorkerLoop:
         stack.push_async_callback(self._blocking_transport.aclose)
         self._renewer = Renewer(self._queue, self._identity, self.attempts)
         self._renewer.start()
+        self._announce_stop = self._renewer.announce_stop
         stack.push_async_callback(self._close_renewer)
         isolation.workers.add(self)
         stack.callback(isolation.workers.discard, self)
         stack.push_async_callback(self.attempts.close)
         self._scheduler = Scheduler(
-            self._port, self._queue.context, self._schedules, self.reporter.counts
+            self._port, self._queue.context, self._tasks.schedules, self.reporter.counts
         )
         self._maintenance = Maintenance(self._port, self._queue)
         steps: dict[str, Callable[[], Awaitable[float | None]]] = {"wakeup": self._wait_for_token}
@@ -248,12 +256,14 @@ class WorkerLoop:
             acks,
             self._queue.options.limit,
             held=held,
+            options=self._poll_options(sent, reports_all=len(acks) == len(attempts.acks)),
             should_retry=self._should_retry,
         )
         if not isinstance(reply, PollResult):
             raise Refused(f"another process uses the worker name {self._identity.name!r}")
         del attempts.acks[: len(acks)]
         self.last_reply = clock()
+        self._schedule_reclaiming(sent)
         self._failures.succeeded()
         self._reported_alone = held + len(reply.claims) == 1
         self.reporter.polled(acks, reply)
@@ -266,6 +276,25 @@ class WorkerLoop:
         for claim in reply.claims:
             self._renewer.watch(attempts.start(claim, sent))
         return reply
+
+    def _poll_options(self, now: float, *, reports_all: bool) -> PollOptions:
+        # The first poll may wait for an outage to end, and has no earlier poll to limit it.
+        established = self.burst or self._identity.turn > 0
+        reclaims = reports_all and established and now >= self._reclaim_at
+        return PollOptions(
+            "seen" if reclaims else "none", self._queue.hooks.dead_count, self._tasks.limits
+        )
+
+    def _schedule_reclaiming(self, sent: float) -> None:
+        """Pause reclaiming if the poll that was just answered met an outage."""
+        seconds, failed = self.last_reply - sent, self._failures.failures > 0
+        had_outage = failed or seconds > SLOW_POLL
+        if sent < self._reclaim_at:  # A slow or flaky connection must not extend the pause forever.
+            had_outage = failed and seconds > RECOVERY_TIME
+        if had_outage and not self.burst:
+            self._reclaim_at = self.last_reply + RECOVERY_TIME
+        elif self._identity.turn == 1:
+            self.wake()  # The second poll reclaims the jobs of this worker's predecessor.
 
     def _should_retry(self, error: FencepostError) -> bool:
         """A misconfigured worker fails at start-up. Once it has worked, it outlasts any error."""

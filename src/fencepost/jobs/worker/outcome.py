@@ -8,9 +8,10 @@ from typing import Any, Final
 
 import msgspec
 
+from fencepost._core.values import minimum_size
 from fencepost.errors import Refused
 from fencepost.jobs.job import Cancel, Job, Retry, Snooze
-from fencepost.jobs.options import TaskOptions, as_seconds
+from fencepost.jobs.options import TaskOptions
 from fencepost.jobs.protocol import Ack, ms
 from fencepost.jobs.record import error_message, pack_missing_value, pack_value, parse_header
 from fencepost.jobs.scripts import TRACEBACK_SEPARATOR
@@ -26,9 +27,10 @@ class Outcome(msgspec.Struct, array_like=True):
         verdict: The code for the server; see ``Ack``.
         reason: Why the attempt did not succeed, or why its result is missing.
         delay: Seconds before the next attempt.
-        result: The encoded return value.
+        result: The encoded return value, or the job's new record.
         traceback: The end of the exception's traceback.
         error: The exception, if it was raised in this process.
+        unknown_fields: The fields that kept the handler from starting.
     """
 
     name: str
@@ -38,15 +40,16 @@ class Outcome(msgspec.Struct, array_like=True):
     result: bytes = b""
     traceback: str = ""
     error: Any = None
+    unknown_fields: tuple[str, ...] = ()
 
     def ack(self, job: Job) -> Ack:
         """Build the acknowledgement for the server."""
-        if self.verdict == "D":
-            return Ack(job.stored, job.fence, "D", job.keep_ms, self.result)
+        if self.verdict in "DT":
+            return Ack(job.stored, job.fence, self.verdict, job.keep_ms, self.result)
         text = self.reason.replace(TRACEBACK_SEPARATOR, " ")
         if self.name == "dead" and self.traceback:
             text += TRACEBACK_SEPARATOR + self.traceback
-        number = job.keep_ms if self.verdict == "C" else ms(self.delay)
+        number = job.keep_ms if self.verdict in "CE" else ms(self.delay)
         # Lua's string.format would cut the text at a null byte.
         return Ack(
             job.stored, job.fence, self.verdict, number, text.replace("\0", r"\x00").encode()
@@ -54,7 +57,7 @@ class Outcome(msgspec.Struct, array_like=True):
 
 
 RETURNED: Final = Outcome("returned", "B")
-EXPIRED: Final = Outcome("expired", "C", "it expired before it could start")
+EXPIRED: Final = Outcome("expired", "E", "it expired before it could start")
 _DONE: Final = Outcome("done", "D")
 
 
@@ -63,10 +66,11 @@ def succeeded(job: Job, value: object, max_result: int) -> Outcome:
     if not job.keep_ms:
         return _DONE
     try:
-        result = pack_value(value, "its result")
-        if len(result) <= max_result:
-            return Outcome("done", "D", result=result)
-        reason = f"its result takes {len(result)} bytes, more than max_result ({max_result})"
+        if (size := minimum_size(value)) <= max_result:
+            result = pack_value(value, "its result")
+            if (size := len(result)) <= max_result:
+                return Outcome("done", "D", result=result)
+        reason = f"its result takes at least {size} bytes, more than max_result ({max_result})"
     except Refused as error:
         reason = error_message(error)
     except Exception as error:  # An application's serializer may raise anything.
@@ -106,11 +110,9 @@ def unreadable(error: Exception) -> Outcome:
     return Outcome("dead", "P", error_message(error))
 
 
-def time_limit_error(options: TaskOptions) -> TimeoutError:
-    """Return the exception for an attempt that exceeded its time limit."""
-    return TimeoutError(
-        f"the job exceeded its time_limit of {as_seconds(options.time_limit or 0):g} s"
-    )
+def rewritten(record: bytes) -> Outcome:
+    """Return a job to its position in the queue with a new record, without running it."""
+    return Outcome("returned", "T", result=record)
 
 
 def _is_retryable(error: BaseException, options: TaskOptions) -> bool:

@@ -17,7 +17,15 @@ from fencepost.errors import FencepostError
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.job import Job
 from fencepost.jobs.log import log
-from fencepost.jobs.protocol import MAX_BATCH, Ack, WorkerIdentity, poll_call, renew
+from fencepost.jobs.protocol import (
+    MAX_BATCH,
+    Ack,
+    PollOptions,
+    WorkerIdentity,
+    mark_stopping,
+    poll_call,
+    renew,
+)
 from fencepost.jobs.worker.attempts import Attempts
 from fencepost.wire.factory import open_sync
 
@@ -37,6 +45,8 @@ class Renewer:
         self._interval = _MAX_INTERVAL
         self._failures = FailureLog(f"lease renewal for queue {queue.name!r}", log)
         self._thread = BackgroundThread("fencepost-renewer", self._step)
+        self._stopping = False
+        self._marked: set[tuple[str, int]] = set()
         self.counts = Counter[str]()
 
     def start(self) -> None:
@@ -48,6 +58,13 @@ class Renewer:
         if job.lease / 10 < self._interval:
             self._interval = max(job.lease / 10, 0.01)
             self._thread.wake()
+        elif self._stopping:
+            self._thread.wake()
+
+    def announce_stop(self) -> None:
+        """Mark the claims on the server, so that a kill during the shutdown is not a crash."""
+        self._stopping = True
+        self._thread.wake()
 
     def close(self) -> None:
         """Stop the thread and close its connection."""
@@ -67,11 +84,19 @@ class Renewer:
             elif job.due <= now:
                 due.append(job)
         try:
+            if self._stopping:
+                self._mark_claims()
             for start in range(0, len(due), MAX_BATCH):
                 self._renew(due[start : start + MAX_BATCH])
         except FencepostError as error:  # Do not back off, because the leases are running out.
             self._failures.failed(error)
         return self._interval
+
+    def _mark_claims(self) -> None:
+        claims = {(job.stored, job.fence) for job in list(self._attempts.running.values())}
+        if unmarked := claims - self._marked:
+            run_sync(mark_stopping(self._port, self._queue, list(unmarked)))
+            self._marked |= unmarked
 
     def _return_claims(self) -> None:
         """Carry out a forced stop, in case a handler is blocking the event loop."""
@@ -82,7 +107,9 @@ class Renewer:
             acks = [Ack(job.stored, job.fence, "B") for job in jobs[start : start + MAX_BATCH]]
             # The event loop owns the worker's poll numbers, so this poll needs its own identity.
             identity = WorkerIdentity(f"{self._worker.name}:{acks[0].epoch}")
-            self._transport.run(poll_call(self._queue, identity, 0, acks))
+            self._transport.run(
+                poll_call(self._queue, identity, 0, acks, options=PollOptions("none"))
+            )
 
     def _renew(self, jobs: list[Job]) -> None:
         sent = clock()

@@ -13,6 +13,8 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from fencepost._core.aio import close_connections
+
 CallResult = tuple[Any, BaseException | None]
 _Call = tuple[Callable[[], Any], asyncio.Future[CallResult]]
 
@@ -25,7 +27,9 @@ class HandlerThreads:
         self._started = 0
         self._busy = 0
 
-    def submit(self, function: Callable[[], Any]) -> asyncio.Future[CallResult]:
+    def submit(
+        self, function: Callable[[], Any], *, interruptible: bool = False
+    ) -> asyncio.Future[CallResult]:
         """Call ``function`` in a thread. The future gets its value and its exception, if any."""
         if self._busy == self._started:
             threading.Thread(
@@ -37,6 +41,9 @@ class HandlerThreads:
         self._calls.put((function, future))
         return future
 
+    async def interrupt(self, future: asyncio.Future[CallResult]) -> None:
+        """Stop an ``interruptible`` call if that is possible, which it is only in a child process."""
+
     def close(self) -> None:
         """Let each thread exit after its current call."""
         for _ in range(self._started):
@@ -46,6 +53,7 @@ class HandlerThreads:
         while (call := self._calls.get()) is not None:
             self._run(*call)
             del call  # An idle thread must not keep the job's arguments alive.
+        close_connections()
 
     def _run(self, function: Callable[[], Any], future: asyncio.Future[CallResult]) -> None:
         result: CallResult

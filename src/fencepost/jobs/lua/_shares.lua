@@ -1,0 +1,81 @@
+-- The usage hash has the value of each counter. Its field 's<id>' is the share of a running job: the
+-- concurrency counter, the debounce key and the rate entry, separated by tabs. The expiries set has the time
+-- at which each rate entry ('counter number') leaves its window, and the time to check each share.
+
+local function decrement(q, counter)
+  if redis.call('HINCRBY', q.usage, counter, -1) <= 0 then redis.call('HDEL', q.usage, counter) end
+  open_counter(q, counter)
+end
+
+local function release_rate_entry(q, entry)
+  if redis.call('ZREM', q.expiries, entry) == 1 then decrement(q, entry:match('^%S+')) end
+end
+
+-- Frees the share of a job that has no claim. With `refund`, the claim does not count towards the rate.
+local function release_share(q, id, now_ms, refund)
+  local share = redis.call('HGET', q.usage, 's' .. id)
+  if not share or redis.call('HEXISTS', q.claims, id) == 1 then return end
+  local counter, key, rate_entry = share:match('^(.*)\t(.*)\t(.*)$')
+  redis.call('HDEL', q.usage, 's' .. id)
+  redis.call('ZREM', q.expiries, 's' .. id)
+  if counter ~= '' then decrement(q, counter) end
+  if key ~= '' then release_successor(q, id, key, now_ms) end
+  if refund then release_rate_entry(q, rate_entry) end
+end
+
+-- Returns the maximum and the period of a limit. The worker's values replace those that the sender stored.
+local function current_values(q, counter, maximum, period_ms)
+  if not q.values then
+    q.values = {}
+    for name, count, ms in each_limit(q.limits) do q.values[name] = {count, ms} end
+  end
+  local values = q.values[counter:match('^.*:')] or {maximum, period_ms}
+  return tonumber(values[1]), tonumber(values[2])
+end
+
+-- Counts a job that is about to be claimed. Returns false if it was postponed behind its predecessor instead.
+local function take_share(q, id, record, now_ms)
+  local limits, share = limits_of(record), {'', '', ''}
+  local lease_ms, _, _, _, key = parse_header(record)
+  release_share(q, id, now_ms) -- An older release may have ended the previous attempt.
+  if limits:sub(1, 1) == 'd' then
+    if not follow_predecessor(q, id, record, now_ms) then return false end
+    share[2] = key
+  end
+  for counter, maximum, stored_period_ms in each_limit(limits) do
+    local _, period_ms = current_values(q, counter, maximum, stored_period_ms)
+    redis.call('HINCRBY', q.usage, counter, 1)
+    if period_ms == 0 then
+      share[1] = counter
+    else
+      -- A poll has no more rate entries than claims, so these numbers are as unique as epochs.
+      share[3] = string.format('%s %.0f', counter, q.serial)
+      q.serial = q.serial + 1
+      redis.call('ZADD', q.expiries, digits(now_ms + period_ms), share[3])
+    end
+  end
+  local field = 's' .. id
+  redis.call('HSET', q.usage, field, table.concat(share, '\t'))
+  redis.call('ZADD', q.expiries, digits(now_ms + lease_ms), field)
+  q.limited = true
+  return true
+end
+
+-- Removes up to `batch` rate entries that have left their window, and shares that have outlived their claim.
+local function expire_shares(q, now_ms, batch)
+  -- Without the expiries, which may have been evicted or deleted, no counter would ever fall again.
+  if redis.call('EXISTS', q.expiries) == 0 then return redis.call('DEL', q.usage) end
+  for _, entry in ipairs(redis.call('ZRANGEBYSCORE', q.expiries, '-inf', digits(now_ms), 'LIMIT', 0, batch)) do
+    local id = entry:match('^s(.*)')
+    if not id then
+      release_rate_entry(q, entry)
+    elseif redis.call('HEXISTS', q.claims, id) == 1 then
+      local until_ms = tonumber(redis.call('ZSCORE', q.claimed, id) or '0')
+      redis.call('ZADD', q.expiries, digits(math.max(until_ms, now_ms + 1000)), entry)
+    else
+      redis.call('ZREM', q.expiries, entry)
+      release_share(q, id, now_ms)
+    end
+  end
+end
+

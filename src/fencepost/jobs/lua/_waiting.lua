@@ -1,0 +1,75 @@
+-- The index of jobs that have a concurrency or rate limit. limits.py explains the design and the formats.
+local PARKED = 8796093022208 -- 2^43 ms. This is added to a limited job's score in the delayed set.
+
+-- Returns the limits at the end of a record, or nil. A lease with a leading zero (byte 48) announces them.
+local function limits_of(record)
+  return record:byte(3) == 48 and record:sub(-600):match('\n([^\n]+)$') or nil
+end
+
+-- Returns the name of a job's group, or nil if the job has neither a concurrency nor a rate limit.
+local function group_of(record, priority)
+  local limits = limits_of(record)
+  return limits and limits:find(':', 1, true) and string.format('%d %s', priority, limits) or nil
+end
+
+-- Iterates over the counter, the maximum and the period of each limit.
+local function each_limit(limits) return limits:gmatch('([cr]:%S+):(%d+):(%d+)') end
+
+local function job_entry(id, priority, due_ms) return string.format('%d %014.0f %s', priority, due_ms, id) end
+local function group_member(counter, entry, group) return counter .. '\t' .. entry .. '\t' .. group end
+
+-- Returns the first entry in the list of a group or a counter.
+local function first_entry(q, list)
+  local member = redis.call('ZRANGEBYLEX', q.waiting, '[' .. list .. '\t', '(' .. list .. '\n', 'LIMIT', 0, 1)[1]
+  return member and member:sub(#list + 2)
+end
+
+-- Makes workers check a counter that has waiting groups, after the other open counters of its priority.
+local function open_counter(q, counter)
+  local entry = first_entry(q, counter)
+  if not entry then return end
+  local from = tonumber(entry:sub(1, 1)) * 4398046511104
+  local last = redis.call('ZREVRANGEBYSCORE', q.open, digits(from + 4398046511103), digits(from),
+    'WITHSCORES', 'LIMIT', 0, 1)[2]
+  redis.call('ZADD', q.open, 'LT', digits(tonumber(last or from) + 1), counter)
+end
+
+-- Lists a group under its first counter, or among the sleeping groups if none of its jobs is due.
+local function list_group(q, group, now_ms)
+  local entry = first_entry(q, group)
+  if not entry then return end
+  local due_ms = tonumber(entry:sub(3, 16))
+  if due_ms > now_ms then return redis.call('ZADD', q.sleeping, digits(due_ms), group) end
+  local counter = each_limit(group)()
+  redis.call('ZADD', q.waiting, 0, group_member(counter, entry, group))
+  open_counter(q, counter)
+end
+
+-- Lists a group again, after its first job has changed from `entry`.
+local function relist_group(q, group, entry, now_ms)
+  if entry then
+    redis.call('ZREM', q.sleeping, group)
+    for counter in each_limit(group) do redis.call('ZREM', q.waiting, group_member(counter, entry, group)) end
+  end
+  list_group(q, group, now_ms)
+end
+
+local function park(q, id, group, priority, due_ms, now_ms)
+  local first, entry = first_entry(q, group), job_entry(id, priority, due_ms)
+  redis.call('ZADD', q.due, digits(PARKED + due_ms), id)
+  redis.call('ZADD', q.waiting, 0, group .. '\t' .. entry)
+  if not first or first_entry(q, group) ~= first then relist_group(q, group, first, now_ms) end
+  q.limited = true
+end
+
+-- Removes a job from its group. The caller removes it from the delayed set afterwards.
+local function unpark(q, id, record, now_ms)
+  local _, priority = parse_header(record)
+  local group = group_of(record, priority)
+  local score = group and tonumber(redis.call('ZSCORE', q.due, id) or '0')
+  if not group or score < PARKED then return end
+  local first, entry = first_entry(q, group), job_entry(id, priority, score - PARKED)
+  redis.call('ZREM', q.waiting, group .. '\t' .. entry)
+  if entry == first then relist_group(q, group, first, now_ms) end
+end
+

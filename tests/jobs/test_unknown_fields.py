@@ -1,0 +1,126 @@
+"""Jobs whose arguments have fields that a worker's release of the application does not know."""
+
+from dataclasses import dataclass, make_dataclass
+from typing import TypedDict
+from uuid import UUID
+
+import msgspec
+import pydantic
+import pytest
+
+from fencepost.jobs import Backoff, this_job
+from fencepost.jobs.record import UnknownTask
+
+KINDS = {
+    "dataclass": lambda fields: make_dataclass("Refund", fields, frozen=True),
+    "struct": lambda fields: msgspec.defstruct("Refund", fields, rename="upper", tag=True),
+    "array": lambda fields: msgspec.defstruct("Refund", fields, array_like=True, tag=True),
+    "typeddict": lambda fields: TypedDict("Refund", dict(fields)),
+    "pydantic": lambda fields: pydantic.create_model(
+        "Refund",
+        __config__={"alias_generator": str.upper, "populate_by_name": True},
+        **{name: (hint, ...) for name, hint in fields},
+    ),
+}
+
+
+def in_model(cls, value):
+    model = pydantic.create_model("Outer", inner=(list[cls], ...))
+    return pydantic.RootModel[model], pydantic.RootModel[model](model(inner=[value]))
+
+
+PLACES = {
+    "top": lambda cls, value: (cls, value),
+    "deep": lambda cls, value: (
+        dict[UUID, tuple[int, list[cls | None]]],
+        {UUID(int=1): (1, [None, value])},
+    ),
+    "set": lambda cls, value: (frozenset[cls], frozenset([value])),
+    "model": in_model,
+}
+
+
+def release(client, names, kind="dataclass", place="top", deploy_wait=None, **options):
+    """Return the task of a release whose class has these fields, and a value to send."""
+    cls = KINDS[kind]([(name, int) for name in names])
+    annotation, value = PLACES[place](cls, cls(**dict.fromkeys(names, 7)))
+
+    def refund(argument: annotation):
+        assert argument == value
+        assert this_job().tries == options.get("retries", 0)
+        return names
+
+    return client.jobs("q", deploy_wait=deploy_wait).job(**options)(refund), value
+
+
+def work(task, handle):
+    handle.move()
+    task.queue.worker().run(burst=True)
+    return handle.status()
+
+
+@pytest.mark.parametrize(
+    ("kind", "place"),
+    [
+        *((kind, "deep") for kind in KINDS),
+        ("dataclass", "top"),
+        ("dataclass", "set"),
+        ("pydantic", "model"),
+    ],
+)
+def test_job_with_a_new_field_is_left_to_a_newer_worker(client, kind, place, caplog):
+    old, known = release(client, ["order"], kind, place)
+    new, value = release(client, ["order", "cents"], kind, place)
+    # A job that is sent by name has no ignored fields, which could hide a false alarm.
+    handle, control = new.send(value), client.jobs("q").task("refund").send(known)
+    status = work(old, handle)
+    assert (status.state, status.counts.tries, control.result()) == ("due", 0, ["order"])
+    assert ("Refund.2" if kind == "array" else "cents").lower() in status.counts.reason.lower()
+    assert caplog.text.count("left to other workers") == 1
+    work(new, handle)
+    assert handle.result() == ["order", "cents"]
+
+
+def test_job_with_a_removed_field_runs_after_one_wait_with_a_warning(client, caplog):
+    old, value = release(client, ["order", "cents"])
+    handle, options = old.send(value), {"retries": 1, "backoff": Backoff(3600)}
+    patient, _ = release(client, ["order"], **options)
+    hasty, _ = release(client, ["order"], deploy_wait=0.001, **options)
+    assert work(patient, handle).counts.tries == 0
+    assert work(hasty, handle).counts.tries == 1
+    assert "runs without its unknown fields: Refund.cents" in caplog.text
+    assert work(patient, handle).state == "done"
+
+
+@pytest.mark.parametrize("names", ["*", ["cents", "note"], ["Refund.cents", "note"]])
+def test_ignored_fields_and_keywords_cause_no_wait(client, names):
+    task, _ = release(client, ["order"], ignore_fields=names)
+    handle = client.jobs("q").task("refund").send(note="x", argument={"order": 7, "cents": 5})
+    assert work(task, handle).state == "done"
+
+
+@dataclass
+class Event:
+    id: int
+
+
+@dataclass
+class Click(Event):
+    button: int
+
+
+@pytest.mark.parametrize("value", [{"id": 1, "extra": 2}, Click(1, 2)], ids=type)
+def test_extra_data_from_a_sender_of_the_same_release_causes_no_wait(client, value):
+    @client.jobs("q").job()
+    def track(event: Event): ...
+
+    assert work(track, track.send(value)).state == "done"
+
+
+def test_handler_can_report_an_unknown_task_without_using_a_retry(client):
+    @client.jobs("q").job()
+    def dispatch():
+        raise UnknownTask("no such module")
+
+    counts = work(dispatch, dispatch.send()).counts
+    assert (counts.tries, counts.reason) == (0, "no such module")
