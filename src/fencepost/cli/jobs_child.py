@@ -1,13 +1,21 @@
 """The program that ``fencepost jobs work --processes`` starts for each child."""
 
 import sys
+from collections.abc import Callable
 
 from fencepost.cli.log import log_to_stderr
 from fencepost.cli.params import load_object
 from fencepost.jobs.pool.child import serve
 
+
+def _metrics() -> Callable[[], bytes]:
+    from fencepost.integrations._metrics.workers import child_metrics  # Prometheus is optional.
+
+    return child_metrics(queue.binding.client)
+
+
 if __name__ == "__main__":
     app, descriptor = sys.argv[1:]
     queue = load_object(app)
     log_to_stderr()
-    serve(queue, int(descriptor))
+    serve(queue, int(descriptor), _metrics)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import re
 import sys
@@ -19,6 +20,7 @@ from fencepost.errors import FencepostError
 from fencepost.jobs import AsyncJobs, AsyncWorker, Jobs
 from fencepost.jobs.hooks import call_sync_or_async
 from fencepost.jobs.options import MAX_CONCURRENCY
+from fencepost.jobs.pool.process import MetricsSink
 from fencepost.jobs.pool.supervisor import ProcessPool
 from fencepost.jobs.worker.signals import run_event_loop, stop_on_signals
 
@@ -56,6 +58,22 @@ def _parse_size(_context: click.Context, _option: click.Parameter, value: str | 
     help="Replace a child that uses more than this after a job, such as 500M or 2G.",
 )
 @click.option(
+    "--keep-subprocesses",
+    is_flag=True,
+    help="Let the subprocesses of a successful job run until their child process ends.",
+)
+@click.option(
+    "--metrics-port",
+    type=click.IntRange(1, 65535),
+    help="Serve the Prometheus metrics of the worker and its children on this port.",
+)
+@click.option(
+    "--metrics-host",
+    default="127.0.0.1",
+    show_default=True,
+    help="Address for --metrics-port. Use 0.0.0.0 in a container.",
+)
+@click.option(
     "--relay",
     "relay_paths",
     multiple=True,
@@ -77,6 +95,9 @@ def work(
     processes: int | None,
     max_jobs: int | None,
     max_memory: int | None,
+    keep_subprocesses: bool,
+    metrics_port: int | None,
+    metrics_host: str,
     relay_paths: tuple[str, ...],
     grace: float,
     name: str | None,
@@ -95,16 +116,35 @@ def work(
     relays = [_load_relay(path) for path in relay_paths]
     log_to_stderr()  # This comes after the imports, which may configure logging themselves.
     try:
-        workers = []
-        for app, queue in zip(apps, queues, strict=True):
-            command = [sys.executable, "-m", "fencepost.cli.jobs_child", app]
-            pool = ProcessPool(command, processes, max_jobs, max_memory) if processes else None
-            workers.append(
-                AsyncWorker(queue, 10 if concurrency is None else concurrency, grace, name, pool)
-            )
-        run_event_loop(_run(queues, workers, relays, grace, burst))
+        with _serve_metrics(queues, metrics_host, metrics_port) as metrics:
+            workers, slots = [], 10 if concurrency is None else concurrency
+            for app, queue in zip(apps, queues, strict=True):
+                pool = None
+                if processes:
+                    pool = ProcessPool(
+                        [sys.executable, "-m", "fencepost.cli.jobs_child", app],
+                        processes,
+                        max_jobs,
+                        max_memory,
+                        keep_subprocesses=keep_subprocesses,
+                        metrics=metrics,
+                    )
+                workers.append(AsyncWorker(queue, slots, grace, name, pool))
+            run_event_loop(_run(queues, workers, relays, grace, burst))
     except (FencepostError, ChildProcessError) as error:
         raise click.ClickException(printable(error)) from error
+
+
+def _serve_metrics(
+    queues: list[Jobs | AsyncJobs], host: str, port: int | None
+) -> contextlib.AbstractContextManager[MetricsSink | None]:
+    if port is None:
+        return contextlib.nullcontext()
+    try:
+        from fencepost.integrations._metrics.workers import serve_metrics
+    except ImportError as error:
+        raise click.UsageError(f"--metrics-port needs the `prometheus` extra: {error}") from error
+    return serve_metrics([queue.binding.client for queue in queues], host, port)
 
 
 def _load_queue(path: str) -> Jobs | AsyncJobs:

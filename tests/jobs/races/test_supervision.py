@@ -3,8 +3,10 @@
 import contextlib
 import os
 import signal
+import socket
 import subprocess
 import sys
+import urllib.request
 from pathlib import Path
 
 import psutil
@@ -13,8 +15,10 @@ from sqlalchemy import create_engine
 
 from fencepost import Client
 from fencepost.jobs import JobFailed, outbox
+from fencepost.jobs.protocol import WorkerIdentity
 from support.servers.valkey import ServerProcess
 from support.until import until_sync
+from support.worlds.jobs import QueueDriver
 
 APP = "support.programs.jobs_app"
 WAIT = 120
@@ -70,7 +74,7 @@ def test_mixed_run_with_a_server_restart_dead_letters_only_the_bad_jobs(
 ):
     with (
         ServerProcess(aof="always") as server,
-        Client.from_url(server.url, namespace=namespace, budget=30) as client,
+        Client.from_url(server.url, namespace=namespace, timeout=30) as client,
     ):
         queue, good, bad, leaks = client.jobs("q"), [], [], []
         across_restart = queue.task("waits", lease=600).send()
@@ -115,7 +119,7 @@ def test_children_are_recycled_or_killed_and_run_the_hooks(work, queue, marked):
     assert supervisor.wait(WAIT) == 0
     first, second, third = (handle.result() for handle in handles)
     assert first == second != third
-    assert marked("stopped") == {first, third}
+    assert {first, third} <= marked("stopped") < marked("started")  # One child crashed.
     assert len(marked("started") - {supervisor.pid}) == 4
     assert [job.status().state for job in bad] == ["dead", "dead"]
 
@@ -189,3 +193,101 @@ def test_work_runs_the_relay(work, queue, tmp_path, burst):
     if not burst:
         worker.terminate()
     assert worker.wait(WAIT) == 0
+
+
+linux_only = pytest.mark.skipif(sys.platform != "linux", reason="it needs a subreaper or glibc")
+
+
+@pytest.mark.parametrize(
+    "task", ["sync_hang", pytest.param("blocking_hang", marks=pytest.mark.extended)]
+)
+def test_timed_out_child_records_its_stack_and_cleans_up(work, queue, marked, tmp_path, task):
+    (tmp_path / "with_dead_hook").touch()
+    queue.task(task).send()
+    assert work("--processes", "1", "--burst").wait(WAIT) == 0
+    [dead] = queue.dead.list()
+    assert dead.reason.startswith("TimeoutError")
+    assert "in call_supplier" in dead.traceback
+    assert marked("unwound") == marked("tracked") == marked("exported") < marked("stopped")
+    assert marked(f"dead_{task}") < marked("started")
+
+
+@linux_only
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("mode", "tasks"),
+    [((), ["sync_hang"]), (("--processes", "2"), ["native_hang", "stubborn_hang"])],
+    ids=["threads", "processes"],
+)
+def test_handler_that_cannot_be_interrupted_still_shows_where_it_hung(work, queue, mode, tasks):
+    for task in tasks:
+        queue.task(task).send()
+    assert work("--burst", *mode).wait(WAIT) == 0
+    assert sorted(job.task for job in queue.dead.list() if job.task in job.traceback) == tasks
+
+
+@linux_only
+def test_daemon_ends_with_its_job_however_that_ends(work, queue, marked):
+    supervisor, task = work("--processes", "1"), queue.task("starts_a_daemon", crashes=1)
+    for ending in ("returns", "raises", "crashes"):
+        with contextlib.suppress(JobFailed):
+            task.send(ending).result(wait=WAIT)
+        assert all(map(has_exited, marked(ending)))
+    task.send("waits")
+    [daemon] = marked("waits")
+    supervisor.kill()
+    until_sync(lambda: has_exited(daemon))
+
+
+@linux_only
+@pytest.mark.extended
+def test_helpers_and_kept_subprocesses_last_as_long_as_their_child(work, queue, marked, tmp_path):
+    (tmp_path / "with_helper").touch()
+    queue.task("healthy").send(-1)  # A failed job must not be blamed for the helper.
+    supervisor = work("--processes", "1", "--keep-subprocesses")
+    queue.task("starts_a_daemon").send("returns").result(wait=WAIT)
+    pids = marked("helper") | marked("returns")
+    assert list(map(has_exited, pids)) == [False, False]
+    supervisor.terminate()
+    assert supervisor.wait(WAIT) == 0
+    assert all(map(has_exited, pids))
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("victim", ["supervisor", "child"])
+def test_kill_after_sigterm_is_no_crash(work, queue, client, marked, victim):
+    handle, driver = (
+        queue.task("waits", crashes=1, lease=3600).send(),
+        QueueDriver(client, name="q"),
+    )
+    supervisor = work("--processes", "1", "--grace", "1h")
+    [child] = marked("waiting")
+    claims = client.command("HVALS", driver.keys.claims)
+    supervisor.terminate()
+    until_sync(lambda: client.command("HVALS", driver.keys.claims) != claims)
+    os.kill(child if victim == "child" else supervisor.pid, signal.SIGKILL)
+    supervisor.wait(WAIT)
+    if victim == "supervisor":
+        driver.expire_leases(handle.id)
+        driver.turn(WorkerIdentity("next"), 0)
+    assert (handle.status().state, handle.status().counts.crashes) == ("ready", 0)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("mode", [(), ("--processes", "1", "--max-jobs", "1")], ids=len)
+def test_metrics_include_what_handlers_do(work, queue, mode):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = str(taken.getsockname()[1])
+        assert work("--metrics-port", port).wait(WAIT) == 1
+    handles = [queue.task("sends_a_job").send() for _ in range(2)]
+    work("--metrics-port", port, *mode)
+    handles[1].result(wait=WAIT)
+
+    def total(name):
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as reply:
+            lines = reply.read().decode().splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
+
+    until_sync(lambda: total("fencepost_jobs_attempts_total") == 4, interval=0.1)
+    assert total("fencepost_jobs_sent_total") == 2
+    until_sync(lambda: total("fencepost_backlog_up") == 1, interval=0.1)

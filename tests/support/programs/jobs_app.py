@@ -3,6 +3,10 @@
 Hooks and tasks record their progress as empty files in the working directory.
 """
 
+import asyncio
+import atexit
+import contextlib
+import ctypes
 import multiprocessing
 import os
 import re
@@ -29,6 +33,8 @@ def start():
     if Path("broken").exists():
         mark("failed")
         raise RuntimeError("cannot start")
+    if Path("with_helper").exists():
+        mark("helper", subprocess.Popen(["sleep", "600"]).pid)
     mark("started")
 
 
@@ -92,6 +98,65 @@ async def forks():
     if (pid := os.fork()) == 0:
         sys.exit(5)
     return child.exitcode, os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+
+@queue.middleware
+def track_errors(job):
+    try:
+        yield
+    except TimeoutError:
+        mark("tracked")
+        atexit.register(mark, "exported")
+        raise
+
+
+if Path("with_dead_hook").exists():
+    queue.on_dead(lambda job: mark(f"dead_{job.task}"))
+
+
+def call_supplier():
+    try:
+        while True:
+            with contextlib.suppress(Exception):
+                os.read(os.pipe()[0], 1)
+    finally:
+        mark("unwound")
+
+
+@queue.job(time_limit=1, retries=0)
+def sync_hang():
+    call_supplier()
+
+
+@queue.job(time_limit=1, retries=0)
+async def blocking_hang():
+    call_supplier()
+
+
+@queue.job(time_limit=1, retries=0)
+def native_hang():
+    libc, mutex = ctypes.PyDLL(None), ctypes.create_string_buffer(128)
+    for _ in range(2):  # This deadlocks with the GIL, and ignores signals.
+        libc.pthread_mutex_lock(mutex)
+
+
+@queue.job(time_limit=1, retries=0)
+async def stubborn_hang():
+    while True:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(3600)
+
+
+@queue.job(retries=0)
+def starts_a_daemon(ending: str):
+    command = ["sh", "-c", "sleep 600 >/dev/null & echo $!"]
+    mark(ending, int(subprocess.check_output(command, start_new_session=True)))
+    {"returns": int, "raises": sys.exit, "crashes": lambda: crashes(-1), "waits": waits}[ending]()
+
+
+@queue.job()
+def sends_a_job():
+    healthy.send()
 
 
 if Path("outbox.db").exists():

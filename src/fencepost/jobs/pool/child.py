@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextlib
-import ctypes
+import faulthandler
+import math
 import os
 import resource
 import signal
 import socket
 import sys
+import threading
+import traceback
+from collections.abc import Callable
 from pathlib import Path
+from types import FrameType
 from typing import Final
 
 import msgspec
@@ -20,45 +26,90 @@ from fencepost._core.background import BackgroundThread
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.job import Job
 from fencepost.jobs.options import as_seconds
-from fencepost.jobs.pool import messages
-from fencepost.jobs.pool.messages import LENGTH, LeaseRenewed, Report, RunJob
+from fencepost.jobs.pool import messages, reaper
+from fencepost.jobs.pool.main_thread import MainThread
+from fencepost.jobs.pool.messages import LENGTH, LeaseRenewed, Metrics, Report, RunJob, Setup
 from fencepost.jobs.record import Unreadable, parse_header, unpack
 from fencepost.jobs.worker.execution import LocalExecutor
 from fencepost.jobs.worker.outcome import unreadable
-from fencepost.jobs.worker.signals import run_event_loop, stop_on_signals
+from fencepost.jobs.worker.signals import stop_on_signals
+from fencepost.jobs.worker.time_limits import Interrupted, can_interrupt, coroutine_traceback
 
-_PR_SET_PDEATHSIG: Final = 1
+_METRICS_INTERVAL: Final = 1.0
+# multiprocessing starts these once, and uses them for the rest of the process's life.
+_HELPERS: Final = (b"multiprocessing.resource_tracker", b"multiprocessing.forkserver")
+
+MetricsSource = Callable[[], Callable[[], bytes]]
 
 
-def serve(queue: QueueBase, descriptor: int) -> None:
-    """Run the jobs that the supervisor sends over the socket ``descriptor``."""
+def serve(queue: QueueBase, descriptor: int, metrics: MetricsSource | None = None) -> None:
+    """Run the jobs that the supervisor sends over the socket ``descriptor``.
+
+    If the supervisor serves metrics, ``metrics()`` provides the function that encodes their values.
+    """
     os.set_inheritable(descriptor, False)
-    if sys.platform == "linux":
-        # The kernel then ends this process with the supervisor, even if a handler holds the GIL.
-        with contextlib.suppress(OSError, AttributeError):
-            ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL))
+    reaper.signal_on_parent_death(signal.SIGKILL)
+    tasks = queue.tasks.by_name.values()
+    main = MainThread(any(task.options.time_limit and not task.is_async for task in tasks))
     with socket.socket(fileno=descriptor) as connection:
-        run_event_loop(_Child(queue, connection).run())
+        main.run(_Child(queue, connection, main).run(metrics))
 
 
 class _Child:
-    def __init__(self, queue: QueueBase, connection: socket.socket) -> None:
+    def __init__(self, queue: QueueBase, connection: socket.socket, main: MainThread) -> None:
         self._queue = queue
         self._connection = connection
-        self._executor = LocalExecutor(queue.binding, capacity=1)
+        self._sending = threading.Lock()
+        self._executor = LocalExecutor(queue.binding, 1, main)
         self._jobs = asyncio.Queue[Job | None]()
+        self._attempt: asyncio.Task[Report] | None = None
+        self._interrupted = False
+        self._read_metrics: Callable[[], bytes] | None = None
+        self._metrics_thread = BackgroundThread("fencepost-jobs-metrics", self._send_metrics)
+        self._known_processes: set[int] = set()
 
-    async def run(self) -> None:
+    async def run(self, metrics: MetricsSource | None) -> None:
         self._loop = asyncio.get_running_loop()
+        self._setup: asyncio.Future[Setup] = self._loop.create_future()
         # A thread reads the commands, so renewals arrive while a handler blocks the event loop.
         BackgroundThread("fencepost-jobs-child", self._read_commands).start()
         # systemd signals every process of a service, but the supervisor controls the shutdown.
         with stop_on_signals(lambda _force: None):
-            await self._executor.start(lambda: None)
-            self._send(Report())
+            await self._start(await self._setup, metrics)
             while (job := await self._jobs.get()) is not None:
-                self._send(await new_task(self._execute(job)))  # A new task has its own context.
-            await self._executor.close()
+                self._attempt = new_task(self._execute(job))  # A new task has its own context.
+                report = await self._attempt
+                _flush_output()  # A later kill must not discard this job's output.
+                self._send(report)
+                if report.exiting:
+                    await self._close()
+                    # Exporters flush at exit. A normal exit would first wait for hung threads.
+                    atexit._run_exitfuncs()  # noqa: SLF001
+                    _flush_output()
+                    os._exit(0)
+            await self._close()
+
+    async def _start(self, setup: Setup, metrics: MetricsSource | None) -> None:
+        os.set_inheritable(setup.stack_descriptor, False)
+        signal.signal(reaper.TIME_LIMIT_SIGNAL, self._on_time_limit)
+        # faulthandler writes the stack even while C code holds the GIL.
+        faulthandler.register(
+            reaper.TIME_LIMIT_SIGNAL, setup.stack_descriptor, all_threads=False, chain=True
+        )
+        signal.siginterrupt(reaper.TIME_LIMIT_SIGNAL, True)
+        await self._executor.start(lambda: None)
+        if setup.sends_metrics and metrics is not None:
+            self._read_metrics = metrics()
+        self._count_new_processes()  # Those of the start-up hooks belong to no job.
+        self._send(Report(pid=os.getpid()))
+        if self._read_metrics is not None:
+            self._metrics_thread.start()
+
+    async def _close(self) -> None:
+        self._metrics_thread.close(timeout=1.0)
+        with contextlib.suppress(Exception):  # The thread has logged a collector that fails.
+            self._send_metrics()
+        await self._executor.close()
 
     async def _execute(self, job: Job) -> Report:
         try:
@@ -66,16 +117,36 @@ class _Child:
             task = self._queue.tasks.find(body.task)
         except Unreadable as error:  # The code on disk changed after the supervisor started.
             return Report(unreadable(error))
-        job.name, started, limit = task.name, clock(), task.options.time_limit
+        job.name, deadline = task.name, clock() + as_seconds(task.options.time_limit or math.inf)
         outcome = await self._executor.execute(job, task, body)
         outcome.error = None
-        timed_out = limit is not None and clock() - started >= as_seconds(limit)
-        return Report(outcome, _resident_bytes(), timed_out or bool(self._executor.abandoned))
+        exiting = clock() >= deadline or self._interrupted or bool(self._executor.abandoned)
+        return Report(outcome, _resident_bytes(), exiting, self._count_new_processes())
 
-    def _send(self, report: Report) -> None:
-        with contextlib.suppress(OSError, ValueError):
-            sys.stdout.flush()  # A later kill must not discard this job's output.
-        self._connection.sendall(messages.encode(report))
+    def _on_time_limit(self, _number: int, frame: FrameType | None) -> None:
+        if self._interrupted or self._attempt is None:
+            return
+        self._interrupted = True
+        if can_interrupt(frame):
+            raise Interrupted
+        frames = traceback.format_tb(coroutine_traceback(self._attempt.get_coro()))
+        text = "".join(["Awaiting (most recent call first):\n", *reversed(frames)])
+        os.write(self._setup.result().stack_descriptor, text[:2000].encode(errors="replace"))
+
+    def _count_new_processes(self) -> int:
+        """Count the running subprocesses that the previous call did not see."""
+        current = reaper.children_of(os.getpid()) | reaper.children_of(os.getppid())
+        new, self._known_processes = current - self._known_processes, current
+        return sum(map(_is_left_running, new))
+
+    def _send_metrics(self) -> float:
+        if self._read_metrics is not None:
+            self._send(Metrics(self._read_metrics()))
+        return _METRICS_INTERVAL
+
+    def _send(self, message: Report | Metrics) -> None:
+        with self._sending:
+            self._connection.sendall(messages.encode(message))
 
     def _read_commands(self) -> None:
         job = None
@@ -85,6 +156,8 @@ class _Child:
         ):
             while len(prefix := stream.read(LENGTH.size)) == LENGTH.size:
                 match messages.decode_command(stream.read(*LENGTH.unpack(prefix))):
+                    case Setup() as setup:
+                        self._loop.call_soon_threadsafe(self._setup.set_result, setup)
                     case RunJob(claim, renewed_at):
                         header = parse_header(claim.record)
                         job = Job(
@@ -98,6 +171,17 @@ class _Child:
                         return
         # The supervisor died, so the claim is no longer renewed and the job will run elsewhere.
         os.killpg(os.getpid(), signal.SIGKILL)
+
+
+def _is_left_running(pid: int) -> bool:
+    state = reaper.read_proc(f"{pid}/stat").rpartition(b")")[2][1:2]
+    command = reaper.read_proc(f"{pid}/cmdline")
+    return state not in (b"", b"Z") and not any(helper in command for helper in _HELPERS)
+
+
+def _flush_output() -> None:
+    with contextlib.suppress(OSError, ValueError):
+        sys.stdout.flush()
 
 
 def _resident_bytes() -> int:

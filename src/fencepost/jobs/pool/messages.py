@@ -13,6 +13,13 @@ from fencepost.jobs.worker.outcome import Outcome
 LENGTH: Final = struct.Struct("!I")
 
 
+class Setup(msgspec.Struct, tag=True):
+    """The first command. It names the pipe to which the child writes its stack at a time limit."""
+
+    stack_descriptor: int
+    sends_metrics: bool
+
+
 class RunJob(msgspec.Struct, tag=True):
     """Run a job. The monotonic clock of ``renewed_at`` is shared by all processes of a machine."""
 
@@ -30,26 +37,36 @@ class Exit(msgspec.Struct, tag=True):
     """Run the shutdown hooks and exit."""
 
 
-class Report(msgspec.Struct):
+class Report(msgspec.Struct, tag=True):
     """A child is idle, either after its start-up hooks or after a job.
 
     Attributes:
         outcome: The outcome of the job, or None after start-up.
         memory: The child's resident memory in bytes.
-        must_kill: Whether a handler that exceeded its time limit may have left work running.
+        exiting: Whether the child exits now, because a timed-out handler may have left work running.
+        subprocesses: Number of processes that the job started and left running.
+        pid: The child's process id, in the first report.
     """
 
     outcome: Outcome | None = None
     memory: int = 0
-    must_kill: bool = False
+    exiting: bool = False
+    subprocesses: int = 0
+    pid: int = 0
 
 
-Command = RunJob | LeaseRenewed | Exit
+class Metrics(msgspec.Struct, tag=True):
+    """The current values of a child's metrics, which the pool passes on without reading them."""
+
+    data: bytes
+
+
+Command = Setup | RunJob | LeaseRenewed | Exit
 decode_command: Final = msgspec.msgpack.Decoder(Command).decode
-decode_report: Final = msgspec.msgpack.Decoder(Report).decode
+decode_report: Final = msgspec.msgpack.Decoder(Report | Metrics).decode
 
 
-def encode(message: Command | Report) -> bytes:
+def encode(message: Command | Report | Metrics) -> bytes:
     """Return a message with its length prefix."""
     data = msgspec.msgpack.encode(message)
     return LENGTH.pack(len(data)) + data

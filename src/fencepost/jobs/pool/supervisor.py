@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import logging
 import math
@@ -16,15 +17,19 @@ from fencepost.jobs.job import Job
 from fencepost.jobs.log import ThrottledLog, log
 from fencepost.jobs.options import TaskOptions, as_seconds
 from fencepost.jobs.pool.messages import Exit, LeaseRenewed, Report, RunJob
-from fencepost.jobs.pool.process import ChildProcess
+from fencepost.jobs.pool.process import ChildProcess, MetricsSink
 from fencepost.jobs.record import Body
 from fencepost.jobs.scripts import Claim, Counts
 from fencepost.jobs.task import Task
 from fencepost.jobs.worker.outcome import RETURNED, Outcome, crashed, raised
 from fencepost.jobs.worker.time_limits import time_limit_error
 
-KILL_DELAY: Final = 1.0
+INTERRUPT_DELAY: Final = 1.0
+"""Seconds after its time limit at which a child is signalled, in case its event loop is blocked."""
+KILL_DELAY: Final = 4.0
 """Seconds after its time limit that a child gets to report the timeout itself."""
+FLUSH_TIME: Final = 3.0
+"""Seconds that a child then gets for its shutdown hooks and exporters, while its job waits."""
 EXIT_TIMEOUT: Final = 10.0
 """Seconds that a child gets for its shutdown hooks."""
 START_TIMEOUT: Final = 300.0
@@ -39,9 +44,11 @@ class ProcessPool:
         size: Number of children.
         max_jobs: Number of jobs after which a child is replaced.
         max_memory: Resident bytes above which a child is replaced after its job.
+        keep_subprocesses: Let the subprocesses of a successful job run until their child ends.
+        metrics: Receives the metrics of the children.
     """
 
-    cleanup_time = KILL_DELAY
+    cleanup_time = KILL_DELAY + FLUSH_TIME
 
     def __init__(
         self,
@@ -49,9 +56,14 @@ class ProcessPool:
         size: int,
         max_jobs: int | None = None,
         max_memory: int | None = None,
+        *,
+        keep_subprocesses: bool = False,
+        metrics: MetricsSink | None = None,
     ) -> None:
         self.abandoned: set[Job] = set()  # It stays empty, because a process can always be killed.
         self._command = command
+        self._keep_subprocesses = keep_subprocesses
+        self._metrics = metrics
         self._max_jobs = max_jobs or math.inf
         self._max_memory = max_memory or math.inf
         self._children: dict[int, ChildProcess] = {}
@@ -87,7 +99,7 @@ class ProcessPool:
                 await monitor.stop()
             for child in self._idle:
                 child.send(Exit())
-            await asyncio.gather(*map(_reap, self._children.values()))
+            await asyncio.gather(*[child.end(EXIT_TIMEOUT) for child in self._children.values()])
         finally:
             for child in self._children.values():
                 child.kill()
@@ -100,27 +112,42 @@ class ProcessPool:
             return RETURNED
         self._idle.remove(child)
         self._busy.add(child)
-        report = Report(must_kill=True)
         try:
             report = await _run_job(child, job, task.options)
+            await self._after_job(child, job, report)
             return report.outcome or RETURNED
         except ChildProcessError as error:
+            await child.end(0)
             return crashed(job, task.options, str(error))
+        except BaseException:
+            await child.end(0)
+            raise
         finally:
-            self._release(child, report)
+            self._busy.remove(child)
+            if child not in self._idle:
+                self._wake_monitors()
 
-    def _release(self, child: ChildProcess, report: Report) -> None:
-        self._busy.remove(child)
-        if report.must_kill:
-            child.kill()
+    async def _after_job(self, child: ChildProcess, job: Job, report: Report) -> None:
+        """Reuse or end a child. Work that the job left running ends before a retry can start."""
+        succeeded = report.outcome is not None and report.outcome.name == "done"
+        if report.subprocesses and not (report.exiting or (succeeded and self._keep_subprocesses)):
+            # The whole child is replaced, because it may have cached a pool of those processes.
+            self._log.warning(
+                "job %s left %d subprocesses running, so they and process %d are ended; start "
+                "long-lived helpers in on_startup, or pass --keep-subprocesses",
+                *(job.id, report.subprocesses, child.pid),
+            )
+            report.exiting = True
+        if report.exiting:
+            child.send(Exit())
+            with contextlib.suppress(asyncio.CancelledError):  # The job's outcome is already known.
+                await child.end(FLUSH_TIME)
         elif child.jobs >= self._max_jobs or report.memory > self._max_memory:
             message = "replacing process %d, which has run %d jobs and uses %d MiB"
             self._log.write(logging.INFO, message, child.pid, child.jobs, report.memory >> 20)
             child.send(Exit())
         else:
             self._idle.append(child)
-            return
-        self._wake_monitors()
 
     def _wake_monitors(self) -> None:
         for monitor in self._monitors:
@@ -134,8 +161,8 @@ class ProcessPool:
             self._idle.remove(child)
         if child not in self._idle and child not in self._busy:
             if child is not None:
-                await _reap(child)
-            child = self._children[slot] = await ChildProcess.spawn(self._command)
+                await child.end(EXIT_TIMEOUT)
+            child = self._children[slot] = await ChildProcess.spawn(self._command, self._metrics)
             await _wait_until_ready(child)
             self._idle.append(child)
             self._on_capacity()
@@ -157,26 +184,25 @@ async def _wait_until_ready(child: ChildProcess) -> None:
 
 async def _run_job(child: ChildProcess, job: Job, options: TaskOptions) -> Report:
     """Send a job to a child, and forward its lease renewals until it reports or times out."""
-    deadline = clock() + as_seconds(options.time_limit or math.inf) + KILL_DELAY
+    deadline = clock() + as_seconds(options.time_limit or math.inf)
     claim = Claim(
         job.stored, job.fence, Counts(job.tries, job.crashes), job.record, round(job.late * 1000)
     )
     renewed_at = job.renewed_at
     child.jobs += 1
     child.send(RunJob(claim, renewed_at))
+    interrupted = False
     while (report := await child.receive()) is None:
-        if clock() > deadline:
-            return Report(raised(job, options, time_limit_error(options)), must_kill=True)
+        if not interrupted and clock() > deadline + INTERRUPT_DELAY:
+            interrupted = True
+            child.interrupt()
+        elif clock() > deadline + KILL_DELAY:
+            outcome = raised(job, options, time_limit_error(options))
+            outcome.traceback = child.read_stack()
+            child.kill()
+            return Report(outcome, exiting=True)
         if job.renewed_at != renewed_at:
             renewed_at = job.renewed_at
             child.send(LeaseRenewed(renewed_at))
+    report.exiting |= interrupted  # The signal must not reach the child's next job.
     return report
-
-
-async def _reap(child: ChildProcess) -> None:
-    """Wait for a child that was asked to exit, and kill it if it does not."""
-    await child.wait(EXIT_TIMEOUT)
-    if child.alive:
-        child.kill()
-        await child.wait(EXIT_TIMEOUT)
-    child.close()
