@@ -99,7 +99,7 @@ async def open_likes(request, server_url, namespace, engine):
             else:
                 client = AsyncClient.from_url(url, namespace=namespace, budget=30)
                 stack.push_async_callback(client.aclose)
-            defaults = {"shards": 2, "flush_delay": NEVER, "load_limit": 60, "commit_wait": 60}
+            defaults = {"shards": 2, "flush_delay": NEVER, "load_timeout": 60, "commit_wait": 60}
             store = store or SqlLikes(engine, **TABLES)
             likes = client.likes("posts", store=store, options=LikeOptions(**defaults | options))
             return AwaitableLikes(likes, threads)

@@ -450,9 +450,13 @@ def during_the_snapshot(engine: Engine, store: SqlLikes) -> tuple[int, int]:
 
 
 @on_both
-def test_r13_snapshot_is_consistent(engine: Engine) -> None:
+@pytest.mark.parametrize("portable", [False, True])
+def test_r13_snapshot_is_consistent(engine: Engine, portable: bool) -> None:
     add_item(engine, 1, "u")
-    assert during_the_snapshot(engine, opened(engine)) == (1, 1)
+    store = opened(engine)
+    if portable:
+        store._reads.single_statement = None
+    assert during_the_snapshot(engine, store) == (1, 1)
 
 
 @on_both
@@ -461,6 +465,7 @@ def test_r13_control_separate_reads_disagree(
 ) -> None:
     add_item(engine, 1, "u")
     store = opened(engine)
+    store._reads.single_statement = None
     begin = dialects.begin
     monkeypatch.setattr(dialects, "begin", lambda connection, write: begin(connection, write=True))
     assert during_the_snapshot(engine, store) == (1, 2)

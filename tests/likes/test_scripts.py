@@ -75,6 +75,19 @@ class Calls:
         args: Arguments = (at, token, token_field, count, full, 60_000, 5_000, json.dumps(states))
         return SCRIPTS.fill(keys, args)
 
+    def read(self, user: str = "u1") -> Call[Any]:
+        return SCRIPTS.read((self.header,), (field(user), self.epoch))
+
+    def pack_begin(self) -> Call[Any]:
+        return SCRIPTS.pack_begin((self.header,), (self.epoch, "t1", 100))
+
+    def pack(self, first: int, buckets: int) -> Call[Any]:
+        return SCRIPTS.pack((self.header,), ("t1", first, buckets, 100, 100, " u1 "))
+
+    def reserve(self, token: str, size: int) -> Call[Any]:
+        args = (self.item, token, size, 100, 3_600_000, 3_600_000)
+        return SCRIPTS.reserve((self.lab.shard.reservations,), args)
+
     def look(self, server: str | None = None) -> Call[Any]:
         return SCRIPTS.look((self.epoch_record,), (server or self.server,))
 
@@ -157,6 +170,25 @@ def tombstoned(lab: Lab) -> Calls:
     return calls
 
 
+def forgotten(lab: Lab) -> Calls:
+    calls = cold(lab)
+    calls.run(calls.forget())
+    return calls
+
+
+def packing(lab: Lab) -> Calls:
+    calls = warm(lab)
+    calls.run(calls.evict("u1"))
+    calls.run(calls.pack_begin())
+    return calls
+
+
+def reserved(lab: Lab) -> Calls:
+    calls = cold(lab)
+    calls.run(calls.reserve("t1", 60))
+    return calls
+
+
 def begun(lab: Lab) -> Calls:
     calls = cold(lab)
     assert calls.run(calls.begin()) == s.Token("t1", "#")
@@ -214,14 +246,32 @@ CASES: list[Case] = [
         lambda r: r == [s.Closed("1")],
     ),
     ("begin", "CLOSED", closed_shard(warm), lambda c: c.begin(), kind(s.Closed)),
-    ("begin", "GONE", tombstoned, lambda c: c.begin(), kind(s.Gone)),
+    ("begin", "GONE", forgotten, lambda c: c.begin(), kind(s.Gone)),
+    ("begin", "TOKEN", tombstoned, lambda c: c.begin(), lambda r: r == s.Token("t1", "#")),
+    ("read", "answers", cold, lambda c: c.read(), lambda r: r == [b"miss"]),
+    ("read", "answers", warm, lambda c: c.read(), lambda r: r == [b"+1"]),
+    ("read", "answers", warm, lambda c: c.read("u2"), lambda r: r == [b"1"]),
+    ("read", "answers", closed_shard(warm), lambda c: c.read(), lambda r: r == [b"miss"]),
+    ("read", "answers", tombstoned, lambda c: c.read(), lambda r: r == [b"gone1"]),
+    ("read", "answers", forgotten, lambda c: c.read(), lambda r: r == [b"gone2"]),
+    ("read", "answers", packing, lambda c: c.read(), lambda r: r == [b"miss"]),
+    ("pack_begin", "REFUSED", cold, lambda c: c.pack_begin(), kind(s.Revoked)),
+    ("pack_begin", "REFUSED", tombstoned, lambda c: c.pack_begin(), kind(s.Revoked)),
+    ("pack_begin", "COMPLETE", warm, lambda c: c.pack_begin(), kind(s.Complete)),
+    ("pack_begin", "PACKING", packing, lambda c: c.pack_begin(), lambda r: r == s.Packing(0)),
+    ("pack", "REFUSED", packing, lambda c: c.pack(1, 2), kind(s.Revoked)),
+    ("pack", "PACKING", packing, lambda c: c.pack(0, 2), lambda r: r == s.Packing(1)),
+    ("pack", "COMPLETE", packing, lambda c: c.pack(0, 1), kind(s.Complete)),
+    ("reserve", "RESERVED", reserved, lambda c: c.reserve("t1", 100), kind(s.Reservation)),
+    ("reserve", "NOROOM", reserved, lambda c: c.reserve("t1", 101), kind(s.Reservation)),
+    ("reserve", "BUSY", reserved, lambda c: c.reserve("t2", 1), kind(s.Reservation)),
     ("begin", "DIRTY", headless, lambda c: c.begin(), kind(s.Dirty)),
     ("begin", "TOKEN", cold, lambda c: c.begin(), lambda r: r == s.Token("t1", "#")),
     ("begin", "TOKEN", warm, lambda c: c.begin("u7"), lambda r: r == s.Token("t1", field("u7"))),
     ("begin", "TOKEN", begun, lambda c: c.begin(token="t2"), lambda r: r == s.Token("t1", "#")),
     ("fill", "CLOSED", begun, lambda c: c.fill(epoch="7"), kind(s.Closed)),
-    ("fill", "REFUSED", begun, lambda c: c.fill(token="t2"), kind(s.Refused)),
-    ("fill", "REFUSED", cold, lambda c: c.fill(), kind(s.Refused)),
+    ("fill", "REFUSED", begun, lambda c: c.fill(token="t2"), kind(s.Revoked)),
+    ("fill", "REFUSED", cold, lambda c: c.fill(), kind(s.Revoked)),
     ("fill", "DIRTY", begun_and_headless, lambda c: c.fill(), kind(s.Dirty)),
     ("fill", "DIRTY", begun_and_headless, lambda c: c.fill(count=""), kind(s.Dirty)),
     ("fill", "GONE", begun, lambda c: c.fill(count=""), kind(s.Gone)),
@@ -338,7 +388,9 @@ def test_each_reply_uses_only_declared_keys(
 def test_control_undeclared_key_is_detected(make_lab: LabMaker, confined: Confined) -> None:
     lab = make_lab()
     calls = warm(lab)
-    mutant = altered(SCRIPTS.invalidate, "DEL', header, tokens", f"DEL', '{calls.journal}', tokens")
+    mutant = altered(
+        SCRIPTS.invalidate, "UNLINK', header, tokens", f"UNLINK', '{calls.journal}', tokens"
+    )
     with pytest.raises(redis.ResponseError, match="key"):
         confined.run(mutant((calls.header, calls.tokens)), lab.known.server)
 
@@ -536,7 +588,7 @@ def test_out_of_memory_control(oom_lab: Lab, verb: str) -> None:
 
 def test_times_to_live(make_lab: LabMaker) -> None:
     """Pending changes never expire, and reloadable data does."""
-    lab = make_lab(ttl=100, load_limit=10, missing_ttl=7)
+    lab = make_lab(ttl=100, load_timeout=10, missing_ttl=7)
     calls = warm(lab)
     item = int(calls.item)
     assert 90_000 < lab.pttl(calls.header) <= 100_000

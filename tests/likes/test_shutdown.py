@@ -80,7 +80,7 @@ async def test_hung_database_does_not_block_callers(
         store = AsyncSqlLikes(asynchronous, **TABLES)
         await store.create_tables()
         await client.likes("likes", store=store, options=LikeOptions(shards=1)).check()
-        likes = client.likes("likes", store=store, options=LikeOptions(shards=1, load_limit=0.05))
+        likes = client.likes("likes", store=store, options=LikeOptions(shards=1, load_timeout=0.05))
         with engine.begin() as other:
             other.execute(text("LOCK TABLE activities, activities_likes"))
             async with asyncio.timeout(TIMEOUT):
@@ -92,7 +92,7 @@ async def test_hung_database_does_not_block_callers(
                     lambda: likes.likers(1),
                     lambda: likes.liked_by("ann"),
                 ):
-                    with pytest.raises(Unavailable, match="load_limit"):
+                    with pytest.raises(Unavailable, match="load_timeout"):
                         await call()
     await asynchronous.dispose()
     assert rows_of(engine, 1) == set()

@@ -51,6 +51,7 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         ] = {}
         self._replicas: dict[asyncio.AbstractEventLoop, dict[tuple[str, int], AsyncTransport]] = {}
         self._caches: weakref.WeakSet[AsyncCache[Any]] = weakref.WeakSet()
+        self._likes: weakref.WeakSet[AsyncLikes] = weakref.WeakSet()
         self.port = AsyncPort(self._run, self._all, lambda: self.transport().server_ms())
 
     def transport(self) -> AsyncTransport:
@@ -158,7 +159,9 @@ class AsyncClient(BaseClient, AsyncLockMethods):
         """
         from fencepost.likes import AsyncLikes
 
-        return self._register(AsyncLikes(self, name, store=store, options=options))
+        likes = AsyncLikes(self, name, store=store, options=options)
+        self._likes.add(likes)
+        return self._register(likes)
 
     @overload
     def cache(
@@ -234,6 +237,8 @@ class AsyncClient(BaseClient, AsyncLockMethods):
             await self.hotkeys.stop()
         for cache in list(self._caches):  # Stop loads while their leases can still be released.
             await cache._aclose()  # noqa: SLF001
+        for likes in list(self._likes):
+            await likes._aclose()  # noqa: SLF001
         if self._subscriber is not None or self._trackers:
             await asyncio.to_thread(self._close_services)
         self._closed = True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import weakref
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
@@ -42,6 +43,7 @@ class Client(BaseClient, LockMethods):
         self._server = open_sync(self.endpoint, self.wire_options, self.hook)
         self._barriers: dict[tuple[Endpoint, ReplicationRequirement], Barrier] = {}
         self._replicas: dict[tuple[str, int], Transport] = {}
+        self._likes: weakref.WeakSet[Likes] = weakref.WeakSet()
         self.port = SyncPort(self._server.run, self._server.all, self._server.server_ms)
 
     def transport(self) -> Transport:
@@ -104,7 +106,9 @@ class Client(BaseClient, LockMethods):
         """
         from fencepost.likes import Likes
 
-        return self._register(Likes(self, name, store=store, options=options))
+        likes = Likes(self, name, store=store, options=options)
+        self._likes.add(likes)
+        return self._register(likes)
 
     @overload
     def cache(
@@ -185,6 +189,8 @@ class Client(BaseClient, LockMethods):
         for transport in transports:
             transport.close()
         self._server.close()
+        for likes in list(self._likes):
+            likes._close()  # noqa: SLF001
         self._close_embedded()
 
     @contextlib.contextmanager

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from fencepost._context import AsyncContext
 from fencepost._core.aio import AsyncPort
+from fencepost._core.background import BackgroundTask
 from fencepost._core.group_commit import AsyncGroupCommit
 from fencepost._core.validate import Duration
 from fencepost.errors import Unavailable
@@ -54,7 +55,7 @@ class _TimeoutPort(AsyncPort):
 
 def _load_timeout(limit: float) -> Unavailable:
     return Unavailable(
-        f"the database did not respond within load_limit ({limit:g} s); nothing was applied"
+        f"the database did not respond within load_timeout ({limit:g} s); nothing was applied"
     )
 
 
@@ -80,8 +81,13 @@ class AsyncLikes(LikesBase):
     ) -> None:
         super().__init__(client, name, store=store, options=options)
         self._io, self._client = client.port, client
-        self._request_io = _TimeoutPort(client.port, self.options.load_limit)
+        self._request_io = _TimeoutPort(client.port, self.options.load_timeout)
         self._reports: set[asyncio.Task[None]] = set()
+        self._packer = BackgroundTask(
+            f"fencepost-popular-{name}",
+            partial(self._popular.step, self._request_io),
+            failure_log=self._popular_log,
+        )
         self._commit_groups = [
             AsyncGroupCommit(partial(self._commit_group, self._io, number), MAX_GROUP, LINGER)
             for number in range(self.options.shards)
@@ -355,15 +361,23 @@ class AsyncLikes(LikesBase):
 
     async def _join_with_limit(self, group: AsyncGroupCommit[A, R], request: A) -> R:
         try:
-            return await group.join(request, self.options.load_limit)
+            return await group.join(request, self.options.load_timeout)
         except TimeoutError as error:
-            raise _load_timeout(self.options.load_limit) from error
+            raise _load_timeout(self.options.load_timeout) from error
 
     def _join_commit(self, number: int, request: ChangeRequest) -> Awaitable[ChangeResult]:
         return self._commit_groups[number].join(request, self.options.commit_wait)
 
     def _on_commit(self, number: int, results: Sequence[ChangeResult | None]) -> None:
         self._commit_groups[number].deliver_early(results)
+
+    def _on_popular(self, item: str, count: int) -> None:
+        if self._popular.add(item, count, self._io.now()):
+            self._packer.start()
+
+    async def _aclose(self) -> None:
+        """Stop the background load. The client calls this when it closes."""
+        await self._packer.stop()
 
     def _on_new_epoch(self, number: int) -> None:
         task = self._io.spawn(self._report_losses(self._io, number))

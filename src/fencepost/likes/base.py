@@ -15,6 +15,7 @@ from uuid import UUID
 
 from fencepost._context import ClientContext
 from fencepost._core import commands, keys, validate
+from fencepost._core.background import FailureLog
 from fencepost._core.group_commit import copy_error
 from fencepost._core.port import Port
 from fencepost._core.sampling import Sampler
@@ -30,7 +31,8 @@ from fencepost.likes.backlog import Backlog
 from fencepost.likes.batching import LikeBatcher
 from fencepost.likes.ledger import EpochTable, Ledger, report_lost
 from fencepost.likes.options import MAX_CHANGES_PER_CALL, LikeOptions
-from fencepost.likes.protocol import bulk, durable, lifecycle, lists, state, users
+from fencepost.likes.popular import PopularItems
+from fencepost.likes.protocol import bulk, durable, lifecycle, lists, packing, state, users
 from fencepost.likes.protocol.audit import AuditReport, audit_all
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult, Outcome
 from fencepost.likes.protocol.flush import FlushReport, flush_items
@@ -41,6 +43,7 @@ from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.stats import LikeCounters
 from fencepost.likes.store import Id, LikeStore, Poisoned
 from fencepost.observe import OnceAMinute
+from fencepost.wire.cluster.slots import Slots
 from fencepost.wire.replication import ReplicationRequirement
 
 __all__ = ["DURABILITIES", "AuditReport", "Backlog", "Durability", "ItemT", "LikesBase"]
@@ -50,6 +53,7 @@ Durability = Literal["behind", "replicated", "committed"]
 """Where a change must be stored before the call returns. See ``AsyncLikes.set``."""
 DURABILITIES: Final = ("behind", "replicated", "committed")
 MAX_GROUP: Final = 1000  # Callers that share one commit, load or opening of a shard.
+_RECHECK_RATE: Final = 20.0  # Reads per second that look for a missing item again.
 LINGER: Final = 0.25  # The fraction of a commit's duration that the next one waits for callers.
 
 
@@ -81,6 +85,9 @@ class LikesBase(ABC):
         # The scope includes the namespace, so that two namespaces can share a database.
         scope = f"likes:{keys.escape(client.namespace)}:{keys.escape(name)}"
         limiter = RateLimiter(options.unknown_rate)
+        recheck_limiter = RateLimiter(min(_RECHECK_RATE, options.unknown_rate))
+        packs = options.packing_budget > 0 and packing.scanner(store) is not None
+        packed_items: set[str] = set()
         rejection_log, orphan_log = OnceAMinute(), OnceAMinute()
         self._shards = [
             Shard(
@@ -91,6 +98,9 @@ class LikesBase(ABC):
                 options,
                 hook,
                 unknown_limiter=limiter,
+                recheck_limiter=recheck_limiter,
+                on_popular=self._on_popular if packs else None,
+                packed_items=packed_items,
                 rejection_log=rejection_log,
                 orphan_log=orphan_log,
                 shared_load=partial(self._load_one, number),
@@ -101,6 +111,13 @@ class LikesBase(ABC):
         self._sampler: Sampler | None = client.samplers.add(self, f"likes:{keys.escape(name)}")
         self._commit_joiners = [partial(self._join_commit, number) for number in range(count)]
         self._known = EpochTable(count, self._on_new_epoch)
+        self._pages = bulk.PageReader(
+            self._shards, self._known, self._join_load, isinstance(client.endpoint, Slots)
+        )
+        self._popular = PopularItems(self._shards, self._known)
+        self._popular_log = FailureLog(
+            f"likes {name!r}: loading a popular item", logging.getLogger("fencepost.likes")
+        )
         self._ledger = Ledger(count)
         self._loss_log = LossLog()
         self._checking_all_shards = False
@@ -125,6 +142,8 @@ class LikesBase(ABC):
           ``flush_refused`` (outdated fencing token or epoch), ``passes``, ``failures``,
           ``last_failure`` and the fields of ``FlushReport``.
         * Loads: ``cold_loads``, ``dirty_drains`` (items that had to be flushed before a load).
+        * Popular items: ``popular_loads`` (finished), ``popular_pending`` (queued or loading),
+          ``popular_over_budget`` (loads for which ``popular_memory`` had no room).
         * Problems: ``differences`` (found by audits), ``lost`` (acknowledged changes found lost).
         * Backlog: ``dirty`` (items), ``oldest`` (seconds), ``pressure`` (``calm``, ``eager``,
           ``join`` or ``refuse``).
@@ -137,6 +156,9 @@ class LikesBase(ABC):
             "merged": self._batcher.callers,
             "merges": self._batcher.calls,
             "groups": self._groups,
+            "popular_loads": self._popular.loads,
+            "popular_pending": len(self._popular),
+            "popular_over_budget": self._popular.over_budget,
             "lost": self._ledger.lost,
             **flushes.pop("done"),
             **flushes,
@@ -162,6 +184,10 @@ class LikesBase(ABC):
 
     def _on_commit(self, number: int, results: Sequence[ChangeResult | None]) -> None:  # noqa: B027
         """Optionally release a group's callers before their changes have left the journal."""
+
+    @abstractmethod
+    def _on_popular(self, item: str, count: int) -> None:
+        """Queue an item in ``_popular``, and run its steps in the background."""
 
     @abstractmethod
     def _on_new_epoch(self, number: int) -> None:
@@ -379,14 +405,13 @@ class LikesBase(ABC):
         self, io: Port, items: Iterable[ItemT], user: Any
     ) -> dict[ItemT, LikeStatus]:
         user_key = None if user is None else self._store.user_key(user)
-        located = {item: self._find(item) for item in items}
+        ids: list[Any] = [*items]
+        item_keys = [*map(self._store.item_key, ids)]
         if self._sampler is not None:
-            for key, _ in located.values():
+            for key in set(item_keys):
                 self._sampler.count(key)
-        statuses = await bulk.status_many(
-            io, self._shards, self._known, dict(located.values()), user_key, self._join_load
-        )
-        return {item: statuses[key] for item, (key, _) in located.items() if key in statuses}
+        statuses = zip(ids, await self._pages.read(io, item_keys, user_key), strict=True)
+        return {item: status for item, status in statuses if status is not None}
 
     async def _likers(self, io: Port, item: Any, limit: int, after: str | None) -> Page[Id]:
         key, number = self._find(item)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 from fencepost._core import validate
 from fencepost._core.validate import Duration
@@ -18,7 +18,7 @@ _POSITIVE_DURATIONS: Final = (
     "ttl",
     "max_age",
     "claim_time",
-    "load_limit",
+    "load_timeout",
     "missing_ttl",
     "forget_ttl",
     "replicated_wait",
@@ -28,7 +28,18 @@ _POSITIVE_DURATIONS: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+class _Default(int):
+    """A default that can be told from the same number given by the caller."""
+
+    __slots__ = ()
+
+
+_FULL_MAX: Final = _Default(5_000)
+_PAIRS_MAX: Final = _Default(20_000)
+_POPULAR_MEMORY: Final = 256_000_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, init=False)
 class LikeOptions:
     """Options of a like cache. Durations are seconds or ``timedelta``, and are stored as seconds.
 
@@ -36,17 +47,22 @@ class LikeOptions:
         shards: The number of hash slots that items are spread over. It is fixed at first use.
         ttl: How long an item without pending changes stays cached after its last load or flush.
         max_age: The age at which a flush makes an item reload, however often it changes.
-        full_max: Items with up to this many likers are loaded whole. Larger items are loaded one
-            user at a time.
-        pairs_max: The maximum number of cached user states per item. Pending ones are not evicted.
+        full_max: Items with up to this many likers are loaded whole while the caller waits. The
+            users of a larger item are looked up in batches, unless it fits in ``popular_memory``.
+        pairs_max: The maximum number of separately cached user states per item. Pending ones are not
+            evicted.
+        popular_memory: The bytes of server memory for the likers of all items above ``full_max``.
+            They are loaded in the background. A liker counts as twice the length of its id, plus 2.
+            The default is 256 MB, or 0 if ``full_max`` or ``pairs_max`` is given.
         flush_delay: The delay from an item's first pending change to its flush.
         claim_time: How long a crashed flusher delays the items that it claimed.
         batch_items: The maximum number of items per transaction. At most 1,900 are used.
         batch_changes: The maximum number of changes per transaction. At most 1,900 are used.
-        load_limit: The timeout for a load from SQL. The sync API waits as long as the driver does.
+        load_timeout: The timeout for a load from SQL. The sync API waits as long as the driver does.
         max_loads: The maximum number of concurrent load transactions per process. Callers that
             arrive during a load share the next one.
-        missing_ttl: How long the absence of an item is cached.
+        missing_ttl: How long the absence of an item is cached. Every like, and up to 20 reads per
+            second and process, look for the item again, so a new item can be used at once.
         unknown_rate: Loads of nonexistent items per second and process. Above this rate, items are
             checked for existence first, so that made-up ids do not fill Redis with tombstones.
         forget_ttl: How long the tombstone from ``forget_item`` lasts.
@@ -74,13 +90,14 @@ class LikeOptions:
     shards: int = 16
     ttl: float = 3600.0
     max_age: float = 86_400.0
-    full_max: int = 5_000
-    pairs_max: int = 20_000
+    full_max: int = _FULL_MAX
+    pairs_max: int = _PAIRS_MAX
+    popular_memory: int | None = None
     flush_delay: float = 0.25
     claim_time: float = 2.0
     batch_items: int = 64
     batch_changes: int = 1000
-    load_limit: float = 10.0
+    load_timeout: float = 10.0
     max_loads: int = 4
     missing_ttl: float = 5.0
     unknown_rate: float = 500.0
@@ -95,35 +112,55 @@ class LikeOptions:
     commit_wait: float = 10.0
     rounds: int = 16
 
-    if TYPE_CHECKING:  # The parameters have wider types than the attributes.
+    def __init__(
+        self,
+        *,
+        shards: int = 16,
+        ttl: Duration = 3600.0,
+        max_age: Duration = 86_400.0,
+        full_max: int = _FULL_MAX,
+        pairs_max: int = _PAIRS_MAX,
+        popular_memory: int | None = None,
+        flush_delay: Duration = 0.25,
+        claim_time: Duration = 2.0,
+        batch_items: int = 64,
+        batch_changes: int = 1000,
+        load_timeout: Duration = 10.0,
+        max_loads: int = 4,
+        missing_ttl: Duration = 5.0,
+        unknown_rate: float = 500.0,
+        forget_ttl: Duration = 60.0,
+        hints: bool = False,
+        replicas: int = 1,
+        replicated: Literal["memory", "aof"] = "memory",
+        replicated_wait: Duration = 1.0,
+        throttle_after: Duration = 1.0,
+        max_age_dirty: Duration = 300.0,
+        max_dirty: int = 500_000,
+        commit_wait: Duration = 10.0,
+        rounds: int = 16,
+        load_limit: Duration | None = None,
+    ) -> None:
+        # The old name takes precedence, because replace(options, load_limit=1) passes both names.
+        if load_limit is not None:
+            load_timeout = validate.seconds("load_limit", load_limit, 0.001, _YEAR)
+        arguments = locals()
+        for field in fields(LikeOptions):
+            object.__setattr__(self, field.name, arguments[field.name])
+        self.__post_init__()
 
-        def __init__(
-            self,
-            *,
-            shards: int = 16,
-            ttl: Duration = 3600.0,
-            max_age: Duration = 86_400.0,
-            full_max: int = 5_000,
-            pairs_max: int = 20_000,
-            flush_delay: Duration = 0.25,
-            claim_time: Duration = 2.0,
-            batch_items: int = 64,
-            batch_changes: int = 1000,
-            load_limit: Duration = 10.0,
-            max_loads: int = 4,
-            missing_ttl: Duration = 5.0,
-            unknown_rate: float = 500.0,
-            forget_ttl: Duration = 60.0,
-            hints: bool = False,
-            replicas: int = 1,
-            replicated: Literal["memory", "aof"] = "memory",
-            replicated_wait: Duration = 1.0,
-            throttle_after: Duration = 1.0,
-            max_age_dirty: Duration = 300.0,
-            max_dirty: int = 500_000,
-            commit_wait: Duration = 10.0,
-            rounds: int = 16,
-        ) -> None: ...
+    @property
+    def load_limit(self) -> float:
+        """The name of ``load_timeout`` in earlier releases."""
+        return self.load_timeout
+
+    @property
+    def packing_budget(self) -> int:
+        """``popular_memory`` with its default applied."""
+        if self.popular_memory is not None:
+            return self.popular_memory
+        untouched = isinstance(self.full_max, _Default) and isinstance(self.pairs_max, _Default)
+        return _POPULAR_MEMORY if untouched else 0
 
     def __post_init__(self) -> None:
         for name in ("shards", "batch_items", "batch_changes", "max_loads"):
@@ -133,6 +170,7 @@ class LikeOptions:
         validate.choice("replicated", self.replicated, ("memory", "aof"))
         validate.integer("replicas", self.replicas, 1 if self.replicated == "memory" else 0, 100)
         validate.integer("full_max", self.full_max, 0, 1_000_000)
+        validate.integer("popular_memory", self.packing_budget, 0, 10**15)
         validate.integer("max_dirty", self.max_dirty, 1)
         for name in _POSITIVE_DURATIONS:
             object.__setattr__(

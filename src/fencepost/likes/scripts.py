@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import Enum
 from typing import Any, Final, TypeAlias
 
 from fencepost._core.script import Script, load_script
@@ -17,6 +18,8 @@ EPOCH: Final = "#e"
 COUNT: Final = "#n"
 FULL: Final = "#full"  # Present if the header holds every liker.
 GONE: Final = "#gone"  # Present if the header is a tombstone.
+DELETED: Final = "2"  # The value of GONE after forget_item. "1" means that SQL had no such item.
+PACKED_SUFFIX: Final = "p"  # Follows the epoch in a packed header. See protocol/packing.py.
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,15 +55,15 @@ class Dirty:
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """A load may fill ``field`` until ``token`` is revoked."""
+    """A load may fill ``field`` until ``token`` is revoked. Several users have a word each."""
 
     token: str
     field: str
 
 
 @dataclass(frozen=True, slots=True)
-class Refused:
-    """The fill was rejected, because a flush or an invalidation revoked its token."""
+class Revoked:
+    """A load was rejected, because a flush, an eviction or an invalidation revoked its token."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +103,26 @@ class Evicted:
     count: int
 
 
+@dataclass(frozen=True, slots=True)
+class Packing:
+    """A background load may go on. The header has ``buckets`` buckets."""
+
+    buckets: int
+
+
+@dataclass(frozen=True, slots=True)
+class Complete:
+    """The header holds every liker."""
+
+
+class Reservation(Enum):
+    """The reply to a request for a share of ``popular_memory``."""
+
+    GRANTED = b"RESERVED"
+    BUSY = b"BUSY"
+    NO_ROOM = b"NOROOM"
+
+
 SetReply: TypeAlias = Closed | Cold | Same | Done
 
 _REPLY_TYPES: Final[dict[str, Any]] = {
@@ -110,7 +133,9 @@ _REPLY_TYPES: Final[dict[str, Any]] = {
     "DONE": Done,
     "DIRTY": Dirty,
     "TOKEN": Token,
-    "REFUSED": Refused,
+    "REFUSED": Revoked,
+    "PACKING": Packing,
+    "COMPLETE": Complete,
     "FILLED": Filled,
     "ACKED": Acked,
     "INVALIDATED": Invalidated,
@@ -162,7 +187,11 @@ class Scripts:
     set: Script[SetReply]
     set_many: Script[list[SetReply]]
     begin: Script[Closed | Gone | Dirty | Token]
-    fill: Script[Closed | Refused | Dirty | Gone | Filled]
+    fill: Script[Closed | Revoked | Dirty | Gone | Filled]
+    read: Script[list[bytes]]
+    reserve: Script[Reservation]
+    pack_begin: Script[Revoked | Complete | Packing]
+    pack: Script[Revoked | Complete | Packing]
     due: Script[Due]
     claim: Script[Closed | Claimed]
     ack: Script[Closed | Gone | Acked]
@@ -183,6 +212,10 @@ SCRIPTS: Final = Scripts(
     set_many=_load("set_many", _parse_set_many),
     begin=_load("begin"),
     fill=_load("fill"),
+    read=_load("read", bytes.split),
+    reserve=_load("reserve", lambda reply: Reservation(reply[0])),
+    pack_begin=_load("pack_begin"),
+    pack=_load("pack"),
     due=journal.DUE,
     claim=load_script(journal.PACKAGE, "claim", _parse_claim),
     ack=_load("ack"),

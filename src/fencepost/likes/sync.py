@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from fencepost._context import SyncContext
+from fencepost._core.background import BackgroundThread
 from fencepost._core.group_commit import GroupCommit
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration
@@ -59,6 +60,11 @@ class Likes(LikesBase):
     ) -> None:
         super().__init__(client, name, store=store, options=options)
         self._io, self._client = client.port, client
+        self._packer = BackgroundThread(
+            f"fencepost-popular-{name}",
+            lambda: run_sync(self._popular.step(self._io)),
+            failure_log=self._popular_log,
+        )
         shards = range(self.options.shards)
         self._commit_groups = [
             _thread_group(partial(self._commit_group, self._io, number), LINGER)
@@ -325,6 +331,15 @@ class Likes(LikesBase):
 
     async def _join_commit(self, number: int, request: ChangeRequest) -> ChangeResult:
         return self._commit_groups[number].join(request, self.options.commit_wait)
+
+    def _on_popular(self, item: str, count: int) -> None:
+        if self._popular.add(item, count, self._io.now()):
+            with contextlib.suppress(RuntimeError):  # No thread can be started. Lookups still work.
+                self._packer.start()
+
+    def _close(self) -> None:
+        """Wait briefly for the background load, which ends once the client has closed."""
+        self._packer.close(timeout=1.0)
 
     def _on_new_epoch(self, number: int) -> None:
         self._io.spawn(self._report_losses(self._io, number))

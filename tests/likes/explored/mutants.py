@@ -98,8 +98,9 @@ REFUSAL = "if refusal then return refusal end"
 ELSEWHERE = "if server_changed(server) then"
 OTHER_EPOCH = "if current ~= epoch then return {'CLOSED', current or ''} end"
 DIRTY = "if not clean then return {'DIRTY'} end\n  if field"
-DELETE_ITEM_KEYS = "redis.call('DEL', header, journal, tokens)"
+DELETE_ITEM_KEYS = "redis.call('UNLINK', header, journal, tokens)"
 OWN_EPOCH = "local epoch, token, field = redis.call('HGET', epoch_record, 'e') or ''"
+PIECE = "redis.call('HGET', header, '#full') ~= token .. ' ' .. first"
 
 MUTANTS = [
     # set
@@ -154,7 +155,7 @@ MUTANTS = [
     ),
     Mutant(
         "set counts the same click twice",
-        "same_user",
+        "committed_twice",
         "set",
         (("if state == want then", "if false then"),),
     ),
@@ -265,7 +266,7 @@ MUTANTS = [
         "begin a load of an item that is gone",
         "tombstoned",
         "begin",
-        (("if cached[3] then return {'GONE'} end", ""),),
+        (("if cached[3] == '2' then return {'GONE'} end", ""),),
     ),
     Mutant(
         "begin does not schedule a stranded journal",
@@ -292,7 +293,7 @@ MUTANTS = [
         "begin",
         (
             (
-                "if cached[1] and cached[1] ~= epoch then redis.call('DEL', header) cached = {} end",
+                "if cached[1] and cached[1] ~= epoch then redis.call('UNLINK', header) cached = {} end",
                 "",
             ),
         ),
@@ -301,7 +302,7 @@ MUTANTS = [
         "begin issues a user token without a header",
         "last_unlike",
         "begin",
-        (("field = '#'", ""),),
+        (("fields = {'#'}", ""),),
     ),
     Mutant(
         "a load over a journal",
@@ -314,7 +315,7 @@ MUTANTS = [
         "fill without its token",
         "last_unlike",
         "fill",
-        (("if redis.call('HGET', tokens, field) ~= token then return {'REFUSED'} end", ""),),
+        (("if stored[n] == presented then", "if true then"),),
     ),
     Mutant(
         "a single-user load creates a header",
@@ -407,7 +408,7 @@ MUTANTS = [
         "ack of an orphan keeps its header",
         "deleted_in_sql",
         "ack",
-        (("if gone == '1' then redis.call('DEL', header, tokens) end", ""),),
+        (("if gone == '1' then redis.call('UNLINK', header, tokens) end", ""),),
     ),
     Mutant(
         "ack does not update the backlog age",
@@ -471,19 +472,157 @@ MUTANTS = [
         "invalidate keeps the tokens",
         "written_in_sql",
         "invalidate",
-        (("redis.call('DEL', header, tokens)", "redis.call('DEL', header)"),),
+        (("redis.call('UNLINK', header, tokens)", "redis.call('UNLINK', header)"),),
     ),
     Mutant(
         "forget keeps the tokens",
         "forgotten",
         "forget",
-        ((DELETE_ITEM_KEYS, "redis.call('DEL', header, journal)"),),
+        ((DELETE_ITEM_KEYS, "redis.call('UNLINK', header, journal)"),),
     ),
     Mutant(
         "forget keeps the journal",
         "forgotten",
         "forget",
-        ((DELETE_ITEM_KEYS, "redis.call('DEL', header, tokens)"),),
+        ((DELETE_ITEM_KEYS, "redis.call('UNLINK', header, tokens)"),),
+    ),
+    # Popular items
+    Mutant(
+        "pack_begin on a tombstone",
+        "packing_and_deletion sparse",
+        "pack_begin",
+        (("if not cached[2] then", "if false then"),),
+    ),
+    Mutant(
+        "pack_begin revives a header of an older epoch",
+        "packing_an_older_header sparse",
+        "pack_begin",
+        (("cached[1] ~= epoch and cached[1] ~= epoch .. 'p'", "false"),),
+    ),
+    Mutant(
+        "pack_begin leaves the header readable as an ordinary one",
+        "packing_and_like sparse",
+        "pack_begin",
+        (("'#e', epoch .. 'p', ", ""),),
+    ),
+    Mutant("pack after an eviction", "packing_and_unlike sparse", "pack", ((PIECE, "false"),)),
+    Mutant(
+        "pack after an invalidation",
+        "packing_and_direct_write sparse",
+        "pack",
+        ((PIECE, "not redis.call('HGET', header, '#n')"),),
+    ),
+    Mutant("pack after a deletion", "packing_and_deletion sparse", "pack", ((PIECE, "false"),)),
+    Mutant(
+        "pack under another load's token",
+        "packing_twice sparse",
+        "pack",
+        ((PIECE, "not (redis.call('HGET', header, '#full') or ''):find(' ' .. first)"),),
+    ),
+    Mutant(
+        "pack after a failover has lost a piece",
+        "packing_over_old_buckets sparse",
+        "pack",
+        ((PIECE, "not (redis.call('HGET', header, '#full') or ''):find(token)"),),
+    ),
+    Mutant(
+        "pack completes the header early",
+        "packing_over_old_buckets sparse",
+        "pack",
+        (("stored < buckets", "false"),),
+    ),
+    Mutant(
+        "evict lets a load go on",
+        "packing_and_like sparse",
+        "evict",
+        (("if complete and room >= 0 then", "if full then"),),
+    ),
+    Mutant(
+        "evict skips the buckets",
+        "packed_and_changed sparse",
+        "evict",
+        (("if complete or (", "if false and ("),),
+    ),
+    Mutant(
+        "evict loses a like",
+        "packed_and_changed sparse",
+        "evict",
+        (("state == '1' and not first", "false"),),
+    ),
+    Mutant(
+        "evict loses an unlike",
+        "packed_and_changed sparse",
+        "evict",
+        (("state == '0' and first", "false"),),
+    ),
+    Mutant(
+        "evict takes a loading header for complete",
+        "packing_and_unlike sparse",
+        "evict",
+        (("full and full:find('^packed ')", "full room = room or 0"),),
+    ),
+    Mutant(
+        "a bucket overrides a user's field",
+        "packed_and_changed sparse",
+        "read",
+        (("if not cached[3 + n] then", "if true then"),),
+    ),
+    Mutant(
+        "unfinished buckets are used",
+        "packing_over_old_buckets sparse",
+        "read",
+        (("'^packed (%d+)'", "' ([1-9])'"),),
+    ),
+    Mutant(
+        "a loading header counts as full",
+        "packing_and_lookups sparse",
+        "set",
+        (("epoch, false", "epoch, cached[3]"),),
+    ),
+    Mutant(
+        "set ignores the buckets",
+        "packed_and_changed sparse",
+        "set",
+        (("if cached[1] == epoch .. 'p' then", "cached[1] = cached[1] and epoch if false then"),),
+    ),
+    Mutant(
+        "set_many ignores the buckets",
+        "packed_and_changed sparse",
+        "set_many",
+        (("then resolve_packed(header, cached, epoch, users)", "then cached[1] = epoch"),),
+    ),
+    Mutant(
+        "read ignores the buckets",
+        "packed_and_changed sparse",
+        "read",
+        (("resolve_packed(KEYS[n], cached, epoch, {user})", "cached[1] = epoch"),),
+    ),
+    Mutant(
+        "read uses a header of an older epoch",
+        "packing_an_older_header sparse",
+        "read",
+        (("if cached[1] ~= epoch then", "if not cached[1] then"),),
+    ),
+    Mutant(
+        "read treats uncached as not liked",
+        "packing_and_lookups sparse",
+        "read",
+        (("(cached[4] or cached[3]) and ", ""),),
+    ),
+    Mutant(
+        "fill uses one user's token for another",
+        "batched_lookup sparse",
+        "fill",
+        (("valid['#'] or valid[states[i]]", "true"),),
+    ),
+    Mutant(
+        "fill goes on without a valid token", "last_unlike", "fill", (("not next(valid)", "false"),)
+    ),
+    Mutant(
+        "fill keeps the tombstone of a new item",
+        "created_late",
+        "fill",
+        (("if tombstone then", "if false then"),),
     ),
     # SQL
     Mutant("SQL takes any epoch", "emptied_twice", model=AnyEpoch),
@@ -503,6 +642,72 @@ MUTANTS = [
 # Conditions that need no mutant, each with the reason
 
 NO_GUARD = {
+    **dict.fromkeys(
+        [
+            ("ack", "local extra = cached[3] or 0 -- These fields do not count towards pairs_max."),
+            (
+                "begin",
+                "if redis.call('HLEN', tokens) > 10000 then redis.call('UNLINK', tokens) end",
+            ),
+            (
+                "evict",
+                "if buckets then redis.call('HSET', header, '#room', room, '#extra', buckets) end",
+            ),
+            ("fill", "if field ~= '#' then redis.call('HDEL', tokens, unpack(fields)) end"),
+            ("fill", "return {'FILLED', redis.call('HLEN', header) - (meta[3] or 0)}"),
+            ("pack_begin", "local buckets = tonumber(cached[4]) or 0"),
+            ("reserve", "if bytes == 0 then redis.call('HDEL', reservations, item) end"),
+            (
+                "reserve",
+                "if holder ~= token and tonumber(held_until) > now() then return {'BUSY'} end",
+            ),
+            ("reserve", "if total > limit and bytes > tonumber(before) then return {'NOROOM'} end"),
+            (
+                "reserve",
+                "local before, held_until, holder = (stored[2] or '0 0 -'):match('(%d+) (%d+) (.+)')",
+            ),
+            ("reserve", "local total = (stored[1] or 0) - before + bytes"),
+        ],
+        "memory accounting; see test_popular.py",
+    ),
+    **dict.fromkeys(
+        [
+            (
+                "begin",
+                "if cached[1] == epoch .. 'p' then cached[1] = epoch end -- The header is packed.",
+            ),
+            (
+                "begin",
+                "issued[n] = issued[n] or token -- Concurrent loads share a token, so that one of them succeeds.",
+            ),
+            ("fill", "if field ~= '#' then"),
+            (
+                "fill",
+                "if tombstone and count == '' then return {'GONE'} end -- Another load had the same result.",
+            ),
+            (
+                "pack_begin",
+                "if cached[3] and (cached[1] == epoch or cached[3]:find('^packed ')) then return {'COMPLETE'} end",
+            ),
+            ("read", "if user == '' then cached[4] = '0' end"),
+        ],
+        "avoids a needless load or retry",
+    ),
+    **dict.fromkeys(
+        [
+            ("inspect", "cached = states[1] == epoch and redis.call('HGETALL', header) or {}"),
+            ("inspect", "if states[1] == epoch .. 'p' then"),
+            (
+                "inspect",
+                "if states[3 + n] then cached[#cached + 1], cached[#cached + 2] = user, states[3 + n] end",
+            ),
+        ],
+        "selects what an audit compares; see test_popular.py",
+    ),
+    **dict.fromkeys(
+        [("evict", "if not bucket then return end")],
+        "an unfinished load has not written every bucket",
+    ),
     ("ack", "local committed = redis.call('HGET', epoch_record, 'c') or 0"): "a default value",
     (
         "ack",
@@ -525,7 +730,7 @@ NO_GUARD = {
     ("set", "return {'SAME', tonumber(count), pending or ''}"): "formats a reply",
     (
         "set",
-        "count = string.format('%d', count + (want == '1' and 1 or -1))",
+        "count = string.format('%d', math.max(0, count + (want == '1' and 1 or -1)))",
     ): "computes the new count",
     (
         "set",
@@ -540,7 +745,10 @@ NO_GUARD = {
         "set_many",
         "answers[n] = {'SAME', count, versions[user] or redis.call('HGET', journal, user) or ''}",
     ): "formats a reply",
-    ("set_many", "count = count + (want == '1' and 1 or -1)"): "computes the new count",
+    (
+        "set_many",
+        "count = math.max(0, count + (want == '1' and 1 or -1))",
+    ): "computes the new count",
     ("set_many", "if #journal_args > 0 then"): "HSET needs at least one field",
     ("fill", "if count == '' then"): "both branches have mutants",
     ("fill", "if not cached then"): "both branches have mutants",

@@ -15,7 +15,7 @@ from fencepost.testing import (
     restart_empty,
     tick,
 )
-from likes.explored import damage
+from likes.explored import damage, popular
 from likes.explored.world import LikesWorld, RejectsUser3
 
 LIKE, UNLIKE = True, False
@@ -268,9 +268,15 @@ def fails_over_unseen(**options: Any) -> Scenario:
 def deleted(**options: Any) -> Scenario:
     """The application deletes the item while it is liked, read and flushed."""
     w = LikesWorld(**options)
-    return w.scenario(
+    scenario = w.scenario(
         s=w.sets((1, 2, LIKE), (1, 2, UNLIKE)), d=w.status(1), f=w.flush(), k=w.delete_item()
     )
+
+    def check(view: Any) -> str | None:
+        stranded = view.value(w.keys.journal("1")) and not view.value(w.keys.due)
+        return "pending changes are not scheduled" if stranded else None
+
+    return damage.with_invariant(scenario, check)
 
 
 def forgotten(**options: Any) -> Scenario:
@@ -497,5 +503,6 @@ SCENARIOS: dict[str, Callable[..., Scenario]] = {
         merged_call_and_epoch_record_lost,
         merged_call_on_older_header,
         *damage.SCENARIOS,
+        *popular.SCENARIOS,
     )
 }

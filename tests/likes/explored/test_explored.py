@@ -23,6 +23,7 @@ from fencepost.likes.protocol.flush import Flush
 from fencepost.likes.protocol.load import fill_arguments
 from fencepost.likes.scripts import HEADER_FIELD
 from fencepost.testing import PlayError, ScratchServer, explore, replay
+from likes.explored import popular
 from likes.explored.mutants import MUTANTS, NO_GUARD, Mutant, branches, cut_by
 from likes.explored.scenarios import SCENARIOS
 
@@ -31,6 +32,10 @@ COUNTEREXAMPLES = json.loads(Path(__file__).with_name("counterexamples.json").re
 
 # TWINS behave the same whether items are loaded whole or per user.
 CASES = [(name, kind) for name in SCENARIOS for kind in ("full", "sparse")]
+# A popular item is never loaded whole.
+CASES = [
+    case for case in CASES if case[1] == "sparse" or SCENARIOS[case[0]] not in popular.SCENARIOS
+]
 TWINS = (
     "two_flushers",
     "several_items",
@@ -164,8 +169,8 @@ def test_control_keeping_a_rejected_like_in_the_cache(
 def test_control_marking_a_header_full_after_a_single_user_load(
     scratch: ScratchServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def claims(store: Any, snapshot: Any, token_field: str, user: str | None) -> Any:
-        return fill_arguments(store, snapshot, HEADER_FIELD, user)
+    def claims(store: Any, snapshot: Any, token_field: str, users: Any) -> Any:
+        return fill_arguments(store, snapshot, HEADER_FIELD, users)
 
     monkeypatch.setattr(load, "fill_arguments", claims)
     finding = explore(SCENARIOS["user_load_without_likes"](full=False), server=scratch).finding

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 from fencepost._core.keys import field_of, like_shard
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.likes.options import LikeOptions
-from fencepost.likes.protocol import audit, durable, lifecycle
+from fencepost.likes.protocol import audit, durable, lifecycle, packing
 from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.bulk import PageReader
 from fencepost.likes.protocol.load import LoadRequest, load_many
 from fencepost.likes.protocol.state import Shard, ShardEpoch
 from fencepost.likes.scripts import SCRIPTS, Done, Same, Scripts
@@ -75,6 +77,22 @@ class RejectsUser3(ModelLikes):
 
     def objects(self, item: Any, change: Any) -> str:
         return "no such user" if change.liked and change.user == 3 else ""
+
+
+class TinySizes(packing.Sizes):
+    """Makes a load of two likers take several queries and several pieces."""
+
+    page = bucket = piece = 1
+
+
+def unpacked(header: Mapping[str, str]) -> dict[str, str]:
+    """Return the ordinary header that is equivalent to a packed one."""
+    plain = {**header, "#e": header["#e"][:-1]}
+    state, _, buckets = plain.pop("#full", "").partition(" ")
+    if state != "packed":
+        return plain
+    ids = "".join(header.get(f"#{number}", "") for number in range(int(buckets))).split()
+    return {"#full": "1", **{f"u{user}": "1" for user in ids}, **plain}
 
 
 class LikesWorld:
@@ -224,6 +242,26 @@ class LikesWorld:
                 io,
                 [LoadRequest(self.shard, self.known, str(item), str(user)) for item, user in pairs],
             )
+
+        return work
+
+    def pack(self, item: int = 1) -> Protocol:
+        """The background load of a popular item, with unlimited memory."""
+
+        async def reserve(size: int) -> bool:
+            return True
+
+        async def work(io: SimPort) -> bool:
+            return await packing.pack(io, self.shard, self.known, str(item), 2, reserve, TinySizes)
+
+        return work
+
+    def page(self, user: int = 1) -> Protocol:
+        """One reader of all items."""
+
+        async def work(io: SimPort) -> None:
+            reader = PageReader([self.shard], [self.known], partial(load_many, io), False)
+            await reader.read(io, [str(item) for item in self.items], str(user))
 
         return work
 
@@ -458,8 +496,17 @@ class LikesWorld:
         if fields[2] is not None:  # a tombstone
             return
         item, user_fields = int(call.args[1].rpartition(":")[2]), call.args[6:]
-        reply = protocol.read_header(fields, ShardEpoch("1", IDENTITY), str(item))
-        if reply is None:
+        reply = protocol.read_header(fields, ShardEpoch("1", IDENTITY))
+        self._was_read(name, item, user_fields, reply)
+
+    def _on_page(self, name: str, call: Any, words: Any) -> None:
+        for key, word in zip(call.keys, words, strict=True):
+            item = int(key.rpartition(":")[2])
+            self._was_read(name, item, call.args[:1], protocol.read_answer(word))
+
+    def _was_read(self, name: str, item: int, user_fields: Sequence[str], reply: Any) -> None:
+        truth = self.truth.state
+        if truth.exempt or not isinstance(reply, protocol.LikeStatus):
             return
         liked = bool(user_fields) and (item, int(user_fields[0][1:])) in truth.likes
         count = sum(liked_item == item for liked_item, _ in truth.likes)
@@ -482,6 +529,8 @@ class LikesWorld:
         record = view.value(self.keys.epoch_record, {})
         for item in self.items:
             header = view.value(self.keys.header(str(item)))
+            if header is not None and header.get("#e", "").endswith("p"):
+                header = unpacked(header)
             if header is None or header.get("#e") != record.get("e") or "#gone" in header:
                 continue
             if record.get("id") != view.server.identity:
@@ -646,6 +695,7 @@ class LikesWorld:
                 "set": self.on_set,
                 "set_many": self._on_set_many,
                 "commit": self._on_commit,
+                "read": self._on_page,
                 "hmget": self._on_read,
                 "invalidate": self._on_invalidate,
                 "flushall": self.on_loss,

@@ -101,6 +101,7 @@ def r36(lab: Lab) -> None:
     lab.read(item)  # The header has the count and no user states.
     play = lab.run("a.set a.begin a.snapshot", a=lab.set(item, "u1", True))
     assert lab.tokens(item).keys() == {"#", field("u1")}
+    lab.lose_header(item)  # The other device loads the header, and so leaves the user's token.
     assert lab.like(item, "u1").count == 3  # the other device
     lab.flush_now(item)
     lab.lose_header(item)

@@ -50,9 +50,9 @@ def test_r12_stale_fallback(lab: Lab) -> None:
 
 
 def test_r12_control_without_the_token(make_lab: LabMaker) -> None:
-    guard = "if redis.call('HGET', tokens, field) ~= token then return {'REFUSED'} end"
+    guard = "stored[n] == presented"
     with must_fail():
-        stale_fallback(make_lab(scripts=without("fill", guard)))
+        stale_fallback(make_lab(scripts=without("fill", guard, "true")))
 
 
 def test_r12_control_of_the_common_design(lab: Lab) -> None:

@@ -515,8 +515,8 @@ def test_recreated_item_keeps_new_likes_after_a_late_ack(lab: Lab) -> None:
 def test_control_late_ack_drops_the_recreated_items_journal(make_lab: LabMaker) -> None:
     whole = without(
         "ack",
-        "if gone == '1' then redis.call('DEL', header, tokens) end",
-        "if gone == '1' then left = 0 redis.call('DEL', header, tokens, journal) end",
+        "if gone == '1' then redis.call('UNLINK', header, tokens) end",
+        "if gone == '1' then left = 0 redis.call('UNLINK', header, tokens, journal) end",
     )
     with must_fail():
         recreated(make_lab(scripts=whole))

@@ -87,7 +87,7 @@ def test_r39_control_of_the_common_design(lab: Lab) -> None:
 
 
 def test_r39_control_without_the_tombstone(make_lab: LabMaker) -> None:
-    scripts = without("forget", "redis.call('DEL', header, journal, tokens)\n", "")
+    scripts = without("forget", "redis.call('UNLINK', header, journal, tokens)\n", "")
     with must_fail():
         item_deleted(make_lab(scripts=scripts))
 

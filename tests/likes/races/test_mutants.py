@@ -262,7 +262,7 @@ MUTANTS = [
     Mutant(
         "fill compares the load's token",
         schedules.r4,
-        (("fill", "if redis.call('HGET', tokens, field) ~= token then", "if false then"),),
+        (("fill", "if stored[n] == presented then", "if true then"),),
     ),
     Mutant(
         "ack revokes the header's token",
@@ -371,7 +371,7 @@ MUTANTS = [
     Mutant(
         "invalidate revokes the tokens",
         invalidated_load,
-        (("invalidate", "redis.call('DEL', header, tokens)", "redis.call('DEL', header)"),),
+        (("invalidate", "redis.call('UNLINK', header, tokens)", "redis.call('UNLINK', header)"),),
     ),
 ]
 named = pytest.mark.parametrize("mutant", MUTANTS, ids=[mutant.guard for mutant in MUTANTS])

@@ -103,9 +103,9 @@ def test_r4_newer_load_wins_over_an_older_one(lab: Lab) -> None:
 
 
 def test_r4_control_without_the_token(make_lab: LabMaker) -> None:
-    guard = "if redis.call('HGET', tokens, field) ~= token then return {'REFUSED'} end"
+    guard = "stored[n] == presented"
     with must_fail():
-        r4(make_lab(scripts=without("fill", guard)))
+        r4(make_lab(scripts=without("fill", guard, "true")))
 
 
 def test_r4_control_of_the_common_design(lab: Lab) -> None:

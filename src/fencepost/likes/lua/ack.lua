@@ -18,7 +18,8 @@ local fence = ARGV[9]
 local refusal = closed(epoch_record, epoch)
 if refusal then return refusal end
 -- Check the types of all keys first. A script that fails midway is not rolled back.
-local cached = redis.call('HMGET', header, '#born', '#gone')
+local cached = redis.call('HMGET', header, '#born', '#gone', '#extra')
+local extra = cached[3] or 0 -- These fields do not count towards pairs_max.
 redis.call('HLEN', journal) redis.call('ZSCORE', due, item) redis.call('ZSCORE', since, item)
 -- A load that read SQL before this commit must not fill after it. Loads of other users may.
 redis.call('HDEL', tokens, '#')
@@ -36,7 +37,7 @@ for i = 10, #ARGV, 1000 do -- 500 users at a time, because unpack() is limited.
   redis.call('HDEL', tokens, unpack(users))
 end
 local left = redis.call('HLEN', journal)
-if gone == '1' then redis.call('DEL', header, tokens) end
+if gone == '1' then redis.call('UNLINK', header, tokens) end
 -- Later entries need their own flush, because the item may have been created again.
 if gone == '1' and left == 0 then
   redis.call('ZREM', due, item)
@@ -48,11 +49,11 @@ end
 if left > 0 then
   redis.call('ZADD', due, now() + delay_ms, item)
   if claimed_ms ~= '' then redis.call('ZADD', since, 'XX', claimed_ms, item) end
-  return {'ACKED', left, redis.call('HLEN', header)}
+  return {'ACKED', left, redis.call('HLEN', header) - extra}
 end
 redis.call('ZREM', due, item)
 redis.call('ZREM', since, item)
 if cached[2] then return {'ACKED', 0, 0} end -- A tombstone keeps its TTL.
 local young = cached[1] and now() - cached[1] < tonumber(max_age_ms)
-if young then redis.call('PEXPIRE', header, ttl_ms) else redis.call('DEL', header) end
-return {'ACKED', 0, redis.call('HLEN', header)}
+if young then redis.call('PEXPIRE', header, ttl_ms) else redis.call('UNLINK', header) end
+return {'ACKED', 0, redis.call('HLEN', header) - extra}

@@ -13,9 +13,9 @@ local epoch, item, gone_ms = ARGV[1], ARGV[2], ARGV[3]
 local refusal = closed(epoch_record, epoch)
 if refusal then return refusal end
 for _, list in ipairs({due, since}) do redis.call('ZSCORE', list, item) end -- Check types first.
-redis.call('DEL', header, journal, tokens)
+redis.call('UNLINK', header, journal, tokens)
 redis.call('ZREM', due, item)
 redis.call('ZREM', since, item)
-redis.call('HSET', header, '#gone', 1, '#e', epoch)
+redis.call('HSET', header, '#gone', 2, '#e', epoch)
 redis.call('PEXPIRE', header, gone_ms)
 return {'GONE'}

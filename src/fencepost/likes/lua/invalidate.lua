@@ -7,5 +7,5 @@
 local header, tokens = KEYS[1], KEYS[2]
 
 -- Revoke the tokens too, so that a load in progress cannot cache what it read.
-redis.call('DEL', header, tokens)
+redis.call('UNLINK', header, tokens)
 return {'INVALIDATED'}

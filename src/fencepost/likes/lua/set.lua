@@ -13,6 +13,10 @@ local epoch, item, user, want, delay_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4], AR
 local current = redis.call('HGET', epoch_record, 'e')
 if current ~= epoch then return {'CLOSED', current or ''} end
 local cached = redis.call('HMGET', header, '#e', '#n', '#full', user)
+if cached[1] == epoch .. 'p' then
+  -- needs: packed
+  resolve_packed(header, cached, epoch, {user})
+end
 if cached[1] and cached[1] ~= epoch then return {'COLD'} end
 local count, state = cached[2], cached[4] or (cached[3] and '0')
 if not state then return {'COLD'} end
@@ -22,7 +26,8 @@ if state == want then
   if pending and not scheduled then redis.call('ZADD', due, now() + delay_ms, item) end
   return {'SAME', tonumber(count), pending or ''}
 end
-count = string.format('%d', count + (want == '1' and 1 or -1))
+-- A count column that has drifted may be lower than the number of likers.
+count = string.format('%d', math.max(0, count + (want == '1' and 1 or -1)))
 -- Check the types of all keys first. A script that fails midway is not rolled back.
 if not scheduled then redis.call('HLEN', journal) redis.call('ZSCORE', since, item) end
 -- A full server rejects only a script's first write, so nothing has changed if this fails.

@@ -2,7 +2,7 @@
 -- KEYS   epoch_record {shard}:E, header {shard}:H:{item}, journal {shard}:P:{item}, due {shard}:Q,
 --        since {shard}:D
 -- ARGV   epoch, item, delay_ms, user_and_want…
--- needs: opened, now, mark_dirty
+-- needs: opened, now, mark_dirty, packed
 -- ->     answers   A reply of set.lua per change, or a single reply that applies to all.
 local epoch_record, header, journal, due, since = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local epoch, item, delay_ms = ARGV[1], ARGV[2], ARGV[3]
@@ -12,6 +12,7 @@ for i = 4, #ARGV, 2 do users[#users + 1] = ARGV[i] end
 local refusal = closed(epoch_record, epoch)
 if refusal then return {refusal} end
 local cached = redis.call('HMGET', header, '#e', '#n', '#full', unpack(users))
+if cached[1] == epoch .. 'p' then resolve_packed(header, cached, epoch, users) end
 if cached[1] and cached[1] ~= epoch then return {{'COLD'}} end
 if not cached[2] then return {{'COLD'}} end
 -- Check the types of all keys first. A script that fails midway is not rolled back.
@@ -29,7 +30,7 @@ for n, user in ipairs(users) do
     answers[n] = {'SAME', count, versions[user] or redis.call('HGET', journal, user) or ''}
     pending = pending or answers[n][3] ~= ''
   else
-    count = count + (want == '1' and 1 or -1)
+    count = math.max(0, count + (want == '1' and 1 or -1))
     states[user], versions[user] = want, string.format('%s:%s.%.0f', want, epoch, seq + n)
     header_args[last + 1], header_args[last + 2] = user, want
     journal_args[last + 1], journal_args[last + 2] = user, versions[user]

@@ -7,6 +7,9 @@ committed, SQL rejects the audit's token and the audit retries. The rows with th
 are therefore the true state at the time when the header was read.
 
 A batch uses the lowest token of its items, which makes that argument hold for each of them.
+
+A packed header is too large to read at one instant. It is compared with the rows in pieces first. The
+users who seem to differ are then compared as above.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from fencepost.journal.protocol import (
     retries_exhausted,
 )
 from fencepost.likes import scripts as s
+from fencepost.likes.protocol import packing
 from fencepost.likes.protocol.compare import Difference, ItemState, compare, outdated_entries
 from fencepost.likes.protocol.shard import KnownEpochs, Shard
 from fencepost.likes.store import MAX_DEAD_LETTERS, Inspected, batch_method
@@ -35,6 +39,7 @@ from fencepost.likes.store import MAX_DEAD_LETTERS, Inspected, batch_method
 __all__ = ["AuditReport", "Difference", "audit_all", "audit_item"]
 
 _PAGE_SIZE: Final = 1_000
+_SUSPECTS_PER_READ: Final = 1_000
 _FIELDS_PER_BATCH: Final = 5_000  # Bounds the time for which a batch blocks the shard's flushes.
 
 
@@ -137,18 +142,34 @@ async def audit_items(
             if state.sql.count is None:  # It may have been deleted after its header was read.
                 again, known = await _read_states(io, shard, known, [item], repair)
                 current = again[item]
-            superseded = outdated_entries(shard.store, current)
-            if superseded:
-                superseded -= await _dead_lettered(io, shard, item, current)
-            results[item] = compare(shard.store, item, current, superseded)
+            results[item] = await _compare(io, shard, item, current)
+            if "#packed" in current.header and current.sql.count is not None:
+                users = await packing.suspects(io, shard, item, current.sql.rows)
+                for start in range(0, len(users), _SUSPECTS_PER_READ):
+                    part = users[start : start + _SUSPECTS_PER_READ]
+                    again, known = await _read_states(io, shard, known, [item], False, part)
+                    found = await _compare(io, shard, item, again[item])
+                    results[item] += [wrong for wrong in found if wrong.kind == "heart"]
             # "rows" is included because a load in progress may have read the wrong count.
             if repair and any(found.kind in ("rows", "count", "heart") for found in results[item]):
                 await io.run(shard.invalidate_call(item))
     return results, known
 
 
+async def _compare(io: Port, shard: Shard, item: str, state: ItemState) -> list[Difference]:
+    superseded = outdated_entries(shard.store, state)
+    if superseded:
+        superseded -= await _dead_lettered(io, shard, item, state)
+    return compare(shard.store, item, state, superseded)
+
+
 async def _read_states(
-    io: Port, shard: Shard, known: ShardEpoch | None, items: Sequence[str], repair: bool
+    io: Port,
+    shard: Shard,
+    known: ShardEpoch | None,
+    items: Sequence[str],
+    repair: bool,
+    users: Sequence[str] = (),
 ) -> tuple[dict[str, ItemState], ShardEpoch]:
     """Read both systems for a prefix of ``items``. The prefix shrinks after each conflict."""
     keys = shard.keys
@@ -159,7 +180,7 @@ async def _read_states(
         calls = [
             shard.scripts.inspect(
                 (keys.epoch_record, keys.header(item), keys.journal(item), keys.due),
-                (known.epoch, item),
+                (known.epoch, item, *users),
                 known.server,
             )
             for item in items

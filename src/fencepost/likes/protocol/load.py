@@ -2,7 +2,8 @@
 
 A fill is accepted only while its token is still stored. A flush or an invalidation removes the
 token, so a snapshot taken before either is never cached after it. An item with at most
-``full_max`` likers is loaded completely. A larger item is loaded one user at a time.
+``full_max`` likers is loaded completely. Of a larger item, only the count and the requested users
+are loaded, until ``packing.py`` has loaded the rest in the background.
 
 A batch runs each step for all its requests before the next step. That is one possible interleaving
 of separate loads, so it needs no safety argument of its own.
@@ -32,6 +33,7 @@ from fencepost.observe import ColdLoad, DirtyDrain
 MAX_LOAD_BATCH: Final = 400
 """The number of requests that callers should pass to ``load_many`` at most."""
 _LIKERS_PER_PIPELINE: Final = 20_000  # Keeps a pipeline of fills well within the call timeout.
+_VERDICTS: Final = {s.Revoked: "refused"}  # Other replies appear in events by their class name.
 
 LoadResult = ShardEpoch | Exception | None
 """The shard's epoch after a load, the load's error, or None if the shard must be opened again."""
@@ -44,6 +46,27 @@ class LoadRequest(NamedTuple):
     known: ShardEpoch
     item: str
     user: str | None
+
+
+class ItemLoad(NamedTuple):
+    """The requests for one item. They share one script call per step."""
+
+    shard: Shard
+    known: ShardEpoch
+    item: str
+    users: list[str]
+
+
+def group_by_item(requests: Iterable[LoadRequest]) -> list[ItemLoad]:
+    """Combine the requests that have the same item and epoch."""
+    loads: dict[tuple[ShardEpoch, str], ItemLoad] = {}
+    for shard, known, item, user in requests:
+        group = loads.get((known, item))
+        if group is None:
+            group = loads[known, item] = ItemLoad(shard, known, item, [])
+        if user is not None:
+            group.users.append(user)
+    return list(loads.values())
 
 
 async def load(
@@ -73,23 +96,36 @@ async def load_many(
     If ``with_likers`` is False, only the requested users are loaded, even for a small item.
     """
     shard = requests[0].shard
-    permitted, missing = await _screen_items(io, shard, [request.item for request in requests])
-    # The latest reply for each request. A request goes on to the next step only with a token.
-    replies: list[Any] = [s.Gone()] * len(requests)
-    wanted = [index for index, request in enumerate(requests) if request.item not in missing]
-    begun = await io.all([_begin_call(io, requests[i]) for i in wanted], return_exceptions=True)
-    for index, reply in zip(wanted, begun, strict=True):
+    loads, full_max = group_by_item(requests), int(shard.options.full_max) if with_likers else 0
+    permitted, missing = await _screen_items(io, shard, [group.item for group in loads])
+    # The latest reply for each item. An item goes on to the next step only with a token.
+    replies: list[Any] = [s.Gone()] * len(loads)
+    wanted = [index for index, group in enumerate(loads) if group.item not in missing]
+    for index, reply in zip(wanted, await _begin(io, [loads[i] for i in wanted]), strict=True):
         replies[index] = reply
     holders = [index for index in wanted if isinstance(replies[index], s.Token)]
+    failed: set[str] = set()  # One user's read has failed, which must not fail the others.
     if holders:
-        loads = [(requests[index], replies[index]) for index in holders]
-        snapshots = await _read_snapshots(io, loads, shard.options.full_max if with_likers else 0)
-        for index, reply in zip(holders, await _fill(io, loads, snapshots), strict=True):
+        begun = [(loads[index], replies[index]) for index in holders]
+        snapshots = await _read_snapshots(io, begun, full_max)
+        for index, reply in zip(holders, await _fill(io, begun, snapshots), strict=True):
             replies[index] = reply
-    gone = {r.item for r, reply in zip(requests, replies, strict=True) if isinstance(reply, s.Gone)}
+        for (group, _), read in zip(begun, snapshots, strict=True):
+            if isinstance(read, Exception) and len(group.users) > 1:
+                failed.add(group.item)
+        if with_likers:
+            _report_popular(begun, snapshots)
+    gone = {g.item for g, reply in zip(loads, replies, strict=True) if isinstance(reply, s.Gone)}
     if shard.unknown_limiter is not None:
         shard.unknown_limiter.refund(len(permitted - gone))
-    return await _finish(io, requests, replies)
+    finished = zip(loads, await _finish(io, loads, replies), strict=True)
+    results = {(group.known, group.item): result for group, result in finished}
+    return [
+        (await load_many(io, [request], with_likers=with_likers))[0]
+        if request.item in failed
+        else results[request.known, request.item]
+        for request in requests
+    ]
 
 
 async def _screen_items(io: Port, shard: Shard, items: Iterable[str]) -> tuple[set[str], set[str]]:
@@ -104,103 +140,118 @@ async def _screen_items(io: Port, shard: Shard, items: Iterable[str]) -> tuple[s
     return permitted, {item for item, item_id in ids.items() if item_id not in existing}
 
 
-def _begin_call(io: Port, request: LoadRequest) -> Call[Any]:
-    shard, known, item, user = request
+async def _begin(io: Port, loads: Sequence[ItemLoad]) -> list[Any]:
+    """Get a token for each item. Return the script's replies or errors."""
+    # The check for a failover behind a proxy is slow, so only the last call to each server does it.
+    checker = {group.known.server: index for index, group in enumerate(loads)}
+    calls = [_begin_call(io, g, checker[g.known.server] == i) for i, g in enumerate(loads)]
+    replies: list[Any] = await io.all(calls, return_exceptions=True)
+    suspect = {name for name, i in checker.items() if isinstance(replies[i], Closed | Exception)}
+    repeat = [
+        index
+        for index, group in enumerate(loads)
+        if group.known.server in suspect and isinstance(replies[index], s.Token)
+    ]
+    if repeat:
+        calls = [_begin_call(io, loads[index], True) for index in repeat]
+        for index, reply in zip(repeat, await io.all(calls, return_exceptions=True), strict=True):
+            replies[index] = reply
+    return replies
+
+
+def _begin_call(io: Port, group: ItemLoad, check_server: bool) -> Call[Any]:
+    shard, known, item, users = group
     keys, options = shard.keys, shard.options
+    first, *others = map(field_of, users) if users else (s.HEADER_FIELD,)
     return shard.scripts.begin(
         (keys.epoch_record, keys.header(item), keys.journal(item), keys.due, keys.tokens(item)),
         (
             known.epoch,
-            known.server,
+            known.server if check_server else "?",
             item,
-            s.HEADER_FIELD if user is None else field_of(user),
+            first,
             io.token(),
             milliseconds(options.flush_delay),
-            milliseconds(2 * options.load_limit),
+            milliseconds(2 * options.load_timeout),
+            *others,
         ),
         known.server,
     )
 
 
 async def _read_snapshots(
-    io: Port, loads: Sequence[tuple[LoadRequest, s.Token]], full_max: int
-) -> Sequence[Snapshot | Exception]:
-    """Read a snapshot per load, in one transaction if the store supports that."""
+    io: Port, loads: Sequence[tuple[ItemLoad, s.Token]], full_max: int
+) -> Sequence[Sequence[Snapshot] | Exception]:
+    """Read a snapshot per item and user, in one transaction if the store supports that."""
     store = loads[0][0].shard.store
-    reads = [
-        SnapshotRequest(
-            shard.shard_id,
-            store.item_id(item),
-            None if user is None else store.user_id(user),
-            full_max if token.field == s.HEADER_FIELD else 0,
-        )
-        for (shard, _, item, user), token in loads
-    ]
-    if len(reads) > 1 and (read_all := batch_method(store, "snapshot")):
-        return list(await io.call(read_all, reads))
-    snapshots: list[Snapshot | Exception] = []
-    complete: dict[object, Snapshot] = {}  # Snapshots that answer for every user of their item.
+    reads: list[list[SnapshotRequest]] = []
+    for (shard, _, item, users), token in loads:
+        item_id, limit = store.item_id(item), full_max if token.field == s.HEADER_FIELD else 0
+        ids = map(store.user_id, users) if users else (None,)
+        reads.append([SnapshotRequest(shard.shard_id, item_id, user, limit) for user in ids])
+    flat = [read for of_item in reads for read in of_item]
+    if len(flat) > 1 and (read_all := batch_method(store, "snapshot")):
+        snapshots = iter(await io.call(read_all, flat))
+        return [[next(snapshots) for _ in of_item] for of_item in reads]
+    return [await _read_separately(io, store, of_item) for of_item in reads]
+
+
+async def _read_separately(
+    io: Port, store: LikeStore, reads: Sequence[SnapshotRequest]
+) -> list[Snapshot] | Exception:
+    """Read the users of one item with a transaction each, until one answers for all of them."""
+    snapshots: list[Snapshot] = []
     for read in reads:
-        if (snapshot := complete.get(read.item)) is not None:
-            snapshots.append(replace(snapshot, liked=read.user in (snapshot.likers or ())))
-            continue
         try:
-            snapshot = await io.call(store.snapshot, *read)
+            snapshot: Snapshot = await io.call(store.snapshot, *read)
         except Unavailable:
             raise  # Each remaining read would wait for the same timeout.
         except Exception as error:
-            snapshots.append(error)
-            continue
-        snapshots.append(snapshot)
+            return error
         if snapshot.count is None or snapshot.likers is not None:
-            complete[read.item] = snapshot
+            likers = set(snapshot.likers or ())
+            return [replace(snapshot, liked=other.user in likers) for other in reads]
+        snapshots.append(snapshot)
     return snapshots
 
 
 async def _fill(
     io: Port,
-    loads: Sequence[tuple[LoadRequest, s.Token]],
-    snapshots: Sequence[Snapshot | Exception],
+    loads: Sequence[tuple[ItemLoad, s.Token]],
+    snapshots: Sequence[Sequence[Snapshot] | Exception],
 ) -> list[Any]:
-    """Cache the snapshots. Return the script's reply or an error for each load."""
+    """Cache the snapshots. Return the script's reply or an error for each item."""
     calls: list[Call[Any]] = []
-    items: list[str] = []
-    replies: list[Any] = []
-    slots: list[int | Exception] = []
-    slot_of: dict[object, int] = {}
+    sent: list[Any] = []
     queued_likers = 0
-    for (request, token), snapshot in zip(loads, snapshots, strict=True):
-        if isinstance(snapshot, Exception):
-            slots.append(snapshot)
-            continue
-        # All users of a completely loaded item would send the same fill.
-        key = (request.item, token, request.user if snapshot.likers is None else None)
-        if key not in slot_of:
-            slot_of[key] = len(items)
-            items.append(request.item)
-            calls.append(_fill_call(request, token, snapshot))
-            queued_likers += len(snapshot.likers or ())
-        slots.append(slot_of[key])
+    for (group, token), read in zip(loads, snapshots, strict=True):
+        if not isinstance(read, Exception):
+            calls.append(_fill_call(group, token, read))
+            queued_likers += len(read[-1].likers or ())
         if queued_likers >= _LIKERS_PER_PIPELINE:
-            replies += await io.all(calls, return_exceptions=True)
+            sent += await io.all(calls, return_exceptions=True)
             calls, queued_likers = [], 0
     if calls:
-        replies += await io.all(calls, return_exceptions=True)
-    shard = loads[0][0].shard
-    for item, reply in zip(items, replies, strict=True):
+        sent += await io.all(calls, return_exceptions=True)
+    sent.reverse()
+    replies = [read if isinstance(read, Exception) else sent.pop() for read in snapshots]
+    for ((shard, _, item, _), _), reply in zip(loads, replies, strict=True):
         if shard.hook.listener is not None and not isinstance(reply, Exception):
-            shard.hook.listener(ColdLoad(shard.name, item, type(reply).__name__.lower()))
-    return [slot if isinstance(slot, Exception) else replies[slot] for slot in slots]
+            verdict = _VERDICTS.get(type(reply)) or type(reply).__name__.lower()
+            shard.hook.listener(ColdLoad(shard.name, item, verdict))
+    return replies
 
 
-def _fill_call(request: LoadRequest, token: s.Token, snapshot: Snapshot) -> Call[Any]:
-    shard, known, item, user = request
+def _fill_call(group: ItemLoad, token: s.Token, snapshots: Sequence[Snapshot]) -> Call[Any]:
+    shard, known, item, users = group
     keys, options = shard.keys, shard.options
-    count, full, states = fill_arguments(shard.store, snapshot, token.field, user)
+    count, full, states = fill_arguments(shard.store, snapshots, token.field, users)
+    # This is not the caller's epoch, because a snapshot of another epoch must be rejected.
+    epoch = snapshots[0].epoch if snapshots[0].epoch == snapshots[-1].epoch else -1
     return shard.scripts.fill(
         (keys.epoch_record, keys.header(item), keys.journal(item), keys.tokens(item)),
         (
-            str(snapshot.epoch),  # Not the caller's epoch: a snapshot of another must be rejected.
+            str(epoch),
             token.token,
             token.field,
             count,
@@ -215,24 +266,41 @@ def _fill_call(request: LoadRequest, token: s.Token, snapshot: Snapshot) -> Call
 
 
 def fill_arguments(
-    store: LikeStore, snapshot: Snapshot, token_field: str, user: str | None
+    store: LikeStore, snapshots: Sequence[Snapshot], token_field: str, users: Sequence[str]
 ) -> tuple[str, str, list[str]]:
     """Return the ``count``, ``full`` and ``states`` arguments of fill.lua."""
-    if snapshot.count is None:
+    last = snapshots[-1]
+    if last.count is None:
         return "", "0", []
-    if token_field == s.HEADER_FIELD and snapshot.likers is not None:
-        likers = [field_of(store.user_key(liker)) for liker in snapshot.likers]
+    if token_field == s.HEADER_FIELD and last.likers is not None:
+        states = ["1"] * (2 * len(last.likers))
+        states[::2] = map(field_of, map(store.user_key, last.likers))
         # Count the rows, so that the cache is consistent even if the count column has drifted.
-        return str(len(likers)), "1", [value for liker in likers for value in (liker, "1")]
-    pair = [] if user is None else [field_of(user), "1" if snapshot.liked else "0"]
-    return str(snapshot.count), "0", pair
+        return str(len(last.likers)), "1", states
+    states = []
+    for user, snapshot in zip(users, snapshots, strict=False):  # A load may have no user.
+        states += field_of(user), "1" if snapshot.liked else "0"
+    return str(last.count), "0", states
+
+
+def _report_popular(
+    loads: Sequence[tuple[ItemLoad, s.Token]], snapshots: Sequence[Sequence[Snapshot] | Exception]
+) -> None:
+    """Ask for a background load of the items that have more than ``full_max`` likers."""
+    for ((shard, _, item, _), token), read in zip(loads, snapshots, strict=True):
+        if shard.on_popular is None or isinstance(read, Exception):
+            continue
+        count, likers = read[-1].count, read[-1].likers
+        too_many_rows = token.field == s.HEADER_FIELD and likers is None
+        if count is not None and (too_many_rows or count > shard.options.full_max):
+            shard.on_popular(item, count)
 
 
 async def _finish(
-    io: Port, requests: Sequence[LoadRequest], replies: Sequence[Any]
+    io: Port, requests: Sequence[ItemLoad], replies: Sequence[Any]
 ) -> list[LoadResult]:
     """Flush dirty items and trim oversized ones. Convert each last reply to a result."""
-    dirty: dict[int, dict[str, LoadRequest]] = {}
+    dirty: dict[int, dict[str, ItemLoad]] = {}
     filled: dict[str, tuple[Shard, int]] = {}
     for request, reply in zip(requests, replies, strict=True):
         if isinstance(reply, s.Dirty):

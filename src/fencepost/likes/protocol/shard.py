@@ -10,7 +10,7 @@ from fencepost._core.script import Call
 from fencepost.errors import UnknownItem
 from fencepost.journal.protocol import ShardEpoch, ShardId
 from fencepost.likes.options import LikeOptions
-from fencepost.likes.scripts import SCRIPTS, Invalidated, Scripts
+from fencepost.likes.scripts import DELETED, SCRIPTS, Invalidated, Scripts
 from fencepost.likes.store import LikeStore
 from fencepost.observe import Hook, OnceAMinute
 
@@ -48,6 +48,9 @@ class Shard:
 
     Attributes:
         unknown_limiter: Limits loads of items that do not exist. See ``LikeOptions.unknown_rate``.
+        recheck_limiter: Limits the reads that look for a missing item again.
+        on_popular: Called with the key and the count of an item that is too large to load at once.
+        packed_items: The items that were packed at their last read. It only saves a round trip.
         rejection_log: Limits warnings about changes that the database rejects.
         orphan_log: Limits warnings about changes to items that no longer exist.
         shared_load: Loads (epoch, item, user) in a batch with concurrent callers. If None, each
@@ -63,6 +66,9 @@ class Shard:
     hook: Hook = field(default_factory=Hook, compare=False, repr=False)
     scripts: Scripts = field(default=SCRIPTS, compare=False, repr=False)
     unknown_limiter: RateLimiter | None = field(default=None, compare=False, repr=False)
+    recheck_limiter: RateLimiter | None = field(default=None, compare=False, repr=False)
+    on_popular: Callable[[str, int], None] | None = field(default=None, compare=False, repr=False)
+    packed_items: set[str] | None = field(default=None, compare=False, repr=False)
     rejection_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
     orphan_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
     shared_load: SharedLoad | None = field(default=None, compare=False, repr=False)
@@ -71,11 +77,25 @@ class Shard:
     )
     feature: str = field(default="likes", init=False, compare=False, repr=False)
 
+    @property
+    def reservations(self) -> str:
+        """The key that records each item's share of ``popular_memory``. Only shard 0 has it."""
+        return f"{self.keys.tag}:M"
+
     def item_keys(self, item: str) -> tuple[str, ...]:
         """Return all keys that hold state of an item, in the order of ack.lua and forget.lua."""
         keys = self.keys
         header, journal, tokens = keys.header(item), keys.journal(item), keys.tokens(item)
         return keys.epoch_record, header, journal, keys.due, keys.since, tokens
+
+    def trusts_tombstone(self, kind: str, now: float) -> bool:
+        """Return whether a read may report an item as unknown without asking SQL.
+
+        An item can be read before its insert commits, so reads look again as often as the rate limit
+        allows. Likes always look again.
+        """
+        limiter = self.recheck_limiter
+        return kind == DELETED or (limiter is not None and not limiter.acquire(now))
 
     def invalidate_call(self, item: str) -> Call[Invalidated]:
         """Return the call that drops an item's cached state and keeps its journal."""

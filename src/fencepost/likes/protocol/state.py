@@ -6,6 +6,7 @@ Each item has two Redis hashes. The *header* caches the count and the known user
 * One script updates the user's state, the count and the journal atomically.
 * An item without likes has a header with a count of 0, so it is never mistaken for a miss.
 * A user who is absent from the header is loaded, unless the header is marked as complete.
+  ``packing.py`` makes the headers of popular items complete.
 * A header with pending changes has no TTL. If it is lost anyway, the journal is flushed before the
   item is loaded, so a load cannot bring back a like that was removed.
 * A load never overwrites a cached state, and a flush revokes the tokens of loads in progress.
@@ -23,7 +24,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from itertools import chain
+from typing import Final
 
 from fencepost._core import commands
 from fencepost._core.keys import field_of
@@ -52,6 +55,8 @@ __all__ = [
     "status",
 ]
 
+_MAX_PACKED_ITEMS: Final = 10_000
+
 SendChange = Callable[[Port, Shard, ShardEpoch, str, str, str], Awaitable[s.SetReply]]
 """``send_change``, or a replacement that batches concurrent changes."""
 
@@ -79,6 +84,10 @@ class LikeStatus:
 
     liked: bool
     count: int
+
+
+Cached = LikeStatus | str | None
+"""What a header holds: a status, the kind of a tombstone, or None on a miss."""
 
 
 def set_call(
@@ -168,43 +177,69 @@ async def status(
             known = await open_shard(io, shard)
             continue
         try:
-            fields = await io.run(peek(shard, known, item, user))
+            cached = await _read_cached(io, shard, known, item, user)
         except OtherServer:
             known = None
             continue
-        cached = read_header(fields, known, item)
-        if cached is not None:
+        if isinstance(cached, LikeStatus):
             return cached, known
+        if cached is not None and shard.trusts_tombstone(cached, io.now()):
+            raise unknown_item(item)
         known = await load(io, shard, known, item, user)
     raise retries_exhausted(shard, "a status read")
 
 
-def peek(shard: Shard, known: ShardEpoch, item: str, user: str | None) -> Call[list[str | None]]:
+async def _read_cached(
+    io: Port, shard: Shard, known: ShardEpoch, item: str, user: str | None
+) -> Cached:
+    """Read a header with HMGET, or with the slower script if its buckets are needed."""
+    packed = shard.packed_items
+    if user is None or packed is None or item not in packed:
+        fields = await io.run(peek(shard, known, item, () if user is None else (user,)))
+        cached = read_header(fields, known)
+        if cached is not None or fields[0] != known.epoch + s.PACKED_SUFFIX:
+            return cached
+        if packed is not None:
+            if len(packed) >= _MAX_PACKED_ITEMS:
+                packed.clear()
+            packed.add(item)
+    arguments = ("" if user is None else field_of(user), known.epoch)
+    (word,) = await io.run(shard.scripts.read((shard.keys.header(item),), arguments, known.server))
+    return read_answer(word)
+
+
+def peek(
+    shard: Shard, known: ShardEpoch, item: str, users: Sequence[str]
+) -> Call[list[str | None]]:
     """Return the HMGET whose reply ``read_header`` parses.
 
     No script is needed to detect a failover: a connection to another server rejects the call.
     """
-    user_field = () if user is None else (field_of(user),)
-    return commands.hmget(
-        shard.keys.header(item), s.EPOCH, s.COUNT, s.GONE, s.FULL, *user_field, only=known.server
-    )
+    header, fields = shard.keys.header(item), map(field_of, users)
+    return commands.hmget(header, s.EPOCH, s.COUNT, s.GONE, s.FULL, *fields, only=known.server)
 
 
-def read_header(fields: list[str | None], known: ShardEpoch, item: str) -> LikeStatus | None:
-    """Parse the reply to ``peek``. Return None on a cache miss.
-
-    Raises:
-        UnknownItem: The header is a tombstone.
-    """
+def read_header(fields: list[str | None], known: ShardEpoch) -> Cached:
+    """Parse the reply to a ``peek`` for at most one user. It ignores a packed header's buckets."""
     epoch, count, gone, full, *state = fields
     if epoch != known.epoch:
-        return None
-    if gone is not None:
-        raise unknown_item(item)
-    if count is None:
-        return None
+        if epoch != known.epoch + s.PACKED_SUFFIX:
+            return None
+        full = None
+    if gone is not None or count is None:
+        return gone
     if not state:
         return LikeStatus(False, int(count))
     if state[0] is None and full is None:
         return None
     return LikeStatus(state[0] == "1", int(count))
+
+
+@lru_cache(maxsize=4096)  # Most items have one of a few small counts.
+def read_answer(word: bytes) -> Cached:
+    """Parse one word of the reply of read.lua."""
+    if word == b"miss":
+        return None
+    if word.startswith(b"gone"):
+        return word[4:].decode()
+    return LikeStatus(word.startswith(b"+"), int(word.removeprefix(b"+")))

@@ -49,7 +49,8 @@ class IdColumn:
         self._label = label
         self._postgres = dialect.name == "postgresql"
         stored = BigInteger() if dialect.name == "sqlite" else column.type.dialect_impl(dialect)
-        self._range = integer_range(stored)
+        valid = integer_range(stored)
+        self._lowest, self._highest = valid[0], valid[-1]
         self._fixed_width = isinstance(stored, String) and isinstance(column.type, CHAR)
         self._length = (
             (stored.length or int(self._fixed_width)) if isinstance(stored, String) else 0
@@ -57,6 +58,8 @@ class IdColumn:
 
     def key(self, value: Any) -> str:
         """Return the id as an escaped string, or raise ``Refused`` if the column cannot store it."""
+        if type(value) is int and self.kind is int and self._lowest <= value <= self._highest:
+            return str(value)
         if self._uuid:
             return self._uuid_key(value)
         if type(value) is not self.kind:
@@ -64,10 +67,9 @@ class IdColumn:
                 f"{self._label} must be {self.kind.__name__}, got {type(value).__name__} {value!r}"
             )
         if not isinstance(value, str):
-            if value not in self._range:
-                low, high = self._range[0], self._range[-1]
-                raise Refused(f"{self._label} must be between {low} and {high}, got {value!r}")
-            return str(value)
+            raise Refused(
+                f"{self._label} must be between {self._lowest} and {self._highest}, got {value!r}"
+            )
         if self._postgres and "\0" in value:
             raise Refused(f"{self._label} cannot contain NUL on PostgreSQL, got {value!r}")
         if self._length and len(value) > self._length:

@@ -108,6 +108,11 @@ class ModelLikes:
         )
         return Snapshot(epoch, row.count, likers, user in row.likers)
 
+    def scan_likers(self, item: Id, limit: int, after: Id | None) -> Sequence[Id]:
+        row = self.state.item(item)
+        likers: list[Any] = sorted(row.likers) if row else []
+        return tuple(user for user in likers if after is None or user > after)[:limit]
+
     def commit(
         self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
