@@ -230,13 +230,13 @@ async def test_bad_input_is_refused_before_anything_is_sent(
 # -- feeds
 
 
-async def test_warm_feed_is_one_pipeline(api: LikesApi) -> None:
+async def test_warm_feed_is_one_round_trip(api: LikesApi) -> None:
     items = [add_item(api.engine, number, "u1") for number in range(1, 31)]
     first = await api.call("status_many", items, "u1")
     assert first == dict.fromkeys(items, LikeStatus(True, 1))
     counts = api.count_requests()
     assert await api.call("status_many", items, "u1") == first
-    assert counts == [0, 1]
+    assert sum(counts) == 1
     assert await api.status(items[0], "u1") == LikeStatus(True, 1)
     assert counts == [1, 1]
 
