@@ -12,7 +12,8 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 from sqlalchemy import create_engine
 
-from fencepost import AsyncClient, Client, Refused
+from fencepost import AsyncClient, Client, ClientClosed, Refused
+from fencepost.cache import NearOptions
 from fencepost.integrations.fastapi import lifespan
 from fencepost.jobs import outbox
 from support.until import until_sync
@@ -76,8 +77,31 @@ def test_failed_startup_stops_the_services_that_started(client):
     with pytest.raises(ZeroDivisionError), TestClient(app):
         pass
     assert steps == [("stopped", False)]
-    with pytest.raises(Refused, match="reopen"), TestClient(app):
-        pass
+    assert client.closed
+
+
+@pytest.mark.parametrize("embedded", [False, True])
+def test_sync_client_and_its_features_start_twice(server_url, namespace, tmp_path, embedded):
+    client = (
+        Client.embedded(tmp_path) if embedded else Client.from_url(server_url, namespace=namespace)
+    )
+    cache, queue = client.cache("items", near=NearOptions()), client.jobs("work")
+    locks = [client.lock("plain"), client.lock("careful", after_restart="wait")]
+
+    @queue.job()
+    def double(number: int) -> int:
+        return 2 * number
+
+    app = FastAPI(lifespan=lifespan(client, queue))
+    for number in (1, 2):
+        with TestClient(app):
+            cache.set("k", double.send(number).result(wait=30))
+            until_sync(lambda: cache.peek("k") and cache._local.near.get("k"))
+            assert cache.get("k", pytest.fail) == 2 * number
+            with locks[0]:
+                assert [bool(lock.locked_by()) for lock in locks] == [True, False]
+        with pytest.raises(ClientClosed):
+            client.command("PING")
 
 
 def test_invalid_services_are_rejected(client):

@@ -86,6 +86,15 @@ class SyncPort:
         all: Callable[[Sequence[Call[Any]], bool], list[Any]],
         server_ms: Callable[[], float],
     ) -> None:
+        self.bind(run, all, server_ms)
+
+    def bind(
+        self,
+        run: Callable[[Call[Any]], Any],
+        all: Callable[[Sequence[Call[Any]], bool], list[Any]],
+        server_ms: Callable[[], float],
+    ) -> None:
+        """Send later calls to another transport. Features keep this port when a client reopens."""
         self._run = run
         self._all = all
         self._server_ms = server_ms

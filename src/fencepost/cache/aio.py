@@ -423,10 +423,6 @@ class AsyncCache(BulkReads[T], Writes[T]):
     def _with_timeout(self, load: Loader, context: LoadContext) -> Loader:
         return partial(self._runner.run, load, context)
 
-    def _reopen(self) -> None:
-        if self._local.near is not None:
-            self._local.near.reopen()
-
     async def _aclose(self) -> None:
         if isinstance(self._flights, AsyncFlights):
             await self._flights.aclose()

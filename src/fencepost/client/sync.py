@@ -44,6 +44,7 @@ class Client(BaseClient, LockMethods):
         self._barriers: dict[tuple[Endpoint, ReplicationRequirement], Barrier] = {}
         self._replicas: dict[tuple[str, int], Transport] = {}
         self._likes: weakref.WeakSet[Likes] = weakref.WeakSet()
+        self._caches: weakref.WeakSet[Cache[Any]] = weakref.WeakSet()
         self.port = SyncPort(self._server.run, self._server.all, self._server.server_ms)
 
     def transport(self) -> Transport:
@@ -149,10 +150,12 @@ class Client(BaseClient, LockMethods):
         from fencepost.cache import Cache, CacheOptions, Codec
 
         cache_options = CacheOptions(**options)
-        return self._get_or_create_cache(
+        cache = self._get_or_create_cache(
             (name, type, codec, cache_options),
             lambda: Cache(self, name, codec=codec or Codec(type), options=cache_options),
         )
+        self._caches.add(cache)
+        return cache
 
     def jobs(self, name: str, **options: Unpack[QueueKwargs]) -> Jobs:
         """Return a job queue. This does no I/O.
@@ -175,7 +178,7 @@ class Client(BaseClient, LockMethods):
     def close(self) -> None:
         """Close the connections and release the embedded server.
 
-        Later calls raise ``ClientClosed``.
+        Later calls raise ``ClientClosed`` until ``with`` opens the client again.
         """
         if "hotkeys" in self.__dict__:
             self.hotkeys.stop()
@@ -195,14 +198,24 @@ class Client(BaseClient, LockMethods):
 
     @contextlib.contextmanager
     def lifespan(self, app: object = None) -> Iterator[None]:
-        """Return a context manager that closes the client on exit."""
-        try:
+        """Return a context manager that closes the client on exit, and reopens a closed one."""
+        with self:
             yield
-        finally:
-            self.close()
 
     def __enter__(self) -> Self:
+        with self._lock:
+            if self._closed:
+                self._reopen()
         return self
+
+    def _reopen(self) -> None:
+        server = self._server = open_sync(self.endpoint, self.wire_options, self.hook)
+        self.port.bind(server.run, server.all, server.server_ms)
+        self._barriers.clear()
+        self._replicas.clear()
+        self._closed = self._closing = False
+        for cache in list(self._caches):
+            cache._reopen()  # noqa: SLF001
 
     def __exit__(self, *exc: object) -> None:
         self.close()

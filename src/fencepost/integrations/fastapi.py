@@ -93,8 +93,6 @@ def _start_order(manager: object) -> tuple[bool, bool]:
 
 
 async def _enter(stack: AsyncExitStack, manager: object) -> None:
-    if isinstance(manager, Client) and manager.closed:
-        raise Refused("a sync Client cannot reopen; leave it out of a lifespan that runs twice")
     if isinstance(manager, AbstractAsyncContextManager):
         await stack.enter_async_context(manager)
     elif isinstance(manager, AbstractContextManager):

@@ -339,7 +339,7 @@ class Likes(LikesBase):
 
     def _close(self) -> None:
         """Wait briefly for the background load, which ends once the client has closed."""
-        self._packer.close(timeout=1.0)
+        self._packer.stop(timeout=1.0)
 
     def _on_new_epoch(self, number: int) -> None:
         self._io.spawn(self._report_losses(self._io, number))

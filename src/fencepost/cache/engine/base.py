@@ -111,6 +111,10 @@ class CacheBase(Generic[T]):
             **self._local.stats(),
         }
 
+    def _reopen(self) -> None:
+        if self._local.near is not None:
+            self._local.near.reopen()
+
     def _set_hot_keys(self, calls: Rates) -> dict[str, str]:
         """Receive the current hot keys from ``client.hotkeys``."""
         return self._local.set_hot(self._context, calls)

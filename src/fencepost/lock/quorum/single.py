@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
+from fencepost._core.script import Call
 from fencepost._core.sync import SyncPort
 from fencepost.errors import Refused
 from fencepost.lock.context import LockContext
@@ -27,6 +28,19 @@ class SingleServerClient(LockContext, Protocol):
         """Return the client's lock services."""
 
 
+class _CurrentTransport:
+    """Forwards to a sync client's transport, which is replaced when the client reopens."""
+
+    def __init__(self, client: SingleServerClient) -> None:
+        self._client = client
+
+    def run(self, call: Call[Any]) -> Any:
+        return self._client.transport().run(call)
+
+    def all(self, *args: Any) -> Any:
+        return self._client.transport().all(*args)
+
+
 class QuorumOfOne:
     """A ``LockContext`` that runs the quorum protocol over a client's own connection."""
 
@@ -39,7 +53,7 @@ class QuorumOfOne:
         self.namespace = client.namespace
         self._client = client
         self.port = (
-            SyncFanout([client.transport()], 0.0)
+            SyncFanout([cast("Any", _CurrentTransport(client))], 0.0)
             if isinstance(client.port, SyncPort)
             else AsyncFanout([client.transport])
         )
