@@ -2,7 +2,8 @@
 
 The fixtures work in plain tests and under anyio or pytest-asyncio. Each pytest process starts its
 own server, which stops even if the process is killed. ``FENCEPOST_URL`` is never used. Tests share
-the server and are isolated by namespace, so no data is deleted between them.
+the server and are isolated by namespace, so no data is deleted between them. The clients of
+``fencepost_attach`` keep their namespaces, so they get a second server that is emptied for each test.
 """
 
 from __future__ import annotations
@@ -13,12 +14,13 @@ from typing import TYPE_CHECKING, Protocol, TypedDict, Unpack
 import pytest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping
     from pathlib import Path
 
     from sqlalchemy import Engine
 
     from fencepost import AsyncClient, Client
+    from fencepost.likes import LikeStore
     from fencepost.server import EmbeddedServer
     from fencepost.testing import Progress, Report, Scenario, ScratchServer
     from fencepost.testing.proxy import Proxy
@@ -49,17 +51,14 @@ def fencepost_client(
     fencepost_server: EmbeddedServer, fencepost_namespace: str
 ) -> Iterator[AsyncClient]:
     """An ``AsyncClient`` in this test's namespace, closed after the test."""
-    import asyncio
-    from concurrent.futures import ThreadPoolExecutor
-
     from fencepost import AsyncClient
+    from fencepost.testing.attach import close
 
     # A sync fixture works with any async plugin. The client connects in the event loop that first
     # uses it and can be closed from another loop.
     client = AsyncClient.from_url(fencepost_server.url, namespace=fencepost_namespace)
     yield client
-    with ThreadPoolExecutor(1) as thread:
-        thread.submit(asyncio.run, client.aclose()).result()
+    close(client)
 
 
 @pytest.fixture
@@ -71,6 +70,52 @@ def fencepost_sync_client(
 
     with Client.from_url(fencepost_server.url, namespace=fencepost_namespace) as client:
         yield client
+
+
+class Attach(Protocol):
+    """The type of the ``fencepost_attach`` fixture."""
+
+    def __call__(
+        self, client: Client | AsyncClient, /, *, stores: Mapping[str, LikeStore] | None = None
+    ) -> None:
+        """Attach a client. ``stores`` replaces the stores of its like caches, by name."""
+
+
+@pytest.fixture(scope="session")
+def _fencepost_attached(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> Iterator[tuple[str, set[Client | AsyncClient]]]:
+    from fencepost.server import start
+    from fencepost.testing.attach import close
+
+    clients: set[Client | AsyncClient] = set()
+    with start(tmp_path_factory.mktemp("fencepost-attached")) as server:
+        yield server.url, clients
+        for client in clients:
+            close(client)
+
+
+@pytest.fixture
+def fencepost_attach(_fencepost_attached: tuple[str, set[Client | AsyncClient]]) -> Attach:
+    """A function that points an existing client at an empty test server.
+
+    Its caches, locks, likes and jobs start each test empty. The client never returns to its own
+    server, so background work that outlives a test cannot reach that server either.
+    """
+    from fencepost import Client
+    from fencepost.testing.attach import attach
+
+    url, clients = _fencepost_attached
+    with Client.from_url(url, timeout=60) as administrator:
+        administrator.command("FLUSHALL")
+
+    def run(
+        client: Client | AsyncClient, /, *, stores: Mapping[str, LikeStore] | None = None
+    ) -> None:
+        attach(client, url, stores or {})
+        clients.add(client)
+
+    return run
 
 
 @pytest.fixture

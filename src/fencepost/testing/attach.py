@@ -1,0 +1,72 @@
+"""Point an application's own client at a test server, and reset what its features remember."""
+
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from fencepost.cache.engine.base import CacheBase
+from fencepost.cache.write_behind import AsyncWriteBehind, WriteBehind
+from fencepost.client import AsyncClient, Client
+from fencepost.errors import Refused
+from fencepost.likes import AsyncLikes, Likes, LikeStore
+from fencepost.wire.config import configure
+
+
+def attach(client: Client | AsyncClient, url: str, stores: Mapping[str, LikeStore]) -> None:
+    """Make ``client`` and every object created from it use the empty server at ``url``.
+
+    Raises:
+        Refused: ``client`` is not a client, or it has no like cache with a name in ``stores``.
+    """
+    unchecked: object = client
+    if not isinstance(unchecked, Client | AsyncClient):
+        raise Refused(f"client must be a Client or an AsyncClient, got {type(client).__name__}")
+    names = {likes.name for likes in client.components if isinstance(likes, Likes | AsyncLikes)}
+    if unknown := stores.keys() - names:
+        raise Refused(f"stores names {sorted(unknown)}, but the like caches are {sorted(names)}")
+    address, _ = configure(url)
+    if address is not None and client.location != str(address):
+        close(client)
+        client.endpoint = client._address = address
+    if isinstance(client, Client):
+        client.__enter__()
+    elif client.closed:
+        _run(client.__aenter__())
+    for component in client.components:
+        _reset(component, client, stores)
+
+
+def close(client: Client | AsyncClient) -> None:
+    """Close either kind of client from sync code."""
+    if isinstance(client, Client):
+        client.close()
+    else:
+        _run(client.aclose())
+
+
+def _run(coroutine: Coroutine[Any, Any, object]) -> None:
+    with ThreadPoolExecutor(1) as thread:  # This thread may be running an event loop.
+        thread.submit(asyncio.run, coroutine).result()
+
+
+def _reset(component: Any, client: Client | AsyncClient, stores: Mapping[str, LikeStore]) -> None:
+    # A journal remembers epochs that the next test's database may lack, so it is constructed again.
+    construct = component.__init__
+    if isinstance(component, Likes | AsyncLikes):
+        store = stores.get(component.name, component._store)
+        construct(client, component.name, store=store, options=component.options)
+    elif isinstance(component, WriteBehind | AsyncWriteBehind):
+        shard = component._shards[0]
+        construct(component._cache, shard.save, shard.store, component.options)
+    elif isinstance(component, CacheBase):
+        component._flights.detach_all()
+        component._failures.clear()
+        component._breaker.failing.clear()
+        component._local.drop_all()
+        for name in component._counts:
+            component._counts[name] = 0

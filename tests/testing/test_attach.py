@@ -1,0 +1,58 @@
+"""An application with a module-level client starts each test empty, away from its own server."""
+
+import pytest
+
+APPLICATION = """
+import asyncio, inspect
+import pytest, sqlalchemy as sa
+from fencepost import {kind} as Client
+from fencepost.cache import NearOptions
+from fencepost.likes import SqlLikes
+
+metadata, saved = sa.MetaData(), []
+key = lambda name: sa.Column(name, sa.Integer, primary_key=True)
+posts = sa.Table("posts", metadata, key("id"), sa.Column("likes", sa.Integer, default=0))
+rows = sa.Table("likes", metadata, key("activity_id"), key("user_id"))
+
+def store(engine):
+    return SqlLikes(engine, item=posts.c.id, count=posts.c.likes, likes=rows, liked_at=None)
+
+client = Client.from_url({url!r}, namespace={namespace!r}, timeout=30)
+cache, lock = client.cache("c", near=NearOptions()), client.lock("l")
+writes = client.cache("w", shards=2, on_down="raise").behind(saved.extend)
+likes, queue = client.likes("posts", store=store(sa.create_engine("sqlite://"))), client.jobs("q")
+
+async def call(result):
+    return await result if inspect.isawaitable(result) else result
+
+async def use(number):
+    assert [await call(cache.get("k", lambda: number)) for _ in range(3)] == [number] * 3
+    assert cache.stats()["loads"] == 1
+    assert await call(lock.try_acquire())
+    assert (await call(likes.like(1, 1, durability="committed"))).changed
+    assert (await call(likes.like(1, 2 + number))).count == 2
+    await call(writes.drain())
+    assert not saved
+    await call(writes.set("k", number))
+    await call(queue.task("t").send())
+    assert (await call(queue.count())).ready == 1
+
+@pytest.mark.parametrize("number", range(3))
+def test_starts_empty(fencepost_attach, fencepost_database, number):
+    metadata.create_all(fencepost_database)
+    with fencepost_database.begin() as connection:
+        connection.execute(posts.insert().values(id=1))
+    store(fencepost_database).create_tables()
+    fencepost_attach(client, stores=dict(posts=store(fencepost_database)))
+    asyncio.run(use(number))
+
+def test_control_state_remains_without_the_fixture():
+    assert asyncio.run(call(cache.get("k", lambda: "new"))) == 2
+"""
+
+
+@pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
+def test_attached_client_starts_each_test_empty(pytester, kind, client, server_url, namespace):
+    pytester.makepyfile(APPLICATION.format(kind=kind, url=server_url, namespace=namespace))
+    pytester.runpytest_subprocess("-p", "no:asyncio", "-x").assert_outcomes(passed=4)
+    assert client.command("KEYS", f"*{namespace}*") == []
