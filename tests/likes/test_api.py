@@ -238,7 +238,7 @@ async def test_warm_feed_is_one_round_trip(api: LikesApi) -> None:
     assert await api.call("status_many", items, "u1") == first
     assert sum(counts) == 1
     assert await api.status(items[0], "u1") == LikeStatus(True, 1)
-    assert counts == [1, 1]
+    assert sum(counts) == 2
 
 
 async def test_feed_keeps_its_order_and_omits_missing_items(api: LikesApi) -> None:

@@ -48,7 +48,7 @@ def test_r19_taken_then_crashed(lab: Lab) -> None:
     lab.assert_likers(item, {"u1", "u2"})
 
 
-def test_r19_control(lab: Lab) -> None:
+def test_r19_control_taken_event_is_lost(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     lab.run("c.pop c.crash", c=common.consume())
@@ -66,7 +66,7 @@ def test_r20_applied_then_crashed_before_the_ack(lab: Lab) -> None:
     lab.assert_likers(item, {"u1", "u2"})
 
 
-def test_r20_control(lab: Lab) -> None:
+def test_r20_control_unacknowledged_event_counts_twice(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     lab.run("c.peek c.apply_blindly c.crash", c=common.consume(reliable=True, blind=True))
@@ -88,7 +88,7 @@ def test_r21_one_user_in_two_consumers(lab: Lab) -> None:
     lab.assert_likers(item, {"u2"}, {"u1"})
 
 
-def test_r21_control(lab: Lab) -> None:
+def test_r21_control_consumers_reorder_a_users_events(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u2")).warm()
     lab.do(common.click("u1", True))
     lab.do(common.click("u1", False))
@@ -110,7 +110,7 @@ def test_r22_retry_reorders(lab: Lab) -> None:
     lab.assert_likers(item, {"u2"}, {"u1"})
 
 
-def test_r22_control(lab: Lab) -> None:
+def test_r22_control_requeued_like_overrides_the_unlike(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item("u2")).warm()
     lab.do(common.click("u1", True))
     lab.do(common.click("u1", False))
@@ -137,7 +137,7 @@ def test_r23_batch_split_by_kind(lab: Lab) -> None:
     lab.assert_likers(item, {"u1"}, {"u2", "u3"})
 
 
-def test_r23_control(lab: Lab) -> None:
+def test_r23_control_insert_overrides_a_later_delete(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     lab.do(common.click("u2", False))
@@ -199,7 +199,7 @@ def test_r25_journal_evicted_or_trimmed(namespace: str, tmp_path: Path) -> None:
         make()
 
 
-def test_r25_control(namespace: str, tmp_path: Path) -> None:
+def test_r25_control_eviction_loses_the_queue(namespace: str, tmp_path: Path) -> None:
     """The common design silently loses its whole queue to eviction."""
     with (
         ServerProcess("valkey", *FULL, "volatile-lru") as server,
@@ -234,7 +234,7 @@ def test_r26_database_is_down_for_long(lab: Lab) -> None:
     lab.assert_likers(item, set(), {f"u{number}" for number in range(5)})
 
 
-def test_r26_control(lab: Lab) -> None:
+def test_r26_control_queue_grows_with_every_click(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item("u0")).warm()
     for round_number in range(40):
         for number in range(5):
@@ -303,7 +303,7 @@ def test_r27_poison_event(make_lab: LabMaker, strict: Engine) -> None:
     lab.assert_likers(existing, {"u1", "u2"})
 
 
-def test_r27_control(make_lab: LabMaker, strict: Engine) -> None:
+def test_r27_control_bad_row_blocks_the_queue(make_lab: LabMaker, strict: Engine) -> None:
     lab = make_lab(engine=strict)
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
@@ -355,7 +355,7 @@ def test_r28_deploy_in_the_middle_of_a_flush(
     engine.dispose()
 
 
-def test_r28_control(lab: Lab) -> None:
+def test_r28_control_shutdown_loses_the_batch(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     lab.run("c.pop c.crash", c=common.consume())  # It is terminated between the pop and the commit.

@@ -23,7 +23,7 @@ def test_r11_count_expires_alone(lab: Lab) -> None:
     lab.assert_likers(item, {*TEN, "x", "y", "z"}, {"w"})
 
 
-def test_r11_control(lab: Lab) -> None:
+def test_r11_control_reloaded_count_misses_pending_likes(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item(*TEN)).warm()
     for user in ("x", "y", "z"):
         lab.do(common.click(user, True))
@@ -84,7 +84,7 @@ def test_r13_count_and_set_from_two_readings(make_lab: LabMaker, full_max: int) 
         lab.assert_likers(item, {"u1", "u2"}, {"u3"})
 
 
-def test_r13_control(lab: Lab) -> None:
+def test_r13_control_count_differs_from_the_likers(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     play = lab.run("a.select", a=common.details_of_two_readings())
@@ -104,7 +104,7 @@ def test_r14_double_count_through_a_partial_set(lab: Lab) -> None:
     lab.assert_likers(item, TEN)
 
 
-def test_r14_control(lab: Lab) -> None:
+def test_r14_control_liker_is_counted_twice(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item(*TEN))
     play = lab.run("a.select a.counted a.chunk", a=common.rebuild_in_chunks(4))
     assert lab.do(common.click("u09", True)) is True
@@ -122,7 +122,7 @@ def test_r15_negative_count(lab: Lab) -> None:
     lab.assert_likers(item, set(), {"u1"})
 
 
-def test_r15_control(lab: Lab) -> None:
+def test_r15_control_count_becomes_negative(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item()).warm()
     lab.do(common.click("u1", True))
     lab.delete(common.counter)
@@ -143,7 +143,7 @@ def test_r16_crash_between_row_and_count(lab: Lab, crash_before: str) -> None:
     lab.assert_likers(item, {"u1", "u2"})
 
 
-def test_r16_control(lab: Lab) -> None:
+def test_r16_control_row_is_saved_without_its_count(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     lab.run("c.pop c.read c.write_row c.crash", c=common.consume(apart=True))
@@ -166,7 +166,7 @@ def test_r17_the_same_change_applied_twice(make_lab: LabMaker, whole: bool) -> N
     lab.assert_likers(item, {"u1", "u2"} if whole else {"u2"})
 
 
-def test_r17_control(lab: Lab) -> None:
+def test_r17_control_repeated_event_counts_twice(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     schedule = "c.peek c.apply_blindly d.peek d.apply_blindly c.remove d.remove"
@@ -193,7 +193,7 @@ def test_r18_overlapping_flushers(lab: Lab, schedule: str) -> None:
     lab.assert_likers(item, {"u2"}, {"u1"})
 
 
-def test_r18_control(lab: Lab) -> None:
+def test_r18_control_overlapping_consumers_lose_a_count(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u2", True))
     lab.do(common.click("u3", True))

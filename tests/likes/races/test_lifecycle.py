@@ -207,7 +207,7 @@ def test_r44_requests_that_overtake_each_other(lab: Lab) -> None:
     lab.assert_likers(item, {"u1", "u2"})
 
 
-def test_r44_control(lab: Lab) -> None:
+def test_r44_control_cache_and_database_disagree(lab: Lab) -> None:
     """In the common design two consumers may swap them once more: cache and database differ."""
     common = CommonDesign(lab, lab.item("u1", "u2")).warm()
     lab.do(common.click("u2", False))

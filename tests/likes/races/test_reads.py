@@ -34,7 +34,7 @@ def test_r33_uncached_user_of_a_large_item_is_loaded(make_lab: LabMaker) -> None
     assert lab.read(item, "u1") == LikeStatus(True, 2)
 
 
-def test_r33_control(lab: Lab) -> None:
+def test_r33_control_miss_is_read_as_not_liked(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1"))
     assert lab.do(common.blind_details("u1")) is False  # wrong
 
@@ -50,7 +50,7 @@ def test_r34_like_on_a_cold_set_creates_it(lab: Lab) -> None:
     lab.assert_likers(item, {"u1", "u9"}, {"u2"})
 
 
-def test_r34_control(lab: Lab) -> None:
+def test_r34_control_one_click_becomes_the_whole_set(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1"))
     assert lab.do(common.blind_click("u9", True)) == 1
     assert lab.do(common.details("u1")) == (False, 1)  # wrong: one click made the whole set
@@ -84,7 +84,7 @@ def test_r35_expiry_between_two_reads(lab: Lab, lost_before: str) -> None:
     lab.assert_likers(item, {"u1"}, {"u2"})
 
 
-def test_r35_control(lab: Lab) -> None:
+def test_r35_control_state_and_count_disagree(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item("u1", "u2")).warm()
     play = lab.run("a.exists", a=common.details_in_three_calls("u1"))
     lab.delete(common.likers)  # the set alone, or both
@@ -127,7 +127,7 @@ def test_r37_sentinel_leaks(lab: Lab) -> None:
     assert lab.pttl(lab.keys.header(str(item))) > 0  # refreshed by unlikes as by likes
 
 
-def test_r37_control(lab: Lab) -> None:
+def test_r37_control_sentinel_appears_as_a_liker(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item("u1")).warm()
     assert lab.command("SCARD", common.likers) == 2  # wrong: one likes it
     assert SENTINEL.encode() in lab.command("SMEMBERS", common.likers)  # wrong
@@ -209,7 +209,7 @@ def test_r38_control_without_a_rate(lab: Lab) -> None:
     assert (set(query_sizes), len(query_sizes) >= 205) == ({1}, True)
 
 
-def test_r38_control(lab: Lab) -> None:
+def test_r38_control_unknown_items_leave_permanent_keys(lab: Lab) -> None:
     for number in range(1000, 1100):
         assert lab.do(CommonDesign(lab, number).details("u1")) == (False, 0)
     sets = [CommonDesign(lab, number).likers for number in range(1000, 1100)]

@@ -35,7 +35,7 @@ def test_r1_expiry_with_a_queued_unlike(lab: Lab) -> None:
     lab.assert_likers(item, {"u2"}, {"u1"})
 
 
-def test_r1_control(lab: Lab) -> None:
+def test_r1_control_removed_like_reappears(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1", "u2")).warm()
     lab.do(common.click("u1", False))
     common.expire()
@@ -56,7 +56,7 @@ def test_r2_expiry_with_a_queued_like(lab: Lab) -> None:
     lab.assert_likers(item, {"u1", "u3"})
 
 
-def test_r2_control(lab: Lab) -> None:
+def test_r2_control_second_click_counts_twice(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1")).warm()
     lab.do(common.click("u3", True))
     common.expire()
@@ -76,7 +76,7 @@ def test_r3_snapshot_then_write_then_fill(lab: Lab) -> None:
     lab.assert_likers(item, {"u1", "u2"})
 
 
-def test_r3_control(lab: Lab) -> None:
+def test_r3_control_fill_hides_a_new_like(lab: Lab) -> None:
     common = CommonDesign(lab, lab.item("u1"))
     play = lab.run("a.look a.select", a=common.details("u1"))
     lab.do(common.click("u2", True))
@@ -151,7 +151,7 @@ def test_r6_chunked_fill_seen_half_way(lab: Lab, seen_after: str) -> None:
     lab.assert_likers(item, MANY, {"u999"})
 
 
-def test_r6_control(lab: Lab) -> None:
+def test_r6_control_partial_set_is_trusted(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item(*MANY))
     lab.run("a.select a.counted a.chunk", a=common.rebuild_in_chunks(100))
     assert lab.do(common.details(LAST)) == (False, len(MANY))  # wrong: LAST likes it
@@ -173,7 +173,7 @@ def test_r7_rebuild_dies_half_way(lab: Lab, crash_before: str) -> None:
     lab.assert_likers(item, MANY, {"u999"})
 
 
-def test_r7_control(lab: Lab) -> None:
+def test_r7_control_crashed_fill_hides_likers(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item(*MANY))
     lab.run("a.select a.counted a.chunk a.crash", a=common.rebuild_in_chunks(100))
     assert lab.pttl(common.likers) == -1  # wrong: believed complete, for ever
@@ -211,7 +211,7 @@ def test_r9_rebuild_from_a_lagging_replica(lab: Lab) -> None:
     flushed_and_reloaded(lab, warmed(lab, "u1"))
 
 
-def test_r9_control(make_lab: LabMaker, tmp_path: Path) -> None:
+def test_r9_control_replica_gives_a_stale_load(make_lab: LabMaker, tmp_path: Path) -> None:
     def lagging(engine: Engine) -> SqlLikes:
         return LaggingReads(engine, **TABLES)
 
@@ -242,7 +242,7 @@ def test_r10_staging_evicted(lab: Lab, lost_before: str) -> None:
     lab.assert_likers(item, MANY, {"u999"})
 
 
-def test_r10_control(lab: Lab) -> None:
+def test_r10_control_evicted_chunk_loses_likers(lab: Lab) -> None:
     common = CommonVariant(lab, lab.item(*MANY))
     play = lab.run("a.select a.chunk a.chunk", a=common.rebuild_staged(120))
     lab.delete(common.staging)
@@ -263,7 +263,11 @@ def test_the_sentinel_passes_the_last_unlike_and_fails_r1_r2_r3_and_r25(lab: Lab
     assert common.select() == {"u1"}  # Nothing was flushed.
     lab.do(common.consume())
     assert lab.do(common.details("u1")) == (False, 0)
-    for control in (test_r1_control, test_r2_control, test_r3_control):
+    for control in (
+        test_r1_control_removed_like_reappears,
+        test_r2_control_second_click_counts_twice,
+        test_r3_control_fill_hides_a_new_like,
+    ):
         control(lab)
     evicted = CommonVariant(lab, lab.item()).warm()
     assert lab.do(evicted.click("u1", True)) is True

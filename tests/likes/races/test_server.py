@@ -90,7 +90,7 @@ async def test_r29_restart_without_its_data(engine: Engine) -> None:
     assert rows_of(engine, 1) == rows_of(engine, 3) == {"ann", "bob"}
 
 
-def test_r29_control(namespace: str, tmp_path: Path) -> None:
+def test_r29_control_restart_loses_a_like_silently(namespace: str, tmp_path: Path) -> None:
     with (
         ServerProcess("valkey") as server,
         lab_maker(server.url, namespace, tmp_path) as make,
@@ -434,7 +434,9 @@ def test_r46_keys_in_different_slots(
         assert len({lab.command("CLUSTER", "KEYSLOT", tag) for tag in tags}) > 200
 
 
-def test_r46_control(cluster_node: ServerProcess, namespace: str, tmp_path: Path) -> None:
+def test_r46_control_untagged_keys_are_rejected(
+    cluster_node: ServerProcess, namespace: str, tmp_path: Path
+) -> None:
     class Scattered(CommonDesign):
         def _key(self, part: str) -> str:
             return f"{self.lab.client.namespace}:{part}:{self.item}"  # no hash tag
@@ -463,7 +465,7 @@ def test_r47_user_index_in_another_slot(engine: Engine, server_url: str, namespa
         assert likes.liked_by("bob").items == [2, 1]
 
 
-def test_r47_control(lab: Lab) -> None:
+def test_r47_control_user_index_misses_the_like(lab: Lab) -> None:
     """The common way: the click writes the index, and nothing else ever does."""
     common = CommonDesign(lab, lab.item()).warm()
     index = f"{{{lab.client.namespace}:index}}:u1"

@@ -1,0 +1,65 @@
+"""Reads of many items, and of items that do not exist yet."""
+
+import pytest
+
+from fencepost.errors import UnknownItem
+from fencepost.likes import LikeStatus
+from likes.test_batching import add_items, record_statements
+from support.worlds.likes import activities, add_item
+
+
+@pytest.mark.parametrize("first_use", ["status", "status_many", "like", "committed"])
+async def test_item_read_before_its_insert_can_be_used_at_once(open_likes, engine, first_use):
+    reader, likes = open_likes(missing_ttl=3600), open_likes(missing_ttl=3600)
+    assert await reader.status_many([2], "ann") == {}
+    add_item(engine, 2)
+    if first_use == "status":
+        assert await likes.status(2, "ann") == LikeStatus(False, 0)
+    elif first_use == "status_many":
+        assert await likes.status_many([2], "ann") == {2: LikeStatus(False, 0)}
+    durability = "committed" if first_use == "committed" else "behind"
+    assert (await likes.like(2, "ann", durability=durability)).count == 1
+    assert await reader.status(2, "ann") == LikeStatus(True, 1)
+
+
+async def test_only_likes_look_for_a_missing_item_beyond_the_rate(open_likes, engine):
+    likes = open_likes(missing_ttl=3600, unknown_rate=1e-6)
+    for _ in range(2):  # The first read stores the absence, and the second uses the only permit.
+        assert await likes.status_many([2]) == {}
+    add_item(engine, 2)
+    statements = record_statements(engine)
+    with pytest.raises(UnknownItem):
+        await likes.status(2)
+    assert await likes.status_many([2]) == {}
+    assert statements == []
+    assert (await likes.like(2, "ann")).changed
+
+
+async def test_cached_count_that_has_drifted_stops_at_zero(open_likes, engine):
+    add_item(engine, 2, "ann", "bob")
+    with engine.begin() as connection:
+        connection.execute(activities.update().values(like_count=0))
+    result = await open_likes(full_max=0).unlike(2, "ann")
+    assert (result.changed, result.count) == (True, 0)
+
+
+async def test_long_page_keeps_its_order(open_likes, engine):
+    items = add_items(engine, range(601, 1, -1))
+    likes = open_likes()
+    await likes.unlike(50, "ann")
+    expected = dict.fromkeys(items, LikeStatus(True, 2)) | {50: LikeStatus(False, 1)}
+    assert [*(await likes.status_many([999, *items, 50], "ann")).items()] == [*expected.items()]
+    assert await likes.status_many([]) == {}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("hidden", [False, True], ids=["cluster", "cluster behind a proxy"])
+async def test_page_is_split_by_shard_on_a_cluster(open_likes, engine, cluster, hidden):
+    items = add_items(engine, range(2, 60))
+    likes = open_likes(url=cluster.url, shards=16)
+    assert likes.api._pages._per_shard
+    likes.api._pages._per_shard = not hidden
+    await likes.unlike(50, "ann")
+    expected = dict.fromkeys(items, LikeStatus(True, 2)) | {50: LikeStatus(False, 1)}
+    assert await likes.status_many(items, "ann") == expected
+    assert likes.api._pages._per_shard
