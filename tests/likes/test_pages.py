@@ -1,5 +1,7 @@
 """Reads of many items, and of items that do not exist yet."""
 
+import asyncio
+
 import pytest
 
 from fencepost.errors import UnknownItem
@@ -63,3 +65,11 @@ async def test_page_is_split_by_shard_on_a_cluster(open_likes, engine, cluster, 
     expected = dict.fromkeys(items, LikeStatus(True, 2)) | {50: LikeStatus(False, 1)}
     assert await likes.status_many(items, "ann") == expected
     assert likes.api._pages._per_shard
+
+
+async def test_concurrent_pages_get_their_own_answers(open_likes, engine):
+    items = [add_item(engine, item, f"u{item}") for item in range(2, 12)]
+    likes = open_likes()
+    likes.api._pages._per_shard = True  # Async pages then share their requests.
+    pages = await asyncio.gather(*(likes.status_many(items[:n], f"u{n}") for n in items))
+    assert pages == [{item: LikeStatus(item == n, 1) for item in items[:n]} for n in items]

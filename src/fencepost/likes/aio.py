@@ -19,6 +19,7 @@ from fencepost.journal.flusher import FlushStats, drain_all, log_unflushed
 from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.backlog import Backlog, read_backlog
 from fencepost.likes.base import LINGER, MAX_GROUP, Durability, ItemT, LikesBase, time_limit
+from fencepost.likes.batching import PageBatcher
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol.audit import AuditReport
 from fencepost.likes.protocol.bulk import load_for_callers
@@ -83,6 +84,7 @@ class AsyncLikes(LikesBase):
         self._io, self._client = client.port, client
         self._request_io = _TimeoutPort(client.port, self.options.load_timeout)
         self._reports: set[asyncio.Task[None]] = set()
+        self._pages.send = PageBatcher(max_batch=32).put
         self._packer = BackgroundTask(
             f"fencepost-popular-{name}",
             partial(self._popular.step, self._request_io),

@@ -642,6 +642,10 @@ MUTANTS = [
 # Conditions that need no mutant, each with the reason
 
 NO_GUARD = {
+    (
+        "read",
+        "local user = ARGV[2 + n] or ARGV[1] -- It is '' if only the count is needed.",
+    ): "a default value",
     **dict.fromkeys(
         [
             ("ack", "local extra = cached[3] or 0 -- These fields do not count towards pairs_max."),

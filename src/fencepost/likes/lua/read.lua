@@ -1,16 +1,17 @@
--- read: return the counts of several items and one user's states.
+-- read: return the counts of several items and a user's state for each.
 -- KEYS   header {shard}:H:{item}…
--- ARGV   user, epochs
+-- ARGV   user, epochs, user_of_item…
 -- needs: packed
 -- flags: no-writes
 -- resend: harmless, it changes nothing
 -- ->     answers   A word per item: the count, after a '+' if the user likes the item. Otherwise it is
 --          'miss', or 'gone' and the kind of tombstone. This reply is one string, for speed.
-local user, epochs = ARGV[1], ARGV[2] -- user may be ''. epochs has a word per item.
+local epochs = ARGV[2] -- It has a word per item.
 
 local call, answers, n = redis.call, {}, 0
 for epoch in epochs:gmatch('%S+') do
   n = n + 1
+  local user = ARGV[2 + n] or ARGV[1] -- It is '' if only the count is needed.
   local cached = call('HMGET', KEYS[n], '#e', '#n', '#full', user)
   if user == '' then cached[4] = '0' end
   if cached[1] ~= epoch and cached[1] == epoch .. 'p' then resolve_packed(KEYS[n], cached, epoch, {user}) end

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from itertools import chain
-from operator import add
+from itertools import repeat
+from operator import add, itemgetter
 from typing import Any, Final, cast
 
 from fencepost._core.group_commit import copy_error
 from fencepost._core.keys import field_of, shard_number
 from fencepost._core.port import Port
-from fencepost._core.script import OtherServer
+from fencepost._core.script import OtherServer, Script
 from fencepost.errors import Refused, ServerError, UnknownItem
 from fencepost.journal.protocol import ShardEpoch, ensure_open, retries_exhausted
 from fencepost.likes.protocol.load import (
@@ -24,6 +24,10 @@ from fencepost.likes.protocol.shard import KnownEpochs, Shard
 from fencepost.likes.protocol.state import Cached, LikeStatus, peek, read_answer, read_header
 
 Loader = Callable[[Sequence[LoadRequest]], Awaitable[Sequence[LoadResult]]]
+ItemRead = tuple[tuple[int, str], str, str, str]
+"""The shard number and the server, the header's key, the epoch, and the user's field."""
+SendReads = Callable[[Port, Script[list[bytes]], Sequence[ItemRead]], Awaitable[list[Any]]]
+"""``send_reads``, or a replacement that merges concurrent pages."""
 _ITEMS_PER_SCRIPT: Final = 500
 
 
@@ -42,6 +46,7 @@ class PageReader:
     ) -> None:
         self._shards, self._epochs, self._loader = shards, epochs, loader
         self._per_shard = per_shard
+        self.send: SendReads = send_reads
         self._prefixes = [shard.keys.header("") for shard in shards]
 
     async def read(
@@ -87,16 +92,20 @@ class PageReader:
             if not per_shard and len(items) <= _ITEMS_PER_SCRIPT and len(set(servers)) == 1:
                 words = await io.run(read(headers, (user_field, " ".join(epochs)), servers[0]))
                 return [*map(read_answer, words)]
-            parts = _partition(zip(numbers, servers, strict=True) if per_shard else servers)
-            calls = [
-                read(
-                    [headers[i] for i in part],
-                    (user_field, " ".join([epochs[i] for i in part])),
-                    servers[part[0]],
+            slots = numbers if per_shard else [0] * len(items)
+            reads = [
+                *zip(
+                    zip(slots, servers, strict=True),
+                    headers,
+                    epochs,
+                    repeat(user_field),
+                    strict=False,
                 )
-                for part in parts
             ]
-            replies = await io.all(calls)
+            replies = await self.send(io, read, reads)
+            if errors := [reply for reply in replies if type(reply) is not bytes]:
+                raise copy_error(errors[0])
+            return [*map(read_answer, replies)]
         except OtherServer:  # The load finds out which shards must be opened again.
             return [None] * len(items)
         except (Refused, ServerError):
@@ -106,8 +115,6 @@ class PageReader:
             answers = await self._read_cached(io, items, numbers, known, user, True)
             self._per_shard = True
             return answers
-        by_index = dict(zip(chain(*parts), chain(*replies), strict=True))
-        return [read_answer(by_index[index]) for index in range(len(items))]
 
     async def _load(self, requests: Sequence[LoadRequest]) -> list[str]:
         """Try once to load the items. Return those that exist."""
@@ -123,6 +130,19 @@ class PageReader:
                 if result != request.known:
                     self._epochs[request.shard.shard_id.shard] = result
         return existing
+
+
+async def send_reads(io: Port, read: Script[list[bytes]], reads: Sequence[ItemRead]) -> list[Any]:
+    """Send a request per shard and server, in one round trip. Return a word or an error per item."""
+    parts, calls = _partition(map(itemgetter(0), reads)), []
+    for part in parts:
+        routes, headers, epochs, users = zip(*map(reads.__getitem__, part), strict=True)
+        calls.append(read(headers, ("", " ".join(epochs), *users), routes[0][1]))
+    replies: list[Any] = await io.all(calls, return_exceptions=True)
+    by_index: dict[int, Any] = {}
+    for part, reply in zip(parts, replies, strict=True):
+        by_index.update(zip(part, reply if type(reply) is list else repeat(reply), strict=False))
+    return [*map(by_index.__getitem__, range(len(reads)))]
 
 
 def _partition(labels: Iterable[object]) -> list[list[int]]:
