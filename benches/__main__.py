@@ -35,11 +35,12 @@ SECTIONS = {  # The function that measures each section, and the software that i
     "django": (django_cache.run, ["Django", "django-redis"]),
     "lock": (lock.run, []),
     "jobs": (jobs.run, jobs.PEERS),
-    "likes": (likes.committed, ["PostgreSQL", "asyncpg", "psycopg"]),
+    "likes": (likes.single_server, ["PostgreSQL", "asyncpg", "psycopg"]),
+    "likes_cluster": (likes.on_cluster, ["PostgreSQL", "asyncpg", "psycopg"]),
+    "likes_large": (likes.large, ["PostgreSQL", "asyncpg", "psycopg"]),
     "campus": (campus.run, ["Starlette", "uvicorn"]),
     "eviction": (eviction.run, ["theine", "cachebox"]),
     "growth": (growth.run, ["PostgreSQL"]),
-    "sizing": (likes.sizing, ["PostgreSQL"]),
 }
 
 
@@ -52,6 +53,7 @@ def _options() -> argparse.Namespace:
     add("--quick", dest="rounds", action="store_const", const=3, help="same as --rounds 3")
     add("--seconds", type=float, default=0.2, help="length of a round (default: 0.2)")
     add("--full", dest="seconds", action="store_const", const=2.0, help="same as --seconds 2")
+    add("--runs", type=int, help="report the median of RUNS runs (default: 1, or 3 with --publish)")
     add("--traces", type=Path, metavar="FOLDER", help="replay its *.u32le and *.u32le.xz files")
     add("--json", type=Path, metavar="FILE", help="also write the results to this file")
     add("--publish", action="store_true", help="update these sections of docs/benchmarks.md")
@@ -64,6 +66,10 @@ def _options() -> argparse.Namespace:
         parser.error(f"--only matches none of {', '.join(SECTIONS)}")
     if options.rounds < 2 or not options.seconds >= 0.05:
         parser.error("--rounds must be at least 2, and --seconds at least 0.05")
+    if options.runs is None:
+        options.runs = 3 if options.publish else 1
+    if options.runs < 1:
+        parser.error("--runs must be at least 1")
     if options.traces and not any(options.traces.glob("*.u32le*")):
         parser.error(f"{options.traces} has no *.u32le or *.u32le.xz files")
     return options
@@ -76,7 +82,8 @@ def main() -> int:
         return 0
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the servers, as on Ctrl-C.
     settings, results = Settings(options.rounds, options.seconds, options.traces), {}
-    for name in options.sections:
+    runs = []
+    for name in options.sections * options.runs:
         print(name, file=sys.stderr)
         (measure, software), started = SECTIONS[name], time.monotonic()
         busy, stolen = psutil.cpu_percent(0.5) > 25, environment.stolen_seconds()
@@ -87,7 +94,7 @@ def main() -> int:
             continue
         elapsed = time.monotonic() - started
         steal = (environment.stolen_seconds() - stolen) / elapsed
-        results[name] = {
+        result = {
             "machine": environment.machine() + (", busy with other work" if busy else ""),
             "versions": environment.versions(software),
             "rounds": settings.rounds,
@@ -95,8 +102,10 @@ def main() -> int:
             "steal": steal,
             "rows": rows,
         }
+        runs.append({name: result})
+        results = publish.median_of(runs)
         print(f"  took {elapsed:.0f} s, with {steal:.0%} steal time", file=sys.stderr)
-        print(f"\n{tables.render(name, rows)}\n", flush=True)
+        print(f"\n{tables.render(name, results[name]['rows'])}\n", flush=True)
         if options.json:
             publish.save(options.json, results)
         if options.publish:

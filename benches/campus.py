@@ -31,7 +31,11 @@ def run(settings: Settings) -> Iterator[Row]:
     with tempfile.TemporaryDirectory(prefix="fpb-") as scratch:
         data = Path(scratch, "data")
         with start_campus(data, 1) as campus, start_baseline(1) as baseline:
-            for work, workload in (("HTTP likes", "likes"), ("HTTP reads", "details")):
+            for work, workload in (
+                ("HTTP likes", "likes"),
+                ("HTTP reads", "details"),
+                ("HTTP board", "board"),
+            ):
                 contestants = {
                     "fencepost": partial(_round, campus, workload),
                     "Starlette": partial(_round, baseline, workload),

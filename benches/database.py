@@ -12,7 +12,9 @@ from benches.peers import NotInstalled
 from fencepost.likes import SqlLikes
 from support.servers.postgres import PostgresProcess, has_postgres
 
-POSTS = 10_000
+POSTS = 100_000
+_LIKES_PER_TOP_LIKE = 12  # With Zipf popularity, the top post has a twelfth of all likes.
+_USERS, _STEP = 2_000_003, 611_953  # The first is prime, so a post's likers are distinct.
 metadata = sa.MetaData()
 posts = sa.Table(
     "posts",
@@ -31,26 +33,50 @@ post_likes = sa.Table(
 )
 
 
+def like_count(post: int, likes: int) -> int:
+    """Return a post's initial count on a site with about ``likes`` likes."""
+    return (likes // _LIKES_PER_TOP_LIKE + post // 2) // post
+
+
+def liker(post: int, number: int) -> int:
+    """Return a user, who likes the post initially if ``number`` is below its count."""
+    return (post * 7919 + number * _STEP) % _USERS
+
+
 def like_store(url: str) -> SqlLikes:
     """Return fencepost's store for the tables."""
-    engine = sa.create_engine(url)
+    engine = sa.create_engine(url, pool_size=10)
     return SqlLikes(
         engine, item=posts.c.id, count=posts.c.like_count, likes=post_likes, like_item="post_id"
     )
 
 
 @contextmanager
-def postgres() -> Iterator[PostgresProcess]:
-    """Start PostgreSQL with fsync on, and create ``POSTS`` posts without likes."""
+def postgres(likes: int = 0) -> Iterator[PostgresProcess]:
+    """Start PostgreSQL with fsync on, ``POSTS`` posts, and about ``likes`` likes in memory."""
     if not has_postgres():
         raise NotInstalled("PostgreSQL is not installed")
-    with PostgresProcess(shared_buffers="128MB") as server:
-        store = like_store(server.url())
-        metadata.create_all(store.engine)
+    settings = {"maintenance_work_mem": "512MB", "max_wal_size": "8GB", "autovacuum": "off"}
+    with PostgresProcess(shared_buffers=f"{256 + likes // 5000}MB", **settings) as server:
+        store, top = like_store(server.url()), likes // _LIKES_PER_TOP_LIKE
+        posts.create(store.engine)
+        server.execute(  # Keys and indexes are added after the rows, which is much faster.
+            f"""
+            INSERT INTO posts SELECT p, ({top} + p / 2) / p FROM generate_series(1, {POSTS}) p;
+            CREATE TABLE post_likes AS
+                SELECT id post_id, (id * 7919 + n * {_STEP}) % {_USERS} user_id,
+                    now() - n * interval '1 s' liked_at
+                FROM posts, generate_series(0::bigint, like_count - 1) n;
+            ALTER TABLE post_likes ADD PRIMARY KEY (post_id, user_id),
+                ADD FOREIGN KEY (post_id) REFERENCES posts, ALTER liked_at SET DEFAULT now()
+            """
+        )
+        for index in post_likes.indexes:
+            index.create(store.engine)
+        server.execute("VACUUM (FREEZE, ANALYZE)" if likes else "ANALYZE posts")
+        server.execute("CHECKPOINT")
         store.create_tables()
         store.engine.dispose()
-        server.execute(f"INSERT INTO posts (id) SELECT generate_series(1, {POSTS})")
-        server.execute("ANALYZE posts")
         yield server
 
 

@@ -6,13 +6,14 @@ this service never writes to SQL. It has no validation, security headers or metr
 
 from __future__ import annotations
 
+import html
 import json
 import os
 
 from redis.asyncio import Redis
 from starlette.applications import Starlette
 from starlette.requests import Request
-from starlette.responses import JSONResponse
+from starlette.responses import HTMLResponse, JSONResponse
 from starlette.routing import Route
 
 redis = Redis(unix_socket_path=os.environ["BASELINE_SOCKET"])
@@ -48,8 +49,23 @@ async def details(request: Request) -> JSONResponse:
     return JSONResponse(json.loads(activity) | likes)
 
 
+async def board(request: Request) -> HTMLResponse:
+    pipeline = redis.pipeline(transaction=False)
+    for item in range(1, 11):
+        pipeline.get(f"activity:{item}")
+        pipeline.get(f"count:{item}")
+        pipeline.sismember(f"likers:{item}", request.cookies.get("user", "ann"))
+    replies = iter(await pipeline.execute())
+    cards = [
+        f"<li>{html.escape(json.loads(activity)['title'])} {'♥' * liked} {int(count)}</li>"
+        for activity, count, liked in zip(replies, replies, replies, strict=True)
+    ]
+    return HTMLResponse(f"<ul>{''.join(cards)}</ul>")
+
+
 app = Starlette(
     routes=[
+        Route("/", board),
         Route("/api/activities/{id}/likes/{user}", like, methods=["PUT"]),
         Route("/api/activities/{id}", details),
         Route("/api/activities", create, methods=["POST"]),

@@ -1,5 +1,7 @@
 """Load campus over HTTP with wrk: 64 connections, 200 activities, a new user per request.
 
+The activities start with about 490,000 likes of Zipf popularity.
+
 By default, campus and the baseline (``benches.http_baseline``) take turns in paired rounds. With
 ``--sustain``, campus alone takes likes while its flush lag and memory are sampled. Both modes end
 by checking that SQL rows, stored counts and the cache agree, and exit 1 if they do not.
@@ -11,6 +13,7 @@ import argparse
 import contextlib
 import json
 import os
+import re
 import secrets
 import shutil
 import signal
@@ -36,6 +39,7 @@ from support.until import until_sync
 
 CONNECTIONS = 64
 ACTIVITIES = 200
+TOP_LIKES = 83_000
 _SCRIPT = Path(__file__).with_suffix(".lua")
 _ACTIVITY = {"title": "Chess", "place": "Hall", "starts_at": "2150-03-01T18:30:00Z", "capacity": 30}
 _ENV = {name: value for name, value in os.environ.items() if not name.startswith("FENCEPOST_")}
@@ -79,14 +83,18 @@ class Service:
         self.web = [main, *(child for child in main.children() if child.pid != redis_pid)]
         self.redis = psutil.Process(redis_pid)
         self.acknowledged = self.errors = 0
+        self.initial_likes = {item: TOP_LIKES // rank for rank, item in enumerate(self.ids, 1)}
 
     def settle(self) -> None:
         """Wait for background work, so that it does not slow the other service's round."""
 
     def load(self, workload: str, seconds: int) -> Round:
-        """Run wrk with the ``likes`` or ``details`` workload."""
+        """Run wrk with the ``likes``, ``details`` or ``board`` workload."""
         web_cpu, redis_cpu = _cpu(*self.web), _cpu(self.redis)
         command = ["wrk", "-t1", f"-c{CONNECTIONS}", f"-d{seconds}s", "--timeout=30s"]
+        if workload == "board":
+            cookies = "; ".join(f"{name}={value}" for name, value in self.http.cookies.items())
+            command += ["-H", f"Cookie: {cookies}"]
         command += ["-s", str(_SCRIPT), str(self.http.base_url), "--"]
         command += [workload, secrets.token_hex(4), *map(str, self.ids)]
         output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
@@ -161,7 +169,28 @@ def start_campus(data: Path, workers: int) -> Iterator[Campus]:
     """Run campus on a data folder."""
     command = ("fencepost.cli", "serve", "--data", str(data), "--workers", str(workers))
     with _listening(*command) as (http, pid), contextlib.closing(start(data / "server")) as shared:
-        yield Campus(http, pid, _server_pid(shared.url))
+        campus = Campus(http, pid, _server_pid(shared.url))
+        _populate(data, campus.initial_likes)
+        with redis.Redis.from_url(
+            shared.url
+        ) as server:  # Drop what creating the activities cached.
+            for key in server.scan_iter("*:likes:*}:H:*"):
+                server.unlink(key)
+        for item in campus.ids:
+            http.get(f"/api/activities/{item}").raise_for_status()
+        csrf = re.findall(r'name="csrf" value="([^"]+)"', http.get("/").text)[0]
+        if not http.post("/sign-in", data={"name": "ann", "csrf": csrf}).is_redirect:
+            raise RuntimeError("could not sign in to campus")
+        yield campus
+
+
+def _populate(data: Path, likes: dict[int, int]) -> None:
+    insert = "INSERT INTO activities_likes (activity_id, user_id) VALUES (?, ?)"
+    with contextlib.closing(sqlite3.connect(data / "campus.sqlite3", timeout=60)) as database:
+        for item, count in likes.items():
+            with database:
+                database.executemany(insert, ((item, f"fan-{item}-{n}") for n in range(count)))
+                database.execute("UPDATE activities SET like_count = ? WHERE id = ?", (count, item))
 
 
 @contextlib.contextmanager
@@ -173,13 +202,18 @@ def start_baseline(workers: int) -> Iterator[Service]:
         ServerProcess(aof="everysec") as server,
         _listening(*command, BASELINE_SOCKET=str(server.socket)) as (http, pid),
     ):
-        yield Service(http, pid, server.pid)
+        service = Service(http, pid, server.pid)
+        with redis.Redis(unix_socket_path=str(server.socket)) as client:
+            for item, count in service.initial_likes.items():
+                client.sadd(f"likers:{item}", *(f"fan-{item}-{n}" for n in range(count)))
+                client.set(f"count:{item}", count)
+        yield service
 
 
 def compare(campus: Campus, baseline: Service, rounds: int, seconds: int) -> None:
     """Print medians of paired rounds. The service that goes first alternates."""
     median = statistics.median
-    for workload in ("likes", "details"):
+    for workload in ("likes", "details", "board"):
         results: dict[Service, list[Round]] = {campus: [], baseline: []}
         for service in results:
             service.load(workload, 2)  # Warm connections, scripts and caches.
@@ -231,6 +265,7 @@ def verify(campus: Campus, data: Path) -> bool:
     ]
     # wrk does not count the requests in flight when it stops, so SQL can have a few more.
     stored = sum(rows for item, _, rows in activities if item in campus.ids)
+    stored -= sum(campus.initial_likes.values())
     print(f"{campus.acknowledged:,} likes acknowledged, {stored:,} in SQL, {campus.errors} errors")
     print(f"activities whose rows, count and cache differ: {different or 'none'}", flush=True)
     audit = [sys.executable, "-m", "fencepost.cli", "likes", "audit", "--data", str(data)]

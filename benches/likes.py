@@ -1,73 +1,142 @@
-"""Likes on PostgreSQL: committed likes beside plain SQL, and the cost of a write-behind like."""
+"""The like cache beside plain SQL, on a populated PostgreSQL database."""
 
 from __future__ import annotations
 
-import asyncio
-import random
-from collections.abc import Iterator
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
 
-from benches.clients import Stopwatch, for_each
+from benches.clients import Round
 from benches.database import POSTS, like_store, postgres, postgres_cpu
-from benches.rounds import Row, Settings, compare_clients, server_cpu, server_memory
-from fencepost import AsyncClient
+from benches.rounds import (
+    Contestant,
+    Row,
+    Settings,
+    client_process,
+    compare,
+    server_cpu,
+    server_memory,
+)
+from fencepost import Client
+from fencepost.likes import Likes
 from support.servers.cluster import ClusterProcess
 from support.servers.postgres import PostgresProcess
 from support.servers.valkey import ServerProcess
 
-_LIKES_PER_ROUND = 5000
+LIKES = 1_000_000
+_WRONG_COUNTS = """
+SELECT count(*) FROM posts LEFT JOIN (SELECT post_id id, count(*) n FROM post_likes GROUP BY 1) likes
+USING (id) WHERE like_count <> coalesce(n, 0)
+"""
 
 
-def committed(settings: Settings) -> Iterator[Row]:
-    """Measure likes that wait for their commit, on one viral post and on many posts."""
-    for work, posts in (("Committed likes, 1 post", 1), ("Committed likes, 200 posts", 200)):
-        with ServerProcess(port=0, aof="everysec") as server, postgres() as database:
-            yield compare_clients(
-                work,
-                "likes",
-                ["asyncpg"],
-                settings,
-                lambda: server_cpu(server.url) + postgres_cpu(database),
-                url=server.url,
-                database=database.url(),
-                posts=posts,
-            )
+@dataclass
+class Site:
+    """A database, the Redis servers at ``nodes``, and a like cache for untimed work."""
+
+    settings: Settings
+    database: PostgresProcess
+    likes: int
+    url: str
+    nodes: Sequence[str]
+    cache: Likes
+
+    def warm(self) -> None:
+        """Cache every post, as steady traffic would within the default ``ttl``."""
+        self.cache.invalidate_all()
+        for start in range(1, POSTS + 1, 1000):
+            self.cache.status_many(range(start, start + 1000))
+        while self.cache.stats()["popular_pending"]:
+            time.sleep(0.05)
+
+    def measure(self, work: str, kind: str, *, cold: bool = False, **workload: Any) -> Row:
+        """Compare one workload. With ``cold``, each round starts with an empty cache."""
+        database_cpu, calls, memory = Counter(), Counter(), []
+
+        def turn(library: str, run: Contestant, seconds: float) -> Round:
+            before = postgres_cpu(self.database)
+            result = run(seconds)
+            # The clock ticks every 10 ms, so this is summed over all rounds.
+            database_cpu[library] += postgres_cpu(self.database) - before
+            calls[library] += result.calls
+            memory.append(server_memory(*self.nodes))
+            if cold:  # This also stops background loads, which would slow the other side's turn.
+                self.cache.invalidate_all()
+            return result
+
+        if cold:
+            self.cache.invalidate_all()
+        workload |= {"url": self.url, "database": self.database.url(), "likes": self.likes}
+        redis_cpu, contestants = partial(server_cpu, *self.nodes), {}
+        with ExitStack() as stack:
+            for library in ("fencepost", "psycopg" if workload.get("threads") else "asyncpg"):
+                process = client_process("likes", library, redis_cpu, workload | {"kind": kind})
+                contestants[library] = partial(turn, library, stack.enter_context(process))
+            row = compare(work, contestants, self.settings)
+        database_us = {name: database_cpu[name] / calls[name] * 1e6 for name in calls}
+        return row | {"database_us": database_us, "server_bytes": max(memory)}
 
 
-def sizing(settings: Settings) -> Iterator[Row]:
-    """Measure what one like costs each tier, including cold loads and flushes."""
-    with ClusterProcess(3, timeout=15_000) as cluster, postgres() as database:
-        for node in range(cluster.size):
-            cluster.execute(node, "CONFIG", "SET", "appendonly", "yes")
-        yield asyncio.run(_costs(cluster, database, settings.rounds * _LIKES_PER_ROUND))
+@contextmanager
+def _site(settings: Settings, likes: int = LIKES, *, cluster: bool = False) -> Iterator[Site]:
+    with ExitStack() as stack:
+        database = stack.enter_context(postgres(likes))
+        if cluster:
+            server = stack.enter_context(ClusterProcess(3, timeout=15_000))
+            for node in range(server.size):
+                server.execute(node, "CONFIG", "SET", "appendonly", "yes")
+        else:
+            server = stack.enter_context(ServerProcess(port=0, aof="everysec"))
+        nodes = [node.url for node in server.nodes] if cluster else [server.url]
+        client = stack.enter_context(Client.from_url(server.url, timeout=30))
+        cache = client.likes("posts", store=like_store(database.url()))
+        # A round must be longer than flush_delay, so there are half as many of twice the length.
+        longer = replace(
+            settings, rounds=max(settings.rounds // 2, 2), seconds=2 * settings.seconds
+        )
+        yield Site(longer, database, likes, server.url, nodes, cache)
+        if cache.backlog().items or database.execute(_WRONG_COUNTS) != [(0,)]:
+            raise RuntimeError("likes were not flushed, or counts differ from their rows")
 
 
-async def _costs(cluster: ClusterProcess, database: PostgresProcess, count: int) -> Row:
-    urls, ids = [node.url for node in cluster.nodes], range(1, POSTS + 1)
-    rng = random.Random(1)
-    posts, users = (
-        rng.choices(ids, [1 / rank for rank in ids], k=count),
-        rng.sample(range(10**9), count),
-    )
+def single_server(settings: Settings) -> Iterator[Row]:
+    """Measure a million likes on one server."""
+    with _site(settings) as site:
+        yield site.measure("Likes, 1 post over the budget", "viral")
+        site.warm()
+        yield site.measure("Feed", "feed")
+        yield site.measure("Feed, 1 caller", "feed", callers=1)
+        yield site.measure("Feed, 8 threads", "feed", callers=8, threads=True)
+        yield site.measure("Likes", "likes")
+        yield site.measure("Likes, 8 threads", "likes", callers=8, threads=True)
+        yield site.measure("Committed likes", "committed")
+        yield site.measure("Committed likes, 4 clients", "committed", clients=4)
+        yield site.measure("Feed, cold cache", "feed", cold=True)
+        yield site.measure("Likes, cold cache", "likes", cold=True)
 
-    def totals() -> Row:
-        return {
-            "redis_us": server_cpu(*urls) * 1e6,
-            "redis_bytes": server_memory(*urls),
-            "sql_us": postgres_cpu(database) * 1e6,
-            "sql_bytes": database.execute("SELECT pg_total_relation_size('post_likes')")[0][0],
+
+def large(settings: Settings) -> Iterator[Row]:
+    """Measure ten million likes on one server."""
+    with _site(settings, 10 * LIKES) as site:
+        site.warm()
+        yield site.measure("Feed, 10 million likes", "feed")
+        yield site.measure("Likes, 10 million likes", "likes")
+
+
+def on_cluster(settings: Settings) -> Iterator[Row]:
+    """Measure a million likes on three primaries. The sizing plan uses these rows."""
+    with _site(settings, cluster=True) as site:
+        empty = server_memory(*site.nodes)
+        site.warm()
+        ((stored,),) = site.database.execute("SELECT pg_total_relation_size('post_likes')")
+        feed = site.measure("Feed, 3 primaries", "feed")
+        sizes = {
+            "redis_bytes": (server_memory(*site.nodes) - empty) / LIKES,
+            "sql_bytes": stored / LIKES,
         }
-
-    async with AsyncClient.from_url(cluster.url) as client:
-        likes = client.likes("posts", store=like_store(database.url()))
-        await likes.check()
-        before, watch = totals(), Stopwatch()
-        async with likes.flusher(drain=300):
-            await for_each(range(count), lambda index: likes.like(posts[index], users[index]))
-        result, after = watch.stop(count), totals()
-    assert database.execute("SELECT sum(like_count) FROM posts") == [(count,)]
-    return {
-        "likes": count,
-        "rate": count / result.seconds,
-        "client_us": result.client_cpu / count * 1e6,
-        **{name: (after[name] - before[name]) / count for name in after},
-    }
+        yield feed
+        yield site.measure("Likes, 3 primaries", "likes") | sizes

@@ -12,7 +12,8 @@ from benches.rounds import Row
 LIKES_PER_DAY = 10**9
 PEAK_RATE = 3 * LIKES_PER_DAY / 86_400
 UTILIZATION = 0.5
-CACHED_SECONDS = 3600
+FEEDS_PER_LIKE = 2
+CACHED_LIKES = 10**9
 
 
 def number(value: float, digits: int = 2) -> str:
@@ -26,6 +27,8 @@ def number(value: float, digits: int = 2) -> str:
 def render(section: str, rows: Sequence[Row]) -> str:
     """Return the table of a section."""
     special = {"eviction": _eviction, "growth": _growth, "sizing": _sizing}
+    if section.startswith("likes"):
+        return _likes(rows)
     return special.get(section, _comparison)(rows)
 
 
@@ -34,6 +37,8 @@ def conditions(results: Mapping[str, Row]) -> str:
     groups: dict[str, list[str]] = {}
     for name, result in results.items():
         setup = "{machine}; {rounds} rounds of {seconds:g} s".format_map(result)
+        if result.get("runs", 1) > 1:
+            setup += f"; the median of {result['runs']} runs"
         groups.setdefault(setup, []).append(name)
     lines = [
         f"- Machine{' for ' + ', '.join(names) if len(groups) > 1 else ''}: {setup}."
@@ -91,24 +96,47 @@ def _growth(rows: Sequence[Row]) -> str:
     return _table(["Unit", *columns.values()], lines)
 
 
-def _sizing(rows: Sequence[Row]) -> str:
-    (cost,) = rows
+def _likes(rows: Sequence[Row]) -> str:
+    lines = []
+    for row in rows:
+        ((peer, ratios),), ours, database = (
+            row["ratios"].items(),
+            row["fencepost"],
+            row["database_us"],
+        )
+        lines.append(
+            [
+                row["work"],
+                f"{number(ours['rate'])}/s",
+                _ratio(*ratios["rate"]),
+                f"{number(ours['p99_ms'])} ms",
+                f"{number(ours['client_us'])} µs",
+                f"{number(ours['server_us'])} µs",
+                f"{number(database['fencepost'])} ({number(database[peer])}) µs",
+                f"{number(row['server_bytes'] / 1e6)} MB",
+            ]
+        )
+    cpu = ["Client CPU", "Valkey CPU", "Database CPU (plain SQL)"]
+    return _table(["Work", "Throughput", "vs plain SQL", "p99", *cpu, "Valkey memory"], lines)
 
-    def cores(key: str, unit: str) -> list[str]:
-        needed = math.ceil(cost[key] / 1e6 * PEAK_RATE / UTILIZATION)
-        return [f"{number(cost[key])} µs", f"{needed} {unit}"]
+
+def _sizing(rows: Sequence[Row]) -> str:
+    feed, like = rows
+
+    def cores(group: str, key: str, unit: str) -> list[str]:
+        per_like, per_feed = like[group][key], feed[group][key]
+        needed = math.ceil((per_like + FEEDS_PER_LIKE * per_feed) / 1e6 * PEAK_RATE / UTILIZATION)
+        return [f"{number(per_like)} µs", f"{number(per_feed)} µs", f"{needed} {unit}"]
 
     def space(key: str, likes: float, unit: str) -> list[str]:
-        return [f"{number(cost[key])} bytes", f"{number(cost[key] * likes / 1e9)} {unit}"]
+        return [f"{number(like[key])} bytes", "", f"{number(like[key] * likes / 1e9)} {unit}"]
 
     lines = [
-        ["Application CPU, with flushing", *cores("client_us", "processes")],
-        ["Cluster CPU", *cores("redis_us", "primaries")],
-        ["Cluster memory", *space("redis_bytes", PEAK_RATE * CACHED_SECONDS, "GB")],
-        ["PostgreSQL CPU", *cores("sql_us", "cores")],
+        ["Application CPU, with flushing", *cores("fencepost", "client_us", "processes")],
+        ["Cluster CPU", *cores("fencepost", "server_us", "primaries")],
+        ["Cluster memory", *space("redis_bytes", CACHED_LIKES, "GB")],
+        ["PostgreSQL CPU", *cores("database_us", "fencepost", "cores")],
+        ["PostgreSQL CPU without the cache", *cores("database_us", "asyncpg", "cores")],
         ["PostgreSQL rows and indexes", *space("sql_bytes", LIKES_PER_DAY, "GB per day")],
     ]
-    table = _table(["Resource", "Measured per like", "Extrapolated need"], lines)
-    return (
-        f"{table}\n\nThe run stored {cost['likes']:,} likes at {number(cost['rate'])} per second."
-    )
+    return _table(["Resource", "Per like", "Per feed", "Extrapolated need"], lines)
