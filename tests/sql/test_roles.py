@@ -158,3 +158,9 @@ async def test_async_check_warns(site, server_url, namespace, caplog):
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         await client.likes("posts", store=store, options=LikeOptions(shards=1)).check()
     assert "lacks INSERT on fencepost_fence" in caplog.text
+
+
+@on_postgres
+def test_hidden_catalog_does_not_fail_the_check(site):
+    site.sql("REVOKE SELECT ON pg_depend FROM PUBLIC")
+    assert "could not be checked" in site.check()

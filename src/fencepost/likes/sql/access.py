@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from sqlalchemy import Connection
+from sqlalchemy.exc import DBAPIError
 
 from fencepost.likes.sql.schema import SCHEMA
 from fencepost.likes.sql.tables import LikeTables
@@ -29,5 +30,11 @@ def write_problems(connection: Connection, tables: LikeTables) -> list[str]:
     ]
     if connection.dialect.name == "postgresql":
         needed.append(Access(likes, "UPDATE"))  # SELECT ... FOR UPDATE requires it.
-    problems = [*check_writable(connection), *check_access(connection, needed)]
+    try:
+        problems = [*check_writable(connection), *check_access(connection, needed)]
+    except DBAPIError as error:  # A database may hide its catalog and still accept every flush.
+        if error.connection_invalidated:
+            raise
+        connection.rollback()
+        return [f"Its role could not be checked: {error.orig}"]
     return [f"{problem.text} {problem.fix}" for problem in problems]
