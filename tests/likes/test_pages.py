@@ -67,9 +67,15 @@ async def test_page_is_split_by_shard_on_a_cluster(open_likes, engine, cluster, 
     assert likes.api._pages._per_shard
 
 
-async def test_concurrent_pages_get_their_own_answers(open_likes, engine):
+@pytest.mark.parametrize("per_shard", [False, True])
+@pytest.mark.parametrize("full_max", [0, 100])
+async def test_concurrent_pages_get_their_own_answers(open_likes, engine, per_shard, full_max):
     items = [add_item(engine, item, f"u{item}") for item in range(2, 12)]
-    likes = open_likes()
-    likes.api._pages._per_shard = True  # Async pages then share their requests.
-    pages = await asyncio.gather(*(likes.status_many(items[:n], f"u{n}") for n in items))
-    assert pages == [{item: LikeStatus(item == n, 1) for item in items[:n]} for n in items]
+    likes = open_likes(full_max=full_max)
+    likes.api._pages._per_shard = per_shard
+    requests = [(items[:n], user) for n in items for user in (f"u{n}", None, "u2")]
+    for _ in ("cold", "warm"):
+        pages = await asyncio.gather(
+            *(likes.status_many([*ids, 99], user) for ids, user in requests)
+        )
+        assert pages == [{i: LikeStatus(user == f"u{i}", 1) for i in ids} for ids, user in requests]

@@ -152,7 +152,7 @@ async def test_changes_move_into_the_buckets_until_they_outgrow_them(open_likes,
     await asyncio.gather(*(likes.unlike(2, user) for user in LIKERS[200:]))
     await asyncio.gather(*(likes.like(2, user) for user in new[:100]))
     await likes.drain(60)
-    assert len(header(likes, 2)) < 130
+    assert len(header(likes, 2)) < 140
     statements = record_statements(engine)
     await assert_likers(likes, 2, LIKERS[:200] + new[:100], LIKERS[200:])
     assert statements == []
@@ -160,7 +160,7 @@ async def test_changes_move_into_the_buckets_until_they_outgrow_them(open_likes,
     await asyncio.gather(*(likes.like(2, user) for user in new[100:]))
     await likes.drain(60)
     assert await view(likes, 2, "viewer") == 2
-    assert header(likes, 2)[b"#buckets"] == b"15"
+    assert header(likes, 2)[b"#buckets"] == b"29"
     assert (await likes.audit()).differences == ()
 
 

@@ -76,7 +76,7 @@ class Calls:
         return SCRIPTS.fill(keys, args)
 
     def read(self, user: str = "u1") -> Call[Any]:
-        return SCRIPTS.read((self.header,), (field(user), self.epoch))
+        return SCRIPTS.read((self.header,), (json.dumps([self.epoch]), json.dumps([[field(user)]])))
 
     def pack_begin(self) -> Call[Any]:
         return SCRIPTS.pack_begin((self.header,), (self.epoch, "t1", 100))

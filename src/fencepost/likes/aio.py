@@ -84,7 +84,7 @@ class AsyncLikes(LikesBase):
         self._io, self._client = client.port, client
         self._request_io = _TimeoutPort(client.port, self.options.load_timeout)
         self._reports: set[asyncio.Task[None]] = set()
-        self._pages.send = PageBatcher(max_batch=32).put
+        self._pages.send = PageBatcher(self._pages).put
         self._packer = BackgroundTask(
             f"fencepost-popular-{name}",
             partial(self._popular.step, self._request_io),

@@ -32,12 +32,13 @@ from fencepost.likes.batching import LikeBatcher
 from fencepost.likes.ledger import EpochTable, Ledger, report_lost
 from fencepost.likes.options import MAX_CHANGES_PER_CALL, LikeOptions
 from fencepost.likes.popular import PopularItems
-from fencepost.likes.protocol import bulk, durable, lifecycle, lists, packing, state, users
+from fencepost.likes.protocol import durable, lifecycle, lists, packing, state, users
 from fencepost.likes.protocol.audit import AuditReport, audit_all
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult, Outcome
 from fencepost.likes.protocol.flush import FlushReport, flush_items
 from fencepost.likes.protocol.lists import Page
 from fencepost.likes.protocol.load import LoadRequest, LoadResult
+from fencepost.likes.protocol.pages import PageReader
 from fencepost.likes.protocol.shard import RateLimiter, Shard
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.stats import LikeCounters
@@ -111,7 +112,7 @@ class LikesBase(ABC):
         self._sampler: Sampler | None = client.samplers.add(self, f"likes:{keys.escape(name)}")
         self._commit_joiners = [partial(self._join_commit, number) for number in range(count)]
         self._known = EpochTable(count, self._on_new_epoch)
-        self._pages = bulk.PageReader(
+        self._pages = PageReader(
             self._shards, self._known, self._join_load, isinstance(client.endpoint, Slots)
         )
         self._popular = PopularItems(self._shards, self._known)

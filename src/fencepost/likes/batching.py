@@ -6,20 +6,18 @@ The scripts process them in order, so each caller gets the reply that it would h
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
-from itertools import islice
-from typing import Any
+from typing import Final
 
 from fencepost._core.port import Port
-from fencepost._core.script import Script
 from fencepost._core.tick_batch import TickBatcher
 from fencepost.journal.protocol import ShardEpoch
-from fencepost.likes.protocol.bulk import ItemRead, send_reads
+from fencepost.likes.protocol.pages import Answers, PageReader, PageRequest
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.protocol.state import send_change, send_changes
 from fencepost.likes.scripts import SetReply
 
 _Key = tuple[str, str, str]
-_Page = tuple[Port, Script[list[bytes]], Sequence[ItemRead]]
+_MAX_MERGED_PAGE: Final = 100  # Bounds the duration of a merged call.
 _Arguments = tuple[Port, Shard, ShardEpoch, str, str, str]
 
 
@@ -42,19 +40,23 @@ class LikeBatcher(TickBatcher[_Key, _Arguments, SetReply]):
         return send_changes(io, shard, known, item, changes)
 
 
-class PageBatcher(TickBatcher[None, _Page, list[Any]]):
-    """Lets concurrent pages share their request to each shard of a cluster."""
+class PageBatcher(TickBatcher[None, tuple[Port, PageRequest], Answers]):
+    """Lets concurrent pages share their requests."""
 
-    async def put(
-        self, io: Port, read: Script[list[bytes]], reads: Sequence[ItemRead]
-    ) -> list[Any]:
-        """Read items as ``send_reads`` does, but in a batch if possible."""
-        return await self.submit(None, (io, read, reads))
+    def __init__(self, reader: PageReader) -> None:
+        super().__init__(max_batch=32)  # The server reads one batch while the next is prepared.
+        self._reader = reader
 
-    def send_one(self, key: None, request: _Page) -> Awaitable[list[Any]]:
-        return send_reads(*request)
+    def put(self, io: Port, page: PageRequest) -> Awaitable[Answers]:
+        """Read a page as ``PageReader.read_one`` does, but in a batch if possible."""
+        if len(page[0]) > _MAX_MERGED_PAGE:
+            return self._reader.read_one(io, page)
+        return self.submit(None, (io, page))
 
-    async def send_batch(self, key: None, batch: Sequence[_Page]) -> list[list[Any]]:
-        io, read, _ = batch[0]
-        words = iter(await send_reads(io, read, [item for *_, page in batch for item in page]))
-        return [[*islice(words, len(page))] for *_, page in batch]
+    def send_one(self, key: None, request: tuple[Port, PageRequest]) -> Awaitable[Answers]:
+        return self._reader.read_one(*request)
+
+    def send_batch(
+        self, key: None, batch: Sequence[tuple[Port, PageRequest]]
+    ) -> Awaitable[Sequence[Answers]]:
+        return self._reader.read_merged(batch[0][0], [page for _, page in batch])

@@ -595,7 +595,7 @@ MUTANTS = [
         "read ignores the buckets",
         "packed_and_changed sparse",
         "read",
-        (("resolve_packed(KEYS[n], cached, epoch, {user})", "cached[1] = epoch"),),
+        (("resolve_packed(keys[n], cached, epoch, users)", "cached[1] = epoch"),),
     ),
     Mutant(
         "read uses a header of an older epoch",
@@ -607,7 +607,7 @@ MUTANTS = [
         "read treats uncached as not liked",
         "packing_and_lookups sparse",
         "read",
-        (("(cached[4] or cached[3]) and ", ""),),
+        (("known and count or", "count or"),),
     ),
     Mutant(
         "fill uses one user's token for another",
@@ -623,6 +623,12 @@ MUTANTS = [
         "created_late",
         "fill",
         (("if tombstone then", "if false then"),),
+    ),
+    Mutant(
+        "read gives every user the same answer",
+        "packing_and_lookups sparse",
+        "read",
+        (("(cached[at] or cached[3] and '0') ~= '0'", "false"),),
     ),
     # SQL
     Mutant("SQL takes any epoch", "emptied_twice", model=AnyEpoch),
@@ -644,7 +650,7 @@ MUTANTS = [
 NO_GUARD = {
     (
         "read",
-        "local user = ARGV[2 + n] or ARGV[1] -- It is '' if only the count is needed.",
+        "local epoch, users = epochs[n] or epochs[1], readers[n] or readers[1]",
     ): "a default value",
     **dict.fromkeys(
         [
@@ -693,7 +699,7 @@ NO_GUARD = {
                 "pack_begin",
                 "if cached[3] and (cached[1] == epoch or cached[3]:find('^packed ')) then return {'COMPLETE'} end",
             ),
-            ("read", "if user == '' then cached[4] = '0' end"),
+            ("read", "local known = cached[3 + n] or cached[3] or users[n] == '#'"),
         ],
         "avoids a needless load or retry",
     ),

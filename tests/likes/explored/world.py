@@ -6,6 +6,7 @@ them. If all actors crash in any state, the next flusher must bring SQL in line 
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -16,8 +17,8 @@ from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol import audit, durable, lifecycle, packing
 from fencepost.likes.protocol import state as protocol
-from fencepost.likes.protocol.bulk import PageReader
 from fencepost.likes.protocol.load import LoadRequest, load_many
+from fencepost.likes.protocol.pages import PageReader
 from fencepost.likes.protocol.state import Shard, ShardEpoch
 from fencepost.likes.scripts import SCRIPTS, Done, Same, Scripts
 from fencepost.likes.store import Committed, ItemBatch, ShardId
@@ -502,7 +503,7 @@ class LikesWorld:
     def _on_page(self, name: str, call: Any, words: Any) -> None:
         for key, word in zip(call.keys, words, strict=True):
             item = int(key.rpartition(":")[2])
-            self._was_read(name, item, call.args[:1], protocol.read_answer(word))
+            self._was_read(name, item, json.loads(call.args[1])[0], protocol.read_answer(word))
 
     def _was_read(self, name: str, item: int, user_fields: Sequence[str], reply: Any) -> None:
         truth = self.truth.state

@@ -1,22 +1,23 @@
 -- Helpers for a header whose likers are packed into buckets. protocol/packing.py has the layout.
+local hashes, entries = {}, {} -- A page asks about one user many times.
 local function bucket_of(user, buckets)
-  return '#' .. tonumber(redis.sha1hex(user):sub(1, 7), 16) % buckets
-end
-
-local function find_in(bucket, user)
-  return bucket:find(' ' .. user:sub(2) .. ' ', 1, true)
+  if not hashes[user] then
+    hashes[user], entries[user] = tonumber(redis.sha1hex(user):sub(1, 7), 16), ' ' .. user:sub(2) .. ' '
+  end
+  return string.format('#%d', hashes[user] % buckets), entries[user]
 end
 
 -- `cached` is the reply to HMGET header '#e' '#n' '#full' user…. Rewrite it as the reply of an
 -- ordinary header. A user's own field is newer than the buckets.
 local function resolve_packed(header, cached, epoch, users)
-  local buckets = cached[3] and cached[3]:match('^packed (%d+)')
+  local buckets = cached[3] and tonumber(cached[3]:match('^packed (%d+)'))
   cached[1], cached[3] = epoch, false
   if not buckets then return end
-  for n, user in ipairs(users) do
+  local names = {}
+  for n = 1, #users do names[n] = bucket_of(users[n], buckets) end
+  for n, bucket in ipairs(#names > 0 and redis.call('HMGET', header, unpack(names)) or names) do
     if not cached[3 + n] then
-      local bucket = redis.call('HGET', header, bucket_of(user, buckets))
-      cached[3 + n] = bucket and (find_in(bucket, user) and '1' or '0')
+      cached[3 + n] = bucket and (bucket:find(entries[users[n]], 1, true) and '1' or '0')
     end
   end
 end

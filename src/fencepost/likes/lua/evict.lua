@@ -15,10 +15,10 @@ local full, buckets, room = meta[1], meta[2], tonumber(meta[3])
 redis.call('HDEL', header, '#full')
 
 local function move_to_bucket(user)
-  local name = bucket_of(user, buckets)
+  local name, wanted = bucket_of(user, buckets)
   local state, bucket = unpack(redis.call('HMGET', header, user, name))
   if not bucket then return end
-  local first, last = find_in(bucket, user)
+  local first, last = bucket:find(wanted, 1, true)
   if state == '1' and not first then
     redis.call('HSET', header, name, bucket .. user:sub(2) .. ' ')
     room = room - #user

@@ -1,28 +1,39 @@
--- read: return the counts of several items and a user's state for each.
+-- read: return the counts of several items, and the states of some users for each.
 -- KEYS   header {shard}:H:{item}…
--- ARGV   user, epochs, user_of_item…
+-- ARGV   epochs, users
 -- needs: packed
 -- flags: no-writes
 -- resend: harmless, it changes nothing
--- ->     answers   A word per item: the count, after a '+' if the user likes the item. Otherwise it is
---          'miss', or 'gone' and the kind of tombstone. This reply is one string, for speed.
-local epochs = ARGV[2] -- It has a word per item.
+-- ->     answers   A word per item, in one string. It is one answer for all the item's users, or an
+--          answer for each between commas. An answer is the count, after a '+' if the user likes the
+--          item. Otherwise it is 'miss', or 'gone' and the kind of tombstone.
+-- Both arguments are JSON arrays, with an element per item or one for all items. An element of `users`
+-- is an array of fields. The field '#' asks only for the count.
+local epochs, readers = cjson.decode(ARGV[1]), cjson.decode(ARGV[2])
 
-local call, answers, n = redis.call, {}, 0
-for epoch in epochs:gmatch('%S+') do
-  n = n + 1
-  local user = ARGV[2 + n] or ARGV[1] -- It is '' if only the count is needed.
-  local cached = call('HMGET', KEYS[n], '#e', '#n', '#full', user)
-  if user == '' then cached[4] = '0' end
-  if cached[1] ~= epoch and cached[1] == epoch .. 'p' then resolve_packed(KEYS[n], cached, epoch, {user}) end
+local function answer_each(cached, users)
+  local count, each = cached[2], {}
+  for n = 1, #users do
+    local known = cached[3 + n] or cached[3] or users[n] == '#'
+    each[n] = cached[3 + n] == '1' and '+' .. count or known and count or 'miss'
+  end
+  return table.concat(each, ',')
+end
+
+local call, unpack, keys, answers = redis.call, unpack, KEYS, {}
+for n = 1, #keys do
+  local epoch, users = epochs[n] or epochs[1], readers[n] or readers[1]
+  local cached = call('HMGET', keys[n], '#e', '#n', '#full', unpack(users))
+  if cached[1] ~= epoch and cached[1] == epoch .. 'p' then resolve_packed(keys[n], cached, epoch, users) end
   if cached[1] ~= epoch then
     answers[n] = 'miss'
   elseif not cached[2] then
-    answers[n] = 'gone' .. tostring(call('HGET', KEYS[n], '#gone'))
-  elseif cached[4] == '1' then
-    answers[n] = '+' .. cached[2]
+    answers[n] = 'gone' .. tostring(call('HGET', keys[n], '#gone'))
   else
-    answers[n] = (cached[4] or cached[3]) and cached[2] or 'miss'
+    answers[n] = cached[2] -- Usually none of the users likes the item.
+    for at = 4, #cached do
+      if (cached[at] or cached[3] and '0') ~= '0' then answers[n] = answer_each(cached, users) break end
+    end
   end
 end
 return table.concat(answers, ' ')

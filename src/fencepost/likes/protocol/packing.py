@@ -2,7 +2,7 @@
 
 A hash field per liker costs about 60 bytes, and a hash with millions of fields blocks the server when
 it expires. A packed header spreads its likers over *buckets* instead. A bucket is one field that holds
-about 64 ids between spaces. A like still writes the user's own field, which takes precedence over the
+about 32 ids between spaces. A like still writes the user's own field, which takes precedence over the
 bucket. Eviction later moves that state into the bucket.
 
 The rows are read in many transactions while likes and flushes go on. That is safe because:
@@ -46,7 +46,7 @@ class Sizes:
     """The sizes of a load's steps. The explorer uses smaller ones."""
 
     page = 10_000  # Rows per query, at least.
-    bucket = 64  # Likers per bucket, on average.
+    bucket = 32  # Likers per bucket, on average.
     piece = 128 * 1024  # Bytes per script call.
 
 

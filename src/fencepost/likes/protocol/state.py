@@ -28,6 +28,8 @@ from functools import lru_cache
 from itertools import chain
 from typing import Final
 
+from msgspec.json import encode
+
 from fencepost._core import commands
 from fencepost._core.keys import field_of
 from fencepost._core.port import Port
@@ -203,9 +205,16 @@ async def _read_cached(
             if len(packed) >= _MAX_PACKED_ITEMS:
                 packed.clear()
             packed.add(item)
-    arguments = ("" if user is None else field_of(user), known.epoch)
-    (word,) = await io.run(shard.scripts.read((shard.keys.header(item),), arguments, known.server))
-    return read_answer(word)
+    users = [[s.HEADER_FIELD if user is None else field_of(user)]]
+    call = read_call(shard, [shard.keys.header(item)], [known.epoch], users, known.server)
+    return read_answer((await io.run(call))[0])
+
+
+def read_call(
+    shard: Shard, headers: Sequence[str], epochs: list[str], users: list[list[str]], server: str
+) -> Call[list[bytes]]:
+    """Return a call of read.lua. The headers may belong to other shards on the same server."""
+    return shard.scripts.read(headers, (encode(epochs).decode(), encode(users).decode()), server)
 
 
 def peek(
@@ -237,8 +246,8 @@ def read_header(fields: list[str | None], known: ShardEpoch) -> Cached:
 
 @lru_cache(maxsize=4096)  # Most items have one of a few small counts.
 def read_answer(word: bytes) -> Cached:
-    """Parse one word of the reply of read.lua."""
-    if word == b"miss":
+    """Parse one answer of read.lua. A word with several answers gives None."""
+    if word == b"miss" or b"," in word:
         return None
     if word.startswith(b"gone"):
         return word[4:].decode()
