@@ -26,6 +26,22 @@ from fencepost.integrations._metrics.process import LocalCaches
 
 __all__ = ["BacklogCollector", "ProcessCollector", "instrument"]
 
+# Prometheus names end in a base unit. These released names do not, so each is also exported under
+# a standard name, with its value multiplied by the given factor.
+_STANDARD_NAMES = {
+    f"fencepost_{released}": (f"fencepost_{standard}", scale)
+    for released, standard, scale in (
+        ("cache_load_p50", "cache_load_p50_seconds", 1),
+        ("cache_load_p99", "cache_load_p99_seconds", 1),
+        ("hot_calls", "hot_calls_per_second", 1),
+        ("jobs_late_ms", "jobs_claim_delay_seconds", 0.001),
+        ("likes_dirty", "likes_dirty_items", 1),
+        ("likes_oldest", "likes_oldest_seconds", 1),
+        ("write_behind_dirty", "write_behind_dirty_items", 1),
+        ("write_behind_oldest", "write_behind_oldest_seconds", 1),
+    )
+}
+
 
 def instrument(
     *clients: AnyClient,
@@ -162,7 +178,13 @@ def _name(metric: Metric) -> str:
 def _families(metrics: list[Metric], samples: Samples, labels: Labels) -> Iterator[Family]:
     for metric in metrics:
         family_type = GaugeMetricFamily if metric.kind == "gauge" else CounterMetricFamily
-        family = family_type(_name(metric), metric.description, labels=labels.names(metric))
-        for label_values, value in samples.get(metric, {}).items():
-            family.add_metric(label_values, value)
-        yield family
+        name, description = _name(metric), metric.description
+        exported = [(name, description, 1.0)]
+        if name in _STANDARD_NAMES:
+            standard, scale = _STANDARD_NAMES[name]
+            exported.append((standard, description.replace("milliseconds", "seconds"), scale))
+        for name, description, scale in exported:
+            family = family_type(name, description, labels=labels.names(metric))
+            for label_values, value in samples.get(metric, {}).items():
+                family.add_metric(label_values, value * scale)
+            yield family
