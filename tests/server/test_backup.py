@@ -17,7 +17,7 @@ from fencepost import Client, ConfigMismatch, Refused, Unavailable
 from fencepost.cli import backup as cli
 from fencepost.likes import SqlLikes
 from fencepost.server import backup as backup_module
-from fencepost.server import launcher, start
+from fencepost.server import installation, launcher, start
 from fencepost.server.backup import backup
 from fencepost.server.restore import restore
 from server.conftest import assert_stopped
@@ -75,6 +75,8 @@ def archive(data):
     """A backup with one like in SQL and one in the journal. A third like follows the backup."""
     path = data.parent / "backup.zip"
     with application(data) as likes:
+        installation.update(data, namespace="shop")
+        installation.update(data / "server", fsync="always")
         (data / "secret").write_text("session key")
         likes.like(1, "flushed")
         likes.like(1, "unliked")
@@ -91,6 +93,8 @@ def test_restore_into_a_new_folder(data, archive):
     assert restore(archive, copy) is None
     assert likers(copy) == {"flushed", "pending"}
     assert (copy / "secret").read_text() == "session key"
+    assert installation.read(copy).namespace == "shop"
+    assert installation.read(copy / "server").fsync == "always"
     assert {path.stat().st_mode & 0o077 for path in (archive, copy, copy / "secret")} == {0}
 
 
@@ -100,6 +104,24 @@ def test_existing_data_is_replaced_only_with_force_and_is_kept(data, archive):
     previous = restore(archive, data, force=True)
     assert likers(data) == {"flushed", "pending"}
     assert likers(previous) == {"flushed", "pending", "later"}
+
+
+@pytest.mark.parametrize("configured", [False, True])
+def test_unreadable_snapshot_changes_nothing_and_sql_alone_is_offered(data, archive, configured):
+    with zipfile.ZipFile(archive) as file:
+        contents = {name: file.read(name) for name in file.namelist()}
+    contents["server/appendonly.aof"] = b"REDIS0099\xfa\x09redis-ver\x0699.0.0"
+    with zipfile.ZipFile(archive, "w") as file:
+        for name, content in contents.items():
+            file.writestr(name, content)
+    runner = CliRunner(env={"FENCEPOST_SERVER": str(find_binary("valkey")) if configured else None})
+    result = runner.invoke(cli.restore, [str(archive), f"--data={data}-new"])
+    assert result.exit_code == 1
+    assert all(text in result.output for text in ("Redis 99.0", "--sql-only", "not reached SQL"))
+    assert not Path(f"{data}-new").exists()
+    result = runner.invoke(cli.restore, [str(archive), f"--data={data}", "--force", "--sql-only"])
+    assert result.exit_code == 0, result.output
+    assert likers(data) == {"flushed", "unliked"}
 
 
 def test_corrupt_database_can_be_replaced(data, archive):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from pathlib import Path
 
 import click
@@ -10,6 +11,13 @@ import click
 from fencepost.cli.db import reported_errors
 from fencepost.cli.output import echo
 from fencepost.cli.params import data_option
+from fencepost.server import installation
+
+_LEFT_OUT = (
+    "That leaves out what only Redis held: likes and write-behind values that had not reached SQL,"
+    " queued and dead jobs, locks and cached values. Campus recovers its seat holds and reminders"
+    " from SQL."
+)
 
 
 @click.command()
@@ -21,8 +29,8 @@ def backup(archive: Path, data: Path) -> None:
     The service can keep running. The backup holds the embedded server's data, the SQLite databases
     in the data folder and the session key, with every change acknowledged before it began.
     """
-    _require_embedded(data)
     with reported_errors():
+        _require_embedded(data)
         from fencepost.server import backup as backups
 
         names = backups.backup(data, archive)
@@ -35,13 +43,29 @@ def backup(archive: Path, data: Path) -> None:
 @click.argument("archive", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @data_option
 @click.option("--force", is_flag=True, help="Replace existing data, keeping it in a subfolder.")
-def restore(archive: Path, data: Path, force: bool) -> None:
+@click.option(
+    "--sql-only",
+    is_flag=True,
+    help=f"Restore the SQLite databases and start with an empty server. {_LEFT_OUT}",
+)
+def restore(archive: Path, data: Path, force: bool, sql_only: bool) -> None:
     """Restore the data folder from ARCHIVE. Stop the service first."""
     with reported_errors():
         from fencepost.server import restore as restores
 
-        previous = restores.restore(archive, data, force=force)
+        try:
+            previous = restores.restore(archive, data, force=force, sql_only=sql_only)
+        except restores.UnreadableSnapshot as error:
+            offer = f"{error}.\nYou can restore the SQL part alone with --sql-only. {_LEFT_OUT}"
+            if not sys.stdin.isatty():
+                raise click.ClickException(offer) from error
+            for line in offer.split("\n"):
+                echo(line, err=True)
+            sql_only = click.confirm("Restore the SQL part alone?", abort=True, err=True)
+            previous = restores.restore(archive, data, force=force, sql_only=True)
     echo(f"Restored {data} from {archive}")
+    if sql_only:
+        echo(f"Only the SQL part was restored. {_LEFT_OUT}")
     if previous is not None:
         echo(f"The replaced data is in {previous}. Delete it when you no longer need it.")
 
@@ -50,16 +74,24 @@ def _require_embedded(data: Path) -> None:
     """Reject a backup that would silently leave out the data that the service really uses."""
     from fencepost.server.backup import sqlite_files
 
-    database = os.environ.get("FENCEPOST_DATABASE", "")
-    file = Path(database.partition(":///")[2].partition("?")[0]).resolve()
+    record, files = installation.read(data), sqlite_files(data.resolve())
+
+    def is_outside(database: str | None, base: Path) -> bool:
+        path = (database or "").partition(":///")[2].partition("?")[0]
+        return bool(database) and (base / path).resolve() not in files
+
     if os.environ.get("FENCEPOST_URL"):
-        variable = "FENCEPOST_URL"
-    elif database and file not in sqlite_files(data.resolve()):
-        variable = "FENCEPOST_DATABASE"
+        setting = "FENCEPOST_URL"
+    elif is_outside(os.environ.get("FENCEPOST_DATABASE"), Path()):
+        setting = "FENCEPOST_DATABASE"
+    elif record.url:
+        setting = f"The remembered server {record.url}"
+    elif files and is_outside(record.database, data):  # The SQLite files are out of date.
+        setting = f"The remembered database {record.database}"
     else:
         return
+    unset = ", or unset the variable to back up only the folder" if setting in os.environ else ""
     raise click.ClickException(
-        f"{variable} points outside the data folder, so this backup would be incomplete. Run "
-        "`fencepost likes drain` and then your database's backup tool (see docs/operations.md), "
-        "or unset the variable to back up only the folder."
+        f"{setting} points outside the data folder, so this backup would be incomplete. Run "
+        f"`fencepost likes drain` and then your database's backup tool (see docs/operations.md){unset}."
     )

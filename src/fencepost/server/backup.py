@@ -7,7 +7,8 @@ a crash. The copying happens after the locks are released.
 
 A backup is a ZIP file with ``manifest.json`` and the files under their paths in the data folder. The
 server's RDB snapshot is named ``appendonly.aof``, because servers load that file at start-up and
-accept an RDB snapshot as its content.
+accept an RDB snapshot as its content. The manifest also holds the remembered settings of the data
+folder and of the server's folder.
 """
 
 from __future__ import annotations
@@ -25,11 +26,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 import redis
 
 from fencepost.errors import Refused, Unavailable
+from fencepost.server import installation
 from fencepost.server.directory import open_private, server_folder
 from fencepost.server.format import FORMAT, check_format
+from fencepost.server.installation import Installation
 from fencepost.server.launcher import start
 
 MANIFEST: Final = "manifest.json"
@@ -70,7 +74,8 @@ def backup(data: Path, archive: Path) -> list[str]:
                 files = _take_snapshots(data, folder, server.url, Path(staging))
                 if (data / "secret").exists():
                     files["secret"] = data / "secret"
-                _write_archive(Path(staging, "archive"), files)
+                records = [installation.read(data), installation.read(folder)]
+                _write_archive(Path(staging, "archive"), files, records)
                 os.replace(Path(staging, "archive"), archive)
             fsync(archive.parent)
     except (OSError, sqlite3.Error, redis.RedisError) as error:
@@ -163,9 +168,14 @@ def _connect(path: Path, timeout: float) -> contextlib.closing[sqlite3.Connectio
     return contextlib.closing(sqlite3.connect(path, timeout=timeout, isolation_level=None))
 
 
-def _write_archive(path: Path, files: dict[str, Path]) -> None:
+def _write_archive(path: Path, files: dict[str, Path], records: list[Installation]) -> None:
     created = datetime.now(UTC).isoformat(timespec="seconds")
-    manifest = {"format": FORMAT, "created": created, "files": sorted(files)}
+    manifest = {
+        "format": FORMAT,
+        "created": created,
+        "files": sorted(files),
+        "installation": msgspec.to_builtins(records),
+    }
     path.touch(mode=0o600)
     with zipfile.ZipFile(
         path, "w", zipfile.ZIP_DEFLATED, compresslevel=1, strict_timestamps=False

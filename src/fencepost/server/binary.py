@@ -52,7 +52,7 @@ def find_binary(data: Path | None = None) -> Path:
         Unavailable: There is no such server, or ``FENCEPOST_SERVER`` names an unusable one.
     """
     require_supported_platform()
-    writer = None if data is None else _writer_of(data)
+    writer = None if data is None else writer_of(data)
     if configured := os.environ.get(VARIABLE):
         return _configured(configured, writer)
     on_path = [Path(found).absolute() for name in NAMES if (found := shutil.which(name))]
@@ -100,7 +100,7 @@ def _configured(name: str, writer: Release | None) -> Path:
     return path
 
 
-def _writer_of(data: Path) -> Release | None:
+def writer_of(data: Path) -> Release | None:
     """Return the release that wrote the directory's data, or None if any release can read it."""
     writers = []
     for path in (*data.glob("appendonlydir/*"), *data.glob("appendonly.aof")):
