@@ -59,7 +59,18 @@ def call_function(function: Callable[..., Any], *args: Any, **kwargs: Any) -> An
         close_connections()
 
 
-def close_connections() -> None:
+def call_in_worker(function: Callable[[], Any]) -> Any:
+    """Like ``call_function``, but for a long-lived thread, which honours Django's ``CONN_MAX_AGE``."""
+    close_connections(only_obsolete=True)
+    try:
+        return function()
+    except StopIteration as error:
+        raise RuntimeError(f"{function.__name__} raised StopIteration") from error
+    finally:
+        close_connections(only_obsolete=True)
+
+
+def close_connections(*, only_obsolete: bool = False) -> None:
     """Close the Django database connections of the current thread.
 
     Django closes connections at the end of a request. A worker thread has no request, so its
@@ -67,7 +78,10 @@ def close_connections() -> None:
     """
     django = sys.modules.get("django.db")
     if django is not None and sys.modules["django.conf"].settings.configured:
-        django.connections.close_all()
+        if only_obsolete:
+            django.close_old_connections()
+        else:
+            django.connections.close_all()
 
 
 def new_task(work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:

@@ -9,10 +9,11 @@ from __future__ import annotations
 import inspect
 import itertools
 import os
+import threading
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from fencepost.observe import log
 
@@ -20,6 +21,8 @@ _Callback = Callable[[], object]
 _callbacks: Final[dict[int, _Callback]] = {}
 _ids: Final = itertools.count()
 _pid = os.getpid()
+_thread_local = threading.local
+T = TypeVar("T")
 
 
 def pid() -> int:
@@ -69,6 +72,31 @@ def _run_callbacks() -> None:
             callback()
         except Exception:  # The remaining objects must still be reset.
             log.exception("could not reset state after a fork")
+
+
+def patched_late() -> bool:
+    """Return whether gevent or eventlet patched threads after our locks and sockets were created."""
+    return threading.local is not _thread_local
+
+
+def adopt_patch() -> None:
+    """After a late patch, recreate all per-process state from the patched classes.
+
+    Call this between operations. With ``--preload``, gunicorn patches each worker after the fork.
+    """
+    global _thread_local
+    if threading.local is not _thread_local:
+        _thread_local = threading.local
+        _run_callbacks()
+
+
+def repatched(local: T) -> T:
+    """Return a thread-local object, or an empty replacement if its class predates a patch."""
+    replacement: Any = local
+    if not isinstance(local, threading.local):
+        defaults = {name: value for name, value in vars(type(local)).items() if name[0] != "_"}
+        replacement = type(type(local).__name__, (threading.local,), defaults)()
+    return replacement  # type: ignore[no-any-return]
 
 
 os.register_at_fork(after_in_child=_run_callbacks)

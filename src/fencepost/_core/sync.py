@@ -9,6 +9,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from fencepost._core import forks
 from fencepost._core.aio import clock, close_connections, token
 from fencepost._core.port import Cancelled, run_sync
 from fencepost.errors import Refused
@@ -63,6 +64,14 @@ class _Current(threading.local):
 
 
 _current = _Current()
+
+
+def _follow_patch() -> None:
+    global _current
+    _current = forks.repatched(_current)
+
+
+forks.after_fork(_follow_patch)
 
 
 def _check_cancelled() -> None:

@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from fencepost.errors import FencepostError
+from fencepost.errors import FencepostError, Unavailable
 from fencepost.wire.eviction import SAFE_POLICY, EvictionGuard
 from fencepost.wire.resp import AskRedirect, NotPrimary, NoWrites, pack
 from fencepost.wire.retry import RetryAction, RetryState
@@ -52,6 +52,7 @@ class BaseServer(ABC):
         self.router: Router | None = None
         self._endpoint = endpoint
         self._call_timeout = options.timeout
+        self._reconnect_timeout = options.reconnect_timeout
         self._closed = False
         self._eviction = EvictionGuard(options.eviction_check)
         self._discovered_at = -math.inf
@@ -86,6 +87,8 @@ class BaseServer(ABC):
                 error = NotPrimary(str(error))
             if error is not None:
                 left = 0.0 if self._closed else deadline - monotonic()
+                if type(error) is Unavailable:
+                    left = min(left, start + self._reconnect_timeout - monotonic())
                 action = state.on_failure(call, error, left=left)
                 # Once set, this stays set: a redirect may lead to another node without the script.
                 if action is RetryAction.LOAD_SCRIPT and not source:

@@ -34,6 +34,8 @@ class ConnectionKwargs(TypedDict, total=False):
     """Connection options other than the call timeout. They take precedence over the URL.
 
     Attributes:
+        reconnect_timeout: Seconds for which a call retries a server that refuses connections. By
+            default it retries until the call timeout.
         health: Seconds between checks that a connection still leads to a primary. Default 15.
         max_requests: Unanswered requests per server and event loop before further async calls
             queue. Default 32,768.
@@ -48,6 +50,7 @@ class ConnectionKwargs(TypedDict, total=False):
         master_name: The Sentinel service, if the URL does not name it.
     """
 
+    reconnect_timeout: Duration
     health: Duration
     max_requests: int
     max_bytes: int

@@ -25,6 +25,7 @@ class WireOptions:
     """
 
     timeout: float
+    reconnect_timeout: float
     health: float
     max_requests: int
     max_bytes: int
@@ -35,6 +36,7 @@ class WireOptions:
         self,
         *,
         timeout: Duration = 2.0,
+        reconnect_timeout: Duration = MAX_SECONDS,
         health: Duration = 15.0,
         max_requests: int = 32_768,
         max_bytes: int = 64 * 1024 * 1024,
@@ -45,6 +47,8 @@ class WireOptions:
         # The old name takes precedence, because replace(options, budget=1) passes both names.
         name, timeout = ("timeout", timeout) if budget is None else ("budget", budget)
         _set(self, "timeout", validate.seconds(name, timeout, 0.001, MAX_SECONDS))
+        reconnect = validate.seconds("reconnect_timeout", reconnect_timeout, 0.001, MAX_SECONDS)
+        _set(self, "reconnect_timeout", reconnect)
         _set(self, "health", validate.seconds("health", health, 0.001, MAX_SECONDS))
         _set(self, "max_requests", validate.integer("max_requests", max_requests, 1))
         _set(self, "max_bytes", validate.integer("max_bytes", max_bytes, 1))

@@ -72,10 +72,12 @@ class Breakers:
 
     Args:
         server_of: Returns the server that stores a key.
+        failures: The consecutive failures that open a breaker.
     """
 
-    def __init__(self, server_of: Callable[[str], Any]) -> None:
+    def __init__(self, server_of: Callable[[str], Any], failures: int = FAILURES) -> None:
         self._server_of = server_of
+        self._failures = failures
         self.failing: dict[Any, tuple[Breaker, str]] = {}
         """The breaker of each failing server, and one of its keys to detect a failover."""
 
@@ -93,7 +95,8 @@ class Breakers:
         """Record a failure of the servers of these keys, and return whether a breaker opened."""
         servers = {self._server_of(key): key for key in keys}
         found = [
-            self.failing.setdefault(server, (Breaker(), key)) for server, key in servers.items()
+            self.failing.setdefault(server, (Breaker(self._failures), key))
+            for server, key in servers.items()
         ]
         opened = [breaker.failed(now, chance) for breaker, _ in found]
         return any(opened)

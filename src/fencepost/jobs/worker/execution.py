@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
 from fencepost._core import forks
-from fencepost._core.aio import call_function
+from fencepost._core.aio import call_in_worker
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.job import Job, current_job
 from fencepost.jobs.record import Body, UnknownTask
@@ -153,7 +153,7 @@ class LocalExecutor:
             return value
 
         try:
-            return call_function(handler)
+            return call_in_worker(handler)
         finally:
             self._exit_if_forked()
 

@@ -20,6 +20,8 @@ from functools import partial
 from opcode import opmap
 from typing import Any, Final, TypeVar, cast
 
+from fencepost._core import forks
+
 F = TypeVar("F", bound=Callable[..., Any])
 
 Scope = Callable[[], object]
@@ -40,7 +42,15 @@ class _ThreadState(threading.local):
     last_exit: weakref.ref[partial[Any]] | None = None
 
 
-_thread: Final = _ThreadState()
+_thread = _ThreadState()
+
+
+def _follow_patch() -> None:
+    global _thread
+    _thread = forks.repatched(_thread)
+
+
+forks.after_fork(_follow_patch)
 
 
 class _TrackedExit:

@@ -49,7 +49,7 @@ class AsyncPool:
         self._waiters: deque[asyncio.Future[None]] = deque()
         self._connecting: asyncio.Task[AsyncConnection] | None = None
         self._retired: set[AsyncConnection] = set()  # These still have unanswered requests.
-        self._backoff = ConnectBackoff(options.timeout)
+        self._backoff = ConnectBackoff(min(options.timeout, options.reconnect_timeout))
         self._was_connected = False
         self._closed = False
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import socket
-import threading
+import ssl
 from time import monotonic
-from typing import Any, Final
+from typing import Any
 
+from fencepost._core import forks
 from fencepost._core.port import run_sync
 from fencepost.errors import Refused
 from fencepost.wire import tcp
@@ -14,8 +15,6 @@ from fencepost.wire.address import Address
 from fencepost.wire.failures import handshake_failed, unreachable
 from fencepost.wire.handshake import handshake
 from fencepost.wire.sync.connection import Connection
-
-_THREAD_LOCAL_AT_IMPORT: Final = threading.local
 
 
 def open_connection(address: Address, call_timeout: float, timeout: float) -> Connection:
@@ -31,7 +30,7 @@ def open_connection(address: Address, call_timeout: float, timeout: float) -> Co
         Refused: gevent or eventlet patched the standard library too late. Greenlets would share
             our thread-local state and block on our unpatched locks.
     """
-    if threading.local is not _THREAD_LOCAL_AT_IMPORT:
+    if forks.patched_late():
         raise Refused(
             "the standard library was patched (by gevent or eventlet) after fencepost was "
             "imported: patch it first; with gunicorn --preload, do so in its configuration file"
@@ -39,7 +38,7 @@ def open_connection(address: Address, call_timeout: float, timeout: float) -> Co
     address = address.with_current_credentials()
     deadline = monotonic() + timeout
     try:
-        sock = _open_socket(address, timeout)
+        sock = open_socket(address, timeout)
     except (OSError, UnicodeError) as error:
         raise unreachable(str(address), error) from error
 
@@ -60,7 +59,8 @@ def open_connection(address: Address, call_timeout: float, timeout: float) -> Co
     return connection
 
 
-def _open_socket(address: Address, timeout: float) -> socket.socket:
+def open_socket(address: Address, timeout: float) -> socket.socket:
+    """Connect a Unix, TCP or TLS socket, or raise ``OSError``."""
     if address.path:
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     else:
@@ -72,6 +72,8 @@ def _open_socket(address: Address, timeout: float) -> socket.socket:
             return sock
         tcp.tune(sock)
         if address.tls is not None:
+            if address.tls.sslsocket_class.__module__ == "ssl":
+                address.tls.sslsocket_class = ssl.SSLSocket  # gevent may have replaced it since.
             return address.tls.wrap_socket(sock, server_hostname=address.host)
         return sock
     except BaseException:

@@ -70,7 +70,7 @@ class Pool:
         self._idle: list[Connection] = []
         self._waiters: deque[_Waiter] = deque()
         self._size = 0  # Connections that are open or being opened.
-        self._backoff = ConnectBackoff(self._options.timeout)
+        self._backoff = ConnectBackoff(min(self._options.timeout, self._options.reconnect_timeout))
         self._lost_one = False
 
     @property

@@ -10,7 +10,6 @@ import contextlib
 import threading
 import time
 from copy import copy
-from threading import get_ident
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
@@ -89,7 +88,7 @@ class SyncServer(BaseServer, Transport):
 
     def run_shared(self, call: Call[T]) -> T:
         # Signal handlers raise in the main thread, so other threads must never depend on it.
-        if not self._started or get_ident() == self._main_thread:
+        if not self._started or threading.get_ident() == self._main_thread:
             return self.run(call)
         start = monotonic()
         batch = self._combiner.begin(call)

@@ -7,9 +7,9 @@ hangs forever. Here the submitting thread only uses a queue and a lock that are 
 from __future__ import annotations
 
 import contextlib
+import queue
 import threading
 from collections.abc import Callable
-from queue import Empty, SimpleQueue
 from typing import Final
 
 from fencepost._core.background import BackgroundThread
@@ -21,7 +21,7 @@ class Workers:
     """Runs functions in up to ``size`` threads, which start on demand and exit when idle."""
 
     def __init__(self, name: str, size: int) -> None:
-        self._queue: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        self._queue: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._threads = [BackgroundThread(f"{name}_{n}", self._run_next) for n in range(size)]
         self._lock = threading.Lock()
         self._busy = 0
@@ -45,7 +45,7 @@ class Workers:
     def _run_next(self) -> float | None:
         try:
             function = self._queue.get(block=not self._closed, timeout=_IDLE_TIMEOUT)
-        except Empty:
+        except queue.Empty:
             self._pass_on_close()
             return None
         with self._lock, contextlib.suppress(RuntimeError):  # No further thread can start.
