@@ -3,18 +3,21 @@
 import contextlib
 import itertools
 import secrets
+import subprocess
+import sys
 
 import pytest
-from sqlalchemy import create_engine, delete, event, make_url
+from sqlalchemy import NullPool, create_engine, delete, event, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from fencepost._core.port import run_sync
 from fencepost.errors import LockTimeout, Unavailable
-from fencepost.jobs import outbox
+from fencepost.jobs import RateLimit, outbox
 from fencepost.jobs.outbox import AsyncRelay, Relay, deletion, protocol
 from fencepost.jobs.protocol import ms, server_time_ms
 from fencepost.sql import dialects
 from fencepost.sql.transactions import transact
+from support.releases import release_env
 from support.servers.databases import DATABASES, async_url
 
 
@@ -162,3 +165,54 @@ def test_table_grants_are_enough_on_postgres(engine, url, client, task):
         assert drain(relay) == 5
     assert (drain(relay), backlog(engine)) == (0, 0)
     restricted.dispose()
+
+
+@pytest.mark.parametrize(
+    ("url", "driver"),
+    [
+        ("sqlite", "pysqlite"),
+        ("sqlite", "aiosqlite"),
+        ("postgres", "pg8000"),
+        ("postgres", "asyncpg"),
+    ],
+    indirect=["url"],
+)
+async def test_other_drivers_and_begin_immediate_do_not_wait(engine, aclient, task, driver):
+    url = engine.url.set(drivername=f"{engine.name}+{driver}")
+    if driver == "pg8000":
+        url = url.set(query={"unix_sock": f"{url.query['host']}/.s.PGSQL.5432"})
+    is_async = url.get_dialect().is_async
+    other = (create_async_engine if is_async else create_engine)(url, poolclass=NullPool)
+    if engine.name == "sqlite":
+        target = other.sync_engine if is_async else other
+        event.listen(target, "begin", lambda db: db.exec_driver_sql("BEGIN IMMEDIATE"))
+    relay = AsyncRelay(aclient, other)
+    with long_transaction(engine, task):
+        assert await relay.once() == 25
+    assert (await relay.once(), backlog(engine)) == (1, 0)
+
+
+OLD_RELAY = """
+import sys
+from sqlalchemy import create_engine
+from fencepost import Client
+from fencepost.jobs import outbox
+
+engine = create_engine(sys.argv[3])
+outbox.create_tables(engine)
+with Client.from_url(sys.argv[1], namespace=sys.argv[2], budget=60) as client:
+    with engine.begin() as connection:
+        outbox.add(connection, client.jobs("q").task("mail"))
+    assert outbox.Relay(client, engine).once() == 3
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("url", ["postgres"], indirect=True)
+def test_previous_release_uses_a_new_table_and_relays_limited_jobs(engine, url, client, server_url):
+    queue = client.jobs("q")
+    commit(engine, queue.job(name="mail", rate_limit=RateLimit(1, 3600))(lambda: None), 2)
+    command = [sys.executable, "-c", OLD_RELAY, server_url, client.namespace, url]
+    subprocess.run(command, env=release_env("dcda952"), check=True, timeout=120)
+    queue.worker().run(burst=True)
+    assert (queue.count().ready, queue.count().limited) == (2, 2)

@@ -14,6 +14,7 @@ from fencepost.errors import Unavailable
 from fencepost.jobs.outbox.deletion import delete_unlocked
 from fencepost.jobs.outbox.protocol import Route, Row
 from fencepost.jobs.outbox.tables import NowMs, outbox
+from fencepost.sql import engines
 from fencepost.sql.failures import is_locked
 from fencepost.sql.transactions import transact, transact_async
 
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
 T = TypeVar("T")
+E = TypeVar("E", Engine, "AsyncEngine")
 _ROWS = select(
     *[column for column in outbox.c if column.name != "task"],
     (NowMs() - outbox.c.at_ms).label("age_ms"),
@@ -51,6 +53,16 @@ def _deletes_in_transaction(engine: Engine | AsyncEngine) -> bool:
     )  # Its write transaction would wait for all other writers.
 
 
+def _without_begin_listeners(engine: E) -> E:
+    """Bypass the listeners of a SQLite engine, whose usual ``BEGIN IMMEDIATE`` waits for writers."""
+    sync = engine if isinstance(engine, Engine) else engine.sync_engine
+    if sync.dialect.name != "sqlite" or not sync.dispatch.begin:
+        return engine
+    engines.prepare(engine)  # The application's engine must get a new pool after a fork.
+    bare = Engine(sync.pool, sync.dialect, sync.url, execution_options=sync.get_execution_options())
+    return bare if isinstance(engine, Engine) else type(engine)(bare)
+
+
 @contextlib.contextmanager
 def _unless_locked() -> Iterator[None]:
     try:
@@ -68,18 +80,21 @@ class SyncStore:
 
     def read(self, limit: int, excluded: Sequence[Route], after: int) -> list[Row]:
         """Return the oldest rows beyond the number ``after``, except those of the excluded routes."""
-        return transact(self._engine, lambda db: _read(db, limit, excluded, after), write=False)
+        return self._transact(lambda db: _read(db, limit, excluded, after), write=False)
 
     def find(self, queue: str, id: str) -> list[Row]:
         """Return the rows of one job id."""
-        return transact(self._engine, lambda db: _find(db, queue, id), write=False)
+        return self._transact(lambda db: _find(db, queue, id), write=False)
 
     def delete(self, rows: Sequence[Row]) -> Sequence[Row]:
         """Delete rows, and return those that another transaction may have locked."""
         write = _deletes_in_transaction(self._engine)
         with _unless_locked():
-            rows = transact(self._engine, lambda db: _delete(db, rows), write=write)
+            rows = self._transact(lambda db: _delete(db, rows), write=write)
         return rows
+
+    def _transact(self, work: Callable[[Connection], T], *, write: bool) -> T:
+        return transact(_without_begin_listeners(self._engine), work, write=write)
 
 
 class AsyncStore:
@@ -106,7 +121,9 @@ class AsyncStore:
     async def _transact(self, work: Callable[[Connection], T], *, write: bool) -> T:
         engine = self._engine
         if not isinstance(engine, Engine):
-            return await transact_async(engine, work, write=write)
+            return await transact_async(_without_begin_listeners(engine), work, write=write)
         # A cancelled caller waits for the thread, so that no transaction outlives the relay.
-        result: T = await run_to_completion(lambda: transact(engine, work, write=write))
+        result: T = await run_to_completion(
+            lambda: transact(_without_begin_listeners(engine), work, write=write)
+        )
         return result
