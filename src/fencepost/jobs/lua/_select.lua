@@ -68,7 +68,9 @@ local function select_jobs(q, slots, batch, now_ms)
     end
   end
   if alternates then redis.call('HSET', q.head, 'next', limited_next and 'limited' or 'plain') end
-  if plain > 0 then
+  if plain > 0 and not q.limited then
+    redis.call('ZREMRANGEBYRANK', q.ready, 0, plain - 1)
+  elseif plain > 0 then -- Releasing a share may have added a job to the ready set.
     local taken = {}
     for i = 1, plain do taken[i] = ready[2 * i - 1] end
     redis.call('ZREM', q.ready, unpack(taken))
