@@ -15,7 +15,8 @@ from fencepost.jobs import Backoff, ConcurrencyLimit, RateLimit, inspect, protoc
 from fencepost.jobs.protocol import WorkerIdentity
 from fencepost.testing import DueJobs
 from support.releases import RELEASES, release_env
-from support.servers.valkey import ServerProcess
+from support.require import require
+from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
 from support.worlds.jobs import QueueDriver, ack_with, done, make_job
 
@@ -270,3 +271,17 @@ def test_older_release_leaves_limited_jobs_to_new_workers(client, server_url, re
         DueJobs(queue).advance(hours=1)
         assert queue.count().ready == left
     assert {queue.handle(id).result() for id in ("moved", "waits", "from old")} == {"new"}
+
+
+@pytest.mark.parametrize("name", ["valkey", "redis-6.2", "redis-8"])
+def test_limited_jobs_and_dead_hooks_drain_on_a_full_server(name):
+    require(name, find_binary(name) is not None)
+    with ServerProcess(name) as server, Client.from_url(server.url, timeout=60) as client:
+        queue, dead = client.jobs("q"), []
+        queue.on_dead(dead.append)
+        task = queue.job(concurrency=1, rate_limit=RateLimit(2, HOUR), retries=0)(lambda n: n / 0)
+        queue.add_many([task.message(n) for n in range(3)])
+        client.command("CONFIG", "SET", "maxmemory", 1)
+        queue.worker().run(burst=True)
+        assert sorted(job.args for job in dead) == [(0,), (1,)]
+        assert queue.count().limited == 1

@@ -70,7 +70,7 @@ def test_claim_that_is_lost_during_a_shutdown_is_no_crash(client, stopping):
     handle = blocks_the_loop.send()
     with queue.worker() as worker:
         assert started.wait(60)
-        until_sync(lambda: client.command("HEXISTS", driver.keys.known, worker.name))
+        driver.run(protocol.confirm_call(driver.queue, WorkerIdentity(worker.name, 1)))
         if stopping:
             claim = client.command("HGET", driver.keys.claims, handle.id)
             worker.stop()

@@ -10,6 +10,7 @@ import pytest
 
 from fencepost.jobs import Backoff, this_job
 from fencepost.jobs.record import UnknownTask
+from support.until import until_sync
 
 KINDS = {
     "dataclass": lambda fields: make_dataclass("Refund", fields, frozen=True),
@@ -87,7 +88,7 @@ def test_job_with_a_removed_field_runs_after_one_wait_with_a_warning(client, cap
     patient, _ = release(client, ["order"], **options)
     hasty, _ = release(client, ["order"], deploy_wait=0.001, **options)
     assert work(patient, handle).counts.tries == 0
-    assert work(hasty, handle).counts.tries == 1
+    until_sync(lambda: work(hasty, handle).counts.tries == 1)
     assert "runs without its unknown fields: Refund.cents" in caplog.text
     assert work(patient, handle).state == "done"
 

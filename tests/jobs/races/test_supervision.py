@@ -16,7 +16,7 @@ from sqlalchemy import create_engine
 from fencepost import Client
 from fencepost.jobs import JobFailed, outbox
 from fencepost.jobs.protocol import WorkerIdentity
-from support.servers.valkey import ServerProcess
+from support.servers.valkey import ServerProcess, free_port
 from support.until import until_sync
 from support.worlds.jobs import QueueDriver
 
@@ -276,7 +276,7 @@ def test_kill_after_sigterm_is_no_crash(work, queue, client, marked, victim):
 @pytest.mark.extended
 @pytest.mark.parametrize("mode", [(), ("--processes", "1", "--max-jobs", "1")], ids=len)
 def test_metrics_include_what_handlers_do(work, queue, mode):
-    with socket.create_server(("127.0.0.1", 0)) as taken:
+    with socket.create_server(("127.0.0.1", free_port())) as taken:
         port = str(taken.getsockname()[1])
         assert work("--metrics-port", port).wait(WAIT) == 1
     handles = [queue.task("sends_a_job").send() for _ in range(2)]
