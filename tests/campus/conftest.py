@@ -28,6 +28,28 @@ if TYPE_CHECKING:
 
     import httpx
 
+FLAGS = [
+    "--no-sandbox",
+    "--disable-gpu",
+    "--disable-quic",
+    "--no-first-run",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+]
+
+
+@pytest.fixture(scope="module")  # Its event loop must end before other tests begin theirs.
+def browser():
+    chromium = shutil.which("chromium")
+    require("browser", chromium is not None)
+    from playwright.sync_api import sync_playwright
+
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=chromium, args=FLAGS)
+        yield browser
+        browser.close()
+
 
 @pytest.fixture
 def settings(tmp_path: Path, server_url: str, namespace: str) -> Settings:

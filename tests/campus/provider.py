@@ -26,6 +26,7 @@ class Provider(ThreadingHTTPServer):
         self.url = self.issuer = f"http://127.0.0.1:{self.server_port}"
         self.published_key = self.signing_key = new_key()
         self.claims, self.grants, self.down = {}, {}, False
+        self.userinfo, self.metadata = None, {}  # UserInfo fails while it is None.
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -47,6 +48,8 @@ class Handler(BaseHTTPRequestHandler):
             provider.grants[code] = grant
             result = urlencode({"code": code, "state": grant["state"]})
             self.reply(302, Location=f"{grant['redirect_uri']}?{result}")
+        elif path == "/userinfo":
+            self.reply(200 if provider.userinfo else 500, provider.userinfo)
         elif path == "/keys":
             self.reply(200, {"keys": [provider.published_key.as_dict(private=False)]})
         elif path == "/.well-known/openid-configuration":
@@ -57,7 +60,7 @@ class Handler(BaseHTTPRequestHandler):
                 "jwks_uri": f"{provider.url}/keys",
                 "id_token_signing_alg_values_supported": ["ES256"],
             }
-            self.reply(200, metadata)
+            self.reply(200, metadata | provider.metadata)
         else:
             self.reply(404)
 

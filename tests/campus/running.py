@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import re
 import signal
@@ -15,8 +16,10 @@ from html.parser import HTMLParser
 from typing import TYPE_CHECKING, Any
 
 import httpx
+from click.testing import CliRunner, Result
 
 from fencepost.campus.app import create_app
+from fencepost.cli import main
 from support.process import bytecode
 from support.servers.valkey import register_child, unregister_child
 
@@ -152,6 +155,19 @@ class Serve:
         errors = self._process.communicate()[1]
         unregister_child(self._process)
         return errors
+
+
+async def command(*arguments: object) -> Result:
+    """Run a ``fencepost`` command in a thread, without fencepost's environment variables."""
+    runner = CliRunner(env={name: None for name in os.environ if name.startswith("FENCEPOST_")})
+    logger = logging.getLogger("fencepost")
+    level = logger.level
+    try:
+        return await asyncio.to_thread(
+            runner.invoke, main, list(map(str, arguments)), catch_exceptions=False
+        )
+    finally:
+        logger.setLevel(level)
 
 
 def in_sql(data: Path) -> dict[int, tuple[int, int]]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import re
-import shutil
 import time
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -12,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from playwright.sync_api import Browser, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Page, expect
 
 from campus.running import Serve
 from support.require import require
@@ -29,16 +28,6 @@ expect.set_options(timeout=30_000)
 
 ROUNDS = 25
 ROUNDS_WITHOUT_SCRIPT = 5  # nothing there is asynchronous: each round is the same four requests
-CHROMIUM = shutil.which("chromium")
-FLAGS = [
-    "--no-sandbox",
-    "--disable-gpu",
-    "--disable-quic",
-    "--no-first-run",
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-sync",
-]
 TOMORROW = datetime.now(UTC) + timedelta(hours=20)
 SEQUENCE = itertools.count()
 PULSE_MS = 4_000
@@ -47,15 +36,6 @@ REPORT_CSP = """
 document.addEventListener("securitypolicyviolation", (event) =>
   console.error("CSP", event.violatedDirective, event.blockedURI));
 """
-
-
-@pytest.fixture(scope="module")  # its event loop must end before other tests begin theirs
-def browser() -> Iterator[Browser]:
-    require("browser", CHROMIUM is not None)
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
-        yield browser
-        browser.close()
 
 
 @pytest.fixture(scope="module")
@@ -491,7 +471,7 @@ def test_seat_and_reminder_work_by_keyboard(
             expect(page.get_by_role("status")).to_have_text(message)
 
         page.goto(f"{service.url}/?after={item + 1}")
-        page.locator(f"#activity-{item}").get_by_role("link", name="Seats").click()
+        page.locator(f"#activity-{item}").get_by_role("link", name="Book a seat").click()
         press("Hold a seat", "The seat is held for you. Confirm it before the hold expires.")
         expect(page.get_by_text("8 of 9 are free, 1 on hold.")).to_be_visible()
         press("Confirm seat", "The seat is yours.")
@@ -651,3 +631,13 @@ def test_openid_connect_sign_in_shows_only_own_edit_links(visit, serve, provider
         expect(page.get_by_role("link", name="Edit Tea")).to_be_visible()
         page.get_by_role("button", name="Sign out").click()
         expect(page.locator(".card")).to_have_count(0)
+
+
+def test_phone_reaches_the_new_activity_form_from_the_top(visit) -> None:
+    with visit(viewport=PHONE) as visitor:
+        visitor.sign_in("ada")
+        link = visitor.page.get_by_role("link", name="Add an activity")
+        expect(link).to_be_in_viewport()
+        expect(visitor.page.get_by_label("What")).not_to_be_in_viewport()
+        link.click()
+        expect(visitor.page.get_by_label("What")).to_be_in_viewport()

@@ -42,7 +42,7 @@ TIMEOUT = 60.0
 def relax_timeouts(catalogue: Catalogue) -> None:
     """Raise the caches' timeouts, so that a slow machine cannot fail a test."""
     for cache in (catalogue.details, catalogue.board):
-        for limit in ("wait", "lease", "load_limit"):
+        for limit in ("wait", "lease", "load_timeout"):
             object.__setattr__(cache.options, limit, TIMEOUT)
         # A load delayed for seconds would trigger random early refreshes.
         object.__setattr__(cache.options, "beta", 0.0)

@@ -31,8 +31,8 @@ def settings(settings, provider):
     )
 
 
-async def callback_url(api):
-    redirect = await api.get("/auth/start")
+async def callback_url(api, **query):
+    redirect = await api.get("/auth/start", params=query)
     async with httpx.AsyncClient(verify=False) as browser:  # Plain HTTP needs no CA certificates.
         return (await browser.get(redirect.headers["location"])).headers["location"]
 
@@ -96,6 +96,79 @@ async def test_operator_pages_need_an_administrator(api, provider):
         for path in ("/hot", "/api/hot", "/metrics"):
             assert (await api.get(path)).is_success == allowed, (claims, path)
         assert (await api.put("/api/activities/1/likes/bob")).status_code == 401
+
+
+async def test_userinfo_supplies_missing_claims_of_the_same_subject(api, provider):
+    provider.metadata = {"userinfo_endpoint": f"{provider.url}/userinfo"}
+    admin, verified = {"email": "admin@example.org"}, {"email_verified": True}
+    for token, userinfo, allowed in (
+        ({}, admin | verified, True),
+        (admin, admin | verified, True),
+        (admin, {"email": "other@example.org"} | verified, False),
+        (verified, admin, False),
+        (admin | {"email_verified": False}, admin | verified, False),
+    ):
+        provider.userinfo = {"sub": "ada", "name": "Ada L.", **userinfo}
+        assert await sign_in(api, provider, **token) == 303
+        assert "Ada L." in (await api.get("/")).text
+        assert (await api.get("/hot")).is_success == allowed, (token, userinfo)
+    for userinfo, status in (({"sub": "root"}, 403), (admin, 403), (None, 303)):
+        provider.userinfo = userinfo
+        assert await sign_in(api, provider) == status
+        assert await signed_in(api) == (status == 303)
+
+
+async def test_log_explains_why_no_admin_entry_matched(api, provider, caplog):
+    caplog.set_level("INFO", "fencepost.campus")
+    await sign_in(api, provider, sub="root")
+    assert "--admin" not in caplog.text
+    await sign_in(api, provider, email="admin@example.org")
+    assert "email_verified=true; use --admin 'sub:ada'" in caplog.text
+    await sign_in(api, provider, sub="bob")
+    assert "'sub:bob', for whom the provider sent no email address" in caplog.text
+
+
+async def test_two_tabs_return_to_their_own_pages_and_keep_their_forms(api, provider):
+    provider.claims = {"sub": "ada"}
+    for _ in range(8):  # Abandoned attempts must not pile up.
+        await api.get("/auth/start")
+    assert len(api.cookies) == 6
+    callbacks = {page: await callback_url(api, next=page) for page in ("/seats", "/#activity-3")}
+    tokens = set()
+    for page, url in callbacks.items():
+        assert (await api.get(url)).headers["location"] == page
+        tokens.add(Forms((await api.get("/")).text).forms["/sign-out"]["csrf"])
+    assert len(tokens) == 1
+
+
+async def test_sign_in_leads_only_to_pages_of_campus(api, provider):
+    provider.claims = {"sub": "ada"}
+    for target in ("//a.invalid", "/\\a", "https://a.invalid", "/../a", "/?\nb", "/" + "a" * 5000):
+        response = await api.get(await callback_url(api, next=target))
+        assert response.headers["location"] == "/?notice=signed-in"
+
+
+async def test_sign_out_ends_the_providers_session(api, provider):
+    provider.metadata = {"end_session_endpoint": f"{provider.url}/logout"}
+    for groups, has_hint in (("few", True), ("many" * 2000, False)):
+        await sign_in(api, provider, groups=groups)
+        form = Forms((await api.get("/")).text).forms["/sign-out"]
+        url = httpx.URL((await api.post("/sign-out", data=form)).headers["location"])
+        assert (url.path, url.params["client_id"]) == ("/logout", provider.client_id)
+        assert ("id_token_hint" in url.params) == has_hint
+        assert not await signed_in(api)
+
+
+async def test_only_organiser_and_administrator_see_who_has_booked(api, provider, monkeypatch):
+    monkeypatch.setattr("fencepost.campus.domain.bookings.OPTIONAL_TIMEOUT", 60)
+    await sign_in(api, provider)
+    await post(api, "/activities", **NEW)
+    await sign_in(api, provider, sub="subject-7", name="<b>Bob")
+    await post(api, "/activities/13/seat", act="hold")
+    for subject, shown in (("ada", True), ("root", True), ("eve", False)):
+        await sign_in(api, provider, sub=subject)
+        page = (await api.get("/activities/13/seat")).text
+        assert ("&lt;b&gt;Bob" in page, "subject-7" in page) == (shown, shown)
 
 
 async def test_invalid_id_token_is_rejected(api, provider):

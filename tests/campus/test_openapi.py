@@ -33,6 +33,7 @@ PAGES = {
     ("GET", "/seats"),
     ("POST", "/activities"),
     ("POST", "/activities/{id}/like"),
+    ("POST", "/activities/{id}/dismiss"),
     ("POST", "/sign-in"),
     ("POST", "/sign-out"),
     ("GET", "/auth/start"),
@@ -151,7 +152,7 @@ def examples() -> Iterator[tuple[str, Any, dict[str, Any]]]:
 
 def test_examples_match_their_schemas() -> None:
     found = list(examples())
-    assert len(found) == 20
+    assert len(found) == 21
     for where, example, schema in found:
         assert list(violations(example, schema, where)) == []
 

@@ -11,19 +11,21 @@ from sqlalchemy import event
 from campus.running import campus, eventually, open_app
 from campus.test_pages import as_browser, sign_in
 from campus.test_seats import RULE, SPRING, make
-from fencepost.campus.domain import periodic, tables
+from fencepost.campus.domain import booking_tables, periodic, tables
+from fencepost.sql import migrations
 
 
-def test_revisions_produce_the_declared_tables(each_database):
+@pytest.mark.parametrize("module", [tables, booking_tables], ids=["campus", "bookings"])
+def test_revisions_produce_the_declared_tables(each_database, module):
     engine = tables.open_engine(each_database)
-    tables.create_tables(engine)
+    migrations.upgrade(engine, module.SCHEMA)
     options = {
         "compare_type": engine.dialect.name in ("sqlite", "postgresql"),
-        "include_name": lambda name, *_: name != tables.SCHEMA.version_table.name,
+        "include_name": lambda name, *_: name != module.SCHEMA.version_table.name,
     }
     with engine.connect() as connection:
         context = MigrationContext.configure(connection, opts=options)
-        differences = compare_metadata(context, tables.metadata)
+        differences = compare_metadata(context, module.metadata)
     engine.dispose()
     assert differences == []
 

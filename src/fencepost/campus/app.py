@@ -12,6 +12,7 @@ from starlette.staticfiles import StaticFiles
 from fencepost.campus.api.openapi import OPERATIONS
 from fencepost.campus.api.operations import routes
 from fencepost.campus.pages import board, edit, hot, seats, sign_in
+from fencepost.campus.pages.sign_in import shareable
 from fencepost.campus.startup import open_campus
 from fencepost.campus.web.middleware import RequestMiddleware
 from fencepost.campus.web.render import STATIC
@@ -31,11 +32,12 @@ PAGES = [
     Route("/pulse", board.pulse),
     Route("/activities", board.create, methods=["POST"]),
     Route("/activities/{id}/like", board.like, methods=["POST"]),
-    Route("/activities/{id}/edit", edit.edit, methods=["GET", "POST"]),
-    Route("/activities/{id}/delete", edit.delete, methods=["GET", "POST"]),
-    Route("/hot", hot.hot),
-    Route("/activities/{id}/seat", seats.seat, methods=["GET", "POST"]),
-    Route("/seats", seats.seats),
+    Route("/activities/{id}/edit", shareable(edit.edit), methods=["GET", "POST"]),
+    Route("/activities/{id}/delete", shareable(edit.delete), methods=["GET", "POST"]),
+    Route("/hot", shareable(hot.hot)),
+    Route("/activities/{id}/seat", shareable(seats.seat), methods=["GET", "POST"]),
+    Route("/seats", shareable(seats.seats)),
+    Route("/activities/{id}/dismiss", seats.dismiss, methods=["POST"]),
     Route("/sign-in", sign_in.sign_in, methods=["POST"]),
     Route("/auth/start", sign_in.oidc_start),
     Route("/auth/callback", sign_in.oidc_callback),

@@ -20,10 +20,10 @@ _FSYNC_TIMEOUT: Final = 4.0
 
 def open_client(settings: Settings) -> AsyncClient:
     """Return a Redis client, which connects on first use."""
-    namespace, budget = settings.namespace, settings.budget
+    namespace, timeout = settings.namespace, settings.budget
     if settings.url is None:
-        return AsyncClient.embedded(settings.server_dir, namespace=namespace, budget=budget)
-    return AsyncClient.from_url(settings.url, namespace=namespace, budget=budget)
+        return AsyncClient.embedded(settings.server_dir, namespace=namespace, timeout=timeout)
+    return AsyncClient.from_url(settings.url, namespace=namespace, timeout=timeout)
 
 
 def open_store(engine: Engine) -> SqlLikes:

@@ -9,7 +9,7 @@ import anyio.to_thread
 from sqlalchemy import false, select
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
-from fencepost.campus.domain import tables
+from fencepost.campus.domain import booking_tables, tables
 from fencepost.campus.logs import log
 from fencepost.errors import FencepostError
 from fencepost.jobs import outbox
@@ -24,7 +24,14 @@ if TYPE_CHECKING:
     from fencepost.campus.service import Campus
 
 PROBE_TIMEOUT: Final = 1.0
-SCHEMAS: Final = (tables.SCHEMA, fence.SCHEMA, guards.SCHEMA, likes_schema.SCHEMA, outbox.SCHEMA)
+SCHEMAS: Final = (
+    tables.SCHEMA,
+    booking_tables.SCHEMA,
+    fence.SCHEMA,
+    guards.SCHEMA,
+    likes_schema.SCHEMA,
+    outbox.SCHEMA,
+)
 
 
 async def check(campus: Campus) -> dict[str, str]:

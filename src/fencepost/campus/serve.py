@@ -21,6 +21,7 @@ from fencepost.campus.logs import log, rate_limited_logging
 from fencepost.campus.settings import bracketed
 from fencepost.campus.web.connection import HttpProtocol
 from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
+from fencepost.server.installation import masked
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
@@ -131,10 +132,10 @@ async def _serve(listener: socket.socket, settings: Settings, hook: ServingHook)
 
 def started_message(settings: Settings, listener: socket.socket) -> str:
     """Return the line that announces the service's URL."""
-    server = "server at FENCEPOST_URL" if settings.url else "embedded server"
+    server = f"server at {masked(settings.url)}" if settings.url else "embedded server"
     return (
         f"campus is on http://{bracketed(settings.host)}:{listener.getsockname()[1]}"
-        f" (data in {settings.data}, likes on the {server}; Ctrl-C stops it)"
+        f"{settings.root_path} (data in {settings.data}, likes on the {server}; Ctrl-C stops it)"
     )
 
 

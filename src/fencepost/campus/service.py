@@ -186,6 +186,7 @@ class Campus:
             raise OutcomeUnknown(f"activity {activity_id} may have been deleted") from error
         if not removed:
             raise UnknownItem(f"there is no activity {activity_id}")
+        await self.reservations.bookings.activity_deleted()
 
     async def outage(self) -> FencepostError | None:
         """Return the error that makes Redis unavailable, or None if it responds.

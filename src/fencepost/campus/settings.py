@@ -11,7 +11,9 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from fencepost._core import validate
+from fencepost._core.root_path import parse_root_path
 from fencepost.errors import Refused
+from fencepost.server.installation import CAMPUS_DATABASE
 
 LOOPBACK_NAMES: Final = ("localhost", "127.0.0.1", "[::1]")
 TOKEN_MIN: Final = 8
@@ -35,6 +37,7 @@ class Settings:
         secret: Key that signs sessions. None stores one in ``data``. Machines that serve the same
             address need the same key.
         allow_hosts: Accepted ``Host`` names, in addition to loopback and ``host``.
+        root_path: The path prefix under which a proxy serves campus.
         oidc_issuer: URL of an OpenID Connect provider. Setting it replaces name-only sign-in.
         oidc_client_id: The client id registered with the provider.
         oidc_client_secret: The client secret, or None for a public client.
@@ -66,6 +69,7 @@ class Settings:
     token: str | None = field(default=None, repr=False)
     secret: str | None = field(default=None, repr=False)
     allow_hosts: tuple[str, ...] = ()
+    root_path: str = ""
     oidc_issuer: str | None = None
     oidc_client_id: str | None = None
     oidc_client_secret: str | None = field(default=None, repr=False)
@@ -84,6 +88,7 @@ class Settings:
     drain: float = 10.0
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "root_path", parse_root_path(self.root_path))
         validate.integer("port", self.port, 0, 65535)
         validate.integer("workers", self.workers, 1, 256)
         validate.integer("audit_sample", self.audit_sample, 1)
@@ -148,7 +153,7 @@ class Settings:
     @property
     def sqlite_path(self) -> Path:
         """The default database file."""
-        return self.data / "campus.sqlite3"
+        return self.data / CAMPUS_DATABASE
 
     @property
     def server_dir(self) -> Path:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
@@ -19,6 +20,7 @@ from fencepost.campus.domain.reservations import Reservations
 from fencepost.campus.domain.samples import samples
 from fencepost.campus.domain.tables import open_engine
 from fencepost.campus.health import PROBE_TIMEOUT, SCHEMAS
+from fencepost.campus.installation import remember
 from fencepost.campus.logs import log
 from fencepost.campus.service import Campus
 from fencepost.errors import (
@@ -27,7 +29,8 @@ from fencepost.errors import (
     Unavailable,
 )
 from fencepost.hotkeys import HotKeysOptions
-from fencepost.server import start
+from fencepost.server import installation, start
+from fencepost.server.directory import server_folder
 from fencepost.server.format import ensure_format
 from fencepost.sql import migrations
 
@@ -36,7 +39,7 @@ if TYPE_CHECKING:
 
     from fencepost.campus.auth.oidc import Provider
     from fencepost.campus.settings import Settings
-    from fencepost.likes import AsyncLikes
+    from fencepost.likes import AsyncLikes, SqlLikes
 
 
 def open_data(settings: Settings) -> str:
@@ -71,6 +74,8 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         if settings.url is None:
             # Start the server explicitly, because loading its data can exceed the call timeout.
             stack.callback((await run_in_threadpool(start, settings.server_dir)).close)
+        else:
+            await _require_drained_embedded(settings, store)
         client = open_client(settings)
         stack.push_async_callback(client.aclose)
         await client.command("PING")  # Report a wrong address at start-up.
@@ -87,6 +92,7 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
             provider=provider,
         )
         await check_with_retries(campus.likes)
+        remember(settings)
         # The database may have been restored from a backup, which check() cannot always detect.
         await campus.likes.invalidate_all()
         await campus.activities.clear()
@@ -99,6 +105,25 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         await stack.enter_async_context(_flushing(campus))
         await stack.enter_async_context(_background_work(campus))
         yield campus
+
+
+async def _require_drained_embedded(settings: Settings, store: SqlLikes) -> None:
+    """Refuse to leave the embedded server while it holds likes that are not in SQL."""
+    if installation.read(settings.data).url or server_folder(settings.data) != settings.server_dir:
+        return
+    try:
+        server = await run_in_threadpool(start, settings.server_dir)
+    except Unavailable as error:
+        log.warning("the embedded server was not checked for pending likes: %s", error)
+        return
+    with server:
+        async with open_client(replace(settings, url=None)) as client:
+            pending = (await open_likes(client, store).backlog()).items
+    if pending and settings.url != server.url:
+        raise Refused(
+            f"the embedded server still has pending likes of {pending} activities; run `fencepost"
+            f" likes drain --data {settings.data} --url embedded` before you change the server"
+        )
 
 
 def _open_provider(settings: Settings, secret: str) -> Provider | None:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from fencepost.errors import Refused
+from fencepost.cli.params import data_option
+from fencepost.errors import FencepostError
 
 if TYPE_CHECKING:
     from fencepost.campus.settings import Settings
@@ -16,32 +16,25 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 
 _OPTIONS = [
-    click.option(
-        "--data",
-        type=click.Path(file_okay=False, path_type=Path),
-        default=Path(".data"),
-        show_default=True,
-        envvar="FENCEPOST_DATA",
-        show_envvar=True,
-        help="Data directory.",
-    ),
+    data_option,
     click.option(
         "--url",
         envvar="FENCEPOST_URL",
         show_envvar=True,
-        help="Redis or Valkey URL. Defaults to an embedded server in the data directory.",
+        help="Redis or Valkey URL, or `embedded`. Defaults to the server that the data folder last"
+        " used, and at first to an embedded one.",
     ),
     click.option(
         "--database",
         envvar="FENCEPOST_DATABASE",
         show_envvar=True,
-        help="SQLAlchemy URL. Defaults to a SQLite file in the data directory.",
+        help="SQLAlchemy URL. Defaults to the database that the data folder last used, and at first"
+        " to a SQLite file in it.",
     ),
     click.option(
         "--namespace",
         envvar="FENCEPOST_NAMESPACE",
-        default="campus",
-        show_default=True,
+        show_default="that of the data folder, or campus",
         show_envvar=True,
         help="Key prefix that separates installations on the same server.",
     ),
@@ -58,13 +51,13 @@ def installation_options(command: F) -> F:
 def make_settings(**options: Any) -> Settings:
     """Build the settings from command options. An invalid value becomes a one-line error."""
     try:
-        from fencepost.campus.settings import Settings
+        from fencepost.campus.installation import load_settings
     except ImportError as error:
         raise missing_extras_error(error) from error
     overrides = {name: value for name, value in options.items() if value not in (None, "")}
     try:
-        return Settings(**overrides)
-    except Refused as error:
+        return load_settings(**overrides)
+    except FencepostError as error:
         raise click.ClickException(str(error)) from error
 
 

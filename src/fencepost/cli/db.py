@@ -11,7 +11,7 @@ import click
 
 from fencepost.cli.output import echo, printable
 from fencepost.cli.params import data_option
-from fencepost.doctor.schemas import SCHEMA_MODULES, installed_schemas, load_schema
+from fencepost.doctor.schemas import CAMPUS_SCHEMAS, SCHEMA_MODULES, installed_schemas, load_schema
 from fencepost.errors import FencepostError
 from fencepost.server import installation
 from fencepost.server.format import check_format
@@ -65,9 +65,9 @@ def _upgrade(engine: Engine, names: tuple[str, ...], campus: bool, sql: bool) ->
     from fencepost.sql import migrations
 
     with engine.connect() as connection:
-        selected = set(names or SCHEMA_MODULES.keys() - {"campus"})
-        if campus or (not names and "campus" in installed_schemas(connection)):
-            selected.add("campus")
+        selected = set(names or SCHEMA_MODULES.keys() - CAMPUS_SCHEMAS)
+        if "campus" in names or campus or (not names and "campus" in installed_schemas(connection)):
+            selected |= CAMPUS_SCHEMAS
         schemas = [load_schema(name) for name in SCHEMA_MODULES if name in selected]
         statuses = [schema.status(connection) for schema in schemas]
     if sql:

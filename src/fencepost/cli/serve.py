@@ -41,6 +41,12 @@ from fencepost.cli.params import DURATION
     " environment variable.",
 )
 @click.option(
+    "--root-path",
+    envvar="FENCEPOST_ROOT_PATH",
+    show_envvar=True,
+    help="Path prefix under which a proxy serves campus, such as /campus.",
+)
+@click.option(
     "--oidc-issuer",
     envvar="FENCEPOST_OIDC_ISSUER",
     show_envvar=True,
@@ -67,7 +73,8 @@ from fencepost.cli.params import DURATION
     help="An administrator's verified email address, or sub:SUBJECT. Can be repeated.",
 )
 @click.option("--flusher/--no-flusher", default=True, help="Write likes from the journal to SQL.")
-@click.option("--desk/--no-desk", default=True, help="Release expired holds and send reminders.")
+@click.option("--jobs/--no-jobs", default=True, help="Release expired holds and send reminders.")
+@click.option("--desk/--no-desk", default=True, hidden=True)  # The earlier name of --jobs.
 @click.option("--hold", type=DURATION, default=600.0, help="How long an unconfirmed seat is held.")
 @click.option(
     "--hot",
@@ -77,8 +84,9 @@ from fencepost.cli.params import DURATION
 )
 @click.option("--samples/--no-samples", default=True, help="Create sample activities on first use.")
 @click.option(
-    "--duties/--no-duties", default=True, help="Run audits and digests if elected leader."
+    "--leader/--no-leader", default=True, help="Run audits and digests if elected leader."
 )
+@click.option("--duties/--no-duties", default=True, hidden=True)  # The earlier name of --leader.
 @click.option(
     "--leader-ttl", type=DURATION, default=15.0, help="Time until a dead leader is replaced."
 )
@@ -95,9 +103,9 @@ from fencepost.cli.params import DURATION
     default=10.0,
     help="Time allowed at shutdown for finishing requests, and again for flushing likes.",
 )
-def serve(**options: Any) -> None:
+def serve(jobs: bool, desk: bool, leader: bool, duties: bool, **options: Any) -> None:
     """Run campus, an activity board with likes, seat reservations and reminders."""
-    settings = make_settings(**options)
+    settings = make_settings(desk=jobs and desk, duties=leader and duties, **options)
     try:
         from fencepost.campus import workers
         from fencepost.campus.logs import log

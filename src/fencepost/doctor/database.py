@@ -24,6 +24,7 @@ _SCHEMA_FEATURES: Final = {
     "likes": ("likes",),
     "outbox": ("jobs",),
     "campus": ("campus",),
+    "bookings": ("campus",),
 }
 _UPGRADE: Final = "Run `fencepost db upgrade`, or call create_tables()."
 

@@ -17,7 +17,9 @@ SCHEMA_MODULES: Final = {
     "likes": "fencepost.likes.sql.schema",
     "outbox": "fencepost.jobs.outbox",
     "campus": "fencepost.campus.domain.tables",
+    "bookings": "fencepost.campus.domain.booking_tables",
 }
+CAMPUS_SCHEMAS: Final = frozenset({"campus", "bookings"})
 
 
 def load_schema(name: str) -> Schema:
@@ -39,6 +41,8 @@ def installed_schemas(connection: Connection) -> list[str]:
             if name == "campus"
             else [table.name for table in load_schema(name).tables]
         )
-        if existing & {f"fencepost_version_{name}", *tables}:
+        if existing & {f"fencepost_version_{name}", *tables} or (
+            name in CAMPUS_SCHEMAS and "campus" in installed
+        ):
             installed.append(name)
     return installed

@@ -160,4 +160,7 @@ def _connect_args(url: URL, timeout: int) -> dict[str, Any]:
             pass  # Its only timeout would also limit each statement of a migration.
         case _ if url.get_backend_name() != "sqlite":
             defaults = {"connect_timeout": timeout}
-    return {name: value for name, value in defaults.items() if name not in url.query}
+    arguments = {name: value for name, value in defaults.items() if name not in url.query}
+    if threshold := str(url.query.get("prepare_threshold", "")):  # psycopg does not take a string.
+        arguments["prepare_threshold"] = None if threshold.lower() == "none" else int(threshold)
+    return arguments

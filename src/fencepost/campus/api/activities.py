@@ -11,6 +11,7 @@ from fencepost.campus.api import schemas
 from fencepost.campus.api.operations import BAD_BODY, OUTAGES, JsonResponse, Operation, Success
 from fencepost.campus.service import Card
 from fencepost.campus.web import forms
+from fencepost.campus.web.paths import root
 from fencepost.campus.web.request import campus_of
 from fencepost.errors import FencepostError
 from fencepost.likes import LikeStatus
@@ -42,7 +43,9 @@ def _query_user(request: Request) -> str | None:
 async def create_activity(request: Request) -> Response:
     activity = await campus_of(request).create(forms.new_activity(await forms.read_json(request)))
     body = to_schema(Card(activity, LikeStatus(liked=False, count=0)))
-    return JsonResponse(body, 201, headers={"Location": f"/api/activities/{activity.id}"})
+    return JsonResponse(
+        body, 201, headers={"Location": f"{root(request)}/api/activities/{activity.id}"}
+    )
 
 
 async def list_activities(request: Request) -> Response:

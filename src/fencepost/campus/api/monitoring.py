@@ -30,6 +30,8 @@ async def hot_report(campus: Campus, limit: int) -> schemas.Hot:
     reactions = hotkeys.reactions()
     for key in await hotkeys.top(limit):
         feature, cache, item = key.name.split(":", 2)
+        if cache in ("seats", "cancellations"):  # These repeat the reads of a page of the board.
+            continue
         activity = int(item) if cache == "activities" and item.isdecimal() else None
         items.append(
             schemas.HotItem(

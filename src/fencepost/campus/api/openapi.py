@@ -13,6 +13,7 @@ from fencepost.campus.api import activities, likes, monitoring, schemas, seats
 from fencepost.campus.api.operations import JsonResponse, Operation, Success
 from fencepost.campus.problems import KINDS
 from fencepost.campus.web.forms import LIMIT_DEFAULT, LIMIT_MAX
+from fencepost.campus.web.paths import root
 from fencepost.likes import DURABILITIES
 
 if TYPE_CHECKING:
@@ -53,8 +54,9 @@ _COMMON_PROBLEMS: Final = (
 )
 
 
-async def openapi_document(_request: Request) -> Response:
-    return JsonResponse(document())
+async def openapi_document(request: Request) -> Response:
+    servers = {"servers": [{"url": root(request)}]} if root(request) else {}
+    return JsonResponse(document() | servers)
 
 
 # Routes are matched in order, so the busiest ones come first.

@@ -118,6 +118,16 @@ class Notice(Body):
     sent_at: Time
 
 
+class Cancellation(Body):
+    activity: Id
+    title: Text
+    starts_at: Time
+
+
+class Cancellations(Body):
+    items: list[Cancellation]
+
+
 class Notices(Body):
     items: list[Notice]
 

@@ -53,12 +53,20 @@ async def list_notices(request: Request) -> Response:
     return JsonResponse(schemas.Notices([schemas.Notice(*row) for row in rows]))
 
 
+async def list_cancellations(request: Request) -> Response:
+    bookings = campus_of(request).reservations.bookings
+    rows = await bookings.cancellations(path_user(request), page_limit(request))
+    items = [schemas.Cancellation(row.activity_id, row.title, row.starts_at) for row in rows]
+    return JsonResponse(schemas.Cancellations(items))
+
+
 _SEAT: Final = "/api/activities/{id}/seats/{user}"
 _REMINDER: Final = "/api/activities/{id}/reminders/{user}"
 _FAILS: Final = ("invalid-input", "outcome-unknown", "database-unavailable")
 _RULE: Final = ("Europe/Berlin", 1, "18:00")
 _DUE: Final = datetime(2026, 2, 28, 17, tzinfo=UTC)
 _NOTICE: Final = schemas.Notice(12, "Chess evening", datetime(2026, 3, 1, 17, 30, tzinfo=UTC), _DUE)
+_CANCELLED: Final = schemas.Cancellation(12, _NOTICE.title, _NOTICE.starts_at)
 
 OPERATIONS: Final = [
     Operation(
@@ -116,6 +124,17 @@ OPERATIONS: Final = [
         list_notices,
         "List the reminders delivered to a user, newest first",
         Success(200, "The latest reminders.", schemas.Notices([_NOTICE])),
+        query=("limit",),
+        fails=_FAILS,
+    ),
+    Operation(
+        "GET",
+        "/api/users/{user}/cancellations",
+        list_cancellations,
+        "List the deleted activities for which a user had a seat, soonest first",
+        Success(
+            200, "The notices that the user has not dismissed.", schemas.Cancellations([_CANCELLED])
+        ),
         query=("limit",),
         fails=_FAILS,
     ),

@@ -1,12 +1,17 @@
 """OpenID Connect sign-in: the authorization code flow with PKCE, through Authlib.
 
-Authlib checks the state, and the ID token's signature, issuer, audience, expiry and nonce. This
-module needs the ``oidc`` extra and is imported only when a provider is configured.
+Authlib checks the state, and the ID token's signature, issuer, audience, expiry and nonce. It also
+checks that UserInfo describes the token's subject. This module needs the ``oidc`` extra and is
+imported only when a provider is configured.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import re
+import secrets
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import httpx2
@@ -15,10 +20,11 @@ from authlib.integrations.starlette_client import OAuth, StarletteOAuth2App
 from itsdangerous import BadData, URLSafeTimedSerializer
 from joserfc.errors import JoseError
 
-from fencepost.campus.auth.sessions import Identity
+from fencepost.campus.auth.sessions import OIDC_SESSION_TTL, Identity, set_cookie
 from fencepost.campus.auth.throttle import Throttle
 from fencepost.campus.logs import log
 from fencepost.campus.problems import Problem, retry_later
+from fencepost.campus.web.paths import root
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -30,7 +36,20 @@ if TYPE_CHECKING:
 
 _FLOW_COOKIE: Final = "campus_sign_in"
 _FLOW_TTL: Final = 600
+_FLOWS_MAX: Final = 5  # More cookies could exceed a proxy's limit on request headers.
+_ID_TOKEN_COOKIE: Final = "campus_id_token"  # noqa: S105 - a cookie's name
+_ID_TOKEN_MAX: Final = 2000  # By default, nginx allows 4 KiB for all headers of a response.
 _SUBJECT_MAX: Final = 255  # From OpenID Connect Core, section 2.
+
+
+@dataclass(frozen=True)
+class SignIn:
+    """A completed sign-in. ``claimed_email`` may be unverified, so it is only for the log."""
+
+    identity: Identity
+    claimed_email: str
+    id_token: str
+    next_page: str
 
 
 class Provider:
@@ -52,23 +71,27 @@ class Provider:
             },
         )
 
-    async def start(self, request: Request) -> Response:
-        """Redirect to the provider, and keep the flow's state in a short-lived signed cookie."""
+    async def start(self, request: Request, next_page: str) -> Response:
+        """Redirect to the provider. Each flow has its own signed cookie, so tabs do not conflict."""
         await self._discover()
-        request.scope["session"] = {}  # Authlib stores the state, nonce and PKCE verifier here.
-        response = await self._client.authorize_redirect(request, request.url_for("oidc_callback"))
-        response.set_cookie(
-            _FLOW_COOKIE,
-            self._signer.dumps(request.session),
-            max_age=_FLOW_TTL,
-            path="/auth",
-            httponly=True,
-            samesite="lax",
-            secure=request.url.scheme == "https",
+        # Authlib adds the state, the nonce and the PKCE verifier.
+        request.scope["session"] = {"next": next_page}
+        state = secrets.token_urlsafe(24)
+        response = await self._client.authorize_redirect(
+            request, request.url_for("oidc_callback"), state=state
         )
+        flows = [
+            name for name in request.cookies if re.fullmatch(f"{_FLOW_COOKIE}_[0-9a-f]+", name)
+        ]
+        for name in flows[: 1 - _FLOWS_MAX]:  # Browsers send the oldest cookies first.
+            set_cookie(request, response, name, "", 0, "/auth")
+        # A process of release 0.2.0 reads and writes only the cookie without a suffix.
+        for name in (_flow_cookie(state), _FLOW_COOKIE):
+            value = self._signer.dumps(request.session)
+            set_cookie(request, response, name, value, _FLOW_TTL, "/auth")
         return response
 
-    async def finish(self, request: Request) -> Identity:
+    async def finish(self, request: Request) -> SignIn:
         """Exchange the callback's code for a verified identity.
 
         Raises:
@@ -78,7 +101,8 @@ class Provider:
         await self._discover()
         request.scope["session"] = {}
         with contextlib.suppress(BadData):
-            cookie = request.cookies.get(_FLOW_COOKIE, "")
+            name = _flow_cookie(request.query_params.get("state", ""))
+            cookie = request.cookies.get(name) or request.cookies.get(_FLOW_COOKIE, "")
             request.scope["session"] = self._signer.loads(cookie, max_age=_FLOW_TTL)
         try:
             audience = {"essential": True, "value": self._client.client_id}
@@ -87,7 +111,9 @@ class Provider:
             )
             if "id_token" not in token:  # Authlib would have verified nothing.
                 raise ValueError("the provider returned no ID token")
-            return _identity(token["userinfo"])
+            claims = await self._claims(token)
+            email, next_page = str(claims.get("email") or ""), request.session.get("next", "")
+            return SignIn(_identity(claims), email[:320], token["id_token"], next_page)
         except httpx2.HTTPError as error:
             raise _unavailable(error) from error
         except (AuthlibBaseError, JoseError, ValueError) as error:
@@ -96,6 +122,51 @@ class Provider:
             raise Problem(
                 "forbidden", "Sign-in was cancelled, has expired or was invalid."
             ) from error
+
+    async def _claims(self, token: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the ID token's claims, and ask UserInfo for those that it lacks."""
+        claims = {
+            name: value for name, value in token["userinfo"].items() if value not in (None, "")
+        }
+        complete = claims.keys() >= {"name", "email", "email_verified"}
+        if complete or not self._client.server_metadata.get("userinfo_endpoint"):
+            return claims
+        try:
+            extra = dict(await self._client.userinfo(token=token))
+        except httpx2.HTTPError as error:
+            log.warning("UserInfo failed, so this sign-in uses only the ID token: %r", error)
+            return claims
+        # email_verified applies only to the address that came with it.
+        if "email" not in claims:
+            claims.pop("email_verified", None)
+        elif extra.get("email") != claims["email"]:
+            extra.pop("email_verified", None)
+        return extra | claims
+
+    def store(self, request: Request, response: Response, result: SignIn) -> None:
+        """Replace the flow's cookie with one that keeps the ID token for signing out."""
+        set_cookie(request, response, _flow_cookie(request.query_params["state"]), "", 0, "/auth")
+        hint = result.id_token if len(result.id_token) <= _ID_TOKEN_MAX else ""
+        set_cookie(request, response, _ID_TOKEN_COOKIE, hint, OIDC_SESSION_TTL, "/sign-out")
+
+    def forget(self, request: Request, response: Response) -> None:
+        """Delete the stored ID token."""
+        set_cookie(request, response, _ID_TOKEN_COOKIE, "", 0, "/sign-out")
+
+    async def end_session_url(self, request: Request) -> str | None:
+        """Return the provider's sign-out URL, or None if it has none or cannot be reached."""
+        try:
+            await self._discover()
+        except Problem:
+            return None
+        if not self._client.server_metadata.get("end_session_endpoint"):
+            return None
+        logout = await self._client.create_logout_url(
+            str(request.url.replace(path=f"{root(request)}/", query="")),
+            request.cookies.get(_ID_TOKEN_COOKIE),
+            client_id=self._client.client_id,
+        )
+        return str(logout["url"])
 
     async def _discover(self) -> None:
         """Load the provider's metadata, which Authlib caches, and check its issuer."""
@@ -109,8 +180,12 @@ class Provider:
             )
 
 
+def _flow_cookie(state: str) -> str:
+    return f"{_FLOW_COOKIE}_{hashlib.sha256(state.encode()).hexdigest()[:12]}"
+
+
 def _identity(claims: Mapping[str, Any]) -> Identity:
-    subject, email = claims["sub"], str(claims.get("email") or "")
+    subject, email = claims.get("sub"), str(claims.get("email") or "")
     if not isinstance(subject, str) or not 0 < len(subject) <= _SUBJECT_MAX:
         raise ValueError("the ID token has an invalid subject")
     name = str(claims.get("name") or claims.get("preferred_username") or email or subject)

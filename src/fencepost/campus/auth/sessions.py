@@ -9,10 +9,13 @@ from dataclasses import astuple, dataclass, replace
 from typing import TYPE_CHECKING
 
 from itsdangerous import BadData, URLSafeTimedSerializer
+from starlette.requests import cookie_parser
 
 from fencepost.campus.auth.throttle import Throttle
+from fencepost.campus.logs import log
 from fencepost.campus.problems import Problem
 from fencepost.campus.settings import Settings
+from fencepost.campus.web.paths import root
 
 if TYPE_CHECKING:
     from starlette.requests import HTTPConnection
@@ -25,7 +28,7 @@ OIDC_SESSION_TTL = 12 * 3600  # Also how long access outlasts an account's remov
 
 @dataclass(frozen=True)
 class Identity:
-    """Claims from a verified ID token. ``email`` is empty unless the provider has verified it."""
+    """Claims from the provider. ``email`` is empty unless the provider has verified it."""
 
     subject: str
     display_name: str
@@ -77,8 +80,11 @@ class Sessions:
 
     def read(self, request: HTTPConnection) -> Session:
         """Return the request's session, or a fresh one if the cookie is missing or invalid."""
+        # Browsers send the cookie with the longest path first, and the parser keeps the last one.
+        pairs = ";".join(request.headers.getlist("cookie")).split(";")
+        cookies = cookie_parser(";".join(reversed(pairs)))
         try:
-            payload = self._signer.loads(request.cookies.get(COOKIE, ""), max_age=self._ttl)
+            payload = self._signer.loads(cookies.get(COOKIE, ""), max_age=self._ttl)
             identity = Identity(*payload["i"]) if payload.get("i") else None
             return Session(str(payload["k"]), payload["n"], str(payload["p"]), identity=identity)
         except (BadData, KeyError, TypeError):
@@ -88,14 +94,7 @@ class Sessions:
         """Set the session cookie. It is marked Secure if the request used HTTPS."""
         identity = astuple(session.identity) if session.identity else None
         payload = {"k": session.key, "n": session.name, "p": session.proof, "i": identity}
-        response.set_cookie(
-            COOKIE,
-            self._signer.dumps(payload),
-            max_age=self._ttl,
-            httponly=True,
-            samesite="lax",
-            secure=request.url.scheme == "https",
-        )
+        set_cookie(request, response, COOKIE, self._signer.dumps(payload), self._ttl)
 
     def signed_in(self, name: str, proof: str = "", identity: Identity | None = None) -> Session:
         """Return a session with a new key, which prevents session fixation."""
@@ -141,6 +140,23 @@ class Sessions:
         by_email = identity.email in self._admins and not identity.email.startswith("sub:")
         return by_email or f"sub:{identity.subject}" in self._admins
 
+    def log_admin_mismatch(self, session: Session, claimed_email: str) -> None:
+        """Log why no ``--admin`` entry matches a person who has just signed in."""
+        if not self._admins or session.identity is None or self.is_admin(session):
+            return
+        entry = f"sub:{session.identity.subject}"
+        if claimed_email.lower() in self._admins:
+            reason = "the provider did not send email_verified=true"
+            log.warning(
+                "--admin %r did not match, because %s; use --admin %r if this is that person",
+                claimed_email,
+                reason if claimed_email.isascii() else "the address is not ASCII",
+                entry,
+            )
+        else:
+            email = f"the address {claimed_email!r}" if claimed_email else "no email address"
+            log.info("no --admin entry matches %r, for whom the provider sent %s", entry, email)
+
     def check_bearer(self, request: HTTPConnection) -> None:
         """Raise a 401 or 429 problem unless a token is configured and the request carries it."""
         self._api_calls.check(request)
@@ -157,6 +173,21 @@ class Sessions:
 
     def _mac(self, purpose: str, text: str) -> str:
         return hmac.new(self._secret, f"{purpose}:{text}".encode(), hashlib.sha256).hexdigest()
+
+
+def set_cookie(
+    request: HTTPConnection, response: Response, name: str, value: str, ttl: int, path: str = ""
+) -> None:
+    """Set a cookie for a path of campus, which scripts cannot read. A ``ttl`` of 0 deletes it."""
+    response.set_cookie(
+        name,
+        value,
+        max_age=ttl,
+        path=root(request) + path or "/",
+        httponly=True,
+        samesite="lax",
+        secure=request.url.scheme == "https",
+    )
 
 
 def _equal(given: str, expected: str) -> bool:

@@ -30,11 +30,11 @@ BOARD_TTL: Final = 10.0
 """How long a page can miss an activity inserted directly in SQL or while Redis was down."""
 MISSING_TTL: Final = 0.5
 _BOARD: Final = "board"
-_LIMITS: Final[dict[str, Any]] = {
+CACHE_LIMITS: Final[dict[str, Any]] = {
     "negative_ttl": MISSING_TTL,
     "jitter": 0.1,
     "lease": 2.0,  # The longest that a process paused during a load can block the others.
-    "load_limit": 10.0,
+    "load_timeout": 10.0,
     "wait": 5.0,
     "max_loads": 8,  # The size of the engine's connection pool.
 }
@@ -54,10 +54,10 @@ class Catalogue:
     def __init__(self, table: Activities, client: AsyncClient) -> None:
         self.table = table
         self.details: AsyncCache[Activity] = client.cache(
-            "activities", type=Activity, ttl=TTL, **_LIMITS
+            "activities", type=Activity, ttl=TTL, **CACHE_LIMITS
         )
         self.board: AsyncCache[PageIds] = client.cache(
-            "board", type=PageIds, ttl=BOARD_TTL, **_LIMITS
+            "board", type=PageIds, ttl=BOARD_TTL, **CACHE_LIMITS
         )
 
     async def get(self, activity_id: int) -> Activity | None:

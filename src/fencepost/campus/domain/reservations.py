@@ -20,6 +20,7 @@ from starlette.concurrency import run_in_threadpool
 from fencepost._core.aio import run_to_completion
 from fencepost._core.background import BackgroundTask, FailureLog
 from fencepost.campus.domain import seats
+from fencepost.campus.domain.bookings import Bookings, record_cancellation
 from fencepost.campus.domain.seats import Occupancy, ReminderRule, Seat
 from fencepost.campus.logs import log
 from fencepost.campus.problems import Problem
@@ -56,6 +57,7 @@ class Reservations:
     def __init__(self, client: AsyncClient, engine: Engine, hold: float = HOLD) -> None:
         self._engine = engine
         self.hold_seconds = hold
+        self.bookings = Bookings(client, engine)
         self._unchecked: list[int] | None = None
         self.queue = client.jobs("desk", history=10_000)
         self.relay = outbox.AsyncRelay(client, engine, every=_WAIT)
@@ -104,6 +106,7 @@ class Reservations:
 
         seat = await self._transact(work)
         self.relay.wake()
+        await self.bookings.seats_changed()
         return seat
 
     async def confirm(self, activity_id: int, user: str) -> Seat:
@@ -120,7 +123,9 @@ class Reservations:
 
     async def cancel(self, activity_id: int, user: str) -> bool:
         """Cancel a held or confirmed seat, and return whether there was one."""
-        return await self._transact(lambda connection: seats.cancel(connection, activity_id, user))
+        found = await self._transact(lambda connection: seats.cancel(connection, activity_id, user))
+        await self.bookings.seats_changed()
+        return found
 
     async def seat(self, activity_id: int, user: str) -> Seat | None:
         """Return the user's seat, if any."""
@@ -178,10 +183,11 @@ class Reservations:
             outbox.add(connection, self.remind.at(_schedulable(due)), activity_id)
 
     def removed(self, connection: Connection, activity_id: int) -> None:
-        """End the reminder job, in the transaction that is about to delete its activity."""
+        """End the reminder job and notify seat holders, in the transaction that deletes an activity."""
         if seats.update_next_due(connection, activity_id) is not None:
             # The job runs immediately, finds no activity and cancels itself.
             outbox.add(connection, self.remind.after(seconds=0), activity_id)
+        record_cancellation(connection, activity_id)
 
     def _remind(self, activity_id: int) -> int:
         count, later = self._write(lambda connection: seats.remind(connection, activity_id))

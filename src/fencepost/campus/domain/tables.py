@@ -20,16 +20,13 @@ from sqlalchemy import (
     String,
     Table,
     Text,
-    create_engine,
     event,
     func,
-    make_url,
 )
-from sqlalchemy.exc import ArgumentError
 from sqlalchemy.types import TypeDecorator
 
 from fencepost.errors import Refused
-from fencepost.sql import migrations
+from fencepost.sql import migrations, urls
 from fencepost.sql.types import MYSQL, TIMESTAMP, exact_string
 
 if TYPE_CHECKING:
@@ -149,28 +146,34 @@ def open_engine(settings: Settings) -> Engine:
         Refused: The URL is invalid, names an in-memory database, or needs a missing driver.
     """
     url = settings.database or f"sqlite:///{settings.sqlite_path.absolute()}"
-    try:
-        parsed = make_url(url)
-        if parsed.get_backend_name() == "sqlite" and parsed.database in (None, "", ":memory:"):
-            raise Refused("an in-memory database would lose all data; use a file")
-        if parsed.get_backend_name() != "sqlite" and "connect_timeout" not in parsed.query:
-            parsed = parsed.update_query_dict({"connect_timeout": "5"})
-        engine = create_engine(
-            parsed,
-            pool_size=8,
-            max_overflow=8,
-            pool_timeout=5,
-            pool_pre_ping=parsed.get_backend_name() != "sqlite",
-            # A SQLite connection loses its page cache whenever another connection writes.
-            pool_use_lifo=True,
-        )
-    except (ArgumentError, ImportError, ValueError) as error:
-        raise Refused(f"cannot use the database URL: {error}") from error
-    if engine.dialect.name == "sqlite":
+    is_sqlite = url.startswith("sqlite")
+    if is_sqlite and url.partition(":///")[2].partition("?")[0] in ("", ":memory:"):
+        raise Refused("an in-memory database would lose all data; use a file")
+    engine = urls.sync_engine(
+        url,
+        connect_timeout=5,
+        pool_size=8,
+        max_overflow=8,
+        pool_timeout=5,
+        pool_pre_ping=not is_sqlite,
+        # A SQLite connection loses its page cache whenever another connection writes.
+        pool_use_lifo=True,
+    )
+    if is_sqlite:
         event.listen(engine, "connect", _prepare_sqlite)
+    elif engine.driver == "psycopg" and "prepare_threshold" not in engine.url.query:
+        event.listen(engine, "connect", _prepare_psycopg)
     elif engine.dialect.name in MYSQL:
         event.listen(engine, "connect", _prepare_mysql)
     return engine
+
+
+def _prepare_psycopg(connection: Any, _record: object) -> None:
+    """Use prepared statements, unless a pooler may move the connection to another session."""
+    # A pooler announces a process id of its own in the handshake.
+    if connection.execute("SELECT pg_backend_pid()").fetchone()[0] == connection.info.backend_pid:
+        connection.prepare_threshold = 5  # The driver's default.
+    connection.rollback()
 
 
 def _prepare_mysql(connection: Any, _record: object) -> None:

@@ -6,6 +6,7 @@ retry or a stale page does no harm.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import secrets
 from contextlib import suppress
@@ -22,6 +23,7 @@ from fencepost.campus.problems import KINDS, Problem, to_problem
 from fencepost.campus.service import Card, Page
 from fencepost.campus.web import render
 from fencepost.campus.web.forms import at_cursor, new_activity, number, path_id
+from fencepost.campus.web.paths import local_page, route_path
 from fencepost.campus.web.request import (
     BOARD,
     ListPosition,
@@ -49,6 +51,7 @@ NOTICES: Final = {
     "deleted": "The activity was deleted.",
     "signed-in": "You are signed in.",
     "signed-out": "Signed out.",
+    "sign-in-first": "Sign in to open that page.",
     "name-first": "Sign in to like an activity.",
     "name-to-edit": "Sign in to edit an activity.",
     "name-for-seat": "Sign in to reserve a seat.",
@@ -65,6 +68,11 @@ async def _feed(visit: Visit, position: ListPosition) -> Page:
     return await at_cursor(visit.campus.liked(visit.name, position.after or None, PAGE_SIZE))
 
 
+async def _reserved(visit: Visit, feed: Page) -> dict[int, int]:
+    ids = [card.activity.id for card in feed.cards]
+    return await visit.campus.reservations.bookings.counts(ids, cached=feed.outage is None)
+
+
 async def render_board(
     visit: Visit,
     *,
@@ -73,14 +81,27 @@ async def render_board(
     notice: str = "",
     draft: Mapping[str, str] | None = None,
     errors: Mapping[str, str] | None = None,
+    next_page: str = "",
 ) -> Response:
-    """Render a whole page. ``draft`` and ``errors`` redisplay a rejected form."""
+    """Render a whole page.
+
+    ``draft`` and ``errors`` redisplay a rejected form. ``next_page`` is where sign-in leads.
+    """
     trusted = visit.campus.sessions.trusted(visit.session)
     feed = await _feed(visit, position) if trusted else Page([], None)
+    reserved, cancelled = await asyncio.gather(
+        _reserved(visit, feed),
+        visit.campus.reservations.bookings.cancellations_for_board(
+            visit.name if trusted else None, cached=feed.outage is None
+        ),
+    )
     return visit.reply(
         "board.html" if position.path == "/" else "likes.html",
         status=status,
         feed=feed,
+        reserved=reserved,
+        cancelled=cancelled,
+        next_page=local_page(next_page or ("" if position == BOARD else position.url())),
         position=position,
         notice=NOTICES.get(notice, ""),
         draft=draft or {},
@@ -92,9 +113,12 @@ async def render_board(
 async def home(request: Request) -> Response:
     """Show the board or the visitor's likes."""
     query = request.query_params
-    position = ListPosition.read(query, request.url.path)
+    position = ListPosition.read(query, route_path(request.scope))
     return await render_board(
-        load_visit(request), position=position, notice=query.get("notice", "")
+        load_visit(request),
+        position=position,
+        notice=query.get("notice", ""),
+        next_page=query.get("next", ""),
     )
 
 
@@ -102,9 +126,12 @@ async def more(request: Request) -> Response:
     """Return the next cards as a fragment, for the "Load more" button."""
     visit = require_access(request)
     position = ListPosition.read(
-        request.query_params, request.url.path.removesuffix("more").rstrip("/") or "/"
+        request.query_params, route_path(request.scope).removesuffix("more").rstrip("/") or "/"
     )
-    return visit.reply("_cards.html", feed=await _feed(visit, position), position=position)
+    feed = await _feed(visit, position)
+    return visit.reply(
+        "_cards.html", feed=feed, reserved=await _reserved(visit, feed), position=position
+    )
 
 
 async def pulse(request: Request) -> Response:
@@ -225,4 +252,4 @@ async def explain(request: Request) -> Response:
     if slug not in KINDS:
         raise Problem("not-found", "There is no such problem.")
     kind = KINDS[slug]
-    return render.page("explain.html", slug=slug, kind=kind)
+    return render.page(request, "explain.html", slug=slug, kind=kind)

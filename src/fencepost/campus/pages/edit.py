@@ -13,6 +13,7 @@ from fencepost.campus.web.forms import new_activity, path_id
 from fencepost.campus.web.request import (
     ListPosition,
     Visit,
+    ask_for_name,
     by_field,
     read_activity_form,
     redirect_to_list,
@@ -34,7 +35,7 @@ async def edit(request: Request) -> Response:
     form = await visit.form() if request.method == "POST" else request.query_params
     position = ListPosition.read(form)
     if visit.name is None:
-        return redirect_to_list(request, "name-to-edit", position=position, anchor="sign-in")
+        return ask_for_name(request, "name-to-edit", position)
     activity = await _editable(visit, activity_id)
     if request.method != "POST":
         return visit.reply(
@@ -82,7 +83,7 @@ async def delete(request: Request) -> Response:
     form = await visit.form() if request.method == "POST" else request.query_params
     position = ListPosition.read(form)
     if visit.name is None:
-        return redirect_to_list(request, "name-to-delete", position=position, anchor="sign-in")
+        return ask_for_name(request, "name-to-delete", position)
     if request.method != "POST":
         status = (await visit.campus.statuses([activity_id], visit.name)).get(activity_id)
         activity = await _editable(visit, activity_id)

@@ -5,17 +5,17 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from starlette.responses import RedirectResponse
-
 from fencepost.campus.domain.activities import Activity
 from fencepost.campus.domain.seats import ReminderRule
 from fencepost.campus.problems import Problem, invalid
 from fencepost.campus.web import render
-from fencepost.campus.web.forms import path_id, reminder_rule
+from fencepost.campus.web.forms import path_id, reminder_rule, user_name
 from fencepost.campus.web.request import (
     ListPosition,
     Visit,
+    ask_for_name,
     by_field,
+    redirect,
     redirect_to_list,
     require_access,
 )
@@ -38,6 +38,7 @@ NOTICES: Final = {
     "not-reminded": "You will not be reminded.",
 }
 DAYS: Final = {0: "On the day", 1: "The day before", 2: "Two days before", 7: "A week before"}
+HOLDERS_PER_PAGE = 200
 _DEFAULT_REMINDER: Final = {"days": "1", "at": "18:00"}
 
 
@@ -48,7 +49,7 @@ async def seat(request: Request) -> Response:
     form = await visit.form() if request.method == "POST" else request.query_params
     position = ListPosition.read(form)
     if visit.name is None:
-        return redirect_to_list(request, "name-for-seat", position=position, anchor="sign-in")
+        return ask_for_name(request, "name-for-seat", position)
     activity = await visit.campus.activities.get(activity_id)
     if activity is None:
         raise Problem("not-found", "There is no such activity.")
@@ -62,7 +63,7 @@ async def seat(request: Request) -> Response:
             return await _render(
                 visit, activity, position, form, errors=errors, status=problem.status
             )
-        return RedirectResponse(position.seat(activity_id, notice), 303)
+        return redirect(request, position.seat(activity_id, notice))
     return await _render(
         visit, activity, position, _DEFAULT_REMINDER, notice=form.get("notice", "")
     )
@@ -85,8 +86,16 @@ async def _render(
     )
     rule = await reservations.rule(activity.id, name)
     due, now = rule.due(activity.starts_at) if rule else None, datetime.now(UTC)
+    holders = []
+    if visit.may_edit(activity):
+        start = visit.request.query_params.get("start", "")
+        holders = await reservations.bookings.holders(
+            activity.id, start and user_name(start, "start"), HOLDERS_PER_PAGE + 1
+        )
     return visit.reply(
         "seat.html",
+        holders=holders[:HOLDERS_PER_PAGE],
+        next_holder=holders[-1].user_id if len(holders) > HOLDERS_PER_PAGE else None,
         status=status,
         activity=activity,
         position=position,
@@ -113,6 +122,8 @@ async def _act(visit: Visit, activity: Activity, name: str, form: Mapping[str, s
         match form.get("act", ""):
             case "hold":
                 await reservations.hold(activity_id, name)
+                if identity := visit.session.identity:
+                    await reservations.bookings.record_name(name, identity.display_name)
                 return "held"
             case "confirm":
                 await reservations.confirm(activity_id, name)
@@ -148,7 +159,7 @@ async def seats(request: Request) -> Response:
     visit = require_access(request)
     position = ListPosition("/seats")
     if visit.name is None:
-        return redirect_to_list(request, "name-for-seat", anchor="sign-in")
+        return ask_for_name(request, "name-for-seat")
     now = datetime.now(UTC)
     reserved = await visit.campus.reservations.seats_of(visit.name)
     begins = {row.id: row.starts_at for row in reserved if row.starts_at > now}
@@ -161,8 +172,18 @@ async def seats(request: Request) -> Response:
         reminded=[
             notice for notice in reminded if notice.starts_at == begins.get(notice.activity_id)
         ],
+        cancelled=await visit.campus.reservations.bookings.cancellations(visit.name),
         now=now,
     )
+
+
+async def dismiss(request: Request) -> Response:
+    """Remove the visitor's notice about a deleted activity."""
+    visit = require_access(request)
+    position = ListPosition.read(await visit.form())
+    if visit.name is not None:
+        await visit.campus.reservations.bookings.dismiss(path_id(request), visit.name)
+    return redirect_to_list(request, position=position)
 
 
 def _due(row: Any) -> datetime | None:

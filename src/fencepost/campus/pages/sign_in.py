@@ -2,28 +2,54 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import unicodedata
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from starlette.responses import Response
+from starlette.responses import RedirectResponse, Response
 
 from fencepost.campus.pages.board import render_board
 from fencepost.campus.problems import Problem
+from fencepost.campus.web import render
 from fencepost.campus.web.forms import user_name
+from fencepost.campus.web.paths import current_page, local_page
 from fencepost.campus.web.request import (
+    BOARD,
     ListPosition,
     by_field,
     campus_of,
     load_visit,
+    redirect,
     redirect_to_list,
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from starlette.requests import Request
 
     from fencepost.campus.auth.oidc import Provider
+
+    Handler = Callable[[Request], Awaitable[Response]]
+
+
+def shareable(handler: Handler) -> Handler:
+    """Make a link to this page show sign-in first, and then lead back to the page."""
+
+    @functools.wraps(handler)
+    async def page(request: Request) -> Response:
+        if request.method != "POST" and not render.is_htmx(request):
+            visit = load_visit(request)
+            if not visit.campus.sessions.trusted(visit.session):
+                return await render_board(
+                    visit, status=401, notice="sign-in-first", next_page=current_page(request)
+                )
+        return await handler(request)
+
+    return page
 
 
 async def sign_in(request: Request) -> Response:
@@ -31,13 +57,19 @@ async def sign_in(request: Request) -> Response:
     visit = load_visit(request)
     if visit.campus.provider is not None:
         raise Problem("forbidden", "This campus accepts only sign-in through its provider.")
-    form = await visit.form()
+    form = await visit.unchecked_form()
     sessions = visit.campus.sessions
     position = ListPosition.read(form)
+    next_page = local_page(form.get("next", ""))
+    name = unicodedata.normalize("NFC", " ".join(form.get("name", "").split()))
+    stays = next_page in ("", position.url())
+    response = redirect(request, position.url("signed-in") if stays else next_page)
+    if name == visit.name and sessions.trusted(visit.session):
+        return response  # Another tab has signed in, which outdated this form's CSRF token.
+    sessions.check_csrf(visit.session, form.get("csrf", ""))
     proof: str | None = visit.session.proof
     if not sessions.trusted(visit.session):
         proof = sessions.proof(request, form.get("token", ""))
-    name = unicodedata.normalize("NFC", " ".join(form.get("name", "").split()))
     errors: dict[str, str] = {}
     if proof is None:
         errors |= {"token": "the token is incorrect"}
@@ -49,25 +81,30 @@ async def sign_in(request: Request) -> Response:
         status = 422 if proof is not None else 403
         draft = {"name": name}
         return await render_board(
-            visit, status=status, position=position, draft=draft, errors=errors
+            visit, status=status, position=position, draft=draft, errors=errors, next_page=next_page
         )
-    response = redirect_to_list(request, "signed-in", position=position)
     sessions.write(request, response, sessions.signed_in(name, proof))
     return response
 
 
 async def oidc_start(request: Request) -> Response:
     """Send the visitor to the OpenID Connect provider."""
-    return await _provider(request).start(request)
+    return await _provider(request).start(request, local_page(request.query_params.get("next", "")))
 
 
 async def oidc_callback(request: Request) -> Response:
     """Sign in a visitor who returns from the provider."""
-    identity = await _provider(request).finish(request)
-    sessions, response = campus_of(request).sessions, redirect_to_list(request, "signed-in")
-    sessions.write(
-        request, response, sessions.signed_in(user_id(identity.subject), identity=identity)
-    )
+    provider, visit = _provider(request), load_visit(request)
+    result, sessions = await provider.finish(request), visit.campus.sessions
+    name = user_id(result.identity.subject)
+    session = sessions.signed_in(name, identity=result.identity)
+    if visit.name == name:  # The forms of a tab that signed in first must keep working.
+        session = replace(session, key=visit.session.key)
+    sessions.log_admin_mismatch(session, result.claimed_email)
+    await visit.campus.reservations.bookings.record_name(name, result.identity.display_name)
+    response = redirect(request, result.next_page or BOARD.url("signed-in"))
+    provider.store(request, response, result)
+    sessions.write(request, response, session)
     return response
 
 
@@ -87,8 +124,17 @@ def _provider(request: Request) -> Provider:
 
 
 async def sign_out(request: Request) -> Response:
+    """End the session, and the one at the provider if it has an end-session endpoint."""
     visit = load_visit(request)
     await visit.form()
     response = redirect_to_list(request, "signed-out")
+    if (provider := visit.campus.provider) is not None:
+        url = await provider.end_session_url(request)
+        if url and "text/html" in request.headers.get("accept", ""):
+            # The Content-Security-Policy forbids a form that redirects to another site.
+            response = render.page(request, "signed_out.html", provider_url=url)
+        elif url:
+            response = RedirectResponse(url, 303)
+        provider.forget(request, response)
     visit.campus.sessions.write(request, response, visit.campus.sessions.signed_out(visit.session))
     return response

@@ -10,6 +10,14 @@ if (here.searchParams.has("notice")) {
   history.replaceState(null, "", here);
 }
 
+// The server never sees the fragment of a shared link, so add it to the page that follows sign-in.
+if (here.hash.startsWith("#activity-")) {
+  const link = document.querySelector("#sign-in a");
+  const field = document.querySelector("#sign-in [name=next]");
+  if (link) link.search = new URLSearchParams({ next: (new URL(link.href).searchParams.get("next") ?? "/") + here.hash });
+  if (field) field.value = (field.value || "/") + here.hash;
+}
+
 // Count down from the server's remaining seconds, because the browser's clock may be wrong.
 const left = document.querySelector("[data-left]");
 if (left) {
@@ -26,7 +34,7 @@ if (left) {
 
 // A hidden page does not poll. It catches up once it is visible again.
 document.addEventListener("htmx:beforeRequest", (event) => {
-  if (document.hidden && event.detail.pathInfo.requestPath.startsWith("/pulse")) event.preventDefault();
+  if (document.hidden && event.detail.pathInfo.requestPath.endsWith("/pulse")) event.preventDefault();
 });
 
 // Without a response, a click may or may not have been applied. Show the button as unknown

@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Final
 
 from starlette.requests import ClientDisconnect, Request
 
+from fencepost._core.root_path import set_root_path
 from fencepost.campus.problems import Problem, to_problem
+from fencepost.campus.web.paths import route_path
 from fencepost.campus.web.render import problem_response
 
 if TYPE_CHECKING:
@@ -63,6 +65,10 @@ class RequestMiddleware:
             return
         campus: Campus = scope["app"].state.campus
         scope["campus"] = campus
+        if campus.settings.root_path:
+            set_root_path(scope, campus.settings.root_path)
+        # The mount of the static files changes the scope's root path.
+        path, root = route_path(scope), scope.get("root_path", "")
         started = perf_counter()
         status = 0
 
@@ -70,7 +76,7 @@ class RequestMiddleware:
             nonlocal status
             if message["type"] == "http.response.start":
                 status = message["status"]
-                caching = (b"cache-control", _cache_control(scope, status))
+                caching = (b"cache-control", _cache_control(scope, path, status))
                 security = _JSON_HEADERS if _JSON in message["headers"] else _PAGE_HEADERS
                 message["headers"] = [*message["headers"], *security, caching]
             return send(message)
@@ -81,7 +87,7 @@ class RequestMiddleware:
             _check_host(headers, campus.settings)
             if scope["method"] not in _SAFE_METHODS:
                 _check_origin(headers)
-            if campus.settings.authenticates and _route_path(scope).startswith(_PROTECTED_PATHS):
+            if campus.settings.authenticates and path.startswith(_PROTECTED_PATHS):
                 _check_credentials(Request(scope), campus)
             await self._app(scope, _limit_body(headers, receive), send_with_headers)
         except ClientDisconnect:
@@ -90,18 +96,12 @@ class RequestMiddleware:
             if status:
                 raise  # The response has started, so only closing the connection reports the error.
             problem = to_problem(error)
+            scope["root_path"] = root
             await problem_response(Request(scope), problem)(scope, receive, send_with_headers)
             campus.metrics.problems.labels(problem.slug).inc()
         finally:
             route = getattr(scope.get("route"), "path", None)
             campus.metrics.record_request(scope["method"], route, status, perf_counter() - started)
-
-
-def _route_path(scope: Scope) -> str:
-    """Return the path that the router matches, which excludes the prefix of a mounted app."""
-    path: str = scope["path"]
-    root: str = scope.get("root_path", "")
-    return path.removeprefix(root) if path.startswith(f"{root}/") else path
 
 
 def _check_credentials(request: Request, campus: Campus) -> None:
@@ -110,7 +110,7 @@ def _check_credentials(request: Request, campus: Campus) -> None:
     A session never opens the rest of the API, whose callers can act as any user.
     """
     sessions = campus.sessions
-    for_operators = campus.provider is not None and _route_path(request.scope) in _OPERATOR_PATHS
+    for_operators = campus.provider is not None and route_path(request.scope) in _OPERATOR_PATHS
     if not (for_operators and sessions.is_admin(sessions.read(request))):
         sessions.check_bearer(request)
 
@@ -165,8 +165,8 @@ def _too_large() -> Problem:
     return Problem("body-too-large", f"The body must not exceed {BODY_MAX} bytes.")
 
 
-def _cache_control(scope: Scope, status: int) -> bytes:
-    if not scope["path"].startswith("/static/"):
+def _cache_control(scope: Scope, path: str, status: int) -> bytes:
+    if not path.startswith("/static/"):
         # Like buttons differ by visitor, and the Back button must not show an outdated one.
         return b"no-store"
     if scope["query_string"].startswith(b"v=") and status == 200:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import jinja2
 from starlette.responses import HTMLResponse, Response
 
+from fencepost.campus.web.paths import root, route_path
 from fencepost.errors import Refused
 from fencepost.jobs.cron.expression import zone_of
 
@@ -76,10 +77,17 @@ def render(name: str, **context: Any) -> str:
 
 
 def page(
-    name: str, *, status: int = 200, headers: Mapping[str, str] | None = None, **context: Any
+    request: Request,
+    name: str,
+    *,
+    status: int = 200,
+    headers: Mapping[str, str] | None = None,
+    **context: Any,
 ) -> Response:
     """Render a template as an HTML response."""
-    return HTMLResponse(render(name, **context), status, headers=dict(headers or {}))
+    return HTMLResponse(
+        render(name, root=root(request), **context), status, headers=dict(headers or {})
+    )
 
 
 def is_htmx(request: Request) -> bool:
@@ -89,14 +97,18 @@ def is_htmx(request: Request) -> bool:
 
 def problem_response(request: Request, problem: Problem) -> Response:
     """Render a problem as JSON, as a page, or as a notice inside the open page."""
-    path = request.scope["path"]
+    path = route_path(request.scope)
     wants_page = "text/html" in request.headers.get("accept", "")
     if path.startswith(_DATA_PATHS) or not (wants_page or is_htmx(request)):
         return problem.response()
     if is_htmx(request):
         headers = {**problem.headers, "HX-Retarget": "#notice", "HX-Reswap": "innerHTML"}
-        return page("_notice.html", status=problem.status, headers=headers, problem=problem)
-    return page("problem.html", status=problem.status, headers=problem.headers, problem=problem)
+        return page(
+            request, "_notice.html", status=problem.status, headers=headers, problem=problem
+        )
+    return page(
+        request, "problem.html", status=problem.status, headers=problem.headers, problem=problem
+    )
 
 
 def seen(activity_id: int, status: LikeStatus | None) -> str:

@@ -12,6 +12,7 @@ from fencepost.campus.domain.schedule import ScheduleCursor
 from fencepost.campus.problems import Problem
 from fencepost.campus.web import render
 from fencepost.campus.web.forms import CAPACITY_MAX, FIELDS, number
+from fencepost.campus.web.paths import current_page, root
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -82,6 +83,10 @@ class ListPosition:
         """Return the URL of an activity's seats page."""
         return _url(f"/activities/{activity_id}/seat", {**self.fields, "notice": notice})
 
+    def bookings(self, activity_id: int, start: str) -> str:
+        """Return the URL of the seats page whose list of bookings begins at a user."""
+        return _url(f"/activities/{activity_id}/seat", {**self.fields, "start": start})
+
     def delete(self, activity_id: int) -> str:
         """Return the URL of an activity's delete confirmation."""
         return _url(f"/activities/{activity_id}/delete", self.fields)
@@ -130,7 +135,7 @@ class Visit:
         }
 
     def reply(self, template: str, *, status: int = 200, **context: Any) -> Response:
-        response = render.page(template, status=status, **self.context() | context)
+        response = render.page(self.request, template, status=status, **self.context() | context)
         if self.session.fresh:
             self.campus.sessions.write(self.request, response, self.session)
         return response
@@ -141,16 +146,20 @@ class Visit:
         Raises:
             Problem: The body is not a form (415), or the token belongs to another session (403).
         """
+        fields = await self.unchecked_form()
+        self.campus.sessions.check_csrf(self.session, fields.get("csrf", ""))
+        return fields
+
+    async def unchecked_form(self) -> dict[str, str]:
+        """Return the posted form. Check its CSRF token before changing anything."""
         kind = self.request.headers.get("content-type", "").partition(";")[0].strip().lower()
         if kind != "application/x-www-form-urlencoded":
             raise Problem("unsupported-media-type", "Send application/x-www-form-urlencoded.")
         body = (await self.request.body()).decode(errors="replace")
         try:
-            fields = dict(parse_qsl(body, keep_blank_values=True, max_num_fields=20))
+            return dict(parse_qsl(body, keep_blank_values=True, max_num_fields=20))
         except ValueError as error:
             raise Problem("bad-request", "The form has too many fields.") from error
-        self.campus.sessions.check_csrf(self.session, fields.get("csrf", ""))
-        return fields
 
 
 def campus_of(request: Request) -> Campus:
@@ -177,7 +186,19 @@ def redirect_to_list(
     request: Request, notice: str = "", *, position: ListPosition = BOARD, anchor: str = ""
 ) -> Response:
     """Redirect to a list, so that reloading the page does not resubmit a form."""
-    url = position.url(notice, anchor)
+    return redirect(request, position.url(notice, anchor))
+
+
+def ask_for_name(request: Request, notice: str, position: ListPosition = BOARD) -> Response:
+    """Redirect to the sign-in form, which leads back to the requested page."""
+    position = BOARD if position.path == "/seats" else position  # That list has no such form.
+    fields = {"after": position.after, "notice": notice, "next": current_page(request)}
+    return redirect(request, _url(position.path, fields) + "#sign-in")
+
+
+def redirect(request: Request, path: str) -> Response:
+    """Redirect to a page of campus."""
+    url = root(request) + path
     if render.is_htmx(request):
         return Response(status_code=204, headers={"HX-Redirect": url})
     return RedirectResponse(url, 303)

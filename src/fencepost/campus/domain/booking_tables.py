@@ -1,0 +1,35 @@
+"""The tables for cancellation notices and display names.
+
+They have their own schema, because processes of release 0.2.0 fail their health check when the
+campus schema gets a new revision, and both releases share the database during a deploy.
+"""
+
+from pathlib import Path
+
+from sqlalchemy import BigInteger, Column, MetaData, String, Table
+
+from fencepost.campus.domain.tables import TEXT_MAX, USER_MAX, UtcDateTime
+from fencepost.sql.migrations import Schema
+from fencepost.sql.types import exact_string
+
+metadata = MetaData()
+
+# One row for each seat of a deleted activity, until its holder dismisses the notice.
+cancellations = Table(
+    "campus_cancellations",
+    metadata,
+    Column("user_id", exact_string(USER_MAX), primary_key=True),
+    Column("activity_id", BigInteger, primary_key=True),
+    Column("title", String(TEXT_MAX), nullable=False),
+    Column("starts_at", UtcDateTime, nullable=False, index=True),
+)
+
+# The names of people with a seat, since an OpenID Connect subject means nothing to an organiser.
+people = Table(
+    "campus_people",
+    metadata,
+    Column("user_id", exact_string(USER_MAX), primary_key=True),
+    Column("name", String(USER_MAX), nullable=False),
+)
+
+SCHEMA = Schema("bookings", metadata.sorted_tables, Path(__file__).parent / "booking_revisions")

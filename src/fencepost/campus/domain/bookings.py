@@ -1,0 +1,168 @@
+"""What pages show about bookings: seat counts, who has booked, and cancellation notices.
+
+The board reads counts and notices through caches, and leaves them out while SQL is down. Booking a
+seat never relies on these caches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from sqlalchemy import delete, func, insert, select
+from sqlalchemy.exc import SQLAlchemyError
+from starlette.concurrency import run_in_threadpool
+
+from fencepost._core.text import printable
+from fencepost.campus.domain.booking_tables import cancellations, people
+from fencepost.campus.domain.catalogue import CACHE_LIMITS
+from fencepost.campus.domain.tables import USER_MAX, activities, seats
+from fencepost.campus.logs import log
+from fencepost.errors import FencepostError
+from fencepost.sql.dialects import upsert
+from fencepost.sql.transactions import transact
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from sqlalchemy import Connection, Engine, Executable
+
+    from fencepost import AsyncClient
+    from fencepost.cache import AsyncCache
+
+T = TypeVar("T")
+COUNTS_TTL: Final = 5.0
+"""How long the board can miss an expired hold, or a booking made while Redis was down."""
+OPTIONAL_TIMEOUT = 1.0
+"""Seconds that a request waits for something that it can do without."""
+_NOTICES_TTL: Final = 60.0
+_NOTICES_SHOWN: Final = 20
+_KEPT_AFTER_START: Final = timedelta(days=7)
+_ALL: Final = "all"
+
+
+@dataclass(frozen=True)
+class Cancellation:
+    """A deleted activity for which a user had a seat."""
+
+    activity_id: int
+    title: str
+    starts_at: datetime
+
+
+def record_cancellation(connection: Connection, activity_id: int) -> None:
+    """Notify the seat holders of a locked activity, in the transaction that deletes it."""
+    now = datetime.now(UTC)
+    holders = (
+        select(seats.c.user_id, activities.c.id, activities.c.title, activities.c.starts_at)
+        .join_from(seats, activities)
+        .where(activities.c.id == activity_id)
+    )
+    connection.execute(insert(cancellations).from_select(list(cancellations.c), holders))
+    expired = cancellations.c.starts_at < now - _KEPT_AFTER_START
+    connection.execute(delete(cancellations).where(expired))
+
+
+class Bookings:
+    """Reads bookings from ``engine``, and caches the board's part of them on ``client``."""
+
+    def __init__(self, client: AsyncClient, engine: Engine) -> None:
+        self._engine = engine
+        self._counts: AsyncCache[list[int]] = client.cache(
+            "seats", type=list[int], ttl=COUNTS_TTL, **CACHE_LIMITS
+        )
+        self._notices: AsyncCache[list[Cancellation]] = client.cache(
+            "cancellations", type=list[Cancellation], ttl=_NOTICES_TTL, **CACHE_LIMITS
+        )
+
+    async def counts(self, ids: list[int], *, cached: bool) -> dict[int, int]:
+        """Return the number of reserved seats by activity, or nothing if SQL is unavailable."""
+
+        def load() -> list[int]:
+            query = select(seats.c.activity_id, func.count()).where(seats.c.activity_id.in_(ids))
+            found = dict(self._rows(query.group_by(seats.c.activity_id)))
+            return [found.get(item, 0) for item in ids]
+
+        counts = ids and await _for_board(self._counts, ",".join(map(str, ids)), load, cached)
+        return dict(zip(ids, counts, strict=False))
+
+    async def seats_changed(self) -> None:
+        """Make the board show a booking or its cancellation."""
+        await _optional("refreshing the seat counts", self._counts.invalidate_tags(_ALL))
+
+    async def holders(self, activity_id: int, start: str, limit: int) -> list[Any]:
+        """Return the ``user_id``, ``name`` and ``state`` of seats, from the user ``start`` on."""
+        query = (
+            select(seats.c.user_id, people.c.name, seats.c.state)
+            .outerjoin_from(seats, people, people.c.user_id == seats.c.user_id)
+            .where(seats.c.activity_id == activity_id, seats.c.user_id >= start)
+        )
+        return await run_in_threadpool(self._rows, query.order_by(seats.c.user_id).limit(limit))
+
+    async def record_name(self, user: str, name: str) -> None:
+        """Store the name that organisers see, if the user has a seat."""
+
+        def work(connection: Connection) -> None:
+            if connection.scalar(select(seats.c.state).where(seats.c.user_id == user).limit(1)):
+                row = {"user_id": user, "name": printable(name)[:USER_MAX]}
+                connection.execute(upsert(connection, people, ["user_id"], ["name"]), row)
+
+        write = asyncio.to_thread(transact, self._engine, work, write=True)
+        await _optional("storing a display name", write)
+
+    async def cancellations(self, user: str, limit: int = _NOTICES_SHOWN) -> list[Cancellation]:
+        """Return a user's cancellation notices from SQL, soonest first."""
+        return await run_in_threadpool(self._load_notices, user, limit)
+
+    async def cancellations_for_board(
+        self, user: str | None, *, cached: bool
+    ) -> list[Cancellation]:
+        """Return a visitor's cancellation notices, or none if SQL is unavailable."""
+        if user is None:
+            return []
+        load = partial(self._load_notices, user, _NOTICES_SHOWN)
+        return await _for_board(self._notices, user, load, cached)
+
+    async def activity_deleted(self) -> None:
+        """Make the board show the notices of a deleted activity."""
+        await _optional("refreshing the notices", self._notices.invalidate_tags(_ALL))
+
+    async def dismiss(self, activity_id: int, user: str) -> None:
+        """Delete a user's cancellation notice."""
+        query = delete(cancellations).filter_by(user_id=user, activity_id=activity_id)
+        await run_in_threadpool(
+            transact, self._engine, lambda connection: connection.execute(query), write=True
+        )
+        await _optional("refreshing the notices", self._notices.invalidate(user))
+
+    def _load_notices(self, user: str, limit: int) -> list[Cancellation]:
+        table = cancellations.c
+        query = select(table.activity_id, table.title, table.starts_at).where(
+            table.user_id == user, table.starts_at >= datetime.now(UTC) - _KEPT_AFTER_START
+        )
+        rows = self._rows(query.order_by(table.starts_at, table.activity_id).limit(limit))
+        return [Cancellation(*row) for row in rows]
+
+    def _rows(self, query: Executable) -> list[Any]:
+        return transact(
+            self._engine, lambda connection: list(connection.execute(query)), write=False
+        )
+
+
+async def _for_board(
+    cache: AsyncCache[list[T]], key: str, load: Callable[[], list[T]], cached: bool
+) -> list[T]:
+    read = cache.get(key, load, tags=(_ALL,)) if cached else asyncio.to_thread(load)
+    return await _optional(f"reading the board's {cache.name}", read) or []
+
+
+async def _optional(action: str, work: Awaitable[T]) -> T | None:
+    try:
+        async with asyncio.timeout(OPTIONAL_TIMEOUT):
+            return await work
+    except (FencepostError, SQLAlchemyError, TimeoutError) as error:
+        log.warning("%s failed: %r", action, error)
+        return None

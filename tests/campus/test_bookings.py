@@ -1,0 +1,70 @@
+"""Free seats on the board, the list of bookings, cancellation notices and shared links."""
+
+from dataclasses import replace
+
+import pytest
+
+from campus.running import Forms, campus, open_app
+from campus.test_pages import as_browser, sign_in, submit
+from campus.test_seats import make
+from fencepost.campus.domain import bookings
+
+
+@pytest.fixture(autouse=True)
+def no_timeouts(monkeypatch):
+    """Keep expiry from hiding a missed invalidation, and a slow machine from hiding a result."""
+    monkeypatch.setattr(bookings, "OPTIONAL_TIMEOUT", 60)
+    monkeypatch.setattr(bookings, "COUNTS_TTL", 600)
+
+
+async def test_board_shows_free_seats_and_works_without_them(api):
+    seat = f"/api/activities/{await make(api)}/seats"
+    assert "2 of 2 seats free" in (await api.get("/")).text
+    for method, user, free in (("PUT", "a", 1), ("PUT", "b", 0), ("DELETE", "a", 1)):
+        await api.request(method, f"{seat}/{user}")
+        page = (await api.get("/")).text
+        assert f"{free} of 2 seats free" in page
+        assert ('Book a seat<span class="hidden"> for Chess<' in page) == bool(free)
+    await api.delete(f"{seat}/b")
+    with campus(api).engine.begin() as connection:
+        connection.exec_driver_sql("ALTER TABLE campus_seats RENAME TO hidden")
+    assert "<span>2 seats</span>" in (await api.get("/")).text
+
+
+async def test_seat_holders_are_told_of_a_deletion_until_they_dismiss_it(each_database):
+    async with open_app(each_database) as api:
+        item = await make(api, title="<i>Go")
+        for path in ("ada", "ada/confirmation", "bob"):
+            await api.put(f"/api/activities/{item}/seats/{path}")
+        assert "is cancelled" not in (await sign_in(as_browser(api))).text
+        await api.delete(f"/api/activities/{item}")
+        for path in ("/", "/seats"):
+            assert "&lt;i&gt;Go</strong> on" in (await api.get(path)).text
+        assert "is cancelled" not in (await submit(api, f"/activities/{item}/dismiss")).text
+        for user, expected in (("ada", []), ("bob", [item]), ("eve", [])):
+            notices = (await api.get(f"/api/users/{user}/cancellations")).json()["items"]
+            assert [notice["activity"] for notice in notices] == expected
+
+
+async def test_long_list_of_bookings_has_pages(api, monkeypatch):
+    monkeypatch.setattr("fencepost.campus.pages.seats.HOLDERS_PER_PAGE", 1)
+    item = await make(api)
+    for user in ("bob", "cy"):
+        await api.put(f"/api/activities/{item}/seats/{user}")
+    await sign_in(as_browser(api))
+    first = (await api.get(f"/activities/{item}/seat")).text
+    (more,) = [link for link in Forms(first).links if "start=" in link]
+    second = (await api.get(more)).text
+    assert [(">bob<" in page, ">cy<" in page) for page in (first, second)] == [(1, 0), (0, 1)]
+
+
+@pytest.mark.parametrize("token", [None, "long-enough"])
+async def test_shared_links_in_two_tabs_lead_through_sign_in(settings, token):
+    async with open_app(replace(settings, token=token)) as api:
+        as_browser(api)
+        paths = ("/activities/3/seat", "/seats")
+        forms = {path: Forms((await api.get(path)).text).forms["/sign-in"] for path in paths}
+        for path, form in forms.items():
+            page = await api.post("/sign-in", data=form | {"name": "ada", "token": token})
+            assert (page.status_code, page.url.path) == (200, path)
+        assert (await api.post("/sign-in", data=form | {"name": "eve"})).status_code == 403

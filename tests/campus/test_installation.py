@@ -1,0 +1,62 @@
+"""Commands find the database, the server and the namespace that the data folder last used."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from campus.running import command, open_app
+from fencepost import Refused
+from fencepost.campus.installation import load_settings, remember
+from fencepost.campus.settings import Settings
+
+
+async def test_commands_need_only_the_folder(settings, sqlite_url, server_url):
+    settings = replace(settings, url=None, database=sqlite_url, flusher=False)
+    data = settings.data
+    async with open_app(settings) as api:
+        await api.put("/api/activities/1/likes/ada")
+        for folder in (data, data / "server"):
+            status = await command("likes", "status", "--json", "--data", folder)
+            assert json.loads(status.stdout)["changes"] == 1
+            assert "campus: up to date" in (await command("db", "upgrade", "--data", folder)).output
+            assert (
+                settings.namespace in (await command("doctor", "--json", "--data", folder)).output
+            )
+    with pytest.raises(Refused, match="embedded server still has pending likes"):
+        async with open_app(load_settings(data, url=server_url)):
+            pass
+    assert (await command("likes", "drain", "--data", data)).exit_code == 0
+    async with open_app(load_settings(data, url=server_url)) as api:
+        assert (await api.get("/api/activities/1")).json()["like_count"] == 1
+    assert not settings.sqlite_path.exists()
+    assert load_settings(data).url == server_url
+    assert load_settings(data, url="embedded").url is None
+    assert "incomplete" in (await command("backup", data / "b.zip", "--data", data)).output
+
+
+async def test_password_is_not_stored_and_its_absence_is_an_error(tmp_path):
+    url = f"postgresql://app:hush@/campus?host={tmp_path}"
+    remember(Settings(data=tmp_path, database=url))
+    result = await command("serve", "--port=0", "--data", tmp_path)
+    assert "postgresql://app:***@/campus" in result.output
+    assert "FENCEPOST_DATABASE" in result.output
+    assert ["hush" in path.read_text() for path in tmp_path.iterdir()] == [False]
+    assert load_settings(tmp_path, database=url).database == url
+
+
+def test_another_namespace_neither_inherits_nor_replaces_the_record(tmp_path, sqlite_url, caplog):
+    remember(Settings(data=tmp_path, database=sqlite_url))
+    staging = load_settings(tmp_path, namespace="staging")
+    assert staging.database is None
+    remember(staging)
+    assert "belongs to the namespace 'campus'" in caplog.text
+    assert load_settings(tmp_path) == Settings(data=tmp_path, database=sqlite_url)
+
+
+async def test_new_and_released_flags_have_the_same_effect(tmp_path, monkeypatch):
+    seen = []
+    monkeypatch.setattr("fencepost.campus.serve.run", lambda settings, _: seen.append(settings))
+    for flag in ("--no-jobs", "--no-desk", "--no-leader", "--no-duties"):
+        await command("serve", "--data", tmp_path, flag)
+    assert [(each.desk, each.duties) for each in seen] == [(0, 1), (0, 1), (1, 0), (1, 0)]
