@@ -15,7 +15,7 @@ from fencepost.cache.sessions.sqlalchemy import _may_write
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 from support.releases import RELEASES, release_env
 from support.servers.databases import async_url
-from support.until import until_sync
+from support.until import until, until_sync
 
 
 class Base(DeclarativeBase):
@@ -188,6 +188,27 @@ async def test_more_requests_than_connections_use_their_own_sessions(engine, ser
 
         assert await asyncio.gather(*(request() for _ in range(10))) == [49] * 10
     assert (cache.stats()["loads"], pooled.pool.checkedout()) == (1, 0)
+    await pooled.dispose()
+
+
+async def test_waiter_does_not_keep_the_last_connection_from_the_loader(
+    engine, server_url, namespace
+):
+    pooled = create_async_engine(async_url(str(engine.url)), pool_size=1, max_overflow=0)
+    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
+        cache = client.cache("users")
+
+        @cache.cached("credit")
+        async def credit(session) -> int:
+            return (await session.get(User, 1)).credit
+
+        async with AsyncSession(pooled) as anonymous:
+            async with AsyncSession(pooled) as signed_in:
+                await signed_in.get(User, 2)
+                loading = asyncio.create_task(credit(anonymous))
+                await until(lambda: cache.stats()["loads"])
+                assert await credit(signed_in) == 49
+            assert await loading == (await cache.peek("credit")).value == 49
     await pooled.dispose()
 
 

@@ -6,7 +6,7 @@ import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Hashable, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
@@ -41,10 +41,12 @@ from fencepost.cache.protocol.lookup import (
 from fencepost.cache.protocol.publish import load_uncached
 from fencepost.cache.protocol.refresh import refresh_keys
 from fencepost.cache.protocol.view_check import ViewCheck
-from fencepost.cache.view import current_view
+from fencepost.cache.view import SourceView, current_view
 from fencepost.errors import RefreshRejected, ServerError, Unavailable, WaitTimeout
 
 T = TypeVar("T")
+_CONNECTION_WAIT: Final = 0.5
+_CONNECTION_POLL: Final = 0.01
 
 
 class Reads(CacheBase[T], ABC):
@@ -181,6 +183,12 @@ class Reads(CacheBase[T], ABC):
                 # The caller may need the next load too, so each load gets the full wait.
                 deadline = io.now() + options.wait
             name = object() if options.coalesce == "none" else self._flight_name(key, read)
+            if read.view is not None and await self._starves_flight(name, read.view, deadline):
+                load = self._prepare(load, read, RefreshState())
+                own = await load_uncached(
+                    io, self._context, {key: found}, load, read, "unpublished"
+                )
+                return own[key]
             work = partial(self._refresh, {key: found}, load, read, failure, deadline)
             found = None
             try:
@@ -199,6 +207,22 @@ class Reads(CacheBase[T], ABC):
                 deadline = io.now() + options.wait
         work = partial(self._refresh, {key: NOT_FOUND}, load, read, failure, deadline)
         return (await self._run_unshared(work, read))[key]
+
+    async def _starves_flight(self, name: Hashable, view: SourceView, deadline: float) -> bool:
+        """Return whether this caller holds a connection that a flight's loader seems to wait for.
+
+        Waiting callers could hold the whole pool, so they join only after the loader's first query.
+        """
+        while (flight := self._flights.find(name)) is not None and self._io.now() < deadline:
+            state = flight.state
+            if state.load is None or not state.load.borrows or state.view is None:
+                break
+            if state.view.age() is not None or view.age() is None:
+                break
+            if state.loads and self._io.now() > flight.began + _CONNECTION_WAIT:
+                return True
+            await self._io.sleep(_CONNECTION_POLL)
+        return False
 
     async def _bypass(self, keys: list[str], load: Loader, read: ReadOptions) -> dict[str, Result]:
         """Load for a session that has written, so that it reads its own changes."""
