@@ -13,11 +13,17 @@ from typing import Any, Final, NamedTuple
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.core.signals import request_started
 
 from fencepost import AsyncClient, Client, Refused
+from fencepost._core import forks
 from fencepost.client.base import ClientKwargs
+from fencepost.integrations.django.outages import Guard
+from fencepost.integrations.django.wsgi_loops import DjangoAsyncClient
 
 CLIENT_OPTIONS: Final = ClientKwargs.__optional_keys__
+_STALL_TIMEOUT: Final = 8.0  # A request waits out a stall, as it does with other backends.
+_RECONNECT_TIMEOUT: Final = 0.25
 
 
 class Clients(NamedTuple):
@@ -28,6 +34,7 @@ class Clients(NamedTuple):
 
 
 _clients: Final[dict[object, Clients]] = {}
+_guards: Final[dict[Clients, Guard]] = {}
 
 
 def get_client() -> Client:
@@ -38,6 +45,11 @@ def get_client() -> Client:
 def get_async_client() -> AsyncClient:
     """Return the process's async client for the ``FENCEPOST`` setting. Do not close it."""
     return clients_for(None, {}).aio
+
+
+def get_guard() -> Guard:
+    """Return the circuit breaker for the ``FENCEPOST`` setting."""
+    return guard_for(None, {})
 
 
 def project_settings() -> Mapping[str, Any]:
@@ -58,6 +70,25 @@ def reject_unknown(setting: str, names: Iterable[str], allowed: Collection[str])
 
 def clients_for(location: str | Path | None, options: Mapping[str, Any]) -> Clients:
     """Return the clients for a URL, an embedded server's folder, or the project's server (None)."""
+    forks.adopt_patch()
+    location, options = _resolve(location, options)
+    identity = (location, frozenset(options.items()))
+    return _clients.get(identity) or _clients.setdefault(identity, _create(location, options))
+
+
+def guard_for(location: str | Path | None, options: Mapping[str, Any]) -> Guard:
+    """Return the circuit breaker for a server. Its clients have timeouts that suit requests."""
+    location, options = _resolve(location, options)
+    defaults = {"reconnect_timeout": _RECONNECT_TIMEOUT}
+    if "socket_timeout=" not in str(location):
+        defaults["timeout"] = _STALL_TIMEOUT
+    clients = clients_for(location, {**defaults, **options})
+    return _guards.get(clients) or _guards.setdefault(clients, Guard(*clients))
+
+
+def _resolve(
+    location: str | Path | None, options: Mapping[str, Any]
+) -> tuple[str | Path, Mapping[str, Any]]:
     if not location:
         config = project_settings()
         location = config.get("LOCATION") or os.environ.get("FENCEPOST_URL")
@@ -67,18 +98,26 @@ def clients_for(location: str | Path | None, options: Mapping[str, Any]) -> Clie
             'no server is configured; set FENCEPOST = {"LOCATION": "redis://..."} or FENCEPOST_URL'
         )
     reject_unknown("OPTIONS", options, CLIENT_OPTIONS)
-    identity = (location, frozenset(options.items()))
-    return _clients.get(identity) or _clients.setdefault(identity, _create(location, options))
+    return location, options
 
 
 def _create(location: str | Path, options: Mapping[str, Any]) -> Clients:
     try:
         if isinstance(location, Path):
-            return Clients(
-                Client.embedded(location, **options), AsyncClient.embedded(location, **options)
-            )
-        return Clients(
-            Client.from_url(location, **options), AsyncClient.from_url(location, **options)
-        )
+            sync = Client.embedded(location, **options)
+            aio = DjangoAsyncClient.embedded(location, **options)
+        else:
+            sync = Client.from_url(location, **options)
+            aio = DjangoAsyncClient.from_url(location, **options)
     except Refused as error:
         raise ImproperlyConfigured(f"invalid fencepost LOCATION or OPTIONS: {error}") from error
+    aio.sync_client = sync
+    return Clients(sync, aio)
+
+
+def _adopt_patch(**_: object) -> None:
+    """Prepare the objects that a preloaded project created before gevent patched its worker."""
+    forks.adopt_patch()
+
+
+request_started.connect(_adopt_patch)

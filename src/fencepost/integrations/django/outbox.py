@@ -43,9 +43,15 @@ def relay() -> Relay:
 
 def contains(job_id: str) -> bool:
     """Return whether the caller's transaction sees a row with this stored job id."""
+    return stored_job(job_id) is not None
+
+
+def stored_job(job_id: str) -> bytes | None:
+    """Return the encoded job, if the caller's transaction sees its row."""
     with _connection().cursor() as cursor:
-        cursor.execute("SELECT 1 FROM fencepost_outbox WHERE id = %s", [job_id])
-        return cursor.fetchone() is not None
+        cursor.execute("SELECT record FROM fencepost_outbox WHERE id = %s", [job_id])
+        row = cursor.fetchone()
+    return None if row is None else bytes(row[0])
 
 
 def _connection() -> Any:

@@ -4,19 +4,28 @@ from __future__ import annotations
 
 import bisect
 import contextlib
+import functools
 import json
+import re
 import secrets
 import time
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, cast
 
+import msgspec
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 
 from fencepost import FencepostError, Refused
-from fencepost.integrations.django.clients import get_client, project_settings, reject_unknown
+from fencepost.integrations.django.clients import (
+    get_client,
+    get_guard,
+    project_settings,
+    reject_unknown,
+)
+from fencepost.integrations.django.errors import translating
 from fencepost.integrations.django.tasks import records
 from fencepost.integrations.django.tasks.framework import (
     BaseTaskBackend,
@@ -26,8 +35,13 @@ from fencepost.integrations.django.tasks.framework import (
     signals,
 )
 from fencepost.integrations.django.tasks.records import UNFINISHED_TTL, Record, TaskCall
-from fencepost.integrations.django.tasks.runner import Runner, manage_connections
+from fencepost.integrations.django.tasks.runner import Runner, clear_query_log
 from fencepost.jobs import JobFailed, JobHandle, Jobs, JobStatus, Message
+from fencepost.jobs.options import TaskOptions
+from fencepost.jobs.record import unpack
+from fencepost.jobs.task import Task, Tasks
+from fencepost.jobs.task_api import SyncTask
+from fencepost.port import command, run_sync
 
 _TASK_OPTIONS: Final = ("retries", "backoff", "lease", "time_limit", "crashes", "result_ttl")
 _QUEUE_OPTIONS: Final = ("limit", "history", "max_body", "max_result", "max_dead", "dead_ttl")
@@ -47,6 +61,7 @@ class FencepostBackend(BaseTaskBackend):
     supports_get_result = True
     supports_priority = True
 
+    @translating()
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Send a task and return its ``TaskResult``.
 
@@ -59,15 +74,7 @@ class FencepostBackend(BaseTaskBackend):
             OutcomeUnknown: The task may have been sent.
         """
         self.validate_task(task)
-        call = TaskCall(
-            path=task.module_path,
-            arguments=json.dumps(normalize_json([args, kwargs])),
-            backend=self.alias,
-            queue=task.queue_name,
-            priority=int(task.priority),
-            enqueued_at=time.time(),
-            run_after=None if task.run_after is None else task.run_after.timestamp(),
-        )
+        call = self._call(task, args, kwargs, time.time())
         # Jobs that are due in the same millisecond run in the order of their ids.
         id = f"{time.time_ns():016x}{secrets.token_hex(16)}"
         result = Record(id, call, []).result("READY")
@@ -75,24 +82,25 @@ class FencepostBackend(BaseTaskBackend):
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
+    @translating()
     def get_result(self, result_id: str) -> Any:
         """Return a task's current ``TaskResult``.
 
         Raises:
             TaskResultDoesNotExist: The id is unknown, was rolled back, or has passed ``result_ttl``.
         """
-        client, id = get_client(), str(result_id)
-        if (record := records.load(client, id)) is None:
+        guard, id = get_guard(), str(result_id)
+        if (record := records.load(guard, id) or self._unrecorded(id)) is None:
             raise exceptions.TaskResultDoesNotExist(result_id)
         handle = self.queue(record.call.queue).handle(id)
         status = _status(handle)
         if status.state == "gone":
             raise exceptions.TaskResultDoesNotExist(result_id)
-        record = records.load(client, id) or record  # It must be at least as recent as the status.
+        record = records.load(guard, id) or record  # It must be at least as recent as the status.
         if status.state in ("due", "ready", "running"):
             return record.result("RUNNING" if status.state == "running" else "READY")
         if status.state != "done":
-            reason = status.counts.why if status.state == "dead" else "the task was cancelled"
+            reason = status.counts.reason if status.state == "dead" else "the task was cancelled"
             return _failure(record, status, reason)
         try:
             return record.result("SUCCESSFUL", *handle.result())
@@ -107,6 +115,20 @@ class FencepostBackend(BaseTaskBackend):
         if identity not in _queues:
             _queues.setdefault(identity, self._create_queue(name))
         return _queues[identity]
+
+    def schedule(
+        self,
+        task: Any,
+        name: str,
+        expression: str,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        policies: Mapping[str, Any],
+    ) -> None:
+        """Register a cron schedule for a task. Applications use ``@cron`` instead."""
+        call, tasks = self._call(task, args, kwargs, 0.0), self._tasks(task.queue_name)
+        options = {**tasks.options, **policies, "name": name, "priority": _level(call.priority)}
+        tasks.queue.cron(expression, args=[call], **options)(tasks.runner.run)
 
     def check(self, **kwargs: object) -> list[Any]:
         """Report invalid settings to Django's system checks."""
@@ -125,18 +147,32 @@ class FencepostBackend(BaseTaskBackend):
         queue = client.jobs(
             name if self.alias == "default" else f"{self.alias}.{name}", **queue_options
         )
-        queue.middleware(manage_connections)
+        queue.middleware(clear_query_log)
         ttl = options["result_ttl"]
         seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
-        runner = Runner(client, type(self), options["retries"], seconds)
-        # A priority belongs to a fencepost task, so each one has its own registration.
-        for level in range(len(_PRIORITY_BANDS) + 1):
-            queue.job(name=_job_name(level), priority=level, **options)(runner.run)
+        runner = Runner(get_guard(), type(self), options["retries"], seconds)
+        queue.tasks = _DjangoTasks(queue, runner, options)
         return queue
 
+    def _tasks(self, queue: str) -> _DjangoTasks:
+        return cast("_DjangoTasks", self.queue(queue).tasks)
+
+    def _call(
+        self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], now: float
+    ) -> TaskCall:
+        return TaskCall(
+            path=task.module_path,
+            arguments=json.dumps(normalize_json([args, kwargs])),
+            backend=self.alias,
+            queue=task.queue_name,
+            priority=int(task.priority),
+            enqueued_at=now,
+            run_after=None if task.run_after is None else task.run_after.timestamp(),
+        )
+
     def _message(self, id: str, call: TaskCall) -> Message:
-        level = len(_PRIORITY_BANDS) - bisect.bisect_right(_PRIORITY_BANDS, call.priority)
-        job = self.queue(call.queue).task(_job_name(level)).named(id, remember=_REMEMBER_ID)
+        task = self._tasks(call.queue).job(call.path, _level(call.priority))
+        job = task.named(id, remember=_REMEMBER_ID)
         if call.run_after is not None:
             job = job.at(datetime.fromtimestamp(call.run_after, UTC))
         return job.message(call)
@@ -144,19 +180,56 @@ class FencepostBackend(BaseTaskBackend):
     def _send(self, id: str, call: TaskCall) -> None:
         message = self._message(id, call)
         ttl = UNFINISHED_TTL + max((call.run_after or 0) - call.enqueued_at, 0)
-        if _in_outbox_transaction():
-            from fencepost.integrations.django import outbox  # SQLAlchemy is optional.
-
-            outbox.add(message)
-            with contextlib.suppress(FencepostError):  # The worker creates a missing record.
-                records.save(get_client(), id, call, None, ttl)
-        else:
-            records.save(get_client(), id, call, None, ttl)
+        if not _in_outbox_transaction():
+            records.save(get_guard(), id, call, None, ttl)
             self.queue(call.queue).add_many([message])
+            return
+        from fencepost.integrations.django import outbox  # SQLAlchemy is optional.
+
+        outbox.add(message)
+
+        def save_record() -> None:
+            with contextlib.suppress(FencepostError):  # The worker creates a missing record.
+                records.save(get_guard(), id, call, None, ttl)
+
+        connection = transaction.get_connection(project_settings()["OUTBOX"])
+        if connection.in_atomic_block:
+            connection.on_commit(save_record)  # The transaction must not wait for the server.
+
+    def _unrecorded(self, id: str) -> Record | None:
+        """Find a task of the outbox whose record does not exist yet, in the order that it moves."""
+        if not project_settings().get("OUTBOX") or not re.fullmatch("[0-9a-f]{48}", id):
+            return None
+        from fencepost.integrations.django import outbox  # SQLAlchemy is optional.
+
+        guard, stored = get_guard(), outbox.stored_job(id)
+        for name in self.queues or ["default"]:
+            read = command("HGET", self.queue(name).binding.context.keys.bodies, id, resend=True)
+            stored = stored or run_sync(guard.port.run(read))
+        if not stored:
+            return records.load(guard, id)
+        return Record(id, msgspec.convert(unpack(stored).args[0], TaskCall), [])
 
 
-def _job_name(level: int) -> str:
-    return f"django.task.{level}"
+class _DjangoTasks(Tasks):
+    """Treats every unregistered dotted name as a Django task, because Django has no registry."""
+
+    def __init__(self, queue: Jobs, runner: Runner, options: Mapping[str, Any]) -> None:
+        super().__init__()
+        self.queue, self.runner, self.options = queue, runner, options
+        self.job = functools.lru_cache(4096)(self._create)
+        self.job("django.task", 0)  # Reject invalid options now.
+
+    def find(self, name: str) -> Task[..., Any]:
+        return super().find(name) if name in self.by_name or "." not in name else self.job(name, 0)
+
+    def _create(self, name: str, level: int) -> SyncTask[..., Any]:
+        options = TaskOptions(name=name, priority=level, **self.options)
+        return SyncTask(self.queue, self.runner.run, options, None)
+
+
+def _level(priority: int) -> int:
+    return len(_PRIORITY_BANDS) - bisect.bisect_right(_PRIORITY_BANDS, priority)
 
 
 def _in_outbox_transaction() -> bool:

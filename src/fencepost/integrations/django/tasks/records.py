@@ -18,7 +18,7 @@ import msgspec
 from django.conf import settings
 from django.utils.module_loading import import_string
 
-from fencepost import Client
+from fencepost.integrations.django.outages import Guard
 from fencepost.integrations.django.tasks.framework import base
 from fencepost.port import command, run_sync, script
 
@@ -94,17 +94,18 @@ class Record:
         return result
 
 
-def save(client: Client, id: str, call: TaskCall, attempt: Attempt | None, ttl: float) -> Record:
+def save(guard: Guard, id: str, call: TaskCall, attempt: Attempt | None, ttl: float) -> Record:
     """Store the call and an attempt for ``ttl`` seconds, and return the whole record."""
     encode = msgspec.json.encode
     field = (0, b"") if attempt is None else (attempt.fence, encode(attempt))
-    request = _RECORD((_key(client, id),), (encode(call), *field, int(ttl * 1000)))
-    return _parse(id, run_sync(client.port.run(request)))
+    request = _RECORD((_key(guard, id),), (encode(call), *field, int(ttl * 1000)))
+    port = guard.port if attempt is None else guard.worker_port
+    return _parse(id, run_sync(port.run(request)))
 
 
-def load(client: Client, id: str) -> Record | None:
+def load(guard: Guard, id: str) -> Record | None:
     """Return a task's record, or None if there is none."""
-    reply = run_sync(client.port.run(command("HGETALL", _key(client, id), resend=True)))
+    reply = run_sync(guard.port.run(command("HGETALL", _key(guard, id), resend=True)))
     return _parse(id, reply) if reply else None
 
 
@@ -115,8 +116,8 @@ def _parse(id: str, reply: list[bytes] | dict[bytes, bytes]) -> Record:
     return Record(id, call, sorted(attempts, key=lambda attempt: attempt.fence))
 
 
-def _key(client: Client, id: str) -> str:
-    return f"{quote(client.namespace)}:django-task:{quote(id, errors='replace')}"
+def _key(guard: Guard, id: str) -> str:
+    return f"{quote(guard.client.namespace)}:django-task:{quote(id, errors='replace')}"
 
 
 def _datetime(timestamp: float | None) -> datetime | None:

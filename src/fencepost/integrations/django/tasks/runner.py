@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import logging
 import os
@@ -12,32 +13,31 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from django.db import close_old_connections, reset_queries
+from django.db import reset_queries
 
-from fencepost import Client, FencepostError
+from fencepost import FencepostError
+from fencepost._core.hints import lazy_signature
+from fencepost.integrations.django.outages import Guard
 from fencepost.integrations.django.tasks import records
 from fencepost.integrations.django.tasks.framework import base, normalize_json, signals
 from fencepost.integrations.django.tasks.records import UNFINISHED_TTL, Attempt, Record, TaskCall
 from fencepost.jobs import Cancel, Job, Snooze, this_job
+from fencepost.jobs.record import UnknownTask
 
 log = logging.getLogger("fencepost.django")
 
 
-def manage_connections(_job: Job) -> Iterator[None]:
-    """Job middleware that treats database connections as Django does around a request."""
+def clear_query_log(_job: Job) -> Iterator[None]:
+    """Job middleware that clears the query log, as Django does before a request."""
     reset_queries()
-    close_old_connections()
-    try:
-        yield
-    finally:
-        close_old_connections()
+    yield
 
 
 @dataclass(frozen=True)
 class Runner:
     """The job handler of a backend. ``sender`` is the backend's class, for Django's signals."""
 
-    client: Client
+    guard: Guard
     sender: type
     retries: int
     result_ttl: float
@@ -45,9 +45,12 @@ class Runner:
     def run(self, call: TaskCall) -> tuple[float, str]:
         """Call the task, and return its finishing time and its return value as JSON."""
         job = this_job()
+        job.name = call.path  # Release 0.2.0 stored one job name for all tasks.
+        call.enqueued_at = call.enqueued_at or time.time()  # A schedule stores no time.
+        _require_known(call)
         attempt = Attempt(job.fence, f"{socket.gethostname()}:{os.getpid()}", time.time())
         try:
-            record = records.save(self.client, job.id, call, attempt, UNFINISHED_TTL)
+            record = records.save(self.guard, job.id, call, attempt, UNFINISHED_TTL)
         except FencepostError as error:
             log.warning(
                 "task %s is postponed, because its start was not recorded: %s", job.id, error
@@ -77,13 +80,25 @@ class Runner:
             attempt if old.fence == attempt.fence else old for old in record.attempts
         ]
         try:
-            records.save(self.client, record.id, record.call, attempt, ttl)
+            records.save(self.guard, record.id, record.call, attempt, ttl)
         except FencepostError as error:
             log.warning("the details of task %s were not recorded: %s", record.id, error)
 
     def _announce(self, job: Job, result: Any) -> None:
         if not job.lost:
             signals.task_finished.send_robust(self.sender, task_result=result)
+
+
+def _require_known(call: TaskCall) -> None:
+    """Leave the job to a newer worker if this one lacks the task or one of its parameters."""
+    try:
+        task, (args, kwargs) = call.task(), json.loads(call.arguments)
+        function = task.func
+        # A decorator may accept arguments that the function behind it does not.
+        if inspect.unwrap(function) is function:
+            lazy_signature(function).bind_partial(*[None] * task.takes_context, *args, **kwargs)
+    except (ImportError, TypeError) as error:
+        raise UnknownTask(f"this worker cannot run the task {call.path!r}: {error}") from error
 
 
 def _call(result: Any) -> str:

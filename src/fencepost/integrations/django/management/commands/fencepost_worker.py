@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import sys
 import threading
 from argparse import ArgumentParser
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ from typing import Any
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
+from django.utils import autoreload
 from django.utils.module_loading import autodiscover_modules
 
 from fencepost.errors import FencepostError
@@ -37,17 +39,49 @@ class Command(BaseCommand):
         add("--concurrency", type=int, default=10, help="Threads per queue (default: 10).")
         add("--grace", type=float, default=20, help="Seconds to finish on shutdown (default: 20).")
         add("--burst", action="store_true", help="Exit as soon as no task is due.")
+        add("--reload", action="store_true", help="Restart when the code changes (development).")
 
     def handle(self, *args: str, **options: Any) -> None:
         """Work until a signal arrives or, with ``--burst``, until nothing is due."""
+        if not options["reload"]:
+            self._run(options, _Shutdown())
+        elif options["burst"]:
+            raise CommandError("--reload cannot be combined with --burst")
+        else:
+            self._run_with_reloader(options)
+
+    def execute(self, *args: str, **options: Any) -> Any:
+        """With ``--reload``, postpone the system checks, so that a typo does not end the command."""
+        options["check_later"] = options["reload"] and not options["skip_checks"]
+        options["skip_checks"] |= options["reload"]
+        return super().execute(*args, **options)
+
+    def _run_with_reloader(self, options: dict[str, Any]) -> None:
+        shutdown, running = _Shutdown(), threading.Lock()
+
+        def run() -> None:
+            with running:
+                if options["check_later"]:
+                    self.check()
+                self._run(options, shutdown)
+
+        try:
+            autoreload.run_with_reloader(run)
+        finally:  # The reloader exits to restart, so let the running tasks finish first.
+            code = getattr(sys.exception(), "code", 0)
+            shutdown.exit_code = code if isinstance(code, int) else 0
+            shutdown.request()
+            running.acquire()
+
+    def _run(self, options: dict[str, Any], shutdown: _Shutdown) -> None:
         autodiscover_modules("tasks")  # These modules may register schedules and middleware.
         try:
-            self._work(_queues(options["backend"], options["queue"] or []), options)
+            self._work(_queues(options["backend"], options["queue"] or []), options, shutdown)
         except (FencepostError, ImproperlyConfigured) as error:
             raise CommandError(str(error)) from error
 
-    def _work(self, queues: list[Jobs], options: dict[str, Any]) -> None:
-        config, shutdown = project_settings(), _Shutdown()
+    def _work(self, queues: list[Jobs], options: dict[str, Any], shutdown: _Shutdown) -> None:
+        config = project_settings()
         services = [f"queue {queue.name}" for queue in queues]
         services += ["the outbox"] if config.get("OUTBOX") else []
         services += [f"likes {name}" for name in config.get("LIKES", ())]
@@ -70,7 +104,7 @@ class Command(BaseCommand):
         if shutdown.requested.is_set() and any(worker.abandoned for worker in shutdown.workers):
             self.stderr.write("Exiting with unfinished tasks; another worker will run them again.")
             self.stdout.flush()
-            os._exit(0)  # A normal exit could wait for their threads.
+            os._exit(shutdown.exit_code)  # A normal exit could wait for their threads.
 
 
 class _Shutdown:
@@ -78,6 +112,7 @@ class _Shutdown:
 
     def __init__(self) -> None:
         self.requested = threading.Event()
+        self.exit_code = 0
         self.workers: list[Worker] = []
 
     def request(self, number: int = signal.SIGTERM, _frame: object = None) -> None:

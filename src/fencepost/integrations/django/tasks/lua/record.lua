@@ -7,7 +7,10 @@
 local record = KEYS[1]
 local call, fence, attempt, ttl_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 
-redis.call('HSET', record, 'call', call)
+-- A sender can arrive after the worker, and must then keep the TTL that the worker chose.
+if redis.call('HSET', record, 'call', call) == 0 and attempt == '' then
+  return redis.call('HGETALL', record)
+end
 if attempt ~= '' then redis.call('HSET', record, fence, attempt) end
 redis.call('PEXPIRE', record, ttl_ms)
 return redis.call('HGETALL', record)

@@ -1,0 +1,60 @@
+"""Run Django tasks on a schedule."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar
+
+from django.conf import settings
+
+from fencepost.errors import Refused
+from fencepost.integrations.django.tasks.backend import FencepostBackend
+from fencepost.integrations.django.tasks.framework import base
+
+T = TypeVar("T")
+
+
+def cron(
+    expression: str,
+    *,
+    tz: str | None = None,
+    missed: str = "one",
+    overlap: str = "skip",
+    args: Sequence[Any] = (),
+    kwargs: Mapping[str, Any] | None = None,
+    name: str | None = None,
+) -> Callable[[T], T]:
+    """Return a decorator that schedules a Django task. Put it above ``@task`` in a ``tasks.py``.
+
+    The task is returned unchanged. With another backend, as in tests, nothing is scheduled.
+
+    Args:
+        expression: Minute, hour, day of month, month and weekday, or an alias like ``@daily``.
+        tz: IANA name of the expression's time zone. The default is ``TIME_ZONE``.
+        missed: Runs to catch up on after an outage: ``"one"``, ``"all"`` or ``"skip"``.
+        overlap: Whether to ``"skip"`` or ``"allow"`` a run while the previous one is unfinished.
+        args: Positional arguments for each run.
+        kwargs: Keyword arguments for each run.
+        name: Identifies the schedule. The default is the task's path.
+
+    Raises:
+        Refused: An argument is invalid, or the decorated object is not a task.
+    """
+    if not isinstance(args, list | tuple):
+        raise Refused(f"args must be a tuple or a list, got {args!r}")
+
+    def decorate(task: Any) -> Any:
+        if not isinstance(task, base.Task):
+            raise Refused(f"@cron must be above @task, got {task!r}")
+        if isinstance(backend := task.get_backend(), FencepostBackend):
+            policies = {
+                "tz": tz or settings.TIME_ZONE or "UTC",
+                "missed": missed,
+                "overlap": overlap,
+            }
+            backend.schedule(
+                task, name or task.module_path, expression, args, kwargs or {}, policies
+            )
+        return task
+
+    return decorate
