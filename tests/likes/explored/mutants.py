@@ -630,6 +630,9 @@ MUTANTS = [
         "read",
         (("(cached[at] or cached[3] and '0') ~= '0'", "false"),),
     ),
+    Mutant(
+        "ack weakens the tombstone of a deletion", "tombstoned", "ack", (("cached[2] or 1", "1"),)
+    ),
     # SQL
     Mutant("SQL takes any epoch", "emptied_twice", model=AnyEpoch),
     Mutant("SQL takes any fence", "flushers_part_by_part", model=AnyFence),

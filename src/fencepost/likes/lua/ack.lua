@@ -42,7 +42,7 @@ if gone == '1' then redis.call('UNLINK', header, tokens) end
 if gone == '1' and left == 0 then
   redis.call('ZREM', due, item)
   redis.call('ZREM', since, item)
-  redis.call('HSET', header, '#gone', 1, '#e', epoch)
+  redis.call('HSET', header, '#gone', cached[2] or 1, '#e', epoch)
   redis.call('PEXPIRE', header, gone_ms)
   return {'GONE'}
 end
