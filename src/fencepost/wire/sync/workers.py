@@ -33,7 +33,7 @@ class Workers:
         try:
             self._threads[0].start()
         except RuntimeError:  # For example, the interpreter is shutting down.
-            with contextlib.suppress(Empty):
+            with contextlib.suppress(queue.Empty):
                 while True:
                     self._queue.get_nowait()()
 
