@@ -28,6 +28,7 @@ from fencepost.journal.backpressure import Backpressure, Level, read_level, scor
 from fencepost.journal.flusher import FlushStats, drain_all, flush_forever, log_unflushed
 from fencepost.journal.loss import LossLog
 from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, open_now
+from fencepost.sql.owner import owner_of
 
 T = TypeVar("T")
 _FLUSH_TIMEOUT: Final = 10.0
@@ -96,6 +97,7 @@ class WriteBehindBase(ABC, Generic[T]):
             )
             for number in range(shards)
         ]
+        self._owner = owner_of(self._shards, cache._local._client)  # noqa: SLF001
         self._epochs: list[ShardEpoch | None] = [None] * shards
         self._flush_stats = FlushStats(SaveReport())
         self._backpressure = Backpressure(options, shards, "the source")
@@ -168,7 +170,11 @@ class WriteBehindBase(ABC, Generic[T]):
 
     async def _open_group(self, number: int, callers: Sequence[None]) -> list[ShardEpoch | None]:
         opened = await open_now(
-            self._io, self._shards[number], behind.minimum_epoch(self._io), self._loss_log
+            self._io,
+            self._shards[number],
+            behind.minimum_epoch(self._io),
+            self._loss_log,
+            self._owner.bind,
         )
         return [opened] * len(callers)
 
@@ -190,6 +196,7 @@ class WriteBehindBase(ABC, Generic[T]):
             self._io, self._shards[number], self._epochs[number], names
         )
         self._flush_stats.done += report
+        await self._owner.refresh(self._io)
         return report
 
     async def _drain(self, within: Duration) -> int:
@@ -325,6 +332,14 @@ class AsyncWriteBehind(WriteBehindBase[T]):
         """
         return await self._retry(names)
 
+    async def adopt_database(self) -> None:
+        """Move the journal and its pending changes to this object's database.
+
+        Processes of the former database get ``ConfigMismatch`` from then on. If the call is
+        interrupted, repeat it.
+        """
+        await self._owner.adopt(self._io)
+
     async def drain(self, within: Duration = 10.0) -> int:
         """Flush until no value is unsaved or ``within`` has passed, and return how many remain."""
         return await self._drain(within)
@@ -340,8 +355,9 @@ class AsyncWriteBehind(WriteBehindBase[T]):
         drain = validate.seconds("drain", drain, -math.inf)
         await self._check_before_flushing()
         try:
-            async with in_a_task(self._cache.name, self._flush_forever):
-                yield self._flush_stats
+            with self._owner.presence.flushing():
+                async with in_a_task(self._cache.name, self._flush_forever):
+                    yield self._flush_stats
         finally:
             await log_unflushed(self._shards[0], self._drain(drain))
 
@@ -415,6 +431,14 @@ class WriteBehind(WriteBehindBase[T]):
         """
         return run_sync(self._retry(names))
 
+    def adopt_database(self) -> None:
+        """Move the journal and its pending changes to this object's database.
+
+        Processes of the former database get ``ConfigMismatch`` from then on. If the call is
+        interrupted, repeat it.
+        """
+        run_sync(self._owner.adopt(self._io))
+
     def drain(self, within: Duration = 10.0) -> int:
         """Flush until no value is unsaved or ``within`` has passed, and return how many remain."""
         return run_sync(self._drain(within))
@@ -430,7 +454,10 @@ class WriteBehind(WriteBehindBase[T]):
         drain = validate.seconds("drain", drain, -math.inf)
         run_sync(self._check_before_flushing())
         try:
-            with in_a_thread(self._cache.name, self._flush_forever):
+            with (
+                self._owner.presence.flushing(),
+                in_a_thread(self._cache.name, self._flush_forever),
+            ):
                 yield self._flush_stats
         finally:
             run_sync(log_unflushed(self._shards[0], self._drain(drain)))

@@ -152,6 +152,25 @@ def flush(seconds: float, as_json: bool, **options: Any) -> None:
 
 @likes.command()
 @_common_options
+@click.confirmation_option(prompt="Save all pending and future likes to this database?")
+def adopt(as_json: bool, **options: Any) -> None:
+    """Move the journal and its pending changes to this database.
+
+    Processes that use the former database are rejected from then on.
+    """
+
+    async def run(cache: AnyLikes) -> int:
+        await call(cache.adopt_database)
+        items = (await call(cache.backlog)).items
+        summary = f"adopted the database {_location(cache)}; {items} items are pending"
+        _print(as_json, {"pending": items}, summary)
+        return 0
+
+    run_command(run, options)
+
+
+@likes.command()
+@_common_options
 @_sample_option
 def audit(sample: int | None, as_json: bool, **options: Any) -> None:
     """Compare cached likes, SQL rows and counts. Exits 1 if they differ."""

@@ -223,6 +223,7 @@ async def open_now(
     shard: Shard,
     least: int = 0,
     on_incident: Callable[[Port, Shard, Incident, str], Awaitable[None]] | None = None,
+    bind: Callable[[Port, Shard], Awaitable[bool]] | None = None,
 ) -> ShardEpoch | None:
     """Return the shard's current epoch, or start a new one. Return None after a conflict.
 
@@ -231,6 +232,7 @@ async def open_now(
         shard: The shard to open.
         least: A new epoch will be greater than this.
         on_incident: Called with the cause and the server identity if data may have been lost.
+        bind: Assigns the shard to the caller's database. See ``fencepost.journal.owner``.
 
     Raises:
         Refused: The server may evict the journal.
@@ -240,6 +242,9 @@ async def open_now(
     epoch: int | None = await io.call(shard.store.epoch, shard.shard_id)
     record = await read_record(io, shard)
     await _check_eviction(io, shard, record.policy)
+    # This must follow the read. If another database takes the shard later, the epoch that was read ends.
+    if bind is not None and not await bind(io, shard):
+        return None
     incident = await _find_incident(io, shard, epoch, record)
     matches = epoch is None or record.epoch == str(epoch)
     if incident is None and matches and record.identity == record.server:
@@ -346,7 +351,7 @@ async def _check_same_source(io: Port, shard: Shard) -> None:
         raise ConfigMismatch(
             f"{shard.feature} {shard.name!r}: {pending} items on this server have pending changes for "
             "another database, or were written without a gate. Use the original database, or drain "
-            f"them with the original settings. If it no longer exists, delete {shard.keys.due!r}"
+            "them with the original settings. To save them to this database, call adopt_database()"
         )
 
 

@@ -103,6 +103,14 @@ class AsyncLikes(LikesBase):
             for _ in range(self.options.max_loads)
         ]
 
+    async def adopt_database(self) -> None:
+        """Move the journal and its pending changes to this object's database.
+
+        Processes of the former database get ``ConfigMismatch`` from then on. If the call is
+        interrupted, repeat it.
+        """
+        await self._adopt_database(self._io)
+
     async def check(self) -> None:
         """Connect and verify the setup. Call this when the application starts.
 
@@ -349,8 +357,9 @@ class AsyncLikes(LikesBase):
         """
         limit = time_limit("drain", drain)
         try:
-            async with in_a_task(self.name, self._flush_loop(self._io)):
-                yield self._flush_stats
+            with self._owner.presence.flushing():
+                async with in_a_task(self.name, self._flush_loop(self._io)):
+                    yield self._flush_stats
         finally:
             await log_unflushed(self._shards[0], self.drain(limit))
 

@@ -44,6 +44,7 @@ from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.stats import LikeCounters
 from fencepost.likes.store import Id, LikeStore, Poisoned
 from fencepost.observe import OnceAMinute
+from fencepost.sql.owner import owner_of
 from fencepost.wire.cluster.slots import Slots
 from fencepost.wire.replication import ReplicationRequirement
 
@@ -109,6 +110,7 @@ class LikesBase(ABC):
             )
             for number in range(count)
         ]
+        self._owner = owner_of(self._shards, client)
         self._sampler: Sampler | None = client.samplers.add(self, f"likes:{keys.escape(name)}")
         self._commit_joiners = [partial(self._join_commit, number) for number in range(count)]
         self._known = EpochTable(count, self._on_new_epoch)
@@ -216,7 +218,12 @@ class LikesBase(ABC):
     async def _open_group(
         self, io: Port, number: int, callers: Sequence[None]
     ) -> list[ShardEpoch | None]:
-        return [await open_now(io, self._shards[number], on_incident=self._loss_log)] * len(callers)
+        shard, bind = self._shards[number], self._owner.bind
+        return [await open_now(io, shard, on_incident=self._loss_log, bind=bind)] * len(callers)
+
+    async def _adopt_database(self, io: Port) -> None:
+        await self._owner.adopt(io)
+        await self._check(io)
 
     async def _check(self, io: Port) -> None:
         if self.options.replicated == "aof":
@@ -371,6 +378,7 @@ class LikesBase(ABC):
             io, self._shards[number], self._known[number], items
         )
         self._flush_stats.done += report
+        await self._owner.refresh(io)
         return report
 
     def _flush_loop(self, io: Port) -> Work:

@@ -78,6 +78,14 @@ class Likes(LikesBase):
             for _ in range(self.options.max_loads)
         ]
 
+    def adopt_database(self) -> None:
+        """Move the journal and its pending changes to this object's database.
+
+        Processes of the former database get ``ConfigMismatch`` from then on. If the call is
+        interrupted, repeat it.
+        """
+        run_sync(self._adopt_database(self._io))
+
     def check(self) -> None:
         """Connect and verify the setup. Call this when the application starts.
 
@@ -314,7 +322,10 @@ class Likes(LikesBase):
         """
         limit = time_limit("drain", drain)
         try:
-            with in_a_thread(self.name, self._flush_loop(self._io)):
+            with (
+                self._owner.presence.flushing(),
+                in_a_thread(self.name, self._flush_loop(self._io)),
+            ):
                 yield self._flush_stats
         finally:
             run_sync(log_unflushed(self._shards[0], self._drain(limit)))

@@ -1,0 +1,81 @@
+"""Two databases compete for one journal, and neither detects the other's process."""
+
+from functools import partial
+
+import pytest
+
+from fencepost._core import keys
+from fencepost.journal.owner import BIND, Database, Owner
+from fencepost.journal.protocol import ShardId, open_now
+from fencepost.likes import LikeOptions
+from fencepost.likes.protocol import flush, state
+from fencepost.likes.protocol.shard import Shard
+from fencepost.testing import Faults, Scenario, explore
+from fencepost.testing.models.likes import ModelLikes
+from support.explore import clean, found, mutate_script
+
+
+class Undetected:
+    def join(self, channel):
+        pass
+
+    async def in_use(self, io, channel):
+        return False
+
+
+def scenario(bind=BIND, **options):
+    """Each process likes as its own user, so a row shows which process accepted it."""
+    stores = {name: ModelLikes({"post": []}, {"likes:l:000": 1}) for name in ("live", "copy")}
+
+    async def process(name, io):
+        async def shared_open():
+            owner = Owner([shard], partial(Database, name), Undetected())
+            owner.bind_script = bind
+            return await open_now(io, shard, bind=owner.bind)
+
+        shard = Shard(
+            "l",
+            keys.like_shard("fp", "l", 0),
+            ShardId("likes:l", 0, 1),
+            stores[name],
+            LikeOptions(shards=1, rounds=4),
+            shared_open=shared_open,
+        )
+        _, known = await state.set_like(io, shard, None, "post", name, True)
+        await flush.flush_items(io, shard, known, ["post"])
+        return "saved"
+
+    def invariant(view):
+        for name, store in stores.items():
+            likers = store.state.item("post").likers
+            if likers - {name}:
+                return f"{name} saved a like of the other database"
+            if view.results.get(name) == "saved" and not likers:
+                return f"{name} lost its like"
+        return None
+
+    actors = {name: partial(process, name) for name in stores}
+    return Scenario(actors=actors, cells=[*stores.values()], invariant=invariant, **options)
+
+
+def test_no_like_reaches_the_other_database(scratch):
+    clean(explore(scenario(), server=scratch))
+
+
+@pytest.mark.explore
+def test_no_like_reaches_the_other_database_with_a_lost_reply(scratch):
+    clean(
+        explore(
+            scenario(faults=Faults(on=frozenset({"bind", "set_owner", "open"}))), server=scratch
+        )
+    )
+
+
+@pytest.mark.parametrize(
+    ("check", "replacement"),
+    [("redis.call('ZCARD', due) > 0", "false"), ("not current and force ~= '1'", "true")],
+    ids=["pending changes", "end of the epoch"],
+)
+def test_control_without_a_check_the_databases_mix(scratch, check, replacement):
+    mutant = mutate_script(BIND, check, replacement)
+    found(explore(scenario(mutant), server=scratch), "other database", "lost its like")
