@@ -11,7 +11,7 @@ from fencepost import Client
 from fencepost.errors import Refused
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import users
-from fencepost.likes.sql import poison as sql_poison
+from fencepost.likes.sql import dead_letters
 from likes.test_protocol import dirty_item, play_every_order
 from support.worlds.likes import (
     NEVER,
@@ -100,7 +100,7 @@ def reject_with_trigger(lab: Lab, change: str) -> None:
 @pytest.mark.parametrize("room", [1_000, 0])
 def test_rejected_deletion_raises(lab: Lab, monkeypatch: pytest.MonkeyPatch, room: int) -> None:
     """The unlike is dead-lettered, or stays in the journal if there is no room."""
-    monkeypatch.setattr(sql_poison, "KEPT_MAX", room)
+    monkeypatch.setattr(dead_letters, "KEPT_MAX", room)
     item, other = lab.item("u1", "u2"), lab.item("u1")
     reject_with_trigger(lab, f"DELETE ON activities_likes WHEN OLD.activity_id = {item}")
     with pytest.raises(Refused, match=f"^1 of .* 1 remain, .*item {item}: not that"):
@@ -116,7 +116,7 @@ def test_rejected_deletion_raises(lab: Lab, monkeypatch: pytest.MonkeyPatch, roo
 def test_unlike_blocked_by_stuck_changes_raises(
     make_lab: LabMaker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sql_poison, "KEPT_MAX", 0)
+    monkeypatch.setattr(dead_letters, "KEPT_MAX", 0)
     lab = make_lab(batch_changes=1)
     item = lab.item("u1")
     reject_with_trigger(lab, "INSERT ON activities_likes")

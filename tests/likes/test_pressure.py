@@ -35,7 +35,7 @@ from fencepost.journal.backpressure import Backpressure, Level
 from fencepost.likes import LikeOptions, LikeResult, SqlLikes
 from fencepost.likes.protocol.audit import audit_item
 from fencepost.likes.scripts import SCRIPTS
-from fencepost.likes.sql import poison as sql_poison
+from fencepost.likes.sql import dead_letters
 from fencepost.likes.store import Change, Committed, ItemBatch, ShardId
 from fencepost.observe import Event, SetAside
 from fencepost.sql import failures
@@ -181,7 +181,7 @@ def test_rejected_row_next_to_an_already_committed_item(strict: Engine) -> None:
 
 
 def test_dead_letters_are_bounded(strict: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sql_poison, "KEPT_MAX", 1)
+    monkeypatch.setattr(dead_letters, "KEPT_MAX", 1)
     store = opened(strict)
     done = store.commit(SHARD, 1, 1, batches(*MIXED))
     assert sorted(letter.kept for letter in done.poison) == [False, True]
@@ -259,7 +259,7 @@ def test_change_stays_in_the_journal_when_dead_letters_are_full(
     strict_lab: Lab, strict: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lab = strict_lab
-    monkeypatch.setattr(sql_poison, "KEPT_MAX", 0)
+    monkeypatch.setattr(dead_letters, "KEPT_MAX", 0)
     lab.like(1, "nobody")
     lab.like(1, "u1")
     lab.flush_now(1)
@@ -275,7 +275,7 @@ def test_drain_sleeps_only_without_progress(
     strict_lab: Lab, strict: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lab = strict_lab
-    monkeypatch.setattr(sql_poison, "KEPT_MAX", 0)
+    monkeypatch.setattr(dead_letters, "KEPT_MAX", 0)
     lab.like(1, "nobody")
     lab.like(1, "u1")
     work = lab.draining(until=lab.port.now() + NEVER)
@@ -313,7 +313,7 @@ def test_item_with_a_stuck_change_stays_usable(
 ) -> None:
     """The header is kept, because the item could not be loaded again."""
     lab = strict_lab
-    monkeypatch.setattr(sql_poison, "KEPT_MAX", 1)
+    monkeypatch.setattr(dead_letters, "KEPT_MAX", 1)
     for user in ("nobody", "no one", "u1"):
         lab.like(1, user)
     lab.flush_now(1)
@@ -357,7 +357,7 @@ def test_repeated_rejections_are_logged_once(
     message: str,
 ) -> None:
     lab = strict_lab
-    monkeypatch.setattr(sql_poison, "KEPT_MAX", room)
+    monkeypatch.setattr(dead_letters, "KEPT_MAX", room)
     for item in (1, 2, 3):
         for user in ("nobody", "no one"):
             lab.like(item, user)

@@ -24,10 +24,11 @@ from fencepost.cache.protocol.behind import Batch, JournalShard, NoGate
 from fencepost.cache.protocol.flush import SaveReport
 from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Refused, Unavailable
 from fencepost.journal.background import in_a_task, in_a_thread
-from fencepost.journal.backpressure import Backpressure, Level, read_level, score_of
+from fencepost.journal.backpressure import Backpressure, Level, read_level
 from fencepost.journal.flusher import FlushStats, drain_all, flush_forever, log_unflushed
 from fencepost.journal.loss import LossLog
 from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, open_now
+from fencepost.journal.stalls import score_of
 from fencepost.sql.owner import owner_of
 
 T = TypeVar("T")

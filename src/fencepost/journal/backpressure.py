@@ -11,12 +11,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Any, Final
+from typing import Final
 
 from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost.errors import Overloaded
 from fencepost.journal.protocol import Limits, Shard
+from fencepost.journal.stalls import read_stalls, score_of
 from fencepost.journal.throttle import Throttle
 
 POLL_INTERVAL: Final = 0.25
@@ -46,6 +47,8 @@ class Backpressure:
         shards: The number of shards.
         source: The name of the data source in error messages.
         throttle: Delays writers while the flusher is overloaded. None disables that.
+        rejecting: Shards with changes that a writable source rejects. Their age does not count,
+            because it would block the corrections and the other writes that resolve them.
     """
 
     options: Limits
@@ -57,6 +60,7 @@ class Backpressure:
     oldest: float = 0.0
     next_poll: float = 0.0
     no_join_before: float = 0.0
+    rejecting: set[int] = field(default_factory=set)
     _next_shard: int = 0
     _backlogs: dict[int, tuple[int, float]] = field(default_factory=dict)
 
@@ -71,7 +75,9 @@ class Backpressure:
         """Derive the level from the recorded backlogs. ``now`` is the server time in seconds."""
         self.dirty = sum(items for items, _ in self._backlogs.values())
         self.oldest = max((now - since for _, since in self._backlogs.values()), default=0.0)
-        usage = max(self.dirty / self.options.max_dirty, self.oldest / self.options.max_age_dirty)
+        ages = (now - since for n, (_, since) in self._backlogs.items() if n not in self.rejecting)
+        age = max(ages, default=0.0)
+        usage = max(self.dirty / self.options.max_dirty, age / self.options.max_age_dirty)
         self.level = Level(sum(usage >= threshold for threshold in (0.5, 0.75, 1)))
 
     def refusal(self) -> Overloaded:
@@ -110,9 +116,11 @@ async def read_level(io: Port, shards: Sequence[Shard], pressure: Backpressure) 
     sizes, oldest = replies[: len(numbers)], replies[len(numbers) :]
     for number, size, first in zip(numbers, sizes, oldest, strict=True):
         pressure.record(number, size, float(score_of(first)) / 1000 if first else None)
-    pressure.update_level(int(seconds) + int(micros) / 1e6)
-
-
-def score_of(reply: Any) -> Any:
-    """Return the first score of a ZRANGE WITHSCORES reply, in either RESP2 or RESP3 form."""
-    return reply[0][1] if isinstance(reply[0], list) else reply[1]
+    now = int(seconds) + int(micros) / 1e6
+    cutoff_ms = (now - pressure.options.max_age_dirty / 2) * 1000
+    pairs = zip(numbers, oldest, strict=True)
+    late = [number for number, first in pairs if first and float(score_of(first)) <= cutoff_ms]
+    stalls = await read_stalls(io, [shards[number].keys for number in late]) if late else []
+    rejecting = {n for n, stall in zip(late, stalls, strict=True) if stall and stall.rejected}
+    pressure.rejecting = pressure.rejecting.difference(numbers) | rejecting
+    pressure.update_level(now)

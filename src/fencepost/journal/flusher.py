@@ -16,11 +16,12 @@ from fencepost._core.background import FailureLog
 from fencepost._core.backoff import Backoff
 from fencepost._core.port import Port
 from fencepost._core.text import printable
-from fencepost.errors import FencepostError
+from fencepost.errors import ConfigMismatch, FencepostError
 from fencepost.journal.backpressure import Backpressure, Level, read_level
+from fencepost.journal.policy import describe
 from fencepost.journal.protocol import (
     TRANSIENT_ERRORS,
-    Flush,
+    FlushFunction,
     Shard,
     dirty_items,
     logger_of,
@@ -28,6 +29,7 @@ from fencepost.journal.protocol import (
     max_items,
     read_due,
 )
+from fencepost.journal.stalls import record_stall
 
 R = TypeVar("R")
 _BACKOFF: Final = Backoff(0.1, 5.0)
@@ -49,7 +51,7 @@ class FlushStats(Generic[R]):
 async def flush_forever(
     io: Port,
     shards: Sequence[Shard],
-    flush: Flush,
+    flush: FlushFunction,
     stats: FlushStats[R],
     pressure: Backpressure,
     stopped: Callable[[], bool],
@@ -91,7 +93,7 @@ async def flush_forever(
 async def _flush_pass(
     io: Port,
     shards: Sequence[Shard],
-    flush: Flush,
+    flush: FlushFunction,
     pressure: Backpressure,
     stopped: Callable[[], bool],
     on_error: Callable[[Exception], None],
@@ -127,9 +129,10 @@ async def _flush_pass(
                 more = len(items) == max_items(shard) or report.entries >= max_changes(shard)
         except Exception as error:  # A failing shard must not stop the others.
             on_error(error)
+            await _share_failure(io, shard, error)
         if saved and pressure.level is Level.REFUSE:
             pressure.next_poll = 0.0  # Writers must not be rejected for a backlog that is gone.
-        if more:
+        if more and saved:
             next_pass = started
         if pressure.throttle is not None:
             await pressure.throttle.record_visit(io, number, started, saved, more=more)
@@ -139,7 +142,7 @@ async def _flush_pass(
 async def drain_all(
     io: Port,
     shards: Sequence[Shard],
-    flush: Flush,
+    flush: FlushFunction,
     stats: FlushStats[R],
     within: float,
     retry_on: tuple[type[Exception], ...] = TRANSIENT_ERRORS,
@@ -155,34 +158,39 @@ async def drain_all(
         for index, shard in enumerate(shards):
             now = io.now()
             until = now + (deadline - now) / (len(shards) - index)
-            remaining += await drain(io, shard, flush, stats, until, retry_on)
+            remaining += await _drain_shard(io, shard, flush, stats, until, retry_on)
         if not remaining or io.now() >= deadline:
             return remaining
+        await io.sleep(0.05 + io.chance() * 0.05)  # An immediate retry would fail the same way.
 
 
-async def drain(
+async def _drain_shard(
     io: Port,
     shard: Shard,
-    flush: Flush,
+    flush: FlushFunction,
     stats: FlushStats[R],
     until: float,
-    retry_on: tuple[type[Exception], ...] = TRANSIENT_ERRORS,
+    retry_on: tuple[type[Exception], ...],
 ) -> int:
-    """Flush a shard until it is clean or ``io.now()`` passes ``until``. Return the items left."""
+    """Flush a shard while that makes progress, at most to ``until``. Return the items left."""
     while items := await dirty_items(io, shard, max_items(shard)):
-        if io.now() >= until:
-            remaining: int = await io.run(commands.read("ZCARD", shard.keys.due))
-            return remaining
         try:
-            report = await flush(shard.shard_id.shard, items)
-            if not report.entries or report.stuck < report.entries:
-                continue
+            if io.now() < until:
+                report = await flush(shard.shard_id.shard, items)
+                if not report.entries or report.stuck < report.entries:
+                    continue
         except retry_on as error:
             if _count_failure(stats, error):
                 _warn(shard, "flush failed and will be retried", error)
-        # Nothing left the journal, so an immediate retry would have the same result.
-        await io.sleep(0.05 + io.chance() * 0.05)
+            await _share_failure(io, shard, error)
+        remaining: int = await io.run(commands.read("ZCARD", shard.keys.due))
+        return remaining
     return 0
+
+
+async def _share_failure(io: Port, shard: Shard, error: Exception) -> None:
+    if not isinstance(error, ConfigMismatch):  # A misconfigured process must change nothing.
+        await record_stall(io, shard.keys, describe(error))
 
 
 async def log_unflushed(shard: Shard, final_drain: Awaitable[int]) -> None:

@@ -164,7 +164,7 @@ class Shard(Protocol):
     def scripts(self) -> Scripts: ...
 
 
-Flush = Callable[[int, Sequence[str]], Awaitable[Any]]
+FlushFunction = Callable[[int, Sequence[str]], Awaitable[Any]]
 """Flushes items of the shard with the given number.
 
 The result has ``entries``, the number of changes read, and ``stuck``, the number of those that the

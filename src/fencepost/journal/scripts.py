@@ -123,3 +123,4 @@ def _parse_record(reply: list[Any]) -> EpochRecord:
 LOOK: Final[Script[EpochRecord]] = load_script(PACKAGE, "look", _parse_record)
 OPEN: Final[Script[Opened | EpochConflict]] = load_script(PACKAGE, "open", _parse_reply)
 DUE: Final[Script[Due]] = load_script(PACKAGE, "due", _parse_due)
+STALL: Final[Script[int]] = load_script(PACKAGE, "stall", int)

@@ -10,7 +10,7 @@ from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol.audit import Difference
 from fencepost.likes.protocol.lists import Page
 from fencepost.likes.protocol.state import FlushReport, LikeResult, LikeStatus
-from fencepost.likes.store import LikeStore
+from fencepost.likes.store import DeadLetter, LikeStore
 from fencepost.likes.sync import Likes
 
 if TYPE_CHECKING:
@@ -22,6 +22,7 @@ __all__ = [
     "AsyncSqlLikes",
     "AuditReport",
     "Backlog",
+    "DeadLetter",
     "Difference",
     "Durability",
     "FlushReport",

@@ -21,6 +21,7 @@ from fencepost.likes.backlog import Backlog, read_backlog
 from fencepost.likes.base import LINGER, MAX_GROUP, Durability, ItemT, LikesBase, time_limit
 from fencepost.likes.batching import PageBatcher
 from fencepost.likes.options import LikeOptions
+from fencepost.likes.protocol import replay
 from fencepost.likes.protocol.audit import AuditReport
 from fencepost.likes.protocol.bulk import load_for_callers
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult
@@ -28,7 +29,7 @@ from fencepost.likes.protocol.flush import FlushReport
 from fencepost.likes.protocol.lists import Page
 from fencepost.likes.protocol.load import LoadRequest, LoadResult
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
-from fencepost.likes.store import Id, LikeStore, Poisoned
+from fencepost.likes.store import DeadLetter, Id, LikeStore
 
 A = TypeVar("A")
 R = TypeVar("R")
@@ -282,13 +283,34 @@ class AsyncLikes(LikesBase):
         """
         return await self._forget_user(self._io, user)
 
-    async def poison(self, limit: int = 100) -> list[Poisoned]:
+    async def dead_letters(self, limit: int = 100) -> list[DeadLetter]:
         """Return up to ``limit`` changes that the database rejected, newest first.
 
-        These dead letters were undone in the cache and are never retried. Fix the cause, repeat the
-        changes, and delete their rows from ``fencepost_like_poison``.
+        They were undone in the cache. Fix the cause and call ``replay_dead_letters``.
         """
-        return await self._poison(self._io, limit)
+        return await self._dead_letters(self._io, limit)
+
+    poison = dead_letters  # The name in earlier releases.
+
+    async def replay_dead_letters(self, item: Id | None = None, user: Id | None = None) -> int:
+        """Save dead letters to SQL, and return how many were saved. Those that fail again remain.
+
+        A replay never overrides a newer like or unlike by the same user.
+
+        Args:
+            item: Replay only the dead letters of this item.
+            user: Replay only the dead letters of this user.
+        """
+        return await replay.replay(self._io, self._shards, item, user)
+
+    async def discard_dead_letters(self, item: Id | None = None, user: Id | None = None) -> int:
+        """Delete dead letters for good, and return how many there were.
+
+        Args:
+            item: Delete only the dead letters of this item.
+            user: Delete only the dead letters of this user.
+        """
+        return await replay.discard(self._io, self._shards, item, user)
 
     async def audit(
         self, sample: int | None = None, *, progress: Callable[[int], None] | None = None

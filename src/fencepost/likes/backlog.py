@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from fencepost._core import commands
 from fencepost._core.port import Port
-from fencepost.journal.backpressure import score_of
 from fencepost.journal.protocol import dirty_items
+from fencepost.journal.stalls import read_failure, score_of
 from fencepost.likes.protocol.shard import Shard
 
 
@@ -20,11 +20,13 @@ class Backlog:
         items: The number of items with pending changes.
         oldest: An upper bound on the age of the oldest change, in seconds.
         changes: The number of pending changes, counted over at most 1,000 items per shard.
+        failure: The error for which changes are waiting, or an empty string. It can quote row values.
     """
 
     items: int
     oldest: float
     changes: int = 0
+    failure: str = ""
 
 
 async def read_backlog(io: Port, shards: Sequence[Shard]) -> Backlog:
@@ -44,4 +46,5 @@ async def read_backlog(io: Port, shards: Sequence[Shard]) -> Backlog:
             changes += sum(await io.all([commands.read("HLEN", key) for key in journals]))
     now = int(seconds) + int(micros) / 1e6
     ages = [now - float(score_of(reply)) / 1000 for reply in oldest if reply]
-    return Backlog(sum(sizes), max([0.0, *ages]), changes)
+    failure = await read_failure(io, [shard.keys for shard in shards]) if ages else ""
+    return Backlog(sum(sizes), max([0.0, *ages]), changes, failure)

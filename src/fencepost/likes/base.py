@@ -32,7 +32,7 @@ from fencepost.likes.batching import LikeBatcher
 from fencepost.likes.ledger import EpochTable, Ledger, report_lost
 from fencepost.likes.options import MAX_CHANGES_PER_CALL, LikeOptions
 from fencepost.likes.popular import PopularItems
-from fencepost.likes.protocol import durable, lifecycle, lists, packing, state, users
+from fencepost.likes.protocol import durable, lifecycle, lists, marks, packing, state, users
 from fencepost.likes.protocol.audit import AuditReport, audit_all
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult, Outcome
 from fencepost.likes.protocol.flush import FlushReport, flush_items
@@ -42,7 +42,7 @@ from fencepost.likes.protocol.pages import PageReader
 from fencepost.likes.protocol.shard import RateLimiter, Shard
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.stats import LikeCounters
-from fencepost.likes.store import Id, LikeStore, Poisoned
+from fencepost.likes.store import DeadLetter, Id, LikeStore
 from fencepost.observe import OnceAMinute
 from fencepost.sql.owner import owner_of
 from fencepost.wire.cluster.slots import Slots
@@ -90,7 +90,7 @@ class LikesBase(ABC):
         recheck_limiter = RateLimiter(min(_RECHECK_RATE, options.unknown_rate))
         packs = options.packing_budget > 0 and packing.scanner(store) is not None
         packed_items: set[str] = set()
-        rejection_log, orphan_log = OnceAMinute(), OnceAMinute()
+        rejection_log, stall_log, orphan_log = OnceAMinute(), OnceAMinute(), OnceAMinute()
         self._shards = [
             Shard(
                 name,
@@ -104,6 +104,7 @@ class LikesBase(ABC):
                 on_popular=self._on_popular if packs else None,
                 packed_items=packed_items,
                 rejection_log=rejection_log,
+                stall_log=stall_log,
                 orphan_log=orphan_log,
                 shared_load=partial(self._load_one, number),
                 shared_open=partial(self._join_open, number),
@@ -219,7 +220,10 @@ class LikesBase(ABC):
         self, io: Port, number: int, callers: Sequence[None]
     ) -> list[ShardEpoch | None]:
         shard, bind = self._shards[number], self._owner.bind
-        return [await open_now(io, shard, on_incident=self._loss_log, bind=bind)] * len(callers)
+        known = await open_now(io, shard, on_incident=self._loss_log, bind=bind)
+        if known is not None:
+            await marks.restore_marks(io, shard, known.epoch)
+        return [known] * len(callers)
 
     async def _adopt_database(self, io: Port) -> None:
         await self._owner.adopt(io)
@@ -471,11 +475,14 @@ class LikesBase(ABC):
             io, shard, self._known[number], key, remove
         )
         await lifecycle.forget_dead_letters(io, shard, key)
+        await marks.remove_obsolete(io, [shard])
 
     async def _forget_user(self, io: Port, user: Any) -> int:
-        return await users.forget_user(io, self._shards, self._known, self._store.user_key(user))
+        removed = await users.forget_user(io, self._shards, self._known, self._store.user_key(user))
+        await marks.remove_obsolete(io, self._shards)
+        return removed
 
-    async def _poison(self, io: Port, limit: int) -> list[Poisoned]:
+    async def _dead_letters(self, io: Port, limit: int) -> list[DeadLetter]:
         validate.integer("limit", limit, 1)
         return list(await io.call(self._store.poison, self._shards[0].shard_id, limit))
 

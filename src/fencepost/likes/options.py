@@ -18,6 +18,7 @@ _POSITIVE_DURATIONS: Final = (
     "ttl",
     "max_age",
     "claim_time",
+    "dead_letter_after",
     "load_timeout",
     "missing_ttl",
     "forget_ttl",
@@ -56,6 +57,8 @@ class LikeOptions:
             The default is 256 MB, or 0 if ``full_max`` or ``pairs_max`` is given.
         flush_delay: The delay from an item's first pending change to its flush.
         claim_time: How long a crashed flusher delays the items that it claimed.
+        dead_letter_after: How long a change that a working database rejects is retried before it
+            becomes a dead letter. The row that it refers to may be about to commit.
         batch_items: The maximum number of items per transaction. At most 1,900 are used.
         batch_changes: The maximum number of changes per transaction. At most 1,900 are used.
         load_timeout: The timeout for a load from SQL. The sync API waits as long as the driver does.
@@ -95,6 +98,7 @@ class LikeOptions:
     popular_memory: int | None = None
     flush_delay: float = 0.25
     claim_time: float = 2.0
+    dead_letter_after: float = 3.0
     batch_items: int = 64
     batch_changes: int = 1000
     load_timeout: float = 10.0
@@ -123,6 +127,7 @@ class LikeOptions:
         popular_memory: int | None = None,
         flush_delay: Duration = 0.25,
         claim_time: Duration = 2.0,
+        dead_letter_after: Duration = 3.0,
         batch_items: int = 64,
         batch_changes: int = 1000,
         load_timeout: Duration = 10.0,

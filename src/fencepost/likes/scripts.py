@@ -205,6 +205,7 @@ def _load(name: str, parse: Any = _parse_reply) -> Script[Any]:
     return load_script(__package__, name, parse, journal.PACKAGE)
 
 
+MARK: Final[Script[int]] = _load("mark", int)
 SCRIPTS: Final = Scripts(
     look=journal.LOOK,
     open=journal.OPEN,

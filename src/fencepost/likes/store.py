@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Literal, NamedTuple, Protocol
 from uuid import UUID
 
 from fencepost.journal.protocol import ShardId
@@ -57,15 +57,19 @@ class Change(NamedTuple):  # Created per like, and much cheaper than a frozen da
 
 @dataclass(frozen=True, slots=True)
 class ItemBatch:
-    """The claimed changes of one item. ``whole`` is True if they are its entire journal."""
+    """The claimed changes of one item. ``whole`` is True if they are its entire journal.
+
+    A store should retry a rejected change for ``grace`` seconds before it dead-letters it.
+    """
 
     item: Id
     whole: bool
     changes: tuple[Change, ...]
+    grace: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
-class Poisoned:
+class DeadLetter:
     """A change that the database rejects even when it is applied alone.
 
     Args:
@@ -74,8 +78,8 @@ class Poisoned:
         liked: True for a like, False for an unlike.
         version: The epoch and sequence number of the change.
         reason: The database's error message, truncated.
-        kept: Whether the change was dead-lettered in the same transaction. If False, the
-            dead-letter table is full and the change stays in the journal.
+        kept: Whether the change was dead-lettered in the same transaction. If False, it stays in
+            the journal and is retried.
         at: The Unix time of the rejection.
     """
 
@@ -99,13 +103,17 @@ class Committed:
         skipped: The number of changes that were not newer than the item's committed version.
         orphans: Items that do not exist. Their changes were dropped.
         poison: Changes that the database rejected.
+        retry: Why rejected changes stay in the journal. ``"grace"`` means that they may succeed
+            shortly, ``"outage"`` that the database accepts no such change, and ``"full"`` that there
+            is no room for more dead letters.
     """
 
     refused: str = ""
     changed: int = 0
     skipped: int = 0
     orphans: tuple[Id, ...] = ()
-    poison: tuple[Poisoned, ...] = ()
+    poison: tuple[DeadLetter, ...] = ()
+    retry: Literal["grace", "outage", "full"] = "full"
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,7 +268,7 @@ class LikeStore(Ids, Protocol):
 
     def poison(
         self, place: ShardId, limit: int, pair: tuple[Id, Id] | None = None
-    ) -> Sequence[Poisoned] | Awaitable[Sequence[Poisoned]]:
+    ) -> Sequence[DeadLetter] | Awaitable[Sequence[DeadLetter]]:
         """Return the dead letters of all shards, newest first, or those of one (item, user)."""
         ...
 
@@ -299,6 +307,22 @@ class LikeStoreExtensions(Protocol):
         """Describe what would stop this process from flushing. ``check()`` logs each entry."""
         ...
 
+    def replay_dead_letters(
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+    ) -> Committed | Awaitable[Committed]:
+        """Commit the changes that are still dead letters, and delete those dead letters.
+
+        Count the others as ``skipped``. A store with this method needs ``discard_dead_letters`` too.
+        Its ``commit`` must delete the dead letter of each item and user whose change it saves.
+        """
+        ...
+
+    def discard_dead_letters(
+        self, place: ShardId, letters: Sequence[DeadLetter]
+    ) -> Awaitable[None] | None:
+        """Delete the given dead letters, unless newer ones have replaced them."""
+        ...
+
     def committed_fence(self, place: ShardId) -> int | Awaitable[int]:
         """Return the shard's stored fencing token. It reveals a database that was restored."""
         ...
@@ -319,6 +343,8 @@ def batch_method(store: LikeStore, name: str, variant: str = "") -> Callable[...
             break
     return None
 
+
+Poisoned = DeadLetter  # The name in earlier releases.
 
 # Names from release 0.1.0.
 Place = ShardId

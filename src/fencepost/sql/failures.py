@@ -1,4 +1,4 @@
-"""Classify database errors: retryable, caused by one row, rolled back, or of unknown outcome.
+"""Classify database errors: retryable, rolled back, or of unknown outcome.
 
 An error that the server reports before COMMIT, or in reply to it, means that nothing was committed.
 If the connection ends during COMMIT, the outcome is unknown.
@@ -17,7 +17,8 @@ from fencepost.errors import Refused
 _CONFLICT_STATES: Final = ("40001", "40P01")  # serialization failure, deadlock
 # Connection exception, shutdown, statement completion unknown, internal error, system error.
 _UNCERTAIN_STATES: Final = ("08", "57P", "40003", "XX", "58")
-_ROW_STATES: Final = ("P0001", "44000")  # RAISE in a trigger, CHECK OPTION of a view
+# Data exception, constraint violation, RAISE in a trigger, CHECK OPTION of a view.
+_ROW_STATES: Final = ("22", "23", "P0001", "44000")
 _INSUFFICIENT_PRIVILEGE: Final = "42501"
 _READ_ONLY_TRANSACTION: Final = "25006"
 _UNDEFINED_COLUMN: Final = "42703"
@@ -37,6 +38,7 @@ _MYSQL_CONFLICTS: Final = (
 _MYSQL_LOCK_TIMEOUT: Final = 1205
 _MYSQL_CONCURRENT_DDL: Final = (1412, 1684)
 _MYSQL_DENIED: Final = (1044, 1142, 1290)  # on the database, on a table, read-only server
+_MYSQL_READ_ONLY: Final = (1290, 1792, 1836)  # server option, transaction, storage engine
 _MYSQL_CHARSET_MISMATCHES: Final = (1267, 1270, 1271, 3854, 3988)
 _MYSQL_ROW_ERRORS: Final = (
     1292,  # incorrect value
@@ -70,6 +72,26 @@ def sqlite_code(error: DBAPIError) -> int:
     return getattr(error.orig, "sqlite_errorcode", 0) & 0xFF
 
 
+def message(error: BaseException) -> str:
+    """Return the database's own message, without the statement and its parameters."""
+    cause = getattr(error, "orig", None) or error
+    if cause.args and isinstance(fields := cause.args[0], dict) and "M" in fields:  # pg8000
+        return f"{fields['M']}\n{fields.get('D', '')}"
+    return str(cause) or type(cause).__name__
+
+
+def kind(error: Exception) -> object:
+    """Return a value that is equal for errors of the same kind, whichever row caused them."""
+    if isinstance(error, DBAPIError):
+        return sqlstate(error) or mysql_code(error) or message(error)
+    return type(error)
+
+
+def is_read_only(error: DBAPIError) -> bool:
+    """Return whether the connection leads to a server that accepts no writes."""
+    return sqlstate(error) == _READ_ONLY_TRANSACTION or mysql_code(error) in _MYSQL_READ_ONLY
+
+
 def is_not_committed(error: DBAPIError) -> bool:
     """Return whether this reply to COMMIT proves that nothing was applied."""
     if isinstance(error, IntegrityError | DataError):
@@ -101,10 +123,13 @@ def is_unwrapped_connect_error(error: Exception) -> bool:
 
 
 def is_row_error(error: DBAPIError) -> bool:
-    """Return whether the database rejected a particular row, so that other rows may succeed."""
+    """Return whether the database rejected a row, so that its error is not ``Unavailable``.
+
+    This only selects the exception that a caller sees. Flushes use ``fencepost.journal.policy``.
+    """
     if isinstance(error, IntegrityError | DataError):
         return True
-    if sqlstate(error) in _ROW_STATES or mysql_code(error) in _MYSQL_ROW_ERRORS:
+    if sqlstate(error).startswith(_ROW_STATES) or mysql_code(error) in _MYSQL_ROW_ERRORS:
         return True
     # A row-level security policy reports the same SQLSTATE as a missing table privilege.
     return sqlstate(error) == _INSUFFICIENT_PRIVILEGE and "row-level security" in str(error.orig)

@@ -23,12 +23,14 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import BigInteger, Column, Connection, Engine, Table, select
+from sqlalchemy import BigInteger, Column, Connection, Engine, Table, select, update
+from sqlalchemy.exc import DBAPIError
 
 from fencepost._core.keys import shorten
 from fencepost.errors import Superseded
-from fencepost.sql import dialects, fence, migrations
-from fencepost.sql.transactions import transact, transact_async
+from fencepost.journal.policy import Control
+from fencepost.sql import controls, dialects, failures, fence, migrations
+from fencepost.sql.transactions import discarding_if_read_only, transact, transact_async
 from fencepost.sql.types import exact_string
 
 if TYPE_CHECKING:
@@ -65,7 +67,8 @@ def admit(connection: Connection, batch: Any) -> list[Any]:
         Superseded: A newer flusher has written, or Redis has lost its data. Roll back.
     """
     # Advance the fence first. Its row lock serializes all transactions that save this shard.
-    outdated = fence.advance(connection, batch.scope, batch.epoch, batch.fence)
+    with discarding_if_read_only(connection):
+        outdated = fence.advance(connection, batch.scope, batch.epoch, batch.fence)
     if outdated:
         raise Superseded(f"{batch.scope} was saved at a newer {outdated}; roll back", by=outdated)
     entries = {shorten(entry.key): entry for entry in batch.entries}
@@ -107,6 +110,17 @@ def _raise_epoch(shard: ShardId, seen: int, epoch: int, connection: Connection) 
     return fence.raise_epoch(connection, _scope(shard), seen, epoch)
 
 
+def _probe(shard: ShardId, error: Exception, connection: Connection) -> Control:
+    columns = fence.fences.c
+    rewrite = update(fence.fences).where(columns.scope == _scope(shard)).values(fence=columns.fence)
+    connection.execute(rewrite)
+    if isinstance(error, DBAPIError) and failures.is_locked(error):
+        return Control.LOCKED
+    if controls.fails_without_values(connection, error):
+        return Control.FAILED
+    return Control.INCONCLUSIVE  # Only save_many can write to the application's tables.
+
+
 class SqlGate:
     """The write-behind fencing check for a sync SQLAlchemy engine. Pass it as ``behind(gate=...)``."""
 
@@ -124,6 +138,14 @@ class SqlGate:
     def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
         """Set the shard's epoch if it is still ``seen``, and return whether it was set."""
         return transact(self.engine, partial(_raise_epoch, place, seen, epoch), write=True)
+
+    def probe(self, place: ShardId, error: Exception) -> Control:
+        """Test the database after ``save_many`` raised ``error``. The journal calls this.
+
+        Raises:
+            Unavailable: The database accepts no writes.
+        """
+        return transact(self.engine, partial(_probe, place, error), write=True)
 
     def admit(self, connection: Connection, batch: Any) -> list[Any]:
         """Return the batch's unsaved entries. Call this first in the transaction that saves them.
@@ -152,6 +174,14 @@ class AsyncSqlGate:
         """Set the shard's epoch if it is still ``seen``, and return whether it was set."""
         work = partial(_raise_epoch, place, seen, epoch)
         return await transact_async(self.engine, work, write=True)
+
+    async def probe(self, place: ShardId, error: Exception) -> Control:
+        """Test the database after ``save_many`` raised ``error``. The journal calls this.
+
+        Raises:
+            Unavailable: The database accepts no writes.
+        """
+        return await transact_async(self.engine, partial(_probe, place, error), write=True)
 
     def admit(self, connection: Connection, batch: Any) -> list[Any]:
         """Return the batch's unsaved entries. Call this first in the transaction that saves them.

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import random
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from sqlalchemy import (
@@ -121,6 +121,22 @@ async def autocommit_async(engine: AsyncEngine, work: Work[T]) -> T:
             await asyncio.sleep(tries.retry_delay(error))
 
 
+@contextlib.contextmanager
+def discarding_if_read_only(connection: Connection) -> Iterator[None]:
+    """Replace the pool's connections if the block finds that its server is read-only.
+
+    Connections to the former primary survive a switchover, and they pass ``pool_pre_ping``.
+    """
+    try:
+        yield
+    except DBAPIError as error:
+        if failures.is_read_only(error) and not connection.invalidated:
+            # SQLAlchemy does the same after a disconnect. Connections in use finish their work.
+            connection.engine.pool._invalidate(connection.connection, error)  # noqa: SLF001
+            connection.invalidate(error)
+        raise
+
+
 def _run_autocommit(connection: Connection, work: Work[T]) -> T:
     if connection.dialect.driver != "asyncpg":
         return work(connection.execution_options(isolation_level="AUTOCOMMIT"))
@@ -160,7 +176,8 @@ class _Attempts:
 def _run_transaction(connection: Connection, work: Work[T], write: bool) -> T:
     connection, commit, rollback = dialects.begin(connection, write=write)
     try:
-        result = work(connection)
+        with discarding_if_read_only(connection):
+            result = work(connection)
     except BaseException:
         _try_rollback(rollback)
         raise
@@ -191,7 +208,11 @@ def _retry_delay(error: DBAPIError | PoolTimeout, tries: int) -> float:
         if failures.is_row_error(error):
             raise error
         failures.raise_if_table_missing(error)
-    cause = getattr(error, "orig", None) or error
-    raise Unavailable(
-        f"the database transaction failed, and nothing was applied: {cause}"
-    ) from error
+    raise not_applied(error) from error
+
+
+def not_applied(error: Exception) -> Unavailable:
+    """Return the exception for a transaction that ``error`` has rolled back."""
+    return Unavailable(
+        f"the database transaction failed, and nothing was applied: {failures.message(error)}"
+    )

@@ -19,7 +19,7 @@ from fencepost._core.keys import field_of
 from fencepost.likes.protocol import durable, lifecycle, load
 from fencepost.likes.protocol import flush as flushing
 from fencepost.likes.protocol.durable import DONE, ChangeRequest, classify
-from fencepost.likes.protocol.flush import Flush
+from fencepost.likes.protocol.flush import FlushedBatch
 from fencepost.likes.protocol.load import fill_arguments
 from fencepost.likes.scripts import HEADER_FIELD
 from fencepost.testing import PlayError, ScratchServer, explore, replay
@@ -115,21 +115,25 @@ def test_counterexample_fails_only_with_its_mutant(mutant: Mutant, scratch: Scra
 
 
 def _assumes_absent_is_committed(
-    shard: Any, request: ChangeRequest, version: str, flush: Flush
+    shard: Any, request: ChangeRequest, version: str, flush: FlushedBatch
 ) -> Any:
     result = classify(shard, request, version, flush)
     absent = field_of(request.user) not in dict(flush.journals[request.item].entries)
     return DONE if result is not None and absent else result
 
 
-def _ignores_entry_version(shard: Any, request: ChangeRequest, version: str, flush: Flush) -> Any:
+def _ignores_entry_version(
+    shard: Any, request: ChangeRequest, version: str, flush: FlushedBatch
+) -> Any:
     in_journal = field_of(request.user) in dict(flush.journals[request.item].entries)
     return (
         DONE if in_journal and not flush.done.orphans else classify(shard, request, version, flush)
     )
 
 
-def _ignores_dead_letters(shard: Any, request: ChangeRequest, version: str, flush: Flush) -> Any:
+def _ignores_dead_letters(
+    shard: Any, request: ChangeRequest, version: str, flush: FlushedBatch
+) -> Any:
     return classify(shard, request, version, replace(flush, done=replace(flush.done, poison=())))
 
 
@@ -158,7 +162,7 @@ def test_control_keeping_a_rejected_like_in_the_cache(
     async def keeps(io: Any, shard: Any, poison: Any) -> None:
         pass
 
-    monkeypatch.setattr(flushing, "drop_poisoned", keeps)
+    monkeypatch.setattr(flushing, "handle_rejections", keeps)
     scenario = SCENARIOS["committed_with_a_rejected_row"]()
     finding = explore(scenario, server=scratch, limit=100_000).finding
     assert finding is not None

@@ -1,12 +1,14 @@
 """Two databases compete for one journal, and neither detects the other's process."""
 
+import dataclasses
 from functools import partial
 
 import pytest
 
+from fencepost import Unavailable
 from fencepost._core import keys
 from fencepost.journal.owner import BIND, Database, Owner
-from fencepost.journal.protocol import ShardId, open_now
+from fencepost.journal.protocol import ShardId, ensure_open, open_now
 from fencepost.likes import LikeOptions
 from fencepost.likes.protocol import flush, state
 from fencepost.likes.protocol.shard import Shard
@@ -21,6 +23,10 @@ class Undetected:
 
     async def in_use(self, io, channel):
         return False
+
+
+async def give_up():
+    raise Unavailable("the shard was closed")
 
 
 def scenario(bind=BIND, **options):
@@ -38,11 +44,14 @@ def scenario(bind=BIND, **options):
             keys.like_shard("fp", "l", 0),
             ShardId("likes:l", 0, 1),
             stores[name],
-            LikeOptions(shards=1, rounds=4),
+            LikeOptions(shards=1, rounds=3),
             shared_open=shared_open,
         )
-        _, known = await state.set_like(io, shard, None, "post", name, True)
-        await flush.flush_items(io, shard, known, ["post"])
+        known = await ensure_open(io, shard)
+        # Stop after losing the shard, which keeps the number of states finite and small.
+        stopped = dataclasses.replace(shard, shared_open=give_up)
+        _, known = await state.set_like(io, stopped, known, "post", name, True)
+        await flush.flush_items(io, stopped, known, ["post"])
         return "saved"
 
     def invariant(view):

@@ -34,7 +34,7 @@ from fencepost import Client
 from fencepost._core.keys import field_of, like_shard
 from fencepost._core.port import run_sync
 from fencepost._core.script import Script
-from fencepost.journal.flusher import FlushStats, drain
+from fencepost.journal.flusher import FlushStats, drain_all
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.state import FlushReport, LikeStatus, Shard, ShardEpoch
@@ -295,7 +295,9 @@ class Lab:
                 report, known = await protocol.flush_items(io, self.shard, known, items)
                 return report
 
-            left = await drain(io, self.shard, flush, FlushStats(FlushReport()), until)
+            left = await drain_all(
+                io, [self.shard], flush, FlushStats(FlushReport()), until - io.now()
+            )
             self.known = known or self.open()
             return left
 

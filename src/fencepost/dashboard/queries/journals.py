@@ -15,7 +15,7 @@ from fencepost._core.keys import (
     unescape,
 )
 from fencepost.dashboard.queries.discovery import Discovery
-from fencepost.journal.backpressure import score_of
+from fencepost.journal.stalls import score_of
 
 
 @dataclass(frozen=True, slots=True)

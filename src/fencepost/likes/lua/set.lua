@@ -21,13 +21,17 @@ if cached[1] and cached[1] ~= epoch then return {'COLD'} end
 local count, state = cached[2], cached[4] or (cached[3] and '0')
 if not state then return {'COLD'} end
 local scheduled = redis.call('ZSCORE', due, item)
+local cancels = false
 if state == want then
   local pending = redis.call('HGET', journal, user)
   if pending and not scheduled then redis.call('ZADD', due, now() + delay_ms, item) end
-  return {'SAME', tonumber(count), pending or ''}
+  -- The call must still reach SQL if it cancels a dead letter. See protocol/marks.py.
+  cancels = not pending and redis.call('HEXISTS', epoch_record, 'x:' .. item .. ':' .. user) == 1
+  if not cancels then return {'SAME', tonumber(count), pending or ''} end
+else
+  -- A count column that has drifted may be lower than the number of likers.
+  count = string.format('%d', math.max(0, count + (want == '1' and 1 or -1)))
 end
--- A count column that has drifted may be lower than the number of likers.
-count = string.format('%d', math.max(0, count + (want == '1' and 1 or -1)))
 -- Check the types of all keys first. A script that fails midway is not rolled back.
 if not scheduled then redis.call('HLEN', journal) redis.call('ZSCORE', since, item) end
 -- A full server rejects only a script's first write, so nothing has changed if this fails.
@@ -42,4 +46,5 @@ if not scheduled then
   -- A dirty header must not expire, because a reload would miss the pending changes.
   redis.call('PERSIST', header)
 end
+if cancels then return {'SAME', tonumber(count), version} end
 return 'DONE ' .. count .. ' ' .. version

@@ -21,20 +21,27 @@ if not scheduled then redis.call('HLEN', journal) redis.call('ZSCORE', since, it
 local seq = redis.call('HINCRBY', epoch_record, 's', #users) - #users
 local count, states, versions = tonumber(cached[2]), {}, {}
 local header_args, journal_args, pending = {}, {}, false
+local function record(user, want, n)
+  local last = #journal_args
+  states[user], versions[user] = want, string.format('%s:%s.%.0f', want, epoch, seq + n)
+  header_args[last + 1], header_args[last + 2] = user, want
+  journal_args[last + 1], journal_args[last + 2] = user, versions[user]
+  return versions[user]
+end
 for n, user in ipairs(users) do
-  local want, last = ARGV[3 + 2 * n], #journal_args
+  local want = ARGV[3 + 2 * n]
   local state = states[user] or cached[3 + n] or (cached[3] and '0')
   if not state then
     answers[n] = {'COLD'}
   elseif state == want then
     answers[n] = {'SAME', count, versions[user] or redis.call('HGET', journal, user) or ''}
+    if answers[n][3] == '' and redis.call('HEXISTS', epoch_record, 'x:' .. item .. ':' .. user) == 1 then
+      answers[n][3] = record(user, want, n) -- It cancels a dead letter.
+    end
     pending = pending or answers[n][3] ~= ''
   else
     count = math.max(0, count + (want == '1' and 1 or -1))
-    states[user], versions[user] = want, string.format('%s:%s.%.0f', want, epoch, seq + n)
-    header_args[last + 1], header_args[last + 2] = user, want
-    journal_args[last + 1], journal_args[last + 2] = user, versions[user]
-    answers[n] = {'DONE', count, versions[user]}
+    answers[n] = {'DONE', count, record(user, want, n)}
   end
 end
 if #journal_args > 0 then

@@ -26,6 +26,7 @@ from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
 from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Refused
 from fencepost.journal.protocol import (
+    TRANSIENT_ERRORS,
     ShardEpoch,
     ensure_open,
     max_items,
@@ -35,7 +36,7 @@ from fencepost.journal.protocol import (
 from fencepost.journal.scripts import Claimed, Closed
 from fencepost.likes import scripts as s
 from fencepost.likes.options import MAX_CHANGES_PER_CALL
-from fencepost.likes.protocol.flush import Flush, FlushReport, claim_call, flush_batch
+from fencepost.likes.protocol.flush import FlushedBatch, FlushReport, claim_call, flush_batch
 from fencepost.likes.protocol.load import load
 from fencepost.likes.protocol.shard import Shard, unknown_item
 from fencepost.likes.protocol.state import (
@@ -44,7 +45,7 @@ from fencepost.likes.protocol.state import (
     set_many_call,
 )
 from fencepost.likes.scripts import read_version
-from fencepost.likes.store import Poisoned, Snapshot
+from fencepost.likes.store import DeadLetter, Snapshot
 
 
 class Outcome(Enum):
@@ -55,6 +56,7 @@ class Outcome(Enum):
     GONE = "the item does not exist"
     COLD = "the item must be loaded first"
     REFUSED = "rejected by the database"
+    RETRY = "rejected by the database, but it may succeed shortly"
     MISMATCH = "the row differs, so the change was superseded, or lost"
     UNKNOWN = "unknown"
 
@@ -66,6 +68,7 @@ class ChangeRequest:
     Attributes:
         must_commit: Whether to confirm the state in SQL even if the call changes nothing.
         cache_result: Set once Redis has replied, for a caller that times out before the commit.
+        urgent: Whether a rejection is final, because the caller will not retry.
     """
 
     item: str
@@ -73,6 +76,7 @@ class ChangeRequest:
     liked: bool
     must_commit: bool = True
     cache_result: LikeResult | None = None
+    urgent: bool = False
 
 
 @dataclass(slots=True)
@@ -96,6 +100,7 @@ _APPLIED: Final = Outcome.APPLIED
 _DONE: Final = Outcome.DONE
 DONE: Final = ChangeResult(_DONE)
 COLD: Final = ChangeResult(Outcome.COLD)
+_RETRIES: Final = 4
 Join = Callable[[ChangeRequest], Awaitable[ChangeResult]]
 
 
@@ -146,6 +151,8 @@ async def set_committed(
     for _ in range(3):
         change, known = await set_in_group(io, shard, known, request, join)
         result = change.result
+        if change.outcome is Outcome.RETRY:
+            change, known = await _retry_rejected(io, shard, known, request, join)
         if change.outcome is _DONE and result is not None:
             return result, known
         match change.outcome:
@@ -163,6 +170,22 @@ async def set_committed(
         f"{applied}, not confirmed by SQL; it is safe to call again. "
         f"Reason: {change.reason or change.outcome.value}"
     )
+
+
+async def _retry_rejected(
+    io: Port, shard: Shard, known: ShardEpoch | None, request: ChangeRequest, join: Join
+) -> tuple[ChangeResult, ShardEpoch | None]:
+    """Repeat a rejected change for up to a second. The row that it refers to may be about to commit."""
+    for retries_left in reversed(range(_RETRIES)):
+        await io.sleep(min(shard.options.dead_letter_after, 1.0) / _RETRIES)
+        request.urgent = not retries_left
+        try:
+            change, known = await set_in_group(io, shard, known, request, join)
+        except TRANSIENT_ERRORS as error:  # The first attempt is still in the journal.
+            return ChangeResult(Outcome.UNKNOWN, str(error), request.cache_result), known
+        if change.outcome is not Outcome.RETRY:
+            break
+    return change, known
 
 
 async def set_all(
@@ -283,7 +306,7 @@ async def commit_group(
     to_read = {n: result for n, result in applied.items() if not result.version}
     report = FlushReport()
 
-    def record_commit(flush: Flush) -> None:
+    def record_commit(flush: FlushedBatch) -> None:
         awaited = [*waiting.items()]
         waiting.clear()
         for n, result in awaited:
@@ -302,13 +325,16 @@ async def commit_group(
     reason = "too many earlier changes are pending"
     # Flush other writers' claimed changes too, because the claim postponed their flush.
     awaited = {requests[n].item for n in waiting}
+    urgent = {request.item for request in requests if request.urgent}
     items, claimed = _trim_claim(claimable(shard, requests), claimed, awaited)
     for _ in range(shard.options.rounds):
         items = items or claimable(shard, [requests[n] for n in waiting])
         if not items:
             break
         try:
-            flush, known = await flush_batch(io, shard, known, items, record_commit, claimed)
+            flush, known = await flush_batch(
+                io, shard, known, items, record_commit, claimed, urgent
+            )
         except Exception as error:
             # Whether or not it committed, the journal is intact and a later flush repeats it.
             reason = f"the commit failed and the next flush will retry it: {error}"
@@ -352,7 +378,7 @@ _LATER: Final = _NextStep.LATER
 
 
 def classify(
-    shard: Shard, request: ChangeRequest, version: str, flush: Flush
+    shard: Shard, request: ChangeRequest, version: str, flush: FlushedBatch
 ) -> ChangeResult | _NextStep:
     """Return what a committed batch proves about the change ``version``, or the next step."""
     if request.item not in flush.journals:
@@ -370,7 +396,8 @@ def classify(
             store.item_key(poison.item) == request.item
             and store.user_key(poison.user) == request.user
         ):
-            return ChangeResult(Outcome.REFUSED if poison.kept else Outcome.UNKNOWN, poison.reason)
+            waiting = Outcome.RETRY if done.retry == "grace" else Outcome.UNKNOWN
+            return ChangeResult(Outcome.REFUSED if poison.kept else waiting, poison.reason)
     return _READ if done.skipped else DONE
 
 
@@ -385,7 +412,7 @@ async def read_row(io: Port, shard: Shard, request: ChangeRequest, version: str)
         if snapshot.liked == request.liked:
             return DONE
         # Another flusher may have dead-lettered the change.
-        dead_letters: Sequence[Poisoned] = (
+        dead_letters: Sequence[DeadLetter] = (
             await io.call(store.poison, shard.shard_id, 1, (item, user)) if version else ()
         )
     except FencepostError as error:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Container, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
@@ -17,13 +17,22 @@ from fencepost._core.text import printable
 from fencepost.journal import protocol as journals
 from fencepost.journal.protocol import ShardEpoch, open_shard, read_due, retries_exhausted
 from fencepost.journal.scripts import Claimed, Closed, Journal
+from fencepost.journal.stalls import record_stall
 from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
+from fencepost.likes.protocol.marks import add_marks
 from fencepost.likes.protocol.shard import Shard
-from fencepost.likes.store import Change, Committed, ItemBatch, LikeStore, Poisoned
+from fencepost.likes.store import Change, Committed, DeadLetter, ItemBatch, LikeStore
 from fencepost.observe import Flushed, FlushRefused, SetAside
 
 log = logging.getLogger("fencepost.likes")
+_RETRY_MS: Final = 250
+_ADVICE: Final = {
+    "dead": "They were dead-lettered; `fencepost likes dead-letters` lists them",
+    "outage": "It accepts no such changes, so they stay in the journal until it is repaired",
+    "full": "There is no room for more dead letters, so they stay in the journal. Fix the cause, "
+    "or replay or discard dead letters",
+}
 _MAX_EVICTIONS: Final = 2_000
 
 
@@ -36,7 +45,7 @@ class FlushReport:
         changed: Rows inserted or deleted.
         orphans: Items that no longer exist. Their changes were dropped.
         poison: Changes that the database rejected and that were dead-lettered.
-        stuck: Rejected changes that stay in the journal because the dead-letter table is full.
+        stuck: Rejected changes that stay in the journal and will be retried.
     """
 
     entries: int = 0
@@ -56,7 +65,7 @@ class FlushReport:
 
 
 @dataclass(frozen=True)
-class Flush:
+class FlushedBatch:
     """A committed batch: its totals, the entries claimed per item, and the store's result."""
 
     report: FlushReport
@@ -98,9 +107,10 @@ async def flush_batch(
     shard: Shard,
     known: ShardEpoch | None,
     items: Sequence[str],
-    on_commit: Callable[[Flush], None] = lambda _: None,
+    on_commit: Callable[[FlushedBatch], None] = lambda _: None,
     claimed: Closed | Claimed | None = None,
-) -> tuple[Flush, ShardEpoch | None]:
+    urgent: Container[str] = (),
+) -> tuple[FlushedBatch, ShardEpoch | None]:
     """Flush up to ``batch_changes`` changes of the items in one transaction.
 
     Args:
@@ -110,6 +120,7 @@ async def flush_batch(
         items: The items to flush.
         on_commit: Called after COMMIT, before the changes leave the journal.
         claimed: The reply to ``claim_call``, if the caller has already sent it.
+        urgent: Items for which a caller is waiting. Their rejected changes get no grace period.
 
     Raises:
         Overloaded: Every attempt lost to another flusher or a new epoch.
@@ -133,7 +144,11 @@ async def flush_batch(
         entries = sum(len(journal.entries) for journal in claimed.journals)
         done = Committed()
         if entries:
-            batches = [read_batch(store, item, journal) for item, journal in by_item.items()]
+            grace = shard.options.dead_letter_after
+            batches = [
+                read_batch(store, item, journal, 0.0 if item in urgent else grace)
+                for item, journal in by_item.items()
+            ]
             done = await io.call(
                 store.commit, shard.shard_id, int(known.epoch), claimed.fence, batches
             )
@@ -146,11 +161,11 @@ async def flush_batch(
         report = FlushReport(
             entries, done.changed, len(done.orphans), kept, len(done.poison) - kept
         )
-        flush = Flush(report, by_item, done)
+        flush = FlushedBatch(report, by_item, done)
         on_commit(flush)
         if done.poison:
             # Do this before acknowledging. After a crash in between, the next flush repeats it.
-            await drop_poisoned(io, shard, done.poison)
+            await handle_rejections(io, shard, done)
         try:
             await _acknowledge(io, shard, known, claimed, flush)
         except OtherServer:
@@ -175,15 +190,15 @@ def claim_call(shard: Shard, known: ShardEpoch, items: Sequence[str]) -> Call[Cl
     )
 
 
-def read_batch(store: LikeStore, item: str, journal: Journal) -> ItemBatch:
+def read_batch(store: LikeStore, item: str, journal: Journal, grace: float = 0.0) -> ItemBatch:
     """Convert claimed entries to the form that the store takes."""
     user_id, parse = store.user_id, s.read_version
     changes = [Change(user_id(user_of(field)), *parse(entry)) for field, entry in journal.entries]
-    return ItemBatch(store.item_id(item), journal.whole, tuple(changes))
+    return ItemBatch(store.item_id(item), journal.whole, tuple(changes), grace)
 
 
 async def _acknowledge(
-    io: Port, shard: Shard, known: ShardEpoch, claimed: Claimed, flush: Flush
+    io: Port, shard: Shard, known: ShardEpoch, claimed: Claimed, flush: FlushedBatch
 ) -> None:
     """Remove exactly the committed versions from the journals."""
     store, options = shard.store, shard.options
@@ -191,6 +206,9 @@ async def _acknowledge(
     _log_orphans(io, shard, [item for item in orphans if flush.journals[item].entries])
     # An empty claim was not sent to SQL, so its fencing token must not be recorded as committed.
     fence = claimed.fence if flush.report.entries and hasattr(store, "committed_fence") else 0
+    # An item with a rejected change keeps its age, and its retries are spaced out.
+    retried = {store.item_key(change.item) for change in flush.done.poison if not change.kept}
+    delay_ms = milliseconds(options.flush_delay)
     calls = {
         item: shard.scripts.ack(
             shard.item_keys(item),
@@ -198,8 +216,9 @@ async def _acknowledge(
                 known.epoch,
                 item,
                 "1" if item in orphans else "0",
-                claimed.at_ms if journal.whole else "",
-                milliseconds(options.flush_delay) if journal.whole else 0,  # The rest is overdue.
+                claimed.at_ms if journal.whole and item not in retried else "",
+                # The unclaimed rest of a journal is overdue.
+                max(delay_ms, _RETRY_MS) if item in retried else delay_ms * journal.whole,
                 milliseconds(options.ttl),
                 milliseconds(options.max_age),
                 milliseconds(options.missing_ttl),
@@ -217,7 +236,7 @@ async def _acknowledge(
 
 
 def _settled_entries(
-    store: LikeStore, item: str, journal: Journal, poison: Sequence[Poisoned]
+    store: LikeStore, item: str, journal: Journal, poison: Sequence[DeadLetter]
 ) -> Sequence[tuple[str, str]]:
     """Return the entries that were committed or dead-lettered. The rest stay in the journal."""
     stuck = {
@@ -241,28 +260,34 @@ def _log_orphans(io: Port, shard: Shard, items: Collection[str]) -> None:
         )
 
 
-async def drop_poisoned(io: Port, shard: Shard, poison: Sequence[Poisoned]) -> None:
-    """Report rejected changes, and invalidate their items so that the cache matches SQL again."""
+async def handle_rejections(io: Port, shard: Shard, done: Committed) -> None:
+    """Report rejected changes, and undo the dead-lettered ones in the cache."""
+    dead = [change for change in done.poison if change.kept]
+    stuck = [change for change in done.poison if not change.kept and done.retry != "grace"]
+    overflow = stuck if done.retry == "full" else []
     if shard.hook.listener is not None:
-        for change in poison:
+        for change in dead + overflow:
             event = SetAside(shard.name, change.item, change.user, change.reason, change.kept)
             shard.hook.listener(event)
-    # An item with a stuck change keeps its header, because it could not be loaded again.
-    stuck = {change.item for change in poison if not change.kept}
-    if shard.rejection_log.due(io.now()):
-        log.warning(
-            "likes %r: the database rejected changes (%d in this flush), such as one to item %r: %s. %s",
-            shard.name,
-            len(poison),
-            poison[0].item,
-            printable(poison[0].reason),
-            "There is no room for more dead letters, so they stay in the journal. Fix the cause, or "
-            "delete rows from fencepost_like_poison"
-            if stuck
-            else "They were dead-lettered; `fencepost likes poison` lists them",
-        )
-    items = {shard.store.item_key(change.item) for change in poison if change.item not in stuck}
-    await io.all([shard.invalidate_call(item) for item in sorted(items)])
+    for changes, outcome, limit in (
+        (dead, "dead", shard.rejection_log),
+        (stuck, done.retry, shard.stall_log),
+    ):
+        if changes and limit.due(io.now()):
+            log.warning(
+                "likes %r: the database rejected changes (%d in this flush), such as one to item %r: %s. %s",
+                shard.name,
+                len(changes),
+                changes[0].item,
+                printable(changes[0].reason),
+                _ADVICE[outcome],
+            )
+    if stuck:
+        await record_stall(io, shard.keys, stuck[0].reason, rejected=True)
+    await add_marks(io, shard, dead)
+    # Without room for its dead letters, an item could not be loaded again, so it keeps its header.
+    items = {change.item for change in dead} - {change.item for change in overflow}
+    await io.all([shard.invalidate_call(item) for item in sorted(map(shard.store.item_key, items))])
 
 
 async def evict_excess(io: Port, shard: Shard, item: str, fields: int) -> None:

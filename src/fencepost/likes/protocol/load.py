@@ -339,7 +339,7 @@ async def _flush_dirty(
         for item in items:
             shard.hook.listener(DirtyDrain(shard.name, item))
     try:
-        flush, epoch = await flush_batch(io, shard, known, items)
+        flush, epoch = await flush_batch(io, shard, known, items, urgent=items)
     except Exception as error:
         return dict.fromkeys(items, error)
     results: dict[str, LoadResult] = dict.fromkeys(items, epoch)
@@ -348,7 +348,7 @@ async def _flush_dirty(
             item = shard.store.item_key(rejected.item)
             results[item] = Overloaded(
                 f"item {item!r} cannot be loaded: the database rejects one of its pending changes "
-                f"({rejected.reason}) and the dead-letter table is full. Nothing was applied. Fix "
-                "the cause or delete dead letters; see poison()"
+                f"({rejected.reason}). Nothing was applied. Fix the cause, or discard dead letters "
+                "if the dead-letter table is full"
             )
     return results

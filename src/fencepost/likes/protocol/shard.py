@@ -52,6 +52,7 @@ class Shard:
         on_popular: Called with the key and the count of an item that is too large to load at once.
         packed_items: The items that were packed at their last read. It only saves a round trip.
         rejection_log: Limits warnings about changes that the database rejects.
+        stall_log: Limits warnings about rejected changes that stay in the journal.
         orphan_log: Limits warnings about changes to items that no longer exist.
         shared_load: Loads (epoch, item, user) in a batch with concurrent callers. If None, each
             caller loads separately.
@@ -70,6 +71,7 @@ class Shard:
     on_popular: Callable[[str, int], None] | None = field(default=None, compare=False, repr=False)
     packed_items: set[str] | None = field(default=None, compare=False, repr=False)
     rejection_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
+    stall_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
     orphan_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
     shared_load: SharedLoad | None = field(default=None, compare=False, repr=False)
     shared_open: Callable[[], Awaitable[ShardEpoch | None]] | None = field(

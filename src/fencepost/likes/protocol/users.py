@@ -160,7 +160,9 @@ class UserRemoval:
         """Flush until the user's entries are gone. One flush may take only other users' entries."""
         store, number = shard.store, shard.shard_id.shard
         while items := await _still_pending(io, shard, items, self.user):
-            flush, self.epochs[number] = await flush_batch(io, shard, self.epochs[number], items)
+            flush, self.epochs[number] = await flush_batch(
+                io, shard, self.epochs[number], items, urgent=items
+            )
             no_progress = flush.report.stuck == flush.report.entries
             for change in flush.done.poison:
                 if not change.kept and (no_progress or store.user_key(change.user) == self.user):

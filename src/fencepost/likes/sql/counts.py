@@ -22,6 +22,7 @@ from sqlalchemy import (
 )
 
 from fencepost.errors import Refused
+from fencepost.likes.sql.effects import NoEffect
 from fencepost.sql import dialects
 
 log = logging.getLogger("fencepost.likes")
@@ -63,7 +64,11 @@ class Counts:
 
     def add(self, connection: Connection, deltas: Mapping[Any, int]) -> None:
         """Add a number to the count of each item."""
-        self._write(connection, deltas, replace=False)
+        if connection.dialect.supports_sane_multi_rowcount:
+            self._write(connection, deltas, replace=False)
+            return
+        for item, delta in deltas.items():  # The driver counts rows only for a single execution.
+            self._write(connection, {item: delta}, replace=False)
 
     def correct(self, connection: Connection, counts: Mapping[Any, int]) -> None:
         """Set the count of each item. On-update columns always keep their values."""
@@ -90,13 +95,20 @@ class Counts:
         values: dict[Any, Any] = {column: column for column in kept}
         values[count] = number if replace else count_after(count, number)
         try:
-            connection.execute(
+            result = connection.execute(
                 update(item.table).where(item == bindparam("p_item")).values(values),
                 [{"p_item": key, "p_number": value} for key, value in numbers.items()],
             )
         except Exception:
             self._server_columns = None  # A migration may have dropped one of them.
             raise
+        # MySQL cannot skip a row silently, and it does not always count one that stays the same.
+        if (
+            not replace
+            and not dialects.is_mysql(connection.dialect)
+            and result.rowcount < len(numbers)
+        ):
+            raise NoEffect(item.table)
 
     def _warn(self, names: list[str]) -> None:
         if names and self._must_warn:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
@@ -27,9 +27,10 @@ from sqlalchemy.exc import ProgrammingError
 
 from fencepost.errors import Refused
 from fencepost.journal.protocol import ShardId
-from fencepost.likes.sql import mysql, poison
+from fencepost.likes.sql import dead_letters, mysql
+from fencepost.likes.sql.effects import NoEffect, may_hide_rows, require_absent
 from fencepost.likes.sql.epochs import scope_of
-from fencepost.likes.sql.foreign_keys import checking_foreign_keys
+from fencepost.likes.sql.foreign_keys import Changes
 from fencepost.likes.sql.lookup import ids_in
 from fencepost.likes.sql.postgres_single import Claim, SingleStatementFlush
 from fencepost.likes.sql.reads import Reads
@@ -39,19 +40,20 @@ from fencepost.likes.sql.tables import LikeTables
 from fencepost.likes.store import (
     Change,
     Committed,
+    DeadLetter,
     Id,
     Ids,
     ItemBatch,
-    Poisoned,
 )
 from fencepost.sql import dialects
 from fencepost.sql import fence as fencing
 
 Version = tuple[int, int]
+Isolate = Callable[[Connection, Changes], Committed]
 _MICROSECOND: Final = datetime.timedelta(microseconds=1)
 
 
-class Flush:
+class BatchWriter:
     """Writes batches on a plain connection, with the fastest method that the tables allow."""
 
     def __init__(self, tables: LikeTables, reads: Reads, ids: Ids) -> None:
@@ -76,7 +78,7 @@ class Flush:
             self._needs_mysql_check = False
         try:  # An empty flush makes PostgreSQL check the statement against the real tables.
             if self.single_statement is not None:
-                self.single_statement.commit(connection, Claim("", 0, 0), [], [], {})
+                self.single_statement.commit(connection, Claim("", 0, 0), [], self._ids, {})
             elif self._postgres is not None:
                 self._postgres.apply(connection, {}, {})
         except ProgrammingError as error:
@@ -92,14 +94,14 @@ class Flush:
         epoch: int,
         fence: int,
         batches: Sequence[ItemBatch],
-        bisect: bool = False,
+        isolate: Isolate | None = None,
     ) -> Committed:
-        """Apply a batch. With ``bisect``, isolate and dead-letter the rows that are rejected."""
+        """Apply a batch. With ``isolate``, apply it in pieces and report the rejected changes."""
         scope = scope_of(shard)
         if outdated := fencing.advance(connection, scope, epoch, fence):
             return Committed(refused=outdated)
         batches = sorted(batches, key=lambda batch: batch.item)
-        committed = self._lock_items(connection, scope, [batch.item for batch in batches])
+        committed = self.lock_items(connection, scope, [batch.item for batch in batches])
         orphans = tuple(batch.item for batch in batches if batch.item not in committed)
         batches = [batch for batch in batches if batch.item in committed]
         fresh = {
@@ -109,22 +111,20 @@ class Flush:
             for batch in batches
         }
         skipped = sum(len(batch.changes) - len(fresh[batch.item]) for batch in batches)
-        rejected: tuple[Poisoned, ...] = ()
-        if bisect:
-            apply = checking_foreign_keys(connection, self._tables, self._apply)
-            changed, rejected = poison.apply_bisecting(connection, apply, fresh)
-            rejected = poison.record(connection, self._ids, shard.scope, rejected)
-            # A change that stays in the journal will be retried, so its item's version must not move.
-            unfinished = {change.item for change in rejected if not change.kept}
-            batches = [batch for batch in batches if batch.item not in unfinished]
-            _write_versions(connection, self._new_versions(scope, batches, committed))
+        if isolate is None:
+            new_versions = self._new_versions(scope, batches, committed)
+            done = Committed(changed=self.apply(connection, fresh, new_versions))
+            dead_letters.supersede(connection, self._ids, shard.scope, fresh)
         else:
-            changed = self._apply(connection, fresh, self._new_versions(scope, batches, committed))
+            done = isolate(connection, fresh)
+            settled = [_before_retries(batch, done.poison) for batch in batches]
+            _write_versions(connection, self._new_versions(scope, settled, committed))
+        rejected = done.poison
         if skipped:
-            rejected += poison.recorded_earlier(
+            rejected += dead_letters.recorded_earlier(
                 connection, self._ids, shard.scope, batches, rejected
             )
-        return Committed("", changed, skipped, orphans, rejected)
+        return replace(done, skipped=skipped, orphans=orphans, poison=rejected)
 
     def try_single_statement(
         self,
@@ -142,19 +142,32 @@ class Flush:
             connection,
             Claim(scope_of(shard), epoch, fence),
             batches,
-            [self._ids.item_key(batch.item) for batch in batches],
+            self._ids,
             self._timestamps(connection, (batch.changes for batch in batches)),
         )
         if result is None or not result.skipped:
             return result
         return replace(
-            result, poison=poison.recorded_earlier(connection, self._ids, shard.scope, batches)
+            result,
+            poison=dead_letters.recorded_earlier(connection, self._ids, shard.scope, batches),
         )
 
-    def _lock_items(
+    def lock_items(
         self, connection: Connection, scope: str, items: Sequence[Id]
     ) -> dict[Id, Version]:
-        """Lock the items' rows in order, and return the committed version of each that exists."""
+        """Lock the items' rows, and return the committed version of each that is not gone."""
+        committed = self._lock_rows(connection, scope, items)
+        if len(committed) < len(items) and may_hide_rows(connection, self._tables.items):
+            # Their changes fail when the count is updated, instead of being dropped.
+            hidden = [item for item in items if item not in committed]
+            stored = self._reads.committed_versions(connection, scope, hidden)
+            committed |= {item: stored.get(item, (0, 0)) for item in hidden}
+        return committed
+
+    def _lock_rows(
+        self, connection: Connection, scope: str, items: Sequence[Id]
+    ) -> dict[Id, Version]:
+        """Lock the items' rows in order, and return the committed version of each found."""
         keys = [self._ids.item_key(item) for item in items]
         if self._postgres is not None:
             return self._postgres.lock(connection, scope, items, keys)
@@ -168,7 +181,7 @@ class Flush:
         committed = self._reads.committed_versions(connection, scope, existing)
         return {item: committed.get(item, (0, 0)) for item in existing}
 
-    def _apply(
+    def apply(
         self,
         connection: Connection,
         fresh: dict[Id, list[Change]],
@@ -178,12 +191,48 @@ class Flush:
         if not any(fresh.values()):
             return 0
         times = self._timestamps(connection, fresh.values())
-        if self._set_based and (statements := self._postgres or self._reads.sqlite):
+        if self._set_based and self._reads.sqlite is not None:
             with contextlib.suppress(NotEncodable):
-                return statements.apply(connection, fresh, times, new_versions)
-        changed = self._read_then_write(connection, fresh, times)
-        _write_versions(connection, new_versions)
+                return self._reads.sqlite.apply(connection, fresh, times, new_versions)
+        unseen = self._unlikes_of_unseen_rows(connection, fresh)
+        if self._set_based and self._postgres is not None:
+            changed = self._postgres.apply(connection, fresh, times, new_versions)
+            if changed == sum(map(len, fresh.values())):
+                return changed
+        else:
+            changed = self._read_then_write(connection, fresh, times)
+            _write_versions(connection, new_versions)
+        if not dialects.is_mysql(connection.dialect):  # MySQL cannot skip a row silently.
+            wanted = {(item, c.user): c.liked for item, batch in fresh.items() for c in batch}
+            if self._reads.find_likes(connection, [*wanted]) != set(filter(wanted.get, wanted)):
+                raise NoEffect(self._tables.likes)
+        for item, change in unseen:
+            require_absent(
+                connection,
+                self._tables.like_item,
+                self._tables.like_user,
+                self._row(item, change, times),
+            )
         return changed
+
+    def _unlikes_of_unseen_rows(
+        self, connection: Connection, fresh: Changes
+    ) -> list[tuple[Id, Change]]:
+        """Return the unlikes whose rows row-level security may be hiding."""
+        unlikes = [(item, c) for item, batch in fresh.items() for c in batch if not c.liked]
+        if not unlikes or not may_hide_rows(connection, self._tables.likes):
+            return []
+        seen = self._reads.find_likes(connection, [(item, change.user) for item, change in unlikes])
+        return [(item, change) for item, change in unlikes if (item, change.user) not in seen]
+
+    def _row(
+        self, item: Id, change: Change, times: Mapping[Version, datetime.datetime]
+    ) -> dict[str, Any]:
+        tables = self._tables
+        row: dict[str, Any] = {tables.like_item.key: item, tables.like_user.key: change.user}
+        if tables.liked_at is not None:
+            row[tables.liked_at.key] = times[change.version]
+        return row
 
     def _read_then_write(
         self,
@@ -202,15 +251,13 @@ class Flush:
         added, removed, deltas = [], [], {}
         for item, changes in fresh.items():
             delta = 0
-            for user, liked, version in changes:
+            for change in changes:
+                user, liked, _ = change
                 if liked == ((item, user) in existing):
                     continue
                 delta += 1 if liked else -1
                 if liked:
-                    row: dict[str, Any] = {tables.like_item.key: item, tables.like_user.key: user}
-                    if tables.liked_at is not None:
-                        row[tables.liked_at.key] = times[version]
-                    added.append(row)
+                    added.append(self._row(item, change, times))
                 else:
                     removed.append({"p_item": item, "p_user": user})
             if delta:
@@ -256,6 +303,15 @@ class Flush:
                 key = self._ids.item_key(batch.item)
                 rows.append({"scope": scope, "item": key, "epoch": epoch, "seq": seq})
         return rows
+
+
+def _before_retries(batch: ItemBatch, rejected: Sequence[DeadLetter]) -> ItemBatch:
+    """Cut a batch off at its oldest change that will be retried, which must not look committed."""
+    retried = [each.version for each in rejected if each.item == batch.item and not each.kept]
+    if not retried:
+        return batch
+    oldest = min(retried)
+    return replace(batch, changes=tuple(c for c in batch.changes if c.version < oldest))
 
 
 def _write_versions(connection: Connection, rows: Sequence[Mapping[str, Any]]) -> None:

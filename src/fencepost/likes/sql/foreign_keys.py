@@ -6,11 +6,16 @@ SQLite cannot make such a key immediate, so one bad row would fail the whole com
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from sqlalchemy import Connection, and_, column, exists, inspect, or_, select, table
 from sqlalchemy.exc import IntegrityError
 
-from fencepost.likes.sql.poison import Apply, Changes
 from fencepost.likes.sql.tables import LikeTables
+from fencepost.likes.store import Change, Id
+
+Changes = dict[Id, list[Change]]
+Apply = Callable[[Connection, Changes], int]
 
 
 def checking_foreign_keys(connection: Connection, tables: LikeTables, apply: Apply) -> Apply:

@@ -34,6 +34,7 @@ from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.types import TypeEngine
 
 from fencepost.likes.sql.counts import count_after
+from fencepost.likes.sql.effects import NoEffect
 from fencepost.likes.sql.ids import array_element_type
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.store import Change, Id
@@ -65,11 +66,12 @@ class PostgresBatches:
                 .render_derived(name="given")
             )
         ).cte("want")
-        changed_rows, update_counts = write_ctes(
+        changed_rows, counts_updated = write_ctes(
             changes, item, count, like_item, like_user, liked_at
         )
         counted = select(func.count()).select_from(changed_rows).scalar_subquery()
-        self._statement = select(counted).add_cte(update_counts)
+        self._statement = select(counted, counts_updated)
+        self._items = item.table
         self._with_versions = self._statement.add_cte(_upsert_versions())
         self._lock_query = _lock_query(item)
         self._find_query = find_query(item, like_item, like_user)
@@ -131,8 +133,10 @@ class PostgresBatches:
                 f"v_{name}s": array_literal([row[name] for row in new_versions])
                 for name in new_versions[0]
             }
-        changed: int = connection.execute(statement, parameters).scalar_one()
-        return changed
+        changed, counts_updated = connection.execute(statement, parameters).one()
+        if not counts_updated:
+            raise NoEffect(self._items)
+        return int(changed)
 
 
 class Precompiled:
@@ -168,13 +172,14 @@ def write_ctes(
     like_item: Column[Any],
     like_user: Column[Any],
     liked_at: Column[Any] | None,
-) -> tuple[Any, CTE]:
+) -> tuple[Any, Any]:
     """Build the common table expressions that write a batch.
 
     ``changes`` has the columns ``item``, ``member``, ``liked`` and, with ``liked_at``, ``at``.
 
     Returns:
-        A subquery with one row per like inserted or deleted, and the CTE that updates the counts.
+        A subquery with one row per like inserted or deleted, and an expression that updates the
+        counts. The expression is false if a count was skipped.
     """
     likes: Table = like_item.table
     targets, values = [like_item, like_user], [changes.c.item, changes.c.member]
@@ -211,7 +216,8 @@ def write_ctes(
         .returning(item)
         .cte("moved")
     )
-    return changed_rows, update_counts
+    needed = select(func.count()).where(deltas.c.by != 0).scalar_subquery()
+    return changed_rows, select(func.count()).select_from(update_counts).scalar_subquery() >= needed
 
 
 def find_query(item: Column[Any], like_item: Column[Any], like_user: Column[Any]) -> Any:

@@ -4,7 +4,8 @@ The multi-statement flush is safe because it reads like rows after locking the f
 A single statement reads one snapshot, taken when it starts. If it had to wait for a lock, that
 snapshot is stale. The statement detects this: the fence that it updates and each item row that it
 locks must be the version in its snapshot. Otherwise it changes nothing except possibly the fence,
-which is harmless, and the caller falls back to the multi-statement flush.
+which is harmless, and the caller falls back to the multi-statement flush. It also falls back if
+row-level security may have hidden a row, and it fails if a write was silently skipped.
 
 The statement is resent if its connection breaks. That is safe because it sets absolute states, and
 the fence and item versions turn a repeat into a no-op.
@@ -22,25 +23,31 @@ from sqlalchemy import (
     Boolean,
     Column,
     Connection,
+    Integer,
     Text,
     and_,
     bindparam,
+    case,
+    cast,
     column,
+    delete,
     exists,
     func,
     or_,
     select,
     true,
+    tuple_,
     update,
 )
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.sql.expression import ColumnClause
 from sqlalchemy.types import TypeEngine
 
+from fencepost.likes.sql.effects import NO_EFFECT, qualified_name
 from fencepost.likes.sql.ids import array_element_type
 from fencepost.likes.sql.postgres import Precompiled, array, array_literal, write_ctes
-from fencepost.likes.sql.schema import versions
-from fencepost.likes.store import Committed, ItemBatch
+from fencepost.likes.sql.schema import poisoned, versions
+from fencepost.likes.store import Committed, Ids, ItemBatch
 from fencepost.sql.dialects import wait_timeout
 from fencepost.sql.fence import fences
 
@@ -52,6 +59,11 @@ class Claim:
     scope: str
     epoch: int
     fence: int
+
+    @property
+    def journal(self) -> str:
+        """The scope of the whole like cache, under which its dead letters are stored."""
+        return self.scope.rpartition(":")[0]
 
 
 class SingleStatementFlush:
@@ -67,6 +79,7 @@ class SingleStatementFlush:
     ) -> None:
         self._has_timestamp = liked_at is not None
         items = item.table
+        self._tables = {"items_table": items, "likes_table": like_item.table}
         before, seen = fences.alias("before"), items.alias("seen")
 
         snapshot_fence = select(before.c.fence).where(before.c.scope == bindparam("of_scope"))
@@ -117,11 +130,17 @@ class SingleStatementFlush:
             .with_for_update(of=items, key_share=True)
             .cte("locked")
         )
-        snapshot_is_current = ~exists(select(locked.c.id).where(~locked.c.same))
+        all_found = _count(locked) == bindparam("item_count", type_=Integer())
+        snapshot_is_current = and_(
+            ~exists(select(locked.c.id).where(~locked.c.same)),
+            or_(all_found, ~_may_hide_rows("items_table")),
+            or_(bindparam("only_likes", type_=Boolean()), ~_may_hide_rows("likes_table")),
+        )
 
         types: dict[str, TypeEngine[Any]] = {
             "item": array_element_type(item),
             "member": array_element_type(like_user),
+            "member_key": Text(),
             "liked": Boolean(),
             "epoch": BigInteger(),
             "seq": BigInteger(),
@@ -130,12 +149,12 @@ class SingleStatementFlush:
             types["at"] = liked_at.type
         given = _unnested("given", types)
         changes = (
-            select(*given.c)
+            select(*given.c, locked.c.key)
             .select_from(given.join(locked, locked.c.id == given.c.item))
             .where(snapshot_is_current, _newer(given.c, locked.c))
             .cte("want")
         )
-        changed_rows, update_counts = write_ctes(
+        changed_rows, counts_updated = write_ctes(
             changes, item, count, like_item, like_user, liked_at
         )
         newest = select(bindparam("of_scope", type_=Text()), *(locked.c[n] for n in _VERSION))
@@ -152,12 +171,15 @@ class SingleStatementFlush:
             .cte("remembered")
         )
         statement = select(
-            select(func.count()).select_from(held).scalar_subquery(),
+            _count(held),
             select(snapshot_is_current).scalar_subquery(),
             select(func.array_agg(locked.c.key)).scalar_subquery(),
-            select(func.count()).select_from(changed_rows).scalar_subquery(),
-            select(func.count()).select_from(changes).scalar_subquery(),
-        ).add_cte(update_counts, upsert_versions)
+            _count(changed_rows),
+            _count(changes),
+            _require(
+                and_(counts_updated, _all_written(changes, changed_rows, like_item, like_user))
+            ),
+        ).add_cte(upsert_versions, _supersede_dead_letters(changes))
         self._statement = Precompiled(statement)
 
     def commit(
@@ -165,7 +187,7 @@ class SingleStatementFlush:
         connection: Connection,
         claim: Claim,
         batches: Sequence[ItemBatch],
-        keys: Sequence[str],
+        ids: Ids,
         times: Mapping[tuple[int, int], datetime.datetime],
     ) -> Committed | None:
         """Commit a batch, or return None if the caller must use the multi-statement flush.
@@ -174,7 +196,7 @@ class SingleStatementFlush:
             connection: A connection in autocommit mode.
             claim: The batch's epoch and fencing token.
             batches: One batch per item, sorted by item.
-            keys: The key of each item.
+            ids: Converts ids to keys.
             times: The timestamp of each change, by version.
         """
         newest = [
@@ -185,7 +207,12 @@ class SingleStatementFlush:
         ]
         rows = [change for batch in batches for change in batch.changes]
         members, liked, given_versions = zip(*rows, strict=True) if rows else ((), (), ())
+        keys = [ids.item_key(batch.item) for batch in batches]
         parameters: dict[str, Any] = {
+            **{name: qualified_name(connection, table) for name, table in self._tables.items()},
+            "item_count": len(batches),
+            "only_likes": all(liked),
+            "of_journal": claim.journal,
             "of_scope": claim.scope,
             "of_epoch": claim.epoch,
             "of_fence": claim.fence,
@@ -195,6 +222,7 @@ class SingleStatementFlush:
             "requested_seq": array_literal([seq for _, seq in newest]),
             "given_item": array_literal([batch.item for batch in batches for _ in batch.changes]),
             "given_member": array_literal(members),
+            "given_member_key": array_literal([*map(ids.user_key, members)]),
             "given_liked": array_literal([*map(int, liked)]),
             "given_epoch": array_literal([epoch for epoch, _ in given_versions]),
             "given_seq": array_literal([seq for _, seq in given_versions]),
@@ -202,7 +230,7 @@ class SingleStatementFlush:
         if self._has_timestamp:
             moments = map(times.__getitem__, given_versions)
             parameters["given_at"] = array_literal([*map(str, moments)])
-        held, snapshot_is_current, found, changed, applied = self._statement.one(
+        held, snapshot_is_current, found, changed, applied, _ = self._statement.one(
             connection, parameters
         )
         if not held or not snapshot_is_current:
@@ -215,6 +243,44 @@ class SingleStatementFlush:
 
 
 _VERSION = ("key", "epoch", "seq")
+
+
+def _count(rows: Any) -> Any:
+    return select(func.count()).select_from(rows).scalar_subquery()
+
+
+def _may_hide_rows(parameter: str) -> Any:
+    name = cast(bindparam(parameter, type_=Text()), Text())
+    return func.row_security_active(name, type_=Boolean())
+
+
+def _all_written(
+    changes: Any, changed_rows: Any, like_item: Column[Any], like_user: Column[Any]
+) -> Any:
+    """Return the condition that every change which differs from the snapshot has written a row."""
+    # A count is looked up in the index per change. EXISTS could be planned as a scan of the table.
+    rows = select(func.count()).where(like_item == changes.c.item, like_user == changes.c.member)
+    has_row = rows.correlate(changes).scalar_subquery() > 0
+    needed = select(func.count()).select_from(changes).where(changes.c.liked != has_row)
+    written = _count(changed_rows)
+    return case((written == _count(changes), true()), else_=written >= needed.scalar_subquery())
+
+
+def _require(condition: Any) -> Any:
+    """Return an expression that fails the statement unless ``condition`` holds. SQL has no RAISE."""
+    return cast(case((condition, "0"), else_=NO_EFFECT), Integer())
+
+
+def _supersede_dead_letters(changes: Any) -> Any:
+    """Build the CTE that deletes the dead letters which the changes make obsolete."""
+    letters = poisoned.c
+    obsolete = delete(poisoned).where(
+        letters.scope == bindparam("of_journal"),
+        letters.item == changes.c.key,
+        letters.member == changes.c.member_key,
+        tuple_(letters.epoch, letters.seq) <= tuple_(changes.c.epoch, changes.c.seq),
+    )
+    return obsolete.returning(letters.item).cte("superseded")
 
 
 def _unnested(name: str, types: Mapping[str, TypeEngine[Any]]) -> Any:

@@ -30,6 +30,7 @@ from sqlalchemy import (
 )
 
 from fencepost.likes.sql.counts import count_after
+from fencepost.likes.sql.effects import NoEffect
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.store import Change, Id
 
@@ -148,8 +149,17 @@ class SqliteBatches:
         if new_versions:
             rows = [(row["scope"], row["item"], row["epoch"], row["seq"]) for row in new_versions]
             writes.append((self._write_versions, _encode(connection, [], rows)))
+        written = 0
         for statement, parameters in writes:
-            connection.execute(statement, parameters)
+            affected = connection.execute(statement, parameters).rowcount
+            if statement is self._add_to_counts and affected < len(deltas):
+                raise NoEffect(self._item.table)
+            written += affected
+        # A trigger has skipped rows, or has written them itself.
+        if written < changed + len(deltas) + len(new_versions):
+            liked = {(item, c.user) for item, batch in changes.items() for c in batch if c.liked}
+            if self.find(connection, pairs) != liked:
+                raise NoEffect(self._pair[0].table)
         return changed
 
 

@@ -7,28 +7,29 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, Unpack
 
 from sqlalchemy import URL, Connection, Engine
-from sqlalchemy.exc import DBAPIError
 
+from fencepost._core.port import run_sync
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.journal.protocol import ShardId
-from fencepost.likes.sql import access, epochs, poison
-from fencepost.likes.sql.flush import Flush
+from fencepost.likes.sql import access, dead_letters, epochs
+from fencepost.likes.sql.commits import Commits
+from fencepost.likes.sql.flush import BatchWriter
 from fencepost.likes.sql.maintenance import Maintenance
 from fencepost.likes.sql.reads import Reads
 from fencepost.likes.sql.tables import LikeTables, TableOptions
 from fencepost.likes.store import (
     Committed,
     Cursor,
+    DeadLetter,
     Id,
     Inspected,
     ItemBatch,
     Listed,
-    Poisoned,
     Snapshot,
     SnapshotRequest,
 )
-from fencepost.sql import failures, migrations
 from fencepost.sql import fence as fencing
+from fencepost.sql import migrations
 from fencepost.sql.transactions import autocommit, autocommit_async, transact, transact_async
 
 if TYPE_CHECKING:
@@ -49,7 +50,7 @@ class _StoreBase:
     def __init__(self, tables: LikeTables, url: URL) -> None:
         self._tables = tables
         self._reads = Reads(tables, self, url)
-        self._flush = Flush(tables, self._reads, self)
+        self._flush = BatchWriter(tables, self._reads, self)
         self._maintenance = Maintenance(tables, self._reads)
 
     def item_key(self, item: Any) -> str:
@@ -104,6 +105,14 @@ class SqlLikes(_StoreBase):
             )
         super().__init__(LikeTables(engine.dialect, **tables), engine.url)
         self.engine = engine
+
+        async def in_transaction(work: Callable[[Connection], T]) -> T:
+            return self._write(work)
+
+        async def in_one_statement(work: Callable[[Connection], T]) -> T:
+            return autocommit(self.engine, work)
+
+        self._commits = Commits(self._tables, self._flush, self, in_transaction, in_one_statement)
 
     def create_tables(self) -> None:
         """Create or upgrade fencepost's own tables. The application's tables are not touched.
@@ -198,29 +207,27 @@ class SqlLikes(_StoreBase):
         self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         """Apply claimed changes in one transaction, and dead-letter those that SQL rejects."""
-        flush, claim = self._flush, (place, epoch, fence, batches)
-        try:
-            if flush.single_statement is not None:
-                result = autocommit(
-                    self.engine, lambda connection: flush.try_single_statement(connection, *claim)
-                )
-                if result is not None:
-                    return result
-            return self._write(flush.commit, *claim)
-        except DBAPIError as error:
-            if not failures.is_row_error(error):
-                raise
-            return self._write(partial(flush.commit, bisect=True), *claim)
+        return run_sync(self._commits.commit(place, epoch, fence, batches))
+
+    def replay_dead_letters(
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+    ) -> Committed:
+        """Commit the changes that are still dead letters, and delete those dead letters."""
+        return run_sync(self._commits.replay(place, epoch, fence, batches))
+
+    def discard_dead_letters(self, place: ShardId, letters: Sequence[DeadLetter]) -> None:
+        """Delete the given dead letters, unless newer ones have replaced them."""
+        self._write(dead_letters.discard, self, place.scope, letters)
 
     def poison(
         self, place: ShardId, limit: int, pair: tuple[Id, Id] | None = None
-    ) -> list[Poisoned]:
+    ) -> list[DeadLetter]:
         """Return the dead letters of all shards, newest first, or those of one (item, user)."""
-        return self._read(poison.read, self, place.scope, limit, pair)
+        return self._read(dead_letters.read, self, place.scope, limit, pair)
 
     def forget_poison(self, place: ShardId, item: Id | None, user: Id | None) -> None:
         """Delete the dead letters of an item or of a user. The other argument is None."""
-        self._write(poison.forget, self, place.scope, item, user)
+        self._write(dead_letters.forget, self, place.scope, item, user)
 
     def _snapshots(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
         if (statement := self._reads.single_statement) is None:
@@ -270,6 +277,9 @@ class AsyncSqlLikes(_StoreBase):
             raise Refused("engine must be an AsyncEngine; use SqlLikes for a sync Engine")
         super().__init__(LikeTables(engine.dialect, **tables), engine.url)
         self.engine = engine
+        self._commits = Commits(
+            self._tables, self._flush, self, self._write, partial(autocommit_async, engine)
+        )
 
     async def create_tables(self) -> None:
         """Create or upgrade fencepost's own tables. The application's tables are not touched.
@@ -364,29 +374,27 @@ class AsyncSqlLikes(_StoreBase):
         self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
     ) -> Committed:
         """Apply claimed changes in one transaction, and dead-letter those that SQL rejects."""
-        flush, claim = self._flush, (place, epoch, fence, batches)
-        try:
-            if flush.single_statement is not None:
-                result = await autocommit_async(
-                    self.engine, lambda connection: flush.try_single_statement(connection, *claim)
-                )
-                if result is not None:
-                    return result
-            return await self._write(flush.commit, *claim)
-        except DBAPIError as error:
-            if not failures.is_row_error(error):
-                raise
-            return await self._write(partial(flush.commit, bisect=True), *claim)
+        return await self._commits.commit(place, epoch, fence, batches)
+
+    async def replay_dead_letters(
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+    ) -> Committed:
+        """Commit the changes that are still dead letters, and delete those dead letters."""
+        return await self._commits.replay(place, epoch, fence, batches)
+
+    async def discard_dead_letters(self, place: ShardId, letters: Sequence[DeadLetter]) -> None:
+        """Delete the given dead letters, unless newer ones have replaced them."""
+        await self._write(dead_letters.discard, self, place.scope, letters)
 
     async def poison(
         self, place: ShardId, limit: int, pair: tuple[Id, Id] | None = None
-    ) -> list[Poisoned]:
+    ) -> list[DeadLetter]:
         """Return the dead letters of all shards, newest first, or those of one (item, user)."""
-        return await self._read(poison.read, self, place.scope, limit, pair)
+        return await self._read(dead_letters.read, self, place.scope, limit, pair)
 
     async def forget_poison(self, place: ShardId, item: Id | None, user: Id | None) -> None:
         """Delete the dead letters of an item or of a user. The other argument is None."""
-        await self._write(poison.forget, self, place.scope, item, user)
+        await self._write(dead_letters.forget, self, place.scope, item, user)
 
     async def _snapshots(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
         if (statement := self._reads.single_statement) is None:

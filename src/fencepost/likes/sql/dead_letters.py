@@ -1,85 +1,42 @@
-"""Find the changes that the database rejects, and move them to a dead-letter table.
+"""The table of dead letters, which holds the newest rejected change per item and user.
 
-A like by a deleted user, or one that a trigger rejects, must neither block its batch nor vanish. It
-is recorded in the transaction that flushes the rest. The table is bounded, so that a mistake which
-affects every row shows up as a growing backlog instead of silently diverting all likes.
+A like by a deleted user must neither block its batch nor vanish, so it is recorded in the transaction
+that flushes the rest. The transaction that saves a newer change deletes the record.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
 from sqlalchemy import (
     Connection,
     Select,
+    bindparam,
     delete,
     func,
     select,
 )
-from sqlalchemy.exc import DBAPIError
 
 from fencepost.likes.sql.schema import poisoned
-from fencepost.likes.store import MAX_DEAD_LETTERS, Change, Id, Ids, ItemBatch, Poisoned
-from fencepost.sql import dialects, failures
+from fencepost.likes.store import MAX_DEAD_LETTERS, Change, DeadLetter, Id, Ids, ItemBatch
+from fencepost.sql import dialects
 
 KEPT_MAX: Final = MAX_DEAD_LETTERS
 """The maximum number of dead letters per like cache. Further rejected changes stay in the journal."""
 
 _KEYS: Final = ["scope", "item", "member"]
 _VALUES: Final = ["liked", "epoch", "seq", "reason", "at_us"]
-
-Changes = dict[Id, list[Change]]
-Apply = Callable[[Connection, Changes], int]
-
-
-def apply_bisecting(
-    connection: Connection, apply: Apply, by_item: Changes
-) -> tuple[int, tuple[Poisoned, ...]]:
-    """Apply a batch under savepoints, halving it until each rejected change is isolated.
-
-    Returns:
-        The number of rows changed, and the rejected changes.
-    """
-    by_item = {item: changes for item, changes in by_item.items() if changes}
-    if not by_item:
-        return 0, ()
-    try:
-        with connection.begin_nested():
-            dialects.check_deferred_constraints(connection)
-            return apply(connection, by_item), ()
-    except DBAPIError as error:
-        if not failures.is_row_error(error):
-            raise
-        halves = _halves(by_item)
-        if not halves:
-            ((item, (change,)),) = by_item.items()
-            reason = " ".join(str(error.orig).replace("\0", "").split())[:300]
-            return 0, (Poisoned(item, change.user, change.liked, change.version, reason),)
-    changed = 0
-    poison: tuple[Poisoned, ...] = ()
-    for half in halves:
-        changed_in_half, rejected = apply_bisecting(connection, apply, half)
-        changed, poison = changed + changed_in_half, poison + rejected
-    return changed, poison
-
-
-def _halves(by_item: Changes) -> list[Changes]:
-    """Split a batch by items, or by changes if it has one item. A single change gives no halves."""
-    if len(by_item) > 1:
-        items = list(by_item)
-        middle = len(items) // 2
-        return [{item: by_item[item] for item in half} for half in (items[:middle], items[middle:])]
-    ((item, changes),) = by_item.items()
-    middle = len(changes) // 2
-    return [{item: changes[:middle]}, {item: changes[middle:]}] if middle else []
+_ANY_OF_SCOPE: Final = (
+    select(poisoned.c.item).where(poisoned.c.scope == bindparam("of_scope")).limit(1)
+)
 
 
 def record(
-    connection: Connection, ids: Ids, scope: str, poison: Sequence[Poisoned]
-) -> tuple[Poisoned, ...]:
+    connection: Connection, ids: Ids, scope: str, poison: Sequence[DeadLetter]
+) -> tuple[DeadLetter, ...]:
     """Store as many dead letters as fit, one per item and user. Return all with ``kept`` set."""
     if not poison:
         return ()
@@ -106,7 +63,7 @@ def record(
 
 def read(
     connection: Connection, ids: Ids, scope: str, limit: int, pair: tuple[Id, Id] | None
-) -> list[Poisoned]:
+) -> list[DeadLetter]:
     """Return dead letters, newest first, optionally only that of one (item, user) pair."""
     c = poisoned.c
     newest = c.at_us.desc(), c.item, c.member
@@ -123,13 +80,53 @@ def forget(connection: Connection, ids: Ids, scope: str, item: Id | None, user: 
     connection.execute(delete(poisoned).where(c.scope == scope, condition))
 
 
+def of_changes(
+    connection: Connection, ids: Ids, scope: str, changes: Mapping[Id, Collection[Change]]
+) -> list[tuple[DeadLetter, Change]]:
+    """Return each change whose item and user have a dead letter, after that dead letter."""
+    # Nearly every flush ends here, so this query takes no list of items.
+    if connection.execute(_ANY_OF_SCOPE, {"of_scope": scope}).first() is None:
+        return []
+    by_pair = {(item, change.user): change for item, batch in changes.items() for change in batch}
+    of_items = _select_all(scope).where(poisoned.c.item.in_([*map(ids.item_key, changes)]))
+    return [
+        (letter, by_pair[letter.item, letter.user])
+        for letter in _read(connection, ids, of_items)
+        if (letter.item, letter.user) in by_pair
+    ]
+
+
+def supersede(
+    connection: Connection, ids: Ids, scope: str, saved: Mapping[Id, Collection[Change]]
+) -> None:
+    """Delete the dead letters that the saved changes have made obsolete."""
+    found = of_changes(connection, ids, scope, saved)
+    discard(connection, ids, scope, (old for old, new in found if old.version <= new.version))
+
+
+def discard(connection: Connection, ids: Ids, scope: str, letters: Iterable[DeadLetter]) -> None:
+    """Delete exactly these versions of dead letters."""
+    rows = [
+        {
+            "item": ids.item_key(letter.item),
+            "member": ids.user_key(letter.user),
+            "epoch": letter.version[0],
+            "seq": letter.version[1],
+        }
+        for letter in letters
+    ]
+    if rows:
+        same = (poisoned.c[name] == bindparam(name) for name in rows[0])
+        connection.execute(delete(poisoned).where(poisoned.c.scope == scope, *same), rows)
+
+
 def recorded_earlier(
     connection: Connection,
     ids: Ids,
     scope: str,
     batches: Sequence[ItemBatch],
-    current: Sequence[Poisoned] = (),
-) -> tuple[Poisoned, ...]:
+    current: Sequence[DeadLetter] = (),
+) -> tuple[DeadLetter, ...]:
     """Return the batch's changes that an earlier commit dead-lettered, except those in ``current``.
 
     They are still in the journal if that flusher died before acknowledging its commit.
@@ -151,9 +148,9 @@ def _select_all(scope: str) -> Select[Any]:
     return select(*columns).where(c.scope == scope)
 
 
-def _read(connection: Connection, ids: Ids, query: Select[Any]) -> list[Poisoned]:
+def _read(connection: Connection, ids: Ids, query: Select[Any]) -> list[DeadLetter]:
     return [
-        Poisoned(
+        DeadLetter(
             ids.item_id(item),
             ids.user_id(user),
             liked,

@@ -1,0 +1,61 @@
+"""Shares the reason why changes wait with all processes, health checks and the dashboard.
+
+A record names the shard's oldest change, and applies only while that change is pending. A successful
+flush by any process therefore ends it without an extra request.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from fencepost._core import commands
+from fencepost._core.port import Port
+from fencepost.errors import FencepostError
+from fencepost.journal.protocol import Keys
+from fencepost.journal.scripts import STALL
+
+_TTL_MS: Final = 120_000
+
+
+class Stall(NamedTuple):
+    """The ``reason`` why changes wait. ``rejected`` means that the source itself is writable."""
+
+    reason: str
+    rejected: bool
+
+
+def _key(keys: Keys) -> str:
+    return f"{keys.epoch_record}:failure"
+
+
+async def record_stall(io: Port, keys: Keys, reason: str, *, rejected: bool = False) -> None:
+    """Record why a shard's changes wait, if the server can be reached."""
+    with contextlib.suppress(FencepostError):
+        await io.run(STALL((_key(keys), keys.since), (reason, int(rejected), _TTL_MS)))
+
+
+async def read_stalls(io: Port, shards: Sequence[Keys]) -> list[Stall | None]:
+    """Return the current stall of each shard."""
+    calls: list[Any] = []
+    for keys in shards:
+        calls.append(commands.hmget(_key(keys), "reason", "rejected", "oldest"))
+        calls.append(commands.read("ZRANGE", keys.since, 0, 0, "WITHSCORES"))
+    replies: list[Any] = await io.all(calls)
+    return [
+        Stall(reason, rejected == "1")
+        if reason and first and float(score_of(first)) <= float(oldest)
+        else None
+        for (reason, rejected, oldest), first in zip(replies[::2], replies[1::2], strict=True)
+    ]
+
+
+async def read_failure(io: Port, shards: Sequence[Keys]) -> str:
+    """Return why a journal's changes wait, or an empty string if flushes work."""
+    return next((stall.reason for stall in await read_stalls(io, shards) if stall), "")
+
+
+def score_of(reply: Any) -> Any:
+    """Return the first score of a ZRANGE WITHSCORES reply, in either RESP2 or RESP3 form."""
+    return reply[0][1] if isinstance(reply[0], list) else reply[1]

@@ -1,0 +1,120 @@
+"""Mirrors the dead letters from SQL as *marks* in the epoch records of their shards.
+
+A dead-lettered like is undone in the cache, so a later unlike finds nothing to change. That unlike
+must still cancel the dead letter. ``set.lua`` therefore journals it if the user has a mark. A surplus
+mark is harmless. Marks also let the dashboard list dead letters without access to the database.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from itertools import chain
+from typing import Final, NamedTuple
+
+from fencepost._core import commands
+from fencepost._core.keys import LikeShard, field_of, shard_number, user_of
+from fencepost._core.port import Port
+from fencepost.errors import FencepostError
+from fencepost.journal.protocol import ensure_open
+from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.scripts import MARK
+from fencepost.likes.store import MAX_DEAD_LETTERS, DeadLetter, LikeStore
+
+_PREFIX: Final = "x:"
+_SYNCED_EPOCH: Final = "m"  # The field that holds the last epoch whose marks were read from SQL.
+_PER_CALL: Final = 500
+
+
+class Mark(NamedTuple):
+    """A dead letter as Redis stores it. ``item`` and ``user`` are escaped."""
+
+    item: str
+    user: str
+    liked: bool
+    at: int
+    reason: str
+
+
+def can_replay(store: LikeStore) -> bool:
+    """Return whether a store implements the replay of dead letters."""
+    return hasattr(store, "replay_dead_letters")
+
+
+async def all_dead_letters(io: Port, shard: Shard) -> Sequence[DeadLetter]:
+    """Read the dead letters of all shards from the store."""
+    # Concurrent flushes can exceed the limit by a batch each.
+    return list(await io.call(shard.store.poison, shard.shard_id, 10 * MAX_DEAD_LETTERS))
+
+
+async def add_marks(io: Port, shard: Shard, letters: Sequence[DeadLetter]) -> None:
+    """Mark new dead letters. Call this before their changes are undone in the cache."""
+    if can_replay(shard.store):
+        marks = _encode(shard.store, letters)
+        await _write(io, shard, [(field, "*", value) for field, value in marks.items()])
+
+
+async def read_marks(io: Port, keys: LikeShard) -> list[Mark]:
+    """Return the marks of one shard."""
+    marks = []
+    for field, value in (await _read(io, keys)).items():
+        _, item, user = field.split(":")
+        liked, _, at, reason = value.split(" ", 3)
+        marks.append(Mark(item, user_of(user), liked == "1", int(at), reason))
+    return marks
+
+
+async def restore_marks(io: Port, shard: Shard, epoch: str) -> None:
+    """Read the marks from SQL once per epoch, because the server may have lost them."""
+    record = shard.keys.epoch_record
+    if can_replay(shard.store) and await io.run(commands.hmget(record, _SYNCED_EPOCH)) != [epoch]:
+        await sync_marks(io, [shard])
+        await _write(io, shard, [(_SYNCED_EPOCH, "*", epoch)])
+
+
+async def remove_obsolete(io: Port, shards: Sequence[Shard]) -> None:
+    """Remove the marks of dead letters that no longer exist. Without marks, SQL is not read."""
+    with contextlib.suppress(FencepostError):  # A flusher repeats this.
+        records = await io.all([commands.hgetall(shard.keys.epoch_record) for shard in shards])
+        if any(field.startswith(_PREFIX) for record in records for field in record):
+            await ensure_open(io, shards[0])  # This rejects a wrong database.
+            await sync_marks(io, shards)
+
+
+async def sync_marks(io: Port, shards: Sequence[Shard]) -> None:
+    """Make the shards' marks match the dead letters in SQL."""
+    store, count = shards[0].store, shards[0].shard_id.shards
+    if not can_replay(store):
+        return
+    # Read the marks first. A mark is written after its row, so a missing row was really deleted.
+    stored = [await _read(io, shard.keys) for shard in shards]
+    letters: dict[int, list[DeadLetter]] = {}
+    for letter in await all_dead_letters(io, shards[0]):
+        letters.setdefault(shard_number(store.item_key(letter.item), count), []).append(letter)
+    for shard, old in zip(shards, stored, strict=True):
+        new = _encode(store, letters.get(shard.shard_id.shard, ()))
+        # A replay may have saved these changes, so their cached items can be out of date.
+        for item in sorted({field.split(":")[1] for field in old.keys() - new.keys()}):
+            await io.run(shard.invalidate_call(item))
+        updates = [(field, old.get(field, ""), new.get(field, "")) for field in old | new]
+        await _write(io, shard, [update for update in updates if update[1] != update[2]])
+
+
+def _encode(store: LikeStore, letters: Sequence[DeadLetter]) -> dict[str, str]:
+    marks = {}
+    for letter in letters:
+        field = f"{_PREFIX}{store.item_key(letter.item)}:{field_of(store.user_key(letter.user))}"
+        epoch, seq = letter.version
+        marks[field] = f"{letter.liked:d} {epoch}.{seq} {int(letter.at)} {letter.reason}"
+    return marks
+
+
+async def _read(io: Port, keys: LikeShard) -> dict[str, str]:
+    record = await io.run(commands.hgetall(keys.epoch_record))
+    return {field: value for field, value in record.items() if field.startswith(_PREFIX)}
+
+
+async def _write(io: Port, shard: Shard, updates: Sequence[tuple[str, str, str]]) -> None:
+    for start in range(0, len(updates), _PER_CALL):
+        arguments = [*chain.from_iterable(updates[start : start + _PER_CALL])]
+        await io.run(MARK((shard.keys.epoch_record,), arguments))

@@ -1,0 +1,103 @@
+"""Replays and discards dead letters.
+
+A replay writes the rows and deletes their dead letters in one transaction, under a fencing token. It
+never overrides a newer change by the same user:
+
+* If that change has been flushed, its transaction deleted the dead letter.
+* If it is still in the journal, it is flushed after the replay.
+* If it would change nothing in the cache, it is journalled anyway. See ``marks``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from fencepost._core import commands
+from fencepost._core.keys import field_of, shard_number
+from fencepost._core.port import Port
+from fencepost.errors import Refused
+from fencepost.journal.protocol import claim, ensure_open, max_items, retries_exhausted
+from fencepost.likes.protocol import marks
+from fencepost.likes.protocol.shard import Shard
+from fencepost.likes.store import Change, Committed, DeadLetter, Id, ItemBatch
+
+
+async def replay(io: Port, shards: Sequence[Shard], item: Id | None, user: Id | None) -> int:
+    """Save the dead letters of an item, a user or both. Return how many were saved."""
+    by_shard: dict[int, list[DeadLetter]] = {}
+    for letter in await _select(io, shards[0], item, user):
+        number = shard_number(shards[0].store.item_key(letter.item), len(shards))
+        by_shard.setdefault(number, []).append(letter)
+    # If this process dies after a commit, a mark without a row makes a flusher invalidate the item.
+    await marks.sync_marks(io, shards)
+    saved = 0
+    for number, letters in by_shard.items():
+        size = max_items(shards[number])
+        for start in range(0, len(letters), size):
+            saved += await _replay_batch(io, shards[number], letters[start : start + size])
+    await marks.sync_marks(io, shards)
+    return saved
+
+
+async def discard(io: Port, shards: Sequence[Shard], item: Id | None, user: Id | None) -> int:
+    """Delete the dead letters of an item, a user or both. Return how many there were."""
+    store: Any = shards[0].store
+    letters = await _select(io, shards[0], item, user)
+    await io.call(store.discard_dead_letters, shards[0].shard_id, letters)
+    await marks.sync_marks(io, shards)
+    return len(letters)
+
+
+async def _select(io: Port, shard: Shard, item: Id | None, user: Id | None) -> list[DeadLetter]:
+    store = shard.store
+    if not marks.can_replay(store):
+        raise Refused(
+            f"{type(store).__name__} does not implement replay_dead_letters and "
+            "discard_dead_letters; see LikeStoreExtensions"
+        )
+    item_key = None if item is None else store.item_key(item)
+    user_key = None if user is None else store.user_key(user)
+    await ensure_open(io, shard)  # This rejects a wrong database before any mark is changed.
+    return [
+        letter
+        for letter in reversed(await marks.all_dead_letters(io, shard))
+        if item_key in (None, store.item_key(letter.item))
+        and user_key in (None, store.user_key(letter.user))
+    ]
+
+
+async def _replay_batch(io: Port, shard: Shard, letters: Sequence[DeadLetter]) -> int:
+    store: Any = shard.store
+    pending = await io.all(
+        [
+            commands.read(
+                "HEXISTS",
+                shard.keys.journal(store.item_key(letter.item)),
+                field_of(store.user_key(letter.user)),
+            )
+            for letter in letters
+        ]
+    )
+    changes: dict[Id, list[Change]] = {}
+    for letter, is_pending in zip(letters, pending, strict=True):
+        if not is_pending:
+            change = Change(letter.user, letter.liked, letter.version)
+            changes.setdefault(letter.item, []).append(change)
+    if not changes:
+        return 0
+    batches = [ItemBatch(item, False, tuple(batch)) for item, batch in changes.items()]
+    for _ in range(shard.options.rounds):
+        known = await ensure_open(io, shard)
+        claimed = await claim(io, shard, known, shard.scripts.claim, (), (), 0, 0)
+        if claimed is None:
+            continue
+        done: Committed = await io.call(
+            store.replay_dead_letters, shard.shard_id, int(known.epoch), claimed.fence, batches
+        )
+        if not done.refused:
+            if done.changed:
+                await io.all([shard.invalidate_call(store.item_key(item)) for item in changes])
+            tried = sum(len(batch) for item, batch in changes.items() if item not in done.orphans)
+            return tried - done.skipped - len(done.poison)
+    raise retries_exhausted(shard, "a replay")

@@ -1,0 +1,156 @@
+"""Applies a failing batch of likes piece by piece, under ``fencepost.journal.policy``.
+
+The control deletes an existing like and inserts it again, under a savepoint that is rolled back.
+The database accepted that row before. If it rejects the row now, the whole table is at fault.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from sqlalchemy import Connection, select
+from sqlalchemy.exc import DBAPIError
+
+from fencepost._core.port import run_sync
+from fencepost.journal.policy import Control, Decision, Failure, FailurePolicy, Isolated, isolate
+from fencepost.likes.sql.foreign_keys import Apply, Changes, checking_foreign_keys
+from fencepost.likes.sql.tables import LikeTables
+from fencepost.likes.store import Change, Id
+from fencepost.sql import dialects, failures
+from fencepost.sql.controls import TransactionLost, attempt, fails_without_values
+
+ItemChange = tuple[Id, Change]
+FatalSteps = dict[Hashable, Exception]
+"""The errors of steps that ended a transaction. The next transaction does not repeat those steps."""
+
+
+def by_item(changes: Sequence[ItemChange]) -> Changes:
+    """Group changes by their item."""
+    grouped: Changes = {}
+    for item, change in changes:
+        grouped.setdefault(item, []).append(change)
+    return grouped
+
+
+class Isolation:
+    """One transaction's search for the changes that the database rejects.
+
+    Attributes:
+        result: The changes that were saved, that failed alone, and that were not tried.
+        changed: The number of like rows inserted or deleted.
+    """
+
+    def __init__(
+        self, connection: Connection, tables: LikeTables, apply: Apply, fatal: FatalSteps
+    ) -> None:
+        self.result = Isolated[ItemChange]()
+        self.changed = 0
+        self._connection, self._tables, self._fatal = connection, tables, fatal
+        self._apply = checking_foreign_keys(connection, tables, apply)
+        self._inserted = False
+        self._controls: dict[bool, Control] = {}
+        dialects.check_deferred_constraints(connection)
+
+    def try_all(self, changes: Sequence[ItemChange]) -> None:
+        """Apply what can be applied, however many changes fail."""
+        run_sync(isolate([changes], self._save, self.result, lambda: True))
+
+    def run(
+        self, policy: FailurePolicy, fresh: Changes, grace: Mapping[Id, float]
+    ) -> list[Decision]:
+        """Apply what can be applied, and return a decision for each change in ``result.failed``.
+
+        Raises:
+            TransactionLost: A step ended the transaction. Start another with the same ``fatal``.
+        """
+        changes = [(item, change) for item, batch in fresh.items() for change in batch]
+
+        def works() -> bool:
+            if not self.result.failed:
+                return True
+            (_, change), error = self.result.failed[0]
+            return self._control(change.liked, error) is Control.PASSED
+
+        run_sync(isolate(policy.groups(changes, tuple), self._save, self.result, works))
+        failed = [
+            Failure(
+                (item, change),
+                change.user,
+                self._control(change.liked, error),
+                tries=2 if grace[item] else 1,
+                grace=grace[item],
+            )
+            for (item, change), error in self.result.failed
+        ]
+        if self._inserted:
+            policy.record_success()
+        return policy.decide(failed, time.monotonic())
+
+    async def _save(self, changes: Sequence[ItemChange]) -> Exception | None:
+        def save() -> None:
+            changed = self._apply(self._connection, by_item(changes))
+            self.changed += changed
+            self._inserted |= changed > sum(not change.liked for _, change in changes)
+
+        error = self._attempt(frozenset(changes), save)
+        if isinstance(error, DBAPIError) and failures.is_locked(error):
+            raise error  # The database has not rejected anything.
+        return error
+
+    def _attempt(
+        self, step: Hashable, work: Callable[[], object], keep: bool = True
+    ) -> Exception | None:
+        try:
+            return self._fatal.get(step) or attempt(self._connection, work, keep=keep)
+        except TransactionLost as lost:
+            self._fatal[step] = lost.error
+            raise
+
+    def _control(self, liked: bool, error: Exception) -> Control:
+        """Return whether the database accepts other likes, or other unlikes."""
+        # A deletion does not show that inserts work. They also need sequences and partitions.
+        if self._inserted or (self.changed and not liked):
+            return Control.PASSED
+        if liked not in self._controls:
+            self._controls[liked] = self._run_control(liked, error)
+        return self._controls[liked]
+
+    def _run_control(self, liked: bool, error: Exception) -> Control:
+        if fails_without_values(self._connection, error):
+            return Control.FAILED
+        items = {item for (item, _), _ in self.result.failed}
+        control = Control.INCONCLUSIVE
+        for item, user in self._control_rows(items):
+            rewrite = partial(self._rewrite, item, user, liked)
+            other = self._attempt((item, user, liked), rewrite, keep=False)
+            if other is None:
+                return Control.PASSED
+            # The item itself may be the cause, as when a trigger protects an archived post.
+            if item not in items and failures.kind(other) == failures.kind(error):
+                control = Control.FAILED
+        return control
+
+    def _control_rows(self, failing_items: set[Id]) -> list[Any]:
+        """Return up to two existing likes by other users, preferably of other items."""
+        item, user = self._tables.like_item, self._tables.like_user
+        failing_users = {change.user for (_, change), _ in self.result.failed}
+        some = select(item, user).where(item.is_not(None), user.is_not(None)).limit(20)
+        others = some.where(item.not_in(failing_items))
+
+        def first(query: Any) -> list[Any]:
+            rows = self._connection.execute(query).all()
+            return [tuple(row) for row in rows if row[1] not in failing_users][:1]
+
+        rows = first(others.order_by(item.desc())) + first(others.order_by(item))
+        return list(dict.fromkeys(rows)) or first(some)
+
+    def _rewrite(self, item: Id, user: Id, liked: bool) -> None:
+        # This item is locked out of order, so waiting for it could cause a deadlock.
+        lock = select(self._tables.item).where(self._tables.item == item)
+        self._connection.execute(lock.with_for_update(nowait=True, key_share=True)).all()
+        self._apply(self._connection, {item: [Change(user, False, (0, 0))]})
+        if liked:
+            self._apply(self._connection, {item: [Change(user, True, (0, 0))]})

@@ -1,0 +1,70 @@
+"""Experiments that show whether the database or a change caused an error. They leave no data."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from sqlalchemy import Connection
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+
+from fencepost.sql import failures
+
+_ONE_DML_STATEMENT: Final = re.compile(r"(?i)\s*(insert|update|delete|select|with)\b[^;]*(;\s*)?")
+
+
+class TransactionLost(Exception):
+    """The ``error`` of a statement ended the whole transaction or its connection."""
+
+    def __init__(self, error: Exception) -> None:
+        super().__init__(failures.message(error))
+        self.error = error
+
+
+def attempt(
+    connection: Connection, work: Callable[[], object], *, keep: bool = True
+) -> Exception | None:
+    """Run ``work`` under a savepoint, and return its error. Without ``keep``, always undo it.
+
+    Raises:
+        TransactionLost: The savepoint did not survive the error.
+    """
+    execute = connection.exec_driver_sql
+    execute("SAVEPOINT fencepost_attempt")
+    try:
+        work()
+    except Exception as error:
+        try:
+            execute("ROLLBACK TO SAVEPOINT fencepost_attempt")
+        except (SQLAlchemyError, OSError):
+            raise TransactionLost(error) from error
+        execute("RELEASE SAVEPOINT fencepost_attempt")
+        return error
+    if not keep:
+        execute("ROLLBACK TO SAVEPOINT fencepost_attempt")
+    execute("RELEASE SAVEPOINT fencepost_attempt")
+    return None
+
+
+def fails_without_values(connection: Connection, error: Exception) -> bool:
+    """Return whether the statement that raised ``error`` fails regardless of its parameters.
+
+    EXPLAIN resolves tables and columns and checks privileges, but it does not run the statement.
+    """
+    if not isinstance(error, DBAPIError) or not _ONE_DML_STATEMENT.fullmatch(error.statement or ""):
+        return False
+    values = error.params[0] if isinstance(error.params, list) and error.params else error.params
+    nulls = dict.fromkeys(values) if isinstance(values, Mapping) else (None,) * len(values or ())
+    try:
+        repeated = attempt(
+            connection,
+            lambda: connection.exec_driver_sql(f"EXPLAIN {error.statement}", nulls).all(),
+        )
+    except TransactionLost as lost:
+        raise lost.error from None
+    if not isinstance(repeated, DBAPIError):
+        return False
+    # Later lines quote the statement, which now starts with EXPLAIN.
+    first_lines = {failures.message(each).partition("\n")[0] for each in (error, repeated)}
+    return len(first_lines) == 1 or failures.is_locked(repeated)
