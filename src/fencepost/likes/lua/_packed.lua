@@ -2,7 +2,8 @@
 local hashes, entries = {}, {} -- A page asks about one user many times.
 local function bucket_of(user, buckets)
   if not hashes[user] then
-    hashes[user], entries[user] = tonumber(redis.sha1hex(user):sub(1, 7), 16), ' ' .. user:sub(2) .. ' '
+    hashes[user] = tonumber(redis.sha1hex(user):sub(1, 7), 16)
+    entries[user] = ' ' .. user:sub(2) .. ' '
   end
   return string.format('#%d', hashes[user] % buckets), entries[user]
 end

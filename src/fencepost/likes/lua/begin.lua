@@ -21,7 +21,7 @@ if cached[1] == epoch .. 'p' then cached[1] = epoch end -- The header is packed.
 if cached[1] and cached[1] ~= epoch then redis.call('UNLINK', header) cached = {} end
 -- An item that was merely missing is looked up again, because its insert may have committed since.
 if cached[3] == '2' then return {'GONE'} end
-local fields = {user, unpack(ARGV, 8)}
+local fields = {user, unpack(ARGV, 8, #ARGV)}
 if not cached[2] then
   -- SQL does not have these changes yet, so a load would undo them in the cache.
   if redis.call('HLEN', journal) > 0 then

@@ -23,7 +23,8 @@ local function move_to_bucket(user)
     redis.call('HSET', header, name, bucket .. user:sub(2) .. ' ')
     room = room - #user
   elseif state == '0' and first then
-    redis.call('HSET', header, name, bucket:sub(1, first) .. bucket:sub(last + 1))
+    local before = bucket:sub(1, first - 1)
+    redis.call('HSET', header, name, before .. bucket:sub(last))
     room = room + #user
   end
 end

@@ -15,7 +15,7 @@ local refusal = closed(epoch_record, epoch)
 if refusal then return refusal end
 allow_oom(epoch_record)
 local listed = redis.call('ZSCORE', due, item) and 1 or 0
-local users, pending, cached = {unpack(ARGV, 3)}, redis.call('HGETALL', journal), nil
+local users, pending, cached = {unpack(ARGV, 3, #ARGV)}, redis.call('HGETALL', journal), nil
 local states = redis.call('HMGET', header, '#e', '#n', '#full', unpack(users))
 if states[1] == epoch .. 'p' then
   resolve_packed(header, states, epoch, users)

@@ -11,11 +11,11 @@ local token, first, buckets, allowance, room = ARGV[1], ARGV[2], tonumber(ARGV[3
 if redis.call('HGET', header, '#full') ~= token .. ' ' .. first then return {'REFUSED'} end
 local fields, stored = {'#buckets', buckets, '#room', room}, tonumber(first)
 for i = 6, #ARGV do
-  fields[#fields + 1], fields[#fields + 2] = '#' .. stored, ARGV[i]
+  fields[#fields + 1], fields[#fields + 2] = string.format('#%d', stored), ARGV[i]
   stored = stored + 1
 end
 if stored < buckets then
-  redis.call('HSET', header, '#full', token .. ' ' .. stored, '#extra', buckets + allowance, unpack(fields))
+  redis.call('HSET', header, '#full', string.format('%s %d', token, stored), '#extra', buckets + allowance, unpack(fields))
   return {'PACKING', stored}
 end
 redis.call('HSET', header, '#full', 'packed ' .. buckets, '#extra', buckets, unpack(fields))

@@ -13,5 +13,6 @@ if cached[1] ~= epoch and cached[1] ~= epoch .. 'p' then return {'REFUSED'} end
 if cached[3] and (cached[1] == epoch or cached[3]:find('^packed ')) then return {'COMPLETE'} end
 local buckets = tonumber(cached[4]) or 0
 -- An eviction would stop the load, so the header may exceed pairs_max by the allowance.
-redis.call('HSET', header, '#e', epoch .. 'p', '#full', token .. ' 0', '#extra', buckets + allowance)
+local extra = buckets + allowance
+redis.call('HSET', header, '#e', epoch .. 'p', '#full', token .. ' 0', '#extra', extra)
 return {'PACKING', buckets}

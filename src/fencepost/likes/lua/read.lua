@@ -1,21 +1,22 @@
 -- read: return the counts of several items, and the states of some users for each.
 -- KEYS   header {shard}:H:{item}…
--- ARGV   epochs, users
+-- ARGV   epochs, readers
 -- needs: packed
 -- flags: no-writes
 -- resend: harmless, it changes nothing
 -- ->     answers   A word per item, in one string. It is one answer for all the item's users, or an
 --          answer for each between commas. An answer is the count, after a '+' if the user likes the
 --          item. Otherwise it is 'miss', or 'gone' and the kind of tombstone.
--- Both arguments are JSON arrays, with an element per item or one for all items. An element of `users`
+-- Both arguments are JSON arrays, with an element per item or one for all items. An element of `readers`
 -- is an array of fields. The field '#' asks only for the count.
-local epochs, readers = cjson.decode(ARGV[1]), cjson.decode(ARGV[2])
+local epochs, readers = ARGV[1], ARGV[2]
+epochs, readers = cjson.decode(epochs), cjson.decode(readers)
 
 local function answer_each(cached, users)
-  local count, each = cached[2], {}
+  local count, liked, each = cached[2], '+' .. cached[2], {}
   for n = 1, #users do
     local known = cached[3 + n] or cached[3] or users[n] == '#'
-    each[n] = cached[3 + n] == '1' and '+' .. count or known and count or 'miss'
+    each[n] = cached[3 + n] == '1' and liked or known and count or 'miss'
   end
   return table.concat(each, ',')
 end
