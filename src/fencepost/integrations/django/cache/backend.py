@@ -1,61 +1,54 @@
-"""Django's cache API, and the most used additions of django-redis."""
+"""Django's cache API."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
-import math
-import re
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from datetime import timedelta
-from pathlib import Path
-from typing import Any, Final, TypeAlias, TypeVar
-from urllib.parse import quote
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any
 
-from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LENGTH, BaseCache
+from django.core.cache.backends.base import DEFAULT_TIMEOUT
 
-from fencepost.errors import OutcomeUnknown, Overloaded, ServerError, Unavailable
-from fencepost.integrations.django.cache import options, protocol, serializer
-from fencepost.integrations.django.cache.lock import CacheLock
-from fencepost.integrations.django.cache.protocol import MISSING, Expiry
-from fencepost.observe import OnceAMinute
-from fencepost.port import run_sync
-
-T = TypeVar("T")
-F = TypeVar("F")
-Timeout: TypeAlias = float | timedelta | None
-_Operation: TypeAlias = Callable[..., Coroutine[Any, Any, T]]
-
-log = logging.getLogger("fencepost.django")
-_SERVER_FAILURES: Final = (Unavailable, OutcomeUnknown, Overloaded, ServerError)
-_failure_warning: Final = OnceAMinute()
+from fencepost.errors import Refused
+from fencepost.integrations.django import errors, transactions
+from fencepost.integrations.django.cache import protocol, serializer, sessions
+from fencepost.integrations.django.cache.base import (
+    SERVER_FAILURES,
+    Timeout,
+    log,
+)
+from fencepost.integrations.django.cache.containers import ContainerMethods
+from fencepost.integrations.django.cache.extras import ExtraMethods
+from fencepost.integrations.django.cache.protocol import MISSING
+from fencepost.port import Cancelled, run_sync
 
 
-class FencepostCache(BaseCache):
+class FencepostCache(ExtraMethods, ContainerMethods):
     """A Django cache backend on Redis or Valkey, with a fenced ``get_or_set``.
 
     A timeout is in seconds or a ``timedelta``. None never expires, and 0 expires at once. The async
-    methods run on the event loop, without a thread. Unless ``IGNORE_EXCEPTIONS`` is set, a server
-    failure raises a ``FencepostError`` such as ``Unavailable`` or ``OutcomeUnknown``.
+    methods use no thread under ASGI. Unless ``IGNORE_EXCEPTIONS`` is set, a server failure raises
+    an error that is both a ``FencepostError`` and the matching redis-py exception.
     """
-
-    def __init__(self, location: str | Path | Sequence[str], params: Mapping[str, Any]) -> None:
-        super().__init__(params)
-        self._options = options.parse(location, params.get("OPTIONS", {}))
-        self._client, async_client = self._options.clients
-        self._io, self._aio = self._client.port, async_client.port
-        self._prefix = f"{quote(self._client.namespace)}:django:"
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         """Return the key's value, or ``default`` if it has none."""
         name = self._key(key, version)
-        return serializer.loads(name, self._run(None, protocol.fetch, name), default)
+        try:
+            stored = run_sync(protocol.fetch(self._io, name))
+        except SERVER_FAILURES as error:
+            return self._unread(key, default, error)
+        return serializer.loads(name, stored, default)
 
     async def aget(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         """Return the key's value, or ``default`` if it has none."""
         name = self._key(key, version)
-        return serializer.loads(name, await self._arun(None, protocol.fetch, name), default)
+        try:
+            stored = await protocol.fetch(self._aio, name)
+        except SERVER_FAILURES as error:
+            return self._unread(key, default, error)
+        return serializer.loads(name, stored, default)
 
     def get_or_set(
         self, key: Any, default: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: int | None = None
@@ -72,9 +65,18 @@ class FencepostCache(BaseCache):
         name, load = self._key(key, version), _Load(default)
         try:
             return run_sync(
-                protocol.get_or_load(self._io, name, load.run, expiry, self._options.lease)
+                protocol.get_or_load(
+                    self._io,
+                    name,
+                    load.run,
+                    expiry,
+                    self._options.lease,
+                    Cancelled,
+                    transactions.LoaderView(),
+                    self._compressor,
+                )
             )
-        except _SERVER_FAILURES as error:
+        except SERVER_FAILURES as error:
             if load.failed or not self._ignores(error):
                 raise
         return load.run()
@@ -96,40 +98,71 @@ class FencepostCache(BaseCache):
             return await load.arun()
         try:
             return await protocol.get_or_load(
-                self._aio, name, load.arun, expiry, self._options.lease, asyncio.CancelledError
+                self._aio,
+                name,
+                load.arun,
+                expiry,
+                self._options.lease,
+                asyncio.CancelledError,
+                transactions.LoaderView(),
+                self._compressor,
             )
-        except _SERVER_FAILURES as error:
+        except SERVER_FAILURES as error:
             if load.failed or not self._ignores(error):
                 raise
         return await load.arun()
 
     def set(
-        self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: int | None = None
+        self,
+        key: Any,
+        value: Any,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        nx: bool = False,
+        xx: bool = False,
     ) -> bool:
-        """Store a value, which no load in progress can overwrite. Return whether it was stored."""
-        values = {self._key(key, version): value}
-        return self._run(False, protocol.set_many, values, self._expiry(timeout))
+        """Store a value, which no load in progress can overwrite. Return whether it was stored.
+
+        With ``nx`` the key must have no value, and with ``xx`` it must have one.
+        """
+        operation, *args = self._set_operation(key, value, version, nx, xx)
+        return bool(self._run(False, operation, *args, self._expiry(timeout), self._compressor))
 
     async def aset(
-        self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: int | None = None
+        self,
+        key: Any,
+        value: Any,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        nx: bool = False,
+        xx: bool = False,
     ) -> bool:
-        """Store a value, which no load in progress can overwrite. Return whether it was stored."""
-        values = {self._key(key, version): value}
-        return await self._arun(False, protocol.set_many, values, self._expiry(timeout))
+        """Store a value, which no load in progress can overwrite. Return whether it was stored.
+
+        With ``nx`` the key must have no value, and with ``xx`` it must have one.
+        """
+        operation, *args = self._set_operation(key, value, version, nx, xx)
+        return bool(
+            await self._arun(False, operation, *args, self._expiry(timeout), self._compressor)
+        )
 
     def add(
         self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
         """Atomically store a value unless the key has one, and return whether it was stored."""
         name = self._key(key, version)
-        return self._run(False, protocol.add, name, value, self._expiry(timeout))
+        return self._run(False, protocol.add, name, value, self._expiry(timeout), self._compressor)
 
     async def aadd(
         self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
         """Atomically store a value unless the key has one, and return whether it was stored."""
         name = self._key(key, version)
-        return await self._arun(False, protocol.add, name, value, self._expiry(timeout))
+        return await self._arun(
+            False, protocol.add, name, value, self._expiry(timeout), self._compressor
+        )
 
     def touch(
         self, key: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: int | None = None
@@ -147,7 +180,7 @@ class FencepostCache(BaseCache):
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         """Delete a value and reject its loads in progress. Return whether it existed."""
-        return bool(self._run(0, protocol.delete, [self._key(key, version)]))
+        return bool(self._delete([self._key(key, version)]))
 
     async def adelete(self, key: Any, version: int | None = None) -> bool:
         """Delete a value and reject its loads in progress. Return whether it existed."""
@@ -161,15 +194,43 @@ class FencepostCache(BaseCache):
         """Return whether the key has a value."""
         return await self._arun(False, protocol.contains, self._key(key, version))
 
-    def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
-        """Atomically add to a number and return the sum. A missing key raises ``ValueError``."""
-        return _require(key, self._run(None, protocol.increment, self._key(key, version), delta))
+    def incr(
+        self,
+        key: Any,
+        delta: Any = 1,
+        version: int | None = None,
+        *,
+        ignore_key_check: bool = False,
+    ) -> Any:
+        """Atomically add to a number and return the sum.
 
-    async def aincr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
-        """Atomically add to a number and return the sum. A missing key raises ``ValueError``."""
-        return _require(
-            key, await self._arun(None, protocol.increment, self._key(key, version), delta)
-        )
+        A missing key raises ``ValueError``, or starts at 0 with ``ignore_key_check``.
+        """
+        name = self._key(key, version)
+        total = self._run(None, protocol.increment, name, delta)
+        if total is MISSING and ignore_key_check:
+            self.add(key, 0, None, version)
+            total = self._run(None, protocol.increment, name, delta)
+        return _require(key, total)
+
+    async def aincr(
+        self,
+        key: Any,
+        delta: Any = 1,
+        version: int | None = None,
+        *,
+        ignore_key_check: bool = False,
+    ) -> Any:
+        """Atomically add to a number and return the sum.
+
+        A missing key raises ``ValueError``, or starts at 0 with ``ignore_key_check``.
+        """
+        name = self._key(key, version)
+        total = await self._arun(None, protocol.increment, name, delta)
+        if total is MISSING and ignore_key_check:
+            await self.aadd(key, 0, None, version)
+            total = await self._arun(None, protocol.increment, name, delta)
+        return _require(key, total)
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         """Return the values of the keys that exist."""
@@ -189,7 +250,9 @@ class FencepostCache(BaseCache):
     ) -> list[Any]:
         """Store values in a pipeline, and return the keys that may not have been stored."""
         values = {self._key(key, version): value for key, value in data.items()}
-        stored = self._run(False, protocol.set_many, values, self._expiry(timeout))
+        stored = self._run(
+            False, protocol.set_many, values, self._expiry(timeout), self._compressor
+        )
         return [] if stored else list(data)
 
     async def aset_many(
@@ -200,16 +263,18 @@ class FencepostCache(BaseCache):
     ) -> list[Any]:
         """Store values in a pipeline, and return the keys that may not have been stored."""
         values = {self._key(key, version): value for key, value in data.items()}
-        stored = await self._arun(False, protocol.set_many, values, self._expiry(timeout))
+        stored = await self._arun(
+            False, protocol.set_many, values, self._expiry(timeout), self._compressor
+        )
         return [] if stored else list(data)
 
-    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        """Delete values and reject their loads in progress."""
-        self._run(0, protocol.delete, [self._key(key, version) for key in keys])
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> int:
+        """Delete values and reject their loads in progress. Return how many existed."""
+        return self._delete(self._keys(keys, version))
 
-    async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        """Delete values and reject their loads in progress."""
-        await self._arun(0, protocol.delete, [self._key(key, version) for key in keys])
+    async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> int:
+        """Delete values and reject their loads in progress. Return how many existed."""
+        return await self._arun(0, protocol.delete, self._keys(keys, version))
 
     def clear(self) -> None:
         """Delete all Django cache entries in the namespace. Jobs, locks and other data are kept."""
@@ -219,109 +284,42 @@ class FencepostCache(BaseCache):
         """Delete all Django cache entries in the namespace. Jobs, locks and other data are kept."""
         await self._arun(0, protocol.delete_matching, f"{self._prefix}*")
 
-    def ttl(self, key: Any, version: int | None = None) -> int | None:
-        """Return the seconds until a value expires, None if it never does, or 0 if it is missing."""
-        return self._run(0, protocol.time_to_live, self._key(key, version))
+    def _set_operation(
+        self, key: Any, value: Any, version: int | None, nx: bool, xx: bool
+    ) -> tuple[Any, ...]:
+        name = self._key(key, version)
+        if nx and xx:
+            raise Refused("nx and xx exclude each other; pass at most one of them")
+        if sessions.is_placeholder(key, value):
+            return (_keep_session,)
+        if nx or xx:
+            return protocol.add if nx else protocol.replace, name, value
+        return protocol.set_many, {name: value}
 
-    async def attl(self, key: Any, version: int | None = None) -> int | None:
-        """Return the seconds until a value expires, None if it never does, or 0 if it is missing."""
-        return await self._arun(0, protocol.time_to_live, self._key(key, version))
+    def _unread(self, key: Any, default: Any, error: Exception) -> Any:
+        """Return the result of a failed ``get``, or raise its error."""
+        ignored = self._ignores(error)
+        if sessions.is_session(key):
+            return sessions.UnreadSession(key)
+        if not ignored:
+            raise error
+        return default
 
-    def delete_pattern(
-        self,
-        pattern: str,
-        version: int | None = None,
-        prefix: str | None = None,
-        itersize: int | None = None,
-    ) -> int:
-        """Delete the values whose keys match a Redis glob pattern, and return their number.
+    def _delete(self, names: list[str]) -> int:
+        # Until the caller commits, other requests can still load the old rows.
+        for connection in transactions.atomic_connections():
+            connection.on_commit(partial(self._revoke_loads, names))
+        return self._run(0, protocol.delete, names)
 
-        This scans the server, ``itersize`` keys at a time. ``prefix`` overrides ``KEY_PREFIX``.
-        """
-        glob = self._pattern(pattern, version, prefix)
-        return self._run(0, protocol.delete_matching, glob, itersize)
-
-    async def adelete_pattern(
-        self,
-        pattern: str,
-        version: int | None = None,
-        prefix: str | None = None,
-        itersize: int | None = None,
-    ) -> int:
-        """Delete the values whose keys match a Redis glob pattern, and return their number.
-
-        This scans the server, ``itersize`` keys at a time. ``prefix`` overrides ``KEY_PREFIX``.
-        """
-        glob = self._pattern(pattern, version, prefix)
-        return await self._arun(0, protocol.delete_matching, glob, itersize)
-
-    def lock(
-        self,
-        key: Any,
-        version: int | None = None,
-        timeout: Timeout = None,
-        sleep: float = 0.1,
-        blocking: bool = True,
-        blocking_timeout: Timeout = None,
-        thread_local: bool = True,
-    ) -> CacheLock:
-        """Return a lock with the interface of django-redis. It is renewed while it is held.
-
-        Args:
-            key: The lock's name. It does not conflict with a cache entry of that name.
-            version: Overrides the cache's ``VERSION``.
-            timeout: How long the lock outlives a holder that died. None means 10 seconds.
-            sleep: Ignored, because waiters are notified.
-            blocking: Whether to wait for the lock.
-            blocking_timeout: How long to wait. None waits without a limit.
-            thread_local: If false, another thread may release the lock.
-        """
-        name = f"django:{self.make_key(key, version)}"
-        ttl = min(max(_seconds(timeout or 10), 0.1), 86_400)  # A lease must be in this range.
-        lock = self._client.lock(name, ttl=ttl, max_hold=math.inf)
-        return CacheLock(lock, blocking, blocking_timeout, thread_local)
-
-    def validate_key(self, key: str) -> None:
-        """Warn about a key that memcached would reject, as Django's own backends do."""
-        # Django's check is slow, and this test rules out a warning for ordinary keys.
-        if len(key) > MEMCACHE_MAX_KEY_LENGTH or " " in key or not key.isprintable():
-            super().validate_key(key)
-
-    def _key(self, key: Any, version: int | None) -> str:
-        return f"{self._prefix}{self.make_and_validate_key(key, version)}"
-
-    def _pattern(self, pattern: str, version: int | None, prefix: str | None) -> str:
-        prefix = _escape_glob(self.key_prefix if prefix is None else prefix)
-        return f"{self._prefix}{self.key_func(pattern, prefix, self.version if version is None else version)}"
-
-    def _expiry(self, timeout: Timeout) -> Expiry:
-        if timeout is DEFAULT_TIMEOUT:
-            timeout = self.default_timeout
-        if timeout is None or timeout == math.inf:
-            return "never"
-        return max(math.ceil(_seconds(timeout) * 1000), 0)
-
-    def _run(self, fallback: F, operation: _Operation[T], *args: Any) -> T | F:
-        """Run an operation, and return ``fallback`` after a server failure that is ignored."""
+    def _revoke_loads(self, names: list[str]) -> None:
         try:
-            return run_sync(operation(self._io, *args))
-        except _SERVER_FAILURES as error:
-            if not self._ignores(error):
-                raise
-            return fallback
+            self._run(0, protocol.delete, names, True)
+        except SERVER_FAILURES as error:  # The transaction has committed, so it must not fail.
+            log.warning("%d cache keys were not checked after a commit: %s", len(names), error)
 
-    async def _arun(self, fallback: F, operation: _Operation[T], *args: Any) -> T | F:
-        try:
-            return await operation(self._aio, *args)
-        except _SERVER_FAILURES as error:
-            if not self._ignores(error):
-                raise
-            return fallback
 
-    def _ignores(self, error: Exception) -> bool:
-        if self._options.ignore_exceptions and _failure_warning.due(self._io.now()):
-            log.warning("the cache server failed, and IGNORE_EXCEPTIONS is set: %s", error)
-        return self._options.ignore_exceptions
+async def _keep_session(*_: object) -> bool:
+    raise errors.Unavailable("the session was not saved, because this request could not read it")
 
 
 class _Load:
@@ -351,15 +349,7 @@ class _Load:
         return self._value
 
 
-def _seconds(timeout: float | timedelta) -> float:
-    return timeout.total_seconds() if isinstance(timeout, timedelta) else float(timeout)
-
-
 def _require(key: Any, value: Any) -> Any:
     if value is MISSING:
         raise ValueError(f"Key '{key}' not found.")
     return value
-
-
-def _escape_glob(text: str) -> str:
-    return re.sub(r"[\\*?\[\]]", r"\\\g<0>", text)

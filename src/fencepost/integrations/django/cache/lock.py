@@ -12,6 +12,8 @@ from redis.exceptions import LockError, LockNotOwnedError
 
 from fencepost.errors import LockTimeout
 from fencepost.lock import Lease, Lock
+from fencepost.lock.lease.scope import statement_scope, tracked_exit
+from fencepost.port import run_sync
 
 
 class CacheLock:
@@ -43,7 +45,9 @@ class CacheLock:
         blocking = self._blocking if blocking is None else blocking
         wait = self._wait if blocking_timeout is None else blocking_timeout
         try:
-            self._holder.lease = self._lock.acquire(wait=wait if blocking else 0)
+            # A request may wait for the holder, but never for the server.
+            attempt = self._lock._acquire(wait=wait if blocking else 0, retry_errors=False)  # noqa: SLF001
+            self._holder.lease = run_sync(attempt)
         except LockTimeout:
             return False
         return True
@@ -73,9 +77,12 @@ class CacheLock:
         return self.reacquire()
 
     def __enter__(self) -> Self:
+        scope = statement_scope(self)
         if not self.acquire():
             raise LockError(f"lock {self._lock.name!r} was not free in time")
+        self.lease._bind(scope)  # noqa: SLF001
         return self
 
+    @tracked_exit
     def __exit__(self, *exc: object) -> None:
         self.release()

@@ -2,26 +2,35 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import re
 import ssl
+import zlib
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, NamedTuple
-from urllib.parse import urlencode
+from urllib.parse import urlencode, urlsplit
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
-from fencepost.integrations.django.clients import Clients, clients_for
+from fencepost.integrations.django.clients import Clients, clients_for, guard_for
+from fencepost.integrations.django.outages import Guard
 
 # These tune parts of other backends that have no counterpart here.
 _IGNORED: Final = frozenset({
-    "client_class", "close_connection", "compressor", "connection_pool_class", "cull_frequency",
+    "client_class", "close_connection", "connection_pool_class", "cull_frequency",
     "health_check_interval", "max_entries", "parser_class", "pickle_version", "pool_class",
     "protocol", "retry", "retry_on_error", "retry_on_timeout", "serializer",
-    "socket_connect_timeout", "socket_keepalive", "socket_keepalive_options", "timeout",
+    "socket_connect_timeout", "socket_keepalive", "socket_keepalive_options",
+    "connection_factory", "redis_client_class", "client_name", "driver_info", "encoding",
+    "encoding_errors", "lib_name", "lib_version", "min_compress_len", "compress_min_len",
+    "serializer_class", "single_connection_client", "socket_read_size", "socket_type",
 })  # fmt: skip
+_COMPRESSORS: Final = {"gzip": "gzip", "lzma": "lzma", "lz4": "lz4.frame", "zstd": "zstandard"}
 # A comma also separates the hosts within one Sentinel or Cluster URL.
 _BEFORE_NEXT_URL: Final = re.compile(r"[;,]\s*(?=[a-z+]+://)")
 
@@ -32,16 +41,28 @@ class BackendOptions(NamedTuple):
     clients: Clients
     lease: float
     ignore_exceptions: bool
+    guard: Guard
+    compressor: Any
+    raw: dict[str, Any]
 
 
 def parse(location: str | Path | Sequence[str], configured: Mapping[str, Any]) -> BackendOptions:
     """Validate ``LOCATION`` and ``OPTIONS``, or raise ``ImproperlyConfigured``."""
     options = {name.lower(): value for name, value in configured.items()}
-    for nested in ("connection_pool_kwargs", "redis_client_kwargs"):
-        options.update(options.pop(nested, {}))
-    options = {name: value for name, value in options.items() if name not in _IGNORED}
+    for nested in ("connection_pool_kwargs", "connection_pool_class_kwargs", "redis_client_kwargs"):
+        options.update(options.pop(nested, None) or {})
+    options.pop("timeout", None)  # In other backends, this is the wait for a pooled connection.
+    if "timeout" in configured and "pool_class" not in options:
+        options["timeout"] = configured["timeout"] or None
+    options = {
+        name: value
+        for name, value in options.items()
+        if name not in _IGNORED and (value is not None or name == "ssl_cert_reqs")
+    }
+    raw = {"decode_responses": bool(options.pop("decode_responses", False))}
     if timeout := options.pop("socket_timeout", None):
-        options.setdefault("budget", timeout)
+        options["timeout"] = raw["socket_timeout"] = timeout
+    compressor = _compressor(str(options.pop("compressor", "") or "identity").lower())
 
     lease = options.pop("lease", 5.0)
     if isinstance(lease, timedelta):
@@ -53,9 +74,44 @@ def parse(location: str | Path | Sequence[str], configured: Mapping[str, Any]) -
     )
 
     server = _primary(location)
+    if isinstance(server, str) and options.get("sentinels"):
+        server = _sentinel_url(server, options)
+    if isinstance(server, str) and server and options.pop("ssl", False):
+        server = re.sub("^(redis|valkey)(?!s)", r"\1s", server)
     if server and isinstance(server, str) and (query := _pop_url_options(options)):
         server += ("&" if "?" in server else "?") + query
-    return BackendOptions(clients_for(server, options), lease, bool(ignore_exceptions))
+    clients, guard = clients_for(server, options), guard_for(server, options)
+    return BackendOptions(clients, lease, bool(ignore_exceptions), guard, compressor, raw)
+
+
+@functools.cache
+def _compressor(name: str) -> Any:
+    """Return the module for a compressor's name or class path. zlib replaces an unavailable one."""
+    for algorithm, module in _COMPRESSORS.items():
+        if algorithm in name:
+            with contextlib.suppress(ImportError):
+                return import_module(module)
+    return None if "identity" in name else zlib
+
+
+def _sentinel_url(location: str, options: dict[str, Any]) -> str:
+    """Translate the settings of django-redis, whose URL has the service's name as its host."""
+    url = urlsplit(location)
+    credentials, at, service = url.netloc.rpartition("@")
+    hosts = ",".join(f"{host}:{port}" for host, port in options.pop("sentinels"))
+    sentinel = options.pop("sentinel_kwargs", {})
+    login = {
+        f"sentinel_{name}": sentinel[name]
+        for name in ("username", "password")
+        if sentinel.get(name)
+    }
+    query = [
+        part
+        for part in (*url.query.split("&"), urlencode(login))
+        if part and not part.startswith("is_master=")
+    ]
+    path = service.partition(":")[0] + url.path
+    return f"{url.scheme}+sentinel://{credentials}{at}{hosts}/{path}?{'&'.join(query)}".rstrip("?")
 
 
 def _primary(location: str | Path | Sequence[str]) -> str | Path | None:

@@ -10,6 +10,9 @@ began before such a change thus cannot store its result, however long its proces
 
 The first part of a marker's TTL is a lease, during which other callers wait. The lease only limits
 duplicate work, so it needs no renewal and no background thread.
+
+A loader in a transaction can read rows from before its marker. Each deletion therefore leaves a
+change record, and a load is not published if its transaction is older than that record.
 """
 
 from __future__ import annotations
@@ -19,17 +22,19 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from importlib.resources import files
 from typing import Any, Final, Literal, TypeAlias, TypeVar
 
-from fencepost.errors import FencepostError, Refused
-from fencepost.integrations.django.cache import serializer
+from fencepost.cache.view import SourceView
+from fencepost.errors import FencepostError, Refused, ServerError
+from fencepost.integrations.django.cache import changes, serializer
+from fencepost.integrations.django.cache.changes import REMEMBER_MS
 from fencepost.port import Call, Cancelled, Port, command, script
 
 T = TypeVar("T")
 Expiry: TypeAlias = int | Literal["never"]
 """A TTL in milliseconds. With 0, the entry expires at once."""
 
-CLAIM, SWAP, INCREMENT, EXPIRE, REMOVE = (
+CLAIM, SWAP, INCREMENT, EXPIRE, REMOVE, INSPECT = (
     script((files(__package__) / "lua" / f"{name}.lua").read_text("utf-8"))
-    for name in ("claim", "swap", "increment", "expire", "remove")
+    for name in ("claim", "swap", "increment", "expire", "remove", "inspect")
 )
 MISSING: Final = object()
 _GRACE_MS: Final = 3_600_000  # A load can still publish for this long after its lease.
@@ -63,28 +68,54 @@ async def get_many(io: Port, keys: Mapping[str, T]) -> dict[T, Any]:
 
 async def contains(io: Port, key: str) -> bool:
     """Return whether a key has a value, without unpickling it."""
-    return serializer.is_valid(key, await fetch(io, key))
+    try:
+        return serializer.is_valid(key, await fetch(io, key))
+    except ServerError as error:
+        if error.code != "WRONGTYPE":
+            raise
+        return True  # The key is a set or a hash.
 
 
-async def set_many(io: Port, values: Mapping[str, Any], expiry: Expiry) -> bool:
+async def send(io: Port, name: str, *args: Any) -> Any:
+    """Send a plain command."""
+    return await io.run(command(name, *args))
+
+
+async def set_many(
+    io: Port, values: Mapping[str, Any], expiry: Expiry, compressor: Any = None
+) -> bool:
     """Store values and return True. Nothing is written if one of them cannot be pickled."""
     if expiry == 0:
         await delete(io, list(values))
         return True
     ttl = () if expiry == "never" else ("PX", expiry)
-    calls = [command("SET", key, serializer.dumps(key, values[key]), *ttl) for key in values]
+    calls = [
+        command("SET", key, serializer.dumps(key, values[key], compressor), *ttl) for key in values
+    ]
+    if expiry != "never" and expiry < REMEMBER_MS:  # The value may expire before an older load.
+        calls += [_record_change(changes.of_entry(key)) for key in values]
     await _run_all(io, calls)
     return True
 
 
-async def add(io: Port, key: str, value: Any, expiry: Expiry) -> bool:
-    """Store a value unless the key has one. A marker or an invalid signature counts as no value."""
-    data, stored = serializer.dumps(key, value), b""
+async def add(io: Port, key: str, value: Any, expiry: Expiry, compressor: Any = None) -> bool:
+    """Store a value unless the key has one. A marker or damaged bytes count as no value."""
+    data, stored = serializer.dumps(key, value, compressor), b""
     while (conflict := await _swap(io, key, stored, data, expiry)) is not None:
-        if serializer.is_valid(key, conflict):
+        if serializer.is_present(key, conflict):
             return False
         stored = conflict
     return True
+
+
+async def replace(io: Port, key: str, value: Any, expiry: Expiry, compressor: Any = None) -> bool:
+    """Store a value only if the key has one. Otherwise reject the loads in progress."""
+    data, stored = serializer.dumps(key, value, compressor), await fetch(io, key)
+    while stored:
+        present = serializer.is_present(key, stored)
+        if (stored := await _swap(io, key, stored, data, expiry if present else 0)) is None:
+            return present
+    return False
 
 
 async def increment(io: Port, key: str, delta: Any) -> Any:
@@ -104,21 +135,21 @@ async def increment(io: Port, key: str, delta: Any) -> Any:
 async def touch(io: Port, key: str, expiry: Expiry) -> bool:
     """Change a value's TTL, and return whether there was a value."""
     # Expiring a key at once is an invalidation, so it must remove a marker too.
-    return bool(await io.run(EXPIRE((key,), (expiry,)) if expiry else REMOVE((key,))))
+    return bool(await io.run(EXPIRE((key,), (expiry,)) if expiry else _remove(key)))
 
 
-async def time_to_live(io: Port, key: str) -> int | None:
-    """Return the seconds until a value expires, None if it never does, or 0 if there is none."""
-    calls: list[Call[Any]] = [_get(key), command("TTL", key, resend=True)]
-    stored, seconds = await io.all(calls)
-    if not serializer.is_valid(key, stored):
-        return 0
-    return None if seconds == -1 else max(int(seconds), 0)
+async def time_to_live(io: Port, key: str, unit_ms: int = 1000) -> int | None:
+    """Return the time until a value expires, None if it never does, or 0 if there is none."""
+    ttl_ms = int(await io.run(INSPECT((key,)))) if await contains(io, key) else 0
+    return None if ttl_ms == -1 else max(round(ttl_ms / unit_ms), 0)
 
 
-async def delete(io: Port, keys: Sequence[str]) -> int:
-    """Delete values and markers, and return the number of values."""
-    return sum(await _run_all(io, [REMOVE((key,)) for key in keys]))
+async def delete(io: Port, keys: Sequence[str], only_loaded: bool = False) -> int:
+    """Delete values and markers, and return the number of values.
+
+    With ``only_loaded``, a value is deleted only if a load published it since the last deletion.
+    """
+    return sum(await _run_all(io, [_remove(key, only_loaded=only_loaded) for key in keys]))
 
 
 async def delete_matching(io: Port, pattern: str, page_size: int | None = None) -> int:
@@ -126,13 +157,26 @@ async def delete_matching(io: Port, pattern: str, page_size: int | None = None) 
 
     One scan finds every earlier load, because a key exists without a gap from claim to publication.
     """
-    cursor, deleted = b"0", 0
+    await io.run(_record_change(changes.of_namespace(pattern)))
+    cursor, deleted = 0, 0
     while True:
-        scan = command("SCAN", cursor, "MATCH", pattern, "COUNT", page_size or _BATCH, resend=True)
-        cursor, keys = await io.run(scan)
-        deleted += await delete(io, [key.decode() for key in keys])
-        if int(cursor) == 0:
+        cursor, keys = await _scan(io, cursor, pattern, page_size)
+        deleted += sum(await _run_all(io, [_remove(key, remember_ms=0) for key in keys]))
+        if cursor == 0:
             return deleted
+
+
+async def list_keys(io: Port, cursor: int, pattern: str, size: int | None) -> tuple[int, list[str]]:
+    """Return the next cursor and one page of the matching keys, without load markers."""
+    cursor, keys = await _scan(io, cursor, pattern, size)
+    ttls = await _run_all(io, [INSPECT((key,)) for key in keys])
+    return cursor, [key for key, ttl in zip(keys, ttls, strict=True) if ttl != -2]
+
+
+async def _scan(io: Port, cursor: int, pattern: str, size: int | None) -> tuple[int, list[str]]:
+    scan = command("SCAN", cursor, "MATCH", pattern, "COUNT", size or _BATCH, resend=True)
+    following, keys = await io.run(scan)
+    return int(following), [key.decode() for key in keys]
 
 
 async def get_or_load(
@@ -142,6 +186,8 @@ async def get_or_load(
     expiry: Expiry,
     lease: float,
     cancelled: type[BaseException] = Cancelled,
+    view: SourceView | None = None,
+    compressor: Any = None,
 ) -> Any:
     """Return a key's value, and call ``load`` at most once if it has none.
 
@@ -159,7 +205,9 @@ async def get_or_load(
                 return value
             invalid = stored
         elif state == b"LOAD" or io.now() >= deadline:
-            return await _load_and_publish(io, key, load, expiry, stored, cancelled)
+            return await _load_and_publish(
+                io, key, load, expiry, stored, cancelled, view, compressor
+            )
         else:
             await io.sleep(pause)
             pause = min(pause * 2, _LONGEST_POLL)
@@ -172,22 +220,70 @@ async def _load_and_publish(
     expiry: Expiry,
     marker: bytes,
     cancelled: type[BaseException],
+    view: SourceView | None,
+    compressor: Any,
 ) -> Any:
     try:
         value = await io.call(load)
-        data = serializer.dumps(key, value)
+        data = serializer.dumps(key, value, compressor)  # This evaluates a lazy queryset.
     except (Exception, cancelled):
         with contextlib.suppress(FencepostError):  # Let a waiter take over at once.
             await _swap(io, key, marker, b"", 0)
         raise
-    return serializer.loads(key, await _swap(io, key, marker, data, expiry), value)
+    if view is not None and not await _is_current(io, key, view):
+        await _swap(io, key, marker, b"", 0)
+        return value
+    return serializer.loads(key, await _swap(io, key, marker, data, expiry, loaded=True), value)
+
+
+async def _is_current(io: Port, key: str, view: SourceView) -> bool:
+    """Return whether a loader read only committed rows, from after the key's last change."""
+    if view.has_written():
+        return False
+    if view.age() is None:
+        return True
+    records = changes.of_entry(key), changes.of_namespace(key)
+    ttls: list[int] = await io.all([command("PTTL", name, resend=True) for name in records])
+    # The age is read after the reply, so that a delay can only reject the load.
+    return (view.age() or 0) * 1000 < REMEMBER_MS - max(0, *ttls) - 1
+
+
+async def mirror(
+    io: Port, key: str, read: Callable[[], tuple[Any, Expiry]], compressor: Any
+) -> None:
+    """Make an entry equal to the value and expiry that ``read`` returns from another cache.
+
+    Writers change the other cache first. A write that ``read`` missed therefore fails the swap.
+    """
+    for _ in range(5):
+        await io.run(command("SET", key, b"L" + io.token().encode(), "NX", "PX", REMEMBER_MS))
+        if (stored := await fetch(io, key)) is not None:
+            value, expiry = await io.call(read)
+            data = serializer.dumps(key, value, compressor) if expiry else b""
+            if await _swap(io, key, stored, data, expiry) is None:
+                return
+
+
+def _remove(key: str, remember_ms: int = REMEMBER_MS, only_loaded: bool = False) -> Call[int]:
+    return REMOVE((key, changes.of_entry(key)), (remember_ms, int(only_loaded)))
+
+
+def _record_change(record: str) -> Call[Any]:
+    return REMOVE((record, record), (REMEMBER_MS, 0))  # Unlike SET, this works on a full server.
 
 
 async def _swap(
-    io: Port, key: str, expected: bytes, data: bytes, expiry: Expiry | Literal["keep"]
+    io: Port,
+    key: str,
+    expected: bytes,
+    data: bytes,
+    expiry: Expiry | Literal["keep"],
+    loaded: bool = False,
 ) -> bytes | None:
     """Replace ``expected`` and return None, or return what the key contains instead."""
-    swapped, *stored = await io.run(SWAP((key,), (expected, data, expiry)))
+    swapped, *stored = await io.run(
+        SWAP((key, changes.of_entry(key)), (expected, data, expiry, int(loaded)))
+    )
     return None if swapped else bytes(stored[0])
 
 

@@ -4,12 +4,16 @@ A stored value is either a decimal integer, which the server can increment, or `
 and a pickle. The signature covers the Redis key too, so a value cannot be copied to another key.
 Someone who can write to the server but lacks ``SECRET_KEY`` therefore cannot run code. They can
 still read and delete values, store integers, and restore an earlier value of the same key.
+
+The pickle is followed by an id of the signing key, which ``pickle.loads`` ignores. A compressed value
+is a pickle that decompresses itself. Release 0.2.0 can therefore read both.
 """
 
 from __future__ import annotations
 
 import functools
 import hmac
+import io
 import pickle
 import re
 from typing import Any, Final
@@ -18,12 +22,17 @@ from django.conf import settings
 from django.core.signals import setting_changed
 from django.utils.crypto import salted_hmac
 
+from fencepost._core.values import minimum_size
+from fencepost.errors import Refused
+
 _PICKLE: Final = b"P"
 _PICKLE_PROTOCOL: Final = 5
 _SIGNATURE: Final = slice(1, 33)
 _PICKLE_DATA: Final = slice(33, None)
 _INTEGER: Final = re.compile(rb"-?\d{1,19}")
 _INT64: Final = range(-(2**63), 2**63)
+_MIN_COMPRESSED: Final = 200
+_MAX_BYTES: Final = 512 * 2**20  # Redis accepts no longer string.
 
 
 def is_counter(value: object) -> bool:
@@ -31,12 +40,55 @@ def is_counter(value: object) -> bool:
     return type(value) is int and value in _INT64
 
 
-def dumps(key: str, value: Any) -> bytes:
-    """Return the bytes to store under a Redis key."""
+class _Apply:
+    """Unpickles as ``function(argument)``."""
+
+    def __init__(self, function: Any, argument: Any) -> None:
+        self._call = function, (argument,)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._call
+
+
+def dumps(key: str, value: Any, compressor: Any = None) -> bytes:
+    """Return the bytes to store under a Redis key. ``compressor`` is a module such as ``zlib``."""
     if is_counter(value):
         return b"%d" % value
+    if compressor is None and type(value) in (str, bytes) and minimum_size(value) > _MAX_BYTES:
+        raise Refused(f"a cached value must be at most {_MAX_BYTES} bytes, got {len(value)}")
     data = pickle.dumps(value, _PICKLE_PROTOCOL)
+    if compressor is not None and len(data) >= _MIN_COMPRESSED:
+        packed = _Apply(pickle.loads, _Apply(compressor.decompress, compressor.compress(data)))
+        data = min(data, pickle.dumps(packed, _PICKLE_PROTOCOL), key=len)
+    data += _key_ids()[0]
     return _PICKLE + _sign(_signers()[0], key, data) + data
+
+
+def member_forms(value: Any) -> list[bytes]:
+    """Return the bytes of a set member, followed by its bytes under each fallback key."""
+    if is_counter(value):
+        return [b"%d" % value]
+    if type(value) is str:
+        return [b"S" + value.encode(errors="surrogatepass")]
+    pickler = pickle.Pickler(buffer := io.BytesIO(), _PICKLE_PROTOCOL)
+    pickler.fast = True  # The memo would make the bytes depend on object identity.
+    pickler.dump(value)
+    data = buffer.getvalue()
+    # Members move between sets, so their signature covers no key.
+    return list(dict.fromkeys(_PICKLE + _sign(signer, "", data) + data for signer in _signers()))
+
+
+def load_member(stored: bytes, default: Any) -> Any:
+    """Return a set member, or ``default`` if its bytes are not valid."""
+    if stored.startswith(b"S"):
+        return stored[1:].decode(errors="surrogatepass")
+    return loads("", stored, default)
+
+
+def is_present(key: str, stored: bytes) -> bool:
+    """Return whether the bytes are valid, or may be for a process with another ``SECRET_KEY``."""
+    signed = stored.startswith(_PICKLE) and len(stored) > _SIGNATURE.stop
+    return (signed and not stored.endswith(_key_ids())) or is_valid(key, stored)
 
 
 def is_valid(key: str, stored: bytes | None) -> bool:
@@ -77,9 +129,15 @@ def _signers() -> list[hmac.HMAC]:
     ]
 
 
+@functools.cache
+def _key_ids() -> tuple[bytes, ...]:
+    return tuple(_sign(signer, "", b"key id")[:4] + b"K" for signer in _signers())
+
+
 def _reset_signers(setting: str, **_: object) -> None:
     if setting.startswith("SECRET_KEY"):
         _signers.cache_clear()
+        _key_ids.cache_clear()
 
 
 setting_changed.connect(_reset_signers)

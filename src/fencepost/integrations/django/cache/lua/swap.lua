@@ -1,10 +1,10 @@
 -- swap: replace an entry if it still contains the expected bytes.
--- KEYS   entry
--- ARGV   expected, value, expiry
+-- KEYS   entry, changed
+-- ARGV   expected, value, expiry, loaded
 -- ->     1           the entry was replaced
 -- ->     0 stored    the entry contains something else
-local entry = KEYS[1]
-local expected, value, expiry = ARGV[1], ARGV[2], ARGV[3]
+local entry, changed = KEYS[1], KEYS[2]
+local expected, value, expiry, loaded = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 
 -- An empty string represents an absent key.
 local stored = redis.call('GET', entry) or ''
@@ -17,5 +17,9 @@ elseif expiry == 'keep' then
   redis.call('SET', entry, value, 'KEEPTTL')
 else
   redis.call('SET', entry, value, 'PX', expiry)
+end
+-- The transaction that deleted the key may not have committed yet. This lets it revoke the value.
+if loaded == '1' and redis.call('EXISTS', changed) == 1 then
+  redis.call('SET', changed, redis.sha1hex(value), 'KEEPTTL')
 end
 return {1}

@@ -1,0 +1,103 @@
+"""Keys, timeouts and the failure policy that all methods of the cache backend share."""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Final, TypeAlias, TypeVar
+from urllib.parse import quote
+
+from django.conf import settings
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LENGTH, BaseCache
+
+from fencepost._core import forks
+from fencepost.errors import OutcomeUnknown, Overloaded, ServerError, Unavailable
+from fencepost.integrations.django.cache import options
+from fencepost.integrations.django.cache.protocol import Expiry
+from fencepost.observe import OnceAMinute
+from fencepost.port import run_sync
+
+T = TypeVar("T")
+F = TypeVar("F")
+Timeout: TypeAlias = float | timedelta | None
+_Operation: TypeAlias = Callable[..., Coroutine[Any, Any, T]]
+
+log = logging.getLogger("fencepost.django")
+SERVER_FAILURES: Final = (Unavailable, OutcomeUnknown, Overloaded, ServerError)
+_failure_warning: Final = OnceAMinute()
+
+
+class CacheBase(BaseCache):
+    """Runs the protocols for one alias in ``CACHES``."""
+
+    def __init__(self, location: str | Path | Sequence[str], params: Mapping[str, Any]) -> None:
+        super().__init__(params)
+        self._options = options.parse(location, params.get("OPTIONS", {}))
+        self._client, guard = self._options.clients.sync, self._options.guard
+        self._io, self._aio = guard.port, guard.async_port
+        self._compressor = self._options.compressor
+        self._reverse_key = params.get("REVERSE_KEY_FUNCTION")
+        self._prefix = f"{quote(self._client.namespace)}:django:"
+
+    def validate_key(self, key: str) -> None:
+        """Warn about a key that memcached would reject, as Django's own backends do."""
+        # Django's check is slow, and this test rules out a warning for ordinary keys.
+        if len(key) > MEMCACHE_MAX_KEY_LENGTH or " " in key or not key.isprintable():
+            super().validate_key(key)
+
+    def _key(self, key: Any, version: int | None) -> str:
+        forks.adopt_patch()
+        return f"{self._prefix}{self.make_and_validate_key(key, version)}"
+
+    def _keys(self, keys: Iterable[Any], version: int | None) -> list[str]:
+        return [self._key(key, version) for key in keys]
+
+    def _pattern(self, pattern: str, version: int | None, prefix: str | None) -> str:
+        prefix = escape_glob(self.key_prefix if prefix is None else prefix)
+        return f"{self._prefix}{self.key_func(pattern, prefix, self.version if version is None else version)}"
+
+    def _expiry(self, timeout: Timeout) -> Expiry:
+        if timeout is DEFAULT_TIMEOUT:
+            timeout = self.default_timeout
+        if timeout is None or timeout == math.inf:
+            return "never"
+        return max(math.ceil(seconds(timeout) * 1000), 0)
+
+    def _run(self, fallback: F, operation: _Operation[T], *args: Any) -> T | F:
+        """Run an operation, and return ``fallback`` after a server failure that is ignored."""
+        try:
+            return run_sync(operation(self._io, *args))
+        except SERVER_FAILURES as error:
+            if not self._ignores(error):
+                raise
+            return fallback
+
+    async def _arun(self, fallback: F, operation: _Operation[T], *args: Any) -> T | F:
+        try:
+            return await operation(self._aio, *args)
+        except SERVER_FAILURES as error:
+            if not self._ignores(error):
+                raise
+            return fallback
+
+    def _ignores(self, error: Exception) -> bool:
+        if self._options.ignore_exceptions and _failure_warning.due(self._io.now()):
+            name = getattr(settings, "DJANGO_REDIS_LOGGER", log.name)
+            logging.getLogger(name).warning(
+                "the cache server failed, and IGNORE_EXCEPTIONS is set: %s", error
+            )
+        return self._options.ignore_exceptions
+
+
+def seconds(timeout: float | timedelta) -> float:
+    """Return a timeout in seconds."""
+    return timeout.total_seconds() if isinstance(timeout, timedelta) else float(timeout)
+
+
+def escape_glob(text: str) -> str:
+    """Return a Redis pattern that matches only ``text``."""
+    return re.sub(r"[\\*?\[\]]", r"\\\g<0>", text)

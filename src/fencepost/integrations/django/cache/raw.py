@@ -1,0 +1,68 @@
+"""A redis-py client for the server of a cache alias."""
+
+from __future__ import annotations
+
+import functools
+import socket
+from typing import Any
+
+import redis
+from django.core.cache import caches
+
+from fencepost.integrations.django.errors import translating
+from fencepost.integrations.django.outages import Guard
+from fencepost.wire.cluster.slots import Slots
+from fencepost.wire.endpoint import replica_of
+from fencepost.wire.sync.connect import open_socket
+
+
+def get_redis_connection(alias: str = "default", write: bool = True) -> Any:
+    """Return a shared redis-py client for a cache's primary server. ``write`` is ignored."""
+    client = getattr(caches[alias], "client", None)
+    if client is None:
+        raise NotImplementedError(f"the backend of the cache {alias!r} has no Redis client")
+    return client.get_client(write)
+
+
+class RawAccess:
+    """The part of ``cache.client`` that django-redis's own ``get_redis_connection`` uses."""
+
+    def __init__(self, guard: Guard, options: dict[str, Any]) -> None:
+        self._guard, self._options = guard, options
+
+    def get_client(self, write: bool = True) -> Any:
+        """Return a shared redis-py client for the primary server. ``write`` is ignored."""
+        return _create(self._guard, **self._options)
+
+
+@functools.cache
+def _create(guard: Guard, **options: Any) -> Any:
+    endpoint = guard.client.endpoint
+
+    class Connection(redis.Connection):
+        """Connects as fencepost does, so that Sentinel, TLS and an embedded server all work."""
+
+        @translating()
+        def _connect(self) -> socket.socket:
+            if isinstance(endpoint, Slots):
+                address = replica_of(endpoint, self.host, self.port)
+            elif error := guard.rejection(""):
+                raise error
+            else:
+                address = endpoint()
+            sock = open_socket(address, guard.client.wire_options.timeout)
+            sock.settimeout(self.socket_timeout)
+            return sock
+
+    known = getattr(endpoint, "primary", None) or endpoint()
+    options |= {"connection_class": Connection, "protocol": 2}
+    if known.credential_provider is not None:
+        options["credential_provider"] = known.credential_provider
+    else:
+        options |= {"username": known.username or None, "password": known.password or None}
+    if isinstance(endpoint, Slots):
+        return redis.RedisCluster.from_url(f"redis://{known.host_port}", **options)
+    pool = redis.ConnectionPool(
+        host=known.host or known.path, port=known.port, db=known.db, **options
+    )
+    return redis.Redis(connection_pool=pool)

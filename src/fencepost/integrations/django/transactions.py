@@ -1,0 +1,131 @@
+"""Report to the caches which Django transactions a loader has queried.
+
+Django records neither when a transaction began nor whether it has written, so an execute wrapper on
+each connection does. A context variable leads it to the loads in progress, even from the thread of
+a ``sync_to_async`` call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import re
+import weakref
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from django.conf import settings
+from django.db import connections
+from django.db.backends.signals import connection_created
+
+from fencepost._core.aio import clock
+from fencepost.cache.view import SourceView, add_view_provider
+
+_READ_ONLY: Final = re.compile(
+    r"(?:[\s(]|/\*.*?\*/|--[^\n]*)*+"
+    r"(?:SELECT|SAVEPOINT|RELEASE|ROLLBACK|BEGIN|SET|SHOW|PRAGMA"
+    r"|WITH(?!.*\b(?:INSERT|UPDATE|DELETE|MERGE)\b))\b",
+    re.IGNORECASE | re.DOTALL,
+)
+_views: Final[ContextVar[tuple[weakref.ref[LoaderView], ...]]] = ContextVar(
+    "fencepost_django_views", default=()
+)
+
+
+@dataclass(eq=False)
+class Transaction:
+    """A transaction that has run a statement. ``began`` is the ``clock()`` time of the first."""
+
+    began: float
+    written: bool = False
+    committed: bool = False
+
+
+class LoaderView(SourceView):
+    """The transactions that the current context queries while this object exists."""
+
+    def __init__(self) -> None:
+        self.queried: set[Transaction] = set()
+        _views.set((*(view for view in _views.get() if view()), weakref.ref(self)))
+        for connection in connections.all(initialized_only=True):
+            _tracker(connection)
+
+    def age(self) -> float | None:
+        """Return the seconds since the oldest of these transactions began."""
+        return max((clock() - seen.began for seen in tuple(self.queried)), default=None)
+
+    def has_written(self) -> bool:
+        """Return whether one of these transactions has changes that are not committed."""
+        return any(seen.written and not seen.committed for seen in tuple(self.queried))
+
+
+class _Tracker:
+    """The execute wrapper of one connection."""
+
+    def __init__(self, connection: Any) -> None:
+        # Nothing is known about a transaction that began before this module was imported.
+        self.current = Transaction(-math.inf, True) if _in_transaction(connection) else None
+        connection.execute_wrappers.insert(0, self)  # Django removes wrappers from the end.
+        connection.commit = partial(self._end, connection.commit, True)
+        connection.rollback = partial(self._end, connection.rollback, False)
+
+    def __call__(self, execute: Any, sql: Any, params: Any, many: bool, context: Any) -> Any:
+        if _in_transaction(context["connection"]):
+            current = self.current = self.current or Transaction(clock())
+            current.written = current.written or not _READ_ONLY.match(str(sql))
+            for reference in _views.get():
+                if (view := reference()) is not None:
+                    view.queried.add(current)
+        else:
+            self.current = None
+        return execute(sql, params, many, context)
+
+    def _end(self, end: Callable[[], None], committed: bool) -> None:
+        end()
+        if self.current is not None:
+            self.current.committed, self.current = committed, None
+
+
+def open_transaction(connection: Any) -> Transaction | None:
+    """Return a connection's transaction, if it has run a statement."""
+    return _tracker(connection).current if _in_transaction(connection) else None
+
+
+def atomic_connections() -> list[Any]:
+    """Return this thread's connections that are in an ``atomic()`` block."""
+    found = connections.all(initialized_only=True)
+    return [each for each in found if each.in_atomic_block and _in_transaction(each)]
+
+
+def _in_transaction(connection: Any) -> bool:
+    if blocks := connection.atomic_blocks:
+        # A TestCase never commits, and its tests expect the cache to work.
+        return not getattr(blocks[0], "_from_testcase", False)
+    return connection.connection is not None and not connection.autocommit
+
+
+def _tracker(connection: Any) -> _Tracker:
+    wrappers = connection.execute_wrappers
+    return next((w for w in wrappers if isinstance(w, _Tracker)), None) or _Tracker(connection)
+
+
+def _on_connect(connection: Any, **_: object) -> None:
+    _tracker(connection).current = None
+
+
+def _provide_view() -> LoaderView | None:
+    if not settings.configured:
+        return None
+    try:
+        asyncio.get_running_loop()  # An async loader may use the transaction of another thread.
+    except RuntimeError:
+        if not any(map(_in_transaction, connections.all(initialized_only=True))):
+            return None
+    return LoaderView()
+
+
+connection_created.connect(_on_connect)
+add_view_provider(_provide_view)
