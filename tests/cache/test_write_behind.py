@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -15,7 +16,7 @@ from fencepost import Client
 from fencepost._core.keys import shard_number
 from fencepost.cache import Batch, Loaded, SaveReport, Unsaveable
 from fencepost.cache.engine import base
-from fencepost.cache.write_behind import WriteBehindBase
+from fencepost.cache.protocol import dead_letters
 from fencepost.errors import (
     ConfigMismatch,
     FenceRefused,
@@ -58,7 +59,7 @@ class Source:
         if self.down is not None:
             raise self.down
         for entry in batch:
-            if entry.value in self.refuses:
+            if entry.value in list(self.refuses):
                 raise self.refuses[entry.value]
         for entry in batch:
             self.rows[entry.key] = entry.value
@@ -361,13 +362,13 @@ async def test_retry_does_not_overwrite_a_concurrent_write(
     await writer.set("k", "poison")
     await writer.drain()
     other = open_client().cache("products", shards=2, on_down="raise").behind(writer.source.save)
-    read = WriteBehindBase._dead_letter_value
+    replay = dead_letters.replay
 
-    def overtaken(self: Any, key: str, packed: bytes) -> Any:
-        other.set(key, "better")
-        return read(self, key, packed)
+    def overtaken(*args: Any) -> Any:
+        other.set("k", "better")
+        return replay(*args)
 
-    monkeypatch.setattr(WriteBehindBase, "_dead_letter_value", overtaken)
+    monkeypatch.setattr(dead_letters, "replay", overtaken)
     assert await writer.retry("k") == 0
     assert await writer.read() == "better"
 
@@ -420,8 +421,78 @@ async def test_failing_source_is_not_called_for_every_value(
 
 
 @both_apis
-async def test_max_aside_limits_dead_letters(make_writer: MakeWriter, kind: str) -> None:
-    writer = make_writer(cache={"shards": 1}, max_aside=1, **LATER)
+async def test_dead_letters_are_replayed_and_discarded_by_key_or_all(make_writer, kind):
+    writer = make_writer(**LATER)
+    writer.source.refuses = {"two\nlines": Unsaveable("too\nbad")}
+    versions = {str(key): await writer.set(key, "two\nlines") for key in range(6)}
+    assert await writer.drain(30) == 0
+    assert {letter.key: letter.version for letter in await writer.dead_letters()} == versions
+    assert len(await writer.dead_letters(2)) == 2
+    with pytest.raises(Refused, match="limit"):
+        await writer.dead_letters(-1)
+    with pytest.raises(Refused, match="key"):
+        await writer.discard_dead_letters(0, None)
+    assert await writer.retry() == 0
+    assert await writer.discard_dead_letters(0, "unknown") == 1
+    assert await writer.read("1") is None
+    # A tool needs neither the application's type nor its gate.
+    tool = make_writer(cache={"type": int}, gate=object())
+    assert await tool.replay_dead_letters() == 5
+    assert (await writer.read("1"), await writer.dead_letters()) == ("two\nlines", [])
+    assert await writer.drain(30) == 0
+    writer.source.refuses = {}
+    assert await writer.replay_dead_letters(1, 1, 0) == 1
+    assert await writer.discard_dead_letters() == 4
+    assert await writer.drain(30) == 0
+    assert writer.source.rows == {"k": "old", "1": "two\nlines"}
+
+
+@both_apis
+async def test_backlog_shows_the_failure_to_other_processes(make_writer, kind):
+    writer, other = make_writer(), make_writer()
+    writer.source.down = ConnectionRefusedError("down")
+    await writer.set("k", "new")
+    assert (await other.backlog()).failure == ""
+    async with writer.flushing(drain=0) as stats:
+        await until(lambda: stats.failures and stats.passes)
+        passes = stats.passes
+        await until(lambda: stats.passes > passes)
+    assert (await other.backlog()).failure == "ConnectionRefusedError: down"
+    writer.source.down = None
+    assert await writer.drain(30) == 0
+    assert (await other.backlog()).failure == ""
+
+
+@dataclass
+class Draft:
+    body: Any
+
+
+@pytest.mark.parametrize(
+    ("value", "read", "saved"),
+    [
+        (Draft((1, 2)), Draft((1, 2)), {"body": [1, 2]}),
+        ({"body": "b", "author": 7}, Draft("b"), {"body": "b", "author": 7}),
+    ],
+)
+def test_write_to_a_function_key_is_saved_whole_as_plain_data(client, value, read, saved):
+    cache, source = client.cache("drafts", shards=1, on_down="raise"), Source("sync")
+
+    @cache.cached(key="draft:{number}")
+    def draft(number: int) -> Draft:
+        pytest.fail("the value is cached")
+
+    writer = cache.behind(source.save)
+    writer.set(draft.key(1), value)
+    assert draft(1) == read
+    assert writer.drain(30) == 0
+    assert (source.rows, draft(1)) == ({"draft:1": saved}, read)
+
+
+@both_apis
+@pytest.mark.parametrize("option", ["max_dead_letters", "max_aside"])
+async def test_dead_letters_are_limited(make_writer: MakeWriter, kind: str, option: str) -> None:
+    writer = make_writer(cache={"shards": 1}, **{option: 1}, **LATER)
     writer.source.refuses = {"poison": Unsaveable("too bad")}
     await writer.set("a", "poison")
     await writer.set("b", "poison")

@@ -271,6 +271,7 @@ class BehindKwargs(TypedDict, total=False):
     max_age_dirty: Duration
     max_dirty: int
     tries: int
+    max_dead_letters: int | None
     max_aside: int
     rounds: int
 
@@ -288,7 +289,9 @@ class BehindOptions:
             at 75% writers wait for their flush, and at 100% writes raise ``Overloaded``.
         max_dirty: Maximum number of unsaved values, with the same three thresholds.
         tries: Attempts to save a value that the source rejects before it is dead-lettered.
-        max_aside: Maximum dead letters per shard. Further rejected values stay in the journal.
+        max_dead_letters: Maximum dead letters per shard, 1,000 by default. Further rejected values
+            stay in the journal.
+        max_aside: The earlier name of ``max_dead_letters``. It applies if that option is None.
         rounds: Attempts to open a shard before a call raises ``Overloaded``.
 
     Raises:
@@ -303,6 +306,7 @@ class BehindOptions:
     tries: int = 5
     max_aside: int = 1_000
     rounds: int = 16
+    max_dead_letters: int | None = None
 
     if TYPE_CHECKING:
 
@@ -315,7 +319,13 @@ class BehindOptions:
         validate.integer("max_dirty", self.max_dirty, 1, 100_000_000)
         validate.integer("tries", self.tries, 1, 1_000)
         validate.integer("max_aside", self.max_aside, 0, 100_000)
+        validate.integer("max_dead_letters", self.dead_letter_limit, 0, 100_000)
         validate.integer("rounds", self.rounds, 4, 10_000)
+
+    @property
+    def dead_letter_limit(self) -> int:
+        """Maximum dead letters per shard, under whichever name it was given."""
+        return self.max_aside if self.max_dead_letters is None else self.max_dead_letters
 
     @property
     def batch_changes(self) -> int:

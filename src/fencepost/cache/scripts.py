@@ -194,10 +194,11 @@ class BehindScripts:
     open: Script[Opened | EpochConflict]
     due: Script[Due]
     claim: Script[Closed | Claimed]
-    put: Script[Closed | Put | Changed]
+    put: Script[Closed | Put]
     ack: Script[Closed | Acked]
     defer: Script[Closed | Deferred | Changed]
     set_aside: Script[Closed | Aside | Full | Changed]
+    replay: Script[Put | Changed]
 
 
 BEHIND: Final = BehindScripts(
@@ -205,5 +206,5 @@ BEHIND: Final = BehindScripts(
     open=journal.OPEN,
     due=journal.DUE,
     claim=load_script(journal.PACKAGE, "claim", journal.claim_reader(bytes)),
-    **{name: _load(name) for name in ("put", "ack", "defer", "set_aside")},
+    **{name: _load(name) for name in ("put", "ack", "defer", "set_aside", "replay")},
 )

@@ -11,16 +11,17 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
-from fencepost._core import commands, keys, validate
+from fencepost._core import commands, validate
 from fencepost._core.group_commit import AsyncGroupCommit, GroupCommit
+from fencepost._core.keys import cache_shard, shard_number
 from fencepost._core.port import Port, run_sync
 from fencepost._core.validate import Duration, Key
 from fencepost.cache.arguments import MAX_KEY_CHARS, cache_key, read_options
 from fencepost.cache.engine.base import CacheBase
-from fencepost.cache.format import Unreadable, decode
 from fencepost.cache.options import BehindOptions
-from fencepost.cache.protocol import behind, flush
+from fencepost.cache.protocol import behind, dead_letters, flush
 from fencepost.cache.protocol.behind import Batch, JournalShard, NoGate
+from fencepost.cache.protocol.dead_letters import DeadLetter as DeadLetter
 from fencepost.cache.protocol.flush import SaveReport
 from fencepost.errors import FencepostError, OutcomeUnknown, Overloaded, Refused, Unavailable
 from fencepost.journal.background import in_a_task, in_a_thread
@@ -28,7 +29,7 @@ from fencepost.journal.backpressure import Backpressure, Level, read_level
 from fencepost.journal.flusher import FlushStats, drain_all, flush_forever, log_unflushed
 from fencepost.journal.loss import LossLog
 from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, open_now
-from fencepost.journal.stalls import score_of
+from fencepost.journal.stalls import read_failure, score_of
 from fencepost.sql.owner import owner_of
 
 T = TypeVar("T")
@@ -39,28 +40,18 @@ _OPEN_TIMEOUT: Final = 3600.0
 
 
 @dataclass(frozen=True, slots=True)
-class DeadLetter(Generic[T]):
-    """A write-behind value that the source rejected.
+class WriteBacklog:
+    """The unsaved values of all processes.
 
     Args:
-        key: The cache key.
-        value: The value. None is a deletion, or a value that this cache cannot decode.
-        version: The version that ``set()`` returned.
-        reason: The exception from the last attempt to save it.
+        values: The number of unsaved values.
+        oldest: The age of the oldest one, in seconds.
+        failure: The error that keeps values waiting, or an empty string if flushes work.
     """
-
-    key: str
-    value: T | None
-    version: int
-    reason: str
-
-
-@dataclass(frozen=True, slots=True)
-class WriteBacklog:
-    """The number of unsaved ``values``, and the age of the ``oldest`` one in seconds."""
 
     values: int
     oldest: float
+    failure: str = ""
 
 
 class WriteBehindBase(ABC, Generic[T]):
@@ -88,7 +79,7 @@ class WriteBehindBase(ABC, Generic[T]):
         self._shards = [
             JournalShard(
                 ctx,
-                keys.cache_shard(ctx.prefix, number),
+                cache_shard(ctx.prefix, number),
                 ShardId(scope, number, shards),
                 gate or NoGate(),
                 save_many,
@@ -129,13 +120,11 @@ class WriteBehindBase(ABC, Generic[T]):
             "pressure": self._backpressure.level.name.lower(),
         }
 
-    async def _set(
-        self, key: Key, value: Any, tags: Iterable[str], ttl: Duration | None, retried: str = ""
-    ) -> int:
+    async def _set(self, key: Key, value: Any, tags: Iterable[str], ttl: Duration | None) -> int:
         key, read = cache_key(key), read_options(tags, ttl)
         if len(key) > MAX_KEY_CHARS:  # save_many needs the original key, not its hash.
             raise Refused(f"a write-behind key must have at most {MAX_KEY_CHARS} characters")
-        io, shard = self._io, keys.shard_number(key, len(self._shards))
+        io, shard = self._io, shard_number(key, len(self._shards))
         if self._backpressure.level is Level.REFUSE:
             await self._update_backpressure()
             if self._backpressure.level is Level.REFUSE:
@@ -144,7 +133,7 @@ class WriteBehindBase(ABC, Generic[T]):
         opened = self._epochs[shard]
         try:
             version, self._epochs[shard] = await behind.put(
-                io, self._shards[shard], opened, key, value, read, retried
+                io, self._shards[shard], opened, key, value, read
             )
             # After a new epoch, the server may also have lost the stored shard count.
             if opened is not None and opened is not self._epochs[shard]:
@@ -219,55 +208,37 @@ class WriteBehindBase(ABC, Generic[T]):
         seconds, micros = await io.run(commands.read("TIME"))
         now = int(seconds) + int(micros) / 1e6
         since = [float(score_of(first)) / 1000 for first in firsts if first]
-        return WriteBacklog(sum(sizes), max(0.0, now - min(since)) if since else 0.0)
+        if not since:
+            return WriteBacklog(sum(sizes), 0.0)
+        failure = await read_failure(io, [shard.keys for shard in self._shards])
+        return WriteBacklog(sum(sizes), max(0.0, now - min(since)), failure)
 
     async def _dead_letters(self, limit: int) -> list[DeadLetter[T]]:
-        found: list[DeadLetter[T]] = []
-        for shard in self._shards:
-            cursor = b"0"
-            while len(found) < limit:
-                cursor, flat = await self._io.run(
-                    commands.read("HSCAN", shard.keys.dead_letters, cursor, "COUNT", 100)
-                )
-                found += [
-                    self._parse_dead_letter(key.decode(), packed)
-                    for key, packed in zip(flat[::2], flat[1::2], strict=True)
-                ]
-                if int(cursor) == 0:
-                    break
-        return found[:limit]
+        validate.integer("limit", limit, 0, sys.maxsize)
+        return await dead_letters.read(self._io, self._shards, limit)
 
-    def _parse_dead_letter(self, key: str, packed: bytes) -> DeadLetter[T]:
-        version, reason, _ = packed.split(b"\n", 2)
-        try:
-            value = self._dead_letter_value(key, packed)
-        except Refused:
-            value = None
-        return DeadLetter(
-            key, value, behind.parse_version(version.decode()), reason.decode(errors="replace")
-        )
+    async def _select(self, names: Sequence[Key]) -> list[str]:
+        """Return the given keys as strings, or else the keys of all dead letters."""
+        selected = [cache_key(name) for name in names]
+        await self._cache._check_shards()  # noqa: SLF001
+        return selected or await dead_letters.all_keys(self._io, self._shards)
 
-    def _dead_letter_value(self, key: str, packed: bytes) -> T | None:
+    async def _replay(self, names: Sequence[Key]) -> int:
+        selected = await self._select(names)
         try:
-            value: T | None = decode(packed.split(b"\n", 2)[2], key, self._context.codec).value
-        except Unreadable:
-            raise Refused(
-                f"the dead letter {key!r} has another type; retry it from a cache of that type"
-            ) from None
-        return value
+            return await dead_letters.replay(self._io, self._shards, selected)
+        finally:
+            for key in selected:
+                self._cache._drop_local(key)  # noqa: SLF001
+
+    async def _discard(self, names: Sequence[Key]) -> int:
+        return await dead_letters.discard(self._io, self._shards, await self._select(names))
 
     async def _retry(self, names: Sequence[Key]) -> int:
-        retried = 0
-        for key in map(cache_key, names):
-            shard = self._shards[keys.shard_number(key, len(self._shards))]
-            packed = await self._io.run(commands.read("HGET", shard.keys.dead_letters, key))
-            if packed is not None:
-                version = packed.split(b"\n", 1)[0].decode()
-                retried += (
-                    await self._set(key, self._dead_letter_value(key, packed), (), None, version)
-                    > 0
-                )
-        return retried
+        if not names:
+            return 0
+        await dead_letters.require_decodable(self._io, self._shards, await self._select(names))
+        return await self._replay(names)
 
 
 class AsyncWriteBehind(WriteBehindBase[T]):
@@ -317,16 +288,38 @@ class AsyncWriteBehind(WriteBehindBase[T]):
         """
         return await self._set(key, value, tags, ttl)
 
-    async def waiting(self) -> WriteBacklog:
-        """Return the number of unsaved values and the age of the oldest, across all processes."""
+    async def backlog(self) -> WriteBacklog:
+        """Return the number of unsaved values in all processes, their age and why they wait."""
         return await self._backlog()
 
-    async def aside(self, limit: int = 100) -> list[DeadLetter[T]]:
+    async def dead_letters(self, limit: int = 100) -> list[DeadLetter[T]]:
         """Return up to ``limit`` dead letters. Reads of their keys return the source's value."""
         return await self._dead_letters(limit)
 
+    async def replay_dead_letters(self, *keys: Key) -> int:
+        """Return dead letters to the cache and the journal, and return how many there were.
+
+        A flusher then saves them. A replay never overrides a newer ``set()`` of the key.
+
+        Args:
+            keys: The keys to replay. Without keys, all dead letters are replayed.
+        """
+        return await self._replay(keys)
+
+    async def discard_dead_letters(self, *keys: Key) -> int:
+        """Delete dead letters for good, and return how many there were.
+
+        Args:
+            keys: The keys to discard. Without keys, all dead letters are discarded.
+        """
+        return await self._discard(keys)
+
+    # The names in earlier releases.
+    waiting = backlog
+    aside = dead_letters
+
     async def retry(self, *names: Key) -> int:
-        """Write the dead letters of these keys again, and return how many were written.
+        """Replay the dead letters of these keys only. Prefer ``replay_dead_letters``.
 
         Raises:
             Refused: A value cannot be decoded by this cache. It remains a dead letter.
@@ -416,16 +409,38 @@ class WriteBehind(WriteBehindBase[T]):
         """
         return run_sync(self._set(key, value, tags, ttl))
 
-    def waiting(self) -> WriteBacklog:
-        """Return the number of unsaved values and the age of the oldest, across all processes."""
+    def backlog(self) -> WriteBacklog:
+        """Return the number of unsaved values in all processes, their age and why they wait."""
         return run_sync(self._backlog())
 
-    def aside(self, limit: int = 100) -> list[DeadLetter[T]]:
+    def dead_letters(self, limit: int = 100) -> list[DeadLetter[T]]:
         """Return up to ``limit`` dead letters. Reads of their keys return the source's value."""
         return run_sync(self._dead_letters(limit))
 
+    def replay_dead_letters(self, *keys: Key) -> int:
+        """Return dead letters to the cache and the journal, and return how many there were.
+
+        A flusher then saves them. A replay never overrides a newer ``set()`` of the key.
+
+        Args:
+            keys: The keys to replay. Without keys, all dead letters are replayed.
+        """
+        return run_sync(self._replay(keys))
+
+    def discard_dead_letters(self, *keys: Key) -> int:
+        """Delete dead letters for good, and return how many there were.
+
+        Args:
+            keys: The keys to discard. Without keys, all dead letters are discarded.
+        """
+        return run_sync(self._discard(keys))
+
+    # The names in earlier releases.
+    waiting = backlog
+    aside = dead_letters
+
     def retry(self, *names: Key) -> int:
-        """Write the dead letters of these keys again, and return how many were written.
+        """Replay the dead letters of these keys only. Prefer ``replay_dead_letters``.
 
         Raises:
             Refused: A value cannot be decoded by this cache. It remains a dead letter.

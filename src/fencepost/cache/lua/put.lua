@@ -1,16 +1,15 @@
 -- put: store a write-behind value in its entry and in the journal.
 -- KEYS   epoch_record {shard}:E, entry {shard}:key:v, lease {shard}:key:l, meta {shard}:key:m,
---        intents {shard}:key:w, journal {shard}:key:j, due {shard}:Q, since {shard}:D, aside {shard}:X
--- ARGV   epoch, key, value, fresh_ms, ttl_ms, delay_ms, remember_ms, retried
+--        intents {shard}:key:w, journal {shard}:key:j, due {shard}:Q, since {shard}:D, dead_letters {shard}:X
+-- ARGV   epoch, key, value, fresh_ms, ttl_ms, delay_ms, remember_ms, cached
 -- needs: opened, now, is_positive_int, newest_revision, notify, revoke
 -- ->     CLOSED epoch     the shard is not open at this epoch
 -- ->     PUT version      epoch.sequence, which orders the writes
--- ->     CHANGED          a newer write has replaced the dead letter to retry
 local epoch_record, entry, lease, meta, intents = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
-local journal, due, since, aside = KEYS[6], KEYS[7], KEYS[8], KEYS[9]
+local journal, due, since, dead_letters = KEYS[6], KEYS[7], KEYS[8], KEYS[9]
 local epoch, key, value = ARGV[1], ARGV[2], ARGV[3]
 local fresh_ms, ttl_ms, delay_ms, remember_ms = ARGV[4], ARGV[5], ARGV[6], ARGV[7]
-local retried = ARGV[8]
+local cached = ARGV[8] -- The entry for readers, or an empty string if it equals the value.
 
 if not is_positive_int(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
 local refusal = closed(epoch_record, epoch)
@@ -19,18 +18,17 @@ if refusal then return refusal end
 local highest, scheduled = newest_revision(entry, meta, '-'), redis.call('ZSCORE', due, key)
 redis.call('ZSCORE', since, key)
 redis.call('HEXISTS', journal, 'version')
-local record = redis.call('HGET', aside, key)
-if retried ~= '' and (record or ''):match('^[^\n]*') ~= retried then return {'CHANGED'} end
+redis.call('HEXISTS', dead_letters, key)
 -- A full server rejects only the first write of a script, so this must come first.
 local seq = redis.call('HINCRBY', epoch_record, 's', 1)
 local version = string.format('%s.%.0f', epoch, seq)
 redis.call('HSET', journal, 'version', version, 'entry', value, 'fresh_ms', fresh_ms, 'ttl_ms', ttl_ms)
 redis.call('HDEL', journal, 'tries')
 -- The entry has no TTL until the value is saved.
-redis.call('SET', entry, value)
+redis.call('SET', entry, cached == '' and value or cached)
 if not scheduled then redis.call('ZADD', due, now() + delay_ms, key) end
 redis.call('ZADD', since, 'NX', now(), key)
-redis.call('HDEL', aside, key)
+redis.call('HDEL', dead_letters, key)
 -- An earlier load has read an older value and must not publish it after the save.
 revoke(lease, meta, intents, highest, remember_ms)
 return {'PUT', version}

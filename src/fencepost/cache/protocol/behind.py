@@ -37,7 +37,7 @@ from fencepost.cache.format import UNSAVED
 from fencepost.cache.options import BehindOptions
 from fencepost.cache.protocol.context import CacheContext, new_token
 from fencepost.cache.protocol.publish import Candidate, tag_versions
-from fencepost.cache.scripts import BEHIND, BehindScripts, Changed, Put
+from fencepost.cache.scripts import BEHIND, BehindScripts, Put
 from fencepost.errors import FencepostError, Refused
 from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, open_shard, retries_exhausted
 from fencepost.observe import Hook
@@ -147,19 +147,15 @@ async def put(
     key: str,
     value: Any,
     read: ReadOptions,
-    retried: str = "",
 ) -> tuple[int, ShardEpoch]:
     """Write a value, and return its version and the shard's epoch.
-
-    ``retried`` is the version of a dead letter to restore. If a newer write has replaced that dead
-    letter, nothing is written and the version is 0.
 
     Raises:
         OutcomeUnknown: The reply was lost. Resending could overwrite a newer value.
         Overloaded: The shard's epoch kept changing.
     """
     ctx, keys, options = shard.ctx, shard.ctx.keys(key), shard.options
-    entry, fresh_ms, ttl_ms = await _encode_unsaved(io, ctx, key, value, read)
+    entry, cached, fresh_ms, ttl_ms = await _encode_unsaved(io, ctx, key, value, read)
     for _ in range(options.rounds):
         if opened is None:
             opened = await open_shard(io, shard)
@@ -183,7 +179,7 @@ async def put(
                         ttl_ms,
                         int(options.flush_delay * 1000),
                         ctx.remember_ms,
-                        retried,
+                        cached,
                     ),
                     opened.server,
                 )
@@ -193,8 +189,6 @@ async def put(
             continue
         if isinstance(reply, Put):
             return parse_version(reply.version), opened
-        if isinstance(reply, Changed):
-            return 0, opened
         opened = None
     raise retries_exhausted(shard, "a write")
 
@@ -212,8 +206,13 @@ def _combine(epoch: int, count: int) -> int:
 
 async def _encode_unsaved(
     io: Port, ctx: CacheContext, key: str, value: Any, read: ReadOptions
-) -> tuple[bytes, int, int]:
-    """Return the unsaved entry, and the fresh time and TTL in milliseconds that follow its save."""
+) -> tuple[bytes, bytes, int, int]:
+    """Encode a value that has not been saved.
+
+    Returns:
+        The journal's entry, the readers' entry if it differs, and the fresh time and TTL in
+        milliseconds that follow the save.
+    """
     if isinstance(value, Loaded):
         raise Refused(
             "write-behind has no revisions; pass a plain value, with ttl and tags as arguments"
@@ -222,5 +221,11 @@ async def _encode_unsaved(
     expiry = candidate.expiry(io, ctx, read)
     versions = await tag_versions(io, ctx, read.tags, expiry.ttl_ms)
     unsaved = replace(expiry, fresh_until=UNSAVED)
-    _, _, entry, _, _ = candidate.script_arguments(ctx, key, new_token(io), unsaved, versions)
-    return entry, max(int(expiry.fresh_until - candidate.began_ms), 0), expiry.ttl_ms
+    token, cached = new_token(io), b""
+    entry = candidate.script_arguments(ctx, key, token, unsaved, versions)[2]
+    if value is not None and ctx.function_codec is not None and ctx.function_codec(key) is not None:
+        # Readers get the cached function's type. That conversion can drop fields, and a flusher may
+        # not know the function, so the journal uses the cache's own codec.
+        candidate.payload, candidate.fields = ctx.codec.prepare(value)[:2], ctx.codec.fingerprint
+        cached, entry = entry, candidate.script_arguments(ctx, key, token, unsaved, versions)[2]
+    return entry, cached, max(int(expiry.fresh_until - candidate.began_ms), 0), expiry.ttl_ms

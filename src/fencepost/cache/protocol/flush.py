@@ -244,7 +244,7 @@ async def _handle_failed_values(
                     shard.keys.since,
                     shard.keys.dead_letters,
                 ),
-                (opened.epoch, entry.key, version, reason, shard.options.max_aside),
+                (opened.epoch, entry.key, version, reason, shard.options.dead_letter_limit),
                 opened.server,
             )
         )

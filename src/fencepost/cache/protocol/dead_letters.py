@@ -1,0 +1,129 @@
+"""List, replay and discard the dead letters of write-behind.
+
+Each shard has a hash from a cache key to its version, reason and entry, separated by newlines. A
+newer write of the key deletes the field. These functions need neither the source nor an open shard,
+and a replay copies the stored bytes, so tools can run them without the application's types.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeVar
+
+from fencepost._core import commands
+from fencepost._core.keys import shard_number
+from fencepost._core.port import Port
+from fencepost.cache.format import Unreadable, decode
+from fencepost.cache.protocol.behind import JournalShard, parse_version
+from fencepost.cache.scripts import Put
+from fencepost.errors import Refused
+
+T = TypeVar("T")
+_PAGE: Final = 100
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetter(Generic[T]):
+    """A write-behind value that the source rejected.
+
+    Args:
+        key: The cache key.
+        value: The value. None is a deletion, or a value that this cache cannot decode.
+        version: The version that ``set()`` returned.
+        reason: The exception from the last attempt to save it.
+    """
+
+    key: str
+    value: T | None
+    version: int
+    reason: str
+
+
+async def read(io: Port, shards: Sequence[JournalShard], limit: int) -> list[DeadLetter[Any]]:
+    """Return up to ``limit`` dead letters."""
+    return await _scan(io, shards, limit, _parse)
+
+
+async def all_keys(io: Port, shards: Sequence[JournalShard]) -> list[str]:
+    """Return the key of every dead letter."""
+    return await _scan(io, shards, sys.maxsize, lambda shard, key, record: key)
+
+
+async def replay(io: Port, shards: Sequence[JournalShard], keys: Sequence[str]) -> int:
+    """Move the dead letters of these keys back to the journal, and return their number."""
+
+    def call(shard: JournalShard, key: str) -> Any:
+        own, shared = shard.ctx.keys(key), shard.keys
+        return shard.scripts.replay(
+            (*own.all, own.journal, shared.due, shared.since, shared.dead_letters),
+            (key, shard.ctx.remember_ms),
+        )
+
+    return sum(isinstance(reply, Put) for reply in await _run_each(io, shards, keys, call))
+
+
+async def discard(io: Port, shards: Sequence[JournalShard], keys: Sequence[str]) -> int:
+    """Delete the dead letters of these keys, and return their number."""
+    deleted: list[int] = await _run_each(
+        io, shards, keys, lambda shard, key: commands.raw("HDEL", shard.keys.dead_letters, key)
+    )
+    return sum(deleted)
+
+
+async def require_decodable(io: Port, shards: Sequence[JournalShard], keys: Sequence[str]) -> None:
+    """Raise ``Refused`` if the cache's codec cannot decode the dead letter of one of these keys."""
+    records = await _run_each(
+        io, shards, keys, lambda shard, key: commands.read("HGET", shard.keys.dead_letters, key)
+    )
+    for key, record in zip(keys, records, strict=True):
+        try:
+            if record is not None:
+                decode(record.split(b"\n", 2)[2], key, shards[0].ctx.codec)
+        except Unreadable:
+            raise Refused(
+                f"the dead letter {key!r} has another type; retry it from a cache of that type"
+            ) from None
+
+
+async def _run_each(
+    io: Port,
+    shards: Sequence[JournalShard],
+    keys: Sequence[str],
+    call: Callable[[JournalShard, str], Any],
+) -> list[Any]:
+    replies: list[Any] = []
+    for start in range(0, len(keys), _PAGE):
+        page = keys[start : start + _PAGE]
+        replies += await io.all([call(shards[shard_number(key, len(shards))], key) for key in page])
+    return replies
+
+
+async def _scan(
+    io: Port,
+    shards: Sequence[JournalShard],
+    limit: int,
+    parse: Callable[[JournalShard, str, bytes], T],
+) -> list[T]:
+    found: dict[bytes, T] = {}  # HSCAN can return a field twice.
+    for shard in shards:
+        cursor = b"0"
+        while len(found) < limit:
+            cursor, flat = await io.run(
+                commands.read("HSCAN", shard.keys.dead_letters, cursor, "COUNT", _PAGE)
+            )
+            for key, record in zip(flat[::2], flat[1::2], strict=True):
+                found[key] = parse(shard, key.decode(), record)
+            if int(cursor) == 0:
+                break
+    return list(found.values())[:limit]
+
+
+def _parse(shard: JournalShard, key: str, record: bytes) -> DeadLetter[Any]:
+    version, reason, entry = record.split(b"\n", 2)
+    try:
+        value = decode(entry, key, shard.ctx.codec).value
+    except Unreadable:
+        value = None
+    return DeadLetter(key, value, parse_version(version.decode()), reason.decode(errors="replace"))
