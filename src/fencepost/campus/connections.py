@@ -6,9 +6,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from fencepost import AsyncClient
+from fencepost._core.keys import escape
 from fencepost.campus.domain.catalogue import MISSING_TTL
 from fencepost.campus.domain.tables import activities, activities_likes
 from fencepost.likes import AsyncLikes, LikeOptions, SqlLikes
+from fencepost.sql import fence
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine
@@ -33,10 +35,19 @@ def open_store(engine: Engine) -> SqlLikes:
     )
 
 
-def open_likes(client: AsyncClient, store: SqlLikes, *, embedded: bool = False) -> AsyncLikes:
+def stored_shards(engine: Engine, namespace: str) -> int | None:
+    """Return the like cache's number of shards, or None before its first use."""
+    with engine.connect() as connection:
+        return fence.shards_of(connection, f"likes:{escape(namespace)}:activities")
+
+
+def open_likes(
+    client: AsyncClient, store: SqlLikes, *, embedded: bool = False, shards: int | None = None
+) -> AsyncLikes:
     """Return the like cache of activities. All processes must use the same options."""
     # A long-lived tombstone would hide a deleted activity that a SQL restore has brought back.
     options = LikeOptions(missing_ttl=MISSING_TTL, forget_ttl=MISSING_TTL)
+    options = replace(options, shards=shards or options.shards)
     if embedded:  # This server has no replicas, so "replicated" means synced to its disk.
         options = replace(options, replicas=0, replicated="aof", replicated_wait=_FSYNC_TIMEOUT)
     return client.likes("activities", store=store, options=options)

@@ -6,8 +6,11 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
-from fencepost.campus.connections import open_client, open_likes, open_store
+from sqlalchemy.exc import DBAPIError
+
+from fencepost.campus.connections import open_client, open_likes, open_store, stored_shards
 from fencepost.campus.domain.tables import open_engine
+from fencepost.campus.logs import log
 from fencepost.errors import Refused
 from fencepost.server.format import check_format
 
@@ -18,7 +21,7 @@ if TYPE_CHECKING:
 
 @contextlib.asynccontextmanager
 async def likes_of(settings: Settings) -> AsyncIterator[AsyncLikes]:
-    """Open the likes of an existing installation. Connections are made on first use.
+    """Open the likes of an existing installation.
 
     Raises:
         Refused: The data directory holds no installation.
@@ -36,7 +39,14 @@ async def likes_of(settings: Settings) -> AsyncIterator[AsyncLikes]:
     check_format(settings.data)
     engine = open_engine(settings)
     try:
+        try:
+            shards = stored_shards(engine, settings.namespace)
+        except DBAPIError as error:  # The backlog matters most while the database is down.
+            log.warning("assuming the default number of shards: %s", error.orig)
+            shards = None
         async with open_client(settings) as client:
-            yield open_likes(client, open_store(engine), embedded=settings.url is None)
+            yield open_likes(
+                client, open_store(engine), embedded=settings.url is None, shards=shards
+            )
     finally:
         engine.dispose()

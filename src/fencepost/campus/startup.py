@@ -13,7 +13,7 @@ from starlette.concurrency import run_in_threadpool
 
 from fencepost.campus.auth.secret import load_secret
 from fencepost.campus.auth.sessions import Sessions
-from fencepost.campus.connections import open_client, open_likes, open_store
+from fencepost.campus.connections import open_client, open_likes, open_store, stored_shards
 from fencepost.campus.domain.activities import Activities
 from fencepost.campus.domain.catalogue import Catalogue
 from fencepost.campus.domain.reservations import Reservations
@@ -68,6 +68,7 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         store = open_store(engine)
         # One call checks every version first, so a newer database is left untouched.
         await run_in_threadpool(migrations.upgrade, engine, *SCHEMAS)
+        shards = await run_in_threadpool(stored_shards, engine, settings.namespace)
         table = Activities(engine)
         if settings.samples:
             await run_in_threadpool(table.add_once, "samples", samples(datetime.now(UTC)))
@@ -75,7 +76,7 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
             # Start the server explicitly, because loading its data can exceed the call timeout.
             stack.callback((await run_in_threadpool(start, settings.server_dir)).close)
         else:
-            await _require_drained_embedded(settings, store)
+            await _require_drained_embedded(settings, store, shards)
         client = open_client(settings)
         stack.push_async_callback(client.aclose)
         await client.command("PING")  # Report a wrong address at start-up.
@@ -87,7 +88,7 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
             settings=settings,
             activities=Catalogue(table, client),
             client=client,
-            likes=open_likes(client, store, embedded=settings.url is None),
+            likes=open_likes(client, store, embedded=settings.url is None, shards=shards),
             sessions=Sessions(secret, settings),
             provider=provider,
         )
@@ -107,7 +108,9 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         yield campus
 
 
-async def _require_drained_embedded(settings: Settings, store: SqlLikes) -> None:
+async def _require_drained_embedded(
+    settings: Settings, store: SqlLikes, shards: int | None
+) -> None:
     """Refuse to leave the embedded server while it holds likes that are not in SQL."""
     if installation.read(settings.data).url or server_folder(settings.data) != settings.server_dir:
         return
@@ -118,7 +121,7 @@ async def _require_drained_embedded(settings: Settings, store: SqlLikes) -> None
         return
     with server:
         async with open_client(replace(settings, url=None)) as client:
-            pending = (await open_likes(client, store).backlog()).items
+            pending = (await open_likes(client, store, shards=shards).backlog()).items
     if pending and settings.url != server.url:
         raise Refused(
             f"the embedded server still has pending likes of {pending} activities; run `fencepost"

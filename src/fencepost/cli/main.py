@@ -13,6 +13,7 @@ from fencepost.cli.dashboard import dashboard
 from fencepost.cli.db import db
 from fencepost.cli.doctor import doctor
 from fencepost.cli.explore import explore
+from fencepost.cli.growth import copy, reshard
 from fencepost.cli.jobs import jobs
 from fencepost.cli.lab import lab
 from fencepost.cli.leaders import leaders
@@ -58,5 +59,7 @@ main.add_command(top)
 main.add_command(backup)
 main.add_command(restore)
 main.add_command(db)
+db.add_command(copy)
+main.add_command(reshard)
 main.add_command(cache)
 main.add_command(dashboard)

@@ -81,7 +81,7 @@ def restore(
                     path.chmod(0o600)
                     fsync(path)
                 for path in sqlite_files(data):
-                    _require_closed(path)
+                    require_closed(path)
                 _stage_records(data, folder, Path(staging), names, records)
                 return _swap(data, folder, Path(staging), names)
     except OSError as error:
@@ -185,7 +185,8 @@ def _existing_data(data: Path, folder: Path, names: list[str]) -> list[Path]:
     return sorted(path for path in paths if path.exists())
 
 
-def _require_closed(database: Path) -> None:
+def require_closed(database: Path) -> None:
+    """Raise ``Refused`` if another connection has the SQLite database open."""
     with contextlib.closing(sqlite3.connect(database, timeout=1)) as connection:
         try:
             # In WAL mode this fails while any other connection is open, even an idle one.
