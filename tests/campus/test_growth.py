@@ -12,7 +12,10 @@ from fencepost.campus import copy
 from fencepost.campus.installation import load_settings
 from support.releases import release_env
 
-SERVERS = ["postgres_url", "mariadb_url", pytest.param("mysql_url", marks=pytest.mark.extended)]
+SERVERS = [
+    "postgres_url",
+    *(pytest.param(url, marks=pytest.mark.extended) for url in ("mariadb_url", "mysql_url")),
+]
 
 
 @pytest.fixture
@@ -21,7 +24,9 @@ def target(request):
 
 
 @pytest.mark.parametrize("target", SERVERS, indirect=True)
-async def test_copy_is_complete_repeatable_and_never_overwrites(settings, target, monkeypatch):
+async def test_copy_is_complete_repeatable_and_never_overwrites(
+    settings, target, monkeypatch, caplog
+):
     settings = replace(settings, flusher=False, desk=False)
     arguments = ("db", "copy", target, "--data", settings.data)
     async with open_app(settings) as api:
@@ -59,6 +64,7 @@ async def test_copy_is_complete_repeatable_and_never_overwrites(settings, target
         assert await make(api) > deleted
         for path in ("seats/bob", "likes/bob?durability=committed"):
             (await api.put(f"{url}/{path}")).raise_for_status()
+    assert "lost" not in caplog.text
     again = await command(*arguments, "--database", f"sqlite:///{settings.sqlite_path}")
     assert "already has other data" in again.output
 

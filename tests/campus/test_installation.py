@@ -60,3 +60,12 @@ async def test_new_and_released_flags_have_the_same_effect(tmp_path, monkeypatch
     for flag in ("--no-jobs", "--no-desk", "--no-leader", "--no-duties"):
         await command("serve", "--data", tmp_path, flag)
     assert [(each.desk, each.duties) for each in seen] == [(0, 1), (0, 1), (1, 0), (1, 0)]
+
+
+async def test_backup_with_a_pending_like_opens_in_another_folder(settings, tmp_path):
+    async with open_app(replace(settings, url=None, flusher=False)) as api:
+        await api.put("/api/activities/1/likes/ada")
+        await command("backup", tmp_path / "b.zip", "--data", settings.data)
+    await command("restore", tmp_path / "b.zip", "--data", tmp_path / "new")
+    async with open_app(load_settings(tmp_path / "new")) as api:
+        assert (await api.get("/api/activities/1")).json()["like_count"] == 1

@@ -116,6 +116,19 @@ def test_interrupted_change_is_finished_by_repeating_it(
     assert counts(engine) == {1}
 
 
+def test_another_database_cannot_reshard_the_journal(client, likes, tmp_path):
+    reshard(likes(2), 3)
+    other = sa.create_engine(f"sqlite:///{tmp_path}/other.db")
+    store = SqlLikes(other, item=posts.c.id, count=posts.c.n, likes=rows, liked_at=None)
+    store.create_tables()
+    live = likes(3)
+    live.like(1, 1)
+    with pytest.raises(ConfigMismatch, match="another database"):
+        reshard(client.likes("posts", store=store), 4)
+    other.dispose()
+    assert live.drain(60) == 0
+
+
 def test_write_behind_keeps_versions_in_order_and_dead_letters(client):
     source, rejected = {}, {"bad-1", "bad-2", "bad-4"}
 
@@ -139,6 +152,15 @@ def test_write_behind_keeps_versions_in_order_and_dead_letters(client):
     rejected.clear()
     assert new.drain(60) == 0
     assert sorted(source.values()) == ["new"] * 8 + ["old"] * 3
+
+
+def test_writer_that_has_just_checked_the_old_number_is_rejected(client, monkeypatch):
+    old = client.cache("c", shards=3, on_down="raise").behind(print)
+    reshard(old, 2)
+    monkeypatch.setattr("fencepost.cache.engine.base.SHARD_CHECK_INTERVAL", 3600)
+    for key in ITEMS:
+        with pytest.raises(ConfigMismatch, match="shards"):
+            old.set(key, "late")
 
 
 async def test_async_gate_admits_writes_after_each_change(server_url, namespace, tmp_path):

@@ -41,7 +41,7 @@ rows = sa.Table(
 @contextlib.contextmanager
 def application(data):
     """Run an application with the folder layout of ``fencepost serve``, and yield its likes."""
-    with start(data / "server") as server, Client.from_url(server.url, budget=30) as client:
+    with start(data / "server") as server, Client.from_url(server.url, timeout=30) as client:
         engine = sa.create_engine(f"sqlite:///{data}/app.sqlite3?timeout=30")
         with engine.begin() as connection:
             connection.exec_driver_sql("PRAGMA journal_mode = WAL")
@@ -230,7 +230,7 @@ def test_commands_on_a_library_folder_during_an_aof_rewrite(data, monkeypatch, n
     args = [str(data.parent / "backup.zip"), "--data", str(data)]
     assert runner.invoke(cli.backup, args).exit_code == 1
     assert not data.exists()
-    with Client.embedded(data, budget=30) as client:
+    with Client.embedded(data, timeout=30) as client:
         client.command("SET", "key", "before")
         client.command("BGREWRITEAOF")
         result = runner.invoke(cli.backup, args)
@@ -240,7 +240,7 @@ def test_commands_on_a_library_folder_during_an_aof_rewrite(data, monkeypatch, n
     assert_stopped(data)
     assert runner.invoke(cli.restore, [*args, "--force"]).exit_code == 0
     for starts in (1, 2):  # The first start converts the snapshot to the server's own layout.
-        with Client.embedded(data, budget=30) as client:
+        with Client.embedded(data, timeout=30) as client:
             assert client.command("GET", "key") == b"before"
             assert client.command("INCR", "starts") == starts
         assert_stopped(data)

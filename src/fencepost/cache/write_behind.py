@@ -135,9 +135,6 @@ class WriteBehindBase(ABC, Generic[T]):
             version, self._epochs[shard] = await behind.put(
                 io, self._shards[shard], opened, key, value, read
             )
-            # After a new epoch, the server may also have lost the stored shard count.
-            if opened is not None and opened is not self._epochs[shard]:
-                self._cache._shards_checked_at = -math.inf  # noqa: SLF001
         finally:
             self._cache._drop_local(key)  # noqa: SLF001
         self._writes += 1
@@ -166,6 +163,9 @@ class WriteBehindBase(ABC, Generic[T]):
             self._loss_log,
             self._owner.bind,
         )
+        # A new epoch may follow resharding, or a data loss that included the stored shard count.
+        self._cache._shards_checked_at = -math.inf  # noqa: SLF001
+        await self._cache._check_shards()  # noqa: SLF001
         return [opened] * len(callers)
 
     async def _flush_group(self, number: int, names: Sequence[str]) -> list[None]:

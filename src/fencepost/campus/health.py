@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import TYPE_CHECKING, Final
 
 import anyio.to_thread
 from sqlalchemy import false, select
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
+from fencepost._core.keys import like_shard
+from fencepost.campus.connections import stored_shards
 from fencepost.campus.domain import booking_tables, tables
 from fencepost.campus.logs import log
 from fencepost.errors import FencepostError
 from fencepost.jobs import outbox
+from fencepost.journal.stalls import Stall, read_stalls
 from fencepost.likes.sql import schema as likes_schema
 from fencepost.sql import fence, guards
 
@@ -37,12 +41,23 @@ SCHEMAS: Final = (
 async def check(campus: Campus) -> dict[str, str]:
     """Return ``ok`` or a description of the failure, for ``database`` and for ``likes``."""
     # A thread that hangs is abandoned, so that the response still arrives in time.
-    schema = anyio.to_thread.run_sync(_check_schema, campus.engine, abandon_on_cancel=True)
+    schema = anyio.to_thread.run_sync(_check_database, campus, abandon_on_cancel=True)
     database, redis = await asyncio.gather(
         _probe("database", schema), _probe("Redis", _ping(campus))
     )
     campus.metrics.redis_up.set(redis == "ok")
     return {"database": database, "likes": redis}
+
+
+async def flush_stall(campus: Campus) -> Stall | None:
+    """Return why likes are not reaching SQL, according to the flushers of all processes."""
+    likes = campus.likes
+    shards = [like_shard(likes.namespace, likes.name, n) for n in range(likes.options.shards)]
+    with contextlib.suppress(FencepostError, TimeoutError):  # ``check`` reports these.
+        async with asyncio.timeout(PROBE_TIMEOUT):
+            stalls = filter(None, await read_stalls(campus.client.port, shards))
+            return min(stalls, key=lambda stall: stall.rejected, default=None)
+    return None
 
 
 async def _probe(name: str, result: Awaitable[str]) -> str:
@@ -59,6 +74,15 @@ async def _probe(name: str, result: Awaitable[str]) -> str:
 async def _ping(campus: Campus) -> str:
     await campus.client.command("PING")
     campus.redis_responded()
+    return "ok"
+
+
+def _check_database(campus: Campus) -> str:
+    state, likes = _check_schema(campus.engine), campus.likes
+    if state != "ok":
+        return state
+    if stored_shards(campus.engine, likes.namespace) not in (None, likes.options.shards):
+        return "the number of shards has changed; restart this process"
     return "ok"
 
 

@@ -285,6 +285,16 @@ async def read_record(io: Port, shard: Shard) -> EpochRecord:
         ConfigMismatch: A newer version of fencepost wrote the journal.
     """
     record = await io.run(shard.scripts.look((shard.keys.epoch_record,), (SERVER,)))
+    if record.format.startswith("resharding"):  # fencepost.resharding writes these two states.
+        raise ConfigMismatch(
+            f"{shard.feature} {shard.name!r} is {record.format} shards; wait for `fencepost reshard`, "
+            "or repeat it if it was interrupted. Nothing was changed"
+        )
+    if record.format == "retired":
+        raise ConfigMismatch(
+            f"{shard.feature} {shard.name!r} now has fewer than {shard.shard_id.shards} shards; use "
+            "the number that was given to `fencepost reshard`. Nothing was changed"
+        )
     if record.format != FORMAT:
         raise ConfigMismatch(
             f"{shard.feature} {shard.name!r}: the journal has format {record.format!r}, but this "

@@ -61,7 +61,7 @@ async def reshard_async(target: AsyncLikes | AsyncWriteBehind[Any], shards: int)
 
 async def _change(target: Any, shards: int) -> None:
     validate.integer("shards", shards, 1, protocol.MAX_SHARDS)
-    io, first = target._io, target._shards[0]  # noqa: SLF001
+    io, first, owner = target._io, target._shards[0], target._owner  # noqa: SLF001
     is_likes = isinstance(target, Likes | AsyncLikes)
     journal = LikeJournal(first, target.namespace) if is_likes else WriteJournal(first)
-    await protocol.change(io, journal, shards)
+    await protocol.change(io, journal, owner, shards)

@@ -92,7 +92,7 @@ Journal = LikeJournal | WriteJournal
 
 def _engine(store: object) -> Any:
     engine = getattr(store, "engine", None)
-    if engine is None:
+    if not hasattr(engine, "dialect"):
         raise Refused(
             f"resharding needs a SQL store or gate, got {type(store).__name__}; drain this cache "
             "and create one under a new name instead. Nothing was changed"

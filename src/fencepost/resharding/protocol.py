@@ -20,6 +20,7 @@ from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost._core.script import SERVER, load_script
 from fencepost.errors import ConfigMismatch, Refused
+from fencepost.journal.owner import Owner
 from fencepost.journal.protocol import FORMAT, ensure_open
 from fencepost.resharding.journals import Journal
 
@@ -28,11 +29,13 @@ SEAL = load_script(__package__, "seal", int)
 UNSEAL = load_script(__package__, "unseal", int)
 
 
-async def change(io: Port, journal: Journal, count: int) -> None:
+async def change(io: Port, journal: Journal, owner: Owner, count: int) -> None:
     """Give the journal ``count`` shards. ``fencepost.resharding.reshard`` documents the errors."""
     first, seal = journal.first, f"resharding to {count}"
     current = await journal.stored_count(io) or first.shard_id.shards
-    keys = [journal.keys(number) for number in range(max(MAX_SHARDS, current, first.shard_id.shards))]
+    keys = [
+        journal.keys(number) for number in range(max(MAX_SHARDS, current, first.shard_id.shards))
+    ]
     replies = await io.all([commands.read("HMGET", key.epoch_record, "e", "v") for key in keys])
     states = {n: v.decode() if v else FORMAT for n, (e, v) in enumerate(replies) if e}
     if unknown := set(states.values()) - {FORMAT, "retired", seal}:
@@ -41,8 +44,10 @@ async def change(io: Port, journal: Journal, count: int) -> None:
             "upgrade fencepost. Nothing was changed"
         )
     resumed = seal in states.values()
-    if not resumed and current == first.shard_id.shards:
-        await ensure_open(io, first)  # This rejects a wrong database.
+    if not resumed:
+        await owner.bind(io, first)  # This rejects a wrong database.
+        if current == first.shard_id.shards:
+            await ensure_open(io, first)  # An unused journal has no stored count or epoch yet.
     span = range(max(current, count, max(states, default=0) + 1))
 
     async def unseal(number: int, action: str, epoch: int = 0) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
@@ -57,12 +58,30 @@ async def list_hot(request: Request) -> Response:
 
 async def healthz(request: Request) -> Response:
     campus = campus_of(request)
-    checks = await health.check(campus)
-    if all(state == "ok" for state in checks.values()):
+    checks, stall = await asyncio.gather(health.check(campus), health.flush_stall(campus))
+    healthy = all(state == "ok" for state in checks.values())
+    if healthy and stall is None:
         return JsonResponse(schemas.Health("ok", "ok", "ok", **campus.periodic.status()))
+    if healthy and stall is not None:
+        # The reason can quote rows, and this endpoint needs no credentials.
+        summary = "it rejects some likes" if stall.rejected else "it accepts no writes"
+        state = f"likes wait for the database: {stall.reason if _is_operator(request) else summary}"
+        if stall.rejected:  # One bad row must not take every process out of service.
+            return JsonResponse(schemas.Health("degraded", state, "ok", **campus.periodic.status()))
+        checks["database"] = state
     slug = "unavailable" if checks["database"] == "ok" else "database-unavailable"
     detail = "; ".join(f"{name}: {state}" for name, state in checks.items())
     raise Problem(slug, f"{detail}.", headers={"Retry-After": "1"}, extra={"checks": checks})
+
+
+def _is_operator(request: Request) -> bool:
+    sessions = campus_of(request).sessions
+    try:
+        if not sessions.is_admin(sessions.read(request)):
+            sessions.check_bearer(request)
+    except Problem:
+        return False
+    return True
 
 
 async def prometheus(request: Request) -> Response:

@@ -154,8 +154,8 @@ class Hot(Body):
 class Health(Body):
     """`leader` runs the periodic tasks, and is empty if unknown. `leads` is true in that process."""
 
-    status: Literal["ok"]
-    database: Literal["ok"]
+    status: Literal["ok", "degraded"]
+    database: Annotated[str, Meta(description="`ok`, or why some likes are not being saved.")]
     likes: Literal["ok"]
     leader: str
     leads: bool

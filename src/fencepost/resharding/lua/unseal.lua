@@ -7,10 +7,14 @@
 local epoch_record = KEYS[1]
 local seal, action, epoch, server = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 
-local record = redis.call('HMGET', epoch_record, 'e', 'v')
+local record = redis.call('HMGET', epoch_record, 'e', 'v', 'owner', 'db')
 if record[2] ~= seal then return 0 end
--- The other fields describe items that now belong to other shards.
-if action ~= 'undo' then redis.call('DEL', epoch_record) end
+if action ~= 'undo' then
+  -- Keep only the journal's database. Other fields describe items that have moved to other shards.
+  redis.call('DEL', epoch_record)
+  if record[3] then redis.call('HSET', epoch_record, 'owner', record[3]) end
+  if record[4] then redis.call('HSET', epoch_record, 'db', record[4]) end
+end
 if action == 'open' then
   redis.call('HSET', epoch_record, 'e', epoch, 'f', 0, 's', 0, 'id', server, 'v', 1)
 elseif action == 'retire' then

@@ -1,0 +1,42 @@
+"""``/healthz`` reports likes that wait for the database, and an outdated number of shards."""
+
+from dataclasses import replace
+
+import pytest
+
+from campus.running import campus, eventually, in_sql, open_app
+from fencepost.resharding import reshard_async
+
+
+@pytest.fixture(autouse=True)
+def patient_probes(monkeypatch):
+    monkeypatch.setattr("fencepost.campus.health.PROBE_TIMEOUT", 60)
+
+
+async def test_operators_see_why_likes_wait(settings):
+    operator = {"Authorization": "Bearer long-enough"}
+    async with open_app(replace(settings, token="long-enough")) as api:
+
+        async def shows(status, text):
+            response = await api.get("/healthz", headers=operator)
+            return response.status_code == status and text in response.text
+
+        with campus(api).engine.begin() as connection:
+            connection.exec_driver_sql(
+                "CREATE TRIGGER frozen BEFORE UPDATE ON fencepost_fence"
+                " BEGIN SELECT RAISE(ABORT, 'frozen for maintenance'); END"
+            )
+        (await api.put("/api/activities/1/likes/ada", headers=operator)).raise_for_status()
+        await eventually(lambda: shows(503, "frozen for maintenance"))
+        anonymous = (await api.get("/healthz")).text
+        assert ("likes wait" in anonymous, "frozen" in anonymous) == (True, False)
+        with campus(api).engine.begin() as connection:
+            connection.exec_driver_sql("DROP TRIGGER frozen")
+        await eventually(lambda: shows(200, '"status":"ok"'))
+    assert in_sql(settings.data) == {1: (1, 1)}
+
+
+async def test_process_with_the_old_number_of_shards_is_unhealthy(api):
+    assert (await api.get("/healthz")).is_success
+    await reshard_async(campus(api).likes, 3)
+    assert "restart this process" in (await api.get("/healthz")).json()["detail"]
