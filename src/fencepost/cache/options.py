@@ -88,7 +88,7 @@ class CacheOptions:
             crashes, the old entry expires within this time.
         rounds: Number of rejected loads after which a call stops trying to cache its value.
         shards: Number of hash slots for write-behind, or 0 to give each entry its own slot. It must
-            be the same in every process and cannot be changed later.
+            be the same in every process. Use ``fencepost.resharding`` to change it.
         near: Enables an in-process near cache for all keys.
         hot: Spreads the reads of the keys that ``client.hotkeys`` reports as hot.
 

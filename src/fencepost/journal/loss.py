@@ -21,7 +21,7 @@ class LossLog:
         self._reported: dict[Incident, tuple[str, set[int]]] = {}
 
     async def __call__(self, io: Port, shard: Shard, incident: Incident, server: str) -> None:
-        self.source_restored |= incident is Incident.SOURCE_RESTORED
+        self.source_restored |= incident in (Incident.SOURCE_RESTORED, Incident.SOURCE_MOVED)
         last_server, numbers = self._reported.get(incident, ("", set()))
         number = shard.shard_id.shard
         if server == last_server and number not in numbers:
@@ -29,7 +29,9 @@ class LossLog:
             return
         self._reported[incident] = (server, {number})
         level, message = logging.WARNING, incident.value
-        if incident is Incident.SERVER_CHANGED and await _restarted_without_loss(io, shard):
+        if incident is Incident.SOURCE_MOVED:
+            level = logging.INFO
+        elif incident is Incident.SERVER_CHANGED and await _restarted_without_loss(io, shard):
             level, message = logging.INFO, "the server restarted from a synced append-only file"
         logger_of(shard).log(level, "%s %r: %s", shard.feature, shard.name, message)
 

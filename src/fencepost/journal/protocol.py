@@ -82,6 +82,7 @@ class Incident(Enum):
         "the database is older than the cache, so it was restored or replaced; changes flushed "
         "after that copy was made are lost"
     )
+    SOURCE_MOVED = "the journal has moved to another database, which is not behind it"
 
 
 class Epochs(Protocol):
@@ -309,17 +310,21 @@ async def _find_incident(
     """Compare the source's epoch with the server's record, and name the side that lost data."""
     if not record.identity:
         return Incident.DATA_MISSING if epoch else None
-    if epoch is not None and epoch < int(record.epoch):
+    # bind.lua adds one to the epoch, so an up-to-date copy of the database has the one before.
+    moved = record.identity == "moved" and epoch == int(record.epoch) - 1
+    if epoch is not None and epoch < int(record.epoch) and not moved:
         return Incident.SOURCE_RESTORED
     # The record's token was committed before the record was read, so the source must have it.
     committed_fence = getattr(shard.store, "committed_fence", None)
     if (
         record.committed_fence
         and committed_fence is not None
-        and record.epoch == str(epoch)
+        and (moved or record.epoch == str(epoch))
         and await io.call(committed_fence, shard.shard_id) < record.committed_fence
     ):
         return Incident.SOURCE_RESTORED
+    if moved:
+        return Incident.SOURCE_MOVED
     # A higher epoch in the source shows that a later server opened the shard and lost the record.
     unchanged = record.identity == record.server or (
         epoch in (None, int(record.epoch)) and await stopped_cleanly(io, record.identity)
