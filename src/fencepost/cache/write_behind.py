@@ -28,6 +28,7 @@ from fencepost.journal.background import in_a_task, in_a_thread
 from fencepost.journal.backpressure import Backpressure, Level, read_level
 from fencepost.journal.flusher import FlushStats, drain_all, flush_forever, log_unflushed
 from fencepost.journal.loss import LossLog
+from fencepost.journal.policy import FailurePolicy
 from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, open_now
 from fencepost.journal.stalls import read_failure, score_of
 from fencepost.sql.owner import owner_of
@@ -76,6 +77,8 @@ class WriteBehindBase(ABC, Generic[T]):
         self.options = options
         self._cache = cache
         self._io: Port = cache._io  # noqa: SLF001
+        policy = FailurePolicy()
+        self._watch(0)  # Adds the SQLAlchemy listeners before a flusher's thread would.
         self._shards = [
             JournalShard(
                 ctx,
@@ -86,6 +89,8 @@ class WriteBehindBase(ABC, Generic[T]):
                 options,
                 ctx.recorder.hook,
                 shared_open=partial(self._open_shard, number),
+                policy=policy,
+                watch=self._watch,
             )
             for number in range(shards)
         ]
@@ -127,7 +132,7 @@ class WriteBehindBase(ABC, Generic[T]):
         io, shard = self._io, shard_number(key, len(self._shards))
         if self._backpressure.level is Level.REFUSE:
             await self._update_backpressure()
-            if self._backpressure.level is Level.REFUSE:
+            if self._backpressure.level is Level.REFUSE and not await self._has_failed(key):
                 raise self._backpressure.refusal()
         await self._cache._check_shards()  # noqa: SLF001
         opened = self._epochs[shard]
@@ -146,6 +151,21 @@ class WriteBehindBase(ABC, Generic[T]):
         if io.now() >= self._backpressure.next_poll:
             await self._update_backpressure()
         return version
+
+    async def _has_failed(self, key: str) -> bool:
+        """Return whether the key's unsaved value has failed alone, so that a write may correct it."""
+        journal = self._context.keys(key).journal
+        with contextlib.suppress(FencepostError):
+            return bool(await self._io.run(commands.read("HEXISTS", journal, "tries")))
+        return False
+
+    def _watch(self, values: int) -> contextlib.AbstractContextManager[None]:
+        # SQLAlchemy is optional, and save_many may use a version that fencepost.sql does not support.
+        if not hasattr(sys.modules.get("sqlalchemy"), "Connection"):
+            return contextlib.nullcontext()
+        from fencepost.sql.watch import SaveWatch
+
+        return SaveWatch(values, is_async=isinstance(self, AsyncWriteBehind))
 
     @abstractmethod
     async def _wait_for_flush(self, number: int, key: str) -> None:

@@ -9,6 +9,7 @@ from typing import Final
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
+from fencepost.journal.policy import Control
 from fencepost.sql import failures
 
 _ONE_DML_STATEMENT: Final = re.compile(r"(?i)\s*(insert|update|delete|select|with)\b[^;]*(;\s*)?")
@@ -45,6 +46,16 @@ def attempt(
         execute("ROLLBACK TO SAVEPOINT fencepost_attempt")
     execute("RELEASE SAVEPOINT fencepost_attempt")
     return None
+
+
+def examine(error: Exception, connection: Connection) -> Control:
+    """Test whether an error of ``save_many`` would have occurred with any value."""
+    if isinstance(error, DBAPIError):
+        if failures.is_locked(error):
+            return Control.LOCKED
+        if failures.is_read_only(error) or fails_without_values(connection, error):
+            return Control.FAILED
+    return Control.INCONCLUSIVE  # Only save_many can write to the application's tables.
 
 
 def fails_without_values(connection: Connection, error: Exception) -> bool:

@@ -24,13 +24,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import BigInteger, Column, Connection, Engine, Table, select, update
-from sqlalchemy.exc import DBAPIError
 
 from fencepost._core.keys import shorten
 from fencepost.errors import Superseded
 from fencepost.journal.policy import Control
-from fencepost.sql import controls, dialects, failures, fence, migrations
-from fencepost.sql.transactions import discarding_if_read_only, transact, transact_async
+from fencepost.sql import controls, dialects, fence, migrations
+from fencepost.sql.transactions import transact, transact_async
 from fencepost.sql.types import exact_string
 
 if TYPE_CHECKING:
@@ -67,12 +66,14 @@ def admit(connection: Connection, batch: Any) -> list[Any]:
         Superseded: A newer flusher has written, or Redis has lost its data. Roll back.
     """
     # Advance the fence first. Its row lock serializes all transactions that save this shard.
-    with discarding_if_read_only(connection):
-        outdated = fence.advance(connection, batch.scope, batch.epoch, batch.fence)
+    outdated = fence.advance(connection, batch.scope, batch.epoch, batch.fence)
     if outdated:
         raise Superseded(f"{batch.scope} was saved at a newer {outdated}; roll back", by=outdated)
     entries = {shorten(entry.key): entry for entry in batch.entries}
     versions = dict(_saved_versions(connection, batch.scope, list(entries)))
+    if dialects.is_autocommit(connection):
+        # The version is committed before its value, so it does not prove that the value was saved.
+        versions = {key: version - 1 for key, version in versions.items()}
     fresh = {key: entry for key, entry in entries.items() if entry.version > versions.get(key, -1)}
     if fresh:
         rows = [
@@ -114,11 +115,7 @@ def _probe(shard: ShardId, error: Exception, connection: Connection) -> Control:
     columns = fence.fences.c
     rewrite = update(fence.fences).where(columns.scope == _scope(shard)).values(fence=columns.fence)
     connection.execute(rewrite)
-    if isinstance(error, DBAPIError) and failures.is_locked(error):
-        return Control.LOCKED
-    if controls.fails_without_values(connection, error):
-        return Control.FAILED
-    return Control.INCONCLUSIVE  # Only save_many can write to the application's tables.
+    return controls.examine(error, connection)
 
 
 class SqlGate:

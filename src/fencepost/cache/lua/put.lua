@@ -23,9 +23,11 @@ redis.call('HEXISTS', dead_letters, key)
 local seq = redis.call('HINCRBY', epoch_record, 's', 1)
 local version = string.format('%s.%.0f', epoch, seq)
 redis.call('HSET', journal, 'version', version, 'entry', value, 'fresh_ms', fresh_ms, 'ttl_ms', ttl_ms)
-redis.call('HDEL', journal, 'tries')
+-- A correction does not wait for the retry of the value that failed.
+if redis.call('HDEL', journal, 'tries') == 1 then scheduled = false end
+if cached ~= '' then value = cached end
 -- The entry has no TTL until the value is saved.
-redis.call('SET', entry, cached == '' and value or cached)
+redis.call('SET', entry, value)
 if not scheduled then redis.call('ZADD', due, now() + delay_ms, key) end
 redis.call('ZADD', since, 'NX', now(), key)
 redis.call('HDEL', dead_letters, key)

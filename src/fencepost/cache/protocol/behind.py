@@ -23,6 +23,7 @@ of opening a shard, or while its clock goes back. Unsaved values are lost if the
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar
 
@@ -39,8 +40,9 @@ from fencepost.cache.protocol.context import CacheContext, new_token
 from fencepost.cache.protocol.publish import Candidate, tag_versions
 from fencepost.cache.scripts import BEHIND, BehindScripts, Put
 from fencepost.errors import FencepostError, Refused
+from fencepost.journal.policy import FailurePolicy
 from fencepost.journal.protocol import Epochs, ShardEpoch, ShardId, open_shard, retries_exhausted
-from fencepost.observe import Hook
+from fencepost.observe import Hook, OnceAMinute
 
 T = TypeVar("T")
 _EPOCH_ORIGIN: Final = 1_735_689_600  # Epochs count the seconds since the start of 2025.
@@ -111,7 +113,11 @@ class NoGate:
 
 @dataclass(frozen=True, slots=True)
 class JournalShard:
-    """One shard of a write-behind journal, with the settings to write and flush it."""
+    """One shard of a write-behind journal, with the settings to write and flush it.
+
+    All shards of a writer share one ``policy``. ``watch`` takes the size of a batch and returns the
+    context in which ``save`` runs.
+    """
 
     ctx: CacheContext
     keys: CacheShard
@@ -124,6 +130,11 @@ class JournalShard:
     shared_open: Callable[[], Awaitable[ShardEpoch | None]] | None = field(
         default=None, compare=False, repr=False
     )
+    policy: FailurePolicy = field(default_factory=FailurePolicy, compare=False, repr=False)
+    watch: Callable[[int], AbstractContextManager[Any]] = field(
+        default=nullcontext, compare=False, repr=False
+    )
+    rejection_log: OnceAMinute = field(default_factory=OnceAMinute, compare=False, repr=False)
     feature: str = field(default="writes", init=False)
 
     @property

@@ -9,24 +9,26 @@ from typing import Any, Final
 from fencepost._core.backoff import Backoff
 from fencepost._core.port import Port
 from fencepost._core.script import OtherServer
+from fencepost._core.text import printable
 from fencepost.cache.format import Unreadable, decode
 from fencepost.cache.protocol.behind import (
-    Batch,
     JournalShard,
     NoGate,
     Unsaveable,
     Unsaved,
     parse_version,
 )
-from fencepost.cache.save_errors import is_source_failure, is_value_failure
-from fencepost.cache.scripts import Aside, Deferred
+from fencepost.cache.protocol.save import BatchSave, Rejection
+from fencepost.cache.scripts import Aside, Deferred, Full
 from fencepost.errors import FenceRefused, Refused, Superseded
-from fencepost.journal.protocol import ShardEpoch, claim, open_shard, retries_exhausted
+from fencepost.journal.policy import describe
+from fencepost.journal.protocol import ShardEpoch, claim, logger_of, open_shard, retries_exhausted
 from fencepost.journal.scripts import Claimed, Closed
+from fencepost.journal.stalls import record_stall
 from fencepost.observe import FlushRefused, WriteSetAside, WritesSaved
 
 _RETRY_BACKOFF: Final = Backoff(0.5, 60.0)
-_MAX_FAILED_SAVES: Final = 16  # This many failed saves without a success are blamed on the source.
+_WAIT_SECONDS: Final = 2.0  # Between retries that do not bring a value closer to a dead letter.
 _MAX_JOURNAL_FIELDS: Final = 8  # Upper bound on the hash fields of one key's journal.
 
 
@@ -65,7 +67,9 @@ class _Outcome:
     """The result of saving a batch. ``refused`` names the fencing check that failed, if any."""
 
     saved: list[Unsaved[Any]] = field(default_factory=list)
-    failed: list[tuple[Unsaved[Any], Exception]] = field(default_factory=list)
+    failed: list[Rejection] = field(default_factory=list)
+    untried: list[Unsaved[Any]] = field(default_factory=list)
+    source_may_work: bool = False
     refused: str = ""
     error: Exception | None = None
 
@@ -174,7 +178,7 @@ def _ack(shard: JournalShard, opened: ShardEpoch, key: str, version: str, claime
 async def _save(
     io: Port, shard: JournalShard, epoch: int, fence: int, journals: dict[str, dict[str, bytes]]
 ) -> _Outcome:
-    """Save the claimed values. A failing batch is bisected to find the values that cause it."""
+    """Decode and save the claimed values."""
     outcome, entries = _Outcome(), []
     for key, journal in journals.items():
         if "version" not in journal:
@@ -184,29 +188,18 @@ async def _save(
             stored = decode(journal["entry"], key, shard.ctx.codec)
         except Unreadable as error:
             reason = Unsaveable(f"the value cannot be decoded with this cache's codec: {error}")
-            outcome.failed.append((Unsaved(key, None, version), reason))
+            outcome.failed.append(Rejection(key, reason, counts=True))
             continue
         entries.append(Unsaved(key, stored.value, version))
-    chunks, failures = [tuple(entries)] if entries else [], 0
-    while chunks:
-        chunk = chunks.pop()
-        try:
-            await io.call(shard.save, Batch(shard.scope, epoch, fence, chunk))
-        except FenceRefused as error:
-            outcome.refused = error.by if isinstance(error, Superseded) else "fence"
-            break
-        except Exception as error:
-            failures += 1
-            if is_source_failure(error) or (failures >= _MAX_FAILED_SAVES and not outcome.saved):
-                outcome.error = error
-                break
-            if len(chunk) == 1:
-                outcome.failed.append((chunk[0], error))
-            else:
-                middle = len(chunk) // 2
-                chunks += [chunk[middle:], chunk[:middle]]
-        else:
-            outcome.saved += chunk
+    attempt = BatchSave(io, shard, epoch, fence)
+    try:
+        outcome.failed += await attempt.run(entries)
+    except FenceRefused as error:
+        outcome.refused = error.by if isinstance(error, Superseded) else "fence"
+    except Exception as error:
+        outcome.error = error
+    outcome.saved, outcome.untried = attempt.result.saved, attempt.result.untried
+    outcome.source_may_work = attempt.source_may_work
     return outcome
 
 
@@ -214,46 +207,79 @@ async def _handle_failed_values(
     io: Port, shard: JournalShard, opened: ShardEpoch, versions: dict[str, str], outcome: _Outcome
 ) -> tuple[int, int]:
     """Defer or dead-letter the values that failed individually, and return both counts."""
-    deferred = aside = 0
-    for entry, error in outcome.failed:
-        version, keys = versions[entry.key], shard.ctx.keys(entry.key)
-        if not isinstance(error, Unsaveable):
-            if not outcome.saved and not is_value_failure(error):
-                outcome.error = error  # Nothing was saved, so the source itself may be failing.
-                continue
-            reply: Any = await io.run(
-                shard.scripts.defer(
-                    (shard.keys.epoch_record, keys.journal, shard.keys.due),
-                    (opened.epoch, entry.key, version, _retry_delay_ms(io, shard)),
-                    opened.server,
-                )
-            )
-            deferred += isinstance(reply, Deferred)
-            if not isinstance(reply, Deferred) or reply.tries < shard.options.tries:
-                continue
-            deferred -= 1
-        # It must fit on one line.
-        reason = " ".join(f"{type(error).__name__}: {error}"[:1000].split())
-        reply = await io.run(
-            shard.scripts.set_aside(
-                (
-                    shard.keys.epoch_record,
-                    keys.entry,
-                    keys.journal,
-                    shard.keys.due,
-                    shard.keys.since,
-                    shard.keys.dead_letters,
-                ),
-                (opened.epoch, entry.key, version, reason, shard.options.dead_letter_limit),
-                opened.server,
-            )
+    options = shard.options
+
+    def defer(key: str, seconds: float, *, counts: bool = False) -> Any:
+        wait_ms = int(max(min(seconds, options.claim_time), options.flush_delay) * 1000)
+        return shard.scripts.defer(
+            (shard.keys.epoch_record, shard.ctx.keys(key).journal, shard.keys.due),
+            (opened.epoch, key, versions[key], wait_ms, int(counts)),
+            opened.server,
         )
-        aside += isinstance(reply, Aside)
-        if shard.hook.listener is not None and not isinstance(reply, Closed):
-            kept = isinstance(reply, Aside)
-            shard.hook.listener(WriteSetAside(shard.name, entry.key, reason, kept))
-    return deferred, aside
+
+    deferred = dead = 0
+    for key, error, counts in outcome.failed:
+        if not isinstance(error, Unsaveable):
+            seconds = _RETRY_BACKOFF.delay(1, io.chance()) if counts else _WAIT_SECONDS
+            reply: Any = await io.run(defer(key, seconds, counts=counts))
+            if not isinstance(reply, Deferred):
+                continue
+            if not counts or reply.tries < options.tries:
+                deferred += 1
+                continue
+        reply = await _dead_letter(io, shard, opened, key, versions[key], describe(error))
+        dead += isinstance(reply, Aside)
+        if isinstance(reply, Full):
+            await io.run(defer(key, options.claim_time))
+    if outcome.untried:
+        await io.all([defer(entry.key, 0.0) for entry in outcome.untried])
+    waiting = next((each for each in outcome.failed if not each.counts), None)
+    if waiting is not None:
+        reason = describe(waiting.error)
+        await record_stall(io, shard.keys, reason, rejected=outcome.source_may_work)
+        if outcome.saved:
+            _log_rejection(io, shard, waiting.key, "will be retried", reason)
+        else:
+            outcome.error = waiting.error  # The flusher logs it and backs off.
+    return deferred, dead
 
 
-def _retry_delay_ms(io: Port, shard: JournalShard) -> int:
-    return int(max(_RETRY_BACKOFF.delay(1, io.chance()), shard.options.flush_delay) * 1000)
+async def _dead_letter(
+    io: Port, shard: JournalShard, opened: ShardEpoch, key: str, version: str, reason: str
+) -> object:
+    """Move a value to the dead letters if there is room, and return the script's reply."""
+    keys = shard.ctx.keys(key)
+    reply = await io.run(
+        shard.scripts.set_aside(
+            (
+                shard.keys.epoch_record,
+                keys.entry,
+                keys.journal,
+                shard.keys.due,
+                shard.keys.since,
+                shard.keys.dead_letters,
+            ),
+            (opened.epoch, key, version, reason, shard.options.dead_letter_limit),
+            opened.server,
+        )
+    )
+    if isinstance(reply, Aside):
+        _log_rejection(io, shard, key, "is a dead letter; see dead_letters()", reason)
+    elif isinstance(reply, Full):
+        failure = f"max_dead_letters is reached, so replay or discard some. {reason}"
+        _log_rejection(io, shard, key, "stays in the journal", failure)
+        await record_stall(io, shard.keys, failure, rejected=True)
+    if shard.hook.listener is not None and isinstance(reply, Aside | Full):
+        shard.hook.listener(WriteSetAside(shard.name, key, reason, isinstance(reply, Aside)))
+    return reply
+
+
+def _log_rejection(io: Port, shard: JournalShard, key: str, result: str, reason: str) -> None:
+    if shard.rejection_log.due(io.now()):
+        logger_of(shard).warning(
+            "writes %r: the value of %r was not saved and %s: %s",
+            shard.name,
+            key,
+            result,
+            printable(reason),
+        )
