@@ -272,7 +272,8 @@ def fill_arguments(
     last = snapshots[-1]
     if last.count is None:
         return "", "0", []
-    if token_field == s.HEADER_FIELD and last.likers is not None:
+    # A row whose user was set to NULL still counts, but a complete header cannot represent it.
+    if token_field == s.HEADER_FIELD and last.likers is not None and None not in last.likers:
         states = ["1"] * (2 * len(last.likers))
         states[::2] = map(field_of, map(store.user_key, last.likers))
         # Count the rows, so that the cache is consistent even if the count column has drifted.

@@ -33,6 +33,8 @@ def page(
         after: The last row of the previous page.
     """
     rows: list[Like] = []
+    if id_column.nullable:
+        where = and_(where, id_column.is_not(None))
     if at is not None and not (at.nullable and after is not None and after.at_us == NO_TIME):
         # Rows without a time are read separately: an ordinary index cannot serve NULLS LAST.
         timed = (

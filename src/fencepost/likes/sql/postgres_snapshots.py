@@ -61,7 +61,7 @@ class PostgresSnapshots:
     def _likers(self, values: list[Any] | None) -> tuple[Id, ...] | None:
         if values is None:
             return None
-        return tuple(map(UUID, values) if self._uuid_users else values)
+        return tuple([value and UUID(value) for value in values] if self._uuid_users else values)
 
 
 def _query(tables: LikeTables, *, with_likers: bool) -> Any:
@@ -74,7 +74,7 @@ def _query(tables: LikeTables, *, with_likers: bool) -> Any:
     )
     rows = (
         select(tables.like_user)
-        .where(tables.like_item == wanted.c.id, tables.like_user.is_not(None))
+        .where(tables.like_item == wanted.c.id)
         .order_by(tables.like_user)  # A bare LIMIT would tempt the planner to scan the table.
         # With a constant limit, the planner knows that the subquery is cheap.
         .limit(wanted.c.full_max + 1 if with_likers else 1)
