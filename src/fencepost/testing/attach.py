@@ -33,12 +33,17 @@ def attach(client: Client | AsyncClient, url: str, stores: Mapping[str, LikeStor
     if address is not None and client.location != str(address):
         close(client)
         client.endpoint = client._address = address
+    reopen(client, stores)
+
+
+def reopen(client: Client | AsyncClient, stores: Mapping[str, LikeStore]) -> None:
+    """Open ``client`` if it is closed, and reset every object created from it."""
     if isinstance(client, Client):
         client.__enter__()
     elif client.closed:
         _run(client.__aenter__())
     for component in client.components:
-        _reset(component, client, stores)
+        _reset(component, stores)
 
 
 def close(client: Client | AsyncClient) -> None:
@@ -54,12 +59,12 @@ def _run(coroutine: Coroutine[Any, Any, object]) -> None:
         thread.submit(asyncio.run, coroutine).result()
 
 
-def _reset(component: Any, client: Client | AsyncClient, stores: Mapping[str, LikeStore]) -> None:
+def _reset(component: Any, stores: Mapping[str, LikeStore]) -> None:
     # A journal remembers epochs that the next test's database may lack, so it is constructed again.
     construct = component.__init__
     if isinstance(component, Likes | AsyncLikes):
         store = stores.get(component.name, component._store)
-        construct(client, component.name, store=store, options=component.options)
+        construct(component._client, component.name, store=store, options=component.options)
     elif isinstance(component, WriteBehind | AsyncWriteBehind):
         shard = component._shards[0]
         construct(component._cache, shard.save, shard.store, component.options)

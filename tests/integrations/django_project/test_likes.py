@@ -3,13 +3,18 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from django.conf import settings
 from django.core import checks
+from django.core.paginator import Paginator
+from django.forms import modelform_factory
 from django.utils import timezone
 
+from fencepost import Refused
 from fencepost.integrations.django.likes import get_async_likes, get_likes
+from fencepost.likes import LikeStatus
 from integrations.django_project.forum.models import Heart, Member, Photo, Post
 
 
@@ -45,7 +50,7 @@ def test_deleted_user_does_not_block_other_likes(database):
     ann, bob = Member.objects.create(), Member.objects.create()
     for member in (ann, bob):
         likes.like(post.pk, member.pk)
-    ann.delete()
+    Member.objects.filter(pk=ann.pk)._raw_delete("default")  # This sends no signal.
     likes.drain(60)
     post.refresh_from_db()
     assert (post.like_count, list(post.fans.all()), len(likes.poison())) == (1, [bob], 1)
@@ -53,7 +58,8 @@ def test_deleted_user_does_not_block_other_likes(database):
 
 @pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
 def test_system_check_explains_mistakes(database, configure):
-    assert checks.run_checks() == []
+    [warning] = checks.run_checks()
+    assert (warning.id, str(warning.obj)) == ("fencepost.W001", "forum.Photo.hearts")
     valid = settings.FENCEPOST
     for change, phrase in [
         ({"MODEL": "forum.Typo"}, "forum.Typo"),
@@ -68,3 +74,39 @@ def test_system_check_explains_mistakes(database, configure):
         assert phrase in error.msg
     configure(FENCEPOST={**valid, "OUTBOX": "typo"})
     assert "OUTBOX" in checks.run_checks()[0].msg
+
+
+def test_only_a_plain_count_field_is_overwritten(database):
+    post, photo = Post.objects.create(), Photo.objects.create()
+    get_likes("posts").like(post.pk, Member.objects.create().pk, durability="committed")
+    get_likes("photos").like(photo.pk, "ann", durability="committed")
+    photo.save()
+    post.save()
+    post.save(update_fields=["like_count"])
+    form = modelform_factory(Post, exclude=["fans"])
+    form({"title": "edited", "like_count": 9}, instance=post).save()
+    post.refresh_from_db()
+    assert (post.title, post.like_count, Photo.objects.get().hearts) == ("edited", 1, 0)
+    post.pk = None
+    post.save()
+    assert Post.objects.get(pk=post.pk).like_count == 0
+
+
+@pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+def test_attach(database):
+    likes, ann = get_likes("posts"), Member.objects.create()
+    first, _ = Post.objects.create(), Post.objects.create()
+    likes.like(first.pk, ann.pk)
+    expected = [LikeStatus(True, 1), LikeStatus(False, 0)]
+    page = Paginator(Post.objects.order_by("pk"), 5).page(1)
+    likes.attach(page, ann)
+    assert [post.like_status for post in page] == expected
+    with ThreadPoolExecutor(1) as thread:
+        attach = get_async_likes("posts").attach([first, Post()], ann.pk, to_attr="heart")
+        assert [post.heart for post in thread.submit(asyncio.run, attach).result()] == expected
+    likes.attach([first], SimpleNamespace(is_anonymous=True))
+    assert first.like_status == LikeStatus(False, 1)
+    with pytest.raises(Refused, match="expected a Post, got Member"):
+        likes.attach([ann])
+    with pytest.raises(Refused, match="already an attribute"):
+        likes.attach([first], to_attr="like_count")

@@ -10,10 +10,14 @@ from typing import Any
 from django.apps import AppConfig
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
+from django.core.signals import request_started, setting_changed
 from django.db.models.signals import post_migrate
 
 from fencepost.errors import Refused
+from fencepost.integrations.django import like_signals
 from fencepost.integrations.django.clients import project_settings
+from fencepost.integrations.django.fields import LikeCountField
+from fencepost.integrations.django.like_models import LikeModels, database_of
 
 
 class FencepostConfig(AppConfig):
@@ -23,9 +27,12 @@ class FencepostConfig(AppConfig):
     label = "fencepost"
 
     def ready(self) -> None:
-        """Register the system check and the migration step."""
+        """Register the system check, the migration step and the receivers for deletions."""
         checks.register(check_settings)
         post_migrate.connect(create_tables, sender=self)
+        like_signals.connect()
+        setting_changed.connect(like_signals.connect)
+        request_started.connect(like_signals.forget_new_users)
 
 
 def check_settings(**_: object) -> list[Any]:
@@ -44,7 +51,17 @@ def check_settings(**_: object) -> list[Any]:
         return [checks.Error(str(error), "Install fencepost's sql extra.", id="fencepost.E002")]
     except (ImproperlyConfigured, Refused) as error:
         return [checks.Error(str(error), id="fencepost.E001")]
-    return []
+    counts = [LikeModels(name).count for name in config.get("LIKES", ())]
+    return [
+        checks.Warning(
+            "save(), forms and the admin overwrite this like count with an old value.",
+            "Make it a fencepost.integrations.django.fields.LikeCountField.",
+            obj=count,
+            id="fencepost.W001",
+        )
+        for count in counts
+        if not isinstance(count, LikeCountField)
+    ]
 
 
 def create_tables(using: str, **_: object) -> None:
@@ -58,5 +75,5 @@ def create_tables(using: str, **_: object) -> None:
     for name in config.get("LIKES", ()):
         from fencepost.integrations.django import likes
 
-        if likes.database_of(name) == using:
+        if database_of(name) == using:
             likes.store_of(name).create_tables()

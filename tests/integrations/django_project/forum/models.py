@@ -2,14 +2,36 @@ import uuid
 
 from django.db import models
 
+from fencepost.integrations.django.fields import LikeCountField
+
 
 class Member(models.Model):
     pass
 
 
 class Post(models.Model):
-    like_count = models.PositiveIntegerField(default=0)
+    like_count = LikeCountField()
+    clap_count = LikeCountField()
+    title = models.CharField(max_length=20, blank=True)
+    author = models.ForeignKey(Member, models.CASCADE, null=True, blank=True, related_name="+")
     fans = models.ManyToManyField(Member)
+
+
+class Guest(Member):
+    class Meta:
+        proxy = True
+
+
+class Comment(models.Model):
+    post = models.ForeignKey(Post, models.CASCADE)
+
+
+class Clap(models.Model):
+    post = models.ForeignKey(Post, models.PROTECT)
+    user = models.ForeignKey(Member, models.SET_NULL, null=True)
+
+    class Meta:
+        unique_together = (("post", "user"),)
 
 
 class Photo(models.Model):

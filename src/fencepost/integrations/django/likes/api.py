@@ -1,0 +1,165 @@
+"""The like APIs for Django models."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from asgiref.sync import sync_to_async
+from django.db import models, transaction
+
+from fencepost._context import SyncContext
+from fencepost._core.port import run_sync
+from fencepost.errors import Refused
+from fencepost.integrations.django import like_signals
+from fencepost.integrations.django.likes import queries
+from fencepost.integrations.django.likes.cleanup import Cleanup
+from fencepost.integrations.django.likes.store import ModelStore
+from fencepost.integrations.django.likes.transactions import TransactionLikes
+from fencepost.journal.protocol import TRANSIENT_ERRORS
+from fencepost.likes import AsyncLikes, LikeOptions, LikeStatus
+from fencepost.likes.protocol.users import pending_items
+from fencepost.likes.store import Id
+
+M = TypeVar("M")
+_NO_LIKES: Final = LikeStatus(False, 0)
+
+
+class ModelLikes(TransactionLikes):
+    """``Likes`` for Django models, which also works inside transactions. Use ``get_likes``."""
+
+    def __init__(
+        self,
+        client: SyncContext,
+        name: str,
+        *,
+        store: ModelStore,
+        options: LikeOptions | None = None,
+    ) -> None:
+        super().__init__(client, name, store=store, options=options)
+        self._cleanup = Cleanup(self)
+
+    def attach(
+        self, objects: Iterable[M], user: Any = None, *, to_attr: str = "like_status"
+    ) -> list[M]:
+        """Give each object a ``LikeStatus`` with its count and the user's like. Return the objects.
+
+        Cached items take one round trip in total. While Redis is unreachable, the statuses come from
+        SQL and lack the pending changes.
+
+        Args:
+            objects: A queryset, a paginator's page or a list of the item model's instances.
+            user: A user, its id, an anonymous user or None.
+            to_attr: The attribute to set. The model must not have one of this name.
+        """
+        page = _Page(self._store, objects, user, to_attr)
+        try:
+            return page.attach(self.status_many(page.items, page.user))
+        except TRANSIENT_ERRORS:
+            return page.attach_from_sql()
+
+    def forget_item(self, item: Id, remove: Callable[[], Any] | None = None) -> None:
+        """Delete an item's likes, and then delete the item as ``Model.delete()`` does.
+
+        Args:
+            item: The item id.
+            remove: A function that deletes the item and its like rows instead.
+        """
+        store = self._store
+        if not store.in_transaction():
+            super().forget_item(item, remove)
+            return
+        item = self._item_id(item)
+        (remove or partial(store.remove_item, self._shards[0].shard_id, item))()
+        like_signals.after_commit(store.schema, items=[item])
+
+    def forget_user(self, user: Id) -> int:
+        """Remove a user's likes and dead letters, but keep the user. Return the likes removed."""
+        store, schema = self._store, self._store.schema
+        if not store.in_transaction():
+            return super().forget_user(user)
+        key = store.user_key(user)
+        user, items = store.user_id(key), set(self._deferred())
+        for shard in self._shards:
+            items.update(map(store.item_id, run_sync(pending_items(self._io, shard, key))))
+        items.update(schema.likes(users=[user]).values_list(schema.item.attname, flat=True))
+        if not self._deferred() and not self._may_hold_locks([*items]):
+            return super().forget_user(user)
+        statuses = run_sync(self._read_uncached(self._io, [*items], user))
+        saved = like_signals.lock_liked_items(schema, user)
+        schema.add_to_counts(saved, -1)
+        schema.likes(users=[user]).delete()
+        like_signals.after_commit(schema, changed=saved)
+        transaction.on_commit(partial(super().forget_user, user), schema.using)
+        return sum(status.liked for status in statuses.values())
+
+    def _close(self) -> None:
+        super()._close()
+        self._cleanup.thread.stop(timeout=1.0)
+
+
+class AsyncModelLikes(AsyncLikes):
+    """``AsyncLikes`` for Django models. Use ``get_async_likes``."""
+
+    _store: ModelStore
+
+    async def attach(
+        self, objects: Iterable[M], user: Any = None, *, to_attr: str = "like_status"
+    ) -> list[M]:
+        """Give each object a ``LikeStatus`` with its count and the user's like. Return the objects.
+
+        Cached items take one round trip in total. While Redis is unreachable, the statuses come from
+        SQL and lack the pending changes.
+
+        Args:
+            objects: A queryset, a paginator's page or a list of the item model's instances.
+            user: A user, its id, an anonymous user or None.
+            to_attr: The attribute to set. The model must not have one of this name.
+        """
+        # A queryset and request.user are lazy, so reading them may query the database.
+        page = await sync_to_async(lambda: _Page(self._store, objects, user, to_attr))()
+        try:
+            return page.attach(await self.status_many(page.items, page.user))
+        except TRANSIENT_ERRORS:
+            return await sync_to_async(page.attach_from_sql)()
+
+
+class _Page:
+    """The validated arguments of ``attach``."""
+
+    def __init__(self, store: ModelStore, objects: Iterable[Any], user: Any, to_attr: str) -> None:
+        self._schema = schema = store.schema
+        if hasattr(schema.item.related_model, to_attr):
+            raise Refused(
+                f"to_attr={to_attr!r} is already an attribute of the model; choose another"
+            )
+        self._objects, self._to_attr = list(objects), to_attr
+        self._ids = [_id_of(schema.item, each) for each in self._objects]
+        self.items = [each for each in self._ids if each is not None]
+        if isinstance(user, models.Model):
+            user = (
+                _id_of(schema.user, user)
+                if schema.user.is_relation
+                else schema.user.to_python(user.pk)
+            )
+        elif getattr(user, "is_anonymous", False):
+            user = None
+        self.user = None if user is None else store.user_id(store.user_key(user))
+
+    def attach(self, statuses: Mapping[Any, LikeStatus]) -> list[Any]:
+        for instance, item in zip(self._objects, self._ids, strict=True):
+            setattr(instance, self._to_attr, statuses.get(item, _NO_LIKES))
+        return self._objects
+
+    def attach_from_sql(self) -> list[Any]:
+        return self.attach(
+            queries.statuses(self._schema, {item: {} for item in self.items}, self.user)
+        )
+
+
+def _id_of(key: Any, instance: Any) -> Any:
+    model = key.related_model._meta.concrete_model  # noqa: SLF001
+    if not isinstance(instance, model):
+        raise Refused(f"attach() expected a {model.__name__}, got {type(instance).__name__}")
+    return getattr(instance, key.target_field.attname)

@@ -1,0 +1,71 @@
+"""Reads likes through the ORM, on the caller's own connection. The results are never cached."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+from django.conf import settings
+from django.db.models import Exists, F, Func, OuterRef, Q, Subquery, Value
+
+from fencepost.integrations.django.like_models import LikeModels, batches
+from fencepost.likes import LikeStatus
+from fencepost.likes.store import NO_TIME, Cursor, Id, Like, Listed
+
+Pending = Mapping[Id, Mapping[Id, bool]]
+"""For each item, the states of users that may not be in SQL yet."""
+_UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_MICROSECOND: Final = timedelta(microseconds=1)
+
+
+def statuses(schema: LikeModels, pending: Pending, user: Id | None) -> dict[Id, LikeStatus]:
+    """Return the status of each item in ``pending`` that exists, with its changes applied."""
+    key, found = schema.item_id.attname, {}
+
+    def likes_by(users: Sequence[Id]) -> Any:
+        return schema.likes(users=users).filter((schema.item.attname, OuterRef(key)))
+
+    has_row = Value(False) if user is None else Exists(likes_by([user]))
+    for batch in batches(item for item, changes in pending.items() if not changes):
+        for item, count, liked in schema.items(batch).values_list(
+            key, schema.count.attname, has_row
+        ):
+            found[item] = LikeStatus(liked, count or 0)
+    for item, changes in pending.items():
+        if not changes:
+            continue
+        # One statement reads the count and the rows, so a concurrent flush is not counted twice.
+        saved = Subquery(likes_by([*changes]).values_list(Func(Value(1), function="COUNT")))
+        for count, rows, liked in schema.items([item]).values_list(
+            schema.count.attname, saved, has_row
+        ):
+            total = max(0, (count or 0) - rows) + sum(changes.values())
+            found[item] = LikeStatus(user is not None and changes.get(user, liked), total)
+    return found
+
+
+def page(
+    schema: LikeModels, rows: Any, field: Any, limit: int, after: Cursor | None, among: Sequence[Id]
+) -> Listed:
+    """List ``field`` of like rows, in the order and with the cursors of ``SqlLikes``."""
+    key = field.attname
+    ids = rows.filter((f"{key}__isnull", False)).values_list(key, flat=True)
+    there = [each for batch in batches(among) for each in ids.filter((f"{key}__in", batch))]
+    rest = Q() if after is None else Q((f"{key}__lt", after.id))
+    if schema.liked_at is None:
+        untimed = ids.filter(rest).order_by(f"-{key}")[:limit]
+        return Listed([Like(each, NO_TIME) for each in untimed], there)
+    at = schema.liked_at.attname
+    origin = _UNIX_EPOCH if settings.USE_TZ else _UNIX_EPOCH.replace(tzinfo=None)
+    if after is not None and after.at_us == NO_TIME:
+        rest &= Q((at, None))
+    elif after is not None:
+        moment = origin + after.at_us * _MICROSECOND
+        rest = rest & Q((at, moment)) | Q((f"{at}__lt", moment)) | Q((at, None))
+    timed = ids.filter(rest).order_by(F(at).desc(nulls_last=True), f"-{key}").values_list(key, at)
+    listed = [
+        Like(each, NO_TIME if time is None else (time - origin) // _MICROSECOND)
+        for each, time in timed[:limit]
+    ]
+    return Listed(listed, there)

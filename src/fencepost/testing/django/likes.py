@@ -1,0 +1,153 @@
+"""Likes for tests. The real protocol runs on Redis, and the rows go through the test's connection."""
+
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any, Final
+from unittest import mock
+
+from asgiref.sync import sync_to_async
+from django.db import transaction
+from django.utils import timezone
+
+from fencepost._core.port import Port
+from fencepost.integrations.django import likes as registry
+from fencepost.integrations.django.like_models import LikeModels
+from fencepost.integrations.django.likes.store import ModelStore
+from fencepost.journal.protocol import ShardId
+from fencepost.likes import AsyncLikes
+from fencepost.likes.store import Change, Committed, Id, Inspected, ItemBatch, Poisoned, Snapshot
+
+_CONVERSIONS: Final = ("item_key", "user_key", "item_id", "user_id", "in_transaction", "excluded")
+_BORROWED: Final = ("likers", "liked_by", "remove_item")
+_QUERIES: Final = (*_BORROWED, "snapshot", "existing", "items", "sample", "inspect", "commit")
+
+
+@contextlib.contextmanager
+def write_through(epochs: dict[object, int]) -> Iterator[None]:
+    """Give every existing and new like cache an ``_OrmStore`` until the block ends."""
+    instance = registry._instance
+
+    def convert(likes: Any) -> Any:
+        if not isinstance(likes._store, _OrmStore):
+            construct = partial(likes.__init__, likes._client, likes.name, options=likes.options)
+            stack.callback(construct, store=likes._store)
+            construct(store=_OrmStore(likes._store.schema, epochs, isinstance(likes, AsyncLikes)))
+            stack.enter_context(mock.patch.object(likes, "_set", partial(_set_and_save, likes)))
+        return likes
+
+    with contextlib.ExitStack() as stack:
+        for likes in list(registry._instances.values()):
+            if not likes._client.closed:
+                convert(likes)
+        with mock.patch.object(registry, "_instance", lambda *args: convert(instance(*args))):
+            yield
+
+
+async def _set_and_save(
+    likes: Any, io: Port, item: Id, user: Id, liked: bool, durability: str, *send: Any
+) -> Any:
+    if durability == "replicated":  # The temporary server has no replicas.
+        durability = "behind"
+    result = await type(likes)._set(likes, io, item, user, liked, durability, *send)
+    key, number = likes._find(item)
+    await likes._flush(io, number, [key])
+    await likes._invalidate(io, item)  # A savepoint may still roll the row back.
+    return result
+
+
+class _OrmStore:
+    """A ``LikeStore`` without fencing or dead letters. A database error fails the test's call."""
+
+    def __init__(self, schema: LikeModels, epochs: dict[object, int], is_async: bool) -> None:
+        self.schema, self._epochs = schema, epochs
+        real = ModelStore(schema)
+        real.write_through = True
+        for name in (*_CONVERSIONS, *_BORROWED):
+            setattr(self, name, getattr(real, name))
+        for name in _QUERIES if is_async else ():  # Only the test's thread has its transaction.
+            setattr(self, name, sync_to_async(getattr(self, name)))
+
+    def epoch(self, place: ShardId) -> int:
+        return self._epochs.get(place, 0)
+
+    def raise_epoch(self, place: ShardId, seen: int, epoch: int) -> bool:
+        if unchanged := self.epoch(place) == seen:
+            self._epochs[place] = epoch
+        return unchanged
+
+    def snapshot(self, place: ShardId, item: Id, user: Id | None, full_max: int) -> Snapshot:
+        count, likers = self._read(item)
+        complete = count is not None and max(count, len(likers)) <= full_max
+        return Snapshot(self.epoch(place), count, likers if complete else None, user in likers)
+
+    def existing(self, items: Sequence[Id]) -> list[Id]:
+        return list(self._ids().filter((f"{self.schema.item_id.attname}__in", items)))
+
+    def items(self, limit: int, after: Id | None) -> list[Id]:
+        key = self.schema.item_id.attname
+        ids = self._ids() if after is None else self._ids().filter((f"{key}__gt", after))
+        return list(ids.order_by(key)[:limit])
+
+    def sample(self, count: int) -> list[Id]:
+        return list(self._ids().order_by("?")[:count])
+
+    def inspect(
+        self,
+        place: ShardId,
+        epoch: int,
+        fence: int | None,
+        item: Id,
+        users: Sequence[Id],
+        repair: bool,
+    ) -> Inspected:
+        count, likers = self._read(item)
+        if repair:
+            self.schema.items([item]).update(**{self.schema.count.attname: len(likers)})
+        return Inspected("", count, len(likers), tuple(user for user in users if user in likers))
+
+    def commit(
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+    ) -> Committed:
+        orphans = tuple(b.item for b in batches if not self.schema.items([b.item]).exists())
+        changes = [(b.item, c) for b in batches if b.item not in orphans for c in b.changes]
+        with transaction.atomic(self.schema.using):
+            return Committed(changed=sum(self._save(*each) for each in changes), orphans=orphans)
+
+    def poison(self, place: ShardId, limit: int, pair: object = None) -> list[Poisoned]:
+        return []
+
+    def forget_poison(self, place: ShardId, item: Id | None, user: Id | None) -> None:
+        """Do nothing, because this store has no dead letters."""
+
+    def _save(self, item: Id, change: Change) -> bool:
+        """Write one change without sending signals, as a real flush does."""
+        schema = self.schema
+        rows = schema.likes([item], [change.user])
+        if rows.exists() == change.liked:
+            return False
+        if change.liked:
+            values = {schema.item.attname: item, schema.user.attname: change.user}
+            if schema.liked_at is not None:
+                values[schema.liked_at.attname] = timezone.now()
+            rows.bulk_create([schema.model(**values)])
+        else:
+            rows._raw_delete(schema.using)
+        schema.add_to_counts([item], 1 if change.liked else -1)
+        return True
+
+    def _ids(self) -> Any:
+        schema = self.schema
+        return schema.objects(schema.count.model).values_list(schema.item_id.attname, flat=True)
+
+    def _read(self, item: Id) -> tuple[int | None, tuple[Id, ...]]:
+        schema = self.schema
+        for count in schema.items([item]).values_list(schema.count.attname, flat=True):
+            return count or 0, tuple(
+                schema.likes([item]).values_list(schema.user.attname, flat=True)
+            )
+        return None, ()

@@ -1,0 +1,73 @@
+"""The helper for a project's own tests."""
+
+import unittest
+
+import pytest
+from django import test
+from django.core.cache import cache
+
+from fencepost.integrations.django.likes import get_async_likes, get_likes
+from fencepost.likes import LikeStatus
+from fencepost.testing.django import FencepostTestMixin
+from integrations.django_project.like_site import (
+    counts,
+    liked_post,
+    members,
+    on_every_database,
+    on_sqlite,
+)
+
+pytestmark = pytest.mark.usefixtures("database")
+
+
+def run(case):
+    result = unittest.defaultTestLoader.loadTestsFromTestCase(case).run(unittest.TestResult())
+    assert result.wasSuccessful(), "".join(text for _, text in result.errors + result.failures)
+    return result.testsRun
+
+
+@on_every_database
+def test_likes_work_in_a_test_case_and_leave_the_site_alone():
+    likes = get_likes("posts")  # A module of the project could hold this.
+    live = liked_post(pending=members(1))
+    cache.set("session", "live")
+
+    class Case(FencepostTestMixin, test.TestCase):
+        @classmethod
+        def setUpTestData(cls):
+            cls.ann, cls.bob = members(2)
+            cls.post = liked_post(pending=[cls.ann])
+
+        def test_first(self):
+            assert cache.add("session", "test")
+            assert likes.like(live.pk, self.bob.pk).count == 1
+            assert likes.like(self.post.pk, self.bob.pk, durability="committed").changed
+            assert self.post.fans.count() == likes.status(self.post.pk).count == 2
+            self.ann.delete()
+            assert counts(self.post) == (1, 1, 1)
+            assert likes.likers(self.post.pk).items == [self.bob.pk]
+            assert not likes.repair().differences
+            assert likes.forget_user(self.bob.pk) == 2
+            likes.forget_item(self.post.pk)
+            assert likes.status_many([self.post.pk]) == {}
+
+        test_second = test_first
+
+        async def test_async(self):
+            await get_async_likes("posts").like(self.post.pk, self.bob.pk)
+            assert await self.post.fans.acount() == 2
+            await get_async_likes("posts").attach([self.post], self.bob)
+            assert self.post.like_status == LikeStatus(True, 2)
+
+    assert run(Case) == 3
+    assert (cache.get("session"), counts(live)) == ("live", (1, 1, 1))
+
+
+@on_sqlite
+def test_plain_test_case_changes_the_site():
+    class Case(test.TestCase):
+        def test_set(self):
+            cache.set("session", "test")
+
+    run(Case)
+    assert cache.get("session") == "test"

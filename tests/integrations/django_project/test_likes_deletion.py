@@ -1,0 +1,133 @@
+"""Deleting items and users through the ORM."""
+
+import pytest
+from django.conf import settings
+from django.db import connection, transaction
+from django.db.models import ProtectedError
+
+from fencepost import Unavailable
+from fencepost.integrations.django import like_signals
+from fencepost.integrations.django.likes import get_likes, store_of
+from fencepost.likes import LikeStatus
+from integrations.django_project.forum.models import Comment, Guest, Member, Post
+from integrations.django_project.like_site import (
+    counts,
+    liked_post,
+    members,
+    on_every_database,
+    on_servers,
+    on_sqlite,
+)
+from support.until import until_sync
+
+pytestmark = pytest.mark.usefixtures("database")
+
+
+@on_every_database
+def test_deleted_item_leaves_nothing_behind():
+    likes, (ann, bob) = get_likes("posts"), members(2)
+    for delete in (
+        Post.delete,
+        lambda post: Post.objects.all().delete(),
+        lambda post: post.author.delete(),
+        lambda post: likes.forget_item(post.pk),
+        transaction.atomic(lambda post: likes.forget_item(post.pk)),
+    ):
+        post = liked_post([ann], [bob], author=Member.objects.create())
+        pk = Comment.objects.create(post=post).post_id
+        delete(post)
+        assert likes.backlog().items == 0
+        assert likes.status_many([pk]) == {}
+        assert not Comment.objects.exists()
+    pk = liked_post([ann], [bob]).pk
+    Post.objects.all().delete()
+    assert counts(Post.objects.create(pk=pk)) == (0, 0, 0)
+
+
+@on_every_database
+def test_deleted_user_is_no_longer_counted():
+    likes, [bob] = get_likes("posts"), members(1)
+    for delete in (
+        Member.delete,
+        lambda ann: Guest.objects.filter(pk=ann.pk).delete(),
+        lambda ann: (likes.forget_user(ann.pk), ann.delete()),
+        transaction.atomic(lambda ann: (Post.objects.update(title="x"), likes.forget_user(ann.pk))),
+    ):
+        [ann] = members(1)
+        posts = liked_post([ann, bob]), liked_post([bob], [ann]), liked_post([ann], [bob])
+        likes.unlike(posts[2].pk, ann.pk)
+        delete(ann)
+        assert [counts(post) for post in posts] == [(1, 1, 1)] * 3
+
+
+@on_sqlite
+def test_counts_drift_without_the_receivers():
+    post = liked_post(members(1))
+    like_signals._receivers.close()
+    Member.objects.all().delete()
+    assert counts(post) == (1, 1, 0)
+
+
+@on_sqlite
+def test_rolled_back_deletions_keep_all_likes():
+    post, others = liked_post(members(1), members(1)), [liked_post().pk for _ in range(3)]
+    with transaction.atomic():
+        Post.objects.filter(pk__in=others).delete()
+        assert len(connection.run_on_commit) == 1
+        with transaction.atomic():
+            Member.objects.all().delete()
+            Post.objects.all().delete()
+            transaction.set_rollback(True)
+    assert counts(post) == (2, 2, 2)
+
+
+@on_every_database
+def test_protect_and_set_null(configure):
+    claps = {"MODEL": "forum.Clap", "ITEM": "post", "COUNT": "clap_count"}
+    configure(FENCEPOST={**settings.FENCEPOST, "LIKES": {"claps": claps}})
+    likes, post, (ann, bob) = get_likes("claps"), Post.objects.create(), members(2)
+    likes.like(post.pk, ann.pk, durability="committed")
+    likes.like(post.pk, bob.pk)
+    with pytest.raises(ProtectedError):
+        post.delete()
+    ann.delete()
+    assert likes.status(post.pk, bob.pk) == LikeStatus(True, 2)
+    assert likes.likers(post.pk).items == [bob.pk]
+    assert Post.objects.get().clap_count == post.clap_set.count() == 2
+    assert not likes.audit().differences
+
+
+@on_servers
+def test_no_flush_can_follow_the_deletion_of_the_likes():
+    seen = []
+
+    def spy(execute, sql, *args):
+        if sql.startswith("DELETE") and "post_fans" in sql:
+            seen.append(store_of("posts").can_lock([post.pk]))
+        return execute(sql, *args)
+
+    with connection.execute_wrapper(spy):
+        for _ in range(2):
+            post = liked_post()
+            post.delete()
+            like_signals._receivers.close()
+    assert seen == [False, True]
+
+
+@on_sqlite
+def test_deletion_and_page_during_an_outage(monkeypatch):
+    likes, (ann, bob) = get_likes("posts"), members(2)
+    post, in_transaction = liked_post([ann, bob]), set()
+
+    def fail(*_):
+        in_transaction.add(connection.in_atomic_block)
+        raise Unavailable("down")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(likes._io, "_run", fail)
+        patch.setattr(likes._io, "_all", fail)
+        ann.delete()
+        assert likes.attach([post], bob)[0].like_status == LikeStatus(True, 1)
+    assert in_transaction == {False}
+    until_sync(lambda: not likes._cleanup.thread.running, timeout=60)
+    assert counts(post) == (1, 1, 1)
