@@ -1,5 +1,4 @@
 import django
-from django.core.cache import cache
 
 from .models import Post
 
@@ -11,7 +10,6 @@ else:
 
 @task
 def count_words(post_id):
-    post = Post.objects.get(pk=post_id)
-    post.words = len(post.text.split())
-    post.save(update_fields=["words"])  # A full save would write back an old like_count.
-    cache.delete("latest")
+    if post := Post.objects.filter(pk=post_id).first():
+        post.words = len(post.text.split())
+        post.save(update_fields=["words"])

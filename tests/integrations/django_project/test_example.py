@@ -2,16 +2,21 @@
 
 import contextlib
 import os
+import random
+import re
 import sqlite3
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import httpx
 import pytest
+import sqlalchemy as sa
 
 from fencepost import Client
-from support.servers.valkey import free_port
+from support.servers.valkey import ServerProcess, free_port
 from support.until import until_sync
 
 MANAGE = Path(__file__).parents[3] / "examples" / "django_blog" / "manage.py"
@@ -19,17 +24,24 @@ pytestmark = pytest.mark.extended
 
 
 @pytest.fixture
-def manage(tmp_path):
+def servers():
+    """Environment variables that replace the example's default servers."""
+    return {}
+
+
+@pytest.fixture
+def manage(tmp_path, servers):
     """A function that starts a management command of the migrated example."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("FENCEPOST_")}
     env |= {"BLOG_DATA": str(tmp_path), "PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path])}
+    env |= servers
     with contextlib.ExitStack() as stack:
         # This reference keeps the embedded server alive while its other users are killed.
         stack.enter_context(Client.embedded(tmp_path / "server")).command("ECHO", "")
 
-        def start(*args):
+        def start(*args, program=MANAGE):
             process = stack.enter_context(
-                subprocess.Popen([sys.executable, MANAGE, *args], env=env, cwd=tmp_path)
+                subprocess.Popen([sys.executable, program, *args], env=env, cwd=tmp_path)
             )
             stack.callback(process.kill)
             return process
@@ -63,6 +75,116 @@ def test_publish_and_like(manage, tmp_path):
         )
     worker.terminate()
     assert worker.wait(60) == 0
+
+
+def test_its_own_tests_pass(manage):
+    assert manage("test", "blog").wait(100) == 0
+
+
+class TestDeployed:
+    @pytest.fixture
+    def redis(self):
+        with ServerProcess(aof="always") as server:
+            yield server
+
+    @pytest.fixture
+    def servers(self, redis, postgres_url):
+        url = sa.make_url(postgres_url)
+        return {
+            "FENCEPOST_URL": redis.url,
+            "BLOG_POSTGRES": url.database,
+            "PGHOST": url.host or url.query["host"],
+            "PGPORT": str(url.port or url.query.get("port", "")),
+            "PGUSER": url.username,
+            "PGPASSWORD": url.password or "",
+            "DJANGO_SUPERUSER_PASSWORD": "example",
+        }
+
+    @pytest.fixture
+    def browse(self, manage, redis):
+        """A function that opens a session on the site, which runs under gunicorn."""
+        path = redis.home / "web"
+        options = ("--preload", "--workers=2", "--threads=4", "--timeout=0", "--keep-alive=0")
+        web = manage(
+            *options,
+            f"--bind=unix:{path}",
+            f"--pythonpath={MANAGE.parent}",
+            "blog.wsgi",
+            program="-mgunicorn",
+        )
+        with contextlib.ExitStack() as stack:
+            stack.callback(web.wait, 100)
+            stack.callback(web.terminate)
+
+            def browse():
+                transport = httpx.HTTPTransport(uds=str(path), retries=10)
+                http = httpx.Client(base_url="http://127.0.0.1", transport=transport, timeout=100)
+                stack.enter_context(http).get("/").raise_for_status()
+                return http
+
+            yield browse
+
+    def test_counts_are_exact_after_a_redis_restart(self, manage, browse, redis, postgres_url):
+        def post(http, path, **data):
+            headers = {"X-CSRFToken": http.cookies["csrftoken"]}
+            return http.post(path, data=data, headers=headers).status_code
+
+        def visit(http, seed):
+            rng, liked = random.Random(seed), {}
+            while not done.is_set():
+                item, action = rng.randint(1, 5), rng.choice(["like", "like", "unlike"])
+                while (status := post(http, f"/{item}/like", **{action: ""})) == 503:
+                    rejected.set()
+                    assert not failed.wait(0.05)
+                assert status == 302 or (status == 404 and item > 3)
+                liked[item] = action == "like"
+                clicks.append(item)
+            return liked
+
+        def edit_under_traffic():
+            for item in (1, 2, 3):
+                goal = len(clicks) + 15
+                until_sync(lambda goal=goal: len(clicks) > goal, timeout=100)
+                assert post(admin, f"/admin/blog/post/{item}/change/", text="edited") == 302
+
+        assert manage("createsuperuser", "--noinput", "--username=admin", "--email=").wait(100) == 0
+        manage("fencepost_worker")
+        admin, *visitors = (browse() for _ in range(7))
+        assert post(admin, "/admin/login/", username="admin", password="example") == 302
+        for item in range(1, 6):
+            assert (
+                post(admin, "/", text="post") == post(admin, f"/{item}/comment", text="hi") == 302
+            )
+        done, rejected, failed, clicks = threading.Event(), threading.Event(), threading.Event(), []
+        with ThreadPoolExecutor(len(visitors)) as threads:
+            runs = [threads.submit(visit, http, seed) for seed, http in enumerate(visitors)]
+            try:
+                edit_under_traffic()
+                assert post(admin, "/admin/blog/post/5/delete/", post="yes") == 302
+                redis.kill()
+                assert rejected.wait(100)
+                assert admin.get("/").text.count("<li>hi</li>") == 4
+                assert post(admin, "/admin/blog/post/4/delete/", post="yes") == 302
+                redis.restart()
+                edit_under_traffic()
+                done.set()
+                states = [run.result(100) for run in runs]
+            finally:
+                done.set()
+                failed.set()
+
+        totals = {item: sum(state.get(item, 0) for state in states) for item in (1, 2, 3)}
+        query = "SELECT id, like_count, (SELECT count(*) FROM blog_like WHERE post_id = p.id) FROM blog_post p"
+        with sa.create_engine(postgres_url, poolclass=sa.NullPool).connect() as db:
+            expected = [(item, total, total) for item, total in totals.items()]
+            until_sync(
+                lambda: sorted(db.exec_driver_sql(query)) == expected, timeout=100, interval=0.1
+            )
+        for http, state in zip(visitors, states, strict=True):
+            buttons = re.findall(r">(Like|Unlike) \((\d+)\)", http.get("/").text)[-3:]
+            assert buttons == [
+                ("Unlike" if state.get(i) else "Like", str(totals[i])) for i in (3, 2, 1)
+            ]
 
 
 # The sleep simulates a hung task. The test ends its worker and never waits for it.
