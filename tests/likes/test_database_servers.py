@@ -652,7 +652,7 @@ def test_flush_without_any_reply_is_unknown_and_applied_once(
         item = lab.item("a")
         lab.like(item, "u")
         lab.unlike(item, "a")
-        for _ in range(transactions._TRIES):
+        for _ in range(transactions._TRIES + 1):  # The last one is the isolating transaction.
             cutter.cut(when)
         with pytest.raises(OutcomeUnknown) as raised:
             lab.flush_now(item)

@@ -179,6 +179,7 @@ def test_deadlock_victim_is_retried(engine, monkeypatch, retry):
     monkeypatch.setattr(dialects, "MYSQL_LOCK_WAIT_SECONDS", 60)
     if not retry:
         monkeypatch.setattr(transactions, "_TRIES", 1)
+        monkeypatch.setattr("fencepost.likes.sql.commits._may_concern_a_change", lambda _: False)
     store = make_store(engine, ids=range(1, 100))
     with ThreadPoolExecutor(1) as pool, engine.begin() as other:
         # InnoDB rolls back the transaction that has changed fewer rows.

@@ -27,6 +27,7 @@ from sqlalchemy import (
     select,
     text,
 )
+from sqlalchemy.exc import IntegrityError
 
 from fencepost import AsyncClient, Client
 from fencepost.errors import OutcomeUnknown, Overloaded, Refused, Unavailable
@@ -38,7 +39,6 @@ from fencepost.likes.scripts import SCRIPTS
 from fencepost.likes.sql import dead_letters
 from fencepost.likes.store import Change, Committed, ItemBatch, ShardId
 from fencepost.observe import Event, SetAside
-from fencepost.sql import failures
 from support.explore import mutate_script
 from support.require import require
 from support.servers.postgres import PostgresProcess, has_postgres
@@ -154,9 +154,9 @@ def test_rejected_row_does_not_block_its_batch(strict: Engine) -> None:
 def test_control_batch_fails_without_row_isolation(
     strict: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(failures, "is_row_error", lambda error: False)
+    monkeypatch.setattr("fencepost.likes.sql.commits._may_concern_a_change", lambda error: False)
     store = opened(strict)
-    with pytest.raises(Unavailable, match=r"(?i)foreign key"):
+    with pytest.raises(IntegrityError, match=r"(?i)foreign key"):
         store.commit(SHARD, 1, 1, batches(*MIXED))
     assert likes_of(strict) == set()
 
@@ -213,8 +213,9 @@ def test_trigger_error_is_dead_lettered_but_a_missing_table_is_not(postgres_url:
     assert [letter.reason.partition(" CONTEXT")[0] for letter in done.poison] == ["not you"]
     with engine.begin() as connection:
         connection.execute(text("DROP TABLE item_likes"))
-    with pytest.raises(Exception, match="item_likes"):
-        store.commit(SHARD, 1, 2, batches((2, "-"), (2, "-"), (1, "u0")))
+    done = store.commit(SHARD, 1, 2, batches((2, "-"), (2, "-"), (1, "u0")))
+    assert done.retry == "outage"
+    assert [(each.kept, "item_likes" in each.reason) for each in done.poison] == [(False, True)]
     assert len(store.poison(SHARD, 10)) == 1, "a missing table dead-letters nothing"
     engine.dispose()
 
@@ -280,7 +281,8 @@ def test_drain_sleeps_only_without_progress(
     lab.like(1, "u1")
     work = lab.draining(until=lab.port.now() + NEVER)
     play = lab.run(
-        "d.zrange d.claim d.commit d.ack d.zrange d.claim d.commit d.ack d.sleep", d=work
+        "d.zrange d.claim d.commit d.stall d.ack d.zrange d.claim d.commit d.stall d.ack d.zcard d.sleep",
+        d=work,
     )
     with strict.begin() as connection:
         connection.execute(insert(users), [{"id": "nobody"}])
@@ -288,7 +290,7 @@ def test_drain_sleeps_only_without_progress(
     assert play.result("d") == 0
 
 
-@pytest.mark.parametrize("done", ["f.claim f.commit", "f.claim f.commit f.invalidate"])
+@pytest.mark.parametrize("done", ["f.claim f.commit", "f.claim f.commit f.mark f.invalidate"])
 def test_flusher_crash_leaves_no_rejected_like_in_the_cache(strict_lab: Lab, done: str) -> None:
     lab = strict_lab
     lab.like(1, "nobody")
@@ -298,7 +300,7 @@ def test_flusher_crash_leaves_no_rejected_like_in_the_cache(strict_lab: Lab, don
     lab.assert_visible(1, {"u1"}, {"nobody"})
 
 
-@pytest.mark.parametrize("done", ["f.claim f.commit", "f.claim f.commit f.invalidate"])
+@pytest.mark.parametrize("done", ["f.claim f.commit", "f.claim f.commit f.mark f.invalidate"])
 def test_audit_ignores_a_change_being_dead_lettered(strict_lab: Lab, done: str) -> None:
     """Between COMMIT and acknowledgement, the change looks outdated."""
     lab = strict_lab
@@ -321,7 +323,7 @@ def test_item_with_a_stuck_change_stays_usable(
     assert lab.read(1, "u1").liked
     assert lab.like(1, "u2").changed
     lab.lose_header(1)
-    with pytest.raises(Overloaded, match=r"poison\(\)"):
+    with pytest.raises(Overloaded, match="discard dead letters"):
         lab.read(1, "u1")
 
 
@@ -348,7 +350,7 @@ def test_forgetting_deletes_dead_letters(server_url: str, namespace: str, strict
         assert refused() == {(3, "no one")}
 
 
-@pytest.mark.parametrize(("room", "message"), [(1_000, "poison` lists them"), (0, "no room")])
+@pytest.mark.parametrize(("room", "message"), [(1_000, "dead-letters` lists them"), (0, "no room")])
 def test_repeated_rejections_are_logged_once(
     strict_lab: Lab,
     monkeypatch: pytest.MonkeyPatch,

@@ -449,7 +449,8 @@ def test_drain_ends_at_its_deadline(lab: Lab) -> None:
 def test_drain_retries_transient_errors(lab: Lab) -> None:
     item = dirty_item(lab)
     actor = lab.draining(1.0)
-    play = lab.run("d.zrange d.claim!cut d.sleep d.zrange d.claim d.commit!cut d.sleep", d=actor)
+    play = lab.run("d.zrange d.claim!cut d.stall d.zcard d.sleep", d=actor)
+    play.run("d.zrange d.claim d.commit!cut d.stall d.zcard d.sleep")
     play.run("d.zrange d.claim d.commit d.ack d.zrange")
     assert play.result("d") == 0
     assert lab.rows(item) == {"u1", "u2"}

@@ -442,7 +442,9 @@ async def test_failure_half_way_applies_nothing(sqlite_store: Store) -> None:
 
     def fail(connection: Any, cursor: Any, statement: str, *_rest: Any) -> None:
         if statement.startswith("UPDATE activities"):
-            raise sqlite3.OperationalError("database is locked")
+            error = sqlite3.OperationalError("database is locked")
+            error.sqlite_errorcode = sqlite3.SQLITE_BUSY
+            raise error
 
     event.listen(sqlite_store.events, "before_cursor_execute", fail)
     with pytest.raises(Unavailable):

@@ -17,7 +17,7 @@ import contextlib
 import hashlib
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import msgspec
@@ -59,6 +59,7 @@ class _Record(msgspec.Struct):
     retired: list[str] = []
 
 
+@dataclass
 class Owner:
     """Checks that one journal object's database is the journal's database.
 
@@ -66,20 +67,17 @@ class Owner:
         shards: All shards of the journal.
         identify: Returns the object's ``Database``. With None, nothing is checked.
         presence: Detects the other processes.
+        bind_script: Tests substitute a mutant.
     """
 
-    bind_script = BIND
-
-    def __init__(
-        self, shards: Sequence[Shard], identify: Callable[[], Any] | None, presence: Presence
-    ) -> None:
-        self._shards = shards
-        self._identify = identify
-        self.presence = presence
-        self._database = Database("")
-        self._refresh_at = -math.inf
-        self._admitted_as = ""
-        self._rejected_by = ""
+    shards: Sequence[Shard]
+    identify: Callable[[], Any] | None
+    presence: Presence
+    bind_script: Script[bytes] = BIND
+    _database: Database = field(default=Database(""), init=False)
+    _refresh_at: float = field(default=-math.inf, init=False)
+    _admitted_as: str = field(default="", init=False)
+    _rejected_by: str = field(default="", init=False)
 
     async def bind(self, io: Port, shard: Shard) -> bool:
         """Assign a shard to this database. Return false if that changed the shard's record.
@@ -87,7 +85,7 @@ class Owner:
         Raises:
             ConfigMismatch: The journal belongs to another database.
         """
-        if self._identify is None:
+        if self.identify is None:
             return True
         reply = await self._bind(io, shard, await self._admit(io), force=False)
         if reply == b"PENDING":
@@ -102,15 +100,15 @@ class Owner:
 
     async def adopt(self, io: Port) -> None:
         """Assign the journal and its pending changes to this database. It is safe to repeat."""
-        for shard in self._shards:
+        for shard in self.shards:
             await read_record(io, shard)  # This rejects a newer format.
             if await io.call(shard.store.epoch, shard.shard_id) == 0:
                 await io.call(shard.store.raise_epoch, shard.shard_id, 0, 1)
-        if self._identify is not None:
+        if self.identify is not None:
             database_id = await self._admit(io, force=True)
-            for shard in self._shards:
+            for shard in self.shards:
                 await self._bind(io, shard, database_id, force=True)
-        for shard in self._shards:
+        for shard in self.shards:
             await ensure_open(io, shard)
 
     async def _bind(self, io: Port, shard: Shard, database_id: str, *, force: bool) -> bytes:
@@ -119,10 +117,10 @@ class Owner:
 
     async def _admit(self, io: Port, *, force: bool = False) -> str:
         """Record this database as the journal's, and return its id."""
-        if self._identify is not None and io.now() >= self._refresh_at:
-            self._database = await io.call(self._identify)
+        if self.identify is not None and io.now() >= self._refresh_at:
+            self._database = await io.call(self.identify)
             self._refresh_at = io.now() + _REFRESH_INTERVAL
-        first = self._shards[0]
+        first = self.shards[0]
         key = first.keys.epoch_record
         for _ in range(first.options.rounds):
             seen = await io.run(commands.read("HGET", key, "owner")) or b""
@@ -171,7 +169,7 @@ class Owner:
 
     async def _bindings(self, io: Port) -> list[tuple[Shard, str, int]]:
         """Return each shard with its database's id and its number of pending items."""
-        shards = self._shards
+        shards = self.shards
         calls = [commands.read("HGET", shard.keys.epoch_record, "db") for shard in shards]
         replies = await io.all(calls + [commands.read("ZCARD", shard.keys.due) for shard in shards])
         ids = [(bound or b"").decode() for bound in replies[: len(shards)]]
@@ -187,7 +185,7 @@ class Owner:
 
     async def _is_behind(self, io: Port) -> bool:
         """Return whether this database lacks an epoch or a flush that the journal has seen."""
-        for shard in self._shards:
+        for shard in self.shards:
             record = await read_record(io, shard)
             if not record.identity:
                 continue
@@ -200,10 +198,10 @@ class Owner:
         return False
 
     def _channel(self, record: _Record) -> str:
-        return f"{self._shards[0].keys.epoch_record}:{record.id}"
+        return f"{self.shards[0].keys.epoch_record}:{record.id}"
 
     def _mismatch(self, other: str, reason: str) -> ConfigMismatch:
-        shard, self._rejected_by = self._shards[0], other
+        shard, self._rejected_by = self.shards[0], other
         command = "run `fencepost likes adopt` or " if shard.feature == "likes" else ""
         return ConfigMismatch(
             f"{shard.feature} {shard.name!r}: this process uses the "

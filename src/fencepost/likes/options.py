@@ -18,7 +18,6 @@ _POSITIVE_DURATIONS: Final = (
     "ttl",
     "max_age",
     "claim_time",
-    "dead_letter_after",
     "load_timeout",
     "missing_ttl",
     "forget_ttl",
@@ -181,8 +180,8 @@ class LikeOptions:
             object.__setattr__(
                 self, name, validate.seconds(name, getattr(self, name), 0.001, _YEAR)
             )
-        flush_delay = validate.seconds("flush_delay", self.flush_delay, 0, 3600)
-        object.__setattr__(self, "flush_delay", flush_delay)
+        for name in ("flush_delay", "dead_letter_after"):
+            object.__setattr__(self, name, validate.seconds(name, getattr(self, name), 0, 3600))
         if validate.integer("pairs_max", self.pairs_max) < self.full_max + 100:
             raise Refused(
                 f"pairs_max must exceed full_max ({self.full_max}) by at least 100, got "

@@ -651,6 +651,21 @@ MUTANTS = [
 # Conditions that need no mutant, each with the reason
 
 NO_GUARD = {
+    **dict.fromkeys(
+        [
+            (
+                "set_many",
+                "if answers[n][3] == '' and redis.call('HEXISTS', epoch_record, 'x:' .. item .. ':' .. user) == 1 then",
+            ),
+            ("set", "if not cancels then return {'SAME', tonumber(count), pending or ''} end"),
+            ("set", "if cancels then return {'SAME', tonumber(count), version} end"),
+            (
+                "set",
+                "cancels = not pending and redis.call('HEXISTS', epoch_record, 'x:' .. item .. ':' .. user) == 1",
+            ),
+        ],
+        "the model store has no replay, so test_dead_letters.py has the control",
+    ),
     (
         "read",
         "local epoch, users = epochs[n] or epochs[1], readers[n] or readers[1]",

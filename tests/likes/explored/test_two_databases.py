@@ -17,6 +17,7 @@ from fencepost.testing.models.likes import ModelLikes
 from support.explore import clean, found, mutate_script
 
 
+@dataclasses.dataclass(frozen=True)
 class Undetected:
     def join(self, channel):
         pass
@@ -35,8 +36,7 @@ def scenario(bind=BIND, **options):
 
     async def process(name, io):
         async def shared_open():
-            owner = Owner([shard], partial(Database, name), Undetected())
-            owner.bind_script = bind
+            owner = Owner([shard], lambda: Database(name), Undetected(), bind)
             return await open_now(io, shard, bind=owner.bind)
 
         shard = Shard(
@@ -44,7 +44,7 @@ def scenario(bind=BIND, **options):
             keys.like_shard("fp", "l", 0),
             ShardId("likes:l", 0, 1),
             stores[name],
-            LikeOptions(shards=1, rounds=3),
+            LikeOptions(shards=1, rounds=4),
             shared_open=shared_open,
         )
         known = await ensure_open(io, shard)

@@ -170,7 +170,7 @@ def test_r30_the_epoch_is_raised_in_sql_first(pair: Pair, namespace: str, tmp_pa
         pair.caught_up()
         pair.fail_over()
         before = lab.epoch_record()
-        play = lab.run("o.epoch o.look o.raise_epoch", o=lab.opener())
+        play = lab.run("o.epoch o.look o.zscore o.raise_epoch", o=lab.opener())
         assert lab.epoch_record() == before  # The server still has the old epoch.
         assert lab.store.epoch(lab.shard.shard_id) == int(before["e"]) + 1
         zombie.run("f.commit f.epoch")

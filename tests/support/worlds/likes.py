@@ -196,7 +196,9 @@ class Lab:
         self.client = Client.from_url(url, namespace=namespace)
         self.engine = engine or open_database(home / f"{namespace}.db")
         self.store = store(self.engine) if store else SqlLikes(self.engine, **TABLES)
-        self.options = LikeOptions(**({"shards": 1, "claim_time": NEVER} | options))
+        self.options = LikeOptions(
+            **({"shards": 1, "claim_time": NEVER, "dead_letter_after": 0} | options)
+        )
         self.shard = Shard(
             "likes",
             like_shard(namespace, "likes", 0),

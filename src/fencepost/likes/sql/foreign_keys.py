@@ -26,7 +26,8 @@ def checking_foreign_keys(connection: Connection, tables: LikeTables, apply: App
         return apply
     # The application's Table may omit keys and columns, so they are read from the database.
     schema = connection.schema_for_object(tables.likes)
-    keys = inspect(connection).get_foreign_keys(tables.likes.name, schema)
+    inspector, name = inspect(connection), tables.likes.name
+    keys = inspector.get_foreign_keys(name, schema) if inspector.has_table(name, schema) else []
     if not keys:
         return apply
     item, user = (column(c.name, c.type) for c in (tables.like_item, tables.like_user))
