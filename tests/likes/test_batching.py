@@ -122,7 +122,8 @@ async def test_no_request_exceeds_3999_arguments(open_likes, engine, monkeypatch
     assert all(result.changed for result in results)
     assert await likes.drain(60) == 0
     assert rows_of(engine, 2) == set(users[2100:])
-    assert 1000 < max(sizes) <= 3999
+    assert len(sizes) > 10
+    assert max(sizes) <= 3999
 
 
 @pytest.mark.parametrize("basic", [False, True], ids=["SqlLikes", "custom store"])

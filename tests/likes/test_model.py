@@ -299,7 +299,7 @@ def test_likes_are_sets_in_long_runs(
 @pytest.mark.parametrize(
     ("verb", "guard", "instead"),
     [
-        ("ack", "stored[n] == ARGV[i + 2 * n - 1]", "true"),
+        ("ack", "stored[n] == entries[first + n][2]", "true"),
         ("begin", "redis.call('HLEN', journal) > 0", "false"),
         ("set", "redis.call('PERSIST', header)", ""),
         ("fill", "HSETNX", "HSET"),

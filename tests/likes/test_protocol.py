@@ -190,7 +190,7 @@ def test_other_protocols_with_a_fault_at_every_step(lab: Lab, scene: Scene, faul
 
 
 def test_control_fault_exposes_an_ack_without_version_check(make_lab: LabMaker) -> None:
-    exact = "stored[n] == ARGV[i + 2 * n - 1]"
+    exact = "stored[n] == entries[first + n][2]"
     lab = make_lab(scripts=without("ack", exact, "true"))
     item, actor = flushing(lab)
     play = lab.run("a.claim a.commit", a=actor)
@@ -321,7 +321,7 @@ def test_two_flushers_and_an_unlike_in_every_order(lab: Lab) -> None:
 
 
 def test_two_flushers_control(make_lab: LabMaker) -> None:
-    exact = "stored[n] == ARGV[i + 2 * n - 1]"
+    exact = "stored[n] == entries[first + n][2]"
     with must_fail():
         two_flushers(make_lab(scripts=without("ack", exact, "true")))
 

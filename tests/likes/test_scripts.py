@@ -15,6 +15,7 @@ from fencepost._core.script import Call, Script
 from fencepost.errors import Overloaded, ServerError, UnknownItem
 from fencepost.journal.scripts import Journal
 from fencepost.likes import scripts as s
+from fencepost.likes.protocol.acks import ItemAck, ack_call
 from fencepost.likes.scripts import SCRIPTS
 from fencepost.wire import resp
 from support.require import require
@@ -101,20 +102,10 @@ class Calls:
         args = (self.epoch, self.server, 2_000, limit, self.item)
         return SCRIPTS.claim((self.epoch_record, self.due_list, self.journal), args)
 
-    def ack(self, *entries: str, gone: str = "0") -> Call[Any]:
-        args: Arguments = (
-            self.epoch,
-            self.item,
-            gone,
-            1,
-            250,
-            60_000,
-            600_000,
-            5_000,
-            0,
-            *entries,
-        )
-        return SCRIPTS.ack(self.all, args)
+    def ack(self, *entry: str, gone: str = "0") -> Call[Any]:
+        known = dataclasses.replace(self.lab.known, epoch=self.epoch)
+        ack = ItemAck(self.item, gone, "1", "250", [entry] if entry else [])
+        return ack_call(self.lab.shard, known, 0, [ack])
 
     def inspect(self) -> Call[Any]:
         keys = (self.epoch_record, self.header, self.journal, self.due_list)
@@ -297,11 +288,11 @@ CASES: list[Case] = [
         lambda r: r.fence == 1 and r.journals == (Journal(True, ((field("u2"), "1:1.1"),)),),
     ),
     ("ack", "CLOSED", closed_shard(dirty), lambda c: c.ack(), kind(s.Closed)),
-    ("ack", "GONE", dirty, lambda c: c.ack(*entry(c, "u2"), gone="1"), kind(s.Gone)),
-    ("ack", "ACKED", dirty, lambda c: c.ack(*entry(c, "u2")), lambda r: r.left == 0),
-    ("ack", "ACKED", dirty, lambda c: c.ack(field("u2"), "1:1.9"), lambda r: r.left == 1),
-    ("ack", "ACKED", headless, lambda c: c.ack(*entry(c, "u2")), lambda r: r == s.Acked(0, 0)),
-    ("ack", "ACKED", tombstoned, lambda c: c.ack(), lambda r: r.left == 0),
+    ("ack", "ACKED", dirty, lambda c: c.ack(*entry(c, "u2"), gone="1"), lambda r: r == [(0, 0)]),
+    ("ack", "ACKED", dirty, lambda c: c.ack(*entry(c, "u2")), lambda r: r[0][0] == 0),
+    ("ack", "ACKED", dirty, lambda c: c.ack(field("u2"), "1:1.9"), lambda r: r[0][0] == 1),
+    ("ack", "ACKED", headless, lambda c: c.ack(*entry(c, "u2")), lambda r: r == [(0, 0)]),
+    ("ack", "ACKED", tombstoned, lambda c: c.ack(), lambda r: r[0][0] == 0),
     ("inspect", "CLOSED", closed_shard(dirty), lambda c: c.inspect(), kind(s.Closed)),
     ("inspect", "INSPECTED", dirty, lambda c: c.inspect(), lambda r: r.fence == 1),
     ("forget", "CLOSED", closed_shard(dirty), lambda c: c.forget(), kind(s.Closed)),
@@ -448,7 +439,6 @@ MULTI_KEY_WRITES = [
     ("fill", "GONE"),
     ("fill", "FILLED"),
     ("claim", "CLAIMED"),
-    ("ack", "GONE"),
     ("ack", "ACKED"),
     ("forget", "GONE"),
     ("evict", "EVICTED"),
@@ -488,7 +478,7 @@ def test_no_script_fails_midway_on_a_wrong_key_type(make_lab: LabMaker) -> None:
 
 def test_control_scripts_fail_midway_without_type_checks(make_lab: LabMaker) -> None:
     type_checks = {
-        "ack": "redis.call('ZSCORE', due, item)",
+        "ack": "redis.call('ZCARD', due)",
         "forget": "redis.call('ZSCORE', list, item)",
         "evict": "redis.call('HLEN', journal)",
     }
@@ -554,8 +544,8 @@ def test_out_of_memory_does_not_stop_a_partial_flush(oom_lab: Lab) -> None:
     calls = dirty(oom_lab)
     oom_lab.like(int(calls.item), "u3")
     fill_up(oom_lab)
-    assert calls.run(calls.ack(*entry(calls, "u2"))).left == 1
-    assert calls.run(calls.ack(*entry(calls, "u3"), gone="1")) == s.Gone()
+    assert calls.run(calls.ack(*entry(calls, "u2")))[0][0] == 1
+    assert calls.run(calls.ack(*entry(calls, "u3"), gone="1")) == [(0, 0)]
 
 
 def test_shard_opens_when_out_of_memory(oom_lab: Lab) -> None:

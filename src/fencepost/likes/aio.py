@@ -18,7 +18,15 @@ from fencepost.journal.background import in_a_task
 from fencepost.journal.flusher import FlushStats, drain_all, log_unflushed
 from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.backlog import Backlog, read_backlog
-from fencepost.likes.base import LINGER, MAX_GROUP, Durability, ItemT, LikesBase, time_limit
+from fencepost.likes.base import (
+    LINGER,
+    MAX_GROUP,
+    MAX_SHARDS,
+    Durability,
+    ItemT,
+    LikesBase,
+    time_limit,
+)
 from fencepost.likes.batching import PageBatcher
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol import replay
@@ -28,8 +36,9 @@ from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult
 from fencepost.likes.protocol.flush import FlushReport
 from fencepost.likes.protocol.lists import Page
 from fencepost.likes.protocol.load import LoadRequest, LoadResult
+from fencepost.likes.protocol.shared import commit_all
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
-from fencepost.likes.store import DeadLetter, Id, LikeStore
+from fencepost.likes.store import CommitRequest, Committed, DeadLetter, Id, LikeStore
 
 A = TypeVar("A")
 R = TypeVar("R")
@@ -95,6 +104,9 @@ class AsyncLikes(LikesBase):
             AsyncGroupCommit(partial(self._commit_group, self._io, number), MAX_GROUP, LINGER)
             for number in range(self.options.shards)
         ]
+        self._transactions = AsyncGroupCommit(
+            partial(commit_all, self._io, store), MAX_SHARDS, LINGER
+        )
         self._open_groups = [
             AsyncGroupCommit(partial(self._open_group, self._request_io, number), MAX_GROUP)
             for number in range(self.options.shards)
@@ -400,6 +412,9 @@ class AsyncLikes(LikesBase):
 
     def _join_commit(self, number: int, request: ChangeRequest) -> Awaitable[ChangeResult]:
         return self._commit_groups[number].join(request, self.options.commit_wait)
+
+    def _join_transaction(self, request: CommitRequest) -> Awaitable[Committed | None]:
+        return self._transactions.join(request, self.options.commit_wait)
 
     def _on_commit(self, number: int, results: Sequence[ChangeResult | None]) -> None:
         self._commit_groups[number].deliver_early(results)

@@ -8,7 +8,7 @@ import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, Final, Literal, TypeVar
 from uuid import UUID
@@ -32,7 +32,7 @@ from fencepost.likes.batching import LikeBatcher
 from fencepost.likes.ledger import EpochTable, Ledger, report_lost
 from fencepost.likes.options import MAX_CHANGES_PER_CALL, LikeOptions
 from fencepost.likes.popular import PopularItems
-from fencepost.likes.protocol import durable, lifecycle, lists, marks, packing, state, users
+from fencepost.likes.protocol import durable, lifecycle, lists, marks, packing, shared, state, users
 from fencepost.likes.protocol.audit import AuditReport, audit_all
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult, Outcome
 from fencepost.likes.protocol.flush import FlushReport, flush_items
@@ -42,7 +42,7 @@ from fencepost.likes.protocol.pages import PageReader
 from fencepost.likes.protocol.shard import RateLimiter, Shard
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.stats import LikeCounters
-from fencepost.likes.store import DeadLetter, Id, LikeStore
+from fencepost.likes.store import CommitRequest, Committed, DeadLetter, Id, LikeStore
 from fencepost.observe import OnceAMinute
 from fencepost.sql.owner import owner_of
 from fencepost.wire.cluster.slots import Slots
@@ -56,6 +56,7 @@ Durability = Literal["behind", "replicated", "committed"]
 DURABILITIES: Final = ("behind", "replicated", "committed")
 MAX_GROUP: Final = 1000  # Callers that share one commit, load or opening of a shard.
 _RECHECK_RATE: Final = 20.0  # Reads per second that look for a missing item again.
+MAX_SHARDS: Final = 64  # Shards that share one transaction.
 LINGER: Final = 0.25  # The fraction of a commit's duration that the next one waits for callers.
 
 
@@ -185,6 +186,10 @@ class LikesBase(ABC):
     @abstractmethod
     def _join_commit(self, number: int, request: ChangeRequest) -> Awaitable[ChangeResult]:
         """Wait for a shared run of ``_commit_group``."""
+
+    @abstractmethod
+    def _join_transaction(self, request: CommitRequest) -> Awaitable[Committed | None]:
+        """Wait for a shared run of ``shared.commit_all``."""
 
     def _on_commit(self, number: int, results: Sequence[ChangeResult | None]) -> None:  # noqa: B027
         """Optionally release a group's callers before their changes have left the journal."""
@@ -368,7 +373,9 @@ class LikesBase(ABC):
     ) -> Sequence[ChangeResult]:
         results, report, self._known[number] = await durable.commit_group(
             io,
-            self._shards[number],
+            replace(
+                self._shards[number], commit=partial(shared.commit_shared, self._join_transaction)
+            ),
             self._known[number],
             requests,
             partial(self._on_commit, number),
@@ -379,7 +386,10 @@ class LikesBase(ABC):
 
     async def _flush(self, io: Port, number: int, items: Sequence[str]) -> FlushReport:
         report, self._known[number] = await flush_items(
-            io, self._shards[number], self._known[number], items
+            io,
+            replace(self._shards[number], commit=shared.commit_unlocked),
+            self._known[number],
+            items,
         )
         self._flush_stats.done += report
         await self._owner.refresh(io)

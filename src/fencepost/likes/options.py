@@ -98,7 +98,7 @@ class LikeOptions:
     flush_delay: float = 0.25
     claim_time: float = 2.0
     dead_letter_after: float = 3.0
-    batch_items: int = 64
+    batch_items: int = 256
     batch_changes: int = 1000
     load_timeout: float = 10.0
     max_loads: int = 4
@@ -127,7 +127,7 @@ class LikeOptions:
         flush_delay: Duration = 0.25,
         claim_time: Duration = 2.0,
         dead_letter_after: Duration = 3.0,
-        batch_items: int = 64,
+        batch_items: int = 256,
         batch_changes: int = 1000,
         load_timeout: Duration = 10.0,
         max_loads: int = 4,

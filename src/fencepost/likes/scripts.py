@@ -74,14 +74,6 @@ class Filled:
 
 
 @dataclass(frozen=True, slots=True)
-class Acked:
-    """Committed entries were removed. ``left`` remain, and ``fields`` is the header's size."""
-
-    left: int
-    fields: int
-
-
-@dataclass(frozen=True, slots=True)
 class Inspection:
     """An item's header and journal at a fencing token. ``listed`` means a flush is scheduled."""
 
@@ -137,7 +129,6 @@ _REPLY_TYPES: Final[dict[str, Any]] = {
     "PACKING": Packing,
     "COMPLETE": Complete,
     "FILLED": Filled,
-    "ACKED": Acked,
     "INVALIDATED": Invalidated,
     "EVICTED": Evicted,
 }
@@ -164,6 +155,12 @@ def _parse_set_many(reply: list[Any]) -> list[Any]:
         Done(entry[1], entry[2].decode()) if entry[0] == b"DONE" else _parse_reply(entry)
         for entry in reply
     ]
+
+
+def _parse_ack(reply: list[Any]) -> Any:
+    if reply[0] != b"ACKED":
+        return _parse_reply(reply)
+    return [*zip(reply[1::2], reply[2::2], strict=True)]
 
 
 def _parse_inspection(reply: list[Any]) -> Any:
@@ -194,7 +191,7 @@ class Scripts:
     pack: Script[Revoked | Complete | Packing]
     due: Script[Due]
     claim: Script[Closed | Claimed]
-    ack: Script[Closed | Gone | Acked]
+    ack: Script[Closed | list[tuple[int, int]]]
     invalidate: Script[Invalidated]
     forget: Script[Closed | Gone]
     evict: Script[Evicted]
@@ -219,7 +216,7 @@ SCRIPTS: Final = Scripts(
     pack=_load("pack"),
     due=journal.DUE,
     claim=load_script(journal.PACKAGE, "claim", _parse_claim),
-    ack=_load("ack"),
+    ack=_load("ack", _parse_ack),
     invalidate=_load("invalidate"),
     forget=_load("forget"),
     evict=_load("evict"),

@@ -92,6 +92,15 @@ class DeadLetter:
     at: float = 0.0
 
 
+class CommitRequest(NamedTuple):
+    """The arguments of one ``LikeStore.commit`` call."""
+
+    place: ShardId
+    epoch: int
+    fence: int
+    batches: Sequence[ItemBatch]
+
+
 @dataclass(frozen=True, slots=True)
 class Committed:
     """The result of ``LikeStore.commit``.
@@ -103,6 +112,7 @@ class Committed:
         skipped: The number of changes that were not newer than the item's committed version.
         orphans: Items that do not exist. Their changes were dropped.
         poison: Changes that the database rejected.
+        locked: Items that ``commit_unlocked`` left out. Their changes stay in the journal.
         retry: Why rejected changes stay in the journal. ``"grace"`` means that they may succeed
             shortly, ``"outage"`` that the database accepts no such change, and ``"full"`` that there
             is no room for more dead letters.
@@ -114,6 +124,7 @@ class Committed:
     orphans: tuple[Id, ...] = ()
     poison: tuple[DeadLetter, ...] = ()
     retry: Literal["grace", "outage", "full"] = "full"
+    locked: tuple[Id, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,6 +297,21 @@ class LikeStoreExtensions(Protocol):
         self, requests: Sequence[SnapshotRequest]
     ) -> Sequence[Snapshot] | Awaitable[Sequence[Snapshot]]:
         """Return what ``snapshot`` would return for each request, in order."""
+        ...
+
+    def commit_many(
+        self, requests: Sequence[CommitRequest]
+    ) -> Sequence[Committed | None] | Awaitable[Sequence[Committed | None]]:
+        """Commit the batches of several shards in one transaction.
+
+        A request whose result is None is then committed separately, and so are all after an error.
+        """
+        ...
+
+    def commit_unlocked(
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+    ) -> Committed | Awaitable[Committed]:
+        """Do what ``commit`` does, but leave out and report the items whose rows stay locked."""
         ...
 
     def scan_likers(

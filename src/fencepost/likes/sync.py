@@ -16,7 +16,15 @@ from fencepost.journal.background import in_a_thread
 from fencepost.journal.flusher import FlushStats, drain_all, log_unflushed
 from fencepost.journal.protocol import ShardEpoch
 from fencepost.likes.backlog import Backlog, read_backlog
-from fencepost.likes.base import LINGER, MAX_GROUP, Durability, ItemT, LikesBase, time_limit
+from fencepost.likes.base import (
+    LINGER,
+    MAX_GROUP,
+    MAX_SHARDS,
+    Durability,
+    ItemT,
+    LikesBase,
+    time_limit,
+)
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol import replay
 from fencepost.likes.protocol.audit import AuditReport
@@ -25,8 +33,9 @@ from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult
 from fencepost.likes.protocol.flush import FlushReport
 from fencepost.likes.protocol.lists import Page
 from fencepost.likes.protocol.load import LoadRequest, LoadResult
+from fencepost.likes.protocol.shared import commit_all
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
-from fencepost.likes.store import DeadLetter, Id, LikeStore
+from fencepost.likes.store import CommitRequest, Committed, DeadLetter, Id, LikeStore
 
 A = TypeVar("A")
 R = TypeVar("R")
@@ -34,9 +43,11 @@ _THREAD_WAIT: Final = 3600.0  # Threads effectively wait as long as the database
 
 
 def _thread_group(
-    work: Callable[[Sequence[A]], Awaitable[Sequence[R]]], linger: float = 0.0
+    work: Callable[[Sequence[A]], Awaitable[Sequence[R]]],
+    linger: float = 0.0,
+    size: int = MAX_GROUP,
 ) -> GroupCommit[A, R]:
-    return GroupCommit(lambda batch: run_sync(work(batch)), MAX_GROUP, linger)
+    return GroupCommit(lambda batch: run_sync(work(batch)), size, linger)
 
 
 class Likes(LikesBase):
@@ -71,6 +82,7 @@ class Likes(LikesBase):
             _thread_group(partial(self._commit_group, self._io, number), LINGER)
             for number in shards
         ]
+        self._transactions = _thread_group(partial(commit_all, self._io, store), LINGER, MAX_SHARDS)
         self._open_groups = [
             _thread_group(partial(self._open_group, self._io, number)) for number in shards
         ]
@@ -364,6 +376,9 @@ class Likes(LikesBase):
 
     async def _join_commit(self, number: int, request: ChangeRequest) -> ChangeResult:
         return self._commit_groups[number].join(request, self.options.commit_wait)
+
+    async def _join_transaction(self, request: CommitRequest) -> Committed | None:
+        return self._transactions.join(request, self.options.commit_wait)
 
     def _on_popular(self, item: str, count: int) -> None:
         if self._popular.add(item, count, self._io.now()):

@@ -3,11 +3,23 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar
+from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, Dialect, Table, case, func, insert, select
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    Dialect,
+    Table,
+    Text,
+    bindparam,
+    case,
+    func,
+    insert,
+    select,
+)
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
@@ -19,6 +31,22 @@ from fencepost.sql.types import MYSQL
 LOCK_WAIT = "5s"
 MYSQL_LOCK_WAIT_SECONDS = 5
 _MYSQL_DEFAULT_LOCK_WAIT: Final = 50
+_brief_wait: Final = ContextVar("fencepost_brief_lock_wait", default="")
+
+
+@contextlib.contextmanager
+def brief_lock_waits() -> Iterator[None]:
+    """Make the writes in the block give up on a lock after 0.25 s, or after 1 s on MySQL."""
+    token = _brief_wait.set("250ms")
+    try:
+        yield
+    finally:
+        _brief_wait.reset(token)
+
+
+def lock_wait_parameters() -> dict[str, str]:
+    """Return the current parameters of ``wait_timeout``, for a statement that is compiled once."""
+    return {"brief_wait": _brief_wait.get()}
 
 
 def is_mysql(dialect: Dialect) -> bool:
@@ -110,7 +138,7 @@ def begin(connection: Connection, *, write: bool) -> Transaction:
         return _begin_mysql(connection, level, write)
     connection = connection.execution_options(isolation_level=level)
     if write:
-        connection.execute(select(wait_timeout()))
+        connection.execute(_set_wait_timeout(LOCK_WAIT), lock_wait_parameters())
     return Transaction(connection, connection.commit, connection.rollback)
 
 
@@ -146,9 +174,10 @@ def _begin_mysql(connection: Connection, level: str, write: bool) -> Transaction
     # MySQL has no per-transaction lock timeout, so set the session's and restore it afterwards.
     # A timeout that the application chose is kept.
     setting = "@@session.innodb_lock_wait_timeout"
+    usual = f"IF({setting} = {_MYSQL_DEFAULT_LOCK_WAIT}, {MYSQL_LOCK_WAIT_SECONDS}, {setting})"
     connection.exec_driver_sql(
         f"SET @fencepost_lock_wait = {setting}, {setting} = "
-        f"CAST(IF({setting} = {_MYSQL_DEFAULT_LOCK_WAIT}, {MYSQL_LOCK_WAIT_SECONDS}, {setting}) AS UNSIGNED)"
+        f"CAST({1 if _brief_wait.get() else usual} AS UNSIGNED)"
     )
 
     def end(finish: Callable[[], object]) -> None:
@@ -173,7 +202,15 @@ def is_autocommit(connection: Connection) -> bool:
 def wait_timeout() -> ColumnElement[str]:
     """Return a PostgreSQL expression that sets ``lock_timeout`` for this transaction if it is unset."""
     current = func.current_setting("lock_timeout")
-    return func.set_config("lock_timeout", case((current == "0", LOCK_WAIT), else_=current), True)
+    brief = func.nullif(bindparam("brief_wait", _brief_wait.get(), Text()), "")
+    usual = case((current == "0", LOCK_WAIT), else_=current)
+    return func.set_config("lock_timeout", func.coalesce(brief, usual), True)
+
+
+@cache
+def _set_wait_timeout(_lock_wait: str) -> Any:
+    """Build the statement once per value of ``LOCK_WAIT``. That costs more than running it."""
+    return select(wait_timeout())
 
 
 def check_deferred_constraints(connection: Connection) -> None:

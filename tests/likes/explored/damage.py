@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
@@ -11,8 +12,9 @@ from fencepost._core.port import Port
 from fencepost.errors import FencepostError, ServerError
 from fencepost.journal.scripts import Opened
 from fencepost.likes.protocol import state as protocol
+from fencepost.likes.protocol.acks import ItemAck
 from fencepost.likes.protocol.state import SendChange, Shard, ShardEpoch, send_change
-from fencepost.likes.scripts import Acked, Dirty, Done, Filled, Gone, SetReply, Token
+from fencepost.likes.scripts import Dirty, Done, Filled, Gone, SetReply, Token
 from fencepost.likes.store import Snapshot
 from fencepost.testing import Cell, Move, Scenario, SimPort, View, delete, failover, flush_all, tick
 from fencepost.testing.models.likes import ItemRow, ModelLikes
@@ -20,6 +22,10 @@ from fencepost.testing.sim.scenario import Check, Observer
 from likes.explored.world import IDENTITY, LikesWorld, Protocol
 
 LIKE, UNLIKE = True, False
+
+
+def ack_of(call: Any) -> ItemAck:
+    return ItemAck(*json.loads(call.args[-1])[0])
 
 
 def with_invariant(
@@ -158,7 +164,7 @@ def deleted_in_sql(**options: Any) -> Scenario:
     w, found = LikesWorld(**options), Cell(False)
 
     def acked(name: str, call: Any, reply: Any) -> None:
-        found.state = found.state or call.args[2] == "1"
+        found.state = found.state or ack_of(call).gone == "1"
 
     def liked(name: str, call: Any, reply: Any) -> None:
         w.on_set(name, call, reply)
@@ -224,7 +230,7 @@ def sql_change_visible_after_max_age(**options: Any) -> Scenario:
     header = w.keys.header("1")
 
     def acked(name: str, call: Any, reply: Any) -> None:
-        if isinstance(reply, Acked) and not reply.left:
+        if isinstance(reply, list) and not reply[0][0]:
             w.truth.state = w.truth.state._replace(outside=False)
 
     old = ("HSET", header, "#e", 1, "#n", 1, "#born", 1, "u1", 1, "#full", 1)
@@ -240,8 +246,8 @@ def always_busy(**options: Any) -> Scenario:
     w, read = LikesWorld(**options), Cell(0)
 
     def acked(name: str, call: Any, reply: Any) -> None:
-        if isinstance(reply, Acked) and reply.left and call.args[3]:
-            read.state = int(call.args[3])
+        if isinstance(reply, list) and reply[0][0] and ack_of(call).claimed_ms:
+            read.state = int(ack_of(call).claimed_ms)
 
     def check(view: View) -> str | None:
         since = view.value(w.keys.since, {}).get("1")

@@ -383,7 +383,7 @@ MUTANTS = [
         "ack removes newer entries",
         "back_and_forth",
         "ack",
-        (("if stored[n] == ARGV[i + 2 * n - 1] then", "if true then"),),
+        (("if stored[n] == entries[first + n][2] then", "if true then"),),
     ),
     Mutant(
         "ack treats a dirty item as clean",
@@ -420,13 +420,13 @@ MUTANTS = [
         "ack takes a tombstone for an old header",
         "tombstoned",
         "ack",
-        (("if cached[2] then return {'ACKED', 0, 0} end", ""),),
+        (("if cached[2] then return 0, 0 end", ""),),
     ),
     Mutant(
         "ack keeps a header that is too old",
         "sql_change_visible_after_max_age",
         "ack",
-        (("cached[1] and now() - cached[1] < tonumber(max_age_ms)", "true"),),
+        (("cached[1] and at - cached[1] < tonumber(max_age_ms)", "true"),),
     ),
     # open
     Mutant(
@@ -667,6 +667,15 @@ NO_GUARD = {
         "the model store has no replay, so test_dead_letters.py has the control",
     ),
     (
+        "ack",
+        "if ok then reply[2 * n], reply[2 * n + 1] = left, fields else failure = left.err or left end",
+    ): "formats a reply",
+    ("ack", "return failure and redis.error_reply(failure) or reply"): "formats a reply",
+    (
+        "ack",
+        "if #clean > 0 then redis.call('ZREM', due, unpack(clean)) redis.call('ZREM', since, unpack(clean)) end",
+    ): "ZREM needs at least one member",
+    (
         "read",
         "local epoch, users = epochs[n] or epochs[1], readers[n] or readers[1]",
     ): "a default value",
@@ -798,7 +807,7 @@ NO_GUARD = {
     ("claim", "if cursor == '0' then break end"): "a bound",
     (
         "ack",
-        "if #done > 0 then redis.call('HDEL', journal, unpack(done)) end",
+        "if #done > 0 then left = left - redis.call('HDEL', journal, unpack(done)) end",
     ): "HDEL needs at least one field",
 }
 

@@ -199,7 +199,7 @@ def test_real_sqlite_reaches_the_same_states_as_the_model(
 def test_control_ack_without_version_check_fails_on_real_sqlite(
     search: Any, scratch: ScratchServer
 ) -> None:
-    exact = "stored[n] == ARGV[i + 2 * n - 1]"
+    exact = "stored[n] == entries[first + n][2]"
     scripts = without("ack", (exact, "true"))
     world: World = Modelled(scripts) if search is explore else Real(scratch, scripts)
     clients, flushers = RACES["back and forth under a flusher"]

@@ -156,7 +156,7 @@ def test_r42_late_ack_of_an_older_entry(lab: Lab) -> None:
 
 
 def test_r42_control_ack_by_user(make_lab: LabMaker) -> None:
-    exact = "stored[n] == ARGV[i + 2 * n - 1]"
+    exact = "stored[n] == entries[first + n][2]"
     any_entry = "stored[n]"
     with must_fail():
         r42(make_lab(scripts=without("ack", exact, any_entry)))

@@ -303,7 +303,7 @@ MUTANTS = [
     Mutant(
         "ack removes the exact entry",
         schedules.r42,
-        (("ack", "stored[n] == ARGV[i + 2 * n - 1]", "true"),),
+        (("ack", "stored[n] == entries[first + n][2]", "true"),),
     ),
     Mutant("SQL refuses an older epoch", schedules.r32, store=schedules.AnyEpoch),
     Mutant(

@@ -57,6 +57,7 @@ class Outcome(Enum):
     COLD = "the item must be loaded first"
     REFUSED = "rejected by the database"
     RETRY = "rejected by the database, but it may succeed shortly"
+    LOCKED = "a lock timeout on the item's row"
     MISMATCH = "the row differs, so the change was superseded, or lost"
     UNKNOWN = "unknown"
 
@@ -68,6 +69,8 @@ class ChangeRequest:
     Attributes:
         must_commit: Whether to confirm the state in SQL even if the call changes nothing.
         cache_result: Set once Redis has replied, for a caller that times out before the commit.
+        applied: The reply from an earlier group. The change is then only committed, because applying
+            it again could undo a newer one.
         urgent: Whether a rejection is final, because the caller will not retry.
     """
 
@@ -76,6 +79,7 @@ class ChangeRequest:
     liked: bool
     must_commit: bool = True
     cache_result: LikeResult | None = None
+    applied: LikeResult | None = None
     urgent: bool = False
 
 
@@ -150,6 +154,8 @@ async def set_committed(
     request = ChangeRequest(item, user, liked)
     for _ in range(3):
         change, known = await set_in_group(io, shard, known, request, join)
+        if change.outcome is Outcome.LOCKED:
+            change = await _wait_for_lock(io, shard, request, change, join)
         result = change.result
         if change.outcome is Outcome.RETRY:
             change, known = await _retry_rejected(io, shard, known, request, join)
@@ -188,6 +194,21 @@ async def _retry_rejected(
     return change, known
 
 
+async def _wait_for_lock(
+    io: Port, shard: Shard, request: ChangeRequest, change: ChangeResult, join: Join
+) -> ChangeResult:
+    """Ask later groups to commit an applied change, so that no other caller waits for its lock."""
+    again = replace(request, applied=change.result)
+    deadline = io.now() + shard.options.commit_wait
+    while change.outcome is Outcome.LOCKED and io.now() < deadline:
+        await io.sleep(0.1)
+        try:
+            change = await join(again)
+        except TimeoutError:
+            break
+    return change
+
+
 async def set_all(
     io: Port, shard: Shard, known: ShardEpoch | None, requests: Sequence[ChangeRequest]
 ) -> tuple[list[ChangeResult], Claimed | None, ShardEpoch | None]:
@@ -199,13 +220,14 @@ async def set_all(
     """
     by_item: dict[str, list[int]] = {}
     for n, request in enumerate(requests):
-        by_item.setdefault(request.item, []).append(n)
+        if request.applied is None:
+            by_item.setdefault(request.item, []).append(n)
     parts = [
         (item, indexes[start : start + MAX_CHANGES_PER_CALL])
         for item, indexes in by_item.items()
         for start in range(0, len(indexes), MAX_CHANGES_PER_CALL)
     ]
-    results = [COLD] * len(requests)
+    results = [ChangeResult(_APPLIED, result=r.applied) if r.applied else COLD for r in requests]
     needs_claim, items = (
         any(request.must_commit for request in requests),
         claimable(shard, requests),
@@ -387,6 +409,8 @@ def classify(
     entry = flush.versions[request.item].get(field_of(request.user))
     if done.orphans and request.item in map(store.item_key, done.orphans):
         return ChangeResult(Outcome.GONE)
+    if done.locked and request.item in map(store.item_key, done.locked):
+        return ChangeResult(Outcome.LOCKED)
     if entry is None:
         return _ABSENT if journal.whole else _LATER
     if entry != version and read_version(entry)[1] < read_version(version)[1]:

@@ -6,10 +6,8 @@ import logging
 from collections.abc import Callable, Collection, Container, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import chain
 from typing import Final
 
-from fencepost._core import commands
 from fencepost._core.keys import field_of, user_of
 from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
@@ -20,9 +18,10 @@ from fencepost.journal.scripts import Claimed, Closed, Journal
 from fencepost.journal.stalls import record_stall
 from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
+from fencepost.likes.protocol.acks import ItemAck, acknowledge
 from fencepost.likes.protocol.marks import add_marks
 from fencepost.likes.protocol.shard import Shard
-from fencepost.likes.store import Change, Committed, DeadLetter, ItemBatch, LikeStore
+from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, ItemBatch, LikeStore
 from fencepost.observe import Flushed, FlushRefused, SetAside
 
 log = logging.getLogger("fencepost.likes")
@@ -33,7 +32,6 @@ _ADVICE: Final = {
     "full": "There is no room for more dead letters, so they stay in the journal. Fix the cause, "
     "or replay or discard dead letters",
 }
-_MAX_EVICTIONS: Final = 2_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,17 +147,21 @@ async def flush_batch(
                 read_batch(store, item, journal, 0.0 if item in urgent else grace)
                 for item, journal in by_item.items()
             ]
-            done = await io.call(
-                store.commit, shard.shard_id, int(known.epoch), claimed.fence, batches
+            done = await shard.commit(
+                io, store, CommitRequest(shard.shard_id, int(known.epoch), claimed.fence, batches)
             )
         if done.refused:
             if listener is not None:
                 listener(FlushRefused(shard.name, shard.shard_id.shard, done.refused))
             known, claimed = None if done.refused == "epoch" else known, None
             continue
+        locked = 0
+        for item in map(store.item_key, done.locked):  # Its claim makes it due again later.
+            locked += len(by_item[item].entries)
+            by_item[item] = Journal(False, ())
         kept = sum(rejected.kept for rejected in done.poison)
         report = FlushReport(
-            entries, done.changed, len(done.orphans), kept, len(done.poison) - kept
+            entries, done.changed, len(done.orphans), kept, len(done.poison) - kept + locked
         )
         flush = FlushedBatch(report, by_item, done)
         on_commit(flush)
@@ -209,30 +211,19 @@ async def _acknowledge(
     # An item with a rejected change keeps its age, and its retries are spaced out.
     retried = {store.item_key(change.item) for change in flush.done.poison if not change.kept}
     delay_ms = milliseconds(options.flush_delay)
-    calls = {
-        item: shard.scripts.ack(
-            shard.item_keys(item),
-            (
-                known.epoch,
-                item,
-                "1" if item in orphans else "0",
-                claimed.at_ms if journal.whole and item not in retried else "",
-                # The unclaimed rest of a journal is overdue.
-                max(delay_ms, _RETRY_MS) if item in retried else delay_ms * journal.whole,
-                milliseconds(options.ttl),
-                milliseconds(options.max_age),
-                milliseconds(options.missing_ttl),
-                fence,
-                *chain.from_iterable(_settled_entries(store, item, journal, flush.done.poison)),
-            ),
-            known.server,
+    acks = [
+        ItemAck(
+            item,
+            "1" if item in orphans else "0",
+            str(claimed.at_ms) if journal.whole and item not in retried else "",
+            # The unclaimed rest of a journal is overdue.
+            str(max(delay_ms, _RETRY_MS) if item in retried else delay_ms * journal.whole),
+            _settled_entries(store, item, journal, flush.done.poison),
         )
         for item, journal in flush.journals.items()
         if journal.whole or journal.entries
-    }
-    for item, reply in zip(calls, await io.all([*calls.values()]), strict=True):
-        if isinstance(reply, s.Acked):
-            await evict_excess(io, shard, item, reply.fields)
+    ]
+    await acknowledge(io, shard, known, fence, acks)
 
 
 def _settled_entries(
@@ -288,18 +279,3 @@ async def handle_rejections(io: Port, shard: Shard, done: Committed) -> None:
     # Without room for its dead letters, an item could not be loaded again, so it keeps its header.
     items = {change.item for change in dead} - {change.item for change in overflow}
     await io.all([shard.invalidate_call(item) for item in sorted(map(shard.store.item_key, items))])
-
-
-async def evict_excess(io: Port, shard: Shard, item: str, fields: int) -> None:
-    """Evict random user states if the header has more than ``pairs_max`` fields.
-
-    Tracking recency instead would cost a write per read. The work per call is bounded, and later
-    loads and flushes evict the rest.
-    """
-    if fields <= shard.options.pairs_max:
-        return
-    surplus = min(fields - shard.options.pairs_max, _MAX_EVICTIONS)
-    header = shard.keys.header(item)
-    victims = await io.run(commands.read("HRANDFIELD", header, surplus)) or ()
-    keys = (header, shard.keys.journal(item))
-    await io.run(shard.scripts.evict(keys, [field.decode() for field in victims]))

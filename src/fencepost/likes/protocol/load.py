@@ -25,7 +25,8 @@ from fencepost.journal.protocol import ShardEpoch, max_items
 from fencepost.journal.scripts import Closed
 from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
-from fencepost.likes.protocol.flush import evict_excess, flush_batch
+from fencepost.likes.protocol.acks import evict_excess
+from fencepost.likes.protocol.flush import flush_batch
 from fencepost.likes.protocol.shard import Shard, unknown_item
 from fencepost.likes.store import LikeStore, Snapshot, SnapshotRequest, batch_method
 from fencepost.observe import ColdLoad, DirtyDrain

@@ -6,17 +6,23 @@ from collections.abc import Awaitable, Callable, MutableSequence
 from dataclasses import dataclass, field
 
 from fencepost._core.keys import LikeShard
+from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost.errors import UnknownItem
 from fencepost.journal.protocol import ShardEpoch, ShardId
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.scripts import DELETED, SCRIPTS, Invalidated, Scripts
-from fencepost.likes.store import LikeStore
+from fencepost.likes.store import CommitRequest, Committed, LikeStore
 from fencepost.observe import Hook, OnceAMinute
 
 KnownEpochs = MutableSequence[ShardEpoch | None]
 """The last known epoch of each shard, by shard number. None means that it must be opened."""
 SharedLoad = Callable[[ShardEpoch, str, str | None], Awaitable[ShardEpoch | None]]
+
+
+def commit_directly(io: Port, store: LikeStore, request: CommitRequest) -> Awaitable[Committed]:
+    """Commit a batch in a transaction of its own, which waits for locked rows."""
+    return io.call(store.commit, *request)
 
 
 @dataclass(slots=True)
@@ -57,6 +63,7 @@ class Shard:
         shared_load: Loads (epoch, item, user) in a batch with concurrent callers. If None, each
             caller loads separately.
         shared_open: Opens the shard once for concurrent callers. If None, each caller opens it.
+        commit: Passes a claimed batch to the store. ``shared.py`` has the alternatives.
     """
 
     name: str
@@ -77,6 +84,9 @@ class Shard:
     shared_open: Callable[[], Awaitable[ShardEpoch | None]] | None = field(
         default=None, compare=False, repr=False
     )
+    commit: Callable[[Port, LikeStore, CommitRequest], Awaitable[Committed]] = field(
+        default=commit_directly, compare=False, repr=False
+    )
     feature: str = field(default="likes", init=False, compare=False, repr=False)
 
     @property
@@ -85,7 +95,7 @@ class Shard:
         return f"{self.keys.tag}:M"
 
     def item_keys(self, item: str) -> tuple[str, ...]:
-        """Return all keys that hold state of an item, in the order of ack.lua and forget.lua."""
+        """Return all keys that hold state of an item, in the order of forget.lua."""
         keys = self.keys
         header, journal, tokens = keys.header(item), keys.journal(item), keys.tokens(item)
         return keys.epoch_record, header, journal, keys.due, keys.since, tokens

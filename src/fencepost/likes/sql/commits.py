@@ -22,10 +22,12 @@ from fencepost.likes.sql import dead_letters
 from fencepost.likes.sql.epochs import scope_of
 from fencepost.likes.sql.flush import BatchWriter
 from fencepost.likes.sql.foreign_keys import Changes
+from fencepost.likes.sql.grouped import GroupWriter
 from fencepost.likes.sql.isolation import FatalSteps, Isolation, ItemChange, by_item
+from fencepost.likes.sql.row_locks import LockedItems
 from fencepost.likes.sql.tables import LikeTables
-from fencepost.likes.store import Committed, DeadLetter, Ids, ItemBatch
-from fencepost.sql import failures
+from fencepost.likes.store import CommitRequest, Committed, DeadLetter, Ids, ItemBatch
+from fencepost.sql import dialects, failures
 from fencepost.sql import fence as fencing
 from fencepost.sql.controls import TransactionLost
 from fencepost.sql.transactions import Work, not_applied
@@ -43,6 +45,8 @@ class Commits:
         self._tables, self._writer, self._ids = tables, writer, ids
         self._transact, self._autocommit = transact, autocommit
         self._policy = FailurePolicy()
+        self._groups = GroupWriter(tables, writer, ids)
+        self._locked = LockedItems(tables)
 
     async def commit(
         self, shard: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
@@ -66,6 +70,23 @@ class Commits:
                 raise
         self.record_success(batches, result.changed)
         return result
+
+    async def commit_unlocked(
+        self, shard: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+    ) -> Committed:
+        """Implement ``LikeStoreExtensions.commit_unlocked``."""
+        commit = partial(self.commit, shard, epoch, fence)
+        return await self._locked.commit(batches, commit, self._transact)
+
+    async def commit_many(self, requests: Sequence[CommitRequest]) -> list[Committed | None]:
+        """Implement ``LikeStoreExtensions.commit_many``."""
+        with dialects.brief_lock_waits():
+            results: list[Committed | None] = await self._transact(
+                partial(self._groups.commit, requests)
+            )
+        batches = [batch for request in requests for batch in request.batches]
+        self.record_success(batches, sum(done.changed for done in results if done))
+        return results
 
     def record_success(self, batches: Sequence[ItemBatch], changed: int) -> None:
         """Count a commit as evidence that the database works, if it has inserted a row."""

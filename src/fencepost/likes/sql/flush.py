@@ -62,6 +62,7 @@ class BatchWriter:
         self._ids = ids
         self._needs_mysql_check = dialects.is_mysql(tables.dialect)
         self._postgres = reads.postgres
+        self.uses_arrays = reads.postgres is not None
         # A set-based statement cannot include values that SQLAlchemy computes for each row.
         self._set_based = not tables.has_python_defaults
         self.single_statement = (
@@ -112,13 +113,13 @@ class BatchWriter:
         }
         skipped = sum(len(batch.changes) - len(fresh[batch.item]) for batch in batches)
         if isolate is None:
-            new_versions = self._new_versions(scope, batches, committed)
+            new_versions = self.new_versions(scope, batches, committed)
             done = Committed(changed=self.apply(connection, fresh, new_versions))
             dead_letters.supersede(connection, self._ids, shard.scope, fresh)
         else:
             done = isolate(connection, fresh)
             settled = [_before_retries(batch, done.poison) for batch in batches]
-            _write_versions(connection, self._new_versions(scope, settled, committed))
+            _write_versions(connection, self.new_versions(scope, settled, committed))
         rejected = done.poison
         if skipped:
             rejected += dead_letters.recorded_earlier(
@@ -289,7 +290,7 @@ class BatchWriter:
         ordered = sorted(change.version for changes in batches for change in changes)
         return {version: now + index * _MICROSECOND for index, version in enumerate(ordered)}
 
-    def _new_versions(
+    def new_versions(
         self, scope: str, batches: Sequence[ItemBatch], committed: Mapping[Id, Version]
     ) -> list[dict[str, Any]]:
         """Return version rows for the items whose entire journal is in this batch.

@@ -38,6 +38,7 @@ from fencepost.likes.sql.effects import NoEffect
 from fencepost.likes.sql.ids import array_element_type
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.store import Change, Id
+from fencepost.sql.dialects import lock_wait_parameters
 
 
 class PostgresBatches:
@@ -159,7 +160,7 @@ class Precompiled:
             )
             self._constants = compiled.params  # Set first, for threads that find it compiled.
             self._compiled = compiled
-        values: Any = {**self._constants, **parameters}
+        values: Any = {**self._constants, **lock_wait_parameters(), **parameters}
         if (names := compiled.positiontup) is not None:  # The driver takes positional parameters.
             values = tuple([values[name] for name in names])
         return connection.exec_driver_sql(compiled.string, values).one()

@@ -18,6 +18,7 @@ from fencepost.likes.sql.maintenance import Maintenance
 from fencepost.likes.sql.reads import Reads
 from fencepost.likes.sql.tables import LikeTables, TableOptions
 from fencepost.likes.store import (
+    CommitRequest,
     Committed,
     Cursor,
     DeadLetter,
@@ -150,6 +151,16 @@ class SqlLikes(_StoreBase):
     def snapshot_many(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
         """Read several items in one snapshot. Return a result per request, in order."""
         return self._snapshots(requests)
+
+    def commit_many(self, requests: Sequence[CommitRequest]) -> list[Committed | None]:
+        """Commit the batches of several shards in one transaction. None means "not applied"."""
+        return run_sync(self._commits.commit_many(requests))
+
+    def commit_unlocked(
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+    ) -> Committed:
+        """Commit a batch, without the items whose rows another transaction keeps locked."""
+        return run_sync(self._commits.commit_unlocked(place, epoch, fence, batches))
 
     def scan_likers(self, item: Id, limit: int, after: Id | None) -> list[Id]:
         """Return up to ``limit`` of an item's likers that follow ``after``, in order of id."""
@@ -317,6 +328,16 @@ class AsyncSqlLikes(_StoreBase):
     async def snapshot_many(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
         """Read several items in one snapshot. Return a result per request, in order."""
         return await self._snapshots(requests)
+
+    async def commit_many(self, requests: Sequence[CommitRequest]) -> list[Committed | None]:
+        """Commit the batches of several shards in one transaction. None means "not applied"."""
+        return await self._commits.commit_many(requests)
+
+    async def commit_unlocked(
+        self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
+    ) -> Committed:
+        """Commit a batch, without the items whose rows another transaction keeps locked."""
+        return await self._commits.commit_unlocked(place, epoch, fence, batches)
 
     async def scan_likers(self, item: Id, limit: int, after: Id | None) -> list[Id]:
         """Return up to ``limit`` of an item's likers that follow ``after``, in order of id."""

@@ -1,0 +1,135 @@
+"""Transactions that several shards share, and flushes beside a locked row."""
+
+import asyncio
+import time
+
+import pytest
+import sqlalchemy
+
+from fencepost.likes import SqlLikes
+from fencepost.likes.sql import grouped
+from fencepost.likes.store import Change, CommitRequest, Committed, ItemBatch, ShardId
+from fencepost.sql import dialects
+from support.until import until
+from support.worlds.likes import TABLES, activities, add_item, drifted, metadata, must_fail, rows_of
+
+SHARDS = [ShardId("likes:test", number, 5) for number in range(5)]
+SLOW = [pytest.param(kind, marks=pytest.mark.extended) for kind in ("mariadb", "mysql")]
+on_servers = pytest.mark.parametrize("store", ["postgres", *SLOW], indirect=True)
+
+
+@pytest.fixture(params=["sqlite", "postgres", *SLOW])
+def store(request):
+    """A store with the items 1 to 4."""
+    engine = sqlalchemy.create_engine(request.getfixturevalue(f"{request.param}_url"))
+    metadata.create_all(engine)
+    store = SqlLikes(engine, **TABLES)
+    store.create_tables()
+    for item in range(1, 5):
+        add_item(engine, item)
+    yield store
+    engine.dispose()
+
+
+def change(item, *, liked, seq, fence, epoch=1):
+    """Return ann's change to an item. Each item has its own shard."""
+    batch = ItemBatch(item, True, (Change("ann", liked, (epoch, seq)),))
+    return CommitRequest(SHARDS[item - 1], epoch, fence, [batch])
+
+
+def each_shard_is_checked(store):
+    for shard in SHARDS:
+        store.raise_epoch(shard, store.epoch(shard), 1)
+    first = store.commit_many([change(item, liked=True, seq=5, fence=5) for item in range(1, 5)])
+    assert first == [Committed(changed=1)] * 4
+    results = store.commit_many(
+        [
+            change(1, liked=False, seq=6, fence=6),
+            change(2, liked=False, seq=6, fence=4),
+            change(3, liked=False, seq=6, fence=6, epoch=2),
+            change(4, liked=False, seq=4, fence=6),
+        ]
+    )
+    assert [rows_of(store.engine, item) for item in range(1, 5)] == [set(), *[{"ann"}] * 3]
+    assert results == [Committed(changed=1), Committed("fence"), Committed("epoch"), None]
+    orphan = change(5, liked=True, seq=1, fence=1)
+    assert store.commit_many([orphan]) == [None]
+    assert store.commit(*orphan).orphans == (5,)
+    assert drifted(store.engine) == []
+
+
+def test_shared_transaction_checks_each_shard(store):
+    each_shard_is_checked(store)
+
+
+@pytest.mark.parametrize("store", ["sqlite"], indirect=True)
+@pytest.mark.parametrize(("check", "passes"), [("outdated", ""), ("is_new", True)])
+def test_control_unchecked_shard_undoes_a_newer_like(store, monkeypatch, check, passes):
+    monkeypatch.setattr(grouped, check, lambda *_: passes)
+    with must_fail():
+        each_shard_is_checked(store)
+
+
+@pytest.mark.parametrize("failing", [False, True])
+async def test_committed_likes_of_many_shards_share_transactions(open_likes, engine, failing):
+    shared = []
+
+    class Store(SqlLikes):
+        def commit_many(self, requests):
+            shared.append(len(requests))
+            results = super().commit_many(requests)
+            if failing:
+                raise ConnectionError("the reply to COMMIT was lost")
+            return results
+
+    items = [add_item(engine, item) for item in range(2, 18)]
+    likes = open_likes(Store(engine, **TABLES), shards=8)
+    await likes.status_many(items)
+    group = likes.api._transactions  # Make it wait for a second shard, however the callers arrive.
+    if hasattr(group, "_last"):
+        group._last.expected, group._last.until = 2, time.monotonic() + 60
+    for user in map(str, range(100)):
+        await asyncio.gather(*(likes.like(item, user, durability="committed") for item in items))
+        assert all(user in rows_of(engine, item) for item in items)
+        if shared:
+            break
+    assert shared
+    assert drifted(engine) == []
+
+
+def lock_item_1(connection):
+    connection.execute(activities.select().where(activities.c.id == 1).with_for_update())
+
+
+@on_servers
+async def test_locked_row_does_not_stall_other_items(store, open_likes, caplog):
+    likes = open_likes(store, shards=1)
+    for item in (1, 2):
+        await likes.like(item, "ann")
+    with store.engine.begin() as connection:
+        lock_item_1(connection)
+        waiting = asyncio.ensure_future(likes.like(1, "bob", durability="committed"))
+        draining = asyncio.ensure_future(likes.drain(60))
+        await until(lambda: rows_of(store.engine, 2) == {"ann"})
+        await likes.like(3, "bob", durability="committed")
+        assert rows_of(store.engine, 3) == {"bob"}
+        assert not waiting.done()
+    assert (await waiting).changed
+    assert rows_of(store.engine, 1) == {"ann", "bob"}
+    assert await draining == 0
+    assert "has locked the row of item 1" in caplog.text
+
+
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+async def test_control_waiting_for_a_locked_row_stalls_its_batch(store, open_likes, monkeypatch):
+    monkeypatch.setattr(dialects, "LOCK_WAIT", "10ms")
+    monkeypatch.delattr(SqlLikes, "commit_unlocked")
+    likes = open_likes(SqlLikes(store.engine, **TABLES), shards=1)
+    for item in (1, 2):
+        await likes.like(item, "ann")
+    with store.engine.begin() as connection:
+        lock_item_1(connection)
+        draining = asyncio.ensure_future(likes.drain(60))
+        await until(lambda: likes.api.stats()["failures"])
+        assert rows_of(store.engine, 2) == set()
+    assert await draining == 0
