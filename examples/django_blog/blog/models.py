@@ -4,6 +4,7 @@ from django.db.models.signals import post_delete, post_save
 from django.dispatch import receiver
 
 from fencepost.integrations.django.fields import LikeCountField
+from fencepost.integrations.django.models import AbstractLike
 
 
 class Post(models.Model):
@@ -20,7 +21,7 @@ class Comment(models.Model):
     text = models.CharField(max_length=280)
 
 
-class Like(models.Model):
+class Like(AbstractLike):
     post = models.ForeignKey(Post, models.CASCADE)
     visitor = models.UUIDField()
 

@@ -81,6 +81,23 @@ def test_its_own_tests_pass(manage):
     assert manage("test", "blog").wait(100) == 0
 
 
+def test_project_in_the_guide(tmp_path):
+    guide = (MANAGE.parents[2] / "docs" / "django-likes.md").read_text()
+    (tmp_path / "blog").mkdir()
+    (tmp_path / "blog" / "__init__.py").touch()
+    for name, code in re.findall(r"```py\w*\n# (\S+)\n(.*?)```", guide, re.DOTALL):
+        (tmp_path / name).write_text(code)
+    (tmp_path / "full.py").write_text(
+        "from settings import *\n"
+        f"FENCEPOST['LOCATION'] = 'unix://{tmp_path}/absent'\n"
+        "INSTALLED_APPS += ['django.contrib.auth', 'django.contrib.contenttypes']\n"
+        "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'db'}}"
+    )
+    command = [sys.executable, "-mdjango", "test", "--settings=full", "blog.tests", "blog.views"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=200)
+    assert (result.returncode, "Ran 1 test" in result.stderr) == (0, True), result.stderr
+
+
 class TestDeployed:
     @pytest.fixture
     def redis(self):
@@ -104,7 +121,14 @@ class TestDeployed:
     def browse(self, manage, redis):
         """A function that opens a session on the site, which runs under gunicorn."""
         path = redis.home / "web"
-        options = ("--preload", "--workers=2", "--threads=4", "--timeout=0", "--keep-alive=0")
+        options = (
+            "--preload",
+            "--no-control-socket",
+            "--workers=2",
+            "--threads=4",
+            "--timeout=0",
+            "--keep-alive=0",
+        )
         web = manage(
             *options,
             f"--bind=unix:{path}",

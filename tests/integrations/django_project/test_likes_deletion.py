@@ -9,7 +9,7 @@ from fencepost import Unavailable
 from fencepost.integrations.django import like_signals
 from fencepost.integrations.django.likes import get_likes, store_of
 from fencepost.likes import LikeStatus
-from integrations.django_project.forum.models import Comment, Guest, Member, Post
+from integrations.django_project.forum.models import Comment, Guest, Heart, Member, Photo, Post
 from integrations.django_project.like_site import (
     counts,
     liked_post,
@@ -131,3 +131,26 @@ def test_deletion_and_page_during_an_outage(monkeypatch):
     assert in_transaction == {False}
     until_sync(lambda: not likes._cleanup.thread.running, timeout=60)
     assert counts(post) == (1, 1, 1)
+
+
+@on_every_database
+def test_like_rows_can_be_edited():
+    likes, photo = get_likes("photos"), Photo.objects.create()
+    assert not hasattr(Heart.objects, "delete")
+    for change, count in [
+        (lambda: Heart.objects.bulk_create(Heart(photo=photo, user=u) for u in "abc"), 3),
+        (lambda: photo.heart_set.create(user="d"), 4),
+        (lambda: Heart.objects.get(user="a").delete(), 3),
+        (lambda: photo.heart_set.exclude(user="b").delete(), 1),
+    ]:
+        change()
+        assert likes.status(photo.pk).count == Photo.objects.get().hearts == count
+    post, (ann, bob) = liked_post(), members(2)
+    for change, count in [
+        (lambda: post.fans.add(ann, bob), 2),
+        (lambda: ann.post_set.remove(post), 1),
+        (lambda: post.fans.set([ann]), 1),
+        (ann.post_set.clear, 0),
+    ]:
+        change()
+        assert counts(post) == (count,) * 3

@@ -10,7 +10,7 @@ from typing import Any
 from django.apps import AppConfig
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
-from django.core.signals import request_started, setting_changed
+from django.core.signals import setting_changed
 from django.db.models.signals import post_migrate
 
 from fencepost.errors import Refused
@@ -32,7 +32,6 @@ class FencepostConfig(AppConfig):
         post_migrate.connect(create_tables, sender=self)
         like_signals.connect()
         setting_changed.connect(like_signals.connect)
-        request_started.connect(like_signals.forget_new_users)
 
 
 def check_settings(**_: object) -> list[Any]:

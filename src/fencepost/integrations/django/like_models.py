@@ -70,12 +70,23 @@ class LikeModels:
                 rows = self.items(batch).order_by(self.item_id.attname)
                 list(rows.select_for_update().values_list("pk"))
 
+    def recount(self, ids: Iterable[Any]) -> None:
+        """Set the counts of locked items to their numbers of rows."""
+        rows = self.likes().filter((self.item.attname, models.OuterRef(self.item_id.attname)))
+        for batch in batches(ids):
+            self.items(batch).update(**{self.count.attname: count_of(rows)})
+
     def add_to_counts(self, ids: Iterable[Any], change: int) -> None:
         """Add 1 or -1 to the items' counts, which stop at 0."""
         name = self.count.attname
         for batch in batches(ids):
             rows = self.items(batch).filter((f"{name}__gt", 0)) if change < 0 else self.items(batch)
             rows.update(**{name: Coalesce(name, 0) + change})
+
+
+def count_of(rows: Any) -> Any:
+    """Return a subquery that counts a queryset."""
+    return models.Subquery(rows.values_list(models.Func(models.Value(1), function="COUNT")))
 
 
 def batches(values: Iterable[T]) -> Iterator[list[T]]:

@@ -1,4 +1,4 @@
-"""Keeps likes right when the ORM deletes items and users.
+"""Keeps likes right when the ORM deletes items and users, or changes like rows.
 
 Django applies ``on_delete`` as usual. The receivers lock rows and adjust counts in the same
 transaction, and Redis is updated only after the commit. The like model itself has no receiver, so
@@ -11,21 +11,26 @@ Django still deletes an item's likes with one statement.
 from __future__ import annotations
 
 import contextlib
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections, models
-from django.db.models.signals import post_delete, post_save, pre_delete
+from django.db import models, transaction
+from django.db.models.signals import m2m_changed, post_delete, post_save, pre_delete
 
 from fencepost.integrations.django.clients import project_settings
+from fencepost.integrations.django.fields import LikeCountField
 from fencepost.integrations.django.like_models import LikeModels
+from fencepost.integrations.django.transactions import Transaction, open_transaction
 
 _CASCADES: Final = (models.CASCADE, getattr(models, "DB_CASCADE", models.CASCADE))
 _receivers: Final = contextlib.ExitStack()
+_schemas: Final[list[LikeModels]] = []
+_new_users: Final[WeakKeyDictionary[Transaction, set[tuple[str, Any]]]] = WeakKeyDictionary()
 
 
 @dataclass
@@ -36,7 +41,7 @@ class Deletions:
         name: The like cache.
         items: Deleted items.
         users: Deleted users.
-        changed: Items that the deleted users liked.
+        changed: Other items whose like rows have changed.
     """
 
     name: str
@@ -56,12 +61,18 @@ def connect(setting: str = "FENCEPOST", **_: object) -> None:
     if setting != "FENCEPOST":
         return
     _receivers.close()
+    _schemas.clear()
     with contextlib.suppress(ImproperlyConfigured):  # The system check reports it.
         for schema in map(LikeModels, project_settings().get("LIKES", ())):
+            _schemas.append(schema)
             _listen(pre_delete, schema, schema.item, _before_item_delete)
             _listen(post_delete, schema, schema.item, _after_item_delete)
             if not schema.user.is_relation:
                 continue
+            if isinstance(schema.count, LikeCountField):  # Other projects adjust counts themselves.
+                receiver = partial(_on_m2m_change, schema)
+                m2m_changed.connect(receiver, schema.model, weak=False)
+                _receivers.callback(m2m_changed.disconnect, receiver, schema.model)
             _listen(post_save, schema, schema.user, _after_user_save)
             if schema.user.remote_field.on_delete is not models.DO_NOTHING:
                 _listen(pre_delete, schema, schema.user, _before_user_delete)
@@ -148,18 +159,52 @@ def schedule(connection: Any, deletions: Deletions) -> None:
     connection.on_commit(deletions)
 
 
-def new_users(connection: Any) -> deque[tuple[str, Any]]:
-    """Return the (like cache, user) pairs that the connection's transaction may have created."""
-    users: deque[tuple[str, Any]] = vars(connection).setdefault("_new_likers", deque(maxlen=1000))
-    return users
+@contextlib.contextmanager
+def changing_likes(
+    model: Any, using: str, objects: Sequence[Any] = (), rows: Any = None
+) -> Iterator[None]:
+    """Lock the items of like objects and of a queryset, and recount them after the block."""
+    affected = []
+    for schema in _schemas:
+        if issubclass(model, schema.model) and using == schema.using:
+            key = schema.item.attname
+            items = {schema.item.to_python(getattr(each, key)) for each in objects}
+            if rows is not None:
+                items.update(rows.using(using).values_list(key, flat=True))
+            affected.append((schema, items - {None}))
+    with transaction.atomic(using):
+        for schema, items in affected:
+            schema.lock_items(items)
+        yield
+        for schema, items in affected:
+            schema.recount(items)
+            after_commit(schema, changed=items)
+
+
+def _on_m2m_change(
+    schema: LikeModels, instance: Any, action: str, pk_set: Any, using: str, **_: object
+) -> None:
+    if using != schema.using:
+        return
+    if action.startswith("post_"):
+        items = vars(instance).pop(f"_liked_{schema.name}")
+        schema.recount(items)
+        after_commit(schema, changed=items)
+        return
+    items = set()
+    if isinstance(instance, schema.item.related_model):
+        items.add(_id(schema.item, instance))
+    if isinstance(instance, schema.user.related_model):
+        items |= lock_liked_items(schema, _id(schema.user, instance)) if pk_set is None else pk_set
+    schema.lock_items(items)
+    vars(instance)[f"_liked_{schema.name}"] = items
+
+
+def new_users(schema: LikeModels) -> set[tuple[str, Any]]:
+    """Return the (like cache, user) pairs that the caller's transaction has created."""
+    current = open_transaction(schema.connection)
+    return set() if current is None else _new_users.setdefault(current, set())
 
 
 def _after_user_save(schema: LikeModels, instance: Any) -> None:
-    if schema.connection.in_atomic_block:
-        new_users(schema.connection).append((schema.name, _id(schema.user, instance)))
-
-
-def forget_new_users(**_: object) -> None:
-    """Start a request without the new users of earlier transactions."""
-    for connection in connections.all(initialized_only=True):
-        new_users(connection).clear()
+    new_users(schema).add((schema.name, _id(schema.user, instance)))

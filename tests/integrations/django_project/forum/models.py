@@ -3,6 +3,7 @@ import uuid
 from django.db import models
 
 from fencepost.integrations.django.fields import LikeCountField
+from fencepost.integrations.django.models import AbstractLike
 
 
 class Member(models.Model):
@@ -39,7 +40,7 @@ class Photo(models.Model):
     hearts = models.IntegerField(default=0, db_column="heart_total")
 
 
-class Heart(models.Model):
+class Heart(AbstractLike):
     id = models.UUIDField(primary_key=True, default=uuid.uuid4)
     photo = models.ForeignKey(Photo, models.CASCADE)
     user = models.CharField(max_length=20)

@@ -71,6 +71,8 @@ class Cleanup:
             await likes._forget_user(io, store.user_id(user))
         for batch in batches(items | _keys(store.item_key, deletions.changed)):
             await self._invalidate(batch, items)
+        if not items and not users:
+            return
         shard_id = likes._shards[0].shard_id
         letters = await io.call(store.poison, shard_id, MAX_DEAD_LETTERS)
         for item_id in deletions.items & {letter.item for letter in letters}:

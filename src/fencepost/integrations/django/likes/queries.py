@@ -7,9 +7,9 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from django.conf import settings
-from django.db.models import Exists, F, Func, OuterRef, Q, Subquery, Value
+from django.db.models import Exists, F, OuterRef, Q, Value
 
-from fencepost.integrations.django.like_models import LikeModels, batches
+from fencepost.integrations.django.like_models import LikeModels, batches, count_of
 from fencepost.likes import LikeStatus
 from fencepost.likes.store import NO_TIME, Cursor, Id, Like, Listed
 
@@ -36,7 +36,7 @@ def statuses(schema: LikeModels, pending: Pending, user: Id | None) -> dict[Id, 
         if not changes:
             continue
         # One statement reads the count and the rows, so a concurrent flush is not counted twice.
-        saved = Subquery(likes_by([*changes]).values_list(Func(Value(1), function="COUNT")))
+        saved = count_of(likes_by([*changes]))
         for count, rows, liked in schema.items([item]).values_list(
             schema.count.attname, saved, has_row
         ):

@@ -82,7 +82,7 @@ class TransactionLikes(Likes):
         item, user = self._item_id(item), store.user_id(store.user_key(user))
         if not (
             item in self._deferred()  # Changes to one item must stay in order.
-            or (self.name, user) in new_users(store.schema.connection)
+            or (self.name, user) in new_users(store.schema)
             or (durability == "committed" and self._may_hold_locks([item]))
         ):
             with contextlib.suppress(WouldBlock, UnknownItem):
