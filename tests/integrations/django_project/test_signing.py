@@ -39,3 +39,10 @@ def test_secret_key_rotation(cache, configure):
     assert cache.get_many(["old", "new"]) == {"old": "a", "new": "b"}
     configure(SECRET_KEY_FALLBACKS=[])
     assert cache.get_many(["old", "new"]) == {"new": "b"}
+
+
+def test_add_respects_a_value_that_was_signed_with_a_newer_key(cache, configure):
+    configure(SECRET_KEY="second", SECRET_KEY_FALLBACKS=["first"])
+    assert cache.add("mutex", "new process")
+    configure(SECRET_KEY="first", SECRET_KEY_FALLBACKS=[])
+    assert (cache.add("mutex", "old process"), cache.get("mutex")) == (False, None)

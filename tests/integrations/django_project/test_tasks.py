@@ -5,11 +5,13 @@ from datetime import timedelta
 import pytest
 from django.conf import settings
 from django.core.management import CommandError
-from django.db import transaction
+from django.db import connections, transaction
+from django.db.backends.signals import connection_created
 from django.utils import timezone
 
 from fencepost import Refused, Unavailable
 from fencepost.integrations.django import outbox
+from fencepost.integrations.django.tasks import cron
 from fencepost.integrations.django.tasks.framework import exceptions, signals, task_backends
 from fencepost.jobs import Backoff, JobFailed
 from fencepost.testing import DueJobs
@@ -229,3 +231,56 @@ def test_outbox_accepts_tasks_while_the_server_is_down(database, configure, work
         server.restart()
         work()
         assert (status(result), tasks.calls) == ("SUCCESSFUL", ["outbox"])
+
+
+def test_dead_jobs_and_logs_name_their_task(work, caplog):
+    failing = [tasks.fail_until.enqueue(9).task, tasks.unserializable.enqueue().task]
+    work()
+    names = {task.module_path for task in failing}
+    assert {job.task for job in queue().dead.list()} == names
+    logged = [record.getMessage() for record in caplog.records if "fencepost" in record.name]
+    assert all(name in str(logged) for name in names)
+
+
+@pytest.mark.parametrize("lacks", ["task", "parameter"])
+def test_old_worker_leaves_a_new_task_to_a_new_one(monkeypatch, lacks):
+    result = tasks.echo.enqueue(value=1)
+    with monkeypatch.context() as old_code:
+        old_code.delattr(tasks, "echo") if lacks == "task" else old_code.setattr(
+            tasks, "echo", tasks.join
+        )
+        with queue().worker() as worker:
+            until_sync(lambda: worker.counts["returned"])
+    assert (status(result), result.attempts) == ("READY", 0)
+    DueJobs(queue()).advance(minutes=1)
+    assert status(result) == "SUCCESSFUL"
+
+
+@sqlite_only
+@pytest.mark.parametrize(("max_age", "expected"), [(600, 1), (0, 3)])
+def test_conn_max_age(database, work, max_age, expected):
+    connections.settings["default"]["CONN_MAX_AGE"] = max_age
+    opened = []
+
+    def receiver(connection, **_):
+        opened.append(connection)
+
+    for _ in range(3):
+        tasks.join.enqueue()
+    connection_created.connect(receiver)
+    work("--concurrency=1")
+    assert len(opened) == expected
+    until_sync(lambda: opened[0].connection is None)
+
+
+def test_cron_runs_a_task(monkeypatch):
+    with pytest.raises(Refused, match="above @task"):
+        cron("@daily")(print)
+    cron("0 3 * * *", name="nightly")(tasks.unserializable)
+    [first] = queue().task("nightly").preview(1)
+    assert (first.hour, str(first.tzinfo)) == (3, settings.TIME_ZONE)
+    monkeypatch.setattr(queue(), "cron", lambda _, tz, **options: queue().every(1, **options))
+    assert cron("* * * * *", args=["scheduled"])(tasks.echo) is tasks.echo
+    tasks.echo.enqueue("sent")
+    with queue().worker():
+        until_sync(lambda: set(tasks.calls) == {"sent", "scheduled"})

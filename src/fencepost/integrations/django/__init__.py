@@ -5,6 +5,13 @@ The modules ``tasks``, ``outbox`` and ``likes`` have further dependencies and ar
 
 from fencepost.integrations.django.cache.backend import FencepostCache
 from fencepost.integrations.django.cache.raw import get_redis_connection
+from fencepost.integrations.django.cache.transition import TransitionCache
 from fencepost.integrations.django.clients import get_async_client, get_client
 
-__all__ = ["FencepostCache", "get_async_client", "get_client", "get_redis_connection"]
+__all__ = [
+    "FencepostCache",
+    "TransitionCache",
+    "get_async_client",
+    "get_client",
+    "get_redis_connection",
+]

@@ -71,7 +71,9 @@ def translate(error: errors.FencepostError, timed_out: bool = False) -> errors.F
         kind = ServerError
     if kind is None:
         return error
-    translated = (_TIMED_OUT.get(kind, kind) if timed_out else kind)(str(error))
+    translated: errors.FencepostError = (_TIMED_OUT.get(kind, kind) if timed_out else kind)(
+        str(error)
+    )
     vars(translated).update(vars(error))
     return translated
 

@@ -11,7 +11,6 @@ from typing import Any
 from django.conf import settings
 from django.utils.module_loading import import_string
 
-from fencepost import Client
 from fencepost.integrations.django.cache import protocol
 from fencepost.integrations.django.cache.base import (
     CacheBase,
@@ -137,7 +136,8 @@ class ExtraMethods(CacheBase):
         """
         name = f"django:{self.make_key(key, version)}"
         ttl = min(max(seconds(timeout or 10), 0.1), 86_400)  # A lease must be in this range.
-        lock = Client.lock(self._options.guard.wrap(self._client), name, ttl=ttl, max_hold=math.inf)
+        lock = self._client.lock(name, ttl=ttl, max_hold=math.inf)
+        lock._client = self._options.guard.wrap(self._client)  # noqa: SLF001
         return CacheLock(lock, blocking, blocking_timeout, thread_local)
 
 

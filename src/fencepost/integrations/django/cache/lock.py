@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import threading
 from datetime import timedelta
 from types import SimpleNamespace
-from typing import Self
+from typing import Any, Self
 
-from redis.exceptions import LockError, LockNotOwnedError
+from redis.exceptions import LockError, LockNotOwnedError, RedisError
 
 from fencepost.errors import LockTimeout
 from fencepost.lock import Lease, Lock
@@ -84,5 +85,63 @@ class CacheLock:
         return self
 
     @tracked_exit
+    def __exit__(self, *exc: object) -> None:
+        self.release()
+
+
+class DualLock:
+    """The lock of a ``TransitionCache``. It acquires the old backend's lock first."""
+
+    def __init__(self, old: Any, new: CacheLock) -> None:
+        self._old, self._new = old, new
+
+    @property
+    def lease(self) -> Lease:
+        """The lease of the new lock."""
+        return self._new.lease
+
+    def acquire(self, *args: Any, **kwargs: Any) -> bool:
+        """Acquire both locks and return True, or acquire neither."""
+        acquired = False
+        if self._old.acquire(*args, **kwargs):
+            try:
+                acquired = self._new.acquire(*args, **kwargs)
+                if acquired and not self._old.owned():  # It expired during the second wait.
+                    acquired = False
+                    self._new.release()
+            finally:
+                if not acquired:
+                    with contextlib.suppress(RedisError):
+                        self._old.release()
+        return acquired
+
+    def release(self) -> None:
+        """Release both locks, and raise ``LockNotOwnedError`` if one was lost."""
+        try:
+            self._new.release()
+        finally:
+            self._old.release()
+
+    def locked(self) -> bool:
+        """Return whether any process holds either lock."""
+        return bool(self._old.locked() or self._new.locked())
+
+    def owned(self) -> bool:
+        """Return whether the caller holds both locks."""
+        return bool(self._old.owned() and self._new.owned())
+
+    def reacquire(self) -> bool:
+        """Restart the old lock's timeout."""
+        return bool(self._old.reacquire() and self._new.reacquire())
+
+    def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
+        """Extend the old lock's timeout."""
+        return bool(self._old.extend(additional_time, replace_ttl) and self._new.reacquire())
+
+    def __enter__(self) -> Self:
+        if not self.acquire():
+            raise LockError(f"lock {self._old.name!r} was not free in time")
+        return self
+
     def __exit__(self, *exc: object) -> None:
         self.release()

@@ -264,7 +264,7 @@ async def mirror(
                 return
 
 
-def _remove(key: str, remember_ms: int = REMEMBER_MS, only_loaded: bool = False) -> Call[int]:
+def _remove(key: str, remember_ms: int = REMEMBER_MS, only_loaded: bool = False) -> Call[Any]:
     return REMOVE((key, changes.of_entry(key)), (remember_ms, int(only_loaded)))
 
 

@@ -12,7 +12,7 @@ from django.core.cache import caches
 from fencepost.integrations.django.errors import translating
 from fencepost.integrations.django.outages import Guard
 from fencepost.wire.cluster.slots import Slots
-from fencepost.wire.endpoint import replica_of
+from fencepost.wire.endpoint import Endpoint, replica_of
 from fencepost.wire.sync.connect import open_socket
 
 
@@ -32,13 +32,11 @@ class RawAccess:
 
     def get_client(self, write: bool = True) -> Any:
         """Return a shared redis-py client for the primary server. ``write`` is ignored."""
-        return _create(self._guard, **self._options)
+        return _create(self._guard, self._guard.client.endpoint, **self._options)
 
 
 @functools.cache
-def _create(guard: Guard, **options: Any) -> Any:
-    endpoint = guard.client.endpoint
-
+def _create(guard: Guard, endpoint: Endpoint, **options: Any) -> Any:
     class Connection(redis.Connection):
         """Connects as fencepost does, so that Sentinel, TLS and an embedded server all work."""
 

@@ -1,0 +1,242 @@
+"""Move a live site from another cache backend.
+
+Processes that still run the old settings see only the old cache. It therefore answers all reads until
+``switch()`` has copied it and has set a flag, which every process checks on each call. Changes and locks
+always go to both caches, the old one first.
+"""
+
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from functools import cached_property, partialmethod
+from typing import Any, Final
+
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.core.cache import caches
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.exceptions import ImproperlyConfigured
+from redis.exceptions import RedisError
+
+from fencepost.integrations.django.cache import protocol, sessions
+from fencepost.integrations.django.cache.backend import FencepostCache
+from fencepost.integrations.django.cache.base import Timeout, seconds
+from fencepost.integrations.django.cache.lock import DualLock
+from fencepost.integrations.django.cache.old_cache import OldCache, parse_key
+from fencepost.integrations.django.cache.protocol import MISSING, Expiry
+from fencepost.port import command, run_sync
+
+_READS: Final = (
+    "get_many", "has_key", "ttl", "pttl", "keys", "iter_keys", "scard", "smembers", "sismember",
+    "smismember", "srandmember", "sscan", "sscan_iter", "sdiff", "sinter", "sunion", "hlen", "hkeys",
+    "hexists",
+)  # fmt: skip
+_WRITES: Final = (
+    "set_many", "touch", "delete", "delete_many", "delete_pattern", "expire", "pexpire", "expire_at",
+    "pexpire_at", "persist", "sadd", "srem", "smove", "sdiffstore", "sinterstore", "sunionstore",
+    "hset", "hdel",
+)  # fmt: skip
+
+
+class TransitionCache(BaseCache):
+    """A ``FencepostCache`` that works together with the alias in ``OPTIONS["OLD_CACHE"]``."""
+
+    def __init__(self, location: Any, params: Mapping[str, Any]) -> None:
+        super().__init__(params)
+        options = dict(params.get("OPTIONS", {}))
+        alias = self._alias = options.pop("OLD_CACHE", None)
+        if alias not in settings.CACHES or "OLD_CACHE" in settings.CACHES[alias].get("OPTIONS", {}):
+            raise ImproperlyConfigured(
+                f"OLD_CACHE must be the alias of the previous backend, got {alias!r}"
+            )
+        self.new = FencepostCache(location, {**params, "OPTIONS": options})
+        self._flag = f"{self.new._prefix.removesuffix(':')}-switched:{alias}"
+
+    @cached_property
+    def old(self) -> Any:
+        """The previous backend."""
+        return caches[self._alias]
+
+    @property
+    def client(self) -> Any:
+        """Raw access to the old server, where the keys of raw commands are."""
+        return getattr(self.old, "client", self.new.client)
+
+    def switched(self) -> bool:
+        """Return whether the new cache answers reads."""
+        with contextlib.suppress(RedisError):  # The old cache has every change, and may be up.
+            return bool(run_sync(self.new._io.run(command("EXISTS", self._flag, resend=True))))
+        return False
+
+    def switch(self) -> tuple[int, list[str]]:
+        """Copy the old cache and let the new one answer reads. Return the count and the skipped keys."""
+        # A failure that is taken for a miss would lose entries.
+        self.new._options = self.new._options._replace(ignore_exceptions=False)
+        self.old._ignore_exceptions = False
+        source, copied, skipped = self.source, 0, []
+        # Keys that exist only in the new cache were deleted by a process with the old settings.
+        keys = {parse_key(self.new, name) for name in self.new._stored_keys(f"{self.new._prefix}*")}
+        keys.update(parse_key(self.old, name) for name in source.stored_keys())
+        for key, version in filter(None, keys):
+            try:
+                self._copy_any(key, version)
+            except RedisError:
+                raise
+            except Exception:  # For example, the key is a lock, or its class no longer exists.
+                skipped.append(key)
+            else:
+                copied += 1
+        run_sync(self.new._io.run(command("SET", self._flag, 1, resend=True)))
+        return copied, skipped
+
+    def switch_back(self) -> None:
+        """Let the old cache answer reads again."""
+        run_sync(self.new._io.run(command("DEL", self._flag, resend=True)))
+
+    def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
+        """Return the key's value, or ``default``. Before the switch, this also fills the new cache."""
+        if self.switched():
+            return self.new.get(key, default, version)
+        try:
+            value = self.old.get(key, MISSING, version)
+        except RedisError as error:
+            return self.new._unread(key, default, error)
+        with contextlib.suppress(RedisError):  # switch() repeats the copy.
+            if self.new.has_key(key, version) != (value is not MISSING):
+                self._copy(key, version)
+        return default if value is MISSING else value
+
+    def set(
+        self,
+        key: Any,
+        value: Any,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        nx: bool = False,
+        xx: bool = False,
+    ) -> bool:
+        """Store a value in both caches, and return whether it was stored."""
+        if sessions.is_placeholder(key, value) or (nx and xx):
+            return self.new.set(key, value, timeout, version, nx=nx, xx=xx)
+        if nx:
+            return self.add(key, value, timeout, version)
+        if not xx:
+            self.old.set(key, value, self._seconds(timeout), version)
+        elif not self.old.set(key, value, self._seconds(timeout), version, xx=True):
+            return self.switched() and self.new.set(key, value, timeout, version, xx=True)
+        return self.new.set(key, value, timeout, version)
+
+    def add(
+        self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> bool:
+        """Store a value unless the key has one. This excludes the users of either cache."""
+        if not self.old.add(key, value, self._seconds(timeout), version):
+            return False
+        added = False
+        try:
+            added = self.new.set(key, value, timeout, version, nx=self.switched())
+        finally:
+            if not added:
+                self.old.delete(key, version)
+        return added
+
+    def incr(self, key: Any, delta: Any = 1, version: int | None = None, **options: Any) -> Any:
+        """Add to a number and return the sum. A missing key raises ``ValueError``."""
+        if self.switched():
+            with contextlib.suppress(ValueError):
+                self.old.incr(key, delta, version, **options)
+            return self.new.incr(key, delta, version, **options)
+        total = self.old.incr(key, delta, version, **options)
+        self._copy(key, version)
+        return total
+
+    def spop(self, key: Any, count: int | None = None, version: int | None = None) -> Any:
+        """Remove and return a random member or, with ``count``, a set of them."""
+        first, second = (self.new, self.old) if self.switched() else (self.old, self.new)
+        members = first.spop(key, 1 if count is None else count, version) or set()
+        if members:
+            second.srem(key, *members, version=version)
+        return next(iter(members), None) if count is None else members
+
+    def clear(self) -> None:
+        """Delete the entries of both caches, without flushing a database that they share."""
+        self.source.clear()
+        self.new.clear()
+
+    def lock(self, *args: Any, **kwargs: Any) -> Any:
+        """Return a lock that is held in both caches."""
+        lock = self.new.lock(*args, **kwargs)
+        return DualLock(self.old.lock(*args, **kwargs), lock) if hasattr(self.old, "lock") else lock
+
+    @property
+    def source(self) -> OldCache:
+        """The keys and timeouts of the previous backend."""
+        return OldCache(self.old, self.new._client.namespace)
+
+    def _read(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        cache = self.old if hasattr(self.old, name) and not self.switched() else self.new
+        return getattr(cache, name)(*args, **kwargs)
+
+    def _write(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        args, kwargs = tuple(map(_reusable, args)), {k: _reusable(v) for k, v in kwargs.items()}
+        results = [getattr(cache, name)(*args, **kwargs) for cache in (self.old, self.new)]
+        return results[self.switched()]
+
+    def _seconds(self, timeout: Timeout) -> float | None:
+        timeout = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        return None if timeout is None else seconds(timeout)
+
+    def _copy(self, key: Any, version: int | None) -> None:
+        def read() -> tuple[Any, Expiry]:
+            value = self.old.get(key, MISSING, version)
+            return value, 0 if value is MISSING else self.new._expiry(self.source.ttl(key, version))
+
+        self.new._run(
+            None, protocol.mirror, self.new._key(key, version), read, self.new._compressor
+        )
+
+    def _copy_any(self, key: str, version: Any) -> None:
+        kind, name = self.source.kind(key, version), self.new._key(key, version)
+        if kind != "string" or self.new._command(b"", "TYPE", name) in (b"set", b"hash"):
+            self.new.delete(key, version)
+        if kind == "string":
+            self._copy(key, version)
+            return
+        if kind == "set":
+            members = self.old.smembers(key, version=version)
+            self.new.sadd(key, *members, version=version)
+            self.new.srem(
+                key, *(members - self.old.smembers(key, version=version)), version=version
+            )
+        elif kind == "hash":
+            self.new.hset(key, mapping=self.source.fields(key, version), version=version)
+        else:
+            raise TypeError(f"a {kind} cannot be copied")
+        self.new.expire(key, self.source.ttl(key, version), version)
+
+
+def _reusable(argument: Any) -> Any:
+    return list(argument) if isinstance(argument, Iterator) else argument
+
+
+def _in_thread(name: str) -> Any:
+    async def method(self: TransitionCache, /, *args: Any, **kwargs: Any) -> Any:
+        return await sync_to_async(getattr(self, name))(*args, **kwargs)
+
+    return method
+
+
+for _name in (*_READS, *_WRITES):
+    _method = TransitionCache._read if _name in _READS else TransitionCache._write
+    setattr(TransitionCache, _name, partialmethod(_method, _name))
+for _name in (
+    "set",
+    "incr",
+    "ttl",
+    "delete_pattern",
+):  # BaseCache provides the other async methods.
+    setattr(TransitionCache, f"a{_name}", _in_thread(_name))

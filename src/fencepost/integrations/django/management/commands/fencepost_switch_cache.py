@@ -1,0 +1,51 @@
+"""``manage.py fencepost_switch_cache``: complete the move from another cache backend."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from typing import Any
+
+from django.core.cache import caches
+from django.core.management.base import BaseCommand, CommandError
+from redis.exceptions import RedisError
+
+from fencepost.integrations.django.cache.transition import TransitionCache
+
+
+class Command(BaseCommand):
+    """Copies the old cache of a ``TransitionCache``, and switches its reads."""
+
+    help = (
+        "Copy the old cache, and make every process read from the new one. "
+        "Run this once all processes use TransitionCache."
+    )
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        """Declare the command's options."""
+        add = parser.add_argument
+        add("alias", nargs="?", default="default", help="An alias in CACHES (default: default).")
+        add("--force", action="store_true", help="Switch even if the old keys cannot be listed.")
+        add("--undo", action="store_true", help="Read from the old cache again, before a rollback.")
+
+    def handle(self, *args: str, alias: str, force: bool, undo: bool, **options: Any) -> str:
+        """Switch the cache, and return a summary."""
+        cache = caches[alias] if alias in caches.settings else None
+        if not isinstance(cache, TransitionCache):
+            raise CommandError(f"CACHES has no TransitionCache named {alias!r}")
+        try:
+            if undo:
+                cache.switch_back()
+                return "The old cache answers reads."
+            if cache.switched():
+                return "The new cache already answers reads."
+            if not (force or cache.source.listable):
+                raise CommandError(
+                    "the old cache's keys cannot be listed, so only entries that were used since "
+                    "the transition began are kept; wait for SESSION_COOKIE_AGE, and pass --force"
+                )
+            copied, skipped = cache.switch()
+        except RedisError as error:
+            raise CommandError(f"a server failed; run the command again: {error}") from error
+        if skipped:
+            self.stderr.write(f"Skipped {len(skipped)} unreadable keys, such as {skipped[:5]!r}.")
+        return f"Synchronized {copied} keys. The new cache answers reads."

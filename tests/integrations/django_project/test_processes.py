@@ -1,0 +1,126 @@
+"""Real processes: gunicorn with gevent, the reloading worker, and the previous release."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import httpx
+import pytest
+
+from support.releases import release_env
+from support.servers.valkey import free_port
+from support.until import until_sync
+
+pytestmark = pytest.mark.extended
+
+SETTINGS = """
+import django
+SECRET_KEY = "first"
+ROOT_URLCONF = "web"
+ALLOWED_HOSTS = ["*"]
+INSTALLED_APPS = ["fencepost.integrations.django"] + ["django_tasks"] * (django.VERSION < (6, 0))
+# The backport imports the lazy admin site, which gevent evaluates while it patches.
+INSTALLED_APPS += ["django.contrib.admin.apps.SimpleAdminConfig", "django.contrib.auth", "django.contrib.contenttypes"]
+SILENCED_SYSTEM_CHECKS = [f"admin.E{number}" for number in range(401, 412)]
+CACHES = {"default": {"BACKEND": "fencepost.integrations.django.FencepostCache", "OPTIONS": {"COMPRESSOR": "zlib"}}}
+TASKS = {"default": {"BACKEND": "fencepost.integrations.django.tasks.FencepostBackend"}}
+"""
+WEB = """
+import pathlib, time, django
+from django.core.cache import cache
+from django.core.wsgi import get_wsgi_application
+from django.http import HttpResponse
+from django.urls import path
+from fencepost.integrations.django import get_client
+
+application = get_wsgi_application()
+task = __import__("django.tasks" if django.VERSION >= (6, 0) else "django_tasks", fromlist=["task"]).task
+native = get_client().cache("native", max_loads=1)
+cache.add("hits", 0)
+
+def load():
+    time.sleep(0.01)  # Let the other greenlets run.
+    return 1
+
+def view(request):
+    step = native.get(request.GET["key"], load)
+    with cache.lock("hits"):
+        cache.set("hits", hits := cache.get("hits") + step * load())
+    return HttpResponse(hits)
+
+urlpatterns = [path("", view)]
+
+@task
+def mark():
+    pathlib.Path("version-1").touch()
+"""
+ENQUEUE = "import web; web.mark.enqueue()"
+
+
+@pytest.fixture
+def start(tmp_path, server_url, namespace):
+    """A function that runs a module in a small project."""
+    config = {"LOCATION": server_url, "OPTIONS": {"namespace": namespace}}
+    (tmp_path / "conf.py").write_text(f"{SETTINGS}FENCEPOST = {config!r}")
+    (tmp_path / "web.py").write_text(WEB)
+
+    def kill(process):
+        if process.poll() is None:
+            os.killpg(process.pid, signal.SIGKILL)
+
+    with contextlib.ExitStack() as stack:
+
+        def start(*args, env=os.environ):
+            env = {**env, "DJANGO_SETTINGS_MODULE": "conf", "HOME": str(tmp_path)}
+            process = subprocess.Popen(
+                [sys.executable, *args], env=env, cwd=tmp_path, start_new_session=True
+            )
+            stack.callback(kill, stack.enter_context(process))
+            return process
+
+        yield start
+
+
+def test_gevent_worker_with_preload(start):
+    address = f"127.0.0.1:{free_port()}"
+    start("-m", "gunicorn", "-k", "gevent", "--preload", "-b", address, "web")
+    with httpx.Client(timeout=60, trust_env=False) as http, ThreadPoolExecutor(10) as threads:
+
+        def get(key=0):
+            with contextlib.suppress(httpx.ConnectError):
+                return int(http.get(f"http://{address}/?key={key}").raise_for_status().text)
+
+        until_sync(get, timeout=100, interval=0.1)
+        assert sorted(threads.map(get, range(30))) == list(range(2, 32))
+
+
+def test_worker_reloads_changed_code(start, tmp_path):
+    start("-m", "django", "fencepost_worker", "--reload")
+    assert start("-c", ENQUEUE).wait(100) == 0
+    until_sync((tmp_path / "version-1").exists, timeout=100, interval=0.05)
+    (tmp_path / "new").write_text(WEB.replace("version-1", "version-22") + "mark.enqueue()")
+    (tmp_path / "new").replace(tmp_path / "web.py")
+    for _ in range(10):  # The reloader misses a change that precedes its first look at a file.
+        with contextlib.suppress(AssertionError, TimeoutError):
+            until_sync((tmp_path / "version-22").exists, timeout=10, interval=0.05)
+            break
+        (tmp_path / "web.py").touch()
+    assert (tmp_path / "version-22").exists()
+
+
+def test_previous_release_shares_the_cache_and_the_queue(start, make_cache, tmp_path):
+    cache = make_cache(OPTIONS={"COMPRESSOR": "zlib"})
+    cache.set_many({"small": "new", "large": "x" * 9000, "deleted": 1})
+    cache.delete("deleted")
+    code = f"""{ENQUEUE}
+assert web.cache.get_many(["small", "large", "deleted"]) == dict(small="new", large="x" * 9000)
+assert not web.cache.lock("k").acquire(blocking=False)
+assert web.cache.add("deleted", "old")"""
+    with cache.lock("k", timeout=100):
+        assert start("-c", code, env=release_env("dcda952")).wait(100) == 0
+    assert cache.get("deleted") == "old"
+    assert start("-m", "django", "fencepost_worker", "--burst").wait(100) == 0
+    assert (tmp_path / "version-1").exists()

@@ -1,0 +1,97 @@
+"""Rows that are uncommitted or outdated stay out of the cache."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.core.cache.backends.base import BaseCache
+from django.db import connection, connections, transaction
+
+from fencepost.integrations.django import get_async_client, get_client
+from integrations.django_project.forum.models import Member
+
+sqlite_only = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+count = Member.objects.count
+
+
+def in_another_request(function):
+    with ThreadPoolExecutor(1) as thread:
+        result = thread.submit(function)
+        thread.submit(connections.close_all)
+    return result.result()
+
+
+@pytest.fixture
+def readers(cache):
+    """Functions that read the number of members through each kind of cache."""
+    native, async_native = get_client().cache("c"), get_async_client().cache("c")
+
+    async def read_natively():
+        return await async_native.get("async", Member.objects.acount)
+
+    return [
+        lambda: cache.get_or_set("sync", count),
+        lambda: len(cache.get_or_set("lazy", Member.objects.all)),
+        lambda: async_to_sync(cache.aget_or_set)("async", Member.objects.acount),
+        lambda: native.get("sync", count),
+        async_to_sync(read_natively),
+    ]
+
+
+@sqlite_only
+def test_rolled_back_rows_are_not_cached_but_read_only_requests_are(database, cache, readers):
+    with transaction.atomic():
+        Member.objects.create()
+        assert [read() for read in readers] == [1] * 5
+        BaseCache.get_or_set(cache, "control", count)
+        cache.get_or_set("no-query", lambda: 7)
+        transaction.set_rollback(True)
+    assert cache.get_many(["control", "no-query"]) == {"control": 1, "no-query": 7}
+    with transaction.atomic():
+        assert [read() for read in readers] == [0] * 5
+    Member.objects.create()
+    assert [read() for read in readers] == [0] * 5
+
+
+@pytest.mark.parametrize("by_pattern", [False, True])
+def test_old_snapshot_is_not_cached(database, cache, readers, by_pattern):
+    def write():
+        Member.objects.create()
+        cache.clear() if by_pattern else cache.delete_many(["sync", "lazy", "async"])
+        get_client().cache("c").invalidate("sync", "async")
+
+    with connection.cursor() as cursor:
+        cursor.execute(
+            {
+                "sqlite": "PRAGMA journal_mode=WAL",
+                "postgresql": "SET default_transaction_isolation = 'repeatable read'",
+                "mysql": "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ",
+            }[connection.vendor]
+        )
+    with transaction.atomic():
+        count()
+        in_another_request(write)
+        assert [read() for read in readers] == [0] * 5
+        BaseCache.get_or_set(cache, "control", count)
+    assert ([read() for read in readers], cache.get("control")) == ([1] * 5, 0)
+
+
+@sqlite_only
+def test_delete_before_the_commit_revokes_only_loaded_values(database, cache):
+    with transaction.atomic():
+        Member.objects.create()
+        cache.delete_many(["count", "mutex"])
+        in_another_request(lambda: (cache.get_or_set("count", count), cache.add("mutex", 0)))
+        assert cache.get("count") == 0
+    assert cache.get_many(["count", "mutex"]) == {"mutex": 0}
+
+
+@sqlite_only
+def test_committed_writes_and_test_cases_fill_the_cache(database, cache):
+    cache.get_or_set("created", lambda: Member.objects.get_or_create(pk=1)[1])
+    block = transaction.atomic()
+    block._from_testcase = True
+    with block:
+        Member.objects.create()
+        cache.get_or_set("count", count)
+    assert cache.get_many(["created", "count"]) == {"created": True, "count": 2}

@@ -1,0 +1,129 @@
+"""A rolling switch, in which the aliases "old", "default" and "final" stand for three processes."""
+
+import io
+
+import pytest
+from django.core.cache import caches
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import CommandError, call_command
+
+from fencepost.integrations.django import get_client
+
+DJANGO_REDIS = "django_redis.cache.RedisCache"
+TRANSITION = "fencepost.integrations.django.TransitionCache"
+django_redis_only = pytest.mark.parametrize("site", [DJANGO_REDIS], indirect=True)
+
+
+@pytest.fixture(params=[DJANGO_REDIS, "django.core.cache.backends.redis.RedisCache"])
+def site(request, configure, server_url, namespace):
+    configure(
+        CACHES={
+            "old": {
+                "BACKEND": request.param,
+                "LOCATION": server_url,
+                "KEY_PREFIX": f"old{namespace}",
+            },
+            "default": {"BACKEND": TRANSITION, "OPTIONS": {"OLD_CACHE": "old"}},
+            "final": {"BACKEND": "fencepost.integrations.django.FencepostCache"},
+        }
+    )
+    yield caches["old"], caches["default"], caches["final"]
+    if (redis := caches["default"].source._redis) is not None:
+        redis.connection_pool.disconnect()
+
+
+def switch(*args):
+    return call_command("fencepost_switch_cache", *args, stdout=io.StringIO())
+
+
+def test_old_and_new_processes_see_each_others_changes(site):
+    old, both, final = site
+    old.set("session", "ann", 5000)
+    assert final.get("session") is None  # Negative control: a plain switch loses the session.
+    assert both.get("session") == final.get("session") == "ann"
+    assert 4000 < final.ttl("session") <= 5000
+    old.set("session", "changed")
+    assert both.get("session") == "changed"
+    old.delete("session")
+    assert both.get("session") is final.get("session") is None
+    both.set_many({"hits": 1, "gone": 1})
+    assert (old.incr("hits"), both.incr("hits"), final.get("hits")) == (2, 3, 3)
+    both.delete_many(key for key in ["gone"])
+    assert old.get("gone") is final.get("gone") is None
+
+
+def test_switch_copies_idle_entries_and_revives_no_logout(site):
+    old, both, final = site
+    old.set("idle", "ann", None, version=3)
+    both.set_many({"logout": "bob", "edited": 1})
+    old.delete("logout")
+    old.set("edited", 2)
+    switch()
+    assert (final.get("idle", version=3), final.ttl("idle", version=3)) == ("ann", None)
+    assert final.get_many(["logout", "edited"]) == {"edited": 2}
+    final.delete("edited")
+    assert "already" in switch()
+    assert both.get("edited") is None
+    switch("--undo")
+    assert both.get("edited") == 2
+
+
+async def test_add_excludes_the_other_processes(site):
+    old, both, final = site
+    assert [old.add("a", 1), await both.aadd("a", 1)] == [True, False]
+    assert [await both.aset("b", 1, nx=True), old.add("b", 1)] == [True, False]
+    both.switch()
+    assert [final.add("c", 1), both.add("c", 1), "c" in old] == [True, False, False]
+    assert [both.add("d", 1), final.add("d", 1)] == [True, False]
+
+
+@django_redis_only
+def test_lock_excludes_the_other_processes(site):
+    old, both, final = site
+    for other in (old, final):
+        with other.lock("k"):
+            assert not both.lock("k").acquire(blocking=False)
+        with both.lock("k", timeout=60, blocking_timeout=30) as lock:
+            assert lock.extend(1)
+            assert not other.lock("k").acquire(blocking=False)
+    with old.lock("k"), final.lock("k") as unprotected:  # Negative control.
+        assert unprotected.owned()
+
+
+@django_redis_only
+def test_switch_copies_sets_and_skips_locks(site):
+    old, both, final = site
+    old.sadd("tags", "a", "b")
+    both.sadd("tags", "c")
+    both.sadd("dropped", 1)
+    old.delete("dropped")
+    with old.lock("held"):
+        assert both.switch() == (2, ["held"])
+    assert (final.smembers("tags"), final.keys("*")) == ({"a", "b", "c"}, ["tags"])
+    assert both.spop("tags") not in old.smembers("tags")
+
+
+def test_clear_keeps_other_data(site, namespace):
+    old, both, final = site
+    get_client().command("SET", f"{namespace}:job", 1)
+    both.set("k", 1)
+    both.clear()
+    assert old.get("k") is final.get("k") is None
+    assert get_client().command("EXISTS", f"{namespace}:job")
+
+
+@pytest.mark.parametrize("site", ["django.core.cache.backends.locmem.LocMemCache"], indirect=True)
+def test_backend_without_a_key_list_needs_force(site):
+    old, both, final = site
+    old.set("k", 1)
+    both.get("k")
+    with pytest.raises(CommandError, match="--force"):
+        switch()
+    switch("--force")
+    assert final.get("k") == 1
+
+
+@pytest.mark.parametrize("alias", [None, "typo", "default"])
+def test_invalid_old_alias(make_cache, alias):
+    with pytest.raises(ImproperlyConfigured, match="OLD_CACHE"):
+        make_cache(BACKEND=TRANSITION, OPTIONS={"OLD_CACHE": alias})
