@@ -43,7 +43,7 @@ class FlushReport:
         changed: Rows inserted or deleted.
         orphans: Items that no longer exist. Their changes were dropped.
         poison: Changes that the database rejected and that were dead-lettered.
-        stuck: Rejected changes that stay in the journal and will be retried.
+        stuck: Rejected or locked changes that stay in the journal and will be retried.
     """
 
     entries: int = 0

@@ -288,13 +288,13 @@ def fill_arguments(
 def _report_popular(
     loads: Sequence[tuple[ItemLoad, s.Token]], snapshots: Sequence[Sequence[Snapshot] | Exception]
 ) -> None:
-    """Ask for a background load of the items that have more than ``full_max`` likers."""
+    """Ask for a background load of the items that could not be loaded completely."""
     for ((shard, _, item, _), token), read in zip(loads, snapshots, strict=True):
         if shard.on_popular is None or isinstance(read, Exception):
             continue
         count, likers = read[-1].count, read[-1].likers
-        too_many_rows = token.field == s.HEADER_FIELD and likers is None
-        if count is not None and (too_many_rows or count > shard.options.full_max):
+        incomplete = token.field == s.HEADER_FIELD and (likers is None or None in likers)
+        if count is not None and (incomplete or count > shard.options.full_max):
             shard.on_popular(item, count)
 
 
