@@ -14,6 +14,7 @@ from fencepost.hotkeys.meter import Report, Row
 from fencepost.hotkeys.protocol import tracker_context
 from fencepost.testing.models.likes import ModelLikes
 from support.until import until_sync
+from support.worlds.rejections import Rejections
 
 
 @pytest.fixture
@@ -56,6 +57,12 @@ def dead_jobs(client):
         return queue
 
     return dead_jobs
+
+
+@pytest.fixture
+def rejections(client, tmp_path):
+    with contextlib.closing(Rejections(client, tmp_path / "app.db")) as rejections:
+        yield rejections
 
 
 @pytest.fixture

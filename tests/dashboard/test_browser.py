@@ -113,3 +113,33 @@ def test_operator_can_manage_objects_with_markup_in_their_names(client, populate
     check("Explanation")
     press("Invalidate", "invalidated")
     assert cache.peek(MARKUP) is None
+
+
+@pytest.mark.parametrize("kind", ["likes", "cache"])
+def test_operator_can_replay_and_discard_dead_letters_on_a_phone(rejections, page, kind):
+    def press(scope, label, notice, left):
+        scope.get_by_role("button", name=label).click()
+        expect(letters).to_have_count(left)
+        expect(page.get_by_role("status")).to_contain_text(notice)
+        page.wait_for_load_state()
+
+    rejections.reject(kind, MARKUP, "cyril", "d" * 60)
+    page.clock.install(time=0)
+    page.clock.pause_at(3600)
+    page.set_viewport_size({"width": 360, "height": 740})
+    page.on("dialog", lambda dialog: dialog.accept())
+    page.goto("/")
+    page.locator("td", has_text="3 dead-lettered").get_by_role("link").click()
+    letters = page.get_by_role("article")
+    expect(letters).to_contain_text(["<marquee>banned"] * 3)
+    page.wait_for_load_state()
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    with rejections.likes.flusher():
+        if kind == "likes":
+            press(page, "Replay all", "Nothing was saved", 3)
+        rejections.repair()
+        press(letters.filter(has_text=MARKUP), "Replay", "save", 2)
+        assert rejections.saved(kind) == {"ann", MARKUP}
+        press(letters.filter(has_text="cyril"), "Discard", "discarded", 1)
+        press(page, "Replay all", "save", 0)
+    assert rejections.saved(kind) == {"ann", MARKUP, "d" * 60}

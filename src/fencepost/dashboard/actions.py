@@ -9,13 +9,19 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
+from fencepost._core.keys import like_shard
+from fencepost._core.text import printable
 from fencepost.dashboard.monitor import Monitor
-from fencepost.dashboard.pages import requested_page, requested_queue
+from fencepost.dashboard.pages import requested_journal, requested_page, requested_queue
 from fencepost.dashboard.queries.cache import invalidate
+from fencepost.dashboard.queries.dead_letters import change_writes, read_likes
+from fencepost.dashboard.queries.journals import JournalRow
 from fencepost.dashboard.queries.queues import queue_context
 from fencepost.dashboard.render import url
+from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.jobs import protocol
 from fencepost.jobs.task import stored_id
+from fencepost.likes.protocol.requests import Action, send
 
 log: Final = logging.getLogger("fencepost.dashboard")
 
@@ -25,16 +31,19 @@ async def perform(request: Request) -> Response:
     if not request.app.state.actions:
         raise HTTPException(403, "This dashboard is read-only. Nothing was changed.")
     monitor, action = request.app.state.monitor, request.path_params["action"]
+    peer = request.client.host if request.client else None
+    # An action that fails may still have been applied, so it is logged first.
+    log.info("%s %r requested by %r", printable(action), dict(request.query_params), peer)
     if action in ("pause", "resume"):
         target = await _change_queue(request, monitor, action)
     elif action in ("retry", "discard"):
         target = await _change_dead_job(request, monitor, action)
+    elif action in ("replay-dead-letters", "discard-dead-letters"):
+        target = await _change_dead_letters(request, monitor, action.partition("-")[0])
     elif action == "invalidate":
         target = await _invalidate(request, monitor)
     else:
         raise HTTPException(404)
-    peer = request.client.host if request.client else None
-    log.info("%s %r requested by %r", action, dict(request.query_params), peer)
     return RedirectResponse(target, 303)
 
 
@@ -51,6 +60,45 @@ async def _change_dead_job(request: Request, monitor: Monitor, action: str) -> s
     changed = await monitor.run(operation, client.port, queue_context(client, name), ids)
     done = action if changed else "unchanged"
     return url(request, "/queue", name=name, state="dead", page=page, done=done)
+
+
+async def _change_dead_letters(request: Request, monitor: Monitor, action: Action) -> str:
+    journal, page = await requested_journal(request), requested_page(request)
+    fields = ("item", "user") if journal.kind == "likes" else ("key",)
+    ids = [request.query_params.get(field, "") for field in fields]
+    everything = request.query_params.get("all") == "1"
+    if any(ids) if everything else not all(ids):
+        raise Refused(f"pass either {' and '.join(fields)}, or all=1")
+    if journal.kind == "likes":
+        done = await _change_likes(
+            monitor, journal, action, None if everything else (ids[0], ids[1])
+        )
+    elif await monitor.run(
+        change_writes, monitor.client, journal.name, action, None if everything else ids
+    ):
+        done = "requeued" if action == "replay" else "discarded"
+    else:
+        done = "gone"
+    await monitor.expire()
+    return url(request, "/journal", kind=journal.kind, name=journal.name, page=page, done=done)
+
+
+async def _change_likes(
+    monitor: Monitor, journal: JournalRow, action: Action, pair: tuple[str, str] | None
+) -> str:
+    """Pass the action to a flusher, and return the code of the notice."""
+    client = monitor.client
+    first = like_shard(client.namespace, journal.name, 0)
+    try:
+        count = await monitor.run(send, client.port, first, action, pair)
+    except (Unavailable, OutcomeUnknown) as error:
+        raise HTTPException(503, f"The {action} was not confirmed: {error}") from error
+    if action == "discard":
+        return "discarded" if count else "gone"
+    if not count:
+        return "none-saved"
+    left = [] if pair else await monitor.run(read_likes, client, journal.name, journal.shards)
+    return "partly-saved" if left else "saved"
 
 
 async def _invalidate(request: Request, monitor: Monitor) -> str:

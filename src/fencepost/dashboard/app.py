@@ -51,7 +51,8 @@ def create_app(
         local_only: Accept only direct requests from this machine. Do not rely on this behind a
             reverse proxy, which can make remote requests look local.
         allowed_hosts: Host names to serve in addition to ``localhost`` and IP addresses.
-        actions: Allow retrying and discarding dead jobs, pausing queues and invalidating keys.
+        actions: Allow retrying and discarding dead jobs and dead letters, pausing queues and
+            invalidating keys.
 
     Raises:
         Refused: No access control was chosen, or an argument is invalid.
@@ -66,6 +67,8 @@ def create_app(
             Route("/", pages.overview),
             Route("/queue", pages.queue),
             Route("/queue/summary", pages.queue_summary),
+            Route("/journal", pages.journal),
+            Route("/journal/summary", pages.journal_summary),
             Route("/cache", pages.cache),
             Route("/actions/{action}", perform, methods=["POST"]),
             Route("/static/{name}", _asset),

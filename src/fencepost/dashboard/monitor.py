@@ -42,6 +42,11 @@ class Monitor:
             return await query(*args)
         return await run_in_threadpool(lambda: run_sync(query(*args)))
 
+    async def expire(self) -> None:
+        """Make the next snapshot show the effect of an action."""
+        async with self._lock:
+            self._expires = -math.inf
+
     async def snapshot(self) -> Snapshot:
         """Return a snapshot that was completed within the last ``SNAPSHOT_TTL`` seconds."""
         async with self._lock:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from starlette.exceptions import HTTPException
@@ -11,6 +12,8 @@ from starlette.responses import Response
 from fencepost._core import validate
 from fencepost.dashboard.monitor import Monitor
 from fencepost.dashboard.queries.cache import explain
+from fencepost.dashboard.queries.dead_letters import read_likes, read_writes
+from fencepost.dashboard.queries.journals import JournalRow
 from fencepost.dashboard.queries.queues import QueueReport, queue_context, read_queue
 from fencepost.dashboard.render import render
 from fencepost.errors import Refused
@@ -31,7 +34,7 @@ async def queue(request: Request) -> Response:
     report, page = await requested_queue(request), requested_page(request)
     state = request.query_params.get("state", "dead" if report.dead else "ready")
     validate.choice("state", state, inspect.STATES)
-    page_count = max(1, (getattr(report, state) + PAGE_SIZE - 1) // PAGE_SIZE)
+    page_count = _page_count(getattr(report, state))
     page = min(page, page_count)
     context, offset = queue_context(monitor.client, report.queue), (page - 1) * PAGE_SIZE
     jobs = await monitor.run(
@@ -46,6 +49,29 @@ async def queue_summary(request: Request) -> Response:
     """Return the live part of a queue's page. The job list stays still while someone reads it."""
     await request.app.state.monitor.snapshot()  # Adds a sample to the charts.
     return render(request, "_queue_summary.html", queue=await requested_queue(request))
+
+
+async def journal(request: Request) -> Response:
+    """Show one journal and a page of its dead letters."""
+    monitor: Monitor = request.app.state.monitor
+    row = await requested_journal(request)
+    page_count = _page_count(row.dead_letters)
+    page = min(requested_page(request), page_count)
+    end = page * PAGE_SIZE
+    letters: Sequence[object]
+    if row.kind == "likes":
+        letters = await monitor.run(read_likes, monitor.client, row.name, row.shards)
+    else:
+        letters = await monitor.run(read_writes, monitor.client, row.name, end)
+    letters = letters[end - PAGE_SIZE : end]
+    return render(
+        request, "journal.html", journal=row, letters=letters, page=page, pages=page_count
+    )
+
+
+async def journal_summary(request: Request) -> Response:
+    """Return the live part of a journal's page."""
+    return render(request, "_journal_summary.html", journal=await requested_journal(request))
 
 
 async def cache(request: Request) -> Response:
@@ -74,6 +100,22 @@ async def requested_queue(request: Request) -> QueueReport:
     if not report.exists:
         raise HTTPException(404, f"There is no queue {report.queue!r} in this namespace.")
     return report
+
+
+async def requested_journal(request: Request) -> JournalRow:
+    """Return the journal in the ``kind`` and ``name`` parameters, or respond with 404."""
+    monitor: Monitor = request.app.state.monitor
+    kind, name = request.query_params.get("kind", ""), request.query_params.get("name", "")
+    snapshot = await monitor.snapshot()
+    for row in snapshot.journals:
+        if (row.kind, row.name) == (kind, name):
+            return row
+    message = f"No journal {name!r} was found in this namespace."
+    raise HTTPException(404, " ".join([message, *snapshot.warnings]))
+
+
+def _page_count(rows: int) -> int:
+    return max(1, (rows + PAGE_SIZE - 1) // PAGE_SIZE)
 
 
 def requested_page(request: Request) -> int:

@@ -23,6 +23,13 @@ _NOTICES: Final = {
     "retry": "The job was requeued.",
     "discard": "The job was discarded.",
     "unchanged": "Nothing was changed. The job may already have been retried or discarded.",
+    "saved": "The selected dead letters were saved to the database.",
+    "partly-saved": "Some dead letters were saved to the database. The others are listed below.",
+    "none-saved": "Nothing was saved. The database still rejects the selected changes, or newer "
+    "ones have replaced them.",
+    "requeued": "The selected dead letters are back in the journal. A flusher will save them.",
+    "discarded": "The selected dead letters were discarded.",
+    "gone": "Nothing was changed. The selected dead letters no longer exist.",
     "invalidated": "The entry was invalidated.",
     "missing": "There was no entry. Any load in progress was revoked.",
     "unsaved": "The entry was kept, because its value has not reached the database.",
@@ -38,7 +45,11 @@ _templates: Final = Environment(
     lstrip_blocks=True,
 )
 _templates.filters.update(
-    duration=text.duration, utc=text.utc, number="{:,.0f}".format, unquote=unquote
+    duration=text.duration,
+    utc=text.utc,
+    number="{:,.0f}".format,
+    unquote=unquote,
+    without_sql=text.without_sql,
 )
 _templates.globals.update(
     format_call=format_call, key_summary=text.key_summary, key_facts=text.key_facts

@@ -43,7 +43,10 @@ class Snapshot:
             values[measure,] = sum(getattr(queue, measure) for queue in self.queues)
         for measure in ("waiting", "running", "dead", "late"):
             values |= {(measure, queue.queue): getattr(queue, measure) for queue in self.queues}
-        values |= {("lag", journal.kind, journal.name): journal.lag for journal in self.journals}
+        for measure in ("pending", "lag", "dead_letters"):
+            values |= {
+                (measure, row.kind, row.name): getattr(row, measure) for row in self.journals
+            }
         values |= {("calls", key.name): key.estimate for key in self.hot_keys}
         return values
 

@@ -25,6 +25,11 @@ def utc(seconds: float) -> str:
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S}Z" if seconds else "-"
 
 
+def without_sql(error: str) -> str:
+    """Remove the statement and the parameters that SQLAlchemy appends to an error message."""
+    return error.partition("[SQL: ")[0].rstrip()
+
+
 def key_summary(report: KeyReport) -> str:
     """Explain what a read of the key would do, and why."""
     if report.state == "unreadable":

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 from fencepost._core import commands
 from fencepost._core.background import FailureLog
@@ -36,6 +36,39 @@ _BACKOFF: Final = Backoff(0.1, 5.0)
 _PROGRESS_INTERVAL: Final = 5.0
 _IDLE_POLL: Final = 0.25
 _DUE_LIST_TTL: Final = 0.05  # Seconds after which a list of due items is read again.
+_MAX_PERIODIC_SHARE: Final = 0.02  # The share of a flusher's time that a periodic task may take.
+_MAX_PERIODIC_INTERVAL: Final = 60.0
+
+
+class Periodic(NamedTuple):
+    """A task that a flusher runs between passes. If ``elastic``, it runs less often while slow."""
+
+    name: str
+    interval: float
+    run: Callable[[], Awaitable[None]]
+    elastic: bool = False
+
+
+class _Timer:
+    """Runs one periodic task when it is due. A failure is logged and does not delay flushes."""
+
+    def __init__(self, io: Port, shard: Shard, task: Periodic) -> None:
+        self._io, self._task, self._due = io, task, io.now() + task.interval
+        self._log = FailureLog(f"{shard.feature} {shard.name!r}: {task.name}", logger_of(shard))
+
+    async def run_if_due(self) -> None:
+        io, task, started = self._io, self._task, self._io.now()
+        if started < self._due:
+            return
+        try:
+            await task.run()
+            self._log.succeeded()
+        except FencepostError:
+            pass  # Flushes report an outage or a wrong database.
+        except Exception as error:
+            self._log.failed(error)
+        rest = (io.now() - started) / _MAX_PERIODIC_SHARE if task.elastic else 0.0
+        self._due = io.now() + max(task.interval, min(rest, _MAX_PERIODIC_INTERVAL))
 
 
 @dataclass(slots=True)
@@ -55,17 +88,21 @@ async def flush_forever(
     stats: FlushStats[R],
     pressure: Backpressure,
     stopped: Callable[[], bool],
+    periodic: Sequence[Periodic] = (),
 ) -> None:
     """Flush due items in all shards until ``stopped()``. Failures are logged and retried."""
     first = shards[0]
     failure_log = FailureLog(f"{first.feature} {first.name!r}: flush", logger_of(first))
     failed_passes, recovering, next_progress = 0, False, 0.0
+    timers = [_Timer(io, first, task) for task in periodic]
 
     def on_error(error: Exception) -> None:
         _count_failure(stats, error)
         failure_log.failed(error)
 
     while not stopped():
+        for timer in timers:
+            await timer.run_if_due()
         failures, totals = failure_log.failures, stats.done
         wait = await _flush_pass(io, shards, flush, pressure, stopped, on_error)
         stats.passes += 1

@@ -23,7 +23,7 @@ from fencepost._core.validate import Duration
 from fencepost.errors import Denied, FencepostError, Overloaded, Refused, Unavailable
 from fencepost.journal.background import Work
 from fencepost.journal.backpressure import Backpressure, Level, read_level
-from fencepost.journal.flusher import FlushStats, flush_forever
+from fencepost.journal.flusher import FlushStats, Periodic, flush_forever
 from fencepost.journal.loss import LossLog
 from fencepost.journal.protocol import ShardEpoch, ShardId, ensure_open, open_now, read_record
 from fencepost.journal.throttle import Throttle
@@ -39,6 +39,7 @@ from fencepost.likes.protocol.flush import FlushReport, flush_items
 from fencepost.likes.protocol.lists import Page
 from fencepost.likes.protocol.load import LoadRequest, LoadResult
 from fencepost.likes.protocol.pages import PageReader
+from fencepost.likes.protocol.requests import serve
 from fencepost.likes.protocol.shard import RateLimiter, Shard
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.stats import LikeCounters
@@ -396,8 +397,16 @@ class LikesBase(ABC):
         return report
 
     def _flush_loop(self, io: Port) -> Work:
-        flush = partial(self._flush, io)
-        return partial(flush_forever, io, self._shards, flush, self._flush_stats, self._pressure)
+        flush, shards = partial(self._flush, io), self._shards
+        periodic = (
+            Periodic("dashboard request", 1.0, partial(serve, io, shards)),
+            Periodic(
+                "dead letter sync", 5.0, partial(marks.remove_obsolete, io, shards), elastic=True
+            ),
+        )
+        return partial(
+            flush_forever, io, shards, flush, self._flush_stats, self._pressure, periodic=periodic
+        )
 
     # Reads
 

@@ -14,8 +14,9 @@ from fencepost._core.keys import (
     like_shard,
     unescape,
 )
+from fencepost.dashboard.queries.dead_letters import read_likes
 from fencepost.dashboard.queries.discovery import Discovery
-from fencepost.journal.stalls import score_of
+from fencepost.journal.stalls import read_failure, score_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +28,9 @@ class JournalRow:
         name: The name of the like cache or cache.
         pending: The number of items or keys with unflushed changes.
         lag: An upper bound on the age of the oldest unflushed change, in seconds.
-        dead_letters: The number of rejected write-behind values. Likes keep theirs in SQL.
+        dead_letters: The number of changes that the database rejected.
+        failure: The error that keeps changes waiting, or an empty string.
+        shards: The numbers of the shards in use.
     """
 
     kind: str
@@ -35,6 +38,13 @@ class JournalRow:
     pending: int
     lag: float
     dead_letters: int
+    failure: str = ""
+    shards: tuple[int, ...] = ()
+
+    @property
+    def feature(self) -> str:
+        """The name of the journal's feature, for display."""
+        return "likes" if self.kind == "likes" else "write-behind"
 
 
 def journal_shards(discovery: Discovery) -> dict[tuple[str, str], list[int]]:
@@ -55,7 +65,8 @@ async def read_journal(
     io, name = client.port, unescape(stored)
     shards: list[LikeShard] | list[CacheShard]
     if kind == "likes":
-        shards, dead_letters = [like_shard(client.namespace, name, n) for n in numbers], 0
+        shards = [like_shard(client.namespace, name, n) for n in numbers]
+        dead_letters = len(await read_likes(client, name, numbers))
     else:
         shards = [cache_shard(cache_prefix(client.namespace, name), n) for n in numbers]
         dead_letters = sum(
@@ -66,4 +77,5 @@ async def read_journal(
         [commands.read("ZRANGE", keys.since, 0, 0, "WITHSCORES") for keys in shards]
     )
     ages = [(io.server_ms() - float(score_of(reply))) / 1000 for reply in oldest if reply]
-    return JournalRow(kind, name, sum(sizes), max([0.0, *ages]), dead_letters)
+    lag, failure = max([0.0, *ages]), await read_failure(io, shards) if ages else ""
+    return JournalRow(kind, name, sum(sizes), lag, dead_letters, failure, tuple(numbers))

@@ -1,0 +1,79 @@
+"""List, replay and discard dead letters without the application's database or value types."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NoReturn
+
+from fencepost._context import ClientContext
+from fencepost._core.keys import cache_shard, like_shard
+from fencepost.cache.arguments import cache_key
+from fencepost.cache.options import BehindOptions
+from fencepost.cache.protocol import dead_letters
+from fencepost.cache.protocol.behind import JournalShard, NoGate
+from fencepost.dashboard.queries.cache import DEFAULT_REMEMBER, cache_context
+from fencepost.errors import Refused
+from fencepost.journal.protocol import ShardId
+from fencepost.likes.protocol.marks import Mark, read_marks
+from fencepost.likes.protocol.requests import Action
+
+
+@dataclass(frozen=True, slots=True)
+class RejectedWrite:
+    """A write-behind dead letter without its value, which only the application can decode."""
+
+    key: str
+    version: int
+    reason: str
+
+
+async def read_likes(client: ClientContext, name: str, numbers: Sequence[int]) -> list[Mark]:
+    """Return the dead letters in the given shards of a like cache, newest first."""
+    marks = []
+    for number in numbers:
+        marks += await read_marks(client.port, like_shard(client.namespace, name, number))
+    return sorted(marks, key=lambda mark: (-mark.at, mark))
+
+
+async def read_writes(client: ClientContext, name: str, limit: int) -> list[RejectedWrite]:
+    """Return up to ``limit`` dead letters of a write-behind cache."""
+    letters = await dead_letters.read(client.port, await _shards(client, name), limit)
+    return [RejectedWrite(letter.key, letter.version, letter.reason) for letter in letters]
+
+
+async def change_writes(
+    client: ClientContext,
+    name: str,
+    action: Action,
+    keys: Sequence[str] | None,
+    remember: float = DEFAULT_REMEMBER,
+) -> int:
+    """Replay or discard the dead letters of some keys, or all for None. Return their number."""
+    io, shards = client.port, await _shards(client, name, remember)
+    selected = await dead_letters.all_keys(io, shards) if keys is None else [*map(cache_key, keys)]
+    operation = dead_letters.replay if action == "replay" else dead_letters.discard
+    return await operation(io, shards, selected)
+
+
+async def _shards(
+    client: ClientContext, name: str, remember: float = DEFAULT_REMEMBER
+) -> list[JournalShard]:
+    ctx = await cache_context(client, name, remember)
+    if not (count := ctx.options.shards):
+        raise Refused(f"there is no write-behind cache {name!r} in namespace {client.namespace!r}")
+    return [
+        JournalShard(
+            ctx,
+            cache_shard(ctx.prefix, number),
+            ShardId(ctx.prefix[1:-1], number, count),
+            NoGate(),
+            _cannot_save,
+            BehindOptions(),
+        )
+        for number in range(count)
+    ]
+
+
+def _cannot_save(batch: object) -> NoReturn:
+    raise Refused("only the application can save write-behind values")

@@ -1,0 +1,104 @@
+"""Lets a process without access to the database replay or discard dead letters through a flusher.
+
+The sender adds a field to a hash and waits for a reply. Whoever deletes the field owns the request:
+either one flusher runs it, or the sender withdraws it. A request also has a deadline, so a flusher
+that starts later never runs one whose sender died.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from typing import Final, Literal
+
+import msgspec
+
+from fencepost._core import commands
+from fencepost._core.keys import LikeShard
+from fencepost._core.port import Port
+from fencepost.errors import OutcomeUnknown, Unavailable
+from fencepost.journal.policy import describe
+from fencepost.journal.protocol import ensure_open
+from fencepost.likes.protocol import replay
+from fencepost.likes.protocol.shard import Shard
+
+Action = Literal["replay", "discard"]
+TIMEOUT: Final = 12.0
+"""Seconds that a sender waits. A failing flusher pauses for up to 5 s between its passes."""
+_TTL_MS: Final = 120_000
+_POLL_INTERVAL: Final = 0.1
+
+
+class _Request(msgspec.Struct, forbid_unknown_fields=True):
+    action: Action
+    pair: tuple[str, str] | None
+    deadline_ms: float
+
+
+class _Reply(msgspec.Struct):
+    count: int = 0
+    error: str = ""
+
+
+def _key(first: LikeShard) -> str:
+    return f"{first.epoch_record}:requests"
+
+
+async def send(io: Port, first: LikeShard, action: Action, pair: tuple[str, str] | None) -> int:
+    """Have a flusher run an action, and return how many dead letters it saved or deleted.
+
+    Args:
+        io: The port.
+        first: The keys of shard 0.
+        action: The operation to run.
+        pair: The escaped item and user of one dead letter, or None for all.
+
+    Raises:
+        Unavailable: No flusher took the request. Nothing was changed.
+        OutcomeUnknown: The flusher failed or has not finished.
+    """
+    key, request_id, deadline = _key(first), io.token(), io.now() + TIMEOUT
+    request = _Request(action, pair, await _server_ms(io) + TIMEOUT * 1000)
+    await io.run(commands.raw("HSET", key, request_id, msgspec.json.encode(request)))
+    await io.run(commands.raw("PEXPIRE", key, _TTL_MS))
+    while io.now() < deadline:
+        await io.sleep(_POLL_INTERVAL)
+        if stored := await io.run(commands.get(f"{key}:{request_id}")):
+            reply = msgspec.json.decode(stored, type=_Reply)
+            if reply.error:
+                raise OutcomeUnknown(f"the flusher could not finish the {action}: {reply.error}")
+            return reply.count
+    if await io.run(commands.raw("HDEL", key, request_id)):
+        raise Unavailable(
+            "no flusher with access to the database took the request, so nothing was changed; "
+            f"start a flusher, or run `fencepost likes dead-letters {action}`"
+        )
+    raise OutcomeUnknown(f"a flusher has not finished the {action} yet; check the list again")
+
+
+async def serve(io: Port, shards: Sequence[Shard]) -> None:
+    """Run the waiting requests."""
+    key = _key(shards[0].keys)
+    for request_id, stored in (await io.run(commands.hgetall(key))).items():
+        with contextlib.suppress(msgspec.DecodeError):  # It is meant for a newer version.
+            request = msgspec.json.decode(stored, type=_Request)
+            await ensure_open(io, shards[0])  # A flusher of another database must not take it.
+            expired = await _server_ms(io) > request.deadline_ms
+            if not expired and await io.run(commands.raw("HDEL", key, request_id)):
+                reply = msgspec.json.encode(await _run(io, shards, request))
+                await io.run(commands.raw("SET", f"{key}:{request_id}", reply, "PX", _TTL_MS))
+
+
+async def _run(io: Port, shards: Sequence[Shard], request: _Request) -> _Reply:
+    store, pair = shards[0].store, request.pair
+    operation = replay.replay if request.action == "replay" else replay.discard
+    try:
+        item, user = (store.item_id(pair[0]), store.user_id(pair[1])) if pair else (None, None)
+        return _Reply(await operation(io, shards, item, user))
+    except Exception as error:
+        return _Reply(error=describe(error))
+
+
+async def _server_ms(io: Port) -> float:
+    seconds, micros = await io.run(commands.read("TIME"))
+    return int(seconds) * 1000 + int(micros) / 1000

@@ -1,0 +1,99 @@
+"""Waiting changes and dead letters in the dashboard, and the requests that it sends to flushers."""
+
+import re
+from contextlib import closing
+
+import pytest
+
+from fencepost import ConfigMismatch
+from fencepost._core.keys import like_shard
+from fencepost._core.port import run_sync
+from fencepost.dashboard import pages
+from fencepost.dashboard.queries.dead_letters import read_likes
+from fencepost.likes.protocol import requests
+from support.until import until_sync
+from support.worlds.rejections import Rejections
+
+both = pytest.mark.parametrize("kind", ["likes", "cache"])
+ORIGIN = {"Origin": "http://localhost"}
+
+
+@pytest.mark.parametrize(("kind", "table"), [("likes", "activities_likes"), ("cache", "drafts")])
+async def test_cause_is_shown_until_changes_are_saved(visit, rejections, kind, table):
+    rejections.write(kind, "ann")
+    rejections.sql(f"ALTER TABLE {table} RENAME TO moved")
+    journal = rejections.journals[kind]
+    with journal.flusher(drain=0):
+        until_sync(lambda: journal.backlog().failure, interval=0.05)
+    for path in ("/", f"/journal/summary?kind={kind}&name=posts"):
+        assert "no such table" in (await visit().get(path)).text
+    rejections.sql(f"ALTER TABLE moved RENAME TO {table}")
+    assert rejections.saved(kind) == {"ann"}
+    assert "no such table" not in (await visit().get("/")).text
+
+
+@both
+async def test_pages_list_each_dead_letter_once(visit, rejections, kind, monkeypatch):
+    monkeypatch.setattr(pages, "PAGE_SIZE", 2)
+    rejections.reject(kind, "bad1", "bad2", "bad3")
+    path = f"/journal?kind={kind}&name=posts&page="
+    text = "".join([(await visit().get(f"{path}{page}")).text for page in (1, 99)])
+    assert sorted(re.findall(r"bad(\d)</code>", text)) == ["1", "2", "3"]
+    assert "<button" not in text
+    assert "[parameters" not in text
+
+
+@both
+async def test_invalid_or_forbidden_discard_changes_nothing(visit, rejections, kind):
+    rejections.reject(kind, "bob")
+    path = f"/actions/discard-dead-letters?kind={kind}&name=posts"
+    assert (await visit().post(f"{path}&all=1", headers=ORIGIN)).status_code == 403
+    http = visit(actions=True)
+    for selection in ("", "&item=1&user=&key=", "&all=1&item=2&key=cy"):
+        assert (await http.post(path + selection, headers=ORIGIN)).status_code == 400
+    assert (await http.post(f"{path}-typo&all=1", headers=ORIGIN)).status_code == 404
+    assert len(rejections.journals[kind].dead_letters()) == 1
+
+
+async def test_request_is_withdrawn_without_a_flusher(visit, client, rejections, monkeypatch):
+    monkeypatch.setattr(requests, "TIMEOUT", 0.1)
+    rejections.reject("likes", "bob")
+    path = "/actions/discard-dead-letters?kind=likes&name=posts&all=1"
+    response = await visit(actions=True).post(path, headers=ORIGIN)
+    assert (response.status_code, "nothing was changed" in response.text) == (503, True)
+    assert client.command("KEYS", f"*{client.namespace}*:requests") == []
+
+
+@pytest.mark.parametrize(("timeout", "left"), [(-1, 1), (600, 0)])
+def test_only_the_right_flusher_runs_a_request_before_its_deadline(
+    client, rejections, tmp_path, monkeypatch, timeout, left
+):
+    class DyingPort:
+        def __getattr__(self, name):
+            if client.command("KEYS", f"*{client.namespace}*:requests"):
+                raise SystemExit
+            return getattr(client.port, name)
+
+    monkeypatch.setattr(requests, "TIMEOUT", timeout)
+    rejections.reject("likes", "bob")
+    rejections.write("likes", "cy")
+    first = like_shard(client.namespace, "posts", 0)
+    with pytest.raises(SystemExit):
+        run_sync(requests.send(DyingPort(), first, "discard", None))
+    with closing(Rejections(client, tmp_path / "other.db")) as other, pytest.raises(ConfigMismatch):
+        run_sync(requests.serve(client.port, other.likes._shards))
+    run_sync(requests.serve(client.port, rejections.likes._shards))
+    assert len(rejections.likes.dead_letters()) == left
+
+
+@pytest.mark.extended
+def test_flusher_unlists_a_dead_letter_that_was_deleted_in_sql(client, rejections):
+    def listed():
+        shards = range(rejections.likes.options.shards)
+        return {mark.user for mark in run_sync(read_likes(client, "posts", shards))}
+
+    rejections.reject("likes", "bob", "cy")
+    rejections.sql("DELETE FROM fencepost_like_poison WHERE member = 'bob'")
+    assert listed() == {"bob", "cy"}
+    with rejections.likes.flusher():
+        until_sync(lambda: listed() == {"cy"}, interval=0.1)
