@@ -1,8 +1,8 @@
-"""``fencepost cache``: explain, invalidate and clear cache entries."""
+"""``fencepost cache``: explain, invalidate and clear cache entries, and manage write-behind."""
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 import click
 
@@ -11,10 +11,14 @@ from fencepost._core.port import run_sync
 from fencepost.cache.arguments import tag_names
 from fencepost.cache.protocol.clear import clear as clear_entries
 from fencepost.cache.protocol.write import invalidate_tags
+from fencepost.cache.write_behind import AsyncWriteBehind, WriteBehind
+from fencepost.cli.dead_letters import ListByDefault, all_option, require_selection, yes_option
+from fencepost.cli.likes_runner import call, open_app, run_on
 from fencepost.cli.output import echo, echo_json
 from fencepost.cli.params import DURATION
 from fencepost.cli.server import ServerGroup, server_options, with_client
 from fencepost.dashboard.queries import cache as queries
+from fencepost.dashboard.queries.dead_letters import change_writes, read_writes
 from fencepost.dashboard.text import key_facts, key_summary
 
 _Settings = tuple[str | None, str, bool]
@@ -36,7 +40,7 @@ _remember_option: Final = click.option(
 @server_options
 @click.pass_context
 def cache(context: click.Context, url: str | None, namespace: str, as_json: bool) -> None:
-    """Explain, invalidate and clear cache entries."""
+    """Explain, invalidate and clear entries, and manage write-behind."""
     context.obj = (url, namespace, as_json)
 
 
@@ -105,7 +109,7 @@ def invalidate(
 @cache.command()
 @click.argument("name")
 @click.option("--prefix", help="Remove only the keys that start with this text.")
-@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @_remember_option
 @click.pass_obj
 def clear(settings: _Settings, name: str, prefix: str | None, yes: bool, remember: float) -> None:
@@ -131,6 +135,114 @@ def clear(settings: _Settings, name: str, prefix: str | None, yes: bool, remembe
         echo_json({"cache": name, "prefix": prefix, "cleared": True})
     else:
         echo(f"cleared {target}")
+
+
+@cache.group("dead-letters", cls=ListByDefault)
+def dead_letters() -> None:
+    """List, replay or discard rejected write-behind values."""
+
+
+@dead_letters.command("list")
+@click.argument("name")
+@click.option(
+    "--limit",
+    type=click.IntRange(1),
+    default=20,
+    show_default=True,
+    help="Maximum number of keys to list.",
+)
+@click.pass_obj
+def list_dead_letters(settings: _Settings, name: str, limit: int) -> None:
+    """List the rejected keys of the cache NAME, and their errors."""
+    url, namespace, as_json = settings
+    letters = with_client(url, namespace, lambda client: run_sync(read_writes(client, name, limit)))
+    if as_json:
+        echo_json(letters)
+        return
+    for letter in letters:
+        echo(f"{letter.key}: {letter.reason}")
+    if not letters:
+        echo(f"no dead letters ({_describe(name, namespace)})")
+
+
+@dead_letters.command()
+@click.argument("name")
+@click.argument("keys", nargs=-1)
+@all_option
+@_remember_option
+@click.pass_obj
+def replay(
+    settings: _Settings, name: str, keys: tuple[str, ...], everything: bool, remember: float
+) -> None:
+    """Return dead letters of the cache NAME to its journal.
+
+    The application's flusher then saves them. A replay never overrides a newer write of the key.
+    """
+    url, namespace, as_json = settings
+    require_selection(bool(keys), everything, "KEYS")
+    count = with_client(
+        url,
+        namespace,
+        lambda client: run_sync(change_writes(client, name, "replay", keys or None, remember)),
+    )
+    if as_json:
+        echo_json({"replayed": count})
+    else:
+        echo(f"returned {count} dead letters to the journal ({_describe(name, namespace)})")
+
+
+@dead_letters.command()
+@click.argument("name")
+@click.argument("keys", nargs=-1)
+@all_option
+@yes_option
+@click.pass_obj
+def discard(
+    settings: _Settings, name: str, keys: tuple[str, ...], everything: bool, yes: bool
+) -> None:
+    """Delete dead letters of the cache NAME permanently."""
+    url, namespace, as_json = settings
+    require_selection(bool(keys), everything, "KEYS")
+    target = _describe(name, namespace)
+    if everything and not yes:
+        click.confirm(f"Delete all dead letters of {target} permanently?", abort=True, err=True)
+    count = with_client(
+        url,
+        namespace,
+        lambda client: run_sync(change_writes(client, name, "discard", keys or None)),
+    )
+    if as_json:
+        echo_json({"discarded": count})
+    else:
+        echo(f"discarded {count} dead letters ({target})")
+
+
+@cache.command()
+@click.option(
+    "--app",
+    required=True,
+    help="package.module:name of the result of cache.behind(), or of a function that returns one "
+    "or a context manager for one. It determines the server, the namespace and the database.",
+)
+@click.confirmation_option(prompt="Save all pending and future values to this writer's database?")
+@click.pass_obj
+def adopt(settings: _Settings, app: str) -> None:
+    """Move a write-behind journal to the database of the writer's gate.
+
+    Processes that use the former database are rejected from then on.
+    """
+    *_, as_json = settings
+
+    async def run(writer: AsyncWriteBehind[Any] | WriteBehind[Any]) -> int:
+        await call(writer.adopt_database)
+        pending = (await call(writer.backlog)).values
+        if as_json:
+            echo_json({"pending": pending})
+        else:
+            echo(f"adopted the database for cache {writer.name!r}; {pending} values are pending")
+        return 0
+
+    run_on(lambda stack: open_app(stack, app, AsyncWriteBehind, WriteBehind), run)
 
 
 def _describe(name: str, namespace: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -12,7 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from fencepost._core.keys import bounded
 from fencepost.cli.campus import installation_options
+from fencepost.cli.dead_letters import ListByDefault, all_option, require_selection, yes_option
 from fencepost.cli.likes_runner import call, flusher, run_command
 from fencepost.cli.log import log_to_stderr
 from fencepost.cli.output import echo, echo_json
@@ -21,8 +24,10 @@ from fencepost.errors import FencepostError
 
 if TYPE_CHECKING:
     from fencepost.cli.likes_runner import AnyLikes
-    from fencepost.likes import AuditReport
+    from fencepost.likes import AuditReport, DeadLetter
+    from fencepost.likes.store import Id
 
+_MAX_LISTED = 10_000
 _sample_option = click.option(
     "--sample",
     type=click.IntRange(1),
@@ -51,7 +56,7 @@ def _common_options(command: Any) -> Any:
 @likes.command()
 @_common_options
 def status(as_json: bool, **options: Any) -> None:
-    """Show the number and the age of the changes that are not yet in SQL."""
+    """Show the changes that are not yet in SQL, and why they wait."""
 
     async def run(cache: AnyLikes) -> int:
         backlog = await call(cache.backlog)
@@ -63,38 +68,116 @@ def status(as_json: bool, **options: Any) -> None:
             f"the oldest is {backlog.oldest:.1f} s old"
             if backlog.items
             else f"no pending changes {_location(cache)}",
+            *([f"changes are waiting: {backlog.failure}"] if backlog.failure else []),
         )
         return 0
 
     run_command(run, options)
 
 
-@likes.command()
+@likes.group("dead-letters", cls=ListByDefault)
+def dead_letters() -> None:
+    """List, replay or discard the changes that the database rejected."""
+
+
+@dead_letters.command("list")
 @_common_options
 @click.option(
     "--limit",
     "--most",
     "limit",
-    type=click.IntRange(1, 10_000),
+    type=click.IntRange(1, _MAX_LISTED),
     default=20,
     show_default=True,
     help="Maximum number of changes to list.",
 )
-def poison(limit: int, as_json: bool, **options: Any) -> None:
+def list_dead_letters(limit: int, as_json: bool, **options: Any) -> None:
     """List the likes and unlikes that the database rejected, newest first."""
 
     async def run(cache: AnyLikes) -> int:
-        changes = await call(cache.poison, limit)
-        lines = [
-            f"{datetime.fromtimestamp(change.at, UTC):%Y-%m-%d %H:%M:%S}Z  "
-            f"{'like' if change.liked else 'unlike'} of item {change.item} "
-            f"by user {change.user}: {change.reason}"
-            for change in changes
-        ] or [f"no rejected changes {_location(cache)}"]
-        _print(as_json, changes, *lines)
+        letters = await call(cache.dead_letters, limit)
+        lines = [*map(_describe, letters)] or [f"no rejected changes {_location(cache)}"]
+        _print(as_json, letters, *lines)
         return 0
 
     run_command(run, options)
+
+
+poison = copy.copy(list_dead_letters)  # The name in earlier releases.
+poison.name, poison.hidden = "poison", True
+likes.add_command(poison)
+
+
+def _selection_options(command: Any) -> Any:
+    item = click.option("--item", help="Select the dead letters of this item.")
+    user = click.option("--user", help="Select the dead letters of this user.")
+    return item(user(all_option(_common_options(command))))
+
+
+@dead_letters.command()
+@_selection_options
+def replay(
+    item: str | None, user: str | None, everything: bool, as_json: bool, **options: Any
+) -> None:
+    """Save dead letters to SQL. Exits 1 if any of them remain.
+
+    A replay never overrides a newer like or unlike by the same user.
+    """
+    require_selection((item, user) != (None, None), everything, "--item or --user")
+
+    async def run(cache: AnyLikes) -> int:
+        item_id, user_id = _parse_ids(cache, item, user)
+        saved = await call(cache.replay_dead_letters, item_id, user_id)
+        left = [
+            letter
+            for letter in await call(cache.dead_letters, _MAX_LISTED)
+            if item_id in (None, letter.item) and user_id in (None, letter.user)
+        ]
+        summary = f"saved {saved} dead letters {_location(cache)}; {len(left)} are left"
+        _print(as_json, {"replayed": saved, "left": len(left)}, summary, *map(_describe, left[:5]))
+        return 1 if left else 0
+
+    run_command(run, options)
+
+
+@dead_letters.command()
+@_selection_options
+@yes_option
+def discard(
+    item: str | None, user: str | None, everything: bool, yes: bool, as_json: bool, **options: Any
+) -> None:
+    """Delete dead letters permanently."""
+    require_selection((item, user) != (None, None), everything, "--item or --user")
+    if everything and not yes:
+        click.confirm("Delete all dead letters permanently?", abort=True, err=True)
+
+    async def run(cache: AnyLikes) -> int:
+        count = await call(cache.discard_dead_letters, *_parse_ids(cache, item, user))
+        _print(as_json, {"discarded": count}, f"discarded {count} dead letters {_location(cache)}")
+        return 0
+
+    run_command(run, options)
+
+
+def _parse_ids(cache: AnyLikes, item: str | None, user: str | None) -> tuple[Id | None, Id | None]:
+    """Convert ``--item`` and ``--user`` to the types of their columns."""
+
+    def parse(option: str, text: str | None, convert: Callable[[str], Id]) -> Id | None:
+        try:
+            return None if text is None else convert(bounded(text))
+        except ValueError:
+            raise click.BadParameter(f"{text!r} is not a valid id", param_hint=option) from None
+
+    store = cache._store  # noqa: SLF001
+    return parse("--item", item, store.item_id), parse("--user", user, store.user_id)
+
+
+def _describe(letter: DeadLetter) -> str:
+    return (
+        f"{datetime.fromtimestamp(letter.at, UTC):%Y-%m-%d %H:%M:%S}Z  "
+        f"{'like' if letter.liked else 'unlike'} of item {letter.item} "
+        f"by user {letter.user}: {letter.reason}"
+    )
 
 
 @likes.command()

@@ -1,4 +1,4 @@
-"""Opens the like cache for a ``fencepost likes`` command, and runs the command on either API."""
+"""Opens the like cache or write-behind writer for a command, and runs it on either API."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import os
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from fencepost.likes import AsyncLikes, Likes
 
     AnyLikes = AsyncLikes | Likes
+
+T = TypeVar("T")
 
 
 async def call(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -41,13 +43,21 @@ async def flusher(cache: AnyLikes, drain: float) -> AsyncIterator[None]:
 
 def run_command(action: Callable[[AnyLikes], Awaitable[int]], options: dict[str, Any]) -> None:
     """Run ``action`` on the like cache that ``options`` select, and exit with its result."""
+    run_on(lambda stack: _open(stack, options.pop("app"), options), action)
+
+
+def run_on(
+    open_target: Callable[[contextlib.AsyncExitStack], Awaitable[T]],
+    action: Callable[[T], Awaitable[int]],
+) -> None:
+    """Run ``action`` on the object that ``open_target`` returns, and exit with its result."""
 
     async def main() -> int:
         code, failure, executor = 1, None, _TrackingExecutor()
         asyncio.get_running_loop().set_default_executor(executor)
         try:
             async with contextlib.AsyncExitStack() as stack:
-                code = await action(await _open(stack, options.pop("app"), options))
+                code = await action(await open_target(stack))
         except click.ClickException as error:
             failure = error
         except FencepostError as error:
@@ -105,16 +115,21 @@ async def _open(
         except ImportError as error:
             raise missing_extras_error(error) from error
         return await stack.enter_async_context(likes_of(settings))
+    likes: AnyLikes = await open_app(stack, app, AsyncLikes, Likes)
+    return likes
+
+
+async def open_app(stack: contextlib.AsyncExitStack, app: str, *types: type) -> Any:
+    """Return the object that ``--app`` names. It must have one of the given types."""
     target = load_object(app)
     if callable(target):
         target = target()
     if inspect.isawaitable(target):
         target = await target
     target = await _enter(stack, target)
-    if not isinstance(target, AsyncLikes | Likes):
-        raise click.ClickException(
-            f"--app {app} is {type(target).__name__}, not AsyncLikes or Likes"
-        )
+    if not isinstance(target, types):
+        expected = " or ".join(kind.__name__ for kind in types)
+        raise click.ClickException(f"--app {app} is {type(target).__name__}, not {expected}")
     return target
 
 

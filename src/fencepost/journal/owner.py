@@ -202,10 +202,11 @@ class Owner:
 
     def _mismatch(self, other: str, reason: str) -> ConfigMismatch:
         shard, self._rejected_by = self.shards[0], other
-        command = "run `fencepost likes adopt` or " if shard.feature == "likes" else ""
+        command = "likes" if shard.feature == "likes" else "cache"
         return ConfigMismatch(
             f"{shard.feature} {shard.name!r}: this process uses the "
             f"{printable(self._database.address)}, but the journal belongs to another database"
             f"{other and f', the {printable(other)}'}. {reason}. Correct the database URL, or use "
-            f"another namespace. To move the journal to this database, {command}call adopt_database()"
+            "another namespace. To move the journal to this database, run "
+            f"`fencepost {command} adopt` or call adopt_database()"
         )
