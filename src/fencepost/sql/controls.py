@@ -50,6 +50,8 @@ def attempt(
 
 def examine(error: Exception, connection: Connection) -> Control:
     """Test whether an error of ``save_many`` would have occurred with any value."""
+    if isinstance(cause := error.__cause__ or error.__context__, DBAPIError):
+        error = cause  # The application has wrapped it.
     if isinstance(error, DBAPIError):
         if failures.is_locked(error):
             return Control.LOCKED

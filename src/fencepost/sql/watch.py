@@ -54,18 +54,22 @@ class SaveWatch:
             self._checks[transaction] = RowCheck(connection, self._values)
         return self._checks[transaction]
 
-    def record_error(self, engine: Engine, error: DBAPIError) -> None:
+    def record_error(self, engine: Engine) -> None:
         """Set ``probe``, unless this flusher cannot use the engine."""
-        dialect, work = engine.dialect, functools.partial(controls.examine, error)
-        if dialect.name not in ("sqlite", "postgresql") and not dialects.is_mysql(dialect):
-            return
-        if not dialect.is_async:
-            run = functools.partial(transact, engine, work, write=True)
-            self.probe = lambda *_: asyncio.to_thread(run) if self._is_async else run()
-        elif self._is_async:
-            from sqlalchemy.ext.asyncio import AsyncEngine  # It requires greenlet.
+        dialect = engine.dialect
+        supported = dialect.name in ("sqlite", "postgresql") or dialects.is_mysql(dialect)
+        if supported and (self._is_async or not dialect.is_async):
+            self.probe = functools.partial(self._probe, engine)
 
-            self.probe = lambda *_: transact_async(AsyncEngine(engine), work, write=True)
+    def _probe(self, engine: Engine, shard: object, error: Exception) -> Any:
+        work = functools.partial(controls.examine, error)
+        if not self._is_async:
+            return transact(engine, work, write=True)
+        if not engine.dialect.is_async:
+            return asyncio.to_thread(transact, engine, work, write=True)
+        from sqlalchemy.ext.asyncio import AsyncEngine  # It requires greenlet.
+
+        return transact_async(AsyncEngine(engine), work, write=True)
 
 
 def _active() -> SaveWatch | None:
@@ -112,6 +116,6 @@ def _before_commit(connection: Connection) -> None:
 def _on_error(context: ExceptionContext) -> None:
     error = context.sqlalchemy_exception
     if (watch := _active()) and context.engine is not None and isinstance(error, DBAPIError):
-        watch.record_error(context.engine, error)
+        watch.record_error(context.engine)
         if failures.is_read_only(error):
             context.is_disconnect = True  # SQLAlchemy then replaces the pool's connections.
