@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import subprocess
+import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
@@ -29,6 +31,7 @@ from fencepost.errors import (
 from fencepost.journal.background import in_a_task
 from fencepost.testing import Play
 from support.adapters.cache import CacheAdapter, Loader, Make, both_apis
+from support.releases import release_env
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
@@ -463,6 +466,83 @@ async def test_backlog_shows_the_failure_to_other_processes(make_writer, kind):
     assert (await other.backlog()).failure == ""
 
 
+@both_apis
+async def test_lone_value_is_dead_lettered_whatever_the_exception(make_writer, kind):
+    writer = make_writer(tries=2)
+    writer.source.refuses = {"poison": KeyError("title")}
+    await writer.set("k", "poison")
+    assert await writer.drain(30) == 0
+    assert [letter.reason for letter in await writer.dead_letters()] == ["KeyError: 'title'"]
+
+
+@both_apis
+async def test_connection_error_counts_only_while_others_are_saved(make_writer, kind, monkeypatch):
+    monkeypatch.setattr("fencepost.cache.protocol.save.OUTAGE_GRACE", 0.0)
+    writer = make_writer(cache={"shards": 1}, tries=1)
+    writer.source.refuses = {"huge": ConnectionResetError()}
+    await writer.set("k", "huge")
+    for _ in range(3):
+        with pytest.raises(ConnectionResetError):
+            await flush(writer, "k")
+    await writer.set("other", "small")
+    assert await flush(writer, "k", "other") == SaveReport(entries=2, saved=1, aside=1)
+
+
+@both_apis
+async def test_failing_value_can_be_corrected_at_the_backlog_limit(make_writer, kind):
+    writer = make_writer(cache={"shards": 1}, max_dirty=1)
+    writer.source.refuses = {"huge": ConnectionResetError()}
+    await writer.set("k", "huge")
+    with pytest.raises(ConnectionResetError):
+        await flush(writer, "k")
+    with pytest.raises(Overloaded):
+        await writer.set("other", "small")
+    await writer.set("k", "small")
+    assert (await writer.drain(30), writer.source.rows) == (0, {"k": "small"})
+
+
+@both_apis
+async def test_good_value_is_found_behind_many_bad_ones(make_writer, kind):
+    writer = make_writer(cache={"shards": 1}, tries=1, batch_items=20)
+    writer.source.refuses = {"poison": KeyError("title")}
+    for number in range(30):
+        await writer.set(number, "poison")
+    await writer.set("k", "new")
+    assert (await writer.drain(30), writer.source.rows) == (0, {"k": "new"})
+    assert len(await writer.dead_letters()) == 30
+
+
+RELEASED_FLUSHER = """
+import sys
+from fencepost import Client
+from fencepost.cache import Unsaveable
+
+def save(batch):
+    for entry in batch:
+        print(entry.key, entry.value)
+        if sys.argv[3] == "reject":
+            raise Unsaveable("no")
+
+with Client.from_url(sys.argv[1], namespace=sys.argv[2], budget=30) as client:
+    sys.exit(client.cache("rows", shards=1, on_down="raise").behind(save).drain(30))
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("release", ["a28170f", "dcda952"])
+def test_released_flusher_saves_its_replayed_dead_letter(client, server_url, namespace, release):
+    def released_flush(mode):
+        command = [sys.executable, "-c", RELEASED_FLUSHER, server_url, namespace, mode]
+        return subprocess.check_output(command, env=release_env(release), text=True)
+
+    writer = client.cache("rows", shards=1, on_down="raise").behind(pytest.fail)
+    writer.set("k", "new")
+    released_flush("reject")
+    assert writer.replay_dead_letters() == 1
+    assert released_flush("save") == "k new\n"
+    assert (writer.backlog().values, writer.dead_letters()) == (0, [])
+
+
 @dataclass
 class Draft:
     body: Any
@@ -499,6 +579,7 @@ async def test_dead_letters_are_limited(make_writer: MakeWriter, kind: str, opti
     report = await flush(writer, "a", "b")
     assert report.aside == 1
     assert (await writer.waiting()).values == 1
+    assert "max_dead_letters" in (await writer.backlog()).failure
     assert {await writer.read("a"), await writer.read("b")} == {None, "poison"}
 
 

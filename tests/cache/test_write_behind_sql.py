@@ -208,6 +208,22 @@ def test_writes_continue_after_the_server_loses_its_data(
     ]
 
 
+def test_restored_dead_letter_does_not_override_a_newer_write(engine, client):
+    """A failover brings back a dead letter whose key has been written and saved since."""
+    gate, cache = SqlGate(engine), client.cache("rows", **OPTIONS)
+    broken = cache.behind(lambda batch: [int(entry.value) for entry in batch], gate=gate, tries=1)
+    broken.set("k", "old")
+    assert broken.drain(30) == 0
+    letters = broken._shards[0].keys.dead_letters
+    record = client.command("HGET", letters, "k")
+    writes = cache.behind(lambda batch: save_rows(engine, gate, batch), gate=gate)
+    writes.set("k", "new")
+    assert writes.drain(30) == 0
+    client.command("HSET", letters, "k", record)
+    assert (writes.replay_dead_letters(), writes.drain(30)) == (1, 0)
+    assert cache.get("k", lambda: rows_of(engine)["k"]) == "new"
+
+
 def test_lost_reply_of_commit_is_saved_once(engine: Engine, client: Client) -> None:
     """The flusher retries, and the gate skips the version that it has already saved."""
     gate, losses, executed = SqlGate(engine), [1], []
