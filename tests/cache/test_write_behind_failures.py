@@ -30,12 +30,14 @@ OLD = dict.fromkeys("abcdef", "old")
 def matrix(*cases):
     """Run each ``(databases, name, case)`` on every driver, with and without a gate."""
     params = []
-    for databases, name, case in cases:
+    for number, (databases, name, case) in enumerate(cases):
         for database in databases.split():
             for index, driver in enumerate(DRIVERS[database]):
                 for gate in ("gate", "plain"):
                     marks = [] if database == "sqlite" else [pytest.mark.extended]
-                    if (gate == "gate") == bool(index % 2):  # CI alternates between the two.
+                    # CI alternates the gate by driver, and the PostgreSQL drivers by case.
+                    left_out = database == "postgres" and index // 2 != number % 2
+                    if left_out or (gate == "gate") == bool(index % 2):
                         marks = [pytest.mark.robustness]
                     label = f"{name}-{database}-{driver}-{gate}"
                     params.append(
