@@ -2,6 +2,7 @@
 
 import datetime as dt
 import enum
+import gc
 import uuid
 from decimal import Decimal
 from typing import Any
@@ -13,6 +14,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.mutable import MutableDict
 from sqlmodel import Field, Relationship, SQLModel
 
+from fencepost._core import orm_rows
 from fencepost._core.call_keys import encode_argument
 from fencepost._core.codec import Codec
 from support.values import NOON, describe
@@ -108,6 +110,31 @@ def test_dataclass_row_comes_back_equal(session, caplog):
     session.commit()
     assert round_trip(Product | None, product) == product
     assert not caplog.records
+
+
+@pytest.mark.parametrize("added", [False, True])
+@pytest.mark.parametrize("attribute", ["details", "parts"])
+def test_change_that_no_session_saves_logs_one_warning(
+    session, attribute, added, caplog, monkeypatch
+):
+    monkeypatch.setattr(orm_rows._UnsavedChanges, "_reported", set())
+    session.add(Product(1, Size.SMALL, {}, []))
+    for number in (1, 2):
+        copy = round_trip(Product, session.get(Product, 1))
+        session.commit()
+        session.expunge_all()
+        if attribute == "details":
+            copy.details = {"number": number}
+        else:
+            copy.parts.append(Part(number, 1))
+        if added:
+            session.add(copy)
+        session.commit()
+    del copy
+    gc.collect()
+    assert bool(getattr(session.get(Product, 1), attribute)) == added
+    warning = f"a Product row was discarded with changes to {attribute}."
+    assert caplog.text.count(warning) == (0 if added else 1)
 
 
 def test_result_mappings_come_back_as_dicts(session):

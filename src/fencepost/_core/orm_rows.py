@@ -6,10 +6,12 @@ SQLAlchemy is imported only after the application has passed one of its rows or 
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 STATE: Final = "_sa_instance_state"
+log = logging.getLogger("fencepost")
 
 
 def mapper_of(cls: Any) -> Any:
@@ -93,3 +95,35 @@ def fill(rows: list[tuple[Any, bool, dict[str, Any]]]) -> None:
     for row, persistent, _ in rows:
         if persistent:  # Reading an unloaded relationship now raises instead of looking empty.
             make_transient_to_detached(row)
+            state = getattr(row, STATE)
+            state.fencepost_changes = _UnsavedChanges(type(row), state.committed_state)
+
+
+class _UnsavedChanges:
+    """Logs one warning per class if a rebuilt row is collected with changes that nothing saved.
+
+    Code that changes a function's result and commits would otherwise lose its write silently once
+    the function is cached. Attaching the row to the session is no remedy, because later queries of
+    that session would then return the cached columns.
+
+    Args:
+        cls: The row's class.
+        changes: SQLAlchemy's record of the changed attributes, which a flush empties.
+    """
+
+    __slots__ = ("_changes", "_class")
+    _reported: ClassVar[set[type]] = set()
+
+    def __init__(self, cls: type, changes: dict[str, Any]) -> None:
+        self._class, self._changes = cls, changes
+
+    def __del__(self) -> None:
+        if self._changes and self._class not in self._reported:
+            self._reported.add(self._class)
+            log.warning(
+                "a copy of a %s row was discarded with changes to %s. A row from a cache or a job "
+                "belongs to no session, so commit() does not save it unless it was added or "
+                "merged; query the session for a row that you want to change",
+                self._class.__name__,
+                ", ".join(sorted(self._changes)),
+            )
