@@ -85,7 +85,8 @@ class SqlLikes(_StoreBase):
         item (Column): The item table's id column, such as ``Post.id``. Ids are integers, strings or UUIDs.
         count (Column): The like count column of the same table.
         likes (Table): The table or mapped class with one row per like, unique on (item, user).
-        like_item (str | Column): Its item column. The default is ``"activity_id"``.
+        like_item (str | Column): Its item column. The default is ``"activity_id"`` if that column
+            exists, and otherwise the only foreign key to ``item``.
         like_user (str | Column): Its user column. The default is ``"user_id"``.
         liked_at (str | Column | None): Its timestamp column, which is set at the flush. The default is
             ``"liked_at"``. With None, lists are ordered by id, and a like that was on the first page
@@ -269,7 +270,8 @@ class AsyncSqlLikes(_StoreBase):
         item (Column): The item table's id column, such as ``Post.id``. Ids are integers, strings or UUIDs.
         count (Column): The like count column of the same table.
         likes (Table): The table or mapped class with one row per like, unique on (item, user).
-        like_item (str | Column): Its item column. The default is ``"activity_id"``.
+        like_item (str | Column): Its item column. The default is ``"activity_id"`` if that column
+            exists, and otherwise the only foreign key to ``item``.
         like_user (str | Column): Its user column. The default is ``"user_id"``.
         liked_at (str | Column | None): Its timestamp column, which is set at the flush. The default is
             ``"liked_at"``. With None, lists are ordered by id, and a like that was on the first page

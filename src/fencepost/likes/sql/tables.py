@@ -43,7 +43,7 @@ class LikeTables:
         item: Any,
         count: Any,
         likes: Any,
-        like_item: Any = "activity_id",
+        like_item: Any = None,
         like_user: Any = "user_id",
         liked_at: Any = "liked_at",
         preserve_onupdate: bool | None = None,
@@ -59,6 +59,8 @@ class LikeTables:
         self.count: Column[Any] = self.items.c[count.key]
         self.count_or_zero = func.coalesce(self.count, 0)
         self.likes: Table = getattr(likes, "__table__", likes)
+        if like_item is None:
+            like_item = self._default_like_item(like_user)
         self.like_item = self._like_column("like_item", like_item)
         self.like_user = self._like_column("like_user", like_user)
         self.liked_at = None if liked_at is None else self._like_column("liked_at", liked_at)
@@ -76,6 +78,24 @@ class LikeTables:
         self.has_python_defaults = any(map(_is_python_default, defaults))
         self.item_ids = IdColumn(self.item, dialect, "item id")
         self.user_ids = IdColumn(self.like_user, dialect, "user id")
+
+    def _default_like_item(self, like_user: Any) -> str:
+        if "activity_id" in self.likes.c:
+            return "activity_id"
+        user = self._like_column("like_user", like_user)
+        # Comparing names also works while the targets of other foreign keys are not yet imported.
+        targets = {f"{table}.{self.item.key}" for table in (self.items.fullname, self.items.name)}
+        names = {
+            key.parent.key
+            for key in self.likes.foreign_keys
+            if key.target_fullname in targets and key.parent is not user
+        }
+        if len(names) != 1:
+            raise Refused(
+                f"the table {self.likes.name!r} has {len(names)} foreign keys to {self.item}; "
+                f"set like_item= to one of {', '.join(self.likes.c.keys())}"
+            )
+        return names.pop()
 
     def _like_column(self, option: str, reference: Any) -> Column[Any]:
         name = getattr(getattr(reference, "expression", reference), "key", reference)
