@@ -161,7 +161,8 @@ def _is_narrow(type_: TypeEngine[Any], dialect: Dialect) -> bool:
     stored = type_.dialect_impl(dialect)
     while isinstance(stored, TypeDecorator):
         stored = stored.impl_instance
-    if isinstance(stored, Float):
+    # In SQLAlchemy 2.0, the Float of the PostgreSQL drivers derives only from Numeric.
+    if isinstance(stored, Float) or (isinstance(stored, Numeric) and isinstance(type_, Float)):
         if isinstance(type_, Double):
             return False
         # The single-precision type is called FLOAT on MySQL and REAL on PostgreSQL.
