@@ -5,14 +5,14 @@ import sqlalchemy as sa
 from alembic.autogenerate import compare_metadata
 from alembic.runtime.migration import MigrationContext
 
-from fencepost.doctor.schemas import SCHEMA_MODULES, load_schema
+from fencepost.doctor.schemas import CAMPUS_SCHEMAS, SCHEMA_MODULES, load_schema
 from fencepost.integrations import alembic
 from fencepost.sql import migrations
 
 
 @pytest.mark.parametrize("hook", alembic.__all__)
 def test_filter_hides_only_our_tables(fencepost_database, hook):
-    schemas = [load_schema(name) for name in SCHEMA_MODULES if name != "campus"]
+    schemas = [load_schema(name) for name in SCHEMA_MODULES if name not in CAMPUS_SCHEMAS]
     migrations.upgrade(fencepost_database, *schemas)
     with fencepost_database.begin() as connection:
         connection.exec_driver_sql("CREATE TABLE unused (id INTEGER)")

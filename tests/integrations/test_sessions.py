@@ -9,6 +9,7 @@ import pytest
 from sqlalchemy import create_engine, select, text, update
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session
+from sqlalchemy.pool import AsyncAdaptedQueuePool
 
 from fencepost import AsyncClient, Refused
 from fencepost.cache.sessions.sqlalchemy import _may_write
@@ -172,7 +173,9 @@ def test_revision_is_sent_only_after_a_confirmed_commit(engine, cache, monkeypat
 
 
 async def test_more_requests_than_connections_use_their_own_sessions(engine, server_url, namespace):
-    pooled = create_async_engine(async_url(str(engine.url)), pool_size=2, max_overflow=0)
+    pooled = create_async_engine(
+        async_url(str(engine.url)), poolclass=AsyncAdaptedQueuePool, pool_size=2, max_overflow=0
+    )
     scoped = async_scoped_session(lambda: AsyncSession(pooled), asyncio.current_task)
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         cache = client.cache("users", beta=0)
@@ -194,7 +197,9 @@ async def test_more_requests_than_connections_use_their_own_sessions(engine, ser
 async def test_waiter_does_not_keep_the_last_connection_from_the_loader(
     engine, server_url, namespace
 ):
-    pooled = create_async_engine(async_url(str(engine.url)), pool_size=1, max_overflow=0)
+    pooled = create_async_engine(
+        async_url(str(engine.url)), poolclass=AsyncAdaptedQueuePool, pool_size=1, max_overflow=0
+    )
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         cache = client.cache("users")
 
