@@ -36,7 +36,14 @@ def schema_differences(engine):
     with engine.connect() as connection:
         context = MigrationContext.configure(connection, opts=options)
         outdated = [schema.name for schema in schemas if not schema.status(connection).current]
-        return outdated + compare_metadata(context, list(set(tables.values())))
+        changes = compare_metadata(context, list(set(tables.values())))
+    # Alembic 1.12 compares an Identity even though server defaults are not to be compared.
+    identity = [("modify_default", None, "fencepost_outbox", "number")]
+    return outdated + [
+        change
+        for change in changes
+        if not isinstance(change, list) or [part[:4] for part in change] != identity
+    ]
 
 
 def wait_for_lock(engine, running):
