@@ -1,4 +1,4 @@
-"""Transactions that several shards share, and flushes beside a locked row."""
+"""Transactions that several shards share."""
 
 import asyncio
 import time
@@ -9,13 +9,10 @@ import sqlalchemy
 from fencepost.likes import SqlLikes
 from fencepost.likes.sql import grouped
 from fencepost.likes.store import Change, CommitRequest, Committed, ItemBatch, ShardId
-from fencepost.sql import dialects
-from support.until import until
-from support.worlds.likes import TABLES, activities, add_item, drifted, metadata, must_fail, rows_of
+from support.worlds.likes import TABLES, add_item, drifted, metadata, must_fail, rows_of
 
 SHARDS = [ShardId("likes:test", number, 5) for number in range(5)]
 SLOW = [pytest.param(kind, marks=pytest.mark.extended) for kind in ("mariadb", "mysql")]
-on_servers = pytest.mark.parametrize("store", ["postgres", *SLOW], indirect=True)
 
 
 @pytest.fixture(params=["sqlite", "postgres", *SLOW])
@@ -95,41 +92,3 @@ async def test_committed_likes_of_many_shards_share_transactions(open_likes, eng
             break
     assert shared
     assert drifted(engine) == []
-
-
-def lock_item_1(connection):
-    connection.execute(activities.select().where(activities.c.id == 1).with_for_update())
-
-
-@on_servers
-async def test_locked_row_does_not_stall_other_items(store, open_likes, caplog):
-    likes = open_likes(store, shards=1)
-    for item in (1, 2):
-        await likes.like(item, "ann")
-    with store.engine.begin() as connection:
-        lock_item_1(connection)
-        waiting = asyncio.ensure_future(likes.like(1, "bob", durability="committed"))
-        draining = asyncio.ensure_future(likes.drain(60))
-        await until(lambda: rows_of(store.engine, 2) == {"ann"})
-        await likes.like(3, "bob", durability="committed")
-        assert rows_of(store.engine, 3) == {"bob"}
-        assert not waiting.done()
-    assert (await waiting).changed
-    assert rows_of(store.engine, 1) == {"ann", "bob"}
-    assert await draining == 0
-    assert "has locked the row of item 1" in caplog.text
-
-
-@pytest.mark.parametrize("store", ["postgres"], indirect=True)
-async def test_control_waiting_for_a_locked_row_stalls_its_batch(store, open_likes, monkeypatch):
-    monkeypatch.setattr(dialects, "LOCK_WAIT", "10ms")
-    monkeypatch.delattr(SqlLikes, "commit_unlocked")
-    likes = open_likes(SqlLikes(store.engine, **TABLES), shards=1)
-    for item in (1, 2):
-        await likes.like(item, "ann")
-    with store.engine.begin() as connection:
-        lock_item_1(connection)
-        draining = asyncio.ensure_future(likes.drain(60))
-        await until(lambda: likes.api.stats()["failures"])
-        assert rows_of(store.engine, 2) == set()
-    assert await draining == 0

@@ -57,7 +57,7 @@ class Outcome(Enum):
     COLD = "the item must be loaded first"
     REFUSED = "rejected by the database"
     RETRY = "rejected by the database, but it may succeed shortly"
-    LOCKED = "a lock timeout on the item's row"
+    LOCKED = "a lock timeout on a row that the change needs"
     MISMATCH = "the row differs, so the change was superseded, or lost"
     UNKNOWN = "unknown"
 

@@ -165,6 +165,9 @@ async def flush_batch(
         )
         flush = FlushedBatch(report, by_item, done)
         on_commit(flush)
+        if done.locked:  # This also keeps their age from limiting the likes of other items.
+            reason = f"another transaction holds a lock that item {done.locked[0]!r} needs"
+            await record_stall(io, shard.keys, reason, rejected=True)
         if done.poison:
             # Do this before acknowledging. After a crash in between, the next flush repeats it.
             await handle_rejections(io, shard, done)

@@ -46,7 +46,7 @@ class Commits:
         self._transact, self._autocommit = transact, autocommit
         self._policy = FailurePolicy()
         self._groups = GroupWriter(tables, writer, ids)
-        self._locked = LockedItems(tables)
+        self._locked = LockedItems(tables, writer.reads)
 
     async def commit(
         self, shard: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
@@ -80,13 +80,13 @@ class Commits:
 
     async def commit_many(self, requests: Sequence[CommitRequest]) -> list[Committed | None]:
         """Implement ``LikeStoreExtensions.commit_many``."""
+        free = {n: r for n, r in enumerate(requests) if not self._locked.recent(r.batches)}
         with dialects.brief_lock_waits():
-            results: list[Committed | None] = await self._transact(
-                partial(self._groups.commit, requests)
-            )
-        batches = [batch for request in requests for batch in request.batches]
-        self.record_success(batches, sum(done.changed for done in results if done))
-        return results
+            applied = await self._transact(partial(self._groups.commit, [*free.values()]))
+        batches = [batch for request in free.values() for batch in request.batches]
+        self.record_success(batches, sum(done.changed for done in applied if done))
+        results: dict[int, Committed | None] = dict(zip(free, applied, strict=True))
+        return [*map(results.get, range(len(requests)))]
 
     def record_success(self, batches: Sequence[ItemBatch], changed: int) -> None:
         """Count a commit as evidence that the database works, if it has inserted a row."""

@@ -58,7 +58,7 @@ class BatchWriter:
 
     def __init__(self, tables: LikeTables, reads: Reads, ids: Ids) -> None:
         self._tables = tables
-        self._reads = reads
+        self.reads = reads
         self._ids = ids
         self._needs_mysql_check = dialects.is_mysql(tables.dialect)
         self._postgres = reads.postgres
@@ -161,7 +161,7 @@ class BatchWriter:
         if len(committed) < len(items) and may_hide_rows(connection, self._tables.items):
             # Their changes fail when the count is updated, instead of being dropped.
             hidden = [item for item in items if item not in committed]
-            stored = self._reads.committed_versions(connection, scope, hidden)
+            stored = self.reads.committed_versions(connection, scope, hidden)
             committed |= {item: stored.get(item, (0, 0)) for item in hidden}
         return committed
 
@@ -172,14 +172,14 @@ class BatchWriter:
         keys = [self._ids.item_key(item) for item in items]
         if self._postgres is not None:
             return self._postgres.lock(connection, scope, items, keys)
-        if self._reads.sqlite is not None:
+        if self.reads.sqlite is not None:
             with contextlib.suppress(NotEncodable):
-                return self._reads.sqlite.read_versions(connection, scope, items, keys)
+                return self.reads.sqlite.read_versions(connection, scope, items, keys)
         column = self._tables.item
         existing = ids_in(
             connection, select(column).order_by(column).with_for_update(), column, items
         )
-        committed = self._reads.committed_versions(connection, scope, existing)
+        committed = self.reads.committed_versions(connection, scope, existing)
         return {item: committed.get(item, (0, 0)) for item in existing}
 
     def apply(
@@ -192,9 +192,9 @@ class BatchWriter:
         if not any(fresh.values()):
             return 0
         times = self._timestamps(connection, fresh.values())
-        if self._set_based and self._reads.sqlite is not None:
+        if self._set_based and self.reads.sqlite is not None:
             with contextlib.suppress(NotEncodable):
-                return self._reads.sqlite.apply(connection, fresh, times, new_versions)
+                return self.reads.sqlite.apply(connection, fresh, times, new_versions)
         unseen = self._unlikes_of_unseen_rows(connection, fresh)
         if self._set_based and self._postgres is not None:
             changed = self._postgres.apply(connection, fresh, times, new_versions)
@@ -205,7 +205,7 @@ class BatchWriter:
             _write_versions(connection, new_versions)
         if not dialects.is_mysql(connection.dialect):  # MySQL cannot skip a row silently.
             wanted = {(item, c.user): c.liked for item, batch in fresh.items() for c in batch}
-            if self._reads.find_likes(connection, [*wanted]) != set(filter(wanted.get, wanted)):
+            if self.reads.find_likes(connection, [*wanted]) != set(filter(wanted.get, wanted)):
                 raise NoEffect(self._tables.likes)
         for item, change in unseen:
             require_absent(
@@ -223,7 +223,7 @@ class BatchWriter:
         unlikes = [(item, c) for item, batch in fresh.items() for c in batch if not c.liked]
         if not unlikes or not may_hide_rows(connection, self._tables.likes):
             return []
-        seen = self._reads.find_likes(connection, [(item, change.user) for item, change in unlikes])
+        seen = self.reads.find_likes(connection, [(item, change.user) for item, change in unlikes])
         return [(item, change) for item, change in unlikes if (item, change.user) not in seen]
 
     def _row(
@@ -248,7 +248,7 @@ class BatchWriter:
         """
         tables = self._tables
         pairs = [(item, change.user) for item, changes in fresh.items() for change in changes]
-        existing = self._reads.find_likes(connection, pairs, lock=True)
+        existing = self.reads.find_likes(connection, pairs, lock=True)
         added, removed, deltas = [], [], {}
         for item, changes in fresh.items():
             delta = 0
