@@ -125,3 +125,84 @@ def test_handler_can_report_an_unknown_task_without_using_a_retry(client):
 
     counts = work(dispatch, dispatch.send()).counts
     assert (counts.tries, counts.reason) == (0, "no such module")
+
+
+def define(kind, name, required, optional=()):
+    """Return a class with integer fields. Its optional fields default to 0."""
+    if kind == "pydantic":
+        fields = dict.fromkeys(required, (int, ...)) | dict.fromkeys(optional, (int, 0))
+        return pydantic.create_model(name, **fields)
+    fields = [*((field, int) for field in required), *((field, int, 0) for field in optional)]
+    if kind == "struct":
+        return msgspec.defstruct(name, fields, rename="upper")
+    return make_dataclass(name, fields)
+
+
+def receiver(client, annotation, received=None, **options):
+    def receive(argument: annotation):
+        received.append(argument)
+
+    return client.jobs("q", **options).job(retries=0)(receive)
+
+
+@pytest.mark.parametrize("kind", ["dataclass", "struct", "pydantic"])
+def test_member_of_a_union_keeps_its_class_when_a_field_is_added_or_removed(client, kind):
+    short, long = define(kind, "Refund", ["order"]), define(kind, "Refund", ["order"], ["cents"])
+    without, with_cents = (list[cls | define(kind, "Charge", ["order"])] for cls in (short, long))
+    received = []
+
+    handle = receiver(client, without).send([short(order=1)])
+    assert work(receiver(client, with_cents, received), handle).state == "done"
+    handle = receiver(client, with_cents).send([long(order=2, cents=5)])
+    assert work(receiver(client, without, received), handle).state == "due"
+    assert work(receiver(client, without, received, deploy_wait=0), handle).state == "done"
+    assert received == [[long(order=1, cents=0)], [short(order=2)]]
+
+
+def test_new_member_of_a_union_is_left_to_a_newer_worker(client):
+    charge, refund, dispute = (define("dataclass", name, ["order"]) for name in "ABC")
+    received = []
+    old, new = (
+        receiver(client, charge | refund, received),
+        receiver(client, charge | refund | dispute, received),
+    )
+    known, unknown = new.send(refund(1)), new.send(dispute(2))
+    assert (work(old, unknown).state, known.status().state) == ("due", "done")
+    work(new, unknown)
+    assert received == [refund(1), dispute(2)]
+
+
+def test_excluded_and_unset_fields_are_not_lost_when_a_model_changes(client):
+    secret = (str, pydantic.Field("", exclude=True))
+    old = pydantic.create_model("Login", token=secret, note=(str, ""))
+    new = pydantic.create_model("Login", token=secret, note=(str, ""), pin=secret)
+    received = []
+
+    handle = receiver(client, new).send(new(pin="1234"))
+    assert "Login.pin" in work(receiver(client, old, received), handle).counts.reason
+    handle.cancel()
+    work(receiver(client, new, received), receiver(client, old).send(old(token="abc")))
+    assert [(login, login.model_fields_set) for login in received] == [
+        (new(token="abc"), {"token"})
+    ]
+
+
+def test_field_whose_type_changed_is_converted(client):
+    old, new = (
+        pydantic.create_model("Order", id=(cls, ...), note=(str, "")) for cls in (str, UUID)
+    )
+    received = []
+    work(receiver(client, new, received), receiver(client, old).send(old(id=str(UUID(int=1)))))
+    assert [order.id for order in received] == [UUID(int=1)]
+
+
+def test_key_that_a_models_own_serializer_adds_causes_no_wait(client):
+    class Order(pydantic.BaseModel):
+        note: str = ""
+
+        @pydantic.model_serializer(mode="wrap")
+        def add_kind(self, serialize):
+            return serialize(self) | {"kind": "order"}
+
+    task = receiver(client, Order, [])
+    assert work(task, task.send(Order())).state == "done"

@@ -11,9 +11,10 @@ from typing import Any, Final
 import msgspec
 
 from fencepost._core.exact import ExactFormat
-from fencepost._core.hints import declared_types, resolve_hints
+from fencepost._core.hints import declared_types, field_names, resolve_hints
 from fencepost._core.values import LossLog, differences
 from fencepost.errors import Refused
+from fencepost.jobs.changed_classes import rebuild
 from fencepost.jobs.log import log
 from fencepost.jobs.record import Body, Unreadable, error_message, from_plain, unpack
 from fencepost.jobs.unknown_fields import unknown_fields
@@ -78,8 +79,10 @@ class ArgumentConverter:
             self._plain_calls.add(shape)
         return plain
 
-    def convert(self, body: Body) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def convert(self, body: Body, dropped: set[str]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the positional and keyword arguments of a decoded job.
+
+        The parts of exact copies that the annotations lack are added to ``dropped``.
 
         Raises:
             Unreadable: The arguments do not match the signature or the annotations.
@@ -95,9 +98,24 @@ class ArgumentConverter:
         for index, (name, value) in enumerate(self._with_parameters(args, kwargs)):
             values.append(self._convert(name, value))
             if exact and index in exact:
-                with contextlib.suppress(Exception):  # The class changed, so keep the plain copy.
-                    values[index] = self._exact_format(name).decode(exact[index])
+                values[index] = self._restore(name, exact[index], values[index], dropped)
         return tuple(values[: len(args)]), dict(zip(kwargs, values[len(args) :], strict=True))
+
+    def _restore(self, name: str, copy: bytes, converted: Any, dropped: set[str]) -> Any:
+        """Return the exact copy of an argument, or ``converted`` if the copy no longer fits."""
+        format = self._exact_format(name)
+        with contextlib.suppress(Exception):
+            return format.decode(copy)
+        try:
+            value = rebuild(format, copy, dropped)
+        except Exception:  # An application's constructor may raise anything.
+            if any(map(field_names, self._members(name))):  # The handler would get a dict.
+                dropped.add(f"the class of {name!r}")
+            return converted
+        # Only the plain copy is validated, so it wins if the type of a field has changed.
+        changes = differences(value, converted)
+        fits = all(self._must_preserve(name, old, new) for old, new in changes)
+        return value if fits else converted
 
     def verify(self, record: bytes, sent: Sequence[Any]) -> tuple[dict[int, bytes], list[str]]:
         """Decode a record as a worker would, and compare the result with the ``sent`` values.
@@ -105,7 +123,7 @@ class ArgumentConverter:
         Returns:
             Exact copies of the objects that would arrive altered, such as an instance of a subclass,
             a member of a union or a model with excluded fields. The second value lists the fields
-            that the annotations drop from the other arguments.
+            that a worker with the same annotations would drop.
 
         Raises:
             Refused: A worker would reject the arguments.
@@ -123,6 +141,7 @@ class ArgumentConverter:
             if changes and all(self._must_preserve(name, old, new) for old, new in changes):
                 with contextlib.suppress(TypeError, ValueError, RecursionError):
                     exact[index] = self._exact_format(name).encode(sent[index])
+                    dropped |= unknown_fields([decoded[index][1]], [sent[index]])
                     continue
             dropped |= unknown_fields([decoded[index][1]], [value])
             # A conversion that the annotation asks for, such as a dict to a model, is not a loss.
@@ -137,10 +156,14 @@ class ArgumentConverter:
         """Return whether a changed value already had a type that its annotation allows."""
         if received is None or isinstance(sent, type(received)):
             return True
+        return not self._members(name).isdisjoint(type(sent).__mro__)
+
+    def _members(self, name: str) -> set[Any]:
+        """Return the classes in a parameter's annotation, if that is ambiguous in msgpack."""
         if name not in self._union_members:
             ambiguous = self._declared[name] if self._types[name] is Any else Any
             self._union_members[name] = {cls for _, cls in declared_types(ambiguous)} - {object}
-        return not self._union_members[name].isdisjoint(type(sent).__mro__)
+        return self._union_members[name]
 
     def _exact_format(self, name: str) -> ExactFormat:
         if name not in self._exact_formats:

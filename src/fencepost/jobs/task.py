@@ -159,12 +159,14 @@ class Task(Generic[P, R]):
             job.headers = body.metadata.headers
         if self.options.ignore_fields:
             self._drop_ignored_keywords(body)
-        job.args, job.kwargs = self.converter.convert(body)
+        fields: set[str] = set()
+        job.args, job.kwargs = self.converter.convert(body, fields)
         if job.kwargs is body.kwargs:  # No argument needed a conversion.
             return []
-        fields = unknown_fields(
+        fields |= unknown_fields(
             (*body.args, *body.kwargs.values()), (*job.args, *job.kwargs.values())
-        ).difference(body.metadata.ignored if body.metadata else ())
+        )
+        fields.difference_update(body.metadata.ignored if body.metadata else ())
         return sorted(field for field in fields if not self._ignores(field))
 
     def _ignores(self, field: str) -> bool:
@@ -205,7 +207,7 @@ class Task(Generic[P, R]):
         self, args: list[Any], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Convert decoded arguments to the function's annotations, or raise ``Unreadable``."""
-        return self.converter.convert(Body(self.name, args, kwargs))
+        return self.converter.convert(Body(self.name, args, kwargs), set())
 
     @property
     def returns(self) -> Any:
