@@ -3,6 +3,7 @@
 import pytest
 import redis
 
+from fencepost.doctor import sentinel as sentinel_check
 from fencepost.doctor.deployment import check_servers
 from support.servers.sentinels import SERVICE, SentinelDeployment
 from support.until import until_sync
@@ -39,6 +40,21 @@ def test_dead_sentinels_and_replica_are_reported(deployment):
     until_reported(deployment, "danger", "no quorum")
     deployment.pair.replica.kill()
     until_reported(deployment, "danger", "no replica")
+
+
+@pytest.mark.parametrize(
+    ("link_down_ms", "primary_down_ms", "level"),
+    [(50_000, 0, "warning"), (51_000, 0, "danger"), (51_000, 2000, "warning")],
+)
+def test_replica_that_has_been_disconnected_for_too_long_cannot_be_promoted(
+    link_down_ms, primary_down_ms, level
+):
+    primary = {"ip": "a", "port": "1", "quorum": "2", "down-after-milliseconds": "5000"}
+    primary["s-down-time"] = str(primary_down_ms)
+    replica = {"flags": "slave", "master-link-status": "err"}
+    replica["master-link-down-time"] = str(link_down_ms)
+    view = sentinel_check._View(primary, [replica], [{"flags": "sentinel"}] * 2, has_quorum=True)
+    assert [finding.level for finding in sentinel_check._assess([view])] == [level]
 
 
 @pytest.mark.extended

@@ -74,8 +74,12 @@ def _is_up(record: dict[str, str]) -> bool:
     return not {"s_down", "o_down", "disconnected"} & set(record["flags"].split(","))
 
 
-def _can_be_promoted(replica: dict[str, str]) -> bool:
-    return _is_up(replica) and replica.get("slave-priority", replica.get("replica-priority")) != "0"
+def _can_be_promoted(replica: dict[str, str], primary: dict[str, str]) -> bool:
+    priority = replica.get("slave-priority", replica.get("replica-priority"))
+    # Sentinel passes over a replica that lost its link long before the primary failed.
+    limit_ms = 10 * int(primary["down-after-milliseconds"]) + int(primary.get("s-down-time", 0))
+    is_recent = int(replica.get("master-link-down-time", 0)) <= limit_ms
+    return _is_up(replica) and priority != "0" and is_recent
 
 
 def _assess(views: list[_View]) -> Iterator[Finding]:
@@ -89,7 +93,12 @@ def _assess(views: list[_View]) -> Iterator[Finding]:
         yield Finding("danger", "sentinel", f"{count}, so there is no quorum for one.", fix)
     elif best.usable == best.needed:
         yield Finding("warning", "sentinel", f"{count}, so losing one sentinel prevents it.", fix)
-    replicas = [replica for view in views for replica in view.replicas if _can_be_promoted(replica)]
+    replicas = [
+        replica
+        for view in views
+        for replica in view.replicas
+        if _can_be_promoted(replica, view.primary)
+    ]
     fix = "Run a replica that follows the primary and whose replica-priority is not 0."
     if not replicas:
         yield Finding("danger", "sentinel", "The sentinels have no replica to promote.", fix)
