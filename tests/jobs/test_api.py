@@ -137,7 +137,7 @@ async def test_waiters_are_notified_without_polling(
         assert isinstance(waiting[1].exception(), JobFailed)
 
 
-def test_sync_api(client: Client) -> None:
+def test_sync_client_sends_moves_pauses_and_cancels_jobs(client: Client) -> None:
     mail = client.jobs("mail")
     ran: list[int] = []
 
@@ -639,7 +639,7 @@ async def test_a_running_job_that_is_cancelled_is_stopped(aclient: AsyncClient) 
         await handle.result()
 
 
-async def test_priorities(aclient: AsyncClient) -> None:
+async def test_lower_priority_numbers_run_first(aclient: AsyncClient) -> None:
     mail = aclient.jobs("mail")
     ran: list[str] = []
 

@@ -302,7 +302,7 @@ def test_model_detects_mutants(
         ("@yearly", ["2026-01-01", "2027-01-01", "2028-01-01"]),
     ],
 )
-def test_days(expression: str, expected: list[str]) -> None:
+def test_day_fields_select_the_expected_dates(expression: str, expected: list[str]) -> None:
     start = datetime(2025, 12, 31, 23, 59, tzinfo=UTC)
     assert [f"{at:%Y-%m-%d}" for at in Cron(expression).preview(3, start)] == expected
 

@@ -113,10 +113,11 @@ def test_a_worker_counts_how_late_its_jobs_are(client: Client) -> None:
     def greet(name: str) -> None:
         raise Retry("not yet", after=3600) if name == "bob" else SystemExit(name)
 
-    jobs.add_many([greet.message("ann"), greet.message("bob")])
+    late, _ = jobs.add_many([greet.message("ann"), greet.message("bob")])
+    client.command("ZINCRBY", jobs.binding.context.keys.ready, -60_000, late.id)
     worker = jobs.worker(name="w")
     worker.run(burst=True, signals=False)
-    assert worker.counts["late_ms"] >= 0
+    assert worker.counts["late_ms"] >= 60_000
     events = {entry.what for entry in run_sync(history(client.port, jobs.binding.context))}
     assert events == {"added", "failed, to be tried again"}
 

@@ -59,7 +59,9 @@ def hourly() -> str:
         ("skip", "skip", []),
     ],
 )
-def test_missed_times(missed: str, overlap: str, expected: list[str]) -> None:
+def test_missed_option_selects_the_runs_after_an_outage(
+    missed: str, overlap: str, expected: list[str]
+) -> None:
     """The outage lasts from Friday to Sunday, and includes the night without a 02:30."""
     schedule = nightly(missed=missed, overlap=overlap)
     times, latest, count = schedule.due_runs(ms("2026-03-06T12:00"), ms("2026-03-08T12:00"))
@@ -276,7 +278,7 @@ async def test_overlapping_run_is_skipped(aclient: AsyncClient, hourly: str) -> 
     assert ran == [1]
 
 
-def test_preview(client: Client) -> None:
+def test_preview_lists_the_next_runs_in_the_schedules_zone(client: Client) -> None:
     jobs = client.jobs("mail")
 
     @jobs.cron("30 2 * * *", tz="America/New_York")

@@ -538,7 +538,7 @@ def test_renewal_never_shortens_a_lease(driver: QueueDriver) -> None:
     assert renew(600.0) > first + 500_000
 
 
-def test_queue_stats(driver: QueueDriver) -> None:
+def test_queue_stats_count_the_jobs_in_each_state(driver: QueueDriver) -> None:
     driver.add(
         make_job("1"),
         make_job("2"),

@@ -96,9 +96,9 @@ def test_invalid_acquire_arguments_are_rejected() -> None:
 
 @each_api
 async def test_fractional_seconds_are_not_rounded(api: LockAdapter, rival: LockAdapter) -> None:
-    lease = await api.call(api.lock(ttl=0.25).acquire)
-    left = await api.command("PTTL", lease.target.keys.lock)
-    assert left == -2 or 0 <= left <= 250
+    lease = await api.call(api.lock(ttl=600.25).acquire)
+    deadline_ms, _, _, since_ms, _ = (await api.command("GET", lease.target.keys.record)).split()
+    assert int(deadline_ms) - int(since_ms) == 600_250
     await api.call(lease.release)
     async with rival.lock(ttl=30) as held:
         waits = asyncio.ensure_future(api.call(api.lock(wait=20.5).acquire))

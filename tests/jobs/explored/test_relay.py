@@ -130,7 +130,7 @@ def test_row_is_added_once_despite_lost_replies(scratch: ScratchServer) -> None:
     assert report.complete
 
 
-def test_two_rows(scratch: ScratchServer) -> None:
+def test_relays_deliver_each_of_two_rows_once(scratch: ScratchServer) -> None:
     report = explore_relays(scratch, rows=2, ticks=1)
     report.check()
     assert report.complete

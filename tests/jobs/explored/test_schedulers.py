@@ -146,7 +146,7 @@ def test_a_scheduler_that_was_asleep_for_two_days(scratch: ScratchServer) -> Non
     clean(run(scratch, environment=stepping(DAYS), heal=False))
 
 
-def test_lost_replies(scratch: ScratchServer) -> None:
+def test_lost_replies_neither_skip_nor_repeat_a_run(scratch: ScratchServer) -> None:
     clean(run(scratch, faults=Faults(times=1), heal=False))
 
 

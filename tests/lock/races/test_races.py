@@ -585,7 +585,9 @@ async def test_empty_restart_raises_the_fence_and_ends_the_old_lease(
 
 
 @each_api
-async def test_script_flush(api: LockAdapter, rival: LockAdapter) -> None:
+async def test_every_lock_operation_survives_a_script_flush(
+    api: LockAdapter, rival: LockAdapter
+) -> None:
     lease = await api.call(api.lock().acquire)
     for step in (
         lambda: renewed(lease),
