@@ -1,8 +1,5 @@
 """Transactions that several shards share."""
 
-import asyncio
-import time
-
 import pytest
 import sqlalchemy
 
@@ -65,30 +62,3 @@ def test_control_unchecked_shard_undoes_a_newer_like(store, monkeypatch, check, 
     monkeypatch.setattr(grouped, check, lambda *_: passes)
     with must_fail():
         each_shard_is_checked(store)
-
-
-@pytest.mark.parametrize("failing", [False, True])
-async def test_committed_likes_of_many_shards_share_transactions(open_likes, engine, failing):
-    shared = []
-
-    class Store(SqlLikes):
-        def commit_many(self, requests):
-            shared.append(len(requests))
-            results = super().commit_many(requests)
-            if failing:
-                raise ConnectionError("the reply to COMMIT was lost")
-            return results
-
-    items = [add_item(engine, item) for item in range(2, 18)]
-    likes = open_likes(Store(engine, **TABLES), shards=8)
-    await likes.status_many(items)
-    group = likes.api._transactions  # Make it wait for a second shard, however the callers arrive.
-    if hasattr(group, "_last"):
-        group._last.expected, group._last.until = 2, time.monotonic() + 60
-    for user in map(str, range(100)):
-        await asyncio.gather(*(likes.like(item, user, durability="committed") for item in items))
-        assert all(user in rows_of(engine, item) for item in items)
-        if shared:
-            break
-    assert shared
-    assert drifted(engine) == []

@@ -21,7 +21,6 @@ from fencepost.likes.backlog import Backlog, read_backlog
 from fencepost.likes.base import (
     LINGER,
     MAX_GROUP,
-    MAX_SHARDS,
     Durability,
     ItemT,
     LikesBase,
@@ -32,13 +31,14 @@ from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol import replay
 from fencepost.likes.protocol.audit import AuditReport
 from fencepost.likes.protocol.bulk import load_for_callers
+from fencepost.likes.protocol.committer import AppliedChange
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult
 from fencepost.likes.protocol.flush import FlushReport
 from fencepost.likes.protocol.lists import Page
 from fencepost.likes.protocol.load import LoadRequest, LoadResult
-from fencepost.likes.protocol.shared import commit_all
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
-from fencepost.likes.store import CommitRequest, Committed, DeadLetter, Id, LikeStore
+from fencepost.likes.store import DeadLetter, Id, LikeStore
+from fencepost.wire.push.waiter import AsyncWaiter
 
 A = TypeVar("A")
 R = TypeVar("R")
@@ -104,8 +104,8 @@ class AsyncLikes(LikesBase):
             AsyncGroupCommit(partial(self._commit_group, self._io, number), MAX_GROUP, LINGER)
             for number in range(self.options.shards)
         ]
-        self._transactions = AsyncGroupCommit(
-            partial(commit_all, self._io, store), MAX_SHARDS, LINGER
+        self._shared_group = AsyncGroupCommit(
+            partial(self._commit_shared, self._io), MAX_GROUP, LINGER
         )
         self._open_groups = [
             AsyncGroupCommit(partial(self._open_group, self._request_io, number), MAX_GROUP)
@@ -413,8 +413,14 @@ class AsyncLikes(LikesBase):
     def _join_commit(self, number: int, request: ChangeRequest) -> Awaitable[ChangeResult]:
         return self._commit_groups[number].join(request, self.options.commit_wait)
 
-    def _join_transaction(self, request: CommitRequest) -> Awaitable[Committed | None]:
-        return self._transactions.join(request, self.options.commit_wait)
+    def _join_committer(self, change: AppliedChange) -> Awaitable[str]:
+        return self._shared_group.join(change, self.options.commit_wait)
+
+    def _make_waiter(self, channel: str, token: str) -> AsyncWaiter:
+        return AsyncWaiter(self._client.subscriber, channel, token)
+
+    def _on_outcomes(self, outcomes: Sequence[str]) -> None:
+        self._shared_group.deliver_early(outcomes)
 
     def _on_commit(self, number: int, results: Sequence[ChangeResult | None]) -> None:
         self._commit_groups[number].deliver_early(results)

@@ -17,7 +17,7 @@ from fencepost._context import ClientContext
 from fencepost._core import commands, keys, validate
 from fencepost._core.background import FailureLog
 from fencepost._core.group_commit import copy_error
-from fencepost._core.port import Port
+from fencepost._core.port import Port, Waiter
 from fencepost._core.sampling import Sampler
 from fencepost._core.validate import Duration
 from fencepost.errors import Denied, FencepostError, Overloaded, Refused, Unavailable
@@ -32,7 +32,16 @@ from fencepost.likes.batching import LikeBatcher
 from fencepost.likes.ledger import EpochTable, Ledger, report_lost
 from fencepost.likes.options import MAX_CHANGES_PER_CALL, LikeOptions
 from fencepost.likes.popular import PopularItems
-from fencepost.likes.protocol import durable, lifecycle, lists, marks, packing, shared, state, users
+from fencepost.likes.protocol import (
+    committer,
+    durable,
+    lifecycle,
+    lists,
+    marks,
+    packing,
+    state,
+    users,
+)
 from fencepost.likes.protocol.audit import AuditReport, audit_all
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult, Outcome
 from fencepost.likes.protocol.flush import FlushReport, flush_items
@@ -40,10 +49,10 @@ from fencepost.likes.protocol.lists import Page
 from fencepost.likes.protocol.load import LoadRequest, LoadResult
 from fencepost.likes.protocol.pages import PageReader
 from fencepost.likes.protocol.requests import serve
-from fencepost.likes.protocol.shard import RateLimiter, Shard
+from fencepost.likes.protocol.shard import RateLimiter, Shard, commit_unlocked
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
 from fencepost.likes.stats import LikeCounters
-from fencepost.likes.store import CommitRequest, Committed, DeadLetter, Id, LikeStore
+from fencepost.likes.store import DeadLetter, Id, LikeStore
 from fencepost.observe import OnceAMinute
 from fencepost.sql.owner import owner_of
 from fencepost.wire.cluster.slots import Slots
@@ -57,7 +66,8 @@ Durability = Literal["behind", "replicated", "committed"]
 DURABILITIES: Final = ("behind", "replicated", "committed")
 MAX_GROUP: Final = 1000  # Callers that share one commit, load or opening of a shard.
 _RECHECK_RATE: Final = 20.0  # Reads per second that look for a missing item again.
-MAX_SHARDS: Final = 64  # Shards that share one transaction.
+# With fewer concurrent callers in a process, a transaction each is quicker than taking turns.
+_MIN_SHARING_CALLERS = 3
 LINGER: Final = 0.25  # The fraction of a commit's duration that the next one waits for callers.
 
 
@@ -117,6 +127,12 @@ class LikesBase(ABC):
         self._sampler: Sampler | None = client.samplers.add(self, f"likes:{keys.escape(name)}")
         self._commit_joiners = [partial(self._join_commit, number) for number in range(count)]
         self._known = EpochTable(count, self._on_new_epoch)
+        self._flush_shards = [replace(shard, commit=commit_unlocked) for shard in self._shards]
+        self._committer = committer.Committer(
+            self._shards, self._known, self._make_waiter, self._on_outcomes, self._count_flush
+        )
+        self._shares_commits = committer.can_share_commits(store)
+        self._committing: set[object] = set()  # An object per caller that waits for a commit.
         self._pages = PageReader(
             self._shards, self._known, self._join_load, isinstance(client.endpoint, Slots)
         )
@@ -189,8 +205,15 @@ class LikesBase(ABC):
         """Wait for a shared run of ``_commit_group``."""
 
     @abstractmethod
-    def _join_transaction(self, request: CommitRequest) -> Awaitable[Committed | None]:
-        """Wait for a shared run of ``shared.commit_all``."""
+    def _join_committer(self, change: committer.AppliedChange) -> Awaitable[str]:
+        """Wait for a shared run of ``_commit_shared``."""
+
+    @abstractmethod
+    def _make_waiter(self, channel: str, token: str) -> Waiter:
+        """Return a waiter for the end of another process's turn as the committer."""
+
+    def _on_outcomes(self, outcomes: Sequence[str]) -> None:  # noqa: B027
+        """Optionally release the committer's callers before their changes have left the journal."""
 
     def _on_commit(self, number: int, results: Sequence[ChangeResult | None]) -> None:  # noqa: B027
         """Optionally release a group's callers before their changes have left the journal."""
@@ -333,9 +356,8 @@ class LikesBase(ABC):
             self._known[number] = known
             await self._wait_for_replication(number, known.server)
         else:
-            result, known = await durable.set_committed(
-                io, shard, known, key, user_key, liked, self._commit_joiners[number]
-            )
+            request = ChangeRequest(key, user_key, liked)
+            result, known = await self._set_committed(io, number, known, request, send)
         if known is not before:  # Otherwise keep what a concurrent call may have stored.
             self._known[number] = known
         self._sets += 1
@@ -348,6 +370,25 @@ class LikesBase(ABC):
         if io.now() >= pressure.next_poll:  # Checked here too, to avoid creating a coroutine.
             await self._poll_backlog(io)
         return result
+
+    async def _set_committed(
+        self,
+        io: Port,
+        number: int,
+        known: ShardEpoch | None,
+        request: ChangeRequest,
+        send: state.SendChange,
+    ) -> tuple[LikeResult, ShardEpoch | None]:
+        shard, join, caller = self._shards[number], self._commit_joiners[number], object()
+        self._committing.add(caller)
+        try:
+            if self._shares_commits and len(self._committing) >= _MIN_SHARING_CALLERS:
+                share = self._join_committer
+                return await committer.set_shared(io, shard, known, request, send, share, join)
+            change = request.item, request.user, request.liked
+            return await durable.set_committed(io, shard, known, *change, join)
+        finally:
+            self._committing.discard(caller)
 
     async def _poll_backlog(self, io: Port) -> None:
         if io.now() >= self._pressure.next_poll:
@@ -374,25 +415,29 @@ class LikesBase(ABC):
     ) -> Sequence[ChangeResult]:
         results, report, self._known[number] = await durable.commit_group(
             io,
-            replace(
-                self._shards[number], commit=partial(shared.commit_shared, self._join_transaction)
-            ),
+            self._flush_shards[number],
             self._known[number],
             requests,
             partial(self._on_commit, number),
         )
         self._groups += 1
-        self._flush_stats.done += report
+        self._count_flush(report)
         return results
+
+    def _commit_shared(
+        self, io: Port, changes: Sequence[committer.AppliedChange]
+    ) -> Awaitable[Sequence[str]]:
+        self._groups += 1
+        return self._committer.commit(io, changes)
+
+    def _count_flush(self, report: FlushReport) -> None:
+        self._flush_stats.done += report
 
     async def _flush(self, io: Port, number: int, items: Sequence[str]) -> FlushReport:
         report, self._known[number] = await flush_items(
-            io,
-            replace(self._shards[number], commit=shared.commit_unlocked),
-            self._known[number],
-            items,
+            io, self._flush_shards[number], self._known[number], items
         )
-        self._flush_stats.done += report
+        self._count_flush(report)
         await self._owner.refresh(io)
         return report
 

@@ -116,6 +116,8 @@ class Reservation(Enum):
 
 
 SetReply: TypeAlias = Closed | Cold | Same | Done
+TurnReply: TypeAlias = dict[str, bytes] | str | None
+"""The queued requests by token if the caller has the turn, or a receipt, or None if it must wait."""
 
 _REPLY_TYPES: Final[dict[str, Any]] = {
     **journal.REPLY_TYPES,
@@ -163,6 +165,12 @@ def _parse_ack(reply: list[Any]) -> Any:
     return [*zip(reply[1::2], reply[2::2], strict=True)]
 
 
+def _parse_turn(reply: list[Any]) -> TurnReply:
+    if reply[0] == b"TURN":
+        return dict(zip(map(bytes.decode, reply[1][::2]), reply[1][1::2], strict=True))
+    return reply[1].decode() if reply[0] == b"RECEIPT" else None
+
+
 def _parse_inspection(reply: list[Any]) -> Any:
     if reply[0] != b"INSPECTED":
         return _parse_reply(reply)
@@ -203,6 +211,8 @@ def _load(name: str, parse: Any = _parse_reply) -> Script[Any]:
 
 
 MARK: Final[Script[int]] = _load("mark", int)
+TAKE_TURN: Final[Script[TurnReply]] = _load("take_turn", _parse_turn)
+END_TURN: Final[Script[int]] = _load("end_turn", int)
 SCRIPTS: Final = Scripts(
     look=journal.LOOK,
     open=journal.OPEN,

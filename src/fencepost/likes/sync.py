@@ -19,7 +19,6 @@ from fencepost.likes.backlog import Backlog, read_backlog
 from fencepost.likes.base import (
     LINGER,
     MAX_GROUP,
-    MAX_SHARDS,
     Durability,
     ItemT,
     LikesBase,
@@ -29,13 +28,14 @@ from fencepost.likes.options import LikeOptions
 from fencepost.likes.protocol import replay
 from fencepost.likes.protocol.audit import AuditReport
 from fencepost.likes.protocol.bulk import load_for_callers
+from fencepost.likes.protocol.committer import AppliedChange
 from fencepost.likes.protocol.durable import ChangeRequest, ChangeResult
 from fencepost.likes.protocol.flush import FlushReport
 from fencepost.likes.protocol.lists import Page
 from fencepost.likes.protocol.load import LoadRequest, LoadResult
-from fencepost.likes.protocol.shared import commit_all
 from fencepost.likes.protocol.state import LikeResult, LikeStatus
-from fencepost.likes.store import CommitRequest, Committed, DeadLetter, Id, LikeStore
+from fencepost.likes.store import DeadLetter, Id, LikeStore
+from fencepost.wire.push.waiter import SyncWaiter
 
 A = TypeVar("A")
 R = TypeVar("R")
@@ -45,9 +45,8 @@ _THREAD_WAIT: Final = 3600.0  # Threads effectively wait as long as the database
 def _thread_group(
     work: Callable[[Sequence[A]], Awaitable[Sequence[R]]],
     linger: float = 0.0,
-    size: int = MAX_GROUP,
 ) -> GroupCommit[A, R]:
-    return GroupCommit(lambda batch: run_sync(work(batch)), size, linger)
+    return GroupCommit(lambda batch: run_sync(work(batch)), MAX_GROUP, linger)
 
 
 class Likes(LikesBase):
@@ -82,7 +81,7 @@ class Likes(LikesBase):
             _thread_group(partial(self._commit_group, self._io, number), LINGER)
             for number in shards
         ]
-        self._transactions = _thread_group(partial(commit_all, self._io, store), LINGER, MAX_SHARDS)
+        self._shared_group = _thread_group(partial(self._commit_shared, self._io), LINGER)
         self._open_groups = [
             _thread_group(partial(self._open_group, self._io, number)) for number in shards
         ]
@@ -377,8 +376,11 @@ class Likes(LikesBase):
     async def _join_commit(self, number: int, request: ChangeRequest) -> ChangeResult:
         return self._commit_groups[number].join(request, self.options.commit_wait)
 
-    async def _join_transaction(self, request: CommitRequest) -> Committed | None:
-        return self._transactions.join(request, self.options.commit_wait)
+    async def _join_committer(self, change: AppliedChange) -> str:
+        return self._shared_group.join(change, self.options.commit_wait)
+
+    def _make_waiter(self, channel: str, token: str) -> SyncWaiter:
+        return SyncWaiter(self._client.subscriber, channel, token)
 
     def _on_popular(self, item: str, count: int) -> None:
         if self._popular.add(item, count, self._io.now()):

@@ -16,7 +16,7 @@ from fencepost.testing import (
     tick,
 )
 from likes.explored import damage, popular
-from likes.explored.world import LikesWorld, RejectsUser3
+from likes.explored.world import Grouping, LikesWorld, RejectsUser3
 
 LIKE, UNLIKE = True, False
 
@@ -389,6 +389,26 @@ def committed_and_failed_over(**options: Any) -> Scenario:
     return w.scenario({"x": failover()}, s=w.sets((1, 2, UNLIKE)), c=w.commits(1, 2, LIKE))
 
 
+def shared_commit(**options: Any) -> Scenario:
+    """A like that the shared committer handles races with an unlike and with a flush."""
+    return committed(model=Grouping, **options)
+
+
+def shared_commit_twice(**options: Any) -> Scenario:
+    """Two shared committers run at once, as they do after a turn has expired."""
+    return committed_twice(model=Grouping, **options)
+
+
+def shared_commit_and_journal_lost(**options: Any) -> Scenario:
+    """The journal is lost while a like waits for the shared committer."""
+    return committed_and_journal_lost(model=Grouping, **options)
+
+
+def shared_commit_and_failed_over(**options: Any) -> Scenario:
+    """A failover to an older replica happens while a like waits for the shared committer."""
+    return committed_and_failed_over(model=Grouping, **options)
+
+
 def committed_refused_and_failed_over(**options: Any) -> Scenario:
     """SQL rejects one of two committed likes, and a failover happens."""
     w = LikesWorld(**{"model": RejectsUser3, **options})
@@ -495,6 +515,10 @@ SCENARIOS: dict[str, Callable[..., Scenario]] = {
         committed_and_emptied,
         committed_and_journal_lost,
         committed_and_failed_over,
+        shared_commit,
+        shared_commit_twice,
+        shared_commit_and_journal_lost,
+        shared_commit_and_failed_over,
         committed_refused_and_failed_over,
         committed_with_a_rejected_row,
         merged_call,

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from fencepost._core.keys import field_of
-from fencepost.likes.protocol import durable, lifecycle, load
+from fencepost.likes.protocol import committer, durable, lifecycle, load
 from fencepost.likes.protocol import flush as flushing
 from fencepost.likes.protocol.durable import DONE, ChangeRequest, classify
 from fencepost.likes.protocol.flush import FlushedBatch
@@ -142,6 +142,8 @@ def _ignores_dead_letters(
     [
         (_assumes_absent_is_committed, "committed_and_journal_lost"),
         (_ignores_entry_version, "committed_and_failed_over"),
+        (_assumes_absent_is_committed, "shared_commit_and_journal_lost"),
+        (_ignores_entry_version, "shared_commit_and_failed_over"),
         (_ignores_dead_letters, "committed_with_a_rejected_row"),
         (_ignores_dead_letters, "committed_refused_and_failed_over"),
     ],
@@ -152,6 +154,18 @@ def test_control_assuming_a_commit(
 ) -> None:
     monkeypatch.setattr(durable, "classify", mutated)
     finding = explore(SCENARIOS[name](), server=scratch, limit=100_000).finding
+    assert finding is not None
+    assert "is in SQL" in finding.message
+
+
+def test_control_committer_that_does_not_read_the_row(
+    scratch: ScratchServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def assume_match(io: Any, rows: Any) -> list[bool]:
+        return [True] * len(rows)
+
+    monkeypatch.setattr(committer, "_rows_match", assume_match)
+    finding = explore(SCENARIOS["shared_commit_and_journal_lost"](), server=scratch).finding
     assert finding is not None
     assert "is in SQL" in finding.message
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from fencepost._core.keys import field_of, like_shard
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.likes.options import LikeOptions
-from fencepost.likes.protocol import audit, durable, lifecycle, packing
+from fencepost.likes.protocol import audit, committer, durable, lifecycle, packing
 from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.load import LoadRequest, load_many
 from fencepost.likes.protocol.pages import PageReader
@@ -78,6 +78,16 @@ class RejectsUser3(ModelLikes):
 
     def objects(self, item: Any, change: Any) -> str:
         return "no such user" if change.liked and change.user == 3 else ""
+
+
+class Grouping(ModelLikes):
+    """A store with the methods that a shared committer needs."""
+
+    def commit_many(self, requests: Sequence[Any]) -> tuple[Committed, ...]:
+        return tuple(self.commit(*request) for request in requests)
+
+    def snapshot_many(self, requests: Sequence[Any]) -> tuple[Any, ...]:
+        return tuple(self.snapshot(*request) for request in requests)
 
 
 class TinySizes(packing.Sizes):
@@ -327,7 +337,11 @@ class LikesWorld:
         return work
 
     def commits(self, item: int, user: int, liked: bool) -> Protocol:
-        """One client that waits until its like is in SQL, in a group of one."""
+        """One client that waits until its like is in SQL, in a group of one.
+
+        With the ``Grouping`` store it first acts as the shared committer. It takes no turn, so the
+        safety of that path is explored with any number of committers at once.
+        """
         pair = (item, user)
 
         def acknowledged() -> None:
@@ -348,9 +362,21 @@ class LikesWorld:
                 results, _, _ = await durable.commit_group(io, self.shard, self.known, [request])
                 return results[0]
 
-            result, _ = await durable.set_committed(
-                io, self.shard, self.known, str(item), str(user), liked, join
-            )
+            async def share(change: committer.AppliedChange) -> str:
+                outcome, done = await committer.commit_together(
+                    io, [self.shard], [self.known], [change]
+                )
+                await committer.acknowledge_all(io, done)
+                return outcome
+
+            change = str(item), str(user), liked
+            if isinstance(self.store, Grouping):
+                request, send = durable.ChangeRequest(*change), protocol.send_change
+                result, _ = await committer.set_shared(
+                    io, self.shard, self.known, request, send, share, join
+                )
+            else:
+                result, _ = await durable.set_committed(io, self.shard, self.known, *change, join)
             await io.call(acknowledged)
             return result.changed
 

@@ -38,15 +38,26 @@ class ItemAck(NamedTuple):
     entries: Sequence[tuple[str, str]]
 
 
-async def acknowledge(
-    io: Port, shard: Shard, known: ShardEpoch, fence: int, acks: Sequence[ItemAck]
-) -> None:
-    """Acknowledge the items of one batch in one round trip, and trim oversized headers."""
-    parts = [acks[start : start + _ITEMS_PER_ACK] for start in range(0, len(acks), _ITEMS_PER_ACK)]
-    replies = await io.all([ack_call(shard, known, fence, part) for part in parts])
-    for part, reply in zip(parts, replies, strict=True):
+class ShardAck(NamedTuple):
+    """What a flush has done in one shard. ``fence`` is 0 unless SQL has stored it."""
+
+    shard: Shard
+    known: ShardEpoch
+    fence: int
+    items: Sequence[ItemAck]
+
+
+async def acknowledge(io: Port, batches: Sequence[ShardAck]) -> None:
+    """Acknowledge committed batches in one round trip, and trim oversized headers."""
+    parts = [
+        (shard, known, fence, items[start : start + _ITEMS_PER_ACK])
+        for shard, known, fence, items in batches
+        for start in range(0, len(items), _ITEMS_PER_ACK)
+    ]
+    replies = await io.all([ack_call(*part) for part in parts])
+    for (shard, _, _, items), reply in zip(parts, replies, strict=True):
         if not isinstance(reply, Closed):
-            for ack, (_, fields) in zip(part, reply, strict=True):
+            for ack, (_, fields) in zip(items, reply, strict=True):
                 if fields > shard.options.pairs_max:
                     await evict_excess(io, shard, ack.item, fields)
 
@@ -54,7 +65,7 @@ async def acknowledge(
 def ack_call(
     shard: Shard, known: ShardEpoch, fence: int, acks: Sequence[ItemAck]
 ) -> Call[Closed | list[tuple[int, int]]]:
-    """Return the call of ack.lua. ``fence`` is 0 unless SQL has stored it."""
+    """Return the call of ack.lua."""
     keys, options = shard.keys, shard.options
     names = [keys.epoch_record, keys.due, keys.since]
     for ack in acks:

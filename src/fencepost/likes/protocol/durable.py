@@ -120,11 +120,11 @@ async def set_in_group(
     for _ in range(shard.options.rounds):
         try:
             change = await join(request)
-        except NotStarted as timeout:
-            raise Overloaded(
-                f"the database is busy and {timeout}. Nothing was applied, try again"
-            ) from None
         except TimeoutError as timeout:
+            if isinstance(timeout, NotStarted) and request.applied is None:
+                raise Overloaded(
+                    f"the database is busy and {timeout}. Nothing was applied, try again"
+                ) from None
             return ChangeResult(Outcome.UNKNOWN, str(timeout), request.cache_result), known
         if change.outcome is _DONE:
             return change, known
@@ -141,9 +141,18 @@ async def set_in_group(
 
 
 async def set_committed(
-    io: Port, shard: Shard, known: ShardEpoch | None, item: str, user: str, liked: bool, join: Join
+    io: Port,
+    shard: Shard,
+    known: ShardEpoch | None,
+    item: str,
+    user: str,
+    liked: bool,
+    join: Join,
+    applied: LikeResult | None = None,
 ) -> tuple[LikeResult, ShardEpoch | None]:
     """Like or unlike an item, and return once the change is in SQL.
+
+    ``applied`` is the reply from Redis, if the caller has already applied the change there.
 
     Raises:
         UnknownItem: The item does not exist.
@@ -151,7 +160,7 @@ async def set_committed(
         OutcomeUnknown: The change may be in the cache, but SQL has not confirmed it.
         Overloaded: Nothing was applied.
     """
-    request = ChangeRequest(item, user, liked)
+    request = ChangeRequest(item, user, liked, cache_result=applied, applied=applied)
     for _ in range(3):
         change, known = await set_in_group(io, shard, known, request, join)
         if change.outcome is Outcome.LOCKED:
@@ -169,10 +178,16 @@ async def set_committed(
             case Outcome.MISMATCH if result is not None and not result.version:
                 # The cache saw nothing to change, but the row was modified directly in SQL.
                 await io.run(shard.invalidate_call(item))
+                request.applied = None
             case _:
                 break
+    raise not_confirmed(change)
+
+
+def not_confirmed(change: ChangeResult) -> OutcomeUnknown:
+    """Return the error for a change that may or may not reach SQL."""
     applied = "applied in the cache" if change.result else "perhaps applied in the cache"
-    raise OutcomeUnknown(
+    return OutcomeUnknown(
         f"{applied}, not confirmed by SQL; it is safe to call again. "
         f"Reason: {change.reason or change.outcome.value}"
     )
@@ -388,20 +403,22 @@ def _trim_claim(
     )
 
 
-class _NextStep(Enum):
+class NextStep(Enum):
+    """Why a committed batch does not settle a change."""
+
     ABSENT = "the change is not in the journal"
     READ = "the row must be read"
     LATER = "the change may be in the unclaimed part of the journal"
 
 
-_ABSENT: Final = _NextStep.ABSENT
-_READ: Final = _NextStep.READ
-_LATER: Final = _NextStep.LATER
+_ABSENT: Final = NextStep.ABSENT
+_READ: Final = NextStep.READ
+_LATER: Final = NextStep.LATER
 
 
 def classify(
     shard: Shard, request: ChangeRequest, version: str, flush: FlushedBatch
-) -> ChangeResult | _NextStep:
+) -> ChangeResult | NextStep:
     """Return what a committed batch proves about the change ``version``, or the next step."""
     if request.item not in flush.journals:
         return _LATER

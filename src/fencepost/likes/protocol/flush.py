@@ -18,7 +18,7 @@ from fencepost.journal.scripts import Claimed, Closed, Journal
 from fencepost.journal.stalls import record_stall
 from fencepost.likes import scripts as s
 from fencepost.likes.options import milliseconds
-from fencepost.likes.protocol.acks import ItemAck, acknowledge
+from fencepost.likes.protocol.acks import ItemAck, ShardAck, acknowledge
 from fencepost.likes.protocol.marks import add_marks
 from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.store import Change, CommitRequest, Committed, DeadLetter, ItemBatch, LikeStore
@@ -172,7 +172,7 @@ async def flush_batch(
             # Do this before acknowledging. After a crash in between, the next flush repeats it.
             await handle_rejections(io, shard, done)
         try:
-            await _acknowledge(io, shard, known, claimed, flush)
+            await acknowledge(io, [shard_ack(io, shard, known, claimed, flush)])
         except OtherServer:
             known = None  # The batch is committed. Flushing it again will change nothing.
         if listener is not None:
@@ -202,10 +202,10 @@ def read_batch(store: LikeStore, item: str, journal: Journal, grace: float = 0.0
     return ItemBatch(store.item_id(item), journal.whole, tuple(changes), grace)
 
 
-async def _acknowledge(
+def shard_ack(
     io: Port, shard: Shard, known: ShardEpoch, claimed: Claimed, flush: FlushedBatch
-) -> None:
-    """Remove exactly the committed versions from the journals."""
+) -> ShardAck:
+    """Return the acknowledgement that removes exactly the committed versions from the journals."""
     store, options = shard.store, shard.options
     orphans = {store.item_key(item) for item in flush.done.orphans}
     _log_orphans(io, shard, [item for item in orphans if flush.journals[item].entries])
@@ -226,7 +226,7 @@ async def _acknowledge(
         for item, journal in flush.journals.items()
         if journal.whole or journal.entries
     ]
-    await acknowledge(io, shard, known, fence, acks)
+    return ShardAck(shard, known, fence, acks)
 
 
 def _settled_entries(

@@ -12,7 +12,7 @@ from fencepost.errors import UnknownItem
 from fencepost.journal.protocol import ShardEpoch, ShardId
 from fencepost.likes.options import LikeOptions
 from fencepost.likes.scripts import DELETED, SCRIPTS, Invalidated, Scripts
-from fencepost.likes.store import CommitRequest, Committed, LikeStore
+from fencepost.likes.store import CommitRequest, Committed, LikeStore, batch_method
 from fencepost.observe import Hook, OnceAMinute
 
 KnownEpochs = MutableSequence[ShardEpoch | None]
@@ -23,6 +23,11 @@ SharedLoad = Callable[[ShardEpoch, str, str | None], Awaitable[ShardEpoch | None
 def commit_directly(io: Port, store: LikeStore, request: CommitRequest) -> Awaitable[Committed]:
     """Commit a batch in a transaction of its own, which waits for locked rows."""
     return io.call(store.commit, *request)
+
+
+def commit_unlocked(io: Port, store: LikeStore, request: CommitRequest) -> Awaitable[Committed]:
+    """Commit a batch, without waiting long for a locked item if the store can do that."""
+    return io.call(batch_method(store, "commit", "commit_unlocked") or store.commit, *request)
 
 
 @dataclass(slots=True)
@@ -63,7 +68,7 @@ class Shard:
         shared_load: Loads (epoch, item, user) in a batch with concurrent callers. If None, each
             caller loads separately.
         shared_open: Opens the shard once for concurrent callers. If None, each caller opens it.
-        commit: Passes a claimed batch to the store. ``shared.py`` has the alternatives.
+        commit: Passes a claimed batch to the store. The alternative is ``commit_unlocked``.
     """
 
     name: str

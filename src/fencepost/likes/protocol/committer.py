@@ -1,0 +1,291 @@
+"""Commits the concurrent ``"committed"`` likes of all processes and shards in one transaction.
+
+Processes that commit separately outdate each other's fencing tokens. They therefore take turns. The
+process that has the turn also commits the requests that the others have queued, and leaves each of them
+a receipt. There is no background committer, because a process takes the turn only for its own callers.
+
+Safety does not depend on the turn. The committer claims, commits and acknowledges like any flusher,
+and it confirms a change by the rules of ``durable.py``. A change is applied in Redis before it is
+requested, so the claim follows it. Anything unusual is left to the caller's own group commit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from fencepost._core.keys import shard_number
+from fencepost._core.port import Port, Waiter
+from fencepost.errors import FencepostError
+from fencepost.journal.protocol import ShardEpoch, ensure_open, max_items
+from fencepost.journal.scripts import Claimed
+from fencepost.likes import scripts as s
+from fencepost.likes.protocol import durable
+from fencepost.likes.protocol.acks import acknowledge
+from fencepost.likes.protocol.flush import (
+    FlushedBatch,
+    FlushReport,
+    claim_call,
+    read_batch,
+    shard_ack,
+)
+from fencepost.likes.protocol.shard import KnownEpochs, Shard
+from fencepost.likes.protocol.state import LikeResult, SendChange, set_like
+from fencepost.likes.store import CommitRequest, Committed, LikeStore, SnapshotRequest, batch_method
+from fencepost.observe import Flushed, FlushRefused
+
+# The outcomes of a change. A receipt has one character per change.
+CONFIRMED: Final = "c"
+AGAIN: Final = "a"  # Another flusher was ahead, or the batch was full. A later turn may succeed.
+SEPARATELY: Final = "s"  # The caller must commit the change itself.
+_READ: Final = "r"
+_MAX_TURNS: Final = 3
+TURN_MS = 1_000  # A committer that crashes or pauses delays the others by this much.
+POLL = 0.1  # Seconds after which a waiting process asks again without a notification.
+
+
+class AppliedChange(NamedTuple):
+    """A change that Redis has applied. ``version`` is empty if nothing was pending for the user."""
+
+    item: str
+    user: str
+    liked: bool
+    version: str
+
+
+_decode: Final = msgspec.json.Decoder(list[AppliedChange]).decode
+
+
+def can_share_commits(store: LikeStore) -> bool:
+    """Return whether the store has the methods that a committer needs."""
+    return all(batch_method(store, name) for name in ("commit", "snapshot"))
+
+
+@dataclass(frozen=True, slots=True)
+class ShardCommit:
+    """One shard's part of a transaction."""
+
+    shard: Shard
+    known: ShardEpoch
+    claimed: Claimed
+    flush: FlushedBatch
+
+
+@dataclass(frozen=True, slots=True)
+class Committer:
+    """One process's side of the shared commits.
+
+    Attributes:
+        make_waiter: Returns a pub/sub waiter for a channel and a token.
+        on_outcomes: Receives the outcomes of the process's own changes as soon as they are known.
+        on_flush: Receives the totals of each shard's commit.
+    """
+
+    shards: Sequence[Shard]
+    epochs: KnownEpochs
+    make_waiter: Callable[[str, str], Waiter]
+    on_outcomes: Callable[[Sequence[str]], None] = lambda _: None
+    on_flush: Callable[[FlushReport], None] = lambda _: None
+
+    @property
+    def keys(self) -> tuple[str, str, str]:
+        """The keys of the turn, the queue and the receipts. The first is also the channel."""
+        turn = f"{self.shards[0].keys.tag}:C"
+        return turn, f"{turn}:Q", f"{turn}:R"
+
+    async def commit(self, io: Port, changes: Sequence[AppliedChange]) -> Sequence[str]:
+        """Commit the changes, or have another process do it. Return an outcome per change."""
+        token = io.token()
+        try:
+            reply = await self._wait_for_turn(io, token, changes)
+        except FencepostError:
+            reply = None
+        if isinstance(reply, dict):
+            return await self._take_turn(io, token, changes, reply)
+        return reply or SEPARATELY * len(changes)
+
+    async def _wait_for_turn(
+        self, io: Port, token: str, changes: Sequence[AppliedChange]
+    ) -> s.TurnReply:
+        request, waiter = msgspec.json.encode(changes).decode(), None
+        deadline = io.now() + 2 * TURN_MS / 1000
+        try:
+            while (
+                reply := await io.run(s.TAKE_TURN(self.keys, (token, request, TURN_MS)))
+            ) is None:
+                if io.now() >= deadline:
+                    break
+                if waiter is None:  # Ask again after subscribing, in case the turn has just ended.
+                    request, waiter = "", self.make_waiter(self.keys[0], token)
+                    await io.call(waiter.listen)
+                else:
+                    await io.call(waiter.wait, POLL)
+        finally:
+            if waiter is not None:
+                waiter.close()
+        return reply
+
+    async def _take_turn(
+        self, io: Port, token: str, own: Sequence[AppliedChange], queued: dict[str, bytes]
+    ) -> str:
+        changes, spans = [*own], {}
+        for other, request in queued.items():
+            with contextlib.suppress(msgspec.DecodeError):  # It may be in a later release's format.
+                start = len(changes)
+                changes += _decode(request)
+                spans[other] = slice(start, len(changes))
+        try:
+            outcomes, commits = await commit_together(io, self.shards, self.epochs, changes)
+        except (
+            Exception
+        ):  # Repeating a batch is harmless, and each caller's commit reports the error.
+            outcomes, commits = SEPARATELY * len(changes), []
+        self.on_outcomes(outcomes[: len(own)])
+        receipts = [part for other, span in spans.items() for part in (other, outcomes[span])]
+        # The turn lasts until the acknowledgement, or the next claim would read these changes again.
+        if receipts:
+            await self._end_turn(io, token, False, receipts)
+        with contextlib.suppress(FencepostError):  # A flusher removes what is left in the journal.
+            await acknowledge_all(io, commits)
+        await self._end_turn(io, token, True, ())
+        for commit in commits:
+            self.on_flush(commit.flush.report)
+        return outcomes[: len(own)]
+
+    async def _end_turn(self, io: Port, token: str, release: bool, receipts: Sequence[str]) -> None:
+        with contextlib.suppress(FencepostError):  # The turn expires, and the waiters retry.
+            await io.run(s.END_TURN(self.keys, (token, int(release), TURN_MS, *receipts)))
+
+
+async def set_shared(
+    io: Port,
+    shard: Shard,
+    known: ShardEpoch | None,
+    request: durable.ChangeRequest,
+    send: SendChange,
+    share: Callable[[AppliedChange], Awaitable[str]],
+    join: durable.Join,
+) -> tuple[LikeResult, ShardEpoch | None]:
+    """Do what ``durable.set_committed`` does, but try ``share`` first. It runs ``Committer.commit``."""
+    pair = request.item, request.user, request.liked
+    result, known = await set_like(io, shard, known, *pair, send)
+    for _ in range(_MAX_TURNS):
+        try:
+            outcome = await share(AppliedChange(*pair, result.version))
+        except TimeoutError as timeout:
+            unknown = durable.ChangeResult(durable.Outcome.UNKNOWN, str(timeout), result)
+            raise durable.not_confirmed(unknown) from None
+        if outcome == CONFIRMED:
+            return result, known
+        if outcome != AGAIN:
+            break
+    return await durable.set_committed(io, shard, known, *pair, join, result)
+
+
+async def commit_together(
+    io: Port, shards: Sequence[Shard], epochs: KnownEpochs, changes: Sequence[AppliedChange]
+) -> tuple[str, list[ShardCommit]]:
+    """Claim and commit the changes' items. Return the outcomes and what must be acknowledged."""
+    numbers = [shard_number(change.item, len(shards)) for change in changes]
+    items: dict[int, dict[str, None]] = {}
+    for number, change in zip(numbers, changes, strict=True):
+        if change.version:
+            items.setdefault(number, {})[change.item] = None
+    known = {}
+    for number in sorted(set(numbers)):
+        known[number] = epochs[number] = epochs[number] or await ensure_open(io, shards[number])
+    wanted = {n: (shards[n], known[n], [*items[n]][: max_items(shards[n])]) for n in items}
+    results = dict(zip(wanted, await _claim_and_commit(io, [*wanted.values()]), strict=True))
+    outcomes = [
+        _outcome(change, results[number]) if change.version else _READ
+        for number, change in zip(numbers, changes, strict=True)
+    ]
+    if to_read := [index for index, outcome in enumerate(outcomes) if outcome == _READ]:
+        rows = [(shards[numbers[i]], known[numbers[i]], changes[i]) for i in to_read]
+        for index, matches in zip(to_read, await _rows_match(io, rows), strict=True):
+            outcomes[index] = CONFIRMED if matches else SEPARATELY
+    return "".join(outcomes), [r for r in results.values() if isinstance(r, ShardCommit)]
+
+
+async def _claim_and_commit(
+    io: Port, wanted: Sequence[tuple[Shard, ShardEpoch, list[str]]]
+) -> list[ShardCommit | str]:
+    """Return each shard's commit, or else the outcome of all its changes."""
+    if not wanted:
+        return []
+    started, store = io.now(), wanted[0][0].store
+    claims: list[Any] = await io.all([claim_call(*part) for part in wanted], return_exceptions=True)
+    requests = {}
+    for index, ((shard, known, items), claimed) in enumerate(zip(wanted, claims, strict=True)):
+        journals = zip(items, claimed.journals, strict=True) if type(claimed) is Claimed else ()
+        if batches := [read_batch(store, *pair) for pair in journals if pair[1].entries]:
+            requests[index] = CommitRequest(
+                shard.shard_id, int(known.epoch), claimed.fence, batches
+            )
+    commit_many: Any = batch_method(store, "commit")
+    replies = await io.call(commit_many, [*requests.values()]) if requests else ()
+    committed = dict(zip(requests, replies, strict=True))
+    return [
+        _shard_result(*part, claimed, committed.get(index, Committed()), io.now() - started)
+        if type(claimed) is Claimed
+        else SEPARATELY
+        for index, (part, claimed) in enumerate(zip(wanted, claims, strict=True))
+    ]
+
+
+def _shard_result(
+    shard: Shard,
+    known: ShardEpoch,
+    items: Sequence[str],
+    claimed: Claimed,
+    done: Committed | None,
+    seconds: float,
+) -> ShardCommit | str:
+    listener, number = shard.hook.listener, shard.shard_id.shard
+    if done is None or done.poison or done.orphans or done.locked:
+        return SEPARATELY
+    if done.refused:
+        if listener is not None:
+            listener(FlushRefused(shard.name, number, done.refused))
+        return AGAIN if done.refused == "fence" else SEPARATELY
+    entries = sum(len(journal.entries) for journal in claimed.journals)
+    if listener is not None:
+        listener(Flushed(shard.name, number, len(items), entries, done.changed, 0, seconds))
+    journals = dict(zip(items, claimed.journals, strict=True))
+    flush = FlushedBatch(FlushReport(entries, done.changed), journals, done)
+    return ShardCommit(shard, known, claimed, flush)
+
+
+def _outcome(change: AppliedChange, result: ShardCommit | str) -> str:
+    if isinstance(result, str):
+        return result
+    request = durable.ChangeRequest(change.item, change.user, change.liked)
+    decision = durable.classify(result.shard, request, change.version, result.flush)
+    if isinstance(decision, durable.ChangeResult):
+        return CONFIRMED if decision.outcome is durable.Outcome.DONE else SEPARATELY
+    return AGAIN if decision is durable.NextStep.LATER else _READ
+
+
+async def _rows_match(
+    io: Port, rows: Sequence[tuple[Shard, ShardEpoch, AppliedChange]]
+) -> list[bool]:
+    """Return whether SQL has the requested state, for changes that are not in the journal."""
+    store = rows[0][0].store
+    snapshot_many: Any = batch_method(store, "snapshot")
+    reads = [
+        SnapshotRequest(shard.shard_id, store.item_id(change.item), store.user_id(change.user), 0)
+        for shard, _, change in rows
+    ]
+    return [
+        found.count is not None and found.liked == change.liked and found.epoch == int(known.epoch)
+        for (_, known, change), found in zip(rows, await io.call(snapshot_many, reads), strict=True)
+    ]
+
+
+async def acknowledge_all(io: Port, commits: Sequence[ShardCommit]) -> None:
+    """Remove the committed versions from the journals, in one round trip."""
+    await acknowledge(io, [shard_ack(io, c.shard, c.known, c.claimed, c.flush) for c in commits])
