@@ -764,7 +764,6 @@ NO_GUARD = {
         "record[5] or '1', tonumber(record[6]) or 0}",
     ): "formats a reply",
     ("open", "local current = redis.call('HGET', epoch_record, 'e') or ''"): "formats a value",
-    ("set", "return {'SAME', tonumber(count), pending or ''}"): "formats a reply",
     (
         "set",
         "count = string.format('%d', math.max(0, count + (want == '1' and 1 or -1)))",

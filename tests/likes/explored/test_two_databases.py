@@ -8,7 +8,7 @@ import pytest
 from fencepost import Unavailable
 from fencepost._core import keys
 from fencepost.journal.owner import BIND, Database, Owner
-from fencepost.journal.protocol import ShardId, ensure_open, open_now
+from fencepost.journal.protocol import ShardId, open_now, open_shard
 from fencepost.likes import LikeOptions
 from fencepost.likes.protocol import flush, state
 from fencepost.likes.protocol.shard import Shard
@@ -30,7 +30,7 @@ async def give_up():
     raise Unavailable("the shard was closed")
 
 
-def scenario(bind=BIND, **options):
+def scenario(bind=BIND, attempts=2, **options):
     """Each process likes as its own user, so a row shows which process accepted it."""
     stores = {name: ModelLikes({"post": []}, {"likes:l:000": 1}) for name in ("live", "copy")}
 
@@ -47,8 +47,11 @@ def scenario(bind=BIND, **options):
             LikeOptions(shards=1, rounds=4),
             shared_open=shared_open,
         )
-        known = await ensure_open(io, shard)
-        # Stop after losing the shard, which keeps the number of states finite and small.
+        # Give up after a few attempts, or after losing the shard. That keeps the search small.
+        known = None
+        for _ in range(attempts):
+            known = known or await open_shard(io, shard)
+        known = known or await give_up()
         stopped = dataclasses.replace(shard, shared_open=give_up)
         _, known = await state.set_like(io, stopped, known, "post", name, True)
         await flush.flush_items(io, stopped, known, ["post"])
@@ -69,6 +72,11 @@ def scenario(bind=BIND, **options):
 
 def test_no_like_reaches_the_other_database(scratch):
     clean(explore(scenario(), server=scratch))
+
+
+@pytest.mark.explore
+def test_no_like_reaches_the_other_database_with_more_attempts(scratch):
+    clean(explore(scenario(attempts=3), server=scratch))
 
 
 @pytest.mark.explore
