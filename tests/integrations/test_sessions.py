@@ -118,6 +118,39 @@ def test_writer_reads_its_changes_and_caches_none(engine, cache, credit, write):
             assert credit(session, 1) == cache.peek("credit:1").value == 49
 
 
+@pytest.mark.parametrize("kind", ["session", "connection"])
+@pytest.mark.parametrize("ending", ["rollback", "commit"])
+def test_loader_that_rolls_back_its_own_write_caches_nothing(engine, cache, kind, ending):
+    def load():
+        source.execute(update(User).values(credit=1))
+        value = source.scalar(select(User.credit))
+        getattr(source, ending)()
+        return value
+
+    with Session(engine) if kind == "session" else engine.connect() as source:
+        assert cache.entry("k", load, session=source).published == (ending == "commit")
+        assert cache.entry("later", lambda: 1, session=source).published
+
+
+def test_error_of_a_loader_that_has_written_is_not_cached(engine, client):
+    cache = client.cache("users", error_ttl=600)
+    with Session(engine) as session, pytest.raises(ZeroDivisionError):
+        cache.get("k", lambda: (WRITES["statement"](session), 1 / 0), session=session)
+    assert cache.get("k", lambda: 1) == 1
+
+
+def test_session_that_is_a_default_argument_is_observed(engine, cache):
+    with Session(engine) as session, Session(engine) as other:
+
+        @cache.cached("c:{user}")
+        def credit(user, db=session):
+            return db.get(User, user).credit
+
+        WRITES["unflushed"](session)
+        assert (credit(1), cache.peek("c:1")) == (1, None)
+        assert credit(1, other) == cache.peek("c:1").value == 49
+
+
 def test_registered_invalidation_counts_as_a_write(engine, cache):
     with Session(engine) as session:
         invalidate_on_commit(session, cache, "k")

@@ -7,6 +7,7 @@ import inspect
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, Self, TypeVar, overload
 
+from fencepost._core.call_keys import CallSignature
 from fencepost._core.codec import Codec
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration
@@ -195,6 +196,8 @@ class _CachedFunction:
             self._session_of = with_all_arguments(self.keys.signature, session)
         elif session is not None:
             raise Refused(f"session must be a session or a function, got {type(session).__name__}")
+        else:
+            self._session_of = _default_session(self.keys.signature)
         options = {"ttl": ttl, "stale": stale, "tags": fixed_tags}
         self.options: dict[str, Any] = {k: v for k, v in options.items() if v is not None}
 
@@ -315,6 +318,14 @@ class _Call:
         # An inner decorator may depend on which arguments were passed by keyword.
         by_name = bound.arguments | bound.kwargs
         return bound.args[: len(self._args)], {name: by_name[name] for name in self._kwargs}
+
+
+def _default_session(signature: CallSignature) -> Callable[..., object] | None:
+    """Return a function that gives the argument whose default is a session, if there is one."""
+    for name, parameter in signature.parameters.items():
+        if is_session(parameter.default):
+            return lambda *args, **kwargs: signature.arguments(args, kwargs)[name]  # noqa: B023
+    return None
 
 
 def _copy_containers(value: Any) -> Any:

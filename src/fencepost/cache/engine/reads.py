@@ -279,7 +279,8 @@ class Reads(CacheBase[T], ABC):
         except Exception as error:
             if read.optional:
                 self._log_refresh_failure(next(iter(found)), error)
-            for key in () if state.private else found:
+            private = state.private or (state.view is not None and state.view.has_written())
+            for key in () if private else found:
                 self._failures.add(key, io.now(), error if state.raised_by_loader(error) else None)
             raise
 

@@ -49,6 +49,7 @@ class _Transaction:
 
     began: float = _NOT_YET
     written: bool = False
+    undone: bool = False  # It has written and was rolled back.
 
 
 @dataclass(slots=True)
@@ -61,6 +62,8 @@ class _SessionState:
 
 _transactions: Final[WeakKeyDictionary[Connection, _Transaction]] = WeakKeyDictionary()
 _sessions: Final[WeakKeyDictionary[Session, _SessionState]] = WeakKeyDictionary()
+_undone_at: Final[WeakKeyDictionary[Connection | Session, float]] = WeakKeyDictionary()
+"""When each connection or session last rolled back a write."""
 
 
 def _transaction_of(connection: Connection | None) -> _Transaction:
@@ -93,6 +96,12 @@ def _on_statement(connection: Connection, cursor: object, statement: str, *_: ob
         transaction.written = transaction.written or _may_write(statement)
 
 
+@event.listens_for(Engine, "rollback")
+def _on_rollback(connection: Connection) -> None:
+    if (transaction := _transactions.get(connection)) is not None and transaction.written:
+        transaction.undone, _undone_at[connection] = True, clock()
+
+
 @event.listens_for(Session, "after_transaction_create")
 def _on_session_begin(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None and not _keeps_rows(session):
@@ -110,6 +119,8 @@ def _on_session_end(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
         state = _state_of(session)
         state.rows_read = min([state.rows_read, *(ended.began for ended in state.transactions)])
+        if any(ended.undone for ended in state.transactions):
+            _undone_at[session] = clock()
         state.transactions = []
 
 
@@ -125,24 +136,33 @@ def mark_written(session: Session) -> None:
         transactions.append(_Transaction(written=True))
 
 
-def _age(began: float) -> float | None:
-    return None if began == _NOT_YET else clock() - began
+class _View(SourceView):
+    """A view for one read. A write that its loader rolls back still counts as a write."""
+
+    _missed_at: float | None = None  # Only a miss asks for the age, and it does so before its load.
+
+    def _age(self, began: float) -> float | None:
+        now = clock()
+        if self._missed_at is None:
+            self._missed_at = now
+        return None if began == _NOT_YET else now - began
 
 
-class _ConnectionView(SourceView):
+class _ConnectionView(_View):
     def __init__(self, connection: Connection | None) -> None:
         self._connection = connection
 
     def age(self) -> float | None:
-        return _age(_transaction_of(self._connection).began)
+        return self._age(_transaction_of(self._connection).began)
 
     def has_written(self) -> bool:
-        return _transaction_of(self._connection).written
+        connection, since = self._connection, self._missed_at
+        if since and connection is not None and _undone_at.get(connection, since) > since:
+            return True
+        return _transaction_of(connection).written
 
 
-class _SessionView(SourceView):
-    __slots__ = ("_session",)
-
+class _SessionView(_View):
     def __init__(self, session: Session) -> None:
         self._session = session
 
@@ -157,12 +177,14 @@ class _SessionView(SourceView):
         times = [transaction.began for transaction in self._transactions()]
         if session.in_transaction() or _keeps_rows(session):
             times.append(_state_of(session).rows_read)
-        return _age(min(times, default=_NOT_YET))
+        return self._age(min(times, default=_NOT_YET))
 
     def has_written(self) -> bool:
         for transaction in self._transactions():
             if transaction.written:
                 return True
+        if (since := self._missed_at) and _undone_at.get(self._session, since) > since:
+            return True
         # The public new, dirty and deleted would each build a set on every hit.
         return not self._session._is_clean()  # noqa: SLF001
 
