@@ -8,7 +8,7 @@ import pytest
 
 from fencepost._core.aio import clock
 from fencepost.cache import Loaded, NearOptions, SourceView, view
-from fencepost.errors import Refused, Unavailable
+from fencepost.errors import Overloaded, Refused, Unavailable
 from support.adapters.cache import Loader, both_apis, joined, only_async, only_threads, put
 from support.until import until
 
@@ -196,6 +196,44 @@ async def test_stale_entry_is_refreshed_before_the_session_ends(make):
     assert await api.get_many(["bulk"], lambda _: {"bulk": 1}, session=old) == {"bulk": 1}
     await api.get("changed", lambda: "old", session=old)
     assert [(await api.peek(key)).value for key in ("k", "changed")] == ["new", "stale"]
+
+
+@both_apis
+@pytest.mark.parametrize("outage", [False, True])
+async def test_caller_with_a_connection_does_not_queue_behind_a_load_without_one(
+    make, kind, outage, monkeypatch
+):
+    api, slow = make(max_loads=1), Loader(kind, "first", held=True)
+    api.cache._context.limiter._max_queue = 0  # A load that would queue raises instead.
+    if outage:
+        break_claims(monkeypatch)
+    first = asyncio.create_task(api.get("a", slow.load, session=(own := Transaction(begun=False))))
+    await slow.wait_began()
+    assert await api.get("b", lambda: 1, session=Transaction()) == 1
+    with pytest.raises(Overloaded):  # This caller keeps no connection from the first load.
+        await api.get("c", lambda: 1, session=Transaction(begun=False))
+    own.began = clock()
+    with pytest.raises(Overloaded):  # The first load has its connection now.
+        await api.get("d", lambda: 1, session=Transaction())
+    slow.go.set()
+    assert (await first, api.cache._context.borrowers) == ("first", {})
+
+
+@both_apis
+@pytest.mark.parametrize("bulk", [False, True])
+async def test_caller_with_a_connection_stops_waiting_for_a_load_without_one(
+    make, kind, bulk, monkeypatch
+):
+    monkeypatch.setattr("fencepost.cache.protocol.current_load._CONNECTION_WAIT", 0)
+    api, slow = make(), Loader(kind, {"k": "first"}, held=True)
+    first = asyncio.create_task(api.get_many(["k"], slow.load, session=Transaction(begun=False)))
+    await slow.wait_began()
+    if bulk:
+        assert await api.get_many(["k"], lambda _: {"k": 1}, session=Transaction()) == {"k": 1}
+    else:
+        assert await api.get("k", lambda: 1, session=Transaction()) == 1
+    slow.go.set()
+    assert (await first)["k"] == (await api.peek("k")).value == "first"
 
 
 @only_async

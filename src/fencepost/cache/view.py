@@ -14,8 +14,8 @@ from typing import Final
 class SourceView(ABC):
     """A transaction or session as its loader sees it. Pass one to a read as ``session=``.
 
-    The cache calls both methods before and after a load. They must not do I/O. Callers that wait
-    for the load may call ``age()`` from other threads.
+    The cache calls both methods before and after a load. They must not do I/O. Other callers
+    of the cache may call ``age()`` from other threads.
     """
 
     __slots__ = ()

@@ -24,7 +24,7 @@ from fencepost.cache.format import TOKEN_CHARS, decode_metadata
 from fencepost.cache.header_cache import CachedHeader
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.context import Loader
-from fencepost.cache.protocol.current_load import LoadContext, limiter_for
+from fencepost.cache.protocol.current_load import LoadContext, limiter_for, starves_a_loader
 from fencepost.cache.protocol.fallback import fresh_result, load_uncommitted, load_without_waiting
 from fencepost.cache.protocol.lease import RefreshState
 from fencepost.cache.protocol.lookup import (
@@ -41,11 +41,10 @@ from fencepost.cache.protocol.lookup import (
 from fencepost.cache.protocol.publish import load_uncached
 from fencepost.cache.protocol.refresh import refresh_keys
 from fencepost.cache.protocol.view_check import ViewCheck
-from fencepost.cache.view import SourceView, current_view
+from fencepost.cache.view import current_view
 from fencepost.errors import RefreshRejected, ServerError, Unavailable, WaitTimeout
 
 T = TypeVar("T")
-_CONNECTION_WAIT: Final = 0.5
 _CONNECTION_POLL: Final = 0.01
 
 
@@ -183,7 +182,7 @@ class Reads(CacheBase[T], ABC):
                 # The caller may need the next load too, so each load gets the full wait.
                 deadline = io.now() + options.wait
             name = object() if options.coalesce == "none" else self._flight_name(key, read)
-            if read.view is not None and await self._starves_flight(name, read.view, deadline):
+            if read.view is not None and await self._starves_flight(name, read, deadline):
                 load = self._prepare(load, read, RefreshState())
                 own = await load_uncached(
                     io, self._context, {key: found}, load, read, "unpublished"
@@ -208,7 +207,7 @@ class Reads(CacheBase[T], ABC):
         work = partial(self._refresh, {key: NOT_FOUND}, load, read, failure, deadline)
         return (await self._run_unshared(work, read))[key]
 
-    async def _starves_flight(self, name: Hashable, view: SourceView, deadline: float) -> bool:
+    async def _starves_flight(self, name: Hashable, read: ReadOptions, deadline: float) -> bool:
         """Return whether this caller holds a connection that a flight's loader seems to wait for.
 
         Waiting callers could hold the whole pool, so they join only after the loader's first query.
@@ -217,9 +216,9 @@ class Reads(CacheBase[T], ABC):
             state = flight.state
             if state.load is None or not state.load.borrows or state.view is None:
                 break
-            if state.view.age() is not None or view.age() is None:
+            if state.view.age() is not None or read.view is None or read.view.age() is None:
                 break
-            if state.loads and self._io.now() > flight.began + _CONNECTION_WAIT:
+            if starves_a_loader(self._context, read):
                 return True
             await self._io.sleep(_CONNECTION_POLL)
         return False
@@ -256,6 +255,8 @@ class Reads(CacheBase[T], ABC):
             for key in found:
                 check_header_size(key, read.tags)
         load, state.wait_until = self._prepare(load, read, state), wait_until
+        if read.view is not None:
+            ctx.borrowers[state.load] = read.view
         try:
             if failure is None:
                 try:
@@ -283,6 +284,8 @@ class Reads(CacheBase[T], ABC):
             for key in () if private else found:
                 self._failures.add(key, io.now(), error if state.raised_by_loader(error) else None)
             raise
+        finally:
+            ctx.borrowers.pop(state.load, None)
 
     def _record_results(
         self, found: Mapping[str, Lookup], results: dict[str, Result], state: RefreshState

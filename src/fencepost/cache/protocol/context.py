@@ -22,6 +22,7 @@ from fencepost.cache.format import TOKEN_CHARS
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol.recorder import CacheRecorder
 from fencepost.cache.scripts import SCRIPTS, Scripts
+from fencepost.cache.view import SourceView
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.observe import Hook
 
@@ -63,6 +64,8 @@ class CacheContext:
             loader first returns a tag that its caller did not pass.
         own_tokens: Recent lease tokens of this process, for ``coalesce="process"``.
         function_codec: Returns the codec of the cached function that reads a key, if it differs.
+        borrowers: The refreshes in this process that use their caller's session. Each ``LoadContext``
+            maps to the view of that session.
     """
 
     name: str
@@ -77,6 +80,7 @@ class CacheContext:
     implicit_tags: set[str] = field(default_factory=set, compare=False)
     own_tokens: OrderedDict[str, None] = field(default_factory=OrderedDict, compare=False)
     function_codec: Callable[[str], Codec[Any] | None] | None = field(default=None, compare=False)
+    borrowers: dict[Any, SourceView] = field(default_factory=dict, compare=False)
 
     @property
     def remember_ms(self) -> int:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
+from typing import Final
 
 from fencepost._core.aio import clock
 from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.protocol.context import CacheContext, Limiter
 from fencepost.errors import FencepostError, LeaseLost, WaitTimeout
 
+_CONNECTION_WAIT: Final = 0.5
 _current: ContextVar[LoadContext | None] = ContextVar("fencepost_load", default=None)
 
 
@@ -118,6 +120,28 @@ def limiter_for(ctx: CacheContext, read: ReadOptions) -> Limiter | None:
             return None
         outer = outer.outer
     return ctx.limiter
+
+
+def skips_queue(ctx: CacheContext, read: ReadOptions) -> bool:
+    """Return whether a load must not wait for a slot, because that could deadlock.
+
+    Its caller holds a database connection. Queued callers could hold the whole pool, while the loads
+    that occupy the slots wait for a connection.
+    """
+    return bool(_without_connection(ctx, read))
+
+
+def starves_a_loader(ctx: CacheContext, read: ReadOptions) -> bool:
+    """Return whether this caller holds a connection that a running loader seems to wait for."""
+    left = ctx.options.load_timeout - _CONNECTION_WAIT
+    return any(load.until and 0 < load.left() < left for load in _without_connection(ctx, read))
+
+
+def _without_connection(ctx: CacheContext, read: ReadOptions) -> list[LoadContext]:
+    """Return the refreshes whose session has run no query, if this caller's session has."""
+    if read.view is None or read.view.age() is None:
+        return []
+    return [load for load, view in ctx.borrowers.copy().items() if view.age() is None]
 
 
 def this_load() -> LoadContext | None:

@@ -10,7 +10,7 @@ from fencepost._core.keys import CacheKeys
 from fencepost._core.port import Port, Task, Waiter
 from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.protocol.context import UNREACHABLE, CacheContext, CallLater, Limiter, run_all
-from fencepost.cache.protocol.current_load import LoadContext, limiter_for
+from fencepost.cache.protocol.current_load import LoadContext, limiter_for, skips_queue
 from fencepost.cache.scripts import Lost
 from fencepost.cache.view import SourceView
 from fencepost.errors import FencepostError
@@ -102,6 +102,8 @@ async def admit(io: Port, ctx: CacheContext, read: ReadOptions, state: RefreshSt
         return True
     acquired = bool(await io.call(limiter.acquire, False))
     if not acquired:
+        if not read.optional and skips_queue(ctx, read):
+            return True
         await release_leases(io, ctx, state)
         if read.optional and not read.background:
             return False  # An early refresh is not worth making its caller queue.

@@ -27,7 +27,7 @@ from fencepost.cache.protocol.context import (
     new_token,
     run_all,
 )
-from fencepost.cache.protocol.current_load import Stopped, limiter_for
+from fencepost.cache.protocol.current_load import Stopped, limiter_for, skips_queue
 from fencepost.cache.protocol.lease import (
     RefreshState,
     Renewal,
@@ -361,8 +361,8 @@ async def load_uncached(
     Nothing proves here that an earlier snapshot is current, so its results are private.
     """
     limiter = limiter_for(ctx, read)
-    if limiter is not None:
-        await io.call(limiter.acquire)
+    if limiter is not None and not await io.call(limiter.acquire, not skips_queue(ctx, read)):
+        limiter = None
     try:
         tokens, previous = dict.fromkeys(pending, ""), previous_entry(pending, read)
         check = None if (view := current_view(read.view)) is None else ViewCheck(io, ctx, view)

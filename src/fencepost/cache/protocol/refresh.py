@@ -29,9 +29,10 @@ from fencepost.cache.entry import Status
 from fencepost.cache.format import is_unsaved
 from fencepost.cache.protocol import fallback
 from fencepost.cache.protocol.context import CacheContext, Loader, new_token, run_all
+from fencepost.cache.protocol.current_load import starves_a_loader
 from fencepost.cache.protocol.lease import LoadLease, RefreshState, admit, release_after
 from fencepost.cache.protocol.lookup import NOT_FOUND, Lookup, Result, evaluate, still_usable
-from fencepost.cache.protocol.publish import load_and_publish, previous_entry
+from fencepost.cache.protocol.publish import load_and_publish, load_uncached, previous_entry
 from fencepost.cache.scripts import Wait, Won
 from fencepost.errors import Overloaded, Refused
 
@@ -107,6 +108,8 @@ async def refresh_keys(
                 results |= await fallback.load_without_waiting(
                     io, ctx, entries, load, read, reply.owner
                 )
+            elif starves_a_loader(ctx, read):
+                return results | await load_uncached(io, ctx, pending, load, read, "unpublished")
             elif (remaining := deadline - io.now()) <= 0:
                 return results | await fallback.after_timeout(
                     io, ctx, pending, load, read, reply.owner
