@@ -17,6 +17,7 @@ from sqlmodel import Field, Relationship, SQLModel
 from fencepost._core import orm_rows
 from fencepost._core.call_keys import encode_argument
 from fencepost._core.codec import Codec
+from fencepost.errors import Refused
 from support.values import NOON, describe
 
 
@@ -140,6 +141,34 @@ def test_change_that_no_session_saves_logs_one_warning(
 def test_result_mappings_come_back_as_dicts(session):
     rows = session.execute(sa.select(Shelf.id)).mappings().all()
     assert round_trip(list[dict], rows) == [{"id": rows[0]["id"]}]
+
+
+@pytest.mark.parametrize("annotation", [list[sa.Row], list[tuple[uuid.UUID, int, int]]])
+def test_result_rows_keep_their_names_and_types(session, annotation, caplog):
+    rows = session.execute(sa.select(Book.shelf_id, Book.id.label("n"), Book.id + 1)).all()
+    copy = round_trip(annotation, rows)
+    assert (copy, type(copy[0])) == (rows, sa.Row)
+    assert [describe(row._asdict()) for row in copy] == [describe(row._asdict()) for row in rows]
+    assert not caplog.records
+
+
+def test_result_row_can_hold_a_mapped_row(session):
+    row = session.execute(sa.select(Book, Book.id).order_by(Book.id)).first()
+    assert round_trip(sa.Row[tuple[Book, int]], row).Book.shelf_id == row.Book.shelf_id
+
+
+def test_row_without_a_declared_type_is_refused_with_advice(session):
+    with pytest.raises(Refused, match="return annotation"):
+        round_trip(Any, session.execute(sa.select(Book.id)).first())
+
+
+@pytest.mark.parametrize("make_codec", [annotated, Codec])
+def test_collection_of_a_relationship_comes_back_as_a_list(session, make_codec, caplog):
+    shelf = session.scalar(sa.select(Shelf))
+    assert all(book.shelf is shelf for book in shelf.books)
+    copy = round_trip(list[Book], shelf.books, make_codec)
+    assert (type(copy), [book.shelf.id for book in copy]) == (list, [shelf.id] * 5)
+    assert not caplog.records
 
 
 def subclass(base):

@@ -254,7 +254,8 @@ class Codec(Generic[T]):
         if isinstance(error, msgspec.ValidationError):
             problem = "is not of the type given"
         subject = f"{self._losses.subject} ({type(value).__name__})"
-        raise Refused(f"{subject} {problem}: {error}") from error
+        advice = f"; {_ADVICE}" if self._type is Any and isinstance(error, TypeError) else ""
+        raise Refused(f"{subject} {problem}: {error}{advice}") from error
 
     def _try_exactly(self, value: T) -> tuple[str, bytes, T] | None:
         self._exact_first = False

@@ -6,7 +6,9 @@ SQLAlchemy is imported only after the application has passed one of its rows or 
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
+import sys
 from collections.abc import Iterable
 from typing import Any, ClassVar, Final
 
@@ -28,6 +30,28 @@ def attribute_types(cls: Any) -> dict[str, Any]:
         for name, attribute in mapper.column_attrs.items()
     }
     return types | {name: link.mapper.class_ for name, link in mapper.relationships.items()}
+
+
+def is_result_row(cls: Any) -> bool:
+    """Return whether a class is ``Row``, the named tuple that a query of columns returns."""
+    return cls is getattr(sys.modules.get("sqlalchemy"), "Row", None)
+
+
+def split_result_row(row: Any) -> tuple[Any, ...]:
+    """Return the column names of a ``Row``, followed by its values."""
+    return tuple(row._parent.keys), *row  # noqa: SLF001  # _fields omits unnamed columns.
+
+
+def build_result_row(names: tuple[str, ...], *values: Any) -> Any:
+    """Rebuild a ``Row``. It raises LookupError if the application does not use SQLAlchemy."""
+    if len(names) != len(values):
+        raise ValueError("a row needs one name per value")
+    return _result_row_factory(names)(values)
+
+
+@functools.lru_cache(maxsize=1024)
+def _result_row_factory(names: tuple[str, ...]) -> Any:
+    return sys.modules["sqlalchemy"].result_tuple(names)
 
 
 def has_related_state(row: Any) -> bool:
