@@ -168,6 +168,27 @@ def test_value_of_known_size_is_refused_before_it_is_encoded(wrap):
         codec.encode(wrap(bytes(101)))
 
 
+class Upload(pydantic.BaseModel):
+    data: bytes = pydantic.Field(min_length=1)
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        lambda chunk: [chunk] * 1000,
+        lambda chunk: dict.fromkeys(range(1000), chunk),
+        lambda chunk: [{"id": id, "data": chunk} for id in range(1000)],
+        lambda chunk: {"files": [Upload(data=chunk)] * 1000},
+        lambda chunk: [*range(1000), [chunk] * 1000],
+    ],
+)
+def test_many_small_parts_are_measured_before_they_are_encoded(build):
+    codec = Codec()
+    codec._encode = lambda value: pytest.fail("the value was encoded")
+    with pytest.raises(Refused, match="max_bytes"):
+        codec.encode(build(bytes(100_000)))
+
+
 def test_private_attribute_that_cannot_be_kept_is_a_warning(caplog):
     class Job(pydantic.BaseModel):
         id: int

@@ -18,7 +18,7 @@ import operator
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterable
-from itertools import chain, compress, islice, repeat
+from itertools import chain, compress, repeat
 from typing import Any, Final
 
 from fencepost._core import orm_rows
@@ -30,7 +30,11 @@ PLAIN_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, list, 
 """The types that msgpack represents directly."""
 
 _SCALARS: Final = frozenset({type(None), bool, int, str, bytes, datetime.date, uuid.UUID})
-_MAX_MEASURED: Final = 100
+_STRINGS: Final = (str, bytes, bytearray, memoryview)
+_SAMPLED_PARTS: Final = 100
+_SMALL_CONTAINER: Final = 64
+_VERY_LARGE: Final = 16 * 1024 * 1024
+_MAX_PARTS: Final = 200_000
 _TO_STANDARD: Final[dict[Any, Callable[[Any], Any]]] = {
     uuid.UUID: lambda value: uuid.UUID(int=value.int),
     decimal.Decimal: decimal.Decimal,
@@ -54,26 +58,39 @@ def to_standard(value: Any) -> Any:
 
 
 def minimum_size(value: Any) -> int:
-    """Return a lower bound of a value's encoded size, from its first strings and containers.
+    """Return a lower bound of a value's encoded size, from its strings and containers.
 
-    msgspec crashes the process if it cannot grow its buffer, so callers check this first.
+    msgspec crashes the process if it cannot grow its buffer, so callers check this first. Only a
+    sample is measured, unless the sample suggests that the value is very large.
     """
-    size, pending = 0, [value]
-    for item in pending:
+    size, estimate = _measure(value, _SAMPLED_PARTS, _SMALL_CONTAINER)
+    return size if estimate < _VERY_LARGE else _measure(value, _MAX_PARTS, _MAX_PARTS)[0]
+
+
+def _measure(value: Any, max_parts: int, max_items: int) -> tuple[int, float]:
+    """Return the size of some parts, and an estimate of the size of all strings.
+
+    A container with more than ``max_items`` items is represented by its first and last items.
+    """
+    size, estimate, pending = 0, 0.0, [(value, 1.0)]
+    for item, weight in pending:
         kind: Any = type(item)
-        if kind is str or kind is bytes:
+        if kind is str or kind is bytes or issubclass(kind, _STRINGS):
             size += len(item)
+            estimate += len(item) * weight
         elif kind in _SCALARS or kind is float:
             continue
         elif kind in CONTAINERS:
             size += len(item)
-            if (room := _MAX_MEASURED - len(pending)) > 0:
-                pending += islice(item.values() if kind is dict else item, room)
-        elif issubclass(kind, (str, bytes, bytearray, memoryview)):
-            size += len(item)
-        elif len(pending) < _MAX_MEASURED:
-            pending += [getattr(item, name, None) for name in _verbatim_fields(kind)]
-    return size
+            if len(pending) < max_parts:
+                parts = item.values() if kind is dict else item
+                if len(item) > max_items:
+                    last = parts if kind in (set, frozenset) else reversed(parts)
+                    parts, weight = (next(iter(parts)), next(iter(last))), weight * len(item) / 2
+                pending += zip(parts, repeat(weight))
+        elif len(pending) < max_parts:
+            pending += [(getattr(item, name, None), weight) for name in _verbatim_fields(kind)]
+    return size, estimate
 
 
 @functools.lru_cache(maxsize=1024)
@@ -85,7 +102,13 @@ def _verbatim_fields(cls: Any) -> list[str]:
         return [name for name in field_names(cls) or () if not name.startswith("_")]
     hooks = cls.__pydantic_decorators__
     fields = {} if hooks.field_serializers or hooks.model_serializers else cls.model_fields
-    return [name for name, field in fields.items() if not field.exclude and not field.metadata]
+    return [
+        name
+        for name, field in fields.items()
+        # Other metadata than a constraint may be a serializer.
+        if not field.exclude
+        and all(type(item).__module__ == "annotated_types" for item in field.metadata)
+    ]
 
 
 class LossLog:
