@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 from fencepost import Refused
 
 
-class Colour(enum.StrEnum):
+class Shade(enum.StrEnum):
     RED = "red"
 
 
@@ -60,8 +60,23 @@ def test_invalidate_carries_a_revision_unless_the_function_takes_one(cache):
 
 
 IDS = [
-    *(42, "ann", "my-post", "a@b.org", "@ann", "17", "a:b", "é", "", None, True, 1.5, (1, 2)),
-    *(uuid.UUID(int=5), Decimal(3), datetime.date(2020, 1, 2), Colour.RED),
+    *(
+        42,
+        "ann",
+        "my-post",
+        "a@b.org",
+        "@ann",
+        "'tis",
+        "17",
+        "a:b",
+        "é",
+        "",
+        None,
+        True,
+        1.5,
+        (1, 2),
+    ),
+    *(uuid.UUID(int=5), Decimal(3), datetime.date(2020, 1, 2), Shade.RED),
 ]
 
 
@@ -90,6 +105,14 @@ def test_key_filled_in_by_hand_reaches_the_entry_or_warns(cache, caplog, id):
     assert not caplog.records
     cache.invalidate(f"article:{id}:en")
     assert bool(cache.peek(title.key(id, "en"))) == ("key()" in caplog.text)
+
+
+def test_refresh_of_a_key_filled_in_by_hand_warns(cache, caplog):
+    title = cache.cached("article:{id}")(lambda id: 1)
+    title.refresh(17)
+    assert not caplog.records
+    cache.refresh("article:my-post", lambda: 2)
+    assert "key()" in caplog.text
 
 
 @pytest.mark.parametrize("prefix", [False, True])

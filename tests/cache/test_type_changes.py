@@ -108,3 +108,9 @@ def test_write_to_a_function_key_keeps_the_same_types(client, write, key, caplog
         assert describe(function(1)) == describe(converted or value)
     assert not caplog.records
     assert cache.set("other", (1,)).value == [1]
+
+
+def test_write_through_a_cache_object_with_other_options_keeps_the_same_types(client):
+    function, value = cached(client.cache("c"), dict[str, Any]), {"total": Decimal("1.50")}
+    client.cache("c", ttl=5).set(function.key(1), value)
+    assert describe(function(1)) == describe(value)

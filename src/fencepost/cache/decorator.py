@@ -231,9 +231,8 @@ class _CachedFunction:
             raise Refused(f"the key of {self.keys.identity.name} belongs to another function")
         call = _Call(self, args, kwargs)
         options = {name: value for name, value in call.options().items() if name != "stale"}
-        return self.cache.refresh(
-            call.key, call.load_async if asynchronous else call.load, **options
-        )
+        load = call.load_async if asynchronous else call.load
+        return self.cache.refresh(self._registry.issue(call.key), load, **options)
 
     async def invalidate_private(self, key: str) -> None:
         await self._base._invalidate_read_tags(self.keys.private_tags(key))  # noqa: SLF001

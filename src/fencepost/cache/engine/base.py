@@ -20,7 +20,7 @@ from fencepost._core.script import Call
 from fencepost.cache.engine.breaker import Breakers, RecentFailures
 from fencepost.cache.engine.local_state import LocalState
 from fencepost.cache.engine.singleflight import AsyncFlights, Release, SyncFlights
-from fencepost.cache.functions.codecs import FunctionCodecs
+from fencepost.cache.functions.codecs import function_codecs
 from fencepost.cache.functions.keys import KeyRegistry
 from fencepost.cache.hot.near import Rates
 from fencepost.cache.options import CacheOptions
@@ -65,7 +65,7 @@ class CacheBase(Generic[T]):
         self._codec = codec
         self._components = client.components
         self._function_keys = KeyRegistry((id(client), name))
-        self._function_codecs = FunctionCodecs()
+        self._function_codecs = function_codecs((id(client), name))
         recorder = CacheRecorder(client.hook, self._local.drop)
         self._counts = recorder.counts
         self._context = ctx = CacheContext(

@@ -439,6 +439,7 @@ class Reads(CacheBase[T], ABC):
 
     async def _force_refresh(self, key: Key, load: Loader, read: ReadOptions) -> Entry[T]:
         name = cache_key(key)
+        self._function_keys.check_key(name)
         self._sample(name)
         found, failure = await self._lookup(name, read)
         read = read._replace(newer_than=self._io.server_ms())

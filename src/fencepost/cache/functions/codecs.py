@@ -6,7 +6,8 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Hashable
 from typing import Any, Final
 
 from fencepost._core.codec import Codec
@@ -61,3 +62,11 @@ class FunctionCodecs:
                         return codec_of()
         recorded = self._by_key.get(hash(key))
         return None if recorded is None else recorded()
+
+
+_by_scope: Final = weakref.WeakValueDictionary[Hashable, FunctionCodecs]()
+
+
+def function_codecs(scope: Hashable) -> FunctionCodecs:
+    """Return the functions of a client's cache. Objects with other options store the same keys."""
+    return _by_scope.setdefault(scope, FunctionCodecs())

@@ -17,7 +17,9 @@ from fencepost.cache.functions.parameters import Parameters
 
 _TAG_FIELD: Final = re.compile(r"(?<!\{)\{([^\W\d]\w*)(?:[.\[!:][^{}]*)?\}")
 _INTEGER: Final = re.compile(r"-?[0-9]+")
-_STRING: Final = re.compile(r"(?!(?:None|True|False)$)['A-Za-z_](?:[A-Za-z0-9_.]|%[0-9A-F]+\.)*")
+_STRING: Final = re.compile(
+    r"(?!(?:None|True|False)$|'[A-Za-z_])['A-Za-z_](?:[A-Za-z0-9_.]|%[0-9A-F]+\.)*"
+)
 _OTHER_TYPE: Final = re.compile(r"[!~(\[<@*][^ ]*")
 
 
