@@ -56,3 +56,50 @@ def test_attached_client_starts_each_test_empty(pytester, kind, client, server_u
     pytester.makepyfile(APPLICATION.format(kind=kind, url=server_url, namespace=namespace))
     pytester.runpytest_subprocess("-p", "no:asyncio", "-x").assert_outcomes(passed=4)
     assert client.command("KEYS", f"*{namespace}*") == []
+
+
+SHARED_LIFESPAN = """
+import pytest
+from fastapi import FastAPI
+from fastapi.testclient import TestClient
+from fencepost import {kind} as Client
+from fencepost.integrations.fastapi import lifespan
+
+client = Client.from_url({url!r}, namespace={namespace!r}, timeout=30)
+cache, queue = client.cache("c"), client.jobs("q")
+app = FastAPI(lifespan=lifespan(client, queue))
+
+@queue.job()
+def double(number: int) -> int:
+    return 2 * number
+
+if "{kind}" == "Client":
+    @app.get("/")
+    def run(number: int):
+        return double.send(cache.get("k", lambda: number)).result(wait=30)
+else:
+    @app.get("/")
+    async def run(number: int):
+        return await (await double.send(await cache.get("k", lambda: number))).result(wait=30)
+
+@pytest.fixture(scope="module")
+def http(fencepost_session_attach):
+    fencepost_session_attach(client)
+    with TestClient(app) as http:
+        assert http.get("/?number=9").json() == 18
+        yield http
+
+@pytest.mark.parametrize("number", range(2))
+def test_starts_empty(http, fencepost_attach, number):
+    fencepost_attach(client)
+    assert http.get("/", params=dict(number=number)).json() == 2 * number
+"""
+
+
+@pytest.mark.parametrize(
+    "kind", [pytest.param("Client", marks=pytest.mark.extended), "AsyncClient"]
+)
+def test_application_that_runs_for_many_tests(pytester, kind, client, server_url, namespace):
+    pytester.makepyfile(SHARED_LIFESPAN.format(kind=kind, url=server_url, namespace=namespace))
+    pytester.runpytest_subprocess("-p", "no:asyncio", "-x").assert_outcomes(passed=2)
+    assert client.command("KEYS", f"*{namespace}*") == []

@@ -82,40 +82,46 @@ class Attach(Protocol):
 
 
 @pytest.fixture(scope="session")
-def _fencepost_attached(
-    tmp_path_factory: pytest.TempPathFactory,
-) -> Iterator[tuple[str, set[Client | AsyncClient]]]:
+def _fencepost_attach_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     from fencepost.server import start
-    from fencepost.testing.attach import close
+
+    with start(tmp_path_factory.mktemp("fencepost-attached")) as server:
+        yield server.url
+
+
+@pytest.fixture(scope="session")
+def fencepost_session_attach(_fencepost_attach_url: str) -> Iterator[Attach]:
+    """The function of ``fencepost_attach``, for fixtures with a wider scope than one test.
+
+    Use it if such a fixture starts the application. It does not empty the server between tests.
+    """
+    from fencepost.testing.attach import attach, close
 
     clients: set[Client | AsyncClient] = set()
-    with start(tmp_path_factory.mktemp("fencepost-attached")) as server:
-        yield server.url, clients
-        for client in clients:
-            close(client)
+
+    def run(
+        client: Client | AsyncClient, /, *, stores: Mapping[str, LikeStore] | None = None
+    ) -> None:
+        attach(client, _fencepost_attach_url, stores or {})
+        clients.add(client)
+
+    yield run
+    for client in clients:
+        close(client)
 
 
 @pytest.fixture
-def fencepost_attach(_fencepost_attached: tuple[str, set[Client | AsyncClient]]) -> Attach:
+def fencepost_attach(_fencepost_attach_url: str, fencepost_session_attach: Attach) -> Attach:
     """A function that points an existing client at an empty test server.
 
     Its caches, locks, likes and jobs start each test empty. The client never returns to its own
     server, so background work that outlives a test cannot reach that server either.
     """
     from fencepost import Client
-    from fencepost.testing.attach import attach
 
-    url, clients = _fencepost_attached
-    with Client.from_url(url, timeout=60) as administrator:
+    with Client.from_url(_fencepost_attach_url, timeout=60) as administrator:
         administrator.command("FLUSHALL")
-
-    def run(
-        client: Client | AsyncClient, /, *, stores: Mapping[str, LikeStore] | None = None
-    ) -> None:
-        attach(client, url, stores or {})
-        clients.add(client)
-
-    return run
+    return fencepost_session_attach
 
 
 @pytest.fixture
