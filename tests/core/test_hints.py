@@ -3,6 +3,10 @@
 import sys
 from decimal import Decimal
 
+import msgspec
+import pytest
+
+from fencepost import Refused
 from fencepost._core.hints import resolve_hints
 from fencepost.local import LocalCache
 
@@ -24,3 +28,15 @@ def test_decorators_accept_undefined_names(client):
     assert [function(1, "a") for function in functions * 2] == [[Decimal(1)]] * 6
     assert task.send(1, "a")
     assert resolve_hints(price, None) == {"id": int, "fields": None, "return": list[Decimal]}
+
+
+def test_struct_with_an_undefined_annotation(client):
+    price = msgspec.defstruct("Price", [("amount", "OnlyForTypeCheckers")], rename="upper")
+
+    @client.cache("c").cached("price")
+    def load() -> price:
+        return price(Decimal(1))
+
+    assert load() == load() == price(Decimal(1))
+    with pytest.raises(Refused, match="OnlyForTypeCheckers"):
+        client.cache("typed", type=price)

@@ -85,7 +85,7 @@ class Codec(Generic[T]):
         self._exact_first = False
         try:
             self._build_decoders(self._type)
-        except TypeError as error:
+        except (TypeError, NameError) as error:
             raise Refused(f"values of type {type!r} cannot be stored: {error}") from None
 
     def _build_decoders(self, checked: Any) -> None:

@@ -109,7 +109,7 @@ def _build_instance(cls: Any, content: Any, attributes: dict[str, Any]) -> Any:
     if issubclass(cls, enum.Enum) or _is_pydantic_url(cls):
         return cls(content)
     if issubclass(cls, msgspec.Struct):
-        fields = {f.name: attributes[f.encode_name] for f in msgspec.structs.fields(cls)}
+        fields = {name: attributes[stored] for name, stored in _struct_names(cls)}
         if not hasattr(cls, "__post_init__"):
             return cls(**fields)
         # A Struct cannot be created without __post_init__, so undo what that changes.
@@ -138,7 +138,7 @@ def _split_instance(value: Any) -> tuple[Any, dict[str, Any]]:
     if _is_pydantic_url(cls):
         return str(value), {}
     if isinstance(value, msgspec.Struct):
-        return None, {f.encode_name: getattr(value, f.name) for f in msgspec.structs.fields(cls)}
+        return None, {stored: getattr(value, name) for name, stored in _struct_names(cls)}
     if (names := field_names(cls)) is not None:
         if hasattr(value, "model_fields_set"):
             attributes["__pydantic_fields_set__"] = value.model_fields_set
@@ -155,6 +155,11 @@ def _split_instance(value: Any) -> tuple[Any, dict[str, Any]]:
         raw = base is dict and not isinstance(value, collections.OrderedDict)
         return base(dict.items(value) if raw else value), attributes
     raise TypeError(f"{cls.__qualname__} is not a dataclass, Struct, attrs class or pydantic model")
+
+
+def _struct_names(cls: Any) -> Iterable[tuple[str, str]]:
+    """Pair each field with its stored name. ``structs.fields()`` would evaluate the annotations."""
+    return zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True)
 
 
 def container_base(value: object) -> Any:
