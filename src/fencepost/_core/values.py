@@ -30,6 +30,7 @@ PLAIN_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, list, 
 """The types that msgpack represents directly."""
 
 _SCALARS: Final = frozenset({type(None), bool, int, str, bytes, datetime.date, uuid.UUID})
+_FIXED_SIZE: Final = _SCALARS - {str, bytes} | {float}
 _STRINGS: Final = (str, bytes, bytearray, memoryview)
 _SAMPLED_PARTS: Final = 100
 _SMALL_CONTAINER: Final = 64
@@ -75,19 +76,19 @@ def _measure(value: Any, max_parts: int, max_items: int) -> tuple[int, float]:
     size, estimate, pending = 0, 0.0, [(value, 1.0)]
     for item, weight in pending:
         kind: Any = type(item)
-        if kind is str or kind is bytes or issubclass(kind, _STRINGS):
+        if kind in _FIXED_SIZE:
+            continue
+        if issubclass(kind, _STRINGS):
             size += len(item)
             estimate += len(item) * weight
-        elif kind in _SCALARS or kind is float:
-            continue
         elif kind in CONTAINERS:
             size += len(item)
             if len(pending) < max_parts:
-                parts = item.values() if kind is dict else item
+                parts, share = item.values() if kind is dict else item, weight
                 if len(item) > max_items:
                     last = parts if kind in (set, frozenset) else reversed(parts)
-                    parts, weight = (next(iter(parts)), next(iter(last))), weight * len(item) / 2
-                pending += zip(parts, repeat(weight))
+                    parts, share = (next(iter(parts)), next(iter(last))), weight * len(item) / 2
+                pending += zip(parts, repeat(share))
         elif len(pending) < max_parts:
             pending += [(getattr(item, name, None), weight) for name in _verbatim_fields(kind)]
     return size, estimate

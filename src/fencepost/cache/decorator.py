@@ -323,7 +323,7 @@ def _default_session(signature: CallSignature) -> Callable[..., object] | None:
     """Return a function that gives the argument whose default is a session, if there is one."""
     for name, parameter in signature.parameters.items():
         if is_session(parameter.default):
-            return lambda *args, **kwargs: signature.arguments(args, kwargs)[name]  # noqa: B023
+            return lambda *args, **kwargs: signature.arguments(args, kwargs)[name]
     return None
 
 
