@@ -399,7 +399,7 @@ def test_lagging_replica_does_not_bring_an_older_revision_back(run: Explorer) ->
             mutate(
                 SCRIPTS,
                 "publish",
-                "local floor = meta and redis.call('HGET', meta, 'revision')",
+                "local floor = redis.call('HGET', meta, 'revision')",
                 "local floor = nil",
             ),
             id="publish reads the floor",

@@ -9,15 +9,15 @@ local entry, lease, meta, intents = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local token, revision, value, ttl_ms, remember_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
 
 if not is_positive_int(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
-local has_state = redis.call('EXISTS', lease, meta, intents) > 0
-local highest = newest_revision(entry, has_state and meta, revision)
+local in_use = redis.call('EXISTS', lease, intents) > 0
+local highest = newest_revision(entry, meta, revision)
 if revision ~= highest and revision:match('^%d') then return {'OLDER', highest} end
 -- A concurrent writer may still save and then crash, so the entry must expire with its intent.
-local left = has_state and redis.call('PTTL', intents) or 0
+local left = in_use and redis.call('PTTL', intents) or 0
 if left > 0 and left < tonumber(ttl_ms) then ttl_ms = left end
 -- A full server rejects only the first write of a script, so this must come first.
 redis.call('SET', entry, value, 'PX', ttl_ms)
-if has_state or highest:match('^%d') then
+if in_use or highest:match('^%d') then
   -- needs: notify, revoke
   revoke(lease, meta, intents, highest, remember_ms)
 end
