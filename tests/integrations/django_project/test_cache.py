@@ -196,3 +196,8 @@ def test_lock_excludes_others_and_survives_clear(cache):
 def test_lost_lock_is_reported(cache, client):
     with pytest.raises(LockNotOwnedError), cache.lock("k"):
         client.lock("django::1:k").force_release()
+
+
+def test_discarded_lock_expires_although_its_thread_lives(cache):
+    assert cache.lock("k", timeout=0.1).acquire(blocking=False)
+    assert cache.lock("k").acquire(blocking_timeout=30)

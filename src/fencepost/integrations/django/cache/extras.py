@@ -128,7 +128,7 @@ class ExtraMethods(CacheBase):
         Args:
             key: The lock's name. It does not conflict with a cache entry of that name.
             version: Overrides the cache's ``VERSION``.
-            timeout: How long the lock outlives a holder that died. None means 10 seconds.
+            timeout: How long the lock outlives a holder that died or discarded it. None means 10 s.
             sleep: Ignored, because waiters are notified.
             blocking: Whether to wait for the lock.
             blocking_timeout: How long to wait. None waits without a limit.

@@ -46,8 +46,11 @@ class CacheLock:
         blocking = self._blocking if blocking is None else blocking
         wait = self._wait if blocking_timeout is None else blocking_timeout
         try:
-            # A request may wait for the holder, but never for the server.
-            attempt = self._lock._acquire(wait=wait if blocking else 0, retry_errors=False)  # noqa: SLF001
+            # A request may wait for the holder, but never for the server. Its thread outlives it,
+            # so a lock that the request has discarded must not be renewed.
+            attempt = self._lock._acquire(  # noqa: SLF001
+                wait=wait if blocking else 0, retry_errors=False, retain=False
+            )
             self._holder.lease = run_sync(attempt)
         except LockTimeout:
             return False
