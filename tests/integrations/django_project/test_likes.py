@@ -110,3 +110,13 @@ def test_attach(database):
         likes.attach([ann])
     with pytest.raises(Refused, match="already an attribute"):
         likes.attach([first], to_attr="like_count")
+
+
+@pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+def test_new_object_keeps_an_explicit_count_but_its_copy_does_not(database):
+    post = Post.objects.create(author=Member.objects.create(), like_count=5)
+    post = Post.objects.defer("like_count").get()
+    assert post.like_count == 5
+    post.pk, post._state.adding = None, True
+    post.save()
+    assert Post.objects.get(pk=post.pk).like_count == 0

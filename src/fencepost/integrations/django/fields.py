@@ -1,14 +1,27 @@
 """Model fields."""
 
+# Django documents Model._meta and Model._state as public API.
+# ruff: noqa: SLF001
+
 from __future__ import annotations
 
 from typing import Any, Final
 
 from django.db import models
+from django.db.models.query_utils import DeferredAttribute
 
 __all__ = ["LikeCountField"]
 
 _DEFAULTS: Final = {"default": 0, "editable": False}
+
+
+class _Count(DeferredAttribute):
+    """Remembers the primary key that an object had when its count was set."""
+
+    def __set__(self, instance: Any, value: Any) -> None:
+        values = vars(instance)
+        values[self.field.attname] = value
+        instance._state.counted_pk = values.get(self.field.model._meta.pk.attname)
 
 
 class LikeCountField(models.PositiveIntegerField):
@@ -17,6 +30,8 @@ class LikeCountField(models.PositiveIntegerField):
     It starts at 0 and is not editable. To set it deliberately, use ``QuerySet.update()``.
     """
 
+    descriptor_class = _Count
+
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **{**_DEFAULTS, **kwargs})
 
@@ -24,7 +39,8 @@ class LikeCountField(models.PositiveIntegerField):
         """Make an UPDATE keep the stored count, and make a copy of an object start at 0."""
         if not add:
             return models.F(self.attname)
-        if model_instance._state.db is not None:  # noqa: SLF001
+        state, pk = model_instance._state, getattr(model_instance, self.model._meta.pk.attname)
+        if not state.adding or getattr(state, "counted_pk", None) not in (None, pk):
             setattr(model_instance, self.attname, 0)
         return super().pre_save(model_instance, add)
 
