@@ -33,6 +33,8 @@ def readers(cache):
         lambda: cache.get_or_set("sync", count),
         lambda: len(cache.get_or_set("lazy", Member.objects.all)),
         lambda: async_to_sync(cache.aget_or_set)("async", Member.objects.acount),
+        lambda: len(cache.get_or_set("rows", Member.objects.all())),
+        lambda: len(async_to_sync(cache.aget_or_set)("async-rows", [Member.objects.all()])[0]),
         lambda: native.get("sync", count),
         async_to_sync(read_natively),
     ]
@@ -42,22 +44,23 @@ def readers(cache):
 def test_rolled_back_rows_are_not_cached_but_read_only_requests_are(database, cache, readers):
     with transaction.atomic():
         Member.objects.create()
-        assert [read() for read in readers] == [1] * 5
+        assert [read() for read in readers] == [1] * len(readers)
         BaseCache.get_or_set(cache, "control", count)
         cache.get_or_set("no-query", lambda: 7)
         transaction.set_rollback(True)
     assert cache.get_many(["control", "no-query"]) == {"control": 1, "no-query": 7}
     with transaction.atomic():
-        assert [read() for read in readers] == [0] * 5
+        assert [read() for read in readers] == [0] * len(readers)
     Member.objects.create()
-    assert [read() for read in readers] == [0] * 5
+    assert [read() for read in readers] == [0] * len(readers)
 
 
 @pytest.mark.parametrize("by_pattern", [False, True])
 def test_old_snapshot_is_not_cached(database, cache, readers, by_pattern):
     def write():
         Member.objects.create()
-        cache.clear() if by_pattern else cache.delete_many(["sync", "lazy", "async"])
+        keys = ["sync", "lazy", "async", "rows", "async-rows"]
+        cache.clear() if by_pattern else cache.delete_many(keys)
         get_client().cache("c").invalidate("sync", "async")
 
     with connection.cursor() as cursor:
@@ -71,9 +74,9 @@ def test_old_snapshot_is_not_cached(database, cache, readers, by_pattern):
     with transaction.atomic():
         count()
         in_another_request(write)
-        assert [read() for read in readers] == [0] * 5
+        assert [read() for read in readers] == [0] * len(readers)
         BaseCache.get_or_set(cache, "control", count)
-    assert ([read() for read in readers], cache.get("control")) == ([1] * 5, 0)
+    assert ([read() for read in readers], cache.get("control")) == ([1] * len(readers), 0)
 
 
 @sqlite_only
@@ -95,3 +98,13 @@ def test_committed_writes_and_test_cases_fill_the_cache(database, cache):
         Member.objects.create()
         cache.get_or_set("count", count)
     assert cache.get_many(["created", "count"]) == {"created": True, "count": 2}
+
+
+@sqlite_only
+def test_async_methods_store_lazy_querysets(database, cache):
+    member = Member.objects.create()
+    async_to_sync(cache.aset)("a", Member.objects.all())
+    async_to_sync(cache.aadd)("b", Member.objects.all())
+    async_to_sync(cache.aset_many)({"c": Member.objects.all()})
+    async_to_sync(cache.aget_or_set)("d", Member.objects.all)
+    assert [list(cache.get(key)) for key in "abcd"] == [[member]] * 4

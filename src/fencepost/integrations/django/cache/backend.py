@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import pickle
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
+from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
+from django.core.exceptions import SynchronousOnlyOperation
 
 from fencepost.errors import Refused
 from fencepost.integrations.django import errors, transactions
@@ -22,6 +25,9 @@ from fencepost.integrations.django.cache.containers import ContainerMethods
 from fencepost.integrations.django.cache.extras import ExtraMethods
 from fencepost.integrations.django.cache.protocol import MISSING
 from fencepost.port import Cancelled, run_sync
+
+# Any other default may contain a lazy queryset, so storing it counts as a load.
+_CONSTANTS: Final = (str, bytes, int, float, type(None))
 
 
 class FencepostCache(ExtraMethods, ContainerMethods):
@@ -58,7 +64,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
         Concurrent callers in all processes wait for one call of ``default``, which runs in its
         caller's thread. The result is not stored if the key is set or deleted during the call.
         """
-        if not callable(default) or (expiry := self._expiry(timeout)) == 0:
+        if isinstance(default, _CONSTANTS) or (expiry := self._expiry(timeout)) == 0:
             return super().get_or_set(key, default, timeout, version)
         if (value := self.get(key, MISSING, version)) is not MISSING:
             return value
@@ -89,7 +95,7 @@ class FencepostCache(ExtraMethods, ContainerMethods):
         Concurrent callers in all processes wait for one call of ``default``, which runs on the event
         loop and may be async. The result is not stored if the key is set or deleted during the call.
         """
-        if not callable(default):
+        if isinstance(default, _CONSTANTS):
             return await super().aget_or_set(key, default, timeout, version)
         if (value := await self.aget(key, MISSING, version)) is not MISSING:
             return value
@@ -325,8 +331,8 @@ async def _keep_session(*_: object) -> bool:
 class _Load:
     """Calls the function of a ``get_or_set`` at most once, whenever the server fails."""
 
-    def __init__(self, function: Callable[[], Any]) -> None:
-        self._function = function
+    def __init__(self, default: Any) -> None:
+        self._function: Callable[[], Any] = default if callable(default) else lambda: default
         self._called = False
         self._value: Any = MISSING
 
@@ -345,7 +351,12 @@ class _Load:
         if not self._called:
             self._called = True
             result = self._function()
-            self._value = await result if inspect.isawaitable(result) else result
+            value = await result if inspect.isawaitable(result) else result
+            try:
+                pickle.dumps(value)
+            except SynchronousOnlyOperation:  # Evaluate its querysets outside the event loop.
+                await sync_to_async(pickle.dumps)(value)
+            self._value = value
         return self._value
 
 

@@ -11,8 +11,10 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias, TypeVar
 from urllib.parse import quote
 
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LENGTH, BaseCache
+from django.core.exceptions import SynchronousOnlyOperation
 
 from fencepost._core import forks
 from fencepost.errors import OutcomeUnknown, Overloaded, ServerError, Unavailable
@@ -79,6 +81,8 @@ class CacheBase(BaseCache):
     async def _arun(self, fallback: F, operation: _Operation[T], *args: Any) -> T | F:
         try:
             return await operation(self._aio, *args)
+        except SynchronousOnlyOperation:  # Pickling met a lazy queryset, so nothing was sent.
+            return await sync_to_async(self._run)(fallback, operation, *args)
         except SERVER_FAILURES as error:
             if not self._ignores(error):
                 raise
