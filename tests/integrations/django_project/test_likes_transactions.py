@@ -7,7 +7,7 @@ from fencepost import Unavailable, UnknownItem
 from fencepost.integrations.django.likes import get_likes
 from fencepost.integrations.django.likes.store import ModelStore
 from fencepost.likes import LikeResult, LikeStatus
-from integrations.django_project.forum.models import Photo, Post
+from integrations.django_project.forum.models import Member, Photo, Post
 from integrations.django_project.like_site import (
     counts,
     liked_post,
@@ -100,3 +100,16 @@ def test_lists_are_the_same_in_a_transaction():
 
     assert transaction.atomic(lists)() == lists()
     assert lists()[1].items == ["d", "a"]
+
+
+@on_every_database
+def test_users_that_a_transaction_imports_or_deletes_cause_no_dead_letters():
+    likes, post, [ann] = get_likes("posts"), liked_post(), members(1)
+    likes.status(post.pk)
+    with transaction.atomic():
+        Member.objects.bulk_create([Member(pk=900)], ignore_conflicts=True)
+        likes.like(post.pk, 900)
+        assert likes.backlog().items == 0  # A flush would not find the user yet.
+        likes.like(post.pk, ann.pk, durability="committed")
+        ann.delete()
+    assert counts(post) == (1, 1, 1)

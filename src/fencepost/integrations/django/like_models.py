@@ -14,6 +14,7 @@ from django.db import connections, models, router
 from django.db.models.functions import Coalesce
 
 from fencepost.integrations.django.clients import project_settings, reject_unknown
+from fencepost.integrations.django.transactions import open_transaction
 
 T = TypeVar("T")
 _SETTINGS: Final = ("MODEL", "ITEM", "USER", "COUNT", "LIKED_AT", "PRESERVE_ONUPDATE", "OPTIONS")
@@ -62,6 +63,21 @@ class LikeModels:
         """Return the like rows of the given items and users. None matches all."""
         filters = (f"{self.item.attname}__in", items), (f"{self.user.attname}__in", users)
         return self.objects(self.model).filter(*(pair for pair in filters if pair[1] is not None))
+
+    def user_is_missing(self, user: Any) -> bool:
+        """Return whether a like would refer to a user that does not exist."""
+        if not (self.user.is_relation and self.user.db_constraint):
+            return False
+        users = self.objects(self.user.related_model)
+        return not users.filter((self.user.target_field.attname, user)).exists()
+
+    def has_uncommitted_users(self) -> bool:
+        """Return whether the caller's transaction has created users, which a flush cannot see."""
+        current = open_transaction(self.connection)
+        if current is None or not current.inserted or not self.user.is_relation:
+            return False
+        table = self.user.related_model._meta.db_table
+        return self.connection.ops.quote_name(table) in current.inserted
 
     def lock_items(self, ids: Iterable[Any]) -> None:
         """Exclude flushes of the items. The rows are locked in the order that flushes use."""

@@ -15,22 +15,19 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
-from weakref import WeakKeyDictionary
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import models, transaction
-from django.db.models.signals import m2m_changed, post_delete, post_save, pre_delete
+from django.db.models.signals import m2m_changed, post_delete, pre_delete
 
 from fencepost.integrations.django.clients import project_settings
 from fencepost.integrations.django.fields import LikeCountField
 from fencepost.integrations.django.like_models import LikeModels
-from fencepost.integrations.django.transactions import Transaction, open_transaction
 
 _CASCADES: Final = (models.CASCADE, getattr(models, "DB_CASCADE", models.CASCADE))
 _receivers: Final = contextlib.ExitStack()
 _schemas: Final[list[LikeModels]] = []
-_new_users: Final[WeakKeyDictionary[Transaction, set[tuple[str, Any]]]] = WeakKeyDictionary()
 
 
 @dataclass
@@ -73,7 +70,6 @@ def connect(setting: str = "FENCEPOST", **_: object) -> None:
                 receiver = partial(_on_m2m_change, schema)
                 m2m_changed.connect(receiver, schema.model, weak=False)
                 _receivers.callback(m2m_changed.disconnect, receiver, schema.model)
-            _listen(post_save, schema, schema.user, _after_user_save)
             if schema.user.remote_field.on_delete is not models.DO_NOTHING:
                 _listen(pre_delete, schema, schema.user, _before_user_delete)
                 _listen(post_delete, schema, schema.user, _after_user_delete)
@@ -82,16 +78,13 @@ def connect(setting: str = "FENCEPOST", **_: object) -> None:
 def _listen(signal: Any, schema: LikeModels, key: Any, handler: Callable[..., None]) -> None:
     """Call ``handler`` for the model that a foreign key refers to, and for its proxies."""
 
-    def receiver(instance: Any, using: str, created: bool = True, **_: object) -> None:
-        if created and using == schema.using:
+    def receiver(instance: Any, using: str, **_: object) -> None:
+        if using == schema.using:
             handler(schema, instance)
 
     target = key.related_model._meta.concrete_model
     for model in apps.get_models():
-        # Deleting a child model sends a signal for its parent too, but saving it does not.
-        if model._meta.concrete_model is target or (
-            signal is post_save and issubclass(model, target)
-        ):
+        if model._meta.concrete_model is target:  # Deleting a child model signals its parent too.
             signal.connect(receiver, model, weak=False)
             _receivers.callback(signal.disconnect, receiver, model)
 
@@ -198,13 +191,3 @@ def _on_m2m_change(
         items |= lock_liked_items(schema, _id(schema.user, instance)) if pk_set is None else pk_set
     schema.lock_items(items)
     vars(instance)[f"_liked_{schema.name}"] = items
-
-
-def new_users(schema: LikeModels) -> set[tuple[str, Any]]:
-    """Return the (like cache, user) pairs that the caller's transaction has created."""
-    current = open_transaction(schema.connection)
-    return set() if current is None else _new_users.setdefault(current, set())
-
-
-def _after_user_save(schema: LikeModels, instance: Any) -> None:
-    new_users(schema).add((schema.name, _id(schema.user, instance)))

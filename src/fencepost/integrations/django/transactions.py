@@ -13,7 +13,7 @@ import re
 import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
@@ -30,6 +30,7 @@ _READ_ONLY: Final = re.compile(
     r"|WITH(?!.*\b(?:INSERT|UPDATE|DELETE|MERGE)\b))\b",
     re.IGNORECASE | re.DOTALL,
 )
+_INSERT: Final = re.compile(r"\s*INSERT(?: OR)?(?: IGNORE)? INTO ([^\s(]+)", re.IGNORECASE)
 _views: Final[ContextVar[tuple[weakref.ref[LoaderView], ...]]] = ContextVar(
     "fencepost_django_views", default=()
 )
@@ -37,11 +38,17 @@ _views: Final[ContextVar[tuple[weakref.ref[LoaderView], ...]]] = ContextVar(
 
 @dataclass(eq=False)
 class Transaction:
-    """A transaction that has run a statement. ``began`` is the ``clock()`` time of the first."""
+    """A transaction that has run a statement.
+
+    Attributes:
+        began: The ``clock()`` time of its first statement.
+        inserted: The tables that it has inserted into, quoted as in the statements.
+    """
 
     began: float
     written: bool = False
     committed: bool = False
+    inserted: set[str] = field(default_factory=set)
 
 
 class LoaderView(SourceView):
@@ -76,6 +83,8 @@ class _Tracker:
         if _in_transaction(context["connection"]):
             current = self.current = self.current or Transaction(clock())
             current.written = current.written or not _READ_ONLY.match(str(sql))
+            if insert := _INSERT.match(str(sql)):
+                current.inserted.add(insert[1])
             for reference in _views.get():
                 if (view := reference()) is not None:
                     view.queried.add(current)

@@ -21,7 +21,6 @@ from fencepost._core import commands, validate
 from fencepost._core.keys import user_of
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError, Refused, UnknownItem
-from fencepost.integrations.django.like_signals import new_users
 from fencepost.integrations.django.likes import queries
 from fencepost.integrations.django.likes.store import ModelStore
 from fencepost.journal.protocol import ShardEpoch
@@ -47,14 +46,16 @@ class WouldBlock(Refused):
 class DeferredChange(NamedTuple):
     """An ``on_commit`` callback. Django drops it if its transaction or savepoint rolls back."""
 
-    likes: Likes
+    likes: TransactionLikes
     item: Id
     user: Id
     liked: bool
     durability: Durability
 
     def __call__(self) -> None:
-        """Apply the change, unless the transaction has deleted the item."""
+        """Apply the change, unless the transaction has deleted the item or the user."""
+        if self.likes._store.schema.user_is_missing(self.user):  # noqa: SLF001
+            return
         with contextlib.suppress(UnknownItem):
             self.likes.set(self.item, self.user, liked=self.liked, durability=self.durability)
 
@@ -82,7 +83,7 @@ class TransactionLikes(Likes):
         item, user = self._item_id(item), store.user_id(store.user_key(user))
         if not (
             item in self._deferred()  # Changes to one item must stay in order.
-            or (self.name, user) in new_users(store.schema)
+            or store.schema.has_uncommitted_users()
             or (durability == "committed" and self._may_hold_locks([item]))
         ):
             with contextlib.suppress(WouldBlock, UnknownItem):
