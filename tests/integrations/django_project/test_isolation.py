@@ -6,6 +6,7 @@ import pytest
 from django import test
 from django.core.cache import cache
 
+from fencepost.integrations.django import get_redis_connection
 from fencepost.integrations.django.likes import get_async_likes, get_likes
 from fencepost.likes import LikeStatus
 from fencepost.testing.django import FencepostTestMixin
@@ -71,3 +72,18 @@ def test_plain_test_case_changes_the_site():
 
     run(Case)
     assert cache.get("session") == "test"
+
+
+@on_sqlite
+def test_raw_client_of_a_module_is_redirected(namespace):
+    raw = get_redis_connection()
+    raw.set(namespace, "live")
+
+    class Case(FencepostTestMixin, test.SimpleTestCase):
+        def test_set(self):
+            assert raw.set(namespace, "test", nx=True)
+            raw.connection_pool.disconnect()
+
+    run(Case)
+    assert raw.get(namespace) == b"live"
+    raw.connection_pool.disconnect()

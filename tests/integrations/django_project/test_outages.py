@@ -17,9 +17,11 @@ from fencepost import OutcomeUnknown, ServerError, Unavailable
 from fencepost.integrations.django import get_async_client, get_client, get_redis_connection, outbox
 from fencepost.integrations.django.cache import sessions
 from fencepost.integrations.django.clients import get_guard
+from fencepost.integrations.django.likes import get_likes
 from fencepost.wire.aio.server import AsyncServer
 from fencepost.wire.sync.pool import Pool
 from integrations.django_project.forum import tasks
+from integrations.django_project.like_site import liked_post, members
 from support.servers.valkey import ServerProcess
 from support.until import until_sync
 
@@ -91,13 +93,28 @@ def test_timeouts_and_error_replies_match_redis_py(own_server, cache, make_cache
         cache.sadd("k", 1)
     assert (isinstance(caught.value, ServerError), caught.value.code) == (True, "WRONGTYPE")
     impatient = make_cache(OPTIONS={"SOCKET_TIMEOUT": 0.3})
+    raw = get_redis_connection()
+    raw.ping()
     own_server.pause()
     with pytest.raises(redis.TimeoutError) as caught:
         impatient.get("k")
     assert isinstance(caught.value, Unavailable | OutcomeUnknown)
     with pytest.raises(redis.TimeoutError, match="is down"):
         impatient.get("k")
+    with pytest.raises(redis.TimeoutError, match="is down"):
+        raw.ping()
     own_server.resume()
+    raw.connection_pool.disconnect()
+
+
+@pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+def test_replicated_like_follows_the_breaker(own_server, database):
+    likes, post, [ann] = get_likes("posts"), liked_post(), members(1)
+    likes.status(post.pk)
+    own_server.kill()
+    for message in (None, "is down"):
+        with pytest.raises(redis.ConnectionError, match=message):
+            likes.like(post.pk, ann.pk, durability="replicated")
 
 
 @pytest.mark.extended

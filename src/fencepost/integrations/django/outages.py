@@ -6,7 +6,8 @@ within ``timeout``. One thread then probes it, so that no request has to wait fo
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Iterator, Sequence
 from time import monotonic
 from typing import Any, Final, TypeVar, cast
 
@@ -55,6 +56,17 @@ class Guard:
             return None
         error = Unavailable(f"the server is down, so nothing was sent. Last error: {self._reason}")
         return translate(error, self._timed_out)
+
+    @contextlib.contextmanager
+    def guarding(self, key: str) -> Iterator[None]:
+        """Apply the breaker to a block that reaches the server of ``key`` without a port."""
+        if rejection := self.rejection(key):
+            raise rejection
+        start = monotonic()
+        try:
+            yield
+        except FencepostError as error:
+            raise self._failed(command("EXISTS", key), error, start) from error.__cause__
 
     def _run(self, call: Call[Any]) -> Any:
         if self._breakers.failing and (error := self.rejection(_key(call))):

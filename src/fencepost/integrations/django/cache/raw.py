@@ -32,11 +32,33 @@ class RawAccess:
 
     def get_client(self, write: bool = True) -> Any:
         """Return a shared redis-py client for the primary server. ``write`` is ignored."""
-        return _create(self._guard, self._guard.client.endpoint, **self._options)
+        guard, endpoint = self._guard, self._guard.client.endpoint
+        if isinstance(endpoint, Slots):
+            return _create(guard, endpoint, **self._options)
+        return _following(guard, **self._options)
+
+
+@functools.cache
+def _following(guard: Guard, **options: Any) -> Any:
+    """Return a client that follows the test helper's redirection, even if a module keeps it."""
+
+    class Redis(redis.Redis):
+        @property
+        def connection_pool(self) -> Any:
+            return self._replacement or _create(guard, guard.client.endpoint, **options)
+
+        @connection_pool.setter
+        def connection_pool(self, pool: Any) -> None:
+            own = pool is _create(guard, guard.client.endpoint, **options)
+            self._replacement = None if own else pool
+
+    return Redis(connection_pool=_create(guard, guard.client.endpoint, **options))
 
 
 @functools.cache
 def _create(guard: Guard, endpoint: Endpoint, **options: Any) -> Any:
+    """Return a cluster's client, or a connection pool for any other endpoint."""
+
     class Connection(redis.Connection):
         """Connects as fencepost does, so that Sentinel, TLS and an embedded server all work."""
 
@@ -52,6 +74,11 @@ def _create(guard: Guard, endpoint: Endpoint, **options: Any) -> Any:
             sock.settimeout(self.socket_timeout)
             return sock
 
+        def send_packed_command(self, *args: Any, **kwargs: Any) -> None:
+            if not isinstance(endpoint, Slots) and (error := guard.rejection("")):
+                raise error
+            super().send_packed_command(*args, **kwargs)
+
     known = getattr(endpoint, "primary", None) or endpoint()
     options |= {"connection_class": Connection, "protocol": 2}
     if known.credential_provider is not None:
@@ -60,7 +87,6 @@ def _create(guard: Guard, endpoint: Endpoint, **options: Any) -> Any:
         options |= {"username": known.username or None, "password": known.password or None}
     if isinstance(endpoint, Slots):
         return redis.RedisCluster.from_url(f"redis://{known.host_port}", **options)
-    pool = redis.ConnectionPool(
+    return redis.ConnectionPool(
         host=known.host or known.path, port=known.port, db=known.db, **options
     )
-    return redis.Redis(connection_pool=pool)

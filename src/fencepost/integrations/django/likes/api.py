@@ -13,12 +13,15 @@ from fencepost._context import SyncContext
 from fencepost._core.port import run_sync
 from fencepost.errors import Refused
 from fencepost.integrations.django import like_signals
+from fencepost.integrations.django.clients import get_guard
+from fencepost.integrations.django.errors import translating
 from fencepost.integrations.django.likes import queries
 from fencepost.integrations.django.likes.cleanup import Cleanup
 from fencepost.integrations.django.likes.store import ModelStore
 from fencepost.integrations.django.likes.transactions import TransactionLikes
 from fencepost.journal.protocol import TRANSIENT_ERRORS
 from fencepost.likes import AsyncLikes, LikeOptions, LikeStatus
+from fencepost.likes.base import LikesBase
 from fencepost.likes.protocol.users import pending_items
 from fencepost.likes.store import Id
 
@@ -26,7 +29,19 @@ M = TypeVar("M")
 _NO_LIKES: Final = LikeStatus(False, 0)
 
 
-class ModelLikes(TransactionLikes):
+class _GuardedReplication(LikesBase):
+    """Replication has connections of its own, which bypass the guarded port."""
+
+    async def _check_replication(self, number: int) -> None:
+        with get_guard().guarding(self._shards[number].keys.barrier):
+            await super()._check_replication(number)
+
+    async def _wait_for_replication(self, number: int, server: str) -> None:
+        with translating():
+            await super()._wait_for_replication(number, server)
+
+
+class ModelLikes(_GuardedReplication, TransactionLikes):
     """``Likes`` for Django models, which also works inside transactions. Use ``get_likes``."""
 
     def __init__(
@@ -99,7 +114,7 @@ class ModelLikes(TransactionLikes):
         self._cleanup.thread.stop(timeout=1.0)
 
 
-class AsyncModelLikes(AsyncLikes):
+class AsyncModelLikes(_GuardedReplication, AsyncLikes):
     """``AsyncLikes`` for Django models. Use ``get_async_likes``."""
 
     _store: ModelStore
