@@ -76,6 +76,10 @@ def test_raw_client_and_harmless_options(make_cache, server, namespace):
         "REDIS_CLIENT_CLASS": "redis.client.Redis",
         "CONNECTION_FACTORY": "django_redis.pool.ConnectionFactory",
         "CONNECTION_POOL_KWARGS": {"max_connections": None, "decode_responses": True},
+        "REDIS_CLIENT_KWARGS": {"connection_class": redis.Connection, "charset": "utf-8"},
+        "KEY_PREFIX": "misplaced",
+        "MASTER_CACHE": "obsolete",
+        "SENTINEL_KWARGS": {},
     }
     make_cache(LOCATION=f"{server.unix_url}?db=2", OPTIONS=options).set(namespace, 7)
     raw = get_redis_connection()
@@ -105,3 +109,9 @@ def test_cluster(make_cache, cluster, namespace):
     with get_redis_connection() as raw:
         assert [raw.scard(f"{namespace}:django::1:{key}") for key in keys] == [1] * 5
     assert cache.delete_many(keys) == 5
+
+
+def test_connection_class_can_require_tls(make_cache):
+    options = {"CONNECTION_POOL_KWARGS": {"connection_class": redis.SSLConnection}}
+    cache = make_cache(LOCATION="redis://unused", OPTIONS=options)
+    assert cache._client.location.startswith("rediss://")

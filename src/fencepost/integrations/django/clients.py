@@ -63,9 +63,8 @@ def reject_unknown(setting: str, names: Iterable[str], allowed: Collection[str])
     """Raise ``ImproperlyConfigured`` if a setting contains a name that is not allowed."""
     for name in names:
         if name not in allowed:
-            raise ImproperlyConfigured(
-                f"{setting} does not accept {name!r}; use {', '.join(sorted(allowed))}"
-            )
+            standard = ", ".join(sorted({*allowed} - {"budget"}))  # This is an alias of timeout.
+            raise ImproperlyConfigured(f"{setting} does not accept {name!r}; use {standard}")
 
 
 def clients_for(location: str | Path | None, options: Mapping[str, Any]) -> Clients:

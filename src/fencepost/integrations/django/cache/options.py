@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode, urlsplit
 
+import redis
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
@@ -29,6 +30,10 @@ _IGNORED: Final = frozenset({
     "connection_factory", "redis_client_class", "client_name", "driver_info", "encoding",
     "encoding_errors", "lib_name", "lib_version", "min_compress_len", "compress_min_len",
     "serializer_class", "single_connection_client", "socket_read_size", "socket_type",
+    "charset", "compress_level", "compressor_class", "compressor_class_kwargs", "errors",
+    "herd_timeout", "key_prefix", "legacy_responses", "log_ignored_exceptions",
+    "maint_notifications_config", "master_cache", "queue_class", "serializer_class_kwargs",
+    "version",
 })  # fmt: skip
 _COMPRESSORS: Final = {"gzip": "gzip", "lzma": "lzma", "lz4": "lz4.frame", "zstd": "zstandard"}
 # A comma also separates the hosts within one Sentinel or Cluster URL.
@@ -73,9 +78,15 @@ def parse(location: str | Path | Sequence[str], configured: Mapping[str, Any]) -
         "ignore_exceptions", getattr(settings, "DJANGO_REDIS_IGNORE_EXCEPTIONS", False)
     )
 
+    if options.get("connection_class") in (redis.Connection, redis.SSLConnection):
+        options["ssl"] = options.pop("connection_class") is redis.SSLConnection or options.get(
+            "ssl"
+        )
+
     server = _primary(location)
     if isinstance(server, str) and options.get("sentinels"):
         server = _sentinel_url(server, options)
+    options.pop("sentinel_kwargs", None)
     if isinstance(server, str) and server and options.pop("ssl", False):
         server = re.sub("^(redis|valkey)(?!s)", r"\1s", server)
     if server and isinstance(server, str) and (query := _pop_url_options(options)):
