@@ -127,3 +127,10 @@ def test_backend_without_a_key_list_needs_force(site):
 def test_invalid_old_alias(make_cache, alias):
     with pytest.raises(ImproperlyConfigured, match="OLD_CACHE"):
         make_cache(BACKEND=TRANSITION, OPTIONS={"OLD_CACHE": alias})
+
+
+def test_version_must_match_the_old_cache(configure):
+    both = {"BACKEND": TRANSITION, "OPTIONS": {"OLD_CACHE": "old"}}
+    configure(CACHES={"default": both, "old": {"BACKEND": DJANGO_REDIS, "VERSION": 2}})
+    with pytest.raises(ImproperlyConfigured, match="VERSION must be 2"):
+        caches["default"]

@@ -52,6 +52,10 @@ class TransitionCache(BaseCache):
             raise ImproperlyConfigured(
                 f"OLD_CACHE must be the alias of the previous backend, got {alias!r}"
             )
+        if (version := settings.CACHES[alias].get("VERSION", 1)) != self.version:
+            raise ImproperlyConfigured(
+                f"VERSION must be {version!r} as in {alias!r}, or the copied entries would be misses"
+            )
         self.new = FencepostCache(location, {**params, "OPTIONS": options})
         self._flag = f"{self.new._prefix.removesuffix(':')}-switched:{alias}"
 
